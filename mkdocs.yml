@@ -11,12 +11,14 @@ nav:
   - Getting started:
       - index.md
       - quickstart.md
+      - benchmarks.md
+      - clients.md
+      - scaling.md
       - classes.md
       - calls.md
   - Guides:
       - coordination.md
       - workflows.md
-      - workflow-workers.md
       - upgrades.md
       - disk.md
       - shards.md
@@ -25,32 +27,51 @@ nav:
       - typing.md
       - shell.md
       - recipes.md
-      - benchmarks.md
-      - ycsb.md
   - Operations:
       - deploy.md
       - gateway.md
       - members.md
       - failures.md
-      - wrong-disks.md
       - monitoring.md
       - archive.md
       - backups.md
-      - memory.md
-      - divergence.md
-      - macos.md
   - Reference:
+      - guarantees.md
       - api.md
       - cli.md
       - settings.md
       - errors.md
-      - histories.md
       - performance.md
       - compatibility.md
+      - upgrading.md
+      - class-reference.md
+      - call-reference.md
+      - coordination-reference.md
+      - workflow-reference.md
+      - workflow-workers.md
+      - upgrade-reference.md
+      - disk-reference.md
+      - shard-reference.md
+      - testing-reference.md
+      - benchmark-reference.md
+      - deploy-reference.md
+      - gateway-reference.md
+      - membership-reference.md
+      - failure-reference.md
+      - wrong-disks.md
+      - monitoring-reference.md
+      - archive-reference.md
+      - backup-reference.md
+      - memory.md
+      - divergence.md
+      - macos.md
   - Internals:
       - how-it-works.md
       - simulator.md
+      - model-tests.md
       - chaos.md
+      - histories.md
+      - ycsb.md
       - contributor-notes.md
 
 theme:

@@ -9,6 +9,8 @@ from textwrap import fill
 from typing import Any
 
 from rayraft.cli import all_commands
+from rayraft.cli.common import HELP_PANEL_ESSENTIALS
+from rayraft.cli.index import COMMANDS_BY_PANEL
 
 HEAD = """# CLI reference
 
@@ -26,7 +28,24 @@ def page() -> str:
         panels.setdefault(command.rich_help_panel or "Other commands", []).append(
             "\n".join(_command(f"rayraft {name}", command))
         )
+    panels[HELP_PANEL_ESSENTIALS].insert(0, "\n".join(_overview()))
     return HEAD + "".join(f"\n## {title}\n\n" + "\n".join(parts) for title, parts in panels.items())
+
+
+def _overview() -> Iterator[str]:
+    """Yield a table of the essential commands, and a table of the others by feature."""
+    yield "| Command | Purpose |\n| --- | --- |"
+    for name, (_, summary) in COMMANDS_BY_PANEL[HELP_PANEL_ESSENTIALS].items():
+        yield f"| {_link(name)} | {summary.removesuffix('.')} |"
+    yield "\nThe other commands are grouped by feature:\n\n| Feature | Commands |\n| --- | --- |"
+    for panel, commands in COMMANDS_BY_PANEL.items():
+        if panel != HELP_PANEL_ESSENTIALS:
+            yield f"| {panel} | {', '.join(map(_link, commands))} |"
+    yield ""
+
+
+def _link(command: str) -> str:
+    return f"[`{command}`](#rayraft-{command})"
 
 
 def _command(name: str, command: Any) -> Iterator[str]:
