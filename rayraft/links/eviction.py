@@ -9,12 +9,13 @@ from __future__ import annotations
 import contextlib
 import functools
 import logging
+import os
 import socket
 import struct
 import sys
 import threading
 import time
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping
 
 from rayraft.links import descriptors
 
@@ -23,7 +24,9 @@ MIN_CONNECTIONS = 32  # the most recently used ones are never evicted: peers and
 EXTRA_EVICTIONS = 32  # beyond the excess, so that not every new connection causes a scan
 BACKLOG = 64  # listen backlog after an eviction: accepting a longer queue at once would exhaust the headroom
 CONNECTS_PER_SECOND = 10_000  # the highest connection rate that the check interval can handle
-MIN_INTERVAL, MAX_INTERVAL = 0.02, 10.0
+MIN_INTERVAL = 0.02
+MAX_INTERVAL = 1.0  # `prlimit` can lower the limit, and a node without descriptors stops when its lease expires
+_ACCEPT_QUEUE_LENGTH = struct.Struct("24xI")  # in a listener's ``struct tcp_info``
 _LAST_DATA_RECEIVED = struct.Struct("52xI")  # in ``struct tcp_info``: milliseconds ago
 
 
@@ -33,17 +36,24 @@ def protect_descriptors() -> None:
     descriptors.raise_open_files_limit()
     if sys.platform != "linux":  # eviction needs /proc and TCP_INFO
         return
-    ports = {port for sock, port in _tcp_sockets() if _is_listening(sock)}
-    if ports:
-        threading.Thread(target=_monitor, args=(ports,), name="rayraft-descriptors", daemon=True).start()
+    listeners = {sock.fileno(): port for sock, port in _tcp_sockets() if _is_listening(sock)}
+    if listeners:
+        threading.Thread(target=_monitor, args=(listeners,), name="rayraft-descriptors", daemon=True).start()
 
 
-def _monitor(ports: Collection[int]) -> None:
+def _monitor(listeners: Mapping[int, int]) -> None:
     while True:
-        spare = descriptors.high_watermark() - descriptors.count_open()
-        if spare < 0 and not evict(ports, EXTRA_EVICTIONS - spare):
-            time.sleep(1.0)  # something else holds the descriptors, so an immediate rescan is pointless
-        time.sleep(min(max(spare / CONNECTS_PER_SECOND, MIN_INTERVAL), MAX_INTERVAL))
+        time.sleep(enforce_limit(listeners))
+
+
+def enforce_limit(listeners: Mapping[int, int]) -> float:
+    """Close excess connections, and return the seconds until the next check. ``listeners``: ports by descriptor."""
+    spare = descriptors.high_watermark() - descriptors.count_open()
+    is_stuck = spare < 0 and not evict(listeners.values(), EXTRA_EVICTIONS - spare)
+    _trim_accept_queues(listeners, max(spare, 0) + BACKLOG)
+    if is_stuck:  # something else holds the descriptors, so an immediate rescan is pointless
+        return MAX_INTERVAL
+    return min(max(spare / CONNECTS_PER_SECOND, MIN_INTERVAL), MAX_INTERVAL)
 
 
 def evict(ports: Collection[int], count: int) -> int:
@@ -66,6 +76,19 @@ def evict(ports: Collection[int], count: int) -> int:
     return len(victims)
 
 
+def _trim_accept_queues(listeners: Mapping[int, int], length: int) -> None:
+    """Close the oldest connections that wait to be accepted, until at most ``length`` wait on each listener.
+
+    A smaller backlog does not shorten a queue, and the server accepts its whole queue as soon as descriptors are free.
+    """
+    for sock, port in _tcp_sockets(listeners):
+        with contextlib.suppress(OSError):  # the server was faster, or no descriptor is free yet
+            if port == listeners[sock.fileno()] and _is_listening(sock) and not os.get_blocking(sock.fileno()):
+                while _accept_queue_length(sock) > length:
+                    sock.accept()[0].close()
+                    warn_descriptor_limit()
+
+
 @functools.cache
 def warn_descriptor_limit() -> None:
     """Log once that clients have used up their share of the descriptors."""
@@ -74,6 +97,11 @@ def warn_descriptor_limit() -> None:
         "have to wait: raise the hard limit (ulimit -Hn) before `ray start`",
         descriptors.open_files_limit(),
     )
+
+
+def _accept_queue_length(listener: socket.socket) -> int:
+    info = listener.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _ACCEPT_QUEUE_LENGTH.size)
+    return int(_ACCEPT_QUEUE_LENGTH.unpack(info)[0])
 
 
 def _is_listening(sock: socket.socket) -> bool:

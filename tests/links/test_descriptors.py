@@ -29,6 +29,7 @@ from rayraft.links.handshake import (
 )
 from rayraft.links.hub import Hub, listen
 from tests.links.support import ME, Called
+from tests.support import until
 
 PEER, DEADMAN = LinkParty(1, 1, node=2), LinkParty(1, 1, is_peer=True)
 
@@ -125,3 +126,18 @@ def test_connection_eviction_closes_only_excess_connections_on_the_given_ports(s
     assert len(found) == 5
     assert spared.fileno() not in found
     connected(server)
+
+
+@pytest.mark.parametrize(("spare", "kept"), [(-1, 3), (0, 3), (2, 5), (100, 10)])
+def test_the_oldest_queued_connections_are_closed_if_accepting_all_would_exhaust_the_descriptors(
+    spare: int, kept: int, monkeypatch: pytest.MonkeyPatch, sockets: contextlib.ExitStack
+) -> None:
+    monkeypatch.setattr(eviction, "BACKLOG", 3)
+    monkeypatch.setattr(descriptors, "count_open", lambda: descriptors.high_watermark() - spare)
+    server = sockets.enter_context(listen("127.0.0.1"))
+    server.setblocking(False)
+    clients = [sockets.enter_context(socket.create_connection(server.getsockname(), 30.0)) for _ in range(10)]
+    until(lambda: eviction._accept_queue_length(server) == 10)
+    eviction.enforce_limit({server.fileno(): server.getsockname()[1]})
+    assert eviction._accept_queue_length(server) == kept
+    assert all(client.recv(1) == b"" for client in clients[:-kept])

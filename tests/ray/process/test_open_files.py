@@ -7,6 +7,7 @@ import os
 import resource
 import socket
 from collections.abc import Callable
+from pathlib import Path
 
 import pytest
 import ray
@@ -20,6 +21,15 @@ from tests.ray.support import report, signal_node, wait_until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.usefixtures("with_links")]
 LIMIT = 1024
+
+
+def descriptors_after_accepting(pid: int, port: int) -> int:
+    """Return the number of open descriptors plus the length of the accept queue on ``port``."""
+    tables = [path for name in ("tcp", "tcp6") if (path := Path(f"/proc/{pid}/net/{name}")).exists()]
+    rows = [line.split() for path in tables for line in path.read_text().splitlines()]
+    listeners = [row for row in rows if row[3] == "0A" and row[1].endswith(f":{port:04X}")]
+    queued = sum(int(row[4].partition(":")[2], 16) for row in listeners)
+    return queued + len(os.listdir(f"/proc/{pid}/fd"))  # the queue is read first, so no connection is missed
 
 
 def test_client_flood_leaves_file_descriptors_for_storage_and_peers(start_group: Callable[..., rayraft.Handle]) -> None:
@@ -43,6 +53,7 @@ def test_client_flood_leaves_file_descriptors_for_storage_and_peers(start_group:
                 held.enter_context(offer.connect(timeout_s=30.0)[0])
         for _ in range(LIMIT):  # as client processes do that make Ray calls
             held.enter_context(socket.create_connection((offer.host, ray_port), 60.0))
+        wait_until(lambda: descriptors_after_accepting(pid, ray_port) < LIMIT - 100, what="room for the accept queue")
         wait_until(lambda: len(os.listdir(f"/proc/{pid}/fd")) < LIMIT - 200, what="free descriptors")
         late = rayraft.connect("crowded")
         for _ in range(12):  # RocksDB opens new files
