@@ -64,6 +64,7 @@ def normalize_arguments(function: Function) -> Function:
     pairs = [sorted(pair, key=names.index) for pair in SYNONYMS if parameters.keys() >= {*pair}]
     # Annotations are strings here, and some of them name types that exist only for type checkers.
     durations = [name for name in names if "Duration" in str(parameters[name].annotation)]
+    optional = {name for name in durations if "None" in str(parameters[name].annotation)}
 
     @functools.wraps(function)
     def normalized(*given: Any, **kwargs: Any) -> Any:
@@ -85,7 +86,11 @@ def normalize_arguments(function: Function) -> Function:
             return function(*args, **kwargs)
         except TypeError as error:
             # Not checked in advance, because functions that validate a duration raise their own error types.
-            invalid = [name for name, value in seconds.items() if not isinstance(value, Real | datetime | None)]
+            invalid = [
+                name
+                for name, value in seconds.items()
+                if not isinstance(value, Real | datetime) and not (value is None and name in optional)
+            ]
             if not invalid or isinstance(error, BadCall):
                 raise
             raise BadCall(f"{invalid[0]} must be seconds or a timedelta, not {seconds[invalid[0]]!r:.100}") from error

@@ -142,8 +142,8 @@ def _fits_msgpack(argument: Any) -> bool:
 def ttl_seconds(ttl: Any) -> Any:
     """Validate a key's TTL here, because the frozen source of `KeyValue` stores the value before it checks the TTL."""
     seconds = to_seconds(ttl)
-    if not (isinstance(seconds, Real) and 0 <= float(seconds) < MAX_TTL_SECONDS):
-        raise BadCall(f"ttl must be None, a timedelta or seconds from 0 to under {MAX_TTL_SECONDS:,}, not {ttl!r}")
+    if not (isinstance(seconds, Real) and seconds < MAX_TTL_SECONDS and not seconds < 0):
+        raise BadCall(f"ttl must be None, a timedelta or seconds from 0 to under {MAX_TTL_SECONDS:,}, not {ttl!r:.100}")
     return seconds
 
 

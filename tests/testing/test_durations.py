@@ -378,13 +378,14 @@ def test_shutdown_rejects_a_negative_timeout_before_it_stops_anything(cls: Any, 
     assert not cluster.mock_calls
 
 
-def test_timeout_of_the_wrong_type_is_named_in_the_error() -> None:
-    with pytest.raises(BadCall, match="timeout_s must be seconds or a timedelta, not '5'"):
-        rayraft.Cluster.retry_command(Mock(), timeout="5")  # type: ignore[arg-type]
+@pytest.mark.parametrize("timeout", ["5", None])
+def test_timeout_of_the_wrong_type_is_named_in_the_error(timeout: Any) -> None:
+    with pytest.raises(BadCall, match=f"timeout_s must be seconds or a timedelta, not {timeout!r}"):
+        rayraft.Cluster.retry_command(Mock(), timeout_s=timeout)
 
 
 @pytest.mark.parametrize("cls", [rayraft.KeyValue, rayraft.DiskKeyValue, Sessions, DiskSessions])
-@pytest.mark.parametrize("ttl", ["5", -1, float("nan"), float("inf"), -HOUR])
+@pytest.mark.parametrize("ttl", ["5", -1, float("nan"), float("inf"), pytest.param(10**400, id="huge"), -HOUR])
 def test_a_write_with_an_invalid_ttl_leaves_the_old_value(sandbox: Sandbox, cls: type, ttl: Any) -> None:
     kv: Any = sandbox.start(cls)
     kv.put("key", "old")
