@@ -59,7 +59,7 @@ def test_repeatedly_failing_job_backs_off_so_that_other_jobs_run(group: Solo, pr
     assert work_off(group, jobs, {"bad"}) == ["bad", "bad", "bad", "a", "b"]
     assert (jobs.qsize(), jobs.taken()) == (0, 0)
     jobs.put("c")
-    group.pass_time(2 * retries.FIRST_REST)
+    group.pass_time(retries.FIRST_REST + 0.01)  # log time and timers are rounded to milliseconds
     until(lambda: jobs.qsize() == 2)
     first, second = jobs.take(), jobs.take()  # a dropped job would return to the queue
     assert [first.value, second.attempt] == ["c", 4]

@@ -25,7 +25,7 @@ from tests.support import until
 STALL_POLLS = 2 * sandbox_module.IDLE_POLLS + 2  # enough to be taken for idleness
 
 
-class Stalls:
+class IdleCheckStalls:
     """Holds up threads for a number of the sandbox's idle checks."""
 
     def __init__(self, patch: pytest.MonkeyPatch) -> None:
@@ -45,11 +45,11 @@ class Stalls:
 
 
 @pytest.fixture
-def stalls(sandbox: Sandbox, monkeypatch: pytest.MonkeyPatch) -> Iterator[Stalls]:
+def stalls(sandbox: Sandbox, monkeypatch: pytest.MonkeyPatch) -> Iterator[IdleCheckStalls]:
     """Depends on the sandbox, so that stalled threads are released before it closes."""
     monkeypatch.setattr(sandbox_module, "RUNNING_STEP_WAIT_SECONDS", WAIT_TIMEOUT)
     monkeypatch.setattr(suspension, "SUSPEND_AFTER_SECONDS", 1e9)
-    yield (made := Stalls(monkeypatch))
+    yield (made := IdleCheckStalls(monkeypatch))
     made.is_enabled = False
 
 
@@ -63,7 +63,9 @@ def wait_a_day() -> None:
 
 
 @pytest.mark.parametrize("timeout", [None, 7 * 86400])
-def test_clock_waits_for_a_message_in_transit(sandbox: Sandbox, coord: Any, stalls: Stalls, timeout: Any) -> None:
+def test_clock_waits_for_a_message_in_transit(
+    sandbox: Sandbox, coord: Any, stalls: IdleCheckStalls, timeout: Any
+) -> None:
     run = Flow(coord, "run", lambda: (rayraft.receive(timeout), wait_a_day())).start()
     sandbox.advance()
     stalls.before(Inbox, "_assign_message", stalls.stall)
@@ -73,7 +75,7 @@ def test_clock_waits_for_a_message_in_transit(sandbox: Sandbox, coord: Any, stal
 
 
 def test_clock_waits_for_a_cancellation_in_transit(
-    sandbox: Sandbox, coord: Any, stalls: Stalls, monkeypatch: pytest.MonkeyPatch
+    sandbox: Sandbox, coord: Any, stalls: IdleCheckStalls, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def cleans_up() -> None:
         try:
@@ -90,7 +92,7 @@ def test_clock_waits_for_a_cancellation_in_transit(
 
 
 def test_clock_waits_for_a_parent_to_resume_its_suspended_child(
-    sandbox: Sandbox, coord: Any, stalls: Stalls, monkeypatch: pytest.MonkeyPatch
+    sandbox: Sandbox, coord: Any, stalls: IdleCheckStalls, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(suspension, "SUSPEND_AFTER_SECONDS", 0.0)
     run = Flow(coord, "run", lambda: Flow(coord, "child", lambda: (wait_a_day(), wait_a_day())).result()).start()
@@ -100,7 +102,9 @@ def test_clock_waits_for_a_parent_to_resume_its_suspended_child(
     assert run.status()["state"] == "done"
 
 
-def test_clock_waits_for_an_event_loop_that_also_has_a_timer(sandbox: Sandbox, coord: Any, stalls: Stalls) -> None:
+def test_clock_waits_for_an_event_loop_that_also_has_a_timer(
+    sandbox: Sandbox, coord: Any, stalls: IdleCheckStalls
+) -> None:
     async def with_deadline() -> None:
         await asyncio.wait_for(rayraft.step(len).remote("abc"), 3600)
         await rayraft.sleep.remote(days=1)
@@ -111,7 +115,9 @@ def test_clock_waits_for_an_event_loop_that_also_has_a_timer(sandbox: Sandbox, c
     assert run.status()["state"] == "done"
 
 
-def test_clock_waits_for_a_function_in_an_executor_thread(sandbox: Sandbox, coord: Any, stalls: Stalls) -> None:
+def test_clock_waits_for_a_function_in_an_executor_thread(
+    sandbox: Sandbox, coord: Any, stalls: IdleCheckStalls
+) -> None:
     async def with_deadline() -> float:
         return await asyncio.wait_for(asyncio.to_thread(lambda: (stalls.stall(), sandbox.now())[1]), 3600)
 
@@ -123,7 +129,7 @@ def test_clock_waits_for_a_function_in_an_executor_thread(sandbox: Sandbox, coor
 
 
 def test_blocked_step_does_not_make_the_clock_overtake_other_runs(
-    sandbox: Sandbox, coord: Any, stalls: Stalls, monkeypatch: pytest.MonkeyPatch
+    sandbox: Sandbox, coord: Any, stalls: IdleCheckStalls, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     entered, released = threading.Event(), threading.Event()
     block = rayraft.step(lambda: (entered.set(), released.wait(2 * WAIT_TIMEOUT))[1])
@@ -141,7 +147,7 @@ def test_blocked_step_does_not_make_the_clock_overtake_other_runs(
 
 
 def test_request_in_transit_during_a_jump_does_not_delay_suspended_runs(
-    sandbox: Sandbox, coord: Any, stalls: Stalls
+    sandbox: Sandbox, coord: Any, stalls: IdleCheckStalls
 ) -> None:
     run = Flow(coord, "run", len, "abc").start(2 * 86400)
     sandbox.advance()
