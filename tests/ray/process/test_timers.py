@@ -19,8 +19,9 @@ class Offers:
         self.ended: list[tuple[str, float]] = []
 
     @rayraft.command
-    def offer(self, name: str, seconds: float) -> float:
-        rayraft.after(seconds, self.end, name)
+    def offer(self, seconds_by_name: dict[str, float]) -> float:
+        for name, seconds in seconds_by_name.items():
+            rayraft.after(seconds, self.end, name)
         return rayraft.now()
 
     @rayraft.query
@@ -33,8 +34,8 @@ class Offers:
 
 def test_timers_fire_in_order_after_the_leader_is_killed(start_group: Callable[..., rayraft.Handle]) -> None:
     offers = start_group(Offers, "offers")
-    begun = {name: offers.offer(name, seconds) for name, seconds in (("fish", 3), ("bicycle", 2))}
-    assert begun["fish"] == pytest.approx(time.time(), abs=600)  # a new group begins with the time of day
+    begun = offers.offer({"fish": 3, "bicycle": 2})  # one command, because a stall between two would change the order
+    assert begun == pytest.approx(time.time(), abs=600)  # a new group begins with the time of day
     leader = offers.cluster.leader()
     os.kill(offers.cluster.reports()[leader].pid, signal.SIGKILL)
     deadline = time.monotonic() + 60
@@ -42,5 +43,5 @@ def test_timers_fire_in_order_after_the_leader_is_killed(start_group: Callable[.
         assert time.monotonic() < deadline, ended
         time.sleep(0.1)
     assert [name for name, _ in ended] == ["bicycle", "fish"]
-    assert all(at - begun[name] >= seconds for (name, at), seconds in zip(ended, (2, 3), strict=True))
+    assert all(at - begun >= seconds for (_, at), seconds in zip(ended, (2, 3), strict=True))
     assert len({digest for _, digest in offers.cluster.wait_until_equal(60).values()}) == 1

@@ -84,11 +84,11 @@ def test_shutdown_ends_open_calls_and_leaves_no_actor_thread_or_lock(start_group
 def test_dropped_handle_of_a_shut_down_group_leaks_no_thread(start_group: Start) -> None:
     new_threads = threads_since(threading.enumerate(), "gone")
     ledger = start_group(Ledger, "gone", nodes=1)
-    other = rayraft.connect("gone", timeout_s=1)
+    other = rayraft.connect("gone")
     assert other.deposit("ann", 1) == 1
     ledger.cluster.shutdown()
     with pytest.raises(rayraft.CommandTimeout):
-        other.deposit("ann", 1)
+        other.options(timeout_s=1).deposit("ann", 1)
     del other
     gc.collect()
     wait_until(lambda: not new_threads(), what="the end of every thread")
