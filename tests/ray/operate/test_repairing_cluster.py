@@ -73,7 +73,7 @@ def test_poison_command_is_reported_and_can_be_skipped_or_fixed(
 ) -> None:
     handle = start_group(Pictures, "pictures", nodes=nodes, timeout_s=60)
     assert handle.shrink("a.png") == 1
-    broken = handle.shrink.remote("broken.png")
+    broken = handle.options(timeout_s=300).shrink.remote("broken.png")  # it must outlast several restarts
     wait_until(lambda: are_stuck(handle), 120, "that all are stuck")
     for report in handle.cluster.status().values():
         assert "shrink('broken.png')" in str(getattr(report, "error", None))

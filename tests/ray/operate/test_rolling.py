@@ -84,7 +84,7 @@ def test_class_upgrade_under_load_applies_each_command_once(start_group: Start) 
         with pytest.raises(rayraft.UpgradeFailed, match=r"node 1 cannot upgrade.*ValueError: dropped"):
             handle.cluster.upgrade(Butterfingers)
         assert handle.cluster.upgrade(Register) == 1
-        marker.wait_for_more(20)
+        marker.wait_for_more(21)  # the old class may have applied the first of them
     old, new = rayraft.connect("class").by_version()
     assert (old > 0, new >= 20, old + new) == (True, True, len(marker.acknowledged))
     with pytest.raises(rayraft.BadCall, match=r"deposit.*and now has: by_version \(a query\), mark \(a command\), s"):

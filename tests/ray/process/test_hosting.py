@@ -163,7 +163,14 @@ def processes(kv: rayraft.Handle) -> dict[tuple[int, NodeId], int]:
     }
 
 
+@pytest.fixture
+def _wait_for_hosts(monkeypatch: pytest.MonkeyPatch) -> None:
+    """For a host that answers too late, `list_groups` lists all nodes in its name, including those that have left."""
+    monkeypatch.setattr("rayraft.ray.names.HOST_TIMEOUT_SECONDS", 60.0)
+
+
 @pytest.mark.cluster
+@pytest.mark.usefixtures("_wait_for_hosts")
 def test_hosted_nodes_can_be_killed_restarted_and_replaced_individually(ray_cluster: None, tmp_path: Path) -> None:
     kv: Any = rayraft.start(rayraft.KeyValue, name="hosted", shards=3, data_dir=tmp_path, allow_colocated=True)
     kv.options(in_parts=True).put_many({f"key {number}": number for number in range(100)})
@@ -191,8 +198,9 @@ def test_hosted_nodes_can_be_killed_restarted_and_replaced_individually(ray_clus
     assert list_groups()["hosted#1"] == [1, 2, 3]
     assert not isinstance(kv.cluster.groups[2].actor(new), HostedNode)
     for node in (2, 3):
+        old = processes(kv)[1, node]  # `ray.kill` is asynchronous, so this process may still answer after it
         ray.kill(kv.cluster.groups[1].actor(node), no_restart=False)  # it ends the host, which Ray starts again
-        wait_until(lambda: len(processes(kv)) == 9, what="all nodes")
+        wait_until(lambda old=old: len({*processes(kv).values()} - {old}) == 9, what="all nodes")
     assert list_groups()["hosted#2"] == [1, 3, new], "the host has not started the old node again"
     assert kv.count() == 100
     kv.cluster.shutdown()
@@ -201,6 +209,7 @@ def test_hosted_nodes_can_be_killed_restarted_and_replaced_individually(ray_clus
 
 @pytest.mark.cluster
 @pytest.mark.long
+@pytest.mark.usefixtures("_wait_for_hosts")
 def test_restarted_host_actor_does_not_revive_removed_shards(ray_cluster: None, tmp_path: Path) -> None:
     kv: Any = rayraft.start(rayraft.KeyValue, name="ended", shards=3, nodes=1, data_dir=tmp_path, supervise=False)
     try:

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 import signal
-import threading
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -28,11 +26,17 @@ def cut(handle: rayraft.Handle, node: int) -> int:
     return found.replica.snapshot if found is not None and found.replica is not None else 0
 
 
+def has_taken_snapshot(handle: rayraft.Handle, node: int) -> bool:
+    """A node that lags may get its first snapshot from the leader, which does not count."""
+    found = report(handle, node)
+    return found is not None and found.replica is not None and found.replica.counters.snapshots >= 1
+
+
 def test_log_is_compacted_and_a_killed_node_restarts_from_its_snapshot(start_group: Start) -> None:
     ledger = start_group(SmallLedger, "cut", settings=SETTINGS, timeout_s=60)
     with Marker(ledger, "m") as marker:
         marker.wait_for_more(300)
-        wait_until(lambda: all(cut(ledger, node) for node in (1, 2, 3)), what="a snapshot on every node")
+        wait_until(lambda: all(has_taken_snapshot(ledger, node) for node in (1, 2, 3)), what="a snapshot on every node")
         signal_node(ledger, 2)
         marker.wait_for_more(150)
     for node in (1, 3):
@@ -66,23 +70,19 @@ def test_node_killed_during_a_forked_snapshot_restarts(start_group: Start, tmp_p
     machine = start_group(SlowToSave, "copied", args=(str(file),), timeout_s=60)
     machine.where()
     file.touch()
-    asking = threading.Thread(target=ask_for_snapshots, args=(machine,), daemon=True)
-    asking.start()
-    node = wait_until(lambda: next((node for node in (1, 2, 3) if saves(machine, node)), None), what="a copy")
+    node = min({1, 2, 3} - {machine.cluster.leader()})
+    wait_until(lambda: begins_snapshot(machine, node), what="a copy")
     killed = signal_node(machine, node)
     file.unlink()
     wait_until(lambda: (found := report(machine, node)) and found.replica and found.pid != killed, what="its return")
     machine.where()
 
 
-def saves(handle: rayraft.Handle, node: int) -> bool:
+def begins_snapshot(handle: rayraft.Handle, node: int) -> bool:
+    """Ask the node directly, because `Cluster.take_snapshot` would wait for it until after the test."""
+    ray.get(handle.cluster.actor(node).take_snapshot.remote())  # a node that has applied nothing yet ignores this
     found = report(handle, node)
     return found is not None and found.replica is not None and found.replica.saving
-
-
-def ask_for_snapshots(handle: rayraft.Handle) -> None:
-    with contextlib.suppress(rayraft.RayraftError, ray.exceptions.RayError):
-        handle.cluster.take_snapshot()
 
 
 @pytest.mark.slow

@@ -126,8 +126,8 @@ def test_writes_accepted_during_an_archive_outage_are_archived_after_it_ends(
     archive.write_text("")  # no directory can be created here
     jobs.finish("x" * 5_000)
     during = time.time()
-    with pytest.raises(rayraft.CommandTimeout) as timeout:
-        jobs.options(durability="archive", timeout_s=3).finish("waits")
+    with pytest.raises(rayraft.CommandTimeout) as timeout:  # the cause needs a failed upload, up to 5 s after the last
+        jobs.options(durability="archive", timeout_s=8).finish("waits")
     assert isinstance(timeout.value.__cause__, rayraft.ArchiveUnavailable)
     status = jobs.cluster.archive_status()
     assert status.error
