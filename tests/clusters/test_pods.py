@@ -144,7 +144,7 @@ def other_image(path: Path) -> None:
         ledger = start(path, placement=None, settings=rayraft.Settings(rebuild_after=1.0))
         assert foreign not in homes(ledger.cluster).values()
         ledger.deposit("ann", 1)
-        shutil.rmtree(path / "node-2")
+        shutil.rmtree(path / "node-2", ignore_errors=True)  # the running node may recreate its event log
         wait_until(lambda: ledger.cluster.configuration().voters == (1, 3, 4), WAIT_TIMEOUT, "a rebuild")
         with pytest.raises(rayraft.NotEnoughMachines, match=f"rayraft cannot be imported on {foreign}"):
             ledger.cluster.add_node()

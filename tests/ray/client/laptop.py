@@ -59,8 +59,11 @@ def outage(port: str) -> None:
     coord = rayraft.connect("remote-coord", timeout_s=WAIT_TIMEOUT)
     quick = kv.options(timeout_s=SHORT)
     held = rayraft.Lock(coord, "held").acquire(timeout=WAIT_TIMEOUT)
-    expiring = rayraft.Lock(coord, "expiring", ttl=2.0).acquire(timeout=WAIT_TIMEOUT)
     assert held is not None
+    while True:
+        with contextlib.suppress(rayraft.LockLost):  # a stall can outlast the TTL before the grant arrives
+            expiring = rayraft.Lock(coord, "expiring", ttl=2.0).acquire(timeout=WAIT_TIMEOUT)
+            break
     assert expiring is not None
     for handle in (kv, spare, dropped):
         handle.put("a", 1)

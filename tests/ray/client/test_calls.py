@@ -83,7 +83,7 @@ class Box:
     def size(self) -> int:
         return len(self.items)
 
-    @rayraft.query
+    @rayraft.command  # a query that is resent runs in a forked child, which collects no garbage
     def rings_left(self, made: int) -> tuple[int, int]:
         rings: weakref.WeakSet[Ring] = weakref.WeakSet()
         for _ in range(made):
@@ -151,7 +151,8 @@ def test_unusual_exceptions_and_bad_results_fail_only_their_own_call(box: rayraf
     assert box.add("fine") == box.size()
 
 
-def test_garbage_collector_of_a_node_frees_cycles_while_startup_objects_stay_frozen(box: rayraft.Handle) -> None:
+def test_garbage_collector_of_a_node_frees_cycles_while_startup_objects_stay_frozen(start_group: Start) -> None:
+    box = start_group(Box, "rings", nodes=1)  # replicas would compute different results
     left, frozen = box.rings_left(50_000)
     assert left < 25_000
     assert frozen > 10_000  # objects of Python and Ray
@@ -190,14 +191,14 @@ def test_argument_that_fails_to_unpickle_is_rejected_without_effect(box: rayraft
 
 def test_batch_is_one_log_entry_with_results_in_order(unshared_box: rayraft.Handle) -> None:
     box = unshared_box
-    entries = {node: found.replica.last_index for node, found in box.cluster.reports().items()}
+    entries = {node: found.replica.last_index for node, found in box.cluster.reports(WAIT_TIMEOUT).items()}
     start = box.size()
     with box.batch() as batch:
         calls = [batch.add(number) for number in range(100)]
     assert batch.results == list(range(start + 1, start + 101))
     assert calls[3].result() == start + 4
     leader = box.cluster.leader()
-    assert box.cluster.reports()[leader].replica.last_index == entries[leader] + 1
+    assert box.cluster.reports(WAIT_TIMEOUT)[leader].replica.last_index == entries[leader] + 1
 
 
 def test_exception_inside_a_batch_block_sends_no_commands(box: rayraft.Handle) -> None:
@@ -265,7 +266,7 @@ def test_handle_can_be_passed_to_ray_tasks(box: rayraft.Handle) -> None:
 
 
 def sessions_of(handle: rayraft.Handle) -> int:
-    reports = [report for report in handle.cluster.status().values() if isinstance(report, NodeReport)]
+    reports = [report for report in handle.cluster.status(WAIT_TIMEOUT).values() if isinstance(report, NodeReport)]
     return max(report.replica.sessions for report in reports if report.replica)
 
 
@@ -365,7 +366,7 @@ def test_unpickled_handle_works_again_after_its_group_restarts(start_group: Star
     start_group(Box, "brief", nodes=1)
     assert (used.add(4), passed.add(5)) == (length + 1, length + 2)
     for cluster in (used.cluster, group.cluster):
-        assert isinstance(cluster.status()[1], NodeReport)
+        assert isinstance(cluster.status(WAIT_TIMEOUT)[1], NodeReport)
         assert set(cluster.digests()) == {1}
 
 

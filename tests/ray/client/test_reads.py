@@ -23,9 +23,7 @@ def ledger(start_shared: Start) -> rayraft.Handle:
 
 
 def reads_of(handle: rayraft.Handle) -> dict[int, int]:
-    return {
-        node: found.replica.counters.reads for node in (1, 2, 3) if (found := report(handle, node)) and found.replica
-    }
+    return {node: found.replica.counters.reads for node, found in handle.cluster.reports(60).items()}
 
 
 def test_consistent_read_modes_see_all_acknowledged_writes(
@@ -51,9 +49,11 @@ def test_consistent_read_modes_see_all_acknowledged_writes(
 def followers_answer_and_the_leader_is_spared(ledger: rayraft.Handle) -> None:
     leader = ledger.cluster.leader()
     before = reads_of(ledger)
-    followers = ledger.options(read="follower")
-    for _ in range(30):
-        followers.balance_of("ann")
+    # A client avoids a node that has missed a hedge, so a short stall can send all its reads to the leader.
+    with rayraft.connect(ledger.name, config=rayraft.ClientConfig(hedge_after=60, attempt_timeout=60)) as patient:
+        followers = patient.options(read="follower")
+        for _ in range(30):
+            followers.balance_of("ann")
     gained = {node: count - before[node] for node, count in reads_of(ledger).items()}
     assert sum(gained.values()) >= 30
     assert sum(count for node, count in gained.items() if node != leader) >= 10  # one that has just failed is left out
