@@ -18,6 +18,8 @@ import ray
 
 import rayraft
 from rayraft.client.identity import has_exited
+from rayraft.client.uptime import uptime
+from rayraft.ray import ends
 from rayraft.ray.ends import query_process_exits
 from tests.ray.support import signal_node, wait_until
 
@@ -81,7 +83,12 @@ class Keeper:
         self.held = rayraft.Lock(coord, "kept").acquire()
 
     def holds(self) -> bool:
-        return self.held is not None and not self.held.lost.is_set()
+        held = self.held
+        assert held is not None
+        # A slow restart outlasts the lease, and reading `lost` before the lease is renewed gives the lock up.
+        before = held.sure_until
+        wait_until(lambda: held.sure_until > max(before, uptime()), what="a renewed lease")
+        return not held.lost.is_set()
 
 
 def test_lock_and_job_of_a_killed_process_go_to_the_next_client(coord: rayraft.Handle) -> None:
@@ -233,7 +240,10 @@ def test_closed_connection_does_not_release_the_lock_of_a_live_process(coord: ra
         assert (lost, holders) == (False, [process]), found
 
 
-def test_process_liveness_is_queried_on_the_machine_of_the_process(coord: rayraft.Handle) -> None:
+def test_process_liveness_is_queried_on_the_machine_of_the_process(
+    coord: rayraft.Handle, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(ends, "TASK_TIMEOUT_SECONDS", WAIT_TIMEOUT)  # Ray may have to start a worker
     with subprocess.Popen(
         [sys.executable, "-c", "import rayraft.client.identity as i; print(i.this_process())"],
         stdout=subprocess.PIPE,
