@@ -112,7 +112,7 @@ def test_histogram_quantile_is_interpolated_within_its_bucket(
 
 @pytest.mark.cluster
 def test_top_prints_once_and_exits_without_a_terminal(start_group: Callable[..., rayraft.Handle]) -> None:
-    start_group(rayraft.KeyValue, "watched").put("a", 1)
+    start_group(rayraft.KeyValue, "watched", nodes=1).put("a", 1)  # a sole voter stays the leader through a stall
     result = CliRunner().invoke(app, ["top", "watched", "--interval", "0.1"])
     assert result.exit_code == 0, result.output
     assert "watched: node" in result.output

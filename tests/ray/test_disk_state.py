@@ -90,6 +90,7 @@ def test_disk_state_survives_restart_replacement_upgrade_and_recovery(start_grou
 def test_a_damaged_node_is_skipped_by_a_backup_and_then_rebuilt(start_group: Start, tmp_path: Path) -> None:
     kv = start_group(rayraft.DiskKeyValue, "damaged", supervise=True, settings=rayraft.Settings(rebuild_after=0.1))
     kv.put_many(ITEMS)
+    assert_equal_states(kv)  # a follower's snapshot has only the rows that it has applied
     assert not kv.cluster.take_snapshot()
     node = min(set(kv.cluster.nodes) - {kv.cluster.leader()})  # a backup tries this node first
     blob = next((tmp_path / "damaged" / f"node-{node}").glob("snapshots/*.files/*.blob"))

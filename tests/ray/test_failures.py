@@ -85,11 +85,15 @@ def test_paused_leader_is_replaced_and_becomes_a_follower(ledger: rayraft.Handle
         pid = signal_node(ledger, leader, signal.SIGSTOP)
         try:
             marker.wait_for_more(50)
+            _, successor = ledger.cluster.leader_report()
         finally:
             signal_node_back(pid)
         marker.wait_for_more(20)
+    # It knows the successor, or the winner of a later election. If the successor stalls, it may be that winner itself.
     wait_until(
-        lambda: (found := report(ledger, leader)) and found.replica and found.replica.leader not in (0, leader),
+        lambda: (
+            (found := report(ledger, leader)) and (now := found.replica) and now.leader and now.term >= successor.term
+        ),
         what="the old leader to follow",
     )
     marker.assert_exactly_once()

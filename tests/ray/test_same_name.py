@@ -56,7 +56,7 @@ def test_old_handles_do_not_reach_an_unrelated_group(start_group: Start, tmp_pat
         return start_group(rayraft.KeyValue, "reused", nodes=1, shards=shards, data_dir=tmp_path / data)
 
     old = start("old")
-    connected, passed = rayraft.connect("reused", timeout_s=1.0), pickled(old)
+    connected, passed = rayraft.connect("reused").options(timeout_s=1.0), pickled(old)
     passed.put("key", "old")
     old.cluster.shutdown()
     old.cluster.shutdown()
@@ -103,6 +103,7 @@ def test_old_handles_can_call_a_recovered_group_but_not_shut_it_down(start_group
     old = start_group(rayraft.KeyValue, "recovered")
     connected = rayraft.connect("recovered")
     old.put("key", 1)
+    old.cluster.wait_until_equal()  # node 1 need not be in the quorum, and a shutdown does not wait for a stalled node
     old.cluster.shutdown()
     for lost in ("node-2", "node-3"):
         shutil.rmtree(tmp_path / "recovered" / lost)
