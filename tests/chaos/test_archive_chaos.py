@@ -90,6 +90,8 @@ def test_incompatible_archive_chaos_options_are_rejected(arguments: list[str]) -
 @pytest.mark.cluster
 def test_archive_chaos_run_passes_with_a_store_outage_and_a_takeover(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(run, "can_run_s3_server", lambda: False)  # it takes 17 s to start
+    # A write must be acknowledged in the second half of the outage, so that half has to outlast a stall or an election.
+    monkeypatch.setattr(run, "MIN_OUTAGE_SECONDS", 12.0)
     planned = [Round(disaster, 1.0, 0.0, True) for disaster in (Disaster.STORE_OUTAGE, Disaster.TAKEOVER)]
     outcome = run.run_archive_chaos(planned, upload_seconds=60.0)
     assert (outcome.failure, outcome.violations) == ("", [])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import random
 import signal
@@ -63,16 +64,17 @@ def kill_nodes(over: threading.Event, rng: random.Random, killed: list[int]) -> 
         number = rng.choice(shard_numbers_in(list_groups(), NAME))
         try:
             cluster = rayraft.connect(f"{NAME}#{number}").cluster
+            reports = [report for report in cluster.reports(2.0).values() if isinstance(report, NodeReport)]
         except RayraftError:  # it has just ended
             continue
-        reports = [report for report in cluster.reports(2.0).values() if isinstance(report, NodeReport)]
         if len(reports) == 3 and all(report.replica is not None for report in reports):
             report = rng.choice(reports)
-            if rng.random() < 0.25:
-                ray.kill(cluster.actor(report.node_id), no_restart=False)
-            else:
-                os.kill(report.pid, signal.SIGKILL)  # a process of this test's own group, on this machine
-            killed.append(report.pid)
+            with contextlib.suppress(ProcessLookupError):  # a reshard can remove the group after its report
+                if rng.random() < 0.25:
+                    ray.kill(cluster.actor(report.node_id), no_restart=False)
+                else:
+                    os.kill(report.pid, signal.SIGKILL)  # a process of this test's own group, on this machine
+                killed.append(report.pid)
 
 
 def reshard_to(kv: Any, groups: int) -> None:
@@ -94,10 +96,13 @@ def run(data_dir: Path, seconds: float, seed: int) -> None:
         clients = [Client(number, recording, lock) for number in range(CLIENTS)]
         killed: list[int] = []
 
+        def has_enough_calls() -> bool:
+            return sum(client.done for client in clients) > 100 * CLIENTS
+
         def reshard() -> None:
             until, groups = time.monotonic() + seconds, 2
             try:
-                while time.monotonic() < until or len(killed) < 2:
+                while time.monotonic() < until or len(killed) < 2 or not has_enough_calls():
                     groups = rng.choice([number for number in (1, 2, 3, 4) if number != groups])
                     reshard_to(kv, groups)
             finally:
@@ -110,7 +115,7 @@ def run(data_dir: Path, seconds: float, seed: int) -> None:
         )
         found = check(recording.history(), KeyValueEntry())
         assert found.verdict is Verdict.LINEARIZABLE, f"{found}\n{found.explain()}"
-        assert sum(client.done for client in clients) > 100 * CLIENTS
+        assert has_enough_calls()
         assert all(find_nodes(shard_name(NAME, number)) for number in shard_numbers_in(list_groups(), NAME))
     finally:
         kv.cluster.shutdown()

@@ -203,7 +203,7 @@ def test_archive_outage_of_a_sharded_store_is_reported_without_restarting_nodes(
     assert "archiving to" in succeed("events", "parts")
     assert invoke("archive", "flush", "parts", "--timeout", "1").exit_code == 1
     assert processes() == before
-    result = invoke("shutdown", "parts", "--timeout", "3")
+    result = invoke("shutdown", "parts", "--timeout", "10")  # also limits the wait for the nodes, which must not expire
     assert result.exit_code == 1
     assert "'parts#0' has shut down, but its archive may be incomplete" in result.stderr
     assert "The same applies to 'parts#1'" in result.stderr

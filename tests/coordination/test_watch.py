@@ -59,9 +59,9 @@ def test_watch_can_report_the_last_value_of_a_deleted_key_on_request(store: Solo
     position = watch.next(WAIT_TIMEOUT).position
     assert seen(plain, 1) == [("put", "kept", 1)]
     kv.put_many({"a": {"an": ["object"]}, "b": None})
-    kv.put("a", {"a": "newer one"}, ttl=1)
+    kv.put("a", {"a": "newer one"}, ttl=30)
     kv.delete("b")
-    store.pass_time(2)
+    store.pass_time(31)
     kv.put("kept", 2)  # brings the new time
     ends = [("delete", "b", None), ("delete", "a", {"a": "newer one"})]
     assert [change for change in seen(watch, 6) if change[0] == "delete"] == ends

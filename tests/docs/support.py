@@ -52,9 +52,14 @@ def labelled_cluster(*, dashboard: bool, workers: bool = True) -> Iterator[str]:
     from ray.cluster_utils import Cluster
 
     cluster = Cluster()
-    try:
+
+    def add_head() -> None:
+        # Each attempt needs new ports, because the GCS of one that timed out keeps running.
         ports = {name: free_port() for name in ("gcs_server_port", "dashboard_port", "dashboard_agent_listen_port")}
-        retry_startup(partial(cluster.add_node, num_cpus=2, include_dashboard=dashboard, **ports))
+        cluster.add_node(num_cpus=2, include_dashboard=dashboard, **ports)
+
+    try:
+        retry_startup(add_head)
         for index, group in enumerate(node_worker_groups(documents("RayCluster")[0]) if workers else ()):
             labels = {**group["labels"], MACHINE_LABEL: f"m{index}"}  # they share one address here
             retry_startup(partial(cluster.add_node, num_cpus=0, labels=labels, dashboard_agent_listen_port=free_port()))

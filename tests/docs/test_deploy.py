@@ -143,11 +143,13 @@ def test_example_programs_run_under_ray_serve_ray_jobs_and_tune(tmp_path: Path) 
 
 def resume_pipeline(ray_tmpdir: str, home: Path) -> None:
     use_own_environment(ray_tmpdir, home)
-    (home / "pipeline.py").write_text(FILES["pipeline.py"])
+    # Step 50 blocks while stdin is open, so the first job cannot finish before a late kill.
+    program = FILES["pipeline.py"].replace("flush=True)", "flush=True); part == 50 and sys.stdin.read()")
+    (home / "pipeline.py").write_text(program)
     command = ["python", "pipeline.py", str(home / "data"), str(home / "archive")]
     with (
         labelled_cluster(dashboard=False),
-        subprocess.Popen(command, cwd=home, text=True, stdout=subprocess.PIPE) as job,
+        subprocess.Popen(command, cwd=home, text=True, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as job,
     ):
         assert job.stdout is not None
         assert "processing 10\n" in job.stdout
@@ -155,7 +157,7 @@ def resume_pipeline(ray_tmpdir: str, home: Path) -> None:
         first = ["processing 10", *(line for line in job.stdout.read().splitlines() if line.startswith("processing"))]
     shutil.rmtree(home / "data")
     with labelled_cluster(dashboard=False):
-        output = subprocess.check_output(command, cwd=home, text=True)
+        output = subprocess.check_output(command, cwd=home, text=True, stdin=subprocess.DEVNULL)
     assert f"total {sum(part * part for part in range(100))}" in output
     second = [line for line in output.splitlines() if line.startswith("processing")]
     assert second[-1] == "processing 99"

@@ -116,7 +116,7 @@ def checked_layout(name: str) -> tuple[list[int], int]:
     with rayraft.connect(name) as kv:
         assert dict(rayraft.iterate(kv)) == DATA
         kv.put("key-0", 0)
-        status: Any = kv.cluster.status()
+        status: Any = kv.cluster.status(60)  # a node that replies late has no report
         shards = status.values() if isinstance(kv, ShardedHandle) else [status]
     homes = [[report.home for report in reports.values()] for reports in shards]
     assert all(len(set(shard)) == len(shard) for shard in homes), f"nodes of one shard share a machine: {homes}"

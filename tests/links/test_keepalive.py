@@ -11,7 +11,7 @@ import pytest
 from rayraft.links.handshake import DEAD_CONNECTION_SECONDS, configure_socket
 from tests.links.support import in_own_network
 
-# Drops everything until the rule has counted a probe. A link that is still open afterwards sends further probes.
+# The kernel drops exactly the first probe, however late this script runs. The second rule counts the later probes.
 OUTAGE = """
 import select, socket, subprocess
 from rayraft.links.handshake import configure_socket
@@ -20,7 +20,7 @@ def run(command):
     return subprocess.check_output(command.split(), text=True)
 
 def probes():
-    return int(run("iptables -w -nvxL INPUT 1").split()[0])
+    return int(run("iptables -w -nvxL INPUT 2").split()[0])
 
 def stays_open_until(count):
     while probes() < count:
@@ -32,14 +32,13 @@ run("ip link set lo up")
 server = socket.create_server(("127.0.0.1", 0))
 client = socket.create_connection(server.getsockname())
 accepted, _ = server.accept()
+to_server = f"-p tcp --dport {server.getsockname()[1]}"
+run(f"iptables -w -A INPUT {to_server} -m limit --limit 1/hour --limit-burst 1 -j DROP")
+run(f"iptables -w -A INPUT {to_server} -j ACCEPT")
 configure_socket(client)
-rule = f"iptables -w -R INPUT 1 -p tcp --dport {server.getsockname()[1]} -j "
-run("iptables -w -A INPUT -j ACCEPT")
-run(rule + "DROP")
-assert stays_open_until(1)
-run(rule + "ACCEPT")
 assert stays_open_until(3), "one lost probe has closed the link"
-run(rule + "DROP")
+assert run("iptables -w -nvxL INPUT 1").split()[0] == "1", "no probe was dropped"
+run(f"iptables -w -R INPUT 2 {to_server} -j DROP")
 assert not stays_open_until(10), "the link outlives its peer"
 """
 
