@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import enum
+import itertools
+import logging
 import pickle
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -77,6 +79,7 @@ from rayraft.versions import stored_with
 if TYPE_CHECKING:
     from rayraft.ray.typed import ClassOf
 
+log = logging.getLogger("rayraft")
 SHUTDOWN_CATCH_UP_SECONDS = 5.0  # time for lagging nodes to catch up before shutdown
 SHUTDOWN_SNAPSHOT_SECONDS = 10.0
 NODE_STOP_TIMEOUT_SECONDS = 10.0  # time allowed for a node to close its disk
@@ -449,8 +452,13 @@ class Cluster(GroupActors):
         """Return the reason if the archive could not be completed."""
         try:
             with deadline(timeout_s):
-                if archive.archive_status(self) is not None:
+                if has_archive := self._has_archive():
                     archive.release_archive(self)
+                elif has_archive is None:
+                    log.warning(
+                        f"no node of {self._name!r} is running or responding, so nothing is uploaded before it shuts "
+                        "down. If it has an archive, keep its disks, and start it again to upload the rest"
+                    )
         except (ArchiveFenced, BadConfiguration, WrongVersion):  # this group cannot extend the archive
             pass
         except RayraftError as error:
@@ -465,7 +473,7 @@ class Cluster(GroupActors):
         close_shared_clients(self._name, self._cluster_id)
         stop_supervisor(self._name, self._binding)  # first, or it would restart the nodes
         failure = self._stop_nodes(timeout_s, release=release)
-        for _ in poll(timeout_s):
+        for _ in itertools.chain([None], poll(timeout_s)):  # however slow the first round is, a second one checks it
             try:
                 remaining = _kill_actors(self._name, self._binding)  # also those that another client has just started
             except WrongGroup:  # it could start only because this group is gone

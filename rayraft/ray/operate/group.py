@@ -52,6 +52,7 @@ class GroupActors:
         Without ``binding``, this stands for the group that has the name now.
         """
         self._name, self._binding = name, binding or Binding(name)
+        self._had_archive = False  # according to the last serving leader that reported
         self._handles = self._find_nodes() if handles is None else dict(handles)
         self._binding.accept(self._handles.values())
 
@@ -113,7 +114,19 @@ class GroupActors:
         for report in received_reports(answers).values():
             if report.replica is not None:  # a node that is not running must remain restartable
                 check_version(self._name, report.protocol, report.oldest_protocol, report.host)
+        if (leader := serving_leader(answers)) is not None:
+            self._had_archive = leader.archive is not None
         return answers
+
+    def _has_archive(self) -> bool | None:
+        """Return whether the group has an archive, or None if no node can tell.
+
+        Without a leader, the nodes may not have replayed the entry that attached the archive, so earlier reports count.
+        """
+        replicas = running_replicas(reports := self.quick_reports())
+        if serving_leader(reports) is not None or self._had_archive:
+            return self._had_archive
+        return any(status.archive is not None for status in replicas.values()) if replicas else None
 
     @normalize_arguments
     def status(self, timeout_s: Duration = 5.0, *, timeout: Duration = 5.0) -> dict[NodeId, NodeReport | Exception]:
@@ -264,7 +277,7 @@ class GroupActors:
         """Wait until every reachable node has replicated the leader's current log, or until the timeout."""
         goal = 0
         for _ in poll(timeout_s):
-            reports = self.quick_reports()
+            reports = self._call_nodes("report", timeout_s)  # not only the prompt ones: slow nodes are those that lag
             newest = newest_leader(reports)
             goal = goal or (newest.last_index if newest else 0)
             if all(status.last_index >= goal for status in running_replicas(reports).values()):

@@ -16,7 +16,9 @@ from rayraft.archive.records import RecordKind, record_name
 from rayraft.raft.types import Configuration
 from rayraft.ray.cluster import Origin
 from rayraft.ray.names import list_groups
+from rayraft.ray.operate import group
 from rayraft.ray.spec import NodeReport, NodeState
+from rayraft.ray.startup import archive_hooks
 from rayraft.ray.startup.archive_hooks import _warn_about_followers
 from rayraft.storage.identity import new_cluster_id
 from tests.ray.startup.support import Jobs, Start, archive, chain_of, start
@@ -114,6 +116,23 @@ def test_start_on_an_outdated_copy_of_the_disks_restores_newer_data_from_the_arc
     assert jobs.cluster.found.origin is Origin.RESTORED
     assert jobs.finished() == [0, "a", "b"]
     assert list((tmp_path / "copy").glob("stale-*/node-1/identity"))
+
+
+def test_shutdown_reports_a_possibly_incomplete_archive_when_no_node_responds(
+    start: Start, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    jobs = start()
+    jobs.finish("a")
+    with monkeypatch.context() as patch:
+        patch.setattr(group, "call_all", lambda nodes, *_: dict.fromkeys(nodes, TimeoutError("no response")))
+        patch.setattr(archive_hooks, "EXIT_FLUSH_SECONDS", 0.0)
+        archive_hooks._flush_at_exit("jobs")
+        assert "may have commands that exist only on its disks" in caplog.text
+        assert rayraft.Cluster("jobs")._release_archive(0.0) is None
+        assert "If it has an archive, keep its disks" in caplog.text
+        with pytest.raises(rayraft.ArchiveUnavailable, match=r"has shut down, but .*has no leader"):
+            jobs.cluster.shutdown(timeout_s=5)
+    assert start().finished() == [0, "a"]
 
 
 def test_writes_accepted_during_an_archive_outage_are_archived_after_it_ends(
