@@ -77,7 +77,7 @@ def _time_cancellation(coord: Handle, count: int) -> tuple[float, int]:
     def term() -> int:
         return max(report.replica.term for report in node_reports(coord) if report.replica is not None)
 
-    leader = next(each for each in node_reports(coord) if each.replica and each.replica.leader == each.node_id)
+    leader, _ = coord.cluster.leader_report()
     first_term, began = term(), call_on_node_host(leader, process_cpu_seconds, leader.pid)
     parent.cancel()
     while parent.status()["cleaning_up"]:
