@@ -167,7 +167,9 @@ def check_a_busy_node_is_waited_for_only_until_it_has_what_was_asked_for(
     monkeypatch.setattr(actors, "gather", lambda asked, timeout_s: {node: answer() for node, answer in asked.items()})
     monkeypatch.setattr(group, "call_all", ask)
     monkeypatch.setattr(group, "check_version", lambda *_: None)
-    monkeypatch.setattr(group, "serving_leader", lambda reports: SimpleNamespace(leader=1, disk_state_bytes=0))
+    monkeypatch.setattr(
+        group, "serving_leader", lambda reports: SimpleNamespace(leader=1, disk_state_bytes=0, archive=None)
+    )
     monkeypatch.setattr(deadlines, "POLL_SECONDS", 0.0)
     monkeypatch.setattr(group, "STATE_COMPARISON_TIMEOUT_SECONDS", 0.0)
     monkeypatch.setattr(group, "time", SimpleNamespace(monotonic=float))  # or the comparison gets the time of the save
@@ -226,7 +228,9 @@ def test_take_snapshot_reports_each_failed_node_with_its_reason(monkeypatch: pyt
     monkeypatch.setattr(actors, "gather", lambda answers, timeout_s: answers)
     monkeypatch.setattr(group, "call_all", ask)
     monkeypatch.setattr(group, "check_version", lambda *_: None)
-    monkeypatch.setattr(group, "serving_leader", lambda reports: SimpleNamespace(leader=1, disk_state_bytes=0))
+    monkeypatch.setattr(
+        group, "serving_leader", lambda reports: SimpleNamespace(leader=1, disk_state_bytes=0, archive=None)
+    )
     monkeypatch.setattr(deadlines, "POLL_SECONDS", 0.0)
     monkeypatch.setattr(group, "STATE_COMPARISON_TIMEOUT_SECONDS", 0.0)
     failed = found.take_snapshot(timeout_s=0.01)
