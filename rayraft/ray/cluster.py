@@ -200,7 +200,10 @@ class Cluster(GroupActors):
         archive.flush_archive(self)
 
     def archive_status(self) -> ArchiveStatus | None:
-        """Return the archive's URL, lag and errors as the leader sees them, or None if the group has no archive."""
+        """Return the archive's URL, lag and errors as the leader sees them, or None if the group has no archive.
+
+        Raises NoQuorum if no node responds within 30 seconds.
+        """
         return archive.archive_status(self)
 
     # --- membership and leadership ------------------------------------------------------------------------------------

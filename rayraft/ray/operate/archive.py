@@ -23,7 +23,7 @@ from rayraft.machine.archived_calls import ArchivedCall, envelop
 from rayraft.machine.calls import decode_node_error
 from rayraft.machine.requests import Status, encode_queries, pack_calls
 from rayraft.ray.names import SHARD_DIRECTORY_PREFIX, is_shard
-from rayraft.ray.operate.actors import error_message, result_of
+from rayraft.ray.operate.actors import error_message, errors_by_node, format_node_reasons, result_of
 from rayraft.ray.operate.deadlines import poll, seconds_left
 from rayraft.ray.operate.group import GroupActors, serving_leader
 from rayraft.ray.reports import received_reports, running_replicas
@@ -35,6 +35,7 @@ from rayraft.storage.identity import Identity, cluster_creation_time
 log = logging.getLogger("rayraft")
 CALL_TIMEOUT_SECONDS = 15.0  # then the leader is looked up again
 RETRY_SECONDS = 0.2
+STATUS_TIMEOUT_SECONDS = 30.0
 
 
 def open_chain(url: str, patience: float = DEFAULT_PATIENCE_SECONDS) -> Chain:
@@ -48,8 +49,15 @@ def check_new_archive(url: str, group: str) -> None:
 
 
 def archive_status(group: GroupActors) -> ArchiveStatus | None:
-    """Return the leader's view of the archive, or without a leader the most advanced node's. None means no archive."""
-    reports = group.quick_reports()
+    """Return the leader's view of the archive, or without a leader the most advanced node's. None means no archive.
+
+    Raises NoQuorum if no node responds.
+    """
+    for _ in poll(STATUS_TIMEOUT_SECONDS):
+        if received_reports(reports := group.quick_reports()):
+            break
+    else:
+        raise NoQuorum(f"no node of {group.name!r} responds: {format_node_reasons(errors_by_node(reports))}")
     status = serving_leader(reports) or max(running_replicas(reports).values(), key=lambda s: s.applied, default=None)
     return None if status is None else status.archive
 

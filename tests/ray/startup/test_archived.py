@@ -17,6 +17,7 @@ from rayraft.raft.types import Configuration
 from rayraft.ray.cluster import Origin
 from rayraft.ray.names import list_groups
 from rayraft.ray.operate import group
+from rayraft.ray.operate.deadlines import deadline
 from rayraft.ray.spec import NodeReport, NodeState
 from rayraft.ray.startup import archive_hooks
 from rayraft.ray.startup.archive_hooks import _warn_about_followers
@@ -118,13 +119,15 @@ def test_start_on_an_outdated_copy_of_the_disks_restores_newer_data_from_the_arc
     assert list((tmp_path / "copy").glob("stale-*/node-1/identity"))
 
 
-def test_shutdown_reports_a_possibly_incomplete_archive_when_no_node_responds(
+def test_unresponsive_nodes_are_not_mistaken_for_a_group_without_an_archive(
     start: Start, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     jobs = start()
     jobs.finish("a")
     with monkeypatch.context() as patch:
         patch.setattr(group, "call_all", lambda nodes, *_: dict.fromkeys(nodes, TimeoutError("no response")))
+        with pytest.raises(rayraft.NoQuorum, match="no node of 'jobs' responds"), deadline(0.0):
+            jobs.cluster.archive_status()
         patch.setattr(archive_hooks, "EXIT_FLUSH_SECONDS", 0.0)
         archive_hooks._flush_at_exit("jobs")
         assert "may have commands that exist only on its disks" in caplog.text
