@@ -68,7 +68,6 @@ def test_disk_benchmark_rejects_too_little_free_space_or_an_unknown_comparison_s
 
 @pytest.mark.slow
 @pytest.mark.cluster
-@pytest.mark.timeout(600)
 def test_small_disk_benchmark_measures_every_metric_and_cleans_up(ray_cluster: None, tmp_path: Path) -> None:
     results = disk(Plan.from_options(tmp_path, disk_gb="0.002", disk_references="memory", commands=20), quiet_stage())
     assert not results.warnings

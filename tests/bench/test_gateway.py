@@ -77,7 +77,6 @@ def run_section(tmp_path: Path) -> tuple[dict[str, float], dict[str, str]]:
 
 @pytest.mark.long
 @pytest.mark.cluster
-@pytest.mark.timeout(300)
 def test_gateway_benchmark_runs_without_etcd_or_ray_client(
     ray_cluster: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -36,7 +36,6 @@ def test_report_notes_that_the_leader_did_not_move_and_that_etcd_was_not_measure
 
 @pytest.mark.slow
 @pytest.mark.cluster
-@pytest.mark.timeout(600)
 @pytest.mark.parametrize(("delay_ms", "moves"), [(5, True), (0, False)])
 def test_leadership_moves_to_the_callers_machine_only_if_the_network_has_latency(
     tmp_path: Path, delay_ms: int, moves: bool

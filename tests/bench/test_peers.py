@@ -36,7 +36,6 @@ def client() -> Path:
 
 
 @pytest.mark.slow  # the client may have to be built
-@pytest.mark.timeout(900)
 def test_etcd_load_rejects_a_transaction_with_more_puts_than_keys(
     client: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -62,7 +62,6 @@ def test_benchmark_sections_with_the_same_setup_share_a_raft_group(ray_cluster: 
 
 @pytest.mark.cluster
 @pytest.mark.slow
-@pytest.mark.timeout(900)
 @pytest.mark.parametrize("topic", SECTIONS_BY_TOPIC)
 def test_every_benchmark_section_runs_at_tiny_sizes(
     ray_cluster: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, topic: str

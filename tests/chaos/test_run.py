@@ -44,7 +44,6 @@ def test_faults_unavailable_on_this_host_are_omitted_from_the_schedule(monkeypat
 
 @pytest.mark.slow
 @pytest.mark.cluster
-@pytest.mark.timeout(900)
 def test_sharded_object_loses_nothing_during_resharding_and_kills() -> None:
     need_machines()
     kinds = (
@@ -63,7 +62,6 @@ def test_sharded_object_loses_nothing_during_resharding_and_kills() -> None:
 
 @pytest.mark.slow
 @pytest.mark.cluster
-@pytest.mark.timeout(900)
 @pytest.mark.parametrize(
     "kind",
     [FaultKind.MACHINE_REPLACED, FaultKind.ALL_MACHINES_REPLACED, FaultKind.MACHINE_WITHOUT_RAYRAFT],
@@ -80,7 +78,6 @@ def test_group_recovers_when_its_machines_are_replaced(kind: FaultKind) -> None:
 
 @pytest.mark.slow
 @pytest.mark.cluster
-@pytest.mark.timeout(900)
 def test_short_chaos_run_with_leader_and_follower_faults_passes() -> None:
     need_machines()
     kinds = (

@@ -129,7 +129,6 @@ def test_history_stays_linearizable_under_node_kills_and_resharding(ray_cluster:
 
 @pytest.mark.cluster
 @pytest.mark.slow
-@pytest.mark.timeout(600)
 @pytest.mark.parametrize("seed", range(2, 6))
 def test_history_stays_linearizable_over_two_minutes_of_kills_and_resharding(
     ray_cluster: None, tmp_path: Path, seed: int

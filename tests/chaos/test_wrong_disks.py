@@ -99,7 +99,6 @@ class EveryVariant(ChaosPlan):
 
 @pytest.mark.slow
 @pytest.mark.cluster
-@pytest.mark.timeout(900)
 @pytest.mark.parametrize("kind", WRONG_DISKS, ids=lambda kind: kind.name.lower())
 def test_node_rejects_a_foreign_rolled_back_or_cloned_disk_and_no_write_is_lost(kind: FaultKind) -> None:
     need_machines()

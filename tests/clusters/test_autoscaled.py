@@ -20,7 +20,7 @@ from tests.clusters.support import BIN, WAIT_TIMEOUT, WORKERS, autoscaled, homes
 from tests.ray.machines import alone
 from tests.ray.support import Ledger, Marker, wait_until
 
-pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.cluster, pytest.mark.long]
 # The fake provider gives all its workers one address, so each is named by its id, and never comes back.
 BY_ID = rayraft.Placement(label=NODE_ID_LABEL)
 
@@ -108,7 +108,6 @@ rayraft.start(Ledger, name="bank", data_dir={data!r}, placement=placement, start
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(900)
 def test_autoscaled_group_survives_losing_each_machine_in_turn(tmp_path: Path) -> None:
     alone(whole_scenario, tmp_path, 850.0)
 

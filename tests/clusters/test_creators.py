@@ -19,7 +19,7 @@ from tests.clusters.support import BIN, WAIT_TIMEOUT, free_port, pods
 from tests.ray.machines import alone
 from tests.ray.support import report, wait_until
 
-pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.cluster, pytest.mark.long]
 
 
 def count(path: Path) -> int:

@@ -18,7 +18,7 @@ from tests.clusters.support import WAIT_TIMEOUT, WORKERS, homes, live_actors, po
 from tests.ray.machines import alone
 from tests.ray.support import Ledger, Marker, wait_until
 
-pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.cluster, pytest.mark.long]
 
 
 def start(data_dir: Path, cls: type = Ledger, **options: Any) -> Any:

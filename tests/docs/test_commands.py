@@ -85,7 +85,6 @@ def scaled_down(line: str) -> list[str]:
 
 @pytest.mark.slow
 @pytest.mark.cluster
-@pytest.mark.timeout(900)
 @pytest.mark.parametrize("line", [line for line in LONG if not any(word in line for word in ALONE)], ids=str)
 def test_long_running_documented_command_succeeds_when_scaled_down(
     line: str, tmp_path: Path, request: pytest.FixtureRequest

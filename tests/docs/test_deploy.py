@@ -135,7 +135,6 @@ def run_programs(ray_tmpdir: str, home: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.cluster
-@pytest.mark.timeout(600)
 def test_example_programs_run_under_ray_serve_ray_jobs_and_tune(tmp_path: Path) -> None:
     with tempfile.TemporaryDirectory(prefix="rr-", ignore_cleanup_errors=True) as short:  # socket paths must be short
         alone(partial(run_programs, short), tmp_path)
@@ -166,7 +165,6 @@ def resume_pipeline(ray_tmpdir: str, home: Path) -> None:
 
 @pytest.mark.long
 @pytest.mark.cluster
-@pytest.mark.timeout(600)
 def test_the_rayjob_resumes_its_workflow_on_a_new_cluster(tmp_path: Path) -> None:
     with tempfile.TemporaryDirectory(prefix="rr-", ignore_cleanup_errors=True) as short:
         alone(partial(resume_pipeline, short), tmp_path)

@@ -227,7 +227,6 @@ def upgrade_under_load(ray_tmpdir: str, home: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.cluster
-@pytest.mark.timeout(900)
 def test_the_rayservice_upgrades_without_a_failed_lost_or_repeated_request(tmp_path: Path) -> None:
     with tempfile.TemporaryDirectory(prefix="rr-", ignore_cleanup_errors=True) as short:
-        alone(partial(upgrade_under_load, short), tmp_path, timeout_s=800)
+        alone(partial(upgrade_under_load, short), tmp_path)

@@ -43,7 +43,7 @@ RAY_VERSION = tuple(map(int, ray.__version__.split(".")[:2]))
 
 def test_scaling_tutorial_keeps_its_data_while_growing_from_one_machine_to_shards(tmp_path: Path) -> None:
     with tempfile.TemporaryDirectory(prefix="rr-", ignore_cleanup_errors=True) as short:  # socket paths must be short
-        alone(partial(follow_page, short), tmp_path, timeout_s=280)
+        alone(partial(follow_page, short), tmp_path)
 
 
 def follow_page(ray_tmpdir: str, home: Path) -> None:

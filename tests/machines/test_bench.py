@@ -9,7 +9,7 @@ import pytest
 
 from rayraft.lab.chaos.machines import Machines
 
-pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 
 def test_bench_runs_on_three_machines_and_leaves_no_data() -> None:

@@ -9,7 +9,7 @@ import pytest
 from rayraft.lab.chaos.group import Group
 from tests.machines.support import assert_nothing_lost, group_on
 
-pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 
 @pytest.fixture(scope="module")

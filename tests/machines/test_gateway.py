@@ -17,7 +17,7 @@ from tests.machines.gateway_agents import SHORT_TIMEOUT, Network, Operator, Work
 from tests.machines.gateway_site import BALANCER, CLUSTER, GATEWAY_PORTS, LAPTOP, PUBLIC_PORT, WAIT_SECONDS, Agent, Site
 from tests.machines.other_python import client_python
 
-pytestmark = [pytest.mark.long, pytest.mark.cluster, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.long, pytest.mark.cluster]
 CALLS_BETWEEN_FAULTS = 20  # by each thread
 
 

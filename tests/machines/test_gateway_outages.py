@@ -12,7 +12,7 @@ from tests.machines.gateway_agents import LONG_TIMEOUT, Holder, Operator, Sessio
 from tests.machines.gateway_site import BALANCER, CLUSTER, LAPTOP, WAIT_SECONDS, Agent, Site
 from tests.machines.short_silence import ShortSilence
 
-pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 GROUPS = {
     "kv": (rayraft.KeyValue, {}),
     "coord": (rayraft.Coordinator, {"nodes": 1}),

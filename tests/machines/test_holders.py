@@ -10,7 +10,7 @@ import pytest
 from rayraft.lab.chaos.machines import Machines, RayOptions, wait_for
 from tests.machines.support import STEADY
 
-pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 LONGEST = 200.0  # seconds until the lock of a machine that is cut off is free, on a computer that has much to do
 
 

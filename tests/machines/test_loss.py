@@ -12,7 +12,7 @@ from rayraft.lab.chaos.group import Group
 from rayraft.lab.chaos.machines import paused
 from tests.machines.support import QUICK, assert_equal_states, assert_nothing_lost, group_on
 
-pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 
 @pytest.fixture(scope="module")

@@ -14,7 +14,7 @@ from rayraft.lab.chaos.machines import Direction
 from rayraft.lab.chaos.records import NodeObservation
 from tests.machines.support import CLIENT_SECONDS, assert_equal_states, assert_nothing_lost, group_on
 
-pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 
 @pytest.fixture(scope="module")

@@ -16,7 +16,6 @@ from tests.disks.support import small_disk
 
 @pytest.mark.slow
 @pytest.mark.cluster
-@pytest.mark.timeout(900)
 def test_dashboard_has_data_and_alerts_track_failures_on_a_real_cluster(tmp_path: Path) -> None:
     if importlib.util.find_spec("aiohttp") is None:
         pytest.skip("needs Ray's own metrics: pip install 'ray[default]'")

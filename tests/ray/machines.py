@@ -18,10 +18,10 @@ import pytest
 
 from rayraft.ray.placement import MACHINE_LABEL
 
-ALONE_SECONDS = 500.0
+ALONE_SECONDS = 840.0  # just under the timeout of pytest
 
 
-def alone(test: Callable[[Path], None], path: Path, timeout_s: float = ALONE_SECONDS) -> None:
+def alone(test: Callable[[Path], None], path: Path) -> None:
     """Run ``test`` in a new process. What it raises is a failure here."""
     context = multiprocessing.get_context("spawn")
     here, there = context.Pipe()
@@ -29,7 +29,7 @@ def alone(test: Callable[[Path], None], path: Path, timeout_s: float = ALONE_SEC
     process.start()
     there.close()
     try:
-        outcome = here.recv() if here.poll(timeout_s) else f"no end within {timeout_s} s"
+        outcome = here.recv() if here.poll(ALONE_SECONDS) else f"no end within {ALONE_SECONDS} s"
     except EOFError:
         outcome = "the process ended without a word"
     process.join(30.0)

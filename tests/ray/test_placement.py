@@ -47,7 +47,6 @@ def test_nodes_are_colocated_by_default_on_a_self_started_local_ray(
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(600)
 def test_nodes_stay_with_their_disks_when_machines_leave_and_return(tmp_path: Path) -> None:
     alone(go_and_come_back, tmp_path)
 

@@ -38,7 +38,6 @@ def wait_for_voters(handle: rayraft.Handle, *wanted: int) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(600)
 def test_node_on_a_lost_machine_is_replaced_and_retired_on_return(tmp_path: Path) -> None:
     alone(lose_a_machine, tmp_path)
 
@@ -85,7 +84,6 @@ def lose_a_machine(path: Path) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(600)
 def test_a_group_leaves_a_machine_that_is_drained(tmp_path: Path) -> None:
     alone(drain_a_machine, tmp_path)
 

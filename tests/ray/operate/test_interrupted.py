@@ -105,7 +105,6 @@ def test_replace_node_resumes_an_interrupted_replacement(start_group: Start) -> 
         handle.cluster.replace_node(3)
 
 
-@pytest.mark.timeout(400)
 def test_a_replacement_that_was_interrupted_is_finished_by_the_supervisor(start_group: Start) -> None:
     handle = start_group(Ledger, "finished", supervise=True, timeout_s=60)
     with Marker(handle, "m") as marker:

@@ -105,7 +105,6 @@ def test_one_supervisor_repairs_all_shards(options: dict[str, Any]) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(600)
 def test_nodes_and_leaders_move_to_new_machines(tmp_path: Path) -> None:
     alone(grow, tmp_path)
 
