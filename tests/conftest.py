@@ -56,6 +56,8 @@ def pytest_configure(config: pytest.Config) -> None:
     config.add_cleanup(home.cleanup)
     os.environ.update(offline_environment(Path(home.name)))
     os.environ["RAY_worker_niceness"] = "5"  # noqa: SIM112  # at Ray's 15, the tests that run alongside starve a worker
+    # By default, Ray Serve kills a proxy that a busy machine does not start within about 15 s.
+    os.environ.update(RAY_SERVE_PROXY_READY_CHECK_TIMEOUT_S="120", RAY_SERVE_PROXY_HEALTH_CHECK_TIMEOUT_S="120")
 
 
 def pytest_collection_finish() -> None:

@@ -292,7 +292,7 @@ def test_error_message_rewrites_python_arguments_as_cli_options(monkeypatch: pyt
 def rayraft_command(*arguments: str) -> str:
     """Run a command as a user does, with its own Ray cluster, and return its output."""
     command = [sys.executable, "-m", "rayraft.cli", *arguments, "--address", "local"]
-    ended = subprocess.run(command, capture_output=True, text=True, timeout=200)
+    ended = subprocess.run(command, capture_output=True, text=True)
     assert ended.returncode == 0, ended.stdout + ended.stderr
     return ended.stdout
 

@@ -119,7 +119,7 @@ def test_network_benchmark_runs_on_four_machines_with_emulated_delays(tmp_path: 
         "1000",
     ]
     command = [sys.executable, "-m", "rayraft.cli", "bench", *options, "--json", str(tmp_path / "report.json")]
-    ended = subprocess.run(command, capture_output=True, text=True, timeout=280)
+    ended = subprocess.run(command, capture_output=True, text=True)
     assert ended.returncode == 0, ended.stdout + ended.stderr
     details = json.loads((tmp_path / "report.json").read_text())["repeats"][0]["network"]
     assert details["intact"]

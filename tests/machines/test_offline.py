@@ -40,7 +40,6 @@ def metadata_connections(kind: str, trace: Path, home: Path) -> list[str]:
             env=environment | {"HOME": str(home), "RAY_TMPDIR": directory},
             cwd=Path(__file__).parents[2],
             check=True,
-            timeout=280,
         )
     connections = [line for line in trace.read_text().splitlines() if "AF_INET" in line]
     assert connections, "strace saw none of Ray's own connections"

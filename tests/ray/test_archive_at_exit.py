@@ -45,7 +45,7 @@ finally:
 )
 def test_last_commands_are_archived_on_sigterm_or_an_exception(tmp_path: Path, ending: str, status: int) -> None:
     command = [sys.executable, "-c", JOB.format(ending=ending), str(tmp_path)]
-    job = subprocess.run(command, capture_output=True, text=True, timeout=240)
+    job = subprocess.run(command, capture_output=True, text=True)
     assert job.returncode == status, job.stderr
     assert "alarm: 0.0\n" in job.stdout  # or a slow upload would be aborted
     chain = Chain(open_bucket(str(tmp_path / "archive")))

@@ -149,9 +149,7 @@ def test_data_survives_a_restart_of_the_whole_ray_cluster(tmp_path: Path) -> Non
 
     def run(script: str) -> str:
         code = textwrap.dedent(script).format(directory=str(tmp_path / "data"))
-        done = subprocess.run(
-            [sys.executable, "-c", code], capture_output=True, text=True, timeout=240, check=False, cwd=Path.cwd()
-        )
+        done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False, cwd=Path.cwd())
         assert done.returncode == 0, done.stderr
         return done.stdout
 

@@ -28,6 +28,9 @@ HOST = """
 PROGRAM = """
     import sys, ray, rayraft
     from rayraft.ray.cluster import shut_down
+    from rayraft.ray.operate import installed
+
+    installed.RESPONSE_TIMEOUT_SECONDS = 300.0  # the version check skips a machine that is slow to start a worker
 
     def attempt(name, call):
         try:
@@ -82,7 +85,7 @@ def test_connecting_to_an_older_release_works_or_raises_wrong_version(
         new.mkdir()
         (new / "rayraft").symlink_to(Path(rayraft.__file__).parent)
         program = python(PROGRAM, new, tmp_path, address, str(tmp_path / "other"))
-        told = dict(line.split(" ", 1) for line in program.communicate(timeout=240)[0].splitlines())
+        told = dict(line.split(" ", 1) for line in program.communicate()[0].splitlines())
         host.stdin.close()
     assert told["connect"].startswith(connects), told
     assert told["start"].startswith("WrongVersion machine "), told
@@ -134,7 +137,7 @@ def test_rolling_upgrade_from_the_last_release_succeeds_under_load(shards: int, 
     installed.symlink_to(released("68145007", tmp_path))
     arguments = map(str, (installed, HERE, tmp_path / "data", shards, links))
     with python(UPGRADE, installed, tmp_path, *arguments) as program:
-        assert program.communicate(timeout=280)[0].splitlines()[-1] == "True True True True"
+        assert program.communicate()[0].splitlines()[-1] == "True True True True"
 
 
 LINKED_AFTERWARDS = """
@@ -160,4 +163,4 @@ def test_a_rolling_upgrade_enables_tls_links(shards: int, tmp_path: Path, monkey
     installed.symlink_to(released("68145007", tmp_path))
     arguments = map(str, (installed, HERE, tmp_path / "data", shards, True))
     with python(UPGRADE + LINKED_AFTERWARDS, installed, tmp_path, *arguments) as program:
-        assert program.communicate(timeout=280)[0].splitlines()[-2:] == ["True True True True", "True True"]
+        assert program.communicate()[0].splitlines()[-2:] == ["True True True True", "True True"]

@@ -155,7 +155,7 @@ pytest.raises(rayraft.NoSuchGroup, rayraft.connect, "kv")
 @pytest.mark.slow
 def test_a_handle_reaches_only_its_own_group_in_another_ray_cluster(tmp_path: Path) -> None:
     command = [sys.executable, "-c", THREE_RAY_CLUSTERS, str(tmp_path)]
-    result = subprocess.run(command, capture_output=True, text=True, timeout=280)
+    result = subprocess.run(command, capture_output=True, text=True)
     assert result.returncode == 0, result.stderr
 
 

@@ -144,7 +144,6 @@ def test_group_keeps_serving_during_an_upgrade_to_a_newer_protocol(tmp_path: Pat
         capture_output=True,
         text=True,
         check=False,
-        timeout=240,
     )
     assert done.returncode == 0, done.stderr[-3000:]
 

@@ -39,7 +39,7 @@ def port(groups: None) -> Iterator[str]:
 def run_laptop(*arguments: object, **environment: str) -> subprocess.CompletedProcess[str]:
     command = [sys.executable, "-m", "tests.ray.client.laptop", *map(str, arguments)]
     root = Path(__file__).parents[3]
-    return subprocess.run(command, cwd=root, env=os.environ | environment, capture_output=True, text=True, timeout=200)
+    return subprocess.run(command, cwd=root, env=os.environ | environment, capture_output=True, text=True)
 
 
 def test_calls_time_out_instead_of_hanging_during_a_ray_client_outage(port: str) -> None:

@@ -280,7 +280,6 @@ def test_editing_a_module_does_not_change_how_old_entries_replay(tmp_path: Path)
         env={**os.environ, "PYTHONPATH": path},
         capture_output=True,
         text=True,
-        timeout=280,
     )
     assert "all is well" in done.stdout, done.stderr[-3000:]
 

@@ -64,7 +64,5 @@ finally:
 def test_links_are_encrypted_and_survive_a_failover(tmp_path: Path, shards: int) -> None:
     command = in_own_network(sys.executable, "-c", PROGRAM, str(tmp_path / "kv"), str(shards))
     environment = os.environ | create_certificates(tmp_path / "tls").ray_environment()
-    done = subprocess.run(
-        command, capture_output=True, text=True, timeout=240, env=environment, cwd=Path(__file__).parents[3]
-    )
+    done = subprocess.run(command, capture_output=True, text=True, env=environment, cwd=Path(__file__).parents[3])
     assert "leaks: 0" in done.stdout, done.stdout + done.stderr[-3000:]

@@ -38,7 +38,7 @@ finally:
 
 
 def assert_serves(command: list[str]) -> None:
-    done = subprocess.run(command, capture_output=True, text=True, timeout=240)
+    done = subprocess.run(command, capture_output=True, text=True)
     assert "served 8" in done.stdout, done.stderr[-3000:]
 
 

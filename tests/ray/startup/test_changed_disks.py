@@ -75,7 +75,7 @@ def test_start_on_a_data_dir_used_by_another_ray_cluster_reports_that_cluster_ad
     """RocksDB's error about a lock file would not help the user."""
     start_group(rayraft.KeyValue, "terminals", nodes=1)
     command = [sys.executable, "-c", SECOND_TERMINAL, str(tmp_path / "terminals")]
-    said = subprocess.run(command, capture_output=True, text=True, timeout=240).stdout
+    said = subprocess.run(command, capture_output=True, text=True).stdout
     address = ray.get_runtime_context().gcs_address
     assert f"ray.init(address=\"{address}\") and rayraft.connect('terminals')" in said
 

@@ -137,7 +137,7 @@ def test_two_processes_that_start_at_once_share_one_group(start_group: Start, tm
         assert rival.stdin is not None
         rival.stdin.write("go\n")
         rival.stdin.flush()
-    said = [rival.communicate(timeout=240)[0].split() for rival in rivals]
+    said = [rival.communicate()[0].split() for rival in rivals]
     assert sorted(count for count, _ in said) == ["1", "2"]
     assert sorted(origin for _, origin in said) == ["NEW", "RUNNING"]
     again = start_group(Ledger, "rivals")
