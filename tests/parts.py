@@ -12,6 +12,7 @@ import pytest
 
 SHARES = 24  # few enough tests in each share that the time limit is rarely reached
 SHARE_SECONDS = 600
+VERY_SLOW_SECONDS = 1200  # a `very_slow` test starts only if the job has this much time left
 DEADLINE = pytest.StashKey[float]()
 
 
@@ -61,5 +62,6 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 def pytest_runtest_setup(item: pytest.Item) -> None:
     if time.monotonic() >= item.config.stash.get(DEADLINE, float("inf")):
         pytest.skip(f"the share has used its {SHARE_SECONDS} s: {item.nodeid}")
-    if (until := item.config.getoption("--until")) is not None and time.time() >= until:
+    reserve = VERY_SLOW_SECONDS if item.get_closest_marker("very_slow") else 0
+    if (until := item.config.getoption("--until")) is not None and time.time() + reserve >= until:
         pytest.skip(f"the job has run out of time: {item.nodeid}")

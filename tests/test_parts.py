@@ -8,6 +8,7 @@ import re
 import shutil
 import subprocess
 import sys
+import time
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -106,3 +107,12 @@ def test_no_test_starts_after_the_time_limit_of_the_job(tmp_path: Path) -> None:
     environment = os.environ | {"PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
     done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
     assert "1 skipped" in done.stdout
+
+
+def test_a_very_slow_test_does_not_start_shortly_before_the_time_limit(tmp_path: Path) -> None:
+    sample = "import pytest\n@pytest.mark.very_slow\ndef test_late(): assert False\ndef test_quick(): pass\n"
+    (tmp_path / "test_sample.py").write_text(sample)
+    command = [sys.executable, "-m", "pytest", "-p", "tests.parts", "--until", str(time.time() + 1000)]
+    environment = os.environ | {"PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
+    assert "1 passed, 1 skipped" in done.stdout

@@ -110,6 +110,7 @@ def test_acknowledged_writes_survive_ten_consecutive_power_losses(tmp_path: Path
 
 
 @pytest.mark.slow
+@pytest.mark.very_slow
 @pytest.mark.timeout(3600)
 def test_writes_survive_power_losses_while_another_process_fsyncs(tmp_path: Path) -> None:
     """`python -m tests.disks.neighbour` does this as often as one likes, and says how it goes on."""
