@@ -7,7 +7,11 @@ import sys
 import textwrap
 import time
 from collections.abc import Callable
+from typing import TypeVar
 
+T = TypeVar("T")
+
+HANG_TIMEOUT = 180.0  # seconds; it only detects a hang, so a passing test never waits this long
 ASSERT_NO_RAY = "assert not {'ray', 'rocksdict'} & sys.modules.keys()"
 
 
@@ -18,9 +22,11 @@ def run(*parts: str, stdin: bytes = b"") -> None:
     assert result.returncode == 0, f"{program}\n{result.stderr.decode()}"
 
 
-def until(condition: Callable[[], object], what: str = "the condition", timeout_s: float = 60.0) -> None:
-    """Poll until ``condition()`` is true. The timeout only detects a hang."""
-    deadline = time.monotonic() + timeout_s
-    while not condition():
-        assert time.monotonic() < deadline, f"timed out waiting for {what}"
-        time.sleep(0.001)
+def until(condition: Callable[[], T | None], what: str = "the condition") -> T:
+    """Poll until ``condition()`` returns a true value, and return that value. Fail after `HANG_TIMEOUT`."""
+    began = time.monotonic()
+    while not (value := condition()):
+        elapsed = time.monotonic() - began
+        assert elapsed < HANG_TIMEOUT, f"timed out waiting for {what}"
+        time.sleep(min(0.001 + elapsed / 4, 0.2))  # backs off, because polling competes with the awaited work
+    return value

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from rayraft.lab.chaos.sync_errors import fail_next_sync
-from tests.ray.support import wait_until
+from tests.support import until
 
 STUBBORN = """#!/bin/sh
 trap '' TERM
@@ -30,4 +30,4 @@ def test_strace_that_ignores_sigterm_is_killed_after_injecting_a_sync_error(
     strace.chmod(0o755)
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
     assert fail_next_sync(os.getpid()).wait(60.0)
-    wait_until(lambda: not Path(f"/proc/{pid.read_text().strip()}").exists(), what="the end of strace")
+    until(lambda: not Path(f"/proc/{pid.read_text().strip()}").exists(), what="the end of strace")

@@ -24,8 +24,8 @@ from rayraft.ray.spec import NodeReport, NodeState
 from rayraft.replica.divergence import Divergence
 from tests.cli.support import FakeCluster, invoke, ledger, no_ray, replica, report
 from tests.ray.process.support import Heard, heard, reporter
-from tests.ray.support import wait_until
 from tests.replica.support import Group
+from tests.support import until
 
 __all__ = ["heard", "ledger", "no_ray"]  # fixtures
 Reports = dict[int, NodeReport | Exception]
@@ -198,8 +198,8 @@ def test_archive_outage_of_a_sharded_store_is_reported_without_restarting_nodes(
     url.write_text("")
     for key in range(20):
         kv.put(str(key), key)
-    wait_until(lambda: succeed("status", "parts").count("failing on node 1") == 2)
-    wait_until(lambda: "has an archive error" in succeed("events", "parts"))
+    until(lambda: succeed("status", "parts").count("failing on node 1") == 2)
+    until(lambda: "has an archive error" in succeed("events", "parts"))
     assert "archiving to" in succeed("events", "parts")
     assert invoke("archive", "flush", "parts", "--timeout", "1").exit_code == 1
     assert processes() == before

@@ -17,8 +17,9 @@ from typer.testing import CliRunner, Result
 import rayraft
 from rayraft.cli import app
 from rayraft.cli.values import format_json, parse_json
-from tests.coordination.support import solo, until
+from tests.coordination.support import solo
 from tests.spread.support import Diary, spread
+from tests.support import until
 
 Use = Callable[[Any], Any]
 

@@ -18,7 +18,7 @@ from rayraft.cli import job_guard
 from rayraft.cli.guarded_job import GUARD_COMMAND, guarded_job
 from rayraft.client.identity import has_exited, process_name
 from tests.macos.support import ROOT, without_linux
-from tests.ray.support import wait_until
+from tests.support import until
 
 # `rayraft lock` without a group. SIGUSR1 makes it lose the lock.
 LOCK = """
@@ -117,7 +117,7 @@ def test_lock_holding_process_waits_for_the_job_to_exit_after_the_cli_is_killed(
     assert locked.line() == "terminated"
     assert has_exited(locked.holder) is False
     locked.end_daemon()
-    wait_until(lambda: has_exited(locked.holder))
+    until(lambda: has_exited(locked.holder))
     assert has_exited(locked.daemon)
 
 

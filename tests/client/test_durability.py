@@ -19,8 +19,8 @@ from rayraft.machine.archived_calls import ArchivedCall
 from rayraft.testing import Sandbox
 from tests.client.fake_archive import FakeArchive
 from tests.client.support import WAIT_TIMEOUT, scenario
-from tests.coordination.support import until
 from tests.spread.support import Spread, side_by_side
+from tests.support import until
 
 
 @pytest.fixture

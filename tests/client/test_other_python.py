@@ -23,8 +23,9 @@ from rayraft.machine.code.portable import THIS_PYTHON
 from rayraft.machine.routes import Route
 from tests.client.other_python import BOTH_VERSIONS, OTHER, no_code_is_built, outside
 from tests.client.support import WAIT_TIMEOUT
-from tests.coordination.support import Solo, Thread, solo, until
+from tests.coordination.support import Solo, Thread, solo
 from tests.spread.support import spread
+from tests.support import until
 
 
 class Color(enum.Enum):

@@ -25,8 +25,8 @@ from rayraft.ray.settings import Settings
 from rayraft.ray.spec import NodeReport, NodeSpec
 from tests.conftest import LIGHT_RAY
 from tests.ray.machines import retry_startup
-from tests.ray.support import wait_until
 from tests.ray.survey_support import at
+from tests.support import until
 
 WORKERS = {"pool": "workers"}
 SMALL_STORE = 80 << 20
@@ -42,7 +42,7 @@ def homes(cluster: rayraft.Cluster) -> dict[int, str]:
 
 
 def wait_for_homes(cluster: rayraft.Cluster, machines: set[str]) -> None:
-    wait_until(lambda: set(homes(cluster).values()) == machines, WAIT_TIMEOUT, f"nodes on {sorted(machines)}")
+    until(lambda: set(homes(cluster).values()) == machines, f"nodes on {sorted(machines)}")
 
 
 def live_actors() -> dict[str, str]:
@@ -142,7 +142,7 @@ class Autoscaled:
             with contextlib.suppress(psutil.NoSuchProcess):
                 if process.name() == "raylet" and f"--node_id={worker}" in process.cmdline():
                     process.terminate()
-        wait_until(lambda: worker not in self.workers(), WAIT_TIMEOUT, "the end of the worker")
+        until(lambda: worker not in self.workers(), "the end of the worker")
 
     def end(self) -> None:
         with contextlib.suppress(psutil.NoSuchProcess):  # the head has exited, and has ended its children
@@ -209,9 +209,7 @@ def _start_head(
         head = subprocess.Popen(command, env=environment, stdout=output, stderr=output, start_new_session=True)
     cluster = Autoscaled(head, address, f"http://127.0.0.1:{dashboard}")
     try:
-        wait_until(
-            lambda: "Ray runtime started" in log.read_text() or head.poll() is not None, WAIT_TIMEOUT, "the head"
-        )
+        until(lambda: "Ray runtime started" in log.read_text() or head.poll() is not None, "the head")
     except BaseException:
         cluster.end()
         raise

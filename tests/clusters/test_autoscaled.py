@@ -18,7 +18,8 @@ from rayraft.lab.bench.session import reserve_machines
 from rayraft.ray.placement import MACHINE_LABEL, NODE_ID_LABEL
 from tests.clusters.support import BIN, WAIT_TIMEOUT, WORKERS, autoscaled, homes, live_actors
 from tests.ray.machines import alone
-from tests.ray.support import Ledger, Marker, wait_until
+from tests.ray.support import Ledger, Marker
+from tests.support import until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long]
 # The fake provider gives all its workers one address, so each is named by its id, and never comes back.
@@ -40,21 +41,21 @@ def grow(version: int, path: Path) -> None:
     types = {"raft": {"max_workers": 3}, "other": {"resources": {"own": 1}, "max_workers": 1}}
     with autoscaled(types, version=version) as cluster, redirect_stderr(io.StringIO()) as said:
         request_resources(bundles=[{"own": 1}])
-        wait_until(cluster.workers, WAIT_TIMEOUT)
+        until(cluster.workers)
         ledger = rayraft.start(
             Ledger, name="bank", data_dir=path, placement=BY_ID, supervise=False, start_timeout_s=WAIT_TIMEOUT
         )
         assert "'bank' is waiting for 2 more machines from the autoscaler" in said.getvalue()
         assert "the autoscaler removes an idle worker" in said.getvalue()
         assert set(homes(ledger.cluster).values()) <= cluster.workers(), "the head is left alone"
-        wait_until(lambda: not has_demand(), what="the withdrawal of the demand")
+        until(lambda: not has_demand(), what="the withdrawal of the demand")
 
         with pytest.raises(rayraft.NotEnoughMachines):  # an error of the timeout would come after the test's own
             ledger.cluster.scale(7, timeout_s=3000)
         assert ledger.cluster.configuration().members() == [1, 2, 3]
         with reserve_machines(7, print):
             assert len(cluster.workers()) == 4
-        wait_until(lambda: not has_demand(), what="the withdrawal of the demand")
+        until(lambda: not has_demand(), what="the withdrawal of the demand")
         assert requested_bundles(version) == [{"own": 1}]
 
 
@@ -87,10 +88,10 @@ def obey_placement(path: Path) -> None:
         assert rayraft.Flow(coordinator, "report", lambda: "done").start().result(WAIT_TIMEOUT) == "done"
         assert homes(coordinator.cluster) == {1: "raft"}
         ray.kill(training)
-        wait_until(lambda: gpu not in cluster.workers(), WAIT_TIMEOUT, "the end of the GPU machine")
+        until(lambda: gpu not in cluster.workers(), "the end of the GPU machine")
 
         coordinator.cluster.shutdown()
-        wait_until(lambda: not cluster.workers(), WAIT_TIMEOUT, "the end of the idle worker")
+        until(lambda: not cluster.workers(), "the end of the idle worker")
         (path / "raft").rename(path.with_name(f"{path.name}-deleted-with-the-worker"))
         with pytest.raises(rayraft.LostDisk, match=r"last ran it in .*/raft/node-1 on raft, .*`rayraft forget coord`"):
             rayraft.start(rayraft.Coordinator, **options)
@@ -136,10 +137,10 @@ def whole_scenario(path: Path) -> None:
             for worker in sorted(old):
                 load.wait_for_more(20)
                 cluster.terminate(worker)
-                wait_until(is_whole, WAIT_TIMEOUT, "a machine in its place")
+                until(is_whole, "a machine in its place")
             load.wait_for_more(20)
         load.assert_exactly_once()
         assert ledger.balance_of("ann") == 5
         assert old.isdisjoint(cluster.workers())
         assert ledger.cluster.configuration().voters == (1, 2, 3, 4, 5), "no node was rebuilt"
-        wait_until(lambda: not has_demand(), what="the withdrawal of the demand")
+        until(lambda: not has_demand(), what="the withdrawal of the demand")

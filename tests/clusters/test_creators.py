@@ -17,7 +17,8 @@ import rayraft
 from rayraft.ray.names import find_supervisor
 from tests.clusters.support import BIN, WAIT_TIMEOUT, free_port, pods
 from tests.ray.machines import alone
-from tests.ray.support import report, wait_until
+from tests.ray.support import report
+from tests.support import until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long]
 
@@ -28,9 +29,7 @@ def count(path: Path) -> int:
 
 
 def assert_outlives_its_placement_group(calls: int) -> None:
-    wait_until(
-        lambda: all(group["state"] == "REMOVED" for group in ray.util.placement_group_table().values()), WAIT_TIMEOUT
-    )
+    until(lambda: all(group["state"] == "REMOVED" for group in ray.util.placement_group_table().values()))
     counter = rayraft.connect("counter")
     assert counter.increment("calls") == calls + 1
     assert counter.cluster.supervision(WAIT_TIMEOUT).error is None
@@ -129,7 +128,7 @@ def change_environment(sharded: bool, path: Path) -> None:
         group = rayraft.connect("bank#0") if sharded else bank
         killed = report(group, 1).pid
         os.kill(killed, signal.SIGKILL)
-        wait_until(lambda: (now := report(group, 1)) and now.pid != killed and now.replica, WAIT_TIMEOUT, "a restart")
+        until(lambda: (now := report(group, 1)) and now.pid != killed and now.replica, "a restart")
 
         adding = ray.remote(num_cpus=0, runtime_env={"env_vars": {"LEAK": "operator"}})(
             lambda: group.cluster.add_node()

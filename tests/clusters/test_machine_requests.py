@@ -17,7 +17,7 @@ from rayraft.ray.operate.deadlines import deadline
 from rayraft.ray.operate.provisioning import MachineShortfall, wait_for_machines
 from rayraft.ray.placement import Placement
 from tests.ray.machines import alone, machines
-from tests.ray.support import wait_until
+from tests.support import until
 
 
 class FakeRay:
@@ -112,6 +112,6 @@ def preempt_twice(_: Path) -> None:
         request.submit([{}])
         for spare in ("first", "second"):
             cluster.add(spare)
-            wait_until(lambda: states() == ["ALIVE"], what="the placeholder's start")
+            until(lambda: states() == ["ALIVE"], what="the placeholder's start")
             cluster.lose(spare)
-            wait_until(lambda: states() == ["RESTARTING"], what="the new demand")
+            until(lambda: states() == ["RESTARTING"], what="the new demand")

@@ -16,7 +16,8 @@ from rayraft.ray.names import actor_names
 from rayraft.ray.operate import provisioning
 from tests.clusters.support import WAIT_TIMEOUT, WORKERS, homes, live_actors, pods, wait_for_homes
 from tests.ray.machines import alone
-from tests.ray.support import Ledger, Marker, wait_until
+from tests.ray.support import Ledger, Marker
+from tests.support import until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long]
 
@@ -89,7 +90,7 @@ def copy_and_drain(path: Path) -> None:
         (volumes / lost).rename(path / "lost")
         shutil.copytree(path / "lost", path / "copy")
         (path / "copy").rename(volumes / cluster.add())
-        wait_until(lambda: ledger.cluster.configuration().voters == (1, 2, 4), WAIT_TIMEOUT, "a rebuild")
+        until(lambda: ledger.cluster.configuration().voters == (1, 2, 4), "a rebuild")
 
         ledger.cluster.shutdown()
 
@@ -120,7 +121,7 @@ def resume_late(path: Path) -> None:
         provisioning._report_progress = waits.append
         provisioning.LATE_MACHINE_GRACE_SECONDS = WAIT_TIMEOUT
         starting = program.submit(start, data, create=False)
-        wait_until(lambda: waits or starting.done())
+        until(lambda: waits or starting.done())
         workers = {cluster.add() for _ in range(3)}
         ledger = starting.result()
         assert waits[0] == f"'bank' is waiting for 3 more machines to join the Ray cluster, with its data in {data}"
@@ -145,7 +146,7 @@ def other_image(path: Path) -> None:
         assert foreign not in homes(ledger.cluster).values()
         ledger.deposit("ann", 1)
         shutil.rmtree(path / "node-2", ignore_errors=True)  # the running node may recreate its event log
-        wait_until(lambda: ledger.cluster.configuration().voters == (1, 3, 4), WAIT_TIMEOUT, "a rebuild")
+        until(lambda: ledger.cluster.configuration().voters == (1, 3, 4), "a rebuild")
         with pytest.raises(rayraft.NotEnoughMachines, match=f"rayraft cannot be imported on {foreign}"):
             ledger.cluster.add_node()
         assert ledger.balance_of("ann") == 1

@@ -207,13 +207,6 @@ class Processes:
         return name, handle
 
 
-def until(condition: Callable[[], Any]) -> None:
-    """Wait until ``condition`` holds. It asks the group, so each try takes a while."""
-    deadline = time.monotonic() + WAIT_TIMEOUT
-    while not condition():
-        assert time.monotonic() < deadline, "it did not come to pass"
-
-
 class Thread(threading.Thread):
     """A thread whose result or exception the test can ask for."""
 

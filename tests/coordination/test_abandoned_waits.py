@@ -19,7 +19,8 @@ from rayraft.coordination import held
 from rayraft.coordination.mailbox import Mailbox, Waiter
 from rayraft.errors import ClientClosed, CommandTimeout, LockLost
 from tests.client.support import interrupted
-from tests.coordination.support import WAIT_TIMEOUT, Processes, Solo, Thread, until
+from tests.coordination.support import WAIT_TIMEOUT, Processes, Solo, Thread
+from tests.support import until
 
 Wait = Callable[[rayraft.Handle], Any]
 

@@ -15,7 +15,8 @@ from rayraft.machine.coordination import retries
 from rayraft.machine.coordination.ledgers import PATIENCE as ENOUGH
 from rayraft.machine.coordination.queues import Jobs
 from rayraft.machine.coordination.retries import AT_ONCE, LONGEST_REST, MANY
-from tests.coordination.support import WAIT_TIMEOUT, Processes, Solo, Thread, until
+from tests.coordination.support import WAIT_TIMEOUT, Processes, Solo, Thread
+from tests.support import until
 
 
 def name_of(task: Any) -> Any:

@@ -22,8 +22,9 @@ from rayraft.machine.coordination.coordinator import Coordinator
 from rayraft.machine.coordination.flows import FIRST_INDEX_FIELD
 from rayraft.machine.coordination.runs import RUNS
 from rayraft.machine.coordination.workflows import Submission
-from tests.coordination.support import WAIT_TIMEOUT, Solo, Thread, until
+from tests.coordination.support import WAIT_TIMEOUT, Solo, Thread
 from tests.coordination.workflow_support import anew, coord, do, drain, flow, kept, log, serve  # noqa: F401
+from tests.support import until
 
 # ruff: noqa: F811
 

@@ -15,8 +15,9 @@ from rayraft import Flow, FlowStopped, step
 from rayraft.client.handle import Handle
 from rayraft.coordination.replay import execution
 from rayraft.coordination.replay.runtime import workflow_runtime
-from tests.coordination.support import WAIT_TIMEOUT, until
+from tests.coordination.support import WAIT_TIMEOUT
 from tests.coordination.workflow_support import anew, call, coord, crash, do, do_async, flow, kept, log, serve  # noqa: F401
+from tests.support import until
 
 # ruff: noqa: F811
 

@@ -18,8 +18,9 @@ from rayraft import Flow, Flows, receive, step
 from rayraft.client.handle import Handle
 from rayraft.coordination.mailbox import RELEASE_WORKER_SLOT
 from rayraft.errors import BadCall, BadConfiguration
-from tests.coordination.support import WAIT_TIMEOUT, Solo, Thread, until
+from tests.coordination.support import WAIT_TIMEOUT, Solo, Thread
 from tests.coordination.workflow_support import anew, coord, do, do_async, drain, flow, kept, log, serve  # noqa: F401
+from tests.support import until
 
 __all__ = ["coord"]  # fixtures
 

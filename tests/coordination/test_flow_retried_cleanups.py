@@ -12,7 +12,8 @@ import pytest
 import rayraft
 from rayraft.coordination.replay import worker
 from rayraft.testing import Sandbox
-from tests.coordination.support import WAIT_TIMEOUT, until
+from tests.coordination.support import WAIT_TIMEOUT
+from tests.support import until
 
 
 class World:

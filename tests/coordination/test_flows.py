@@ -23,8 +23,9 @@ from rayraft.coordination.replay import runtime, suspension, worker
 from rayraft.coordination.replay.runtime import workflow_runtime
 from rayraft.coordination.steps import step, this_step, wait
 from rayraft.errors import BadCall, BadConfiguration, FlowStopped
-from tests.coordination.support import Processes, Solo, Thread, until
+from tests.coordination.support import Processes, Solo, Thread
 from tests.coordination.workflow_support import anew, crash, do, do_async, drain, kept, log, serve, sizes
+from tests.support import until
 
 __all__ = ["anew", "kept"]  # fixtures
 

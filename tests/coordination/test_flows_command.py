@@ -22,7 +22,8 @@ from rayraft.cli.ui.server import CancelAction, RunsQuery, StepsQuery
 from rayraft.coordination.replay import runtime, worker
 from rayraft.coordination.replay.execution import current_branch
 from rayraft.errors import BadConfiguration
-from tests.coordination.support import Processes, Solo, Thread, until
+from tests.coordination.support import Processes, Solo, Thread
+from tests.support import until
 
 failing = [True]
 

@@ -18,7 +18,8 @@ from rayraft.coordination import run_upgrade
 from rayraft.coordination.replay.code import flag_as_archived, is_flagged_as_archived, modules_digest, pack_code
 from rayraft.machine.code.modules import unpack_sources
 from rayraft.testing import Sandbox
-from tests.coordination.support import WAIT_TIMEOUT, solo, until
+from tests.coordination.support import WAIT_TIMEOUT, solo
+from tests.support import until
 
 SHOP = """
 import dataclasses, rayraft

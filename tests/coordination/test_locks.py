@@ -14,7 +14,8 @@ from rayraft.client.uptime import uptime
 from rayraft.coordination.mailbox import Mailbox, release_all_holdings
 from rayraft.errors import BadCall, BadConfiguration, ClientClosed, LockLost, NoSuchGroup, StaleFence, WrongGroup
 from rayraft.machine.keyvalue import KeyValue
-from tests.coordination.support import WAIT_TIMEOUT, Processes, Solo, Thread, solo, until
+from tests.coordination.support import WAIT_TIMEOUT, Processes, Solo, Thread, solo
+from tests.support import until
 
 
 def test_lock_is_granted_in_fifo_order_with_increasing_tokens(group: Solo, processes: Processes) -> None:

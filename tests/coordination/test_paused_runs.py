@@ -21,9 +21,10 @@ from rayraft.machine.coordination.runs import RUNS
 from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.paused_runs import COUNT_PAUSED_RUNS, PAUSE_RUNS, RESUME_RUNS, describe_pause
 from rayraft.testing import Sandbox
-from tests.coordination.support import WAIT_TIMEOUT, until
+from tests.coordination.support import WAIT_TIMEOUT
 from tests.machine.support import ask, run
 from tests.releases.support import StoredGroup, samples
+from tests.support import until
 
 DAY = 86400
 

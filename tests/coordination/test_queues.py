@@ -12,7 +12,8 @@ import pytest
 import rayraft
 from rayraft.coordination import tasks
 from rayraft.errors import BadCall
-from tests.coordination.support import WAIT_TIMEOUT, Processes, Solo, Thread, until
+from tests.coordination.support import WAIT_TIMEOUT, Processes, Solo, Thread
+from tests.support import until
 
 
 def test_job_returns_to_its_queue_position_after_an_error_or_worker_death(group: Solo, processes: Processes) -> None:

@@ -13,8 +13,9 @@ from rayraft.coordination import mailbox, tasks
 from rayraft.machine.feed import decode_poll, encode
 from rayraft.machine.spare_polls import decode_any_poll
 from rayraft.replica import watching
-from tests.coordination.support import WAIT_TIMEOUT, Solo, Thread, solo, until
+from tests.coordination.support import WAIT_TIMEOUT, Solo, Thread, solo
 from tests.planted import caught_by
+from tests.support import until
 
 WORKERS = 4
 

@@ -25,7 +25,8 @@ from rayraft.machine.coordination.runs import RUNS
 from rayraft.machine.coordination.schedules import CATCH_UP_TICKS, HOLD, MAX_HOLD, _pickled_call
 from rayraft.machine.paused_runs import PAUSE_RUNS
 from rayraft.testing import Sandbox
-from tests.coordination.support import WAIT_TIMEOUT, Processes, Solo, until
+from tests.coordination.support import WAIT_TIMEOUT, Processes, Solo
+from tests.support import until
 
 pytest.importorskip("cronsim")
 START = 1_800_000_060  # 2027-01-15T08:01:00Z

@@ -10,7 +10,8 @@ import pytest
 import rayraft
 from rayraft.machine.feed import POLL_FROM_CURRENT_POSITION, Poll, PollResponse, encode
 from rayraft.machine.requests import Status
-from tests.coordination.support import WAIT_TIMEOUT, Thread, solo, until
+from tests.coordination.support import WAIT_TIMEOUT, Thread, solo
+from tests.support import until
 
 
 def test_identical_long_polls_share_one_request_that_survives_one_caller_cancelling() -> None:

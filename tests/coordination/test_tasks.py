@@ -15,7 +15,8 @@ from rayraft.client.handle import Handle
 from rayraft.coordination import tasks
 from rayraft.coordination.tasks import TaskSource
 from rayraft.errors import CommandTimeout
-from tests.coordination.support import WAIT_TIMEOUT, Processes, Solo, Thread, until
+from tests.coordination.support import WAIT_TIMEOUT, Processes, Solo, Thread
+from tests.support import until
 
 Make = Callable[[Handle], TaskSource[Any]]
 

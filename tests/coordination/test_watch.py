@@ -16,7 +16,8 @@ from rayraft.machine import feed
 from rayraft.machine.keyvalue import KeyValue
 from rayraft.replica.watching import LONG_POLL_TIMEOUT_SECONDS
 from tests.client.support import interrupted
-from tests.coordination.support import WAIT_TIMEOUT, Solo, Thread, solo, until
+from tests.coordination.support import WAIT_TIMEOUT, Solo, Thread, solo
+from tests.support import until
 
 
 @pytest.fixture(params=[KeyValue, pytest.param(rayraft.DiskKeyValue, marks=pytest.mark.long)])

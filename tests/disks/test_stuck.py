@@ -20,7 +20,7 @@ from rayraft.ray.spec import NodeSpec, NodeState
 from rayraft.replica import ReplicaConfig
 from rayraft.replica.administration import CommitRepair, PlaceHold, encode_admin_request
 from rayraft.replica.applying import MAX_CRASHES_PER_ENTRY
-from tests.ray.support import wait_until
+from tests.support import until
 
 BROKEN = 139
 
@@ -46,7 +46,7 @@ def node_at(directory: str) -> Node:
 def opened(node: Node) -> int:
     """Open a session as soon as the node serves."""
     nonce = iter(range(1, 1_000))
-    answer = wait_until(lambda: (got := node.submit(encode_open_session(next(nonce), 0)))[0] == Status.OK and got)
+    answer = until(lambda: (got := node.submit(encode_open_session(next(nonce), 0)))[0] == Status.OK and got)
     return int.from_bytes(answer[1:], "little")
 
 
@@ -75,7 +75,7 @@ def test_command_that_repeatedly_crashes_a_node_halts_it_until_an_operator_skips
     session = int(said.split()[0])
     node = node_at(str(tmp_path / "node-1"))
     try:
-        error = wait_until(lambda: node.report().error)
+        error = until(lambda: node.report().error)
         assert "shrink('broken.png')" in str(error)
         replica = node.report().replica
         assert replica is not None

@@ -28,7 +28,7 @@ from tests.docs.pages import ROOT, blocks, commands, prose
 from tests.docs.session import matches
 from tests.docs.support import free_port
 from tests.ray.machines import alone
-from tests.ray.support import wait_until
+from tests.support import until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long]
 
@@ -101,9 +101,7 @@ def ray_node(words: list[str], port: int) -> Iterator[None]:
     with tempfile.NamedTemporaryFile() as output:
         process, log = subprocess.Popen(words, stdout=output, stderr=output), Path(output.name)
         try:
-            wait_until(
-                lambda: "block forever" in log.read_text() or process.poll() is not None, RAY_START_SECONDS, "Ray"
-            )
+            until(lambda: "block forever" in log.read_text() or process.poll() is not None, "Ray")
             assert process.poll() is None, log.read_text()
             yield
         finally:

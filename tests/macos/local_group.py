@@ -11,7 +11,8 @@ from pathlib import Path
 import ray
 
 import rayraft
-from tests.ray.support import assert_equal_states, report, signal_node, wait_until
+from tests.ray.support import assert_equal_states, report, signal_node
+from tests.support import until
 
 
 class Probed(rayraft.KeyValue):
@@ -32,7 +33,7 @@ def main(data: Path) -> None:
     leader = kv.cluster.leader()
     killed = signal_node(kv, leader)
     kv.put("after", "the kill")
-    wait_until(lambda: (found := report(kv, leader)) and found.pid != killed, what="the node's restart")
+    until(lambda: (found := report(kv, leader)) and found.pid != killed, what="the node's restart")
     assert_equal_states(kv)
     kv.cluster.shutdown()
 

@@ -12,7 +12,8 @@ import ray
 
 import rayraft
 from rayraft.errors import UpgradeFailed
-from tests.ray.support import report, signal_node, wait_until
+from tests.ray.support import report, signal_node
+from tests.support import until
 
 CGROUP = Path("/sys/fs/cgroup")
 LIMIT = 2000 << 20
@@ -52,9 +53,9 @@ def no_room_to_fork(data: Path) -> None:
     use(0.9)
     for _ in range(12):
         group.grow(0)
-    wait_until(lambda: all(each.replica and each.replica.snapshot for each in group.cluster.reports().values()))
-    wait_until(lambda: events(data).count("too little free memory to fork") == 3)
-    wait_until(lambda: len(set(group.cluster.digests().values())) == 1)
+    until(lambda: all(each.replica and each.replica.snapshot for each in group.cluster.reports().values()))
+    until(lambda: events(data).count("too little free memory to fork") == 3)
+    until(lambda: len(set(group.cluster.digests().values())) == 1)
     group.cluster.backup(data.with_name("backup"))
     with pytest.raises(UpgradeFailed, match="too little memory for an upgrade"):
         group.cluster.upgrade(MoreBlobs)
@@ -67,13 +68,13 @@ def no_room_to_fork(data: Path) -> None:
 def killed_by_ray(data: Path) -> None:
     group = rayraft.start(Blobs, name="blobs", nodes=1, data_dir=str(data))
     first = signal_node(group, 1)
-    second = wait_until(lambda: (found := report(group, 1)) and found.replica and found.pid != first and found.pid)
+    second = until(lambda: (found := report(group, 1)) and found.replica and found.pid != first and found.pid)
     assert "memory" not in events(data)
     assert Path(f"/proc/{second}/oom_score_adj").read_text() == Path("/proc/self/oom_score_adj").read_text()
     use(0.99)
-    wait_until(lambda: not Path(f"/proc/{second}").exists())
+    until(lambda: not Path(f"/proc/{second}").exists())
     use(0.1)
-    wait_until(lambda: f"killed by Ray's memory monitor (process {second})" in events(data))
+    until(lambda: f"killed by Ray's memory monitor (process {second})" in events(data))
 
 
 if __name__ == "__main__":

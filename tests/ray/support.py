@@ -1,21 +1,18 @@
-"""Helpers for tests on a real Ray cluster: machines, waiting, and signals to nodes."""
+"""Helpers for tests on a real Ray cluster: machines, load, and signals to nodes."""
 
 from __future__ import annotations
 
 import os
 import signal
 import threading
-import time
-from collections.abc import Callable
-from typing import Any
 
 import rayraft
 from rayraft.lab.history import Kind, Recording
 from rayraft.ray.spec import NodeReport
 from tests.ray.recorded import Recorded
+from tests.support import HANG_TIMEOUT, until
 
 READ_EVERY = 5  # tokens at first, and a fiftieth of all later: a read brings all of them
-PAUSE_SECONDS = 0.1  # between a marker's calls, for each unit of `slowdown` above 1
 
 
 class Ledger:
@@ -46,27 +43,6 @@ class Ledger:
         return dict(self.tokens)
 
 
-def slowdown() -> float:
-    """Estimate how many times longer work takes than usual: 1 up to three runnable threads per core, and at most 10."""
-    return min(max(os.getloadavg()[0] / (3 * (os.cpu_count() or 1)), 1.0), 10.0)
-
-
-def wait_until(condition: Callable[[], Any], timeout_s: float = 60.0, what: str = "the condition") -> Any:
-    """Call ``condition()`` until it returns something true, and return that.
-
-    Raise AssertionError after ``timeout_s`` seconds. The limit only detects a hang, so an overloaded machine gets more.
-    """
-    began, timeout, pause = time.monotonic(), timeout_s, 0.01
-    while True:
-        value = condition()
-        if value:
-            return value
-        timeout = max(timeout, timeout_s * slowdown())
-        assert time.monotonic() - began < timeout, f"{what} did not come true within {timeout:.0f} s"
-        time.sleep(pause)
-        pause = min(1.5 * pause, 0.2)  # each question takes a processor from the nodes that are starting
-
-
 def report(handle: rayraft.Handle, node: int) -> NodeReport | None:
     found = handle.cluster.reports()[node]
     return found if isinstance(found, NodeReport) else None
@@ -74,7 +50,7 @@ def report(handle: rayraft.Handle, node: int) -> NodeReport | None:
 
 def signal_node(handle: rayraft.Handle, node: int, number: int = signal.SIGKILL) -> int:
     """Send a signal to the process of a node actor, and return its process id."""
-    found = wait_until(lambda: report(handle, node), what=f"a report of node {node}")
+    found = until(lambda: report(handle, node), what=f"a report of node {node}")
     os.kill(found.pid, number)
     return int(found.pid)
 
@@ -98,9 +74,6 @@ class Marker:
 
     It sometimes reads their number, and records all its calls. Two markers of one ledger may share a recording. When
     the marker that began the recording ends, the history must be linearizable.
-
-    On an overloaded machine it pauses between calls, unless the test is waiting for them. Nodes have a higher priority
-    than processes that are starting, so an unpaced load would starve those.
     """
 
     def __init__(self, handle: rayraft.Handle, prefix: str, recording: Recording | None = None) -> None:
@@ -113,7 +86,6 @@ class Marker:
         self._progress = threading.Condition()
         self.acknowledged: list[str] = []
         self.errors: list[BaseException] = []
-        self._goal = 0
         self._thread = threading.Thread(target=self._run, daemon=True)
 
     @property
@@ -126,7 +98,7 @@ class Marker:
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         self._stop.set()
-        self._thread.join(timeout=120)
+        self._thread.join(HANG_TIMEOUT)
         assert not self._thread.is_alive()
         if self._began_it and kind is None:
             self._ledger.assert_linearizable(len(self.acknowledged))
@@ -146,15 +118,12 @@ class Marker:
             with self._progress:
                 self.acknowledged.append(token)
                 self._progress.notify_all()
-                if (pause := PAUSE_SECONDS * (slowdown() - 1)) > 0:
-                    self._progress.wait_for(lambda: len(self.acknowledged) < self._goal, pause)
 
-    def wait_for_more(self, count: int, timeout_s: float = 60.0) -> None:
+    def wait_for_more(self, count: int) -> None:
         """Wait until ``count`` more tokens are acknowledged."""
         with self._progress:
-            self._goal = goal = len(self.acknowledged) + count
-            self._progress.notify_all()
-            has_progressed = self._progress.wait_for(lambda: len(self.acknowledged) >= goal, timeout_s * slowdown())
+            goal = len(self.acknowledged) + count
+            has_progressed = self._progress.wait_for(lambda: len(self.acknowledged) >= goal, HANG_TIMEOUT)
             assert has_progressed, "no progress"
 
     def assert_exactly_once(self) -> None:

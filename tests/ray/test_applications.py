@@ -24,7 +24,7 @@ import ray
 import rayraft
 from tests.coordination.support import solo
 from tests.docs.pages import blocks
-from tests.ray.support import wait_until
+from tests.support import until
 
 Start = Callable[..., rayraft.Handle]
 PAGE = Path(__file__).parents[2] / "docs" / "applications.md"
@@ -184,14 +184,12 @@ def test_a_server_finishes_its_request_after_sigterm(start_group: Start, tmp_pat
     kv, port = start_group(rayraft.KeyValue, "visits", nodes=1), free_port()
     (tmp_path / "web.py").write_text(FILES["web.py"] + SLOW_ENDPOINT)
     with serving(command, tmp_path, port) as server, ThreadPoolExecutor() as pool:
-        wait_until(lambda: listens(port) or server.poll() is not None, timeout_s=WAIT_TIMEOUT, what="the server")
+        until(lambda: listens(port) or server.poll() is not None, what="the server")
         assert post(port, "/visits/home") == 1
         slow = pool.submit(post, port, "/slow")
-        wait_until(lambda: kv.get("slow") == "begun", timeout_s=WAIT_TIMEOUT, what="a request in flight")
+        until(lambda: kv.get("slow") == "begun", what="a request in flight")
         server.terminate()
-        wait_until(
-            lambda: "Shutting down" in (tmp_path / "log").read_text(), timeout_s=WAIT_TIMEOUT, what="the shutdown"
-        )
+        until(lambda: "Shutting down" in (tmp_path / "log").read_text(), what="the shutdown")
         kv.put("slow", "go on")
         assert slow.result() == 2
         assert server.wait(WAIT_TIMEOUT) in (0, -signal.SIGTERM)  # uvicorn raises the signal again when it is done
@@ -206,7 +204,7 @@ def test_connecting_before_gunicorn_forks_logs_advice_to_use_the_post_fork_hook(
     start_group(rayraft.KeyValue, "visits", nodes=1)
     (tmp_path / "web.py").write_text(FILES["web.py"] + '\nearly = rayraft.connect("visits")\n')
     with serving(SERVERS[1], tmp_path, free_port()):
-        wait_until(lambda: "post_fork" in (tmp_path / "log").read_text(), timeout_s=WAIT_TIMEOUT, what="the advice")
+        until(lambda: "post_fork" in (tmp_path / "log").read_text(), what="the advice")
 
 
 @pytest.mark.cluster

@@ -20,7 +20,7 @@ from rayraft.client.waiting import run_in_thread
 from rayraft.errors import ArchiveFenced, BadConfiguration
 from rayraft.ray.names import NAMESPACE, actor_names
 from rayraft.storage.identity import new_cluster_id
-from tests.ray.support import wait_until
+from tests.support import until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long]
 WAIT_TIMEOUT = 90.0
@@ -53,7 +53,7 @@ def destroy(name: str) -> None:
     for each in handles:
         ray.kill(each)
     # Ray frees the names first. Until the processes have exited, a worker can still run a step and record it.
-    wait_until(lambda: not actors() and all(map(has_exited, processes)))
+    until(lambda: not actors() and all(map(has_exited, processes)))
 
 
 @ray.remote(num_cpus=0)
@@ -138,7 +138,7 @@ def test_jobs_and_workflow_steps_are_not_repeated_after_a_restore(start_archived
     held: Any = rayraft.Lock(coord, "lock").acquire()
     rayraft.Flow(coord, "run", workflow).start()
     for name in ("first", "second"):  # the second step runs in workers that `start` has created
-        wait_until((tmp_path / name).exists, WAIT_TIMEOUT)
+        until((tmp_path / name).exists)
         destroy("work")
         coord.close()
         gate.write_text("first" if name == "first" else "first second")
@@ -159,9 +159,9 @@ def test_archive_takeover_by_another_cluster_fails_blocked_calls_and_revokes_hel
     waiting = [run_in_thread(lock.acquire) for lock in locks]
     waiting += [run_in_thread(rayraft.Queue(handle, "jobs").take) for handle in handles]
     waiting += [run_in_thread(rayraft.Election(handle, "election").changes().next) for handle in handles]
-    wait_until(lambda: all(lock.waiting() for lock in locks))
+    until(lambda: all(lock.waiting() for lock in locks))
     chain = Chain(open_bucket(str(tmp_path / "archive")))
-    wait_until(lambda: (head := chain.head()) and take_over(chain, head, new_cluster_id(), nonce=1))
+    until(lambda: (head := chain.head()) and take_over(chain, head, new_cluster_id(), nonce=1))
     for handle in reversed(handles):  # the first upload reveals the takeover
         with pytest.raises(ArchiveFenced):
             handle.withdraw("nobody#1")

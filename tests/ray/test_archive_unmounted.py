@@ -13,7 +13,7 @@ from rayraft.archive.chain import Chain
 from rayraft.archive.urls import open_bucket
 from rayraft.archive.verification import verify_archive
 from tests.archive.support import bind_mounted
-from tests.ray.support import wait_until
+from tests.support import until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 
@@ -28,7 +28,7 @@ def test_archive_writes_nothing_to_the_mount_point_while_its_volume_is_unmounted
         kv = start_group(rayraft.KeyValue, "unmounted", nodes=1, archive=mount / "kv")
     with pytest.raises(rayraft.CommandTimeout):
         kv.options(durability="archive", timeout_s=2).put("a", 1)
-    wait_until(lambda: "no longer mounted" in kv.cluster.archive_status().error)
+    until(lambda: "no longer mounted" in kv.cluster.archive_status().error)
     start_group(rayraft.KeyValue, "unmounted", nodes=1, archive=mount / "kv")
     assert not [*mount.iterdir()]
     with bind_mounted(volume, mount):

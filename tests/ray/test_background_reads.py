@@ -15,8 +15,8 @@ from rayraft.ray.node import Node
 from rayraft.replica import Replica, forked, headroom, querying, state_reader
 from rayraft.replica.divergence import Verdict
 from rayraft.replica.pausing import ApplyPause
-from tests.coordination.support import until
 from tests.disks.support import Order, node_on, numbers_of
+from tests.support import until
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 Read = Callable[[Node], bool]  # runs the operation once, and returns whether it succeeded

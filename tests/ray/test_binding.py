@@ -24,7 +24,7 @@ from rayraft.ray.spec import NodeSpec
 from rayraft.ray.spread import cluster as sharded
 from rayraft.ray.supervision import Rules
 from tests.planted import caught_by
-from tests.ray.support import wait_until
+from tests.support import until
 
 TEMPLATE = NodeSpec("g", 1, "", b"", Settings().replica_config(1))
 
@@ -182,7 +182,7 @@ def test_client_ignores_another_group_with_the_same_name(head: Head) -> None:
 def check_supervisor_ignores_another_group(head: Head) -> None:
     head.groups = {"g": {1: Actor("b")}}
     watcher = supervisor.GroupSupervisor("g", Rules(), supervisor.GroupListCache(), Binding("g", "a"))
-    wait_until(lambda: watcher.status().error)
+    until(lambda: watcher.status().error)
     watcher.stop()
     assert watcher.group_missing_since < float("inf")
 

@@ -21,7 +21,8 @@ from rayraft.client.identity import has_exited
 from rayraft.client.uptime import uptime
 from rayraft.ray import ends
 from rayraft.ray.ends import query_process_exits
-from tests.ray.support import signal_node, wait_until
+from tests.ray.support import signal_node
+from tests.support import until
 
 pytestmark = pytest.mark.cluster
 Start = Callable[..., rayraft.Handle]
@@ -63,7 +64,7 @@ def keep_over_a_break(coord: rayraft.Handle, name: str) -> tuple[bool, list[str]
     """Hold a lock while all connections are closed, as a proxy does with idle ones. Return who has it in the end."""
     lock, marker = rayraft.Lock(coord, name), rayraft.Lock(coord, f"{name} marker")
     held = lock.acquire()
-    wait_until(lambda: len(connections()) > len(coord.cluster.nodes), what="a lifeline to each node, and a link")
+    until(lambda: len(connections()) > len(coord.cluster.nodes), what="a lifeline to each node, and a link")
     for link in connections():
         with contextlib.suppress(OSError):  # it has just ended
             link.shutdown(socket.SHUT_RDWR)  # for both ends
@@ -87,7 +88,7 @@ class Keeper:
         assert held is not None
         # A slow restart outlasts the lease, and reading `lost` before the lease is renewed gives the lock up.
         before = held.sure_until
-        wait_until(lambda: held.sure_until > max(before, uptime()), what="a renewed lease")
+        until(lambda: held.sure_until > max(before, uptime()), what="a renewed lease")
         return not held.lost.is_set()
 
 
@@ -130,7 +131,7 @@ def test_cancelled_ray_task_does_not_consume_a_queued_job(coord: rayraft.Handle)
         calls.append(getter.get_one.remote)
     for call in calls:
         waits = call(jobs)
-        wait_until(lambda: (coord.look("queue/jobs") or {}).get("waiting"), what="a worker that waits")
+        until(lambda: (coord.look("queue/jobs") or {}).get("waiting"), what="a worker that waits")
         ray.cancel(waits)
         with pytest.raises(ray.exceptions.TaskCancelledError):
             ray.get(waits, timeout=WAIT_TIMEOUT)

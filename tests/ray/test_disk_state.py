@@ -14,8 +14,9 @@ from rayraft.archive.chain import Chain
 from rayraft.archive.urls import open_bucket
 from rayraft.archive.verification import verify_archive
 from rayraft.storage.recovery import plan_recovery, recover
-from tests.ray.support import assert_equal_states, report, signal_node, wait_until
+from tests.ray.support import assert_equal_states, report, signal_node
 from tests.replica.disk.support import flip_byte, value_of
+from tests.support import until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long]
 Start = Callable[..., Any]
@@ -72,7 +73,7 @@ def test_disk_state_survives_restart_replacement_upgrade_and_recovery(start_grou
     assert pages.everything(passes=100, copies=5) == [expected] * 5, "a slow query with a large result"
 
     old = signal_node(pages, 1)
-    wait_until(lambda: (new := report(pages, 1)) and new.pid != old and new.replica)
+    until(lambda: (new := report(pages, 1)) and new.pid != old and new.replica)
     pages.cluster.replace_node(2)
     pages.cluster.upgrade(SizedPages)
     assert len(set(pages.cluster.wait_until_equal(60.0).values())) == 1
@@ -102,7 +103,7 @@ def test_a_damaged_node_is_skipped_by_a_backup_and_then_rebuilt(start_group: Sta
         kv.cluster.refresh()
         return node not in kv.cluster.nodes and len(kv.cluster.nodes) == 3
 
-    wait_until(is_rebuilt, 120.0, "the replacement of the damaged node")
+    until(is_rebuilt, "the replacement of the damaged node")
     assert_equal_states(kv)
     kv.cluster.shutdown()
     restored = restore(start_group, tmp_path / "backup", None, "from-backup")

@@ -15,7 +15,8 @@ import rayraft
 from rayraft.lab.history import Kind, Recording, Verdict, check
 from rayraft.lab.history.models import KeyValueEntry
 from tests.ray.recorded import Recorded
-from tests.ray.support import Ledger, Marker, assert_equal_states, report, running_nodes, signal_node, wait_until
+from tests.ray.support import Ledger, Marker, assert_equal_states, report, running_nodes, signal_node
+from tests.support import until
 
 pytestmark = pytest.mark.cluster
 Start = Callable[..., rayraft.Handle]
@@ -34,7 +35,7 @@ def test_commands_apply_exactly_once_when_leaders_are_killed_under_load(ledger: 
             leader = ledger.cluster.leader()
             killed = signal_node(ledger, leader)
             two.wait_for_more(30)
-            wait_until(
+            until(
                 lambda node=leader, pid=killed: (found := report(ledger, node)) and found.replica and found.pid != pid,
                 what="the killed node's return",
             )
@@ -51,7 +52,7 @@ def test_killed_follower_rejoins_and_catches_up(ledger: rayraft.Handle) -> None:
         marker.wait_for_more(20)
         signal_node(ledger, follower)
         marker.wait_for_more(200)
-    wait_until(lambda: len(running_nodes(ledger)) == 3, what="the return of the follower")
+    until(lambda: len(running_nodes(ledger)) == 3, what="the return of the follower")
     marker.assert_exactly_once()
     assert_equal_states(ledger)
 
@@ -90,7 +91,7 @@ def test_paused_leader_is_replaced_and_becomes_a_follower(ledger: rayraft.Handle
             signal_node_back(pid)
         marker.wait_for_more(20)
     # It knows the successor, or the winner of a later election. If the successor stalls, it may be that winner itself.
-    wait_until(
+    until(
         lambda: (
             (found := report(ledger, leader)) and (now := found.replica) and now.leader and now.term >= successor.term
         ),

@@ -14,7 +14,8 @@ from rayraft.ray.cluster import Origin
 from rayraft.ray.operate import notices
 from rayraft.ray.spec import NodeReport
 from tests.ray.machines import alone, machines
-from tests.ray.support import Ledger, report, running_nodes, wait_until
+from tests.ray.support import Ledger, report, running_nodes
+from tests.support import until
 
 pytestmark = pytest.mark.cluster
 
@@ -69,9 +70,9 @@ def go_and_come_back(path: Path) -> None:
         cluster.lose("m3")
         assert ledger.deposit("ann", 1) == 2
         cluster.add("m3")
-        wait_until(lambda: report(ledger, 3) is not None, what="the return of node 3")
+        until(lambda: report(ledger, 3) is not None, what="the return of node 3")
         assert homes(ledger) == {1: "m1", 2: "m2", 3: "m3"}
-        wait_until(lambda: running_nodes(ledger) == [1, 2, 3], what="three nodes that run")
+        until(lambda: running_nodes(ledger) == [1, 2, 3], what="three nodes that run")
         ledger.cluster.shutdown()
 
         cluster.lose("m2")
@@ -81,7 +82,7 @@ def go_and_come_back(path: Path) -> None:
         assert again.balance_of("ann") == 2
         assert homes(again) == {1: "m1", 3: "m3"}
         cluster.add("m2")
-        wait_until(lambda: running_nodes(again) == [1, 2, 3], what="node 2 on the machine that came later")
+        until(lambda: running_nodes(again) == [1, 2, 3], what="node 2 on the machine that came later")
         assert homes(again) == {1: "m1", 2: "m2", 3: "m3"}
         assert rayraft.start(Ledger, name="spread", **options).cluster.found.origin is Origin.RUNNING
         again.cluster.shutdown()

@@ -13,7 +13,8 @@ from typer.testing import CliRunner
 
 import rayraft
 from rayraft.cli import app
-from tests.ray.support import report, wait_until
+from tests.ray.support import report
+from tests.support import until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long]
 Start = Callable[..., rayraft.Handle]
@@ -44,13 +45,13 @@ def test_node_detects_its_rolled_back_disk_from_a_record_on_its_machine_without_
         roll_back(Path(restored.directory), tmp_path / "image")
         for node in (restored, behind):
             os.kill(node.pid, signal.SIGKILL)
-        error = wait_until(lambda: getattr(report(kv, restored.node_id), "error", None))
+        error = until(lambda: getattr(report(kv, restored.node_id), "error", None))
     finally:
         os.kill(leader.pid, signal.SIGCONT)
     assert isinstance(error, rayraft.LostDisk)
     assert "an earlier process on this machine" in str(error)
     assert kv.options(timeout_s=60).get("order") == "paid"
-    wait_until(lambda: restored.node_id not in kv.cluster.configuration().members(), 120)
+    until(lambda: restored.node_id not in kv.cluster.configuration().members())
 
 
 def test_disk_rolled_back_to_when_the_group_had_one_node_is_rejected_without_data_loss(
@@ -67,7 +68,7 @@ def test_disk_rolled_back_to_when_the_group_had_one_node_is_rejected_without_dat
     roll_back(directory, tmp_path / "image")
     kv = start_group(rayraft.KeyValue, "grown")
     assert kv.get("order") == "paid"
-    assert "old copy" in str(wait_until(lambda: getattr(report(kv, 1), "error", None), 120))
+    assert "old copy" in str(until(lambda: getattr(report(kv, 1), "error", None)))
 
 
 def test_old_disk_copy_of_a_replaced_sole_voter_does_not_roll_back_data(start_group: Start, tmp_path: Path) -> None:

@@ -18,7 +18,8 @@ import ray
 import rayraft
 from rayraft.ray.names import actor_names, find_nodes, find_supervisor
 from rayraft.storage.recovery import plan_recovery, recover
-from tests.ray.support import report, wait_until
+from tests.ray.support import report
+from tests.support import until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long]
 Start = Callable[..., Any]
@@ -35,13 +36,13 @@ def contents(directory: Path) -> dict[Path, bytes]:
 def test_a_node_rejects_a_foreign_disk_and_leaves_it_unchanged(start_group: Start, tmp_path: Path) -> None:
     start_group(rayraft.KeyValue, "swapped", data_dir=tmp_path / "staging").cluster.shutdown()
     kv, directory = start_group(rayraft.KeyValue, "swapped"), tmp_path / "swapped" / "node-3"
-    pid = wait_until(lambda: report(kv, 3)).pid
+    pid = until(lambda: report(kv, 3)).pid
     os.kill(pid, signal.SIGSTOP)
     directory.rename(tmp_path / "detached")
     (tmp_path / "staging" / "node-3").rename(directory)
     before = contents(directory)
     os.kill(pid, signal.SIGKILL)
-    wait_until(lambda: isinstance(getattr(report(kv, 3), "error", None), rayraft.WrongDirectory))
+    until(lambda: isinstance(getattr(report(kv, 3), "error", None), rayraft.WrongDirectory))
     new = kv.cluster.replace_node(3)
     assert len({ray.get(kv.cluster.actor(node).spec.remote()).cluster_id for node in (1, new)}) == 1
     kv.cluster.shutdown()
@@ -94,9 +95,9 @@ def test_old_handles_do_not_reach_an_unrelated_group(start_group: Start, tmp_pat
 def test_a_new_group_does_not_inherit_a_supervisor(start_group: Start, tmp_path: Path) -> None:
     start_group(rayraft.KeyValue, "orphan", nodes=1, supervise=True, data_dir=tmp_path / "old")
     ray.kill(find_nodes("orphan")[1], no_restart=True)
-    wait_until(lambda: "orphan:1" not in actor_names())
+    until(lambda: "orphan:1" not in actor_names())
     start_group(rayraft.KeyValue, "orphan", nodes=1)
-    wait_until(lambda: find_supervisor("orphan") is None, 20.0, "the exit of the old supervisor")
+    until(lambda: find_supervisor("orphan") is None, "the exit of the old supervisor")
 
 
 def test_old_handles_can_call_a_recovered_group_but_not_shut_it_down(start_group: Start, tmp_path: Path) -> None:

@@ -18,7 +18,8 @@ from rayraft.ray.names import find_nodes, find_supervisor
 from rayraft.ray.supervisor import Supervisor
 from rayraft.storage.identity import read_identity
 from tests.ray.machines import alone, machines
-from tests.ray.support import Ledger, assert_equal_states, running_nodes, signal_node, wait_until
+from tests.ray.support import Ledger, assert_equal_states, running_nodes, signal_node
+from tests.support import until
 
 pytestmark = pytest.mark.cluster
 Start = Callable[..., rayraft.Handle]
@@ -32,7 +33,7 @@ def voters(handle: rayraft.Handle) -> tuple[int, ...]:
 
 def wait_for_voters(handle: rayraft.Handle, *wanted: int) -> None:
     try:
-        wait_until(lambda: voters(handle) == wanted, 120.0, f"the voters {wanted}")
+        until(lambda: voters(handle) == wanted, f"the voters {wanted}")
     except AssertionError as error:
         raise AssertionError(f"{error}; the supervisor says {handle.cluster.supervision()}") from None
 
@@ -56,13 +57,13 @@ def lose_a_machine(path: Path) -> None:
         cluster.lose("m3")
         (path / "m3").rename(path.with_name(f"{path.name}-m3"))  # its disk goes with it
         wait_for_voters(ledger, 1, 2, 4)
-        wait_until(lambda: running_nodes(ledger) == [1, 2, 4], timeout_s=120.0, what="the new node")
+        until(lambda: running_nodes(ledger) == [1, 2, 4], what="the new node")
         assert (path / "m0" / "node-4" / "identity").exists()
         assert ledger.deposit("ann", 1) == 8
 
         cluster.lose("m2")  # and no machine is free
         refused = "no machine is free"
-        wait_until(lambda: refused in str(ledger.cluster.supervision()), 120.0, f"the words: {refused}")
+        until(lambda: refused in str(ledger.cluster.supervision()), f"the words: {refused}")
         assert ledger.deposit("ann", 1) == 9
 
         (path / "m2").rename(path.with_name(f"{path.name}-m2"))
@@ -74,10 +75,10 @@ def lose_a_machine(path: Path) -> None:
             identity = read_identity(path / "m3" / "node-3")
             return identity is not None and identity.removed
 
-        wait_until(told, 120.0, "that the old disk is told")
+        until(told, "that the old disk is told")
         assert ledger.deposit("ann", 1) == 10
         # The old nodes are removed before their actors end, which takes longer if the machine does not answer.
-        wait_until(lambda: sorted(find_nodes("heals")) == [1, 4, 5], 120.0, "the end of the old nodes")
+        until(lambda: sorted(find_nodes("heals")) == [1, 4, 5], "the end of the old nodes")
         assert_equal_states(rayraft.connect("heals"))  # which knows the present members
         ledger.cluster.shutdown()
         assert find_supervisor("heals") is None
@@ -113,10 +114,10 @@ def test_node_that_lost_its_disk_is_replaced_only_once_even_with_two_supervisors
     ledger.deposit("ann", 7)
     ray.kill(ledger.cluster.actor(3), no_restart=True)
     shutil.rmtree(tmp_path / "twins" / "node-3")
-    wait_until(lambda: 3 not in voters(ledger) and len(voters(ledger)) == 3, 120.0, "a new third voter")
-    wait_until(lambda: ledger.cluster.configuration().learners == (), 120.0, "the end of the twin's attempt")
+    until(lambda: 3 not in voters(ledger) and len(voters(ledger)) == 3, "a new third voter")
+    until(lambda: ledger.cluster.configuration().learners == (), "the end of the twin's attempt")
     assert len(voters(ledger)) == 3
-    wait_until(lambda: sorted(find_nodes("twins")) == sorted(voters(ledger)), 120.0, "the end of the others")
+    until(lambda: sorted(find_nodes("twins")) == sorted(voters(ledger)), "the end of the others")
     assert ledger.balance_of("ann") == 7
     ray.kill(second, no_restart=True)
     ledger.cluster.shutdown()
@@ -125,15 +126,15 @@ def test_node_that_lost_its_disk_is_replaced_only_once_even_with_two_supervisors
 @pytest.mark.slow
 def test_supervisor_survives_a_kill_and_recreates_a_dead_node_actor(start_group: Start) -> None:
     ledger = start_group(Ledger, "phoenixes", supervise=True, timeout_s=60)
-    wait_until(lambda: getattr(ledger.cluster.supervision(), "looks", 0), what="a first look")
+    until(lambda: getattr(ledger.cluster.supervision(), "looks", 0), what="a first look")
     supervisor = find_supervisor("phoenixes")
     assert supervisor is not None
     pid = ray.get(supervisor.pid.remote(), timeout=60)
     os.kill(pid, signal.SIGKILL)
     ray.kill(ledger.cluster.actor(2), no_restart=True)
-    wait_until(lambda: 2 not in find_nodes("phoenixes"), what="the end of node 2's actor")
-    wait_until(lambda: 2 in find_nodes("phoenixes"), 120.0, "a new actor of node 2")
-    wait_until(lambda: 2 in running_nodes(rayraft.connect("phoenixes")), what="node 2")
+    until(lambda: 2 not in find_nodes("phoenixes"), what="the end of node 2's actor")
+    until(lambda: 2 in find_nodes("phoenixes"), "a new actor of node 2")
+    until(lambda: 2 in running_nodes(rayraft.connect("phoenixes")), what="node 2")
     assert ray.get(find_supervisor("phoenixes").pid.remote(), timeout=60) != pid
     assert voters(ledger) == (1, 2, 3)
     ledger.cluster.shutdown()
@@ -157,8 +158,8 @@ def test_supervisor_restarts_a_process_that_hangs_at_startup(start_group: Start,
     ledger.deposit("ann", 7)
     trap.touch()
     signal_node(ledger, 3)
-    wait_until(lambda: not trap.exists(), what="the trap")
-    wait_until(lambda: 3 in running_nodes(ledger), 120.0, "node 3 after its process was ended")
+    until(lambda: not trap.exists(), what="the trap")
+    until(lambda: 3 in running_nodes(ledger), "node 3 after its process was ended")
     assert "killing the unresponsive process of node 3" in str(ledger.cluster.supervision())
     assert voters(ledger) == (1, 2, 3)
     assert ledger.deposit("ann", 1) == 8
@@ -171,10 +172,8 @@ def test_supervisor_restarts_a_frozen_process(start_group: Start) -> None:
     ledger = start_group(Ledger, "frozen", settings=rayraft.Settings(restart_after=5.0), supervise=True, timeout_s=60)
     ledger.deposit("ann", 7)
     signal_node(ledger, ledger.cluster.leader(), signal.SIGSTOP)
-    wait_until(
-        lambda: "killing the unresponsive process" in str(ledger.cluster.supervision()), 120.0, "the end of the process"
-    )
-    wait_until(lambda: running_nodes(ledger) == [1, 2, 3], 120.0, "three nodes")
+    until(lambda: "killing the unresponsive process" in str(ledger.cluster.supervision()), "the end of the process")
+    until(lambda: running_nodes(ledger) == [1, 2, 3], "three nodes")
     assert ledger.deposit("ann", 1) == 8
     assert_equal_states(ledger)
     ledger.cluster.shutdown()

@@ -17,8 +17,8 @@ from rayraft.archive.chain import Chain
 from rayraft.archive.restoring import archived_entries, earliest_time, point_at
 from rayraft.archive.urls import open_bucket
 from rayraft.archive.verification import verify_archive
-from tests.ray.support import wait_until
 from tests.releases.calls import HERE, PROGRAMS, shown
+from tests.support import until
 
 SAMPLES = sorted(HERE.glob("*/crawl.txz"))
 stored = pytest.mark.parametrize("sample", SAMPLES, ids=lambda path: path.parent.name)
@@ -92,5 +92,5 @@ def test_store_with_ttls_from_an_older_release_loads_unchanged_and_can_be_upgrad
     assert store.cluster.wait_until_equal()[1][1] == expected["digest"]
     store.cluster.upgrade(rayraft.DiskKeyValue)
     store.put("key 1", "brief", ttl=0)
-    wait_until(lambda: not store.contains("key 1"))
+    until(lambda: not store.contains("key 1"))
     assert store.count() == expected["count"] - 1

@@ -15,9 +15,10 @@ import pytest
 
 import rayraft
 from rayraft.machine.coordination.runs import RUNS
-from tests.coordination.support import solo, until
+from tests.coordination.support import solo
 from tests.releases.calls import PROGRAMS
 from tests.releases.support import samples
+from tests.support import until
 
 
 @rayraft.step

@@ -26,8 +26,9 @@ from rayraft.machine.pieces import (
 from rayraft.machine.requests import Status, encode_queries, pack_calls
 from rayraft.raft.types import NodeId
 from rayraft.replica import Replica, querying
-from tests.coordination.support import WAIT_TIMEOUT, Solo, solo, until
+from tests.coordination.support import WAIT_TIMEOUT, Solo, solo
 from tests.replica.support import Caller, Group, ask, result_of, status_of
+from tests.support import until
 
 ITEMS = {f"key{number:03}": bytes([number]) * 100 for number in range(200)}
 

@@ -19,8 +19,9 @@ from rayraft.replica import Replica, pausing, querying
 from rayraft.replica.forked import fork
 from rayraft.replica.stalls import REPORT_LIFETIME_SECONDS
 from rayraft.replica.state_reader import StateReader
-from tests.coordination.support import WAIT_TIMEOUT, until
+from tests.coordination.support import WAIT_TIMEOUT
 from tests.replica.support import Caller, Group, ask, result_of, status_of
+from tests.support import until
 
 TABLE: dict[str, int] = {}  # module state, filled on first use
 TABLE_LOCK, GATE = threading.Lock(), threading.Event()

@@ -19,8 +19,8 @@ from rayraft.machine.routing_table import SLOT_IN_TRANSIT
 from rayraft.machine.timers import Timer
 from rayraft.spread.router import Router, Routing
 from tests.machine.support import for_both_stores
-from tests.ray.support import wait_until
 from tests.spread.support import Spread, side_by_side, spread
+from tests.support import until
 
 PEOPLE = [f"person-{number}" for number in range(12)]
 
@@ -300,4 +300,4 @@ def test_pending_calls_are_rerouted_after_their_handle_is_dropped() -> None:
             kv.note.remote(who, 1)
         del kv
         other: Any = diary.handle()
-        wait_until(lambda: other.read_all(PEOPLE) == {who: [0, 1] for who in PEOPLE}, what="all notes")
+        until(lambda: other.read_all(PEOPLE) == {who: [0, 1] for who in PEOPLE}, what="all notes")

@@ -22,9 +22,10 @@ import ray
 import rayraft
 from rayraft.machine.moment import APPLY_CONTEXT
 from rayraft.testing import Sandbox, blueprint
-from tests.coordination.support import WAIT_TIMEOUT, Thread, until
+from tests.coordination.support import WAIT_TIMEOUT, Thread
 from tests.docs.pages import ROOT, blocks
 from tests.machine.support import for_both_stores
+from tests.support import until
 
 numbers = itertools.count()
 

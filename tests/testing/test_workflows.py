@@ -15,7 +15,8 @@ from rayraft.coordination.replay import suspension
 from rayraft.coordination.replay.runtime import workflow_runtime
 from rayraft.testing import Sandbox
 from rayraft.testing import sandbox as sandbox_module
-from tests.coordination.support import WAIT_TIMEOUT, Thread, until
+from tests.coordination.support import WAIT_TIMEOUT, Thread
+from tests.support import until
 
 DAY = 86400
 

@@ -17,7 +17,7 @@ import ray
 
 import rayraft
 from rayraft.ray.names import node_handle
-from tests.ray.support import wait_until
+from tests.support import until
 from tests.ui.browser import shown
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
@@ -49,14 +49,12 @@ def test_web_ui_shows_the_new_leader_after_a_failover(
 ) -> None:
     kv = start_group(rayraft.KeyValue, "seen")
     kv.put("a", 1)
-    wait_until(lambda: told(address, "seen")["leader"])
+    until(lambda: told(address, "seen")["leader"])
     leader = kv.cluster.leader()
     assert f"Node {leader} is the leader." in shown(f"{address}#seen", tmp_path)
     ray.kill(node_handle("seen", leader), no_restart=True)
-    other = wait_until(
-        lambda: told(address, "seen")["leader"] not in (leader, None) and told(address, "seen")["leader"]
-    )
-    wait_until(lambda: f"node {other} became the leader" in str(told(address, "seen")["events"]))
+    other = until(lambda: told(address, "seen")["leader"] not in (leader, None) and told(address, "seen")["leader"])
+    until(lambda: f"node {other} became the leader" in str(told(address, "seen")["events"]))
     page = shown(f"{address}#seen", tmp_path)
     assert f"Node {other} is the leader." in page
     assert f"node {other} became the leader in term" in page
@@ -67,7 +65,7 @@ def test_web_ui_escapes_lock_names_and_requeues_a_failed_job(
 ) -> None:
     coord = start_group(rayraft.Coordinator, "places", nodes=1)
     with rayraft.Lock(coord, "<b onclick=x>bold</b>"):
-        wait_until(lambda: told(address, "places").get("places"))
+        until(lambda: told(address, "places").get("places"))
         page = shown(f"{address}#places", tmp_path)
     assert "&lt;b onclick=x&gt;bold&lt;/b&gt;" in page
     assert "<b onclick" not in page
@@ -76,7 +74,7 @@ def test_web_ui_escapes_lock_names_and_requeues_a_failed_job(
     queue.put("letter", id="first")
     with pytest.raises(OSError, match="no stamp"), queue.take():
         raise OSError("no stamp")
-    [job] = wait_until(lambda: told(address, "places")["failed"])
+    [job] = until(lambda: told(address, "places")["failed"])
     key = re.findall(r'name="key" content="([^"]+)"', page)[0]
     order = json.dumps({"group": "places", "place": job["place"], "order": "retry", "id": job["id"]}).encode()
     with urllib.request.urlopen(urllib.request.Request(f"{address}change", order, {"X-Rayraft-Key": key})) as answer:
@@ -97,7 +95,7 @@ def test_web_ui_shows_the_failing_step_of_a_stuck_workflow_and_cancels_it(
 
     coord = start_group(rayraft.Coordinator, "stuck", nodes=1)
     run = rayraft.Flow(coord, "order", lambda: charge.remote().result()).start()
-    wait_until(lambda: [row for row in told(address, "stuck").get("runs", ()) if "charge" in str(row["waits"])])
+    until(lambda: [row for row in told(address, "stuck").get("runs", ()) if "charge" in str(row["waits"])])
     [step] = get("steps?group=stuck&id=%22order%22")["in_flight"]
     assert (step["attempt"], "no route" in step["error"]) == (1, True)
     assert [row["run"] for row in get("runs?group=stuck&unfinished=true")["runs"]] == ["order"]

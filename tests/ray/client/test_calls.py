@@ -19,7 +19,8 @@ import ray
 import rayraft
 from rayraft.ray.client import sharing
 from rayraft.ray.spec import NodeReport
-from tests.ray.support import assert_equal_states, wait_until
+from tests.ray.support import assert_equal_states
+from tests.support import until
 
 pytestmark = pytest.mark.cluster
 Start = Callable[..., rayraft.Handle]
@@ -291,7 +292,7 @@ def test_garbage_collected_handle_closes_its_session(unshared_box: rayraft.Handl
     assert sessions_of(box) == before + 1
     del handle
     gc.collect()
-    wait_until(lambda: sessions_of(box) == before)
+    until(lambda: sessions_of(box) == before)
 
 
 def check_to_unpickle_a_handle_asks_nobody(box: rayraft.Handle, monkeypatch: pytest.MonkeyPatch) -> None:

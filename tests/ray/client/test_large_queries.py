@@ -10,7 +10,7 @@ import pytest
 
 import rayraft
 from rayraft.machine.oversized import MAX_INLINE_RESULT_BYTES
-from tests.ray.support import wait_until
+from tests.support import until
 
 pytestmark = pytest.mark.cluster
 MIB = 1 << 20
@@ -43,7 +43,7 @@ def test_large_and_slow_queries_leave_the_group_serving(
         assert [watch.next(60)[1:3] for _ in expected] == expected
 
     slow = archive.count_when_open.remote(str(tmp_path / "gate"))
-    wait_until((tmp_path / "gate.begun").exists)
+    until((tmp_path / "gate.begun").exists)
     archive.put("part000", "written meanwhile")
     assert archive.get("part000") == "written meanwhile"
     assert not slow.done()
@@ -79,7 +79,7 @@ def test_endless_query_blocks_no_writes_and_its_process_is_killed(
     directory = tmp_path_factory.mktemp("runs")
     spinner.put("before")
     endless = spinner.spin.remote(str(directory))
-    wait_until(lambda: os.listdir(directory))
+    until(lambda: os.listdir(directory))
     [first] = os.listdir(directory)
     assert spinner.put("meanwhile") == 2
     if on_disk:
@@ -87,6 +87,6 @@ def test_endless_query_blocks_no_writes_and_its_process_is_killed(
             endless.result()
     else:
         assert endless.result() == "done"
-    wait_until(lambda: not os.path.exists(f"/proc/{first}"))
+    until(lambda: not os.path.exists(f"/proc/{first}"))
     assert spinner.put("after") == 3
     assert len(os.listdir(directory)) == (1 if on_disk else 2)

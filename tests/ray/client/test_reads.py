@@ -11,7 +11,8 @@ import pytest
 
 import rayraft
 from tests.ray.recorded import Recorded
-from tests.ray.support import Ledger, report, signal_node, wait_until
+from tests.ray.support import Ledger, report, signal_node
+from tests.support import until
 
 pytestmark = pytest.mark.cluster
 Start = Callable[..., rayraft.Handle]
@@ -37,7 +38,7 @@ def test_consistent_read_modes_see_all_acknowledged_writes(
         assert [reader.balance_of("ann") for reader in readers] == [amount] * 3
     bank.assert_linearizable(at_least=40)
     stale = ledger.options(max_staleness_s=30)
-    wait_until(lambda: stale.balance_of("ann") == 10, what="the last deposit at every node that was asked")
+    until(lambda: stale.balance_of("ann") == 10, what="the last deposit at every node that was asked")
 
     copy = pickle.loads(pickle.dumps(ledger.options(read="follower", timeout_s=7)))
     assert copy.balance_of("ann") == 10
@@ -81,7 +82,7 @@ def test_without_a_quorum_only_reads_that_allow_staleness_succeed(ledger: rayraf
     leader = ledger.cluster.leader()
     stopped = [signal_node(ledger, node, signal.SIGSTOP) for node in (1, 2, 3) if node != leader]
     try:
-        wait_until(lambda: not (found := report(ledger, leader)) or not found.replica or not found.replica.serves)
+        until(lambda: not (found := report(ledger, leader)) or not found.replica or not found.replica.serves)
         with pytest.raises(rayraft.TooStale):
             ledger.options(max_staleness_s=0.001).balance_of("eve")
         with pytest.raises(rayraft.CommandTimeout):

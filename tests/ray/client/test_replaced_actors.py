@@ -18,7 +18,8 @@ from rayraft.ray.names import actor_names
 from rayraft.ray.operate.actors import create_actor, create_host
 from rayraft.ray.process.hosting.handle import HostedNode
 from rayraft.ray.spec import NodeReport
-from tests.ray.support import signal_node, wait_until
+from tests.ray.support import signal_node
+from tests.support import until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long]
 
@@ -34,13 +35,13 @@ def recreate(groups: list[str], node: NodeId) -> None:
     actors = [find_cluster(group).actor(node) for group in groups]
     specs, names = ray.get([actor.spec.remote() for actor in actors]), set(actor_names())
     ray.kill(actors[0], no_restart=True)
-    wait_until(lambda: names - set(actor_names()), what="the end of the actor")
+    until(lambda: names - set(actor_names()), what="the end of the actor")
     if isinstance(actors[0], HostedNode):
         create_host(specs)
     else:
         create_actor(specs[0])
     for group in groups:
-        wait_until(lambda group=group: knows_leader(group, node), 30.0, f"a leader for node {node}")
+        until(lambda group=group: knows_leader(group, node), f"a leader for node {node}")
 
 
 def knows_leader(group: str, node: NodeId) -> bool:
@@ -92,7 +93,7 @@ def test_keepalive_connection_reconnects_to_a_replaced_actor(start_group: Any) -
     rayraft.this_process()
     kv = start_group(rayraft.KeyValue, "moved-lifeline", nodes=1)
     line = lifelines.lifelines._lifeline_by_node[("moved-lifeline", 1), None]
-    wait_until(lambda: line.is_open, what="the lifeline")
+    until(lambda: line.is_open, what="the lifeline")
     old = line._link
     recreate([kv.name], 1)
-    wait_until(lambda: line.is_open and line._link is not old, what="a lifeline to the new actor")
+    until(lambda: line.is_open and line._link is not old, what="a lifeline to the new actor")

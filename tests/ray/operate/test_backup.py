@@ -17,8 +17,9 @@ import rayraft
 from rayraft.cli import app
 from rayraft.lab.history import Kind, Recording
 from rayraft.storage.backup import BackupWriter, verify_backup
-from tests.ray.support import Ledger, Marker, assert_equal_states, report, signal_node, wait_until
+from tests.ray.support import Ledger, Marker, assert_equal_states, report, signal_node
 from tests.storage.support import cut, flip
+from tests.support import until
 
 pytestmark = pytest.mark.cluster
 Start = Callable[..., rayraft.Handle]
@@ -85,7 +86,7 @@ def test_backup_under_load_contains_all_previously_acknowledged_writes(start_gro
         signal_node(new, new.cluster.leader())
         more.wait_for_more(30)
     more.assert_exactly_once()
-    found = wait_until(lambda: report(new, 1), what="a report of node 1")
+    found = until(lambda: report(new, 1), what="a report of node 1")
     assert found.replica.first_index == header.index + 1
     # It can grow as any group: a node that joins gets the state by a snapshot.
     added = new.cluster.add_node()

@@ -15,8 +15,8 @@ from rayraft.raft.types import Configuration
 from rayraft.ray.names import node_handle
 from rayraft.ray.operate.events import merge_events
 from rayraft.ray.process.observer import describe_changes
-from tests.ray.support import wait_until
 from tests.replica.support import Group
+from tests.support import until
 
 
 def test_group_event_recorded_by_several_nodes_is_merged_into_one() -> None:
@@ -78,8 +78,8 @@ def test_events_command_shows_leader_loss_and_the_new_election(start_group: Call
         assert result.exit_code == 0, result.output
         return result.output
 
-    wait_until(lambda: f"lost its connection to the leader, node {leader}" in told())
-    wait_until(lambda: "is unreachable: its events" not in told(), what="the killed node")
+    until(lambda: f"lost its connection to the leader, node {leader}" in told())
+    until(lambda: "is unreachable: its events" not in told(), what="the killed node")
     lines = told().splitlines()
     assert len([line for line in lines if "became the leader" in line]) >= 2
     assert CliRunner().invoke(app, ["events", "eventful", "--hours", "0"]).output.strip() == ""

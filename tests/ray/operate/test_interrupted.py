@@ -17,7 +17,8 @@ import rayraft
 from rayraft.ray.names import find_nodes
 from rayraft.ray.operate.deadlines import deadline
 from rayraft.ray.operate.members import NewNode, begin_replacement
-from tests.ray.support import Ledger, Marker, assert_equal_states, wait_until
+from tests.ray.support import Ledger, Marker, assert_equal_states
+from tests.support import until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 Start = Callable[..., rayraft.Handle]
@@ -47,7 +48,7 @@ def begin(order: str, name: str) -> subprocess.Popen[str]:
 def interrupt(order: str, name: str, when: Callable[[], bool]) -> None:
     operator = begin(order, name)
     try:
-        wait_until(when, what="the middle of the order")
+        until(when, what="the middle of the order")
     finally:
         operator.kill()
         operator.wait()
@@ -63,7 +64,7 @@ def wait_until_whole(name: str, voters: int) -> None:
             and sorted(find_nodes(name)) == sorted(configuration.voters)
         )
 
-    wait_until(whole, 120.0, "a whole group")
+    until(whole, "a whole group")
 
 
 def members(handle: rayraft.Handle) -> set[int]:
@@ -110,7 +111,7 @@ def test_a_replacement_that_was_interrupted_is_finished_by_the_supervisor(start_
     with Marker(handle, "m") as marker:
         marker.wait_for_more(20)
         interrupt("cluster.replace_node(3)", "finished", lambda: members(handle) != {1, 2, 3})
-        wait_until(lambda: 3 not in members(handle), 150.0, "the end of node 3")
+        until(lambda: 3 not in members(handle), "the end of node 3")
         wait_until_whole("finished", 3)
         marker.wait_for_more(20)
     marker.assert_exactly_once()

@@ -18,7 +18,8 @@ from rayraft.ray.operate import members
 from rayraft.storage.identity import create_identity, read_identity, seal
 from rayraft.storage.rocks import RocksLogStore
 from tests.ray.recorded import Recorded
-from tests.ray.support import Ledger, Marker, assert_equal_states, report, signal_node, wait_until
+from tests.ray.support import Ledger, Marker, assert_equal_states, report, signal_node
+from tests.support import until
 
 pytestmark = pytest.mark.cluster
 Start = Callable[..., rayraft.Handle]
@@ -93,7 +94,7 @@ def test_leadership_moves_on_transfer_and_to_the_preferred_node(shared: rayraft.
             assert cluster.leader() == target
             marker.wait_for_more(5)
         cluster.prefer_leader(2, 1)
-        wait_until(lambda: cluster.leader() == 2, what="the preferred leader")
+        until(lambda: cluster.leader() == 2, what="the preferred leader")
     marker.assert_exactly_once()
 
 
@@ -124,7 +125,7 @@ def test_group_with_a_witness_fails_over_and_the_witness_never_leads(start_group
     assert cluster.leader() in (1, 2)
     with pytest.raises(rayraft.MembershipRefused, match="cannot lead"):
         cluster.transfer_leadership(3)
-    found = [wait_until(lambda node=node: report(handle, node), what=f"a report of node {node}") for node in (1, 2, 3)]
+    found = [until(lambda node=node: report(handle, node), what=f"a report of node {node}") for node in (1, 2, 3)]
     disks = {each.node_id: each.disk_bytes for each in found}
     assert disks[3] < max(disks[1], disks[2])
     handle.close()
@@ -142,7 +143,7 @@ def test_invalid_membership_changes_are_rejected_without_side_effects(ledger: ra
     with pytest.raises(rayraft.WrongDirectory):
         cluster.add_node(directory=tmp_path / "other")
     assert cluster.nodes == [1, 2, 3]
-    wait_until(lambda: sorted(find_nodes("members")) == [1, 2, 3], what="the end of the actor that was refused")
+    until(lambda: sorted(find_nodes("members")) == [1, 2, 3], what="the end of the actor that was refused")
     assert cluster.add_node(learner=True) == 4
     assert cluster.configuration().learners == (4,)
     cluster.set_members([1, 4])
@@ -189,7 +190,7 @@ def test_learner_left_by_a_failed_add_node_is_removed_only_if_the_group_has_a_su
     with pytest.raises(rayraft.NoQuorum):
         cluster.add_node()
     if supervise:
-        wait_until(lambda: not cluster.configuration().learners)
+        until(lambda: not cluster.configuration().learners)
     else:
         assert cluster.configuration().learners == (2,)
         assert cluster.reports()[2].replica is not None

@@ -12,7 +12,7 @@ from typer.testing import CliRunner
 import rayraft
 from rayraft.cli import app
 from rayraft.errors import CommandFailed
-from tests.ray.support import wait_until
+from tests.support import until
 
 pytestmark = pytest.mark.cluster
 
@@ -74,7 +74,7 @@ def test_poison_command_is_reported_and_can_be_skipped_or_fixed(
     handle = start_group(Pictures, "pictures", nodes=nodes, timeout_s=60)
     assert handle.shrink("a.png") == 1
     broken = handle.options(timeout_s=300).shrink.remote("broken.png")  # it must outlast several restarts
-    wait_until(lambda: are_stuck(handle), 120, "that all are stuck")
+    until(lambda: are_stuck(handle), "that all are stuck")
     for report in handle.cluster.status().values():
         assert "shrink('broken.png')" in str(getattr(report, "error", None))
     address = rayraft.ray.names.ray.get_runtime_context().gcs_address
@@ -87,7 +87,7 @@ def test_poison_command_is_reported_and_can_be_skipped_or_fixed(
     assert handle.shrink("b.png") == 2
 
     handle.shrink.remote("broken.png")
-    wait_until(lambda: are_stuck(handle), 120, "that all are stuck")
+    until(lambda: are_stuck(handle), "that all are stuck")
     handle.cluster.shutdown()
     handle = start_group(Pictures, "pictures", nodes=nodes)
     assert "shrink('broken.png')" in handle.cluster.found.stuck

@@ -24,7 +24,8 @@ from rayraft.ray.names import find_nodes
 from rayraft.ray.operate import members
 from rayraft.ray.operate.deadlines import deadline
 from rayraft.ray.spec import NodeReport
-from tests.ray.support import Ledger, Marker, assert_equal_states, wait_until
+from tests.ray.support import Ledger, Marker, assert_equal_states
+from tests.support import until
 
 pytestmark = pytest.mark.cluster
 Start = Callable[..., rayraft.Handle]
@@ -113,7 +114,7 @@ def test_rolling_restart_under_load_replaces_every_process(start_group: Start) -
             transfer = re.fullmatch(r"transferring leadership from node (\d) to node \d", text)
             assert transfer is not None, said
             assert following.startswith(f"restarting node {transfer[1]} "), said
-    wait_until(lambda: handle.cluster.leader() == leader, what="the preferred leader leads again")
+    until(lambda: handle.cluster.leader() == leader, what="the preferred leader leads again")
     check_after(marker, handle)
     assert versions(handle) == {1}
     handle.close()

@@ -17,7 +17,8 @@ from rayraft.lab.chaos import sync_errors
 from rayraft.lab.chaos.damage import Part, flip
 from rayraft.ray.names import find_nodes
 from rayraft.storage.identity import read_identity
-from tests.ray.support import Ledger, Marker, assert_equal_states, report, signal_node, wait_until
+from tests.ray.support import Ledger, Marker, assert_equal_states, report, signal_node
+from tests.support import until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 Start = Callable[..., rayraft.Handle]
@@ -63,7 +64,7 @@ def wait_until_rebuilt(ledger: rayraft.Handle, *lost: int) -> None:
         )
 
     try:
-        wait_until(rebuilt, 120.0, f"the end of nodes {lost}")
+        until(rebuilt, f"the end of nodes {lost}")
     except AssertionError as error:
         raise AssertionError(f"{error}; {ledger.cluster.supervision()}; {ledger.cluster.reports()}") from None
 
@@ -115,7 +116,7 @@ def test_leader_with_a_corrupt_snapshot_is_rebuilt_after_sending_it_to_a_new_nod
     with Marker(ledger, "m") as marker:
         marker.wait_for_more(2 * SNAPSHOT_ENTRIES)
         ledger.cluster.take_snapshot()
-        wait_until(lambda: all(has_snapshot(ledger, node) for node in ledger.cluster.nodes), what="snapshots")
+        until(lambda: all(has_snapshot(ledger, node) for node in ledger.cluster.nodes), what="snapshots")
         leader = ledger.cluster.leader()
         flip(tmp_path / NAME / f"node-{leader}", Part.SNAPSHOT)
         assert ledger.cluster.add_node() == 4
@@ -140,7 +141,7 @@ def test_node_restarts_and_rejoins_after_a_failed_fsync(start_group: Start, role
     with Marker(ledger, "m") as marker:
         marker.wait_for_more(SNAPSHOT_ENTRIES)
         node = ledger.cluster.leader() if role == "leader" else some_follower(ledger)
-        before = wait_until(lambda: report(ledger, node))
+        before = until(lambda: report(ledger, node))
         sync_errors.fail_next_sync(before.pid)
         errors: set[str] = set()
 
@@ -149,7 +150,7 @@ def test_node_restarts_and_rejoins_after_a_failed_fsync(start_group: Start, role
             errors.add(str(found.error) if found is not None else "")
             return found is not None and found.pid != before.pid and found.replica is not None
 
-        wait_until(back, what="its return")
+        until(back, what="its return")
         marker.wait_for_more(SNAPSHOT_ENTRIES)
     assert any("sync failed" in error for error in errors), errors
     assert ledger.cluster.configuration().voters == (1, 2, 3)

@@ -16,7 +16,8 @@ import rayraft
 from rayraft.cli.groups import status_rows
 from rayraft.ray.spec import NodeState
 from tests.ray.recorded import Recorded
-from tests.ray.support import assert_equal_states, report, signal_node, wait_until
+from tests.ray.support import assert_equal_states, report, signal_node
+from tests.support import until
 
 pytestmark = pytest.mark.cluster
 Start = Callable[..., rayraft.Handle]
@@ -59,7 +60,7 @@ def keep_until(odd: Recorded, condition: Callable[[], object], what: str) -> Non
             odd.keep(number)
         return condition()
 
-    wait_until(attempt, what=what)
+    until(attempt, what=what)
 
 
 def test_a_node_whose_state_differs_is_rebuilt_and_serves_again(start_group: Start) -> None:

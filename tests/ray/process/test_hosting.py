@@ -26,7 +26,7 @@ from rayraft.ray.process.hosting.tombstones import has_tombstone, write_tombston
 from rayraft.ray.settings import Settings
 from rayraft.ray.spec import NodeReport, NodeSpec, Vitals
 from rayraft.ray.startup.launch import partition_into_hosts
-from tests.ray.support import wait_until
+from tests.support import until
 
 
 def test_host_actor_name_encodes_its_nodes() -> None:
@@ -181,14 +181,14 @@ def test_hosted_nodes_can_be_killed_restarted_and_replaced_individually(ray_clus
     assert len(set(before.values())) == 9
 
     os.kill(before[1, 2], signal.SIGKILL)
-    wait_until(lambda: processes(kv).get((1, 2), before[1, 2]) != before[1, 2], what="another process of the node")
+    until(lambda: processes(kv).get((1, 2), before[1, 2]) != before[1, 2], what="another process of the node")
     assert {node: pid for node, pid in processes(kv).items() if node != (1, 2)} == {
         node: pid for node, pid in before.items() if node != (1, 2)
     }, "the others go on"
 
     before = processes(kv)
     kv.cluster.restart_nodes()
-    wait_until(lambda: len(processes(kv)) == 9, what="all nodes")
+    until(lambda: len(processes(kv)) == 9, what="all nodes")
     assert not set(processes(kv).values()) & set(before.values())
     assert kv.get("key 77") == 77
 
@@ -200,7 +200,7 @@ def test_hosted_nodes_can_be_killed_restarted_and_replaced_individually(ray_clus
     for node in (2, 3):
         old = processes(kv)[1, node]  # `ray.kill` is asynchronous, so this process may still answer after it
         ray.kill(kv.cluster.groups[1].actor(node), no_restart=False)  # it ends the host, which Ray starts again
-        wait_until(lambda old=old: len({*processes(kv).values()} - {old}) == 9, what="all nodes")
+        until(lambda old=old: len({*processes(kv).values()} - {old}) == 9, what="all nodes")
     assert list_groups()["hosted#2"] == [1, 3, new], "the host has not started the old node again"
     assert kv.count() == 100
     kv.cluster.shutdown()
@@ -218,7 +218,7 @@ def test_restarted_host_actor_does_not_revive_removed_shards(ray_cluster: None, 
         shutil.rmtree(tmp_path / "shard-2")
         before, first = processes(kv)[0, 1], kv.cluster.groups[0]
         ray.kill(first.actor(1), no_restart=False)
-        wait_until(lambda: getattr(first.reports()[1], "pid", before) != before, 60.0, "the host")
+        until(lambda: getattr(first.reports()[1], "pid", before) != before, "the host")
         assert [name for name in list_groups() if name.startswith("ended#")] == ["ended#0"]
     finally:
         kv.cluster.shutdown()
@@ -232,11 +232,11 @@ def test_hung_hosted_node_is_restarted_without_affecting_the_others(ray_cluster:
         rayraft.KeyValue, name="hangs", shards=2, data_dir=tmp_path, allow_colocated=True, settings=settings
     )
     try:
-        wait_until(lambda: list_groups().is_healthy("hangs#1"), 60.0, "word of the hosts")
+        until(lambda: list_groups().is_healthy("hangs#1"), "word of the hosts")
         before = processes(kv)
         node = next(node for node in (1, 2, 3) if node != kv.cluster.groups[1].leader())
         os.kill(before[1, node], signal.SIGSTOP)
-        wait_until(lambda: processes(kv).get((1, node), before[1, node]) != before[1, node], 120.0, "a new process")
+        until(lambda: processes(kv).get((1, node), before[1, node]) != before[1, node], "a new process")
         assert {key: pid for key, pid in processes(kv).items() if key != (1, node)} == {
             key: pid for key, pid in before.items() if key != (1, node)
         }, "the others go on"

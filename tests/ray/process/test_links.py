@@ -21,7 +21,8 @@ import ray
 import rayraft
 from rayraft.links.link import Link
 from rayraft.ray.spec import NodeReport
-from tests.ray.support import Ledger, assert_equal_states, signal_node, wait_until
+from tests.ray.support import Ledger, assert_equal_states, signal_node
+from tests.support import until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.usefixtures("with_links")]
 Start = Callable[..., rayraft.Handle]
@@ -43,7 +44,7 @@ def wait_for_links(handle: rayraft.Handle) -> int:
         handle.mark(f"warm-{secrets.token_hex(8)}")
         return len(links(handle)) == len(handle.cluster.nodes)
 
-    wait_until(once_more, what="links to all nodes")
+    until(once_more, what="links to all nodes")
     return len(handle.seen())
 
 
@@ -75,7 +76,7 @@ def test_garbage_collected_handle_closes_its_links(ledger: rayraft.Handle) -> No
     assert not {id(link) for link in of_other} & {id(link) for link in links(ledger)}
     del other
     gc.collect()
-    wait_until(lambda: all(link.lost for link in of_other), what="the end of its links")
+    until(lambda: all(link.lost for link in of_other), what="the end of its links")
     assert len(links(ledger)) == len(ledger.cluster.nodes)
 
 
@@ -148,13 +149,13 @@ def test_commands_apply_exactly_once_across_leader_failures(start_group: Start, 
     try:
         for _ in range(2):
             before = len(sent)
-            wait_until(lambda before=before: len(sent) > before + 200, what="calls")
+            until(lambda before=before: len(sent) > before + 200, what="calls")
             stopped.append(signal_node(ledger, ledger.cluster.leader(), how))
             before = len(sent)
-            wait_until(lambda before=before: len(sent) > before + 200, what="calls to the next leader")
+            until(lambda before=before: len(sent) > before + 200, what="calls to the next leader")
             if how is signal.SIGSTOP:
                 os.kill(stopped.pop(), signal.SIGCONT)
-            wait_until(lambda: len(ledger.cluster.digests()) == 3, what="all nodes")
+            until(lambda: len(ledger.cluster.digests()) == 3, what="all nodes")
     finally:
         for pid in stopped:
             if how is signal.SIGSTOP:
@@ -179,7 +180,7 @@ def test_killed_clients_do_not_affect_other_clients(start_group: Start) -> None:
         def work(self, name: str, count: int) -> int:
             for number in range(count):
                 self.ledger.mark(f"{name}-{number}")
-            wait_until(lambda: links(self.ledger))
+            until(lambda: links(self.ledger))
             return len(links(self.ledger))
 
     ledger = start_group(Ledger, "killed-callers")

@@ -17,7 +17,8 @@ from rayraft.links import eviction
 from rayraft.links.descriptors import raise_open_files_limit
 from rayraft.links.handshake import LinkRefused
 from rayraft.ray.spec import NodeReport
-from tests.ray.support import report, signal_node, wait_until
+from tests.ray.support import report, signal_node
+from tests.support import until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.usefixtures("with_links")]
 LIMIT = 1024
@@ -39,7 +40,7 @@ def test_client_flood_leaves_file_descriptors_for_storage_and_peers(start_group:
     kv = start_group(rayraft.KeyValue, "crowded")
     kv.put("warm", 0)
     leader = kv.cluster.leader()
-    pid = wait_until(lambda: report(kv, leader)).pid
+    pid = until(lambda: report(kv, leader)).pid
     resource.prlimit(pid, resource.RLIMIT_NOFILE, (LIMIT, LIMIT))
     actor = kv.cluster.actor(leader)
     offer = ray.get(actor.offer_link.remote())
@@ -53,8 +54,8 @@ def test_client_flood_leaves_file_descriptors_for_storage_and_peers(start_group:
                 held.enter_context(offer.connect(timeout_s=30.0)[0])
         for _ in range(LIMIT):  # as client processes do that make Ray calls
             held.enter_context(socket.create_connection((offer.host, ray_port), 60.0))
-        wait_until(lambda: descriptors_after_accepting(pid, ray_port) < LIMIT - 100, what="room for the accept queue")
-        wait_until(lambda: len(os.listdir(f"/proc/{pid}/fd")) < LIMIT - 200, what="free descriptors")
+        until(lambda: descriptors_after_accepting(pid, ray_port) < LIMIT - 100, what="room for the accept queue")
+        until(lambda: len(os.listdir(f"/proc/{pid}/fd")) < LIMIT - 200, what="free descriptors")
         late = rayraft.connect("crowded")
         for _ in range(12):  # RocksDB opens new files
             late.put("large", os.urandom(1 << 20))
@@ -62,6 +63,6 @@ def test_client_flood_leaves_file_descriptors_for_storage_and_peers(start_group:
         follower = next(node for node in kv.cluster.nodes if node != leader)
         signal_node(kv, follower)
         late.put("after", 1)
-        wait_until(lambda: len(kv.cluster.digests()) == 3, what="the restarted follower")
+        until(lambda: len(kv.cluster.digests()) == 3, what="the restarted follower")
         assert isinstance(found := kv.cluster.reports()[leader], NodeReport)
         assert found.pid == pid

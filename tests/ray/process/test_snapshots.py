@@ -14,7 +14,8 @@ import ray
 import rayraft
 from tests.ray.recorded import Recorded
 from tests.ray.support import Ledger as SmallLedger
-from tests.ray.support import Marker, assert_equal_states, report, signal_node, wait_until
+from tests.ray.support import Marker, assert_equal_states, report, signal_node
+from tests.support import until
 
 pytestmark = pytest.mark.cluster
 Start = Callable[..., rayraft.Handle]
@@ -36,14 +37,14 @@ def test_log_is_compacted_and_a_killed_node_restarts_from_its_snapshot(start_gro
     ledger = start_group(SmallLedger, "cut", settings=SETTINGS, timeout_s=60)
     with Marker(ledger, "m") as marker:
         marker.wait_for_more(300)
-        wait_until(lambda: all(has_taken_snapshot(ledger, node) for node in (1, 2, 3)), what="a snapshot on every node")
+        until(lambda: all(has_taken_snapshot(ledger, node) for node in (1, 2, 3)), what="a snapshot on every node")
         signal_node(ledger, 2)
         marker.wait_for_more(150)
     for node in (1, 3):
         found = report(ledger, node)
         assert found.replica.first_index > 1
         assert found.replica.counters.snapshots >= 1
-    wait_until(lambda: cut(ledger, 2), what="the return of node 2")
+    until(lambda: cut(ledger, 2), what="the return of node 2")
     marker.assert_exactly_once()
     assert_equal_states(ledger)
 
@@ -71,10 +72,10 @@ def test_node_killed_during_a_forked_snapshot_restarts(start_group: Start, tmp_p
     machine.where()
     file.touch()
     node = min({1, 2, 3} - {machine.cluster.leader()})
-    wait_until(lambda: begins_snapshot(machine, node), what="a copy")
+    until(lambda: begins_snapshot(machine, node), what="a copy")
     killed = signal_node(machine, node)
     file.unlink()
-    wait_until(lambda: (found := report(machine, node)) and found.replica and found.pid != killed, what="its return")
+    until(lambda: (found := report(machine, node)) and found.replica and found.pid != killed, what="its return")
     machine.where()
 
 
@@ -95,10 +96,10 @@ def test_a_node_far_behind_gets_the_snapshot_in_chunks(start_group: Start) -> No
     try:
         for number in range(300):
             recorded.put(f"key-{number}", os.urandom(10_000))  # 3 MB: several chunks
-        wait_until(lambda: report_index(store, leader) > 100, what="the cut of the leader's log")
+        until(lambda: report_index(store, leader) > 100, what="the cut of the leader's log")
     finally:
         os.kill(pid, signal.SIGCONT)
-    wait_until(
+    until(
         lambda: (found := report(store, follower)) and found.replica and found.replica.counters.snapshots_installed,
         what="the snapshot's arrival",
     )
@@ -120,7 +121,7 @@ def test_an_operator_can_ask_for_a_snapshot(start_group: Start) -> None:
     bank = Recorded(ledger)
     bank.deposit("ann", 5)
     ledger.cluster.take_snapshot()
-    wait_until(lambda: cut(ledger, 1), what="the snapshot")
+    until(lambda: cut(ledger, 1), what="the snapshot")
     signal_node(ledger, 1)
     assert bank.balance_of("ann") == 5
     bank.assert_linearizable(at_least=2)

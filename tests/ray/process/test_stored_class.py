@@ -26,7 +26,7 @@ from rayraft.ray.process import lifecycle
 from rayraft.ray.spec import NodeSpec, NodeState
 from rayraft.replica import ReplicaConfig
 from rayraft.storage.identity import read_identity, rewrite_identity
-from tests.ray.support import wait_until
+from tests.support import until
 
 SCRIPT = """
 import rayraft
@@ -86,7 +86,7 @@ class Alone:
             found: bytes = self.node.submit(request(next(nonces)))
             return found if found[0] == Status.OK else None
 
-        found: bytes = wait_until(answer)
+        found: bytes = until(answer)
         return found
 
     def upgrade(self, cls: type) -> int:
@@ -145,7 +145,7 @@ def test_log_is_replayed_with_the_code_that_wrote_it(start: Start) -> None:
         assert start(tally(text)).run("add", 0) == 206
     snapshot = start(tally(SCRIPT)).node
     snapshot.take_snapshot()
-    wait_until(lambda: snapshot.report().replica.snapshot > 0)  # type: ignore[union-attr]
+    until(lambda: snapshot.report().replica.snapshot > 0)  # type: ignore[union-attr]
     node = start(tally(SCRIPT))
     assert node.run("note", 8) == (206, [7, 8])
     assert node.differs_from(tally(MORE)) == []

@@ -15,7 +15,7 @@ from rayraft.ray.offers import Offer, ray_credentials
 from rayraft.ray.process.loop import RaftLoop
 from tests.certificates import CertificateFiles, create_certificates
 from tests.ray.loops import Loops
-from tests.ray.support import wait_until
+from tests.support import until
 
 TLS_OFFER = Offer("127.0.0.1", 0, b"key", "cluster", tls=True)
 PLAIN_OFFER = Offer("127.0.0.1", 0, b"key", "cluster")
@@ -69,7 +69,7 @@ def test_all_peer_client_and_crash_detection_connections_use_tls(
         group.restart(2)
         group.put("large", bytes(1 << 20))
         for loop in group.loops.values():
-            wait_until(partial(is_fully_linked, loop), what="links and deadman links")
+            until(partial(is_fully_linked, loop), what="links and deadman links")
             assert {type(each.sock) for each in loop._hub._connections.copy()} == {TlsSocket}
 
 
@@ -82,4 +82,4 @@ def test_nodes_use_remote_calls_until_the_certificate_is_fixed(
         group.leader()
         assert [loop.link_count for loop in group.loops.values()] == [0, 0, 0]
         files.key.write_bytes(key)
-        wait_until(lambda: all(loop.link_count for loop in group.loops.values()), what="links")
+        until(lambda: all(loop.link_count for loop in group.loops.values()), what="links")

@@ -17,7 +17,7 @@ from rayraft.ray.process.loop import RaftLoop
 from rayraft.ray.wire import encode_messages
 from rayraft.storage.recovery import plan_recovery, recover
 from tests.ray.loops import WAIT_TIMEOUT, Loops
-from tests.ray.support import wait_until
+from tests.support import until
 
 
 class Group(Loops):
@@ -35,7 +35,7 @@ class Group(Loops):
     def write(self, leader: RaftLoop, *followers: NodeId) -> None:
         """Commit an entry, and wait until the leader has the acknowledgments of ``followers``."""
         index = leader.run(lambda replica: replica.raft.propose_digest())
-        wait_until(lambda: leader.run(lambda replica: all(replica.raft.progress[n].match >= index for n in followers)))
+        until(lambda: leader.run(lambda replica: all(replica.raft.progress[n].match >= index for n in followers)))
 
 
 @pytest.fixture
@@ -59,7 +59,7 @@ def test_rolled_back_follower_is_rejected_until_its_current_disk_returns(
 ) -> None:
     group = Group(tmp_path, monkeypatch, nodes=3, links=links)
     leader = group.leader()
-    wait_until(lambda: leader.run(lambda replica: replica.raft.serves))
+    until(lambda: leader.run(lambda replica: replica.raft.serves))
     node = next(node for node in group.voters if node != leader.view.leader)
     group.take_image(node)
     group.write(leader, node)
@@ -75,7 +75,7 @@ def test_rolled_back_follower_is_rejected_until_its_current_disk_returns(
         group.restart(node)
     group.attach(node, "original")
     current = group.restart(node)
-    wait_until(lambda: current.guard.is_active and current.view.leader)
+    until(lambda: current.guard.is_active and current.view.leader)
     group.close()
 
 
@@ -93,7 +93,7 @@ def test_up_to_date_node_stops_serving_when_a_majority_is_rolled_back(group: Gro
         group.ended.get(timeout=WAIT_TIMEOUT)
         group.loops[node]._replica.close()
     survivor = group.loops[leader]
-    wait_until(lambda: survivor.guard.error)
+    until(lambda: survivor.guard.error)
     answer = survivor.request("submit", encode_request(1, 1, 0, [encode_call("put", ("a", 1), {})]))
     assert answer[0] == Status.FAILED
     assert (
@@ -117,7 +117,7 @@ def test_conflicting_histories_stop_the_group_until_an_operator_picks_one(group:
     group.put("order", "cancelled")  # nobody who knows better is reachable
     directories = [group.directory(node) for node in group.voters]
     group.restart(leader)
-    wait_until(lambda: all("two histories" in str(loop.guard.error) for loop in group.loops.values()))
+    until(lambda: all("two histories" in str(loop.guard.error) for loop in group.loops.values()))
     assert "two histories" in str(group.restart(behind).guard.error)
     group.close()
     with pytest.raises(BadConfiguration, match="Specify only the directory with the history to keep"):

@@ -18,12 +18,12 @@ import rayraft
 from rayraft import BadCall, BadConfiguration, KeyValue
 from rayraft.machine.code.modules import Overlay, uninstall_overlay
 from rayraft.ray.names import list_groups, shard_numbers_in
-from rayraft.ray.spread import balancer, resharding
+from rayraft.ray.spread import resharding
 from rayraft.ray.spread.cluster import ShardedCluster, shut_down_empty_shards
 from rayraft.ray.startup import launch
 from tests.ray.spread.support import Bank, options
-from tests.ray.support import wait_until
 from tests.spread.support import side_by_side
+from tests.support import until
 
 __all__ = ["options"]
 pytestmark = pytest.mark.cluster
@@ -208,9 +208,8 @@ def test_supervisor_finishes_an_interrupted_reshard(options: dict[str, Any], mon
     mover.send_signal(signal.SIGKILL)
     mover.wait()
     assert kv.increment(KEYS[0]) == 1
-    wait_until(
+    until(
         lambda: ShardedCluster("spread").table().settled,
-        6 * balancer.RESHARDING_ABANDONED_AFTER_SECONDS,
         "that it is finished",
     )
     assert kv.count() == len(KEYS)

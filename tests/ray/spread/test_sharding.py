@@ -16,7 +16,7 @@ from rayraft.ray.names import find_supervisor, list_groups, shard_numbers_in
 from rayraft.ray.spread.backups import backup_files
 from tests.ray.machines import alone, machines
 from tests.ray.spread.support import Bank, options
-from tests.ray.support import wait_until
+from tests.support import until
 
 __all__ = ["options"]  # fixtures
 pytestmark = pytest.mark.cluster
@@ -93,10 +93,10 @@ def test_one_supervisor_repairs_all_shards(options: dict[str, Any]) -> None:
     assert find_supervisor("spread#1") == supervisor
     kv.put("a", 1)
     for group in kv.cluster:
-        wait_until(lambda group=group: getattr(group.supervision(), "looks", 0), what="a first look")
+        until(lambda group=group: getattr(group.supervision(), "looks", 0), what="a first look")
         ray.kill(group.actor(2), no_restart=True)
     whole = {"spread#0": [1, 2, 3], "spread#1": [1, 2, 3]}
-    wait_until(lambda: whole.items() <= list_groups().items(), 120.0, "that both groups are whole again")
+    until(lambda: whole.items() <= list_groups().items(), "that both groups are whole again")
     assert kv.get("a") == 1
     kv.cluster.groups[1].shutdown()
     assert shard_numbers_in(list_groups(), "spread") == [0], "it is not revived"

@@ -12,7 +12,7 @@ import pytest
 
 import rayraft
 from rayraft.ray.names import list_groups, shard_numbers_in
-from tests.ray.support import wait_until
+from tests.support import until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long]
 Start = Callable[..., Any]
@@ -71,7 +71,7 @@ def test_workflows_are_paused_in_a_copy_restored_from_an_archive_but_not_in_the_
     archive = tmp_path / "archive"
     coord = start_group(rayraft.Coordinator, "original", nodes=1, archive=archive)
     started = rayraft.Flow(coord, "approval", approval).start()
-    wait_until(lambda: started.status()["state"] == "resting")
+    until(lambda: started.status()["state"] == "resting")
     coord.cluster.shutdown()
 
     start_group.names.append("copy")  # type: ignore[attr-defined]

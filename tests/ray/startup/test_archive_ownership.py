@@ -19,7 +19,7 @@ from rayraft.storage.files import write_file
 from rayraft.storage.json_records import encode_record
 from rayraft.storage.provenance import PROVENANCE_FILE, Provenance
 from tests.ray.startup.support import Start, archive, chain_of, start
-from tests.ray.support import wait_until
+from tests.support import until
 
 __all__ = ["archive", "start"]
 pytestmark = pytest.mark.cluster
@@ -113,7 +113,7 @@ def test_new_and_restarted_nodes_of_a_resumed_group_keep_archiving(start: Start)
 def test_group_restarted_while_stuck_on_a_command_resumes_archiving_once_it_is_skipped(start: Start) -> None:
     jobs = start(timeout_s=60)
     jobs.finish.remote("poison")
-    wait_until(lambda: any(getattr(getattr(r, "replica", None), "stuck", None) for r in jobs.cluster.status().values()))
+    until(lambda: any(getattr(getattr(r, "replica", None), "stuck", None) for r in jobs.cluster.status().values()))
     jobs.cluster._terminate()
     jobs = start(timeout_s=60)
     assert jobs.cluster.found.stuck

@@ -23,7 +23,7 @@ from rayraft.ray.startup import archive_hooks
 from rayraft.ray.startup.archive_hooks import _warn_about_followers
 from rayraft.storage.identity import new_cluster_id
 from tests.ray.startup.support import Jobs, Start, archive, chain_of, start
-from tests.ray.support import wait_until
+from tests.support import until
 
 __all__ = ["archive", "start"]  # fixtures
 pytestmark = [pytest.mark.cluster, pytest.mark.long]
@@ -79,7 +79,7 @@ def test_group_rejects_calls_after_another_cluster_takes_over_its_archive(
     jobs = start()
     jobs.options(durability="archive").finish("archived")
     chain = chain_of(archive)
-    wait_until(lambda: take_over(chain, chain.head(), new_cluster_id(), 1))
+    until(lambda: take_over(chain, chain.head(), new_cluster_id(), 1))
     with pytest.raises(rayraft.ArchiveFenced, match="another cluster has taken over"):
         jobs.options(durability="archive").finish("lost")
     for call in (lambda: jobs.finish("rejected"), jobs.finished, jobs.cluster.flush_archive, start):
@@ -237,7 +237,7 @@ def test_skipped_command_stays_skipped_after_an_archive_restore(start: Start, tm
     jobs = start(timeout_s=60)
     jobs.finish("a")
     jobs.finish.remote("poison")
-    wait_until(lambda: any(getattr(getattr(r, "replica", None), "stuck", None) for r in jobs.cluster.status().values()))
+    until(lambda: any(getattr(getattr(r, "replica", None), "stuck", None) for r in jobs.cluster.status().values()))
     jobs.cluster.skip_command()
     jobs.finish("b")
     jobs.cluster.shutdown()

@@ -22,7 +22,8 @@ from rayraft.ray.survey import read_directories
 from rayraft.storage.identity import create_identity, seal
 from rayraft.storage.rocks import RocksLogStore
 from tests.ray.recorded import Recorded
-from tests.ray.support import Ledger, assert_equal_states, running_nodes, wait_until
+from tests.ray.support import Ledger, assert_equal_states, running_nodes
+from tests.support import until
 
 pytestmark = pytest.mark.cluster
 Start = Callable[..., rayraft.Handle]
@@ -75,10 +76,10 @@ def test_shutdown_ends_open_calls_and_leaves_no_actor_thread_or_lock(start_group
     with pytest.raises(rayraft.ClientClosed):
         ledger.deposit("ann", 1)
     assert names_of("ends") == []
-    wait_until(lambda: not Path(f"/proc/{found.pid}").exists(), what="the end of the process")
+    until(lambda: not Path(f"/proc/{found.pid}").exists(), what="the end of the process")
     identity = found.identity
     RocksLogStore(tmp_path / "ends" / "node-1" / "log", identity.configuration, owner=identity.disk_id).close()
-    wait_until(lambda: not new_threads(), what="the end of every thread")
+    until(lambda: not new_threads(), what="the end of every thread")
 
 
 def test_dropped_handle_of_a_shut_down_group_leaks_no_thread(start_group: Start) -> None:
@@ -91,7 +92,7 @@ def test_dropped_handle_of_a_shut_down_group_leaks_no_thread(start_group: Start)
         other.options(timeout_s=1).deposit("ann", 1)
     del other
     gc.collect()
-    wait_until(lambda: not new_threads(), what="the end of every thread")
+    until(lambda: not new_threads(), what="the end of every thread")
 
 
 def threads_since(before: Iterable[threading.Thread], group: str) -> Callable[[], list[str]]:
@@ -406,7 +407,7 @@ def test_node_with_a_lost_disk_fails_and_the_majority_keeps_serving(start_group:
 
     bank.deposit("ann", 1)
     bank.assert_linearizable(at_least=3)
-    lost = wait_until(refused, what="the refusal of the lost disk")
+    lost = until(refused, what="the refusal of the lost disk")
     assert isinstance(lost.error, rayraft.LostDisk)
     assert "node-2" in str(lost.error)
 

@@ -32,8 +32,8 @@ from rayraft.ray.workflows.environment import (
     preserve_environment,
 )
 from tests.ray.machines import alone, machines
-from tests.ray.support import wait_until
 from tests.ray.workflows.support import WAIT_TIMEOUT, die_until, workflow_actors
+from tests.support import until
 
 pytestmark = pytest.mark.cluster
 Start = Callable[..., rayraft.Handle]
@@ -90,7 +90,7 @@ def finish(coord: rayraft.Handle, name: str) -> Any:
 
 
 def wait_until_idle() -> None:
-    wait_until(lambda: not live_workers("coord"), timeout_s=WAIT_TIMEOUT, what="the exit of idle workers")
+    until(lambda: not live_workers("coord"), what="the exit of idle workers")
 
 
 @pytest.mark.long
@@ -106,7 +106,7 @@ def test_each_workflow_resumes_in_the_runtime_env_of_its_job(start_group: Start,
     assert finish(coord, "bare") == (None, False, None, [])
     assert finish(coord, "first") == ("first", True, "first", ["first_module"])
     assert not any(run["environment"] for run in coord.runs().values()), "finished runs hold no pool"
-    wait_until(lambda: not workflow_actors(), timeout_s=WAIT_TIMEOUT, what="the exit of the dispatcher")
+    until(lambda: not workflow_actors(), what="the exit of the dispatcher")
     assert not pools_with_saved_environment("coord")
     stored = [path for path in (tmp_path / "coord").rglob("*") if path.is_file()]
     assert not any(SECRET.encode() in path.read_bytes() for path in stored)
@@ -140,7 +140,7 @@ def test_sending_a_message_to_a_workflow_recreates_its_killed_dispatcher_actor(
     wait_until_idle()
     [dispatcher] = workflow_actors()
     ray.kill(ray.get_actor(dispatcher, namespace=NAMESPACE))
-    wait_until(lambda: not workflow_actors(), what="the end of the dispatcher")
+    until(lambda: not workflow_actors(), what="the end of the dispatcher")
     assert finish(coord, "first") == ("first", False, "first", ["first_module"])
 
 
@@ -149,10 +149,10 @@ def test_workers_stay_alive_if_their_runtime_env_cannot_be_recreated(start_group
     coord = start_group(rayraft.Coordinator, "coord", nodes=1)
     run_job(tmp_path, "other", {})
     run_job(tmp_path, "hooked", {})
-    wait_until(lambda: rayraft.Flow(coord, "hooked").status()["state"] == "resting", WAIT_TIMEOUT, "a suspended run")
+    until(lambda: rayraft.Flow(coord, "hooked").status()["state"] == "resting", "a suspended run")
     run_job(tmp_path, "later", {})
     pool = rayraft.Flow(coord, "hooked").status()["environment"]
-    wait_until(lambda: all(pool in name for name in live_workers("coord")), WAIT_TIMEOUT, "the exit of other workers")
+    until(lambda: all(pool in name for name in live_workers("coord")), "the exit of other workers")
     assert live_workers("coord")
     assert finish(coord, "hooked")[0] == "hooked"
 
@@ -208,7 +208,7 @@ def stay_within_the_placement(path: Path) -> None:
         allowed = {"m1", "m2", "m3"}
         coord = rayraft.start(rayraft.Coordinator, name="coord", data_dir=path, placement=[*allowed], supervise=False)
         waiting = rayraft.Flow(coord, "waiting", lambda: rayraft.receive()).start()
-        found = wait_until(machines_of_actors, WAIT_TIMEOUT)
+        found = until(machines_of_actors)
         assert {*found.values()} <= allowed
 
         lost = next(where for name, where in found.items() if "dispatcher" in name)
@@ -218,7 +218,7 @@ def stay_within_the_placement(path: Path) -> None:
             found = machines_of_actors()
             return any("dispatcher" in name for name in found) and {*found.values()} <= allowed - {lost}
 
-        wait_until(are_back, WAIT_TIMEOUT, "actors on the remaining machines of the placement")
+        until(are_back, "actors on the remaining machines of the placement")
         waiting.send("hello")
         assert waiting.result(WAIT_TIMEOUT) == "hello"
         assert rayraft.Flow(coord, "suspect", suspect).start().result(WAIT_TIMEOUT) in allowed

@@ -19,8 +19,8 @@ import ray
 import rayraft
 from rayraft.ray.flows import ISOLATE_RUN_FROM_ATTEMPT, MAX_CONCURRENT_RUNS
 from rayraft.ray.names import NAMESPACE
-from tests.ray.support import wait_until
 from tests.ray.workflows.support import WAIT_TIMEOUT, die_until, workflow_actors
+from tests.support import until
 
 pytestmark = pytest.mark.cluster
 Start = Callable[..., rayraft.Handle]
@@ -49,18 +49,14 @@ def test_workflow_survives_a_worker_crash_and_a_group_restart(start_group: Start
         return first, attempt, where(5), beside, rayraft.receive()
 
     run = rayraft.Flow(coord, "survive", main).start()
-    wait_until(
-        lambda: run.status()["state"] == "resting", timeout_s=WAIT_TIMEOUT, what="a run that waits for a message"
-    )
+    until(lambda: run.status()["state"] == "resting", what="a run that waits for a message")
     coord.cluster.shutdown()
     assert not workflow_actors()
 
     coord = start_group(rayraft.Coordinator, "coord", nodes=1)
     run = rayraft.Flow(coord, "survive")
     run.send("hello")
-    wait_until(
-        lambda: run.status()["state"] == "done", timeout_s=WAIT_TIMEOUT, what="the end, without anybody who asks"
-    )
+    until(lambda: run.status()["state"] == "done", what="the end, without anybody who asks")
     first, attempt, last, beside, message = run.result()
     assert (first[0], first[2], attempt, message) == (1, 1, 2, "hello")
     assert first[1] != last[1], "another process has gone on"
@@ -70,7 +66,7 @@ def test_workflow_survives_a_worker_crash_and_a_group_restart(start_group: Start
 
 @rayraft.step
 def wait_for(path: Path) -> int:
-    wait_until(path.exists, timeout_s=WAIT_TIMEOUT, what="the file")
+    until(path.exists, what="the file")
     return rayraft.this_step().attempt
 
 
@@ -88,7 +84,7 @@ def test_crashing_or_waiting_workflows_do_not_block_other_workflows(start_group:
     child = rayraft.Flow(coord, "child", lambda: rayraft.receive()).start()
     parents = [rayraft.Flow(coord, f"parent {number}", parent).start() for number in range(2 * MAX_CONCURRENT_RUNS + 1)]
     # A parent with no steps is suspended as soon as it waits, so a poll may never see it working.
-    wait_until(lambda: parents[-1].status()["state"] == "resting", timeout_s=WAIT_TIMEOUT, what="more runs than slots")
+    until(lambda: parents[-1].status()["state"] == "resting", what="more runs than slots")
     for name in workflow_actors():
         ray.kill(ray.get_actor(name, namespace=NAMESPACE))  # for good: the supervisor makes new ones
     child.send("hello")
@@ -193,14 +189,14 @@ def test_worker_process_exits_when_its_remote_step_times_out_or_is_cancelled(
 
     run = rayraft.Flow(coord, "main", main)
     run.start()
-    wait_until(started.is_symlink, timeout_s=WAIT_TIMEOUT, what="the step")
+    until(started.is_symlink, what="the step")
     if interruption == "timeout":
         with pytest.raises(rayraft.StepTimeout):
             run.result(WAIT_TIMEOUT)
     else:
         run.cancel()
     worker = int(os.readlink(started))
-    wait_until(lambda: not os.path.exists(f"/proc/{worker}"), timeout_s=WAIT_TIMEOUT, what="the exit of the worker")
+    until(lambda: not os.path.exists(f"/proc/{worker}"), what="the exit of the worker")
 
 
 EDITED = """

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 import rayraft
-from tests.ray.support import wait_until
+from tests.support import until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long]
 
@@ -28,7 +28,7 @@ def test_cron_schedule_runs_each_occurrence_exactly_once_across_a_group_restart(
     coord = start_group(rayraft.Coordinator, "ticking", nodes=1)
     runs, schedule = rayraft.Flows(coord), rayraft.Schedule(coord, "tick")
     upcoming = f"tick/{schedule.next_run():%Y-%m-%dT%H:%M:%SZ}"
-    wait_until(lambda: rayraft.Flow(coord, upcoming).status()["state"] != "not begun")
+    until(lambda: rayraft.Flow(coord, upcoming).status()["state"] != "not begun")
     assert schedule.delete()
     ticks = [rayraft.Flow(coord, name).result(120) for name, _ in runs.list("tick/")]
     assert ticks == [ticks[0] + second for second in range(len(ticks))]

@@ -14,8 +14,8 @@ from rayraft.replica.disk_state import DiskState
 from rayraft.storage import manifest, snapshot_inbox
 from rayraft.storage.reclaiming import SpaceReclaimer
 from rayraft.storage.state_db import RowReader, StateDatabase
-from tests.ray.support import wait_until
 from tests.replica.disk.support import DiskGroup, NewGroup, fill, with_an_empty_follower
+from tests.support import until
 
 
 def test_snapshots_and_state_digests_do_not_reread_unchanged_data(
@@ -215,7 +215,7 @@ def settled_bytes(group: DiskGroup) -> int:
     if database._reclaimer is not None:
         database._reclaimer.join()
     names = ("rocksdb.num-running-compactions", "rocksdb.compaction-pending")
-    wait_until(lambda: not any(map(database._source.property_int_value, names)))
+    until(lambda: not any(map(database._source.property_int_value, names)))
     group.write([0])
     group.snapshot()
     return sum(file.size for file in group.files(1)[1])

@@ -18,9 +18,9 @@ from rayraft.storage import incoming
 from rayraft.storage.snapshots import NoSnapshot
 from rayraft.storage.state_db import StateDatabase
 from tests.disks.support import small_disk
-from tests.ray.support import wait_until
 from tests.replica.disk.support import DiskGroup, fill, flip_byte, with_an_empty_follower
 from tests.replica.support import ask
+from tests.support import until
 
 NewGroup = Callable[..., DiskGroup]
 
@@ -155,7 +155,7 @@ def test_flush_that_fills_the_disk_raises_disk_full(tmp_path: Path) -> None:
         assert database.write({bytes([key]): os.urandom(100_000) for key in range(40)})
         database._source.flush(False)
         with pytest.raises(DiskFull):
-            wait_until(lambda: database.is_busy() and False)
+            until(lambda: database.is_busy() and False)
         with pytest.raises(DiskFull):
             database.write({b"key": b"row"})
         assert not database.is_suspect
