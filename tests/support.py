@@ -22,11 +22,14 @@ def run(*parts: str, stdin: bytes = b"") -> None:
     assert result.returncode == 0, f"{program}\n{result.stderr.decode()}"
 
 
-def until(condition: Callable[[], T | None], what: str = "the condition") -> T:
-    """Poll until ``condition()`` returns a true value, and return that value. Fail after `HANG_TIMEOUT`."""
+def until(condition: Callable[[], T | None], what: str = "the condition", *, timeout_s: float = HANG_TIMEOUT) -> T:
+    """Poll until ``condition()`` returns a true value, and return that value.
+
+    Pass ``timeout_s`` only if a timeout in the product could otherwise make the condition true for the wrong reason.
+    """
     began = time.monotonic()
     while not (value := condition()):
         elapsed = time.monotonic() - began
-        assert elapsed < HANG_TIMEOUT, f"timed out waiting for {what}"
+        assert elapsed < timeout_s, f"timed out waiting for {what}"
         time.sleep(min(0.001 + elapsed / 4, 0.2))  # backs off, because polling competes with the awaited work
     return value

@@ -37,7 +37,6 @@ INLINE_CODE = re.findall(r"`([^`]+)`", prose(PAGE))
 DATA = {f"key-{number}": number for number in range(1000)}
 # At each `rayraft status`: the machines of each shard, and the machines in all. Shards avoid the head.
 LAYOUTS = [([1], 1), ([3], 3), ([5], 5), ([3, 3], 4), ([3, 3, 3], 4)]
-RAY_START_SECONDS = 90.0
 RAY_VERSION = tuple(map(int, ray.__version__.split(".")[:2]))
 
 

@@ -97,7 +97,7 @@ def test_a_new_group_does_not_inherit_a_supervisor(start_group: Start, tmp_path:
     ray.kill(find_nodes("orphan")[1], no_restart=True)
     until(lambda: "orphan:1" not in actor_names())
     start_group(rayraft.KeyValue, "orphan", nodes=1)
-    until(lambda: find_supervisor("orphan") is None, "the exit of the old supervisor")
+    until(lambda: find_supervisor("orphan") is None, "the exit of the old supervisor", timeout_s=20.0)
 
 
 def test_old_handles_can_call_a_recovered_group_but_not_shut_it_down(start_group: Start, tmp_path: Path) -> None:

@@ -41,7 +41,7 @@ def recreate(groups: list[str], node: NodeId) -> None:
     else:
         create_actor(specs[0])
     for group in groups:
-        until(lambda group=group: knows_leader(group, node), f"a leader for node {node}")
+        until(lambda group=group: knows_leader(group, node), f"a leader for node {node}", timeout_s=30.0)
 
 
 def knows_leader(group: str, node: NodeId) -> bool:

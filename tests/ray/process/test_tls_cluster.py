@@ -17,7 +17,7 @@ import os, signal, socket, subprocess, sys, threading
 import ray, rayraft
 from rayraft.links import link
 from rayraft.links.tls import TlsSocket
-from tests.ray.support import wait_until
+from tests.support import until
 
 SECRET, CONTROL = b"a confidential value", b"the capture works"
 subprocess.run("ip link set lo up".split(), check=True)
@@ -42,7 +42,7 @@ try:
     options = {"shards": int(sys.argv[2])} if int(sys.argv[2]) else {}
     kv = rayraft.start(rayraft.KeyValue, name="kv", data_dir=sys.argv[1], supervise=False, **options)
     groups = list(kv.cluster.groups.values()) if options else [kv.cluster]
-    wait_until(is_linked, what="links")
+    until(is_linked, what="links")
     for key in range(8):
         kv.put(str(key), SECRET * 10**(key % 6))
     assert {type(each._sock) for each in link._thread.links.copy().values()} == {TlsSocket}
@@ -52,7 +52,7 @@ try:
         kv.put(str(key), SECRET)
     with socket.socket(type=socket.SOCK_DGRAM) as control:
         control.bind(("127.0.0.1", 0))
-        wait_until(lambda: control.sendto(CONTROL, control.getsockname()) and saw_control.is_set(), what="the capture")
+        until(lambda: control.sendto(CONTROL, control.getsockname()) and saw_control.is_set(), what="the capture")
     print("leaks:", len(leaks), flush=True)
 finally:
     ray.shutdown()
