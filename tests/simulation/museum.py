@@ -22,6 +22,7 @@ from rayraft.lab.simulation import SimulationFailed
 from tests.raft.test_mutations import BUGS as CORE_TEST_BUGS
 from tests.simulation import archive_mutations, feature_mutations, mixed_mutations, mutations  # noqa: F401
 from tests.simulation.named_tests import NAMED_TESTS, name_of
+from tests.simulation.pinned_seeds import PINNED_SEEDS
 from tests.simulation.support import PLANTED_BUGS
 
 PAGE = Path(__file__).parents[1] / "museum.md"
@@ -99,6 +100,14 @@ def _lines(rates: Mapping[str, Rate]) -> Iterator[str]:
         "| Bug | Test |",
         "| --- | --- |",
         *(f"| `{name}` | `{name_of(test)}` |" for name, test in NAMED_TESTS.items()),
+        "",
+        "## Caught by a pinned seed",
+        "",
+        "`tests/simulation/test_pinned_seeds.py` shows that each seed passes, and fails with its bug planted.",
+        "",
+        "| Bug | What goes wrong | Seed |",
+        "| --- | --- | ---: |",
+        *(f"| `{each.plant.__name__}` | {each.plant.__doc__} | {each.seed} |" for each in PINNED_SEEDS),
         "",
         "## Caught by a test of the Raft core",
         "",

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import inspect
+import textwrap
 from collections.abc import Callable, Iterable
 from itertools import count
 from typing import Any, NamedTuple
@@ -34,6 +36,16 @@ def planted(scenario: Scenario, *invariants: str) -> Callable[[Plant], Plant]:
         return plant
 
     return register
+
+
+def edit_method(patch: Patch, owner: type, name: str, correct: str, wrong: str) -> None:
+    """Replace the only occurrence of ``correct`` in the source of a method."""
+    method = getattr(owner, name)
+    source = textwrap.dedent(inspect.getsource(method))
+    assert source.count(correct) == 1, f"the patch does not fit {method.__qualname__}"
+    defined: dict[str, object] = {}
+    exec(source.replace(correct, wrong), method.__globals__, defined)
+    patch.setattr(owner, name, defined[name])
 
 
 def plans_with(seed: int, *features: Feature, nodes: int | None = None, seconds: float = 10.0) -> Iterable[Plan]:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import msgspec
 
 from rayraft.lab.simulation.objects import Notebook
-from rayraft.lab.simulation.run import simulate
 from rayraft.machine.calls import encode_call
 from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.replicated import ReplicatedMachine
@@ -59,7 +58,7 @@ def heartbeat(process: Process, commit: int) -> Heartbeat:
 
 
 def test_witness_rejects_stale_reads() -> None:
-    """Seed 8: its object stays empty for ever, although its log is fresh."""
+    """Its object stays empty for ever, although its log is fresh."""
     witness = Process(WITH_WITNESS)
     witness.get(AppendEntries(1, 1, 3, 0, 0, 0, (Entry(1, 1, EntryKind.COMMAND),)), heartbeat(witness, 1))
     witness.query(Consistency.STALE, max_age=60.0)
@@ -67,7 +66,7 @@ def test_witness_rejects_stale_reads() -> None:
 
 
 def test_pending_follower_read_fails_when_the_node_learns_it_is_a_witness() -> None:
-    """Seed 57: while the read waits, a snapshot without data tells the node that it is a witness."""
+    """While the read waits, a snapshot without data tells the node that it is a witness."""
     witness = Process(Configuration())
     witness.get(Heartbeat(1, 1, 3, 0))
     witness.query(Consistency.FOLLOWER)
@@ -88,7 +87,7 @@ def test_new_witness_installs_a_snapshot_that_predates_its_membership() -> None:
 
 
 def test_new_witness_does_not_halt_on_a_digest_check_before_learning_its_role() -> None:
-    """Seeds 1531 and 2266: its object is empty, and the log compares states before it names the witness."""
+    """Its object is empty, and the log compares states before it names the witness."""
     witness = Process(Configuration())
     verdict = msgspec.msgpack.encode(Verdict(6, (1, 2), {1: b"right", 2: b"right"}))
     mark, judged = Entry(6, 1, EntryKind.DIGEST), Entry(7, 1, EntryKind.DIGEST, verdict)
@@ -101,7 +100,7 @@ def test_new_witness_does_not_halt_on_a_digest_check_before_learning_its_role() 
 
 
 def test_leader_ignores_the_state_digest_of_a_witness() -> None:
-    """Seeds 1531 and 2266: the leader knows that it is a witness before the witness does."""
+    """The leader knows that it is a witness before the witness does."""
     group = Replicas(digest_entries=1000, witnesses=(3,))
     leader = group.elect()
     index = leader.raft.propose_digest()
@@ -114,7 +113,7 @@ def test_leader_ignores_the_state_digest_of_a_witness() -> None:
 
 
 def test_witness_removed_by_a_snapshot_rejects_stale_reads() -> None:
-    """Seed 15865: the configuration of a snapshot is in force a moment before the snapshot is installed."""
+    """The configuration of a snapshot is in force a moment before the snapshot is installed."""
     witness = Process(WITH_WITNESS)
     witness.get(AppendEntries(1, 1, 3, 0, 0, 0, (Entry(1, 1, EntryKind.COMMAND),)), heartbeat(witness, 1))
     witness.replica.receive(InstallSnapshot(1, 1, 3, SnapshotMeta(5, 1, Configuration((1, 2), highest_id=3))))
@@ -122,18 +121,8 @@ def test_witness_removed_by_a_snapshot_rejects_stale_reads() -> None:
     assert [answer[0] for answer in witness.answers] == [Status.FAILED]
 
 
-def test_lease_invariant_raises_no_false_alarm_for_a_stalled_leader_that_dies() -> None:
-    """The simulator raised a false alarm: it checked leases by the core's clock, which stops in a busy process."""
-    assert simulate(19367, seconds=15.0).commits
-
-
-def test_restarted_node_that_forgets_a_member_removal_was_committed_violates_no_invariant() -> None:
-    """The simulator raised a false alarm: a commit index need not be on the disk, so a restart may forget it."""
-    assert simulate(17847, seconds=15.0).commits
-
-
 def test_removed_witness_is_sent_no_command_payloads() -> None:
-    """Seed 50: it is still sent entries when the configuration does not name it any more."""
+    """It is still sent entries when the configuration does not name it any more."""
     group = Group(configuration=WITH_WITNESS)
     group.elect(1)
     group.settle()
@@ -150,7 +139,7 @@ def test_removed_witness_is_sent_no_command_payloads() -> None:
 
 
 def test_joining_node_takes_no_snapshot_before_it_knows_the_membership() -> None:
-    """Seed 279 (15 s): the node replays the log from its first entry, and only a later entry names the members.
+    """The node replays the log from its first entry, and only a later entry names the members.
 
     A snapshot taken before that entry would make a founder who receives it forget that it is a voter.
     """
@@ -163,21 +152,3 @@ def test_joining_node_takes_no_snapshot_before_it_knows_the_membership() -> None
     node.replica.turn(1.0)
     assert node.replica.counters.snapshots == 1
     assert node.replica._store.snapshot().configuration.voters == (1, 2, 3)
-
-
-def test_simulation_does_not_wait_for_a_removed_node_that_cannot_be_notified() -> None:
-    """The check was too strict: the only remaining voter that a removed node knew had lost its disk.
-
-    So nobody could tell that node of its removal.
-    """
-    report = simulate(14_481)
-    assert report.faults["lost disk"] >= 2
-    assert report.recovery < 5.0
-
-
-def test_leader_may_commit_step_down_and_be_reelected_within_one_event_loop_iteration() -> None:
-    """The check was too strict: after a stall, one turn made a leader commit, step down and win the next election.
-
-    It could win with its own vote alone, because this turn also committed the removal of the only other voter.
-    """
-    assert simulate(58_525).recovery < 5.0

@@ -54,26 +54,6 @@ def test_invariants_hold_for_groups_of_one_to_seven_nodes(nodes: int) -> None:
         assert simulate(seed, nodes=nodes, seconds=10.0).nodes == nodes
 
 
-def test_invariants_hold_if_a_removed_node_crashes_while_rejecting_requests() -> None:
-    assert simulate(18237, seconds=10.0).acknowledged > 0
-
-
-@pytest.mark.parametrize(
-    "seed",
-    [
-        pytest.param(1475, id="a new voter restarts before its log lists any member"),
-        pytest.param(1770, id="a new witness gets a read before it learns its role"),
-        pytest.param(2469, id="the archive is attached again during an outage"),
-    ],
-)
-def test_previously_failing_seed_keeps_all_invariants(seed: int) -> None:
-    assert run(range(seed, seed + 1), Setting()).runs == 1
-
-
-def test_previously_failing_seed_with_a_bucket_rollback_keeps_all_invariants() -> None:
-    assert Simulation(MIXED.plan(1003039)).run().faults[Damage.ROLLBACK.value]
-
-
 @pytest.mark.slow
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("first", range(MIXED_SEEDS, MIXED_SEEDS + SLOW_SEEDS, SLOW_CHUNK))

@@ -37,18 +37,6 @@ def test_no_node_serves_from_a_rolled_back_cloned_or_foreign_disk(seeds: range) 
     assert all(counts[name] for name in ("refusals", "splits", "stale starts", *(fault.value for fault in Fault)))
 
 
-@pytest.mark.parametrize("seed", [1284, 1695, 3232])
-def test_rolled_back_disk_is_rejected_even_if_an_outdated_message_from_the_leader_arrives(seed: int) -> None:
-    """The leader's report predates the writes that the disk has lost, and arrives after the restart."""
-    assert simulate(seed)["refusals"]
-
-
-def test_rejected_disk_clone_does_not_raise_a_false_split_brain_alarm() -> None:
-    counts = simulate(4326)
-    assert counts["refusals"]
-    assert not counts["splits"]
-
-
 def test_new_voter_restarted_with_an_empty_log_can_still_help_elect_a_leader() -> None:
     """It knows no peer to ask, and without a leader no peer has news to gossip."""
     group = wrong_disks.Group(0)

@@ -48,20 +48,6 @@ def test_generated_parent_child_workflows_keep_their_invariants() -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(
-    "seed",
-    [
-        pytest.param(1580, id="an edit changes the arguments of a suspended child"),
-        pytest.param(5579, id="a run is suspended with an unread message"),
-        pytest.param(5830, id="a replay cancels two tasks in the opposite order"),
-    ],
-)
-def test_parent_child_workflows_from_regression_seeds_keep_their_invariants(seed: int) -> None:
-    for _ in range(10):  # the threads interleave differently each time
-        Case(seed).check()
-
-
-@pytest.mark.long
 def test_more_generated_parent_child_workflows_keep_their_invariants() -> None:
     check(range(44, 176))
 

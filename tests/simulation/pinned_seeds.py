@@ -1,0 +1,111 @@
+"""The seeds that expose one bug each, and the plants that put those bugs into the code."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import NamedTuple
+
+from rayraft.coordination.replay.cancellation import Cancellation
+from rayraft.lab.simulation import Simulation, simulate
+from rayraft.lab.simulation.archive import ArchivedDeployment
+from rayraft.lab.simulation.archive_damage import Damage
+from rayraft.lab.simulation.campaign import Setting
+from rayraft.lab.simulation.world import World
+from rayraft.raft.raft import Raft
+from rayraft.replica.archiving import Archiving
+from rayraft.replica.disk_guard import DiskGuard
+from tests.coordination.differential.families.cases import Case
+from tests.simulation import wrong_disks
+from tests.simulation.support import Patch, Plant, edit_method
+
+
+class PinnedSeed(NamedTuple):
+    seed: int
+    run: Callable[[int], None]
+    plant: Plant
+    failure: str  # a regular expression for the error of the run with the plant
+
+
+def mixed_run(seed: int) -> None:
+    Simulation(Setting().plan(seed)).run()
+
+
+def run_with_a_store_rollback(seed: int) -> None:
+    assert Simulation(Setting(seconds=10.0).plan(seed)).run().faults[Damage.ROLLBACK.value]
+
+
+def run_with_lost_disks(seed: int) -> None:
+    report = simulate(seed)
+    assert report.faults["lost disk"] >= 2
+    assert report.recovery < 5.0
+
+
+def run_with_a_refused_disk(seed: int) -> None:
+    assert wrong_disks.simulate(seed)["refusals"]
+
+
+def run_with_a_refused_clone(seed: int) -> None:
+    counts = wrong_disks.simulate(seed)
+    assert not counts["splits"]
+    assert counts["refusals"]
+
+
+def workflow_family_runs(seed: int) -> None:
+    for _ in range(30):  # the threads interleave differently each time
+        Case(seed).check()
+
+
+def a_new_member_asks_only_listed_peers(patch: Patch) -> None:
+    """A voter that restarts before its log lists any member stays on probation."""
+    edit_method(patch, DiskGuard, "tick", "(*peers, *self._last_heard)", "peers")
+
+
+def a_new_witness_serves_reads(patch: Patch) -> None:
+    """A witness answers from its empty state until it learns its role."""
+    patch.setattr(Raft, "stores_data", property(lambda self: not self.is_witness))
+
+
+def reattaching_resets_the_lag(patch: Patch) -> None:
+    """Attaching the same archive during an outage hides its lag."""
+    reset = 'self._error, self._caught_up_at = "", self._clock()'
+    edit_method(patch, Archiving, "on_attachment_changed", 'self._error = ""', reset)
+
+
+def the_loss_window_is_checked_during_a_repair(patch: Patch) -> None:
+    """The simulator raises a false alarm while commands wait for the snapshot that repairs the archive."""
+    edit_method(patch, ArchivedDeployment, "check_durability", "self._wait_for_repair()", "pass")
+
+
+def an_unreachable_removed_node_is_awaited(patch: Patch) -> None:
+    """The simulator waits for a removed node to stop, although the only voter that it knows has lost its disk."""
+    all_members = "map(self.nodes.get, self.invariants.configuration.members())"
+    edit_method(patch, World, "_is_removed_but_running", "self.members", all_members)
+
+
+def a_delayed_report_ends_probation(patch: Patch) -> None:
+    """A report that predates the lost writes vouches for a rolled-back disk."""
+    edit_method(patch, DiskGuard, "_on_report", "report.in_reply_to in (self._incarnation, None)", "True")
+
+
+def an_excluded_clone_reports_a_split(patch: Patch) -> None:
+    """A clone reports that the group has stopped, while its peers keep serving."""
+    edit_method(patch, DiskGuard, "_compare_own_disk", "if not remembered.forked:", "if True:")
+
+
+def a_replayed_cancellation_interrupts_a_cleanup(patch: Patch) -> None:
+    """A replay cancels two tasks in the opposite order, and skips the cleanup of one."""
+    edit_method(patch, Cancellation, "occurs_at", "entry.seq < self._latest_seq", "False")
+
+
+PINNED_SEEDS = [
+    PinnedSeed(1475, mixed_run, a_new_member_asks_only_listed_peers, "violates liveness"),
+    PinnedSeed(1770, mixed_run, a_new_witness_serves_reads, "violates linearizable reads"),
+    PinnedSeed(2469, mixed_run, reattaching_resets_the_lag, "violates .*lag="),
+    PinnedSeed(1003039, run_with_a_store_rollback, the_loss_window_is_checked_during_a_repair, "violates slow store"),
+    PinnedSeed(14481, run_with_lost_disks, an_unreachable_removed_node_is_awaited, "violates liveness"),
+    PinnedSeed(1284, run_with_a_refused_disk, a_delayed_report_ends_probation, "^stale disk"),
+    PinnedSeed(1695, run_with_a_refused_disk, a_delayed_report_ends_probation, "^stale disk"),
+    PinnedSeed(3232, run_with_a_refused_disk, a_delayed_report_ends_probation, "^stale disk"),
+    PinnedSeed(4326, run_with_a_refused_clone, an_excluded_clone_reports_a_split, "^one history"),
+    PinnedSeed(5830, workflow_family_runs, a_replayed_cancellation_interrupts_a_cleanup, r"cleanup of \w+ is missing"),
+]
