@@ -15,6 +15,7 @@ from ray.exceptions import RayError
 from rayraft.errors import BadConfiguration, NoSuchGroup
 from rayraft.raft.types import NodeId
 from rayraft.ray.client.connection import honors_deadline
+from rayraft.ray.process.hosting.departures import departed_nodes
 from rayraft.ray.process.hosting.handle import HostedNode
 
 if TYPE_CHECKING:
@@ -27,7 +28,7 @@ SHARD_DIRECTORY_PREFIX = "shard-"  # followed by the shard number, in a sharded 
 _SHARD_NAME_PATTERN = re.compile(r"(.+)#(\d+)")
 _GROUP_NAME_PATTERN = re.compile(r"[A-Za-z0-9_.-]{1,100}")
 _HOST_PREFIX = "nodes-"  # starts the second part of a host actor's name
-HOST_TIMEOUT_SECONDS = 1.0  # timeout for a host to list its nodes
+HOST_TIMEOUT_SECONDS = 1.0  # if a host does not list its nodes in time, the Ray head's record decides
 
 
 def check_group_name(name: str, *, of_shard: bool = False) -> None:
@@ -193,10 +194,12 @@ def _find_hosted_nodes(names: Iterable[str]) -> dict[NodeKey, HostAndVitals]:
     answered = wait(hosts, HOST_TIMEOUT_SECONDS).done
     hosted: dict[NodeKey, HostAndVitals] = {}
     for answer, (host, nodes) in sorted(hosts.items(), key=lambda item: item[0] in answered):  # responding hosts win
-        known: dict[NodeKey, Vitals | None] = dict.fromkeys(nodes)
+        known: dict[NodeKey, Vitals | None] | None = None
         with contextlib.suppress(RayError):  # its process has exited, and Ray is restarting it
             if answer in answered:
                 known = answer.result()
+        if known is None:
+            known = dict.fromkeys({*nodes} - departed_nodes(host))
         hosted |= {key: (host, vitals) for key, vitals in known.items()}
     return hosted
 

@@ -9,7 +9,8 @@ import signal
 import socket
 import subprocess
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +20,6 @@ import ray
 import rayraft
 from rayraft.client.identity import has_exited
 from rayraft.client.uptime import uptime
-from rayraft.ray import ends
 from rayraft.ray.ends import query_process_exits
 from tests.ray.support import signal_node
 from tests.support import until
@@ -241,10 +241,7 @@ def test_closed_connection_does_not_release_the_lock_of_a_live_process(coord: ra
         assert (lost, holders) == (False, [process]), found
 
 
-def test_process_liveness_is_queried_on_the_machine_of_the_process(
-    coord: rayraft.Handle, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(ends, "TASK_TIMEOUT_SECONDS", WAIT_TIMEOUT)  # Ray may have to start a worker
+def test_process_liveness_is_queried_on_the_machine_of_the_process(coord: rayraft.Handle) -> None:
     with subprocess.Popen(
         [sys.executable, "-c", "import rayraft.client.identity as i; print(i.this_process())"],
         stdout=subprocess.PIPE,
@@ -254,5 +251,13 @@ def test_process_liveness_is_queried_on_the_machine_of_the_process(
     assert has_exited(dead)
     me = rayraft.this_process()
     elsewhere = f"elsewhere/1/{'0' * 12}"
+    expected = {dead: True, me: False}
+
+    def is_answered(nodes: Iterable[int]) -> bool:
+        """A slow machine leaves the status unknown, and the failure detector asks again."""
+        exited = query_process_exits("coord", nodes, [dead, me, elsewhere])
+        assert exited in ({}, expected)
+        return exited == expected
+
     for nodes in (coord.cluster.nodes, ()):  # without a node there, one of Ray's workers looks
-        assert query_process_exits("coord", nodes, [dead, me, elsewhere]) == {dead: True, me: False}
+        until(partial(is_answered, nodes), what="the exit statuses")

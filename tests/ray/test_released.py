@@ -28,9 +28,6 @@ HOST = """
 PROGRAM = """
     import sys, ray, rayraft
     from rayraft.ray.cluster import shut_down
-    from rayraft.ray.operate import installed
-
-    installed.RESPONSE_TIMEOUT_SECONDS = 300.0  # the version check skips a machine that is slow to start a worker
 
     def attempt(name, call):
         try:

@@ -21,6 +21,7 @@ from rayraft.ray.names import NAMESPACE, NodeKey, actor_name, host_name
 from rayraft.ray.node import Node, concurrency_groups
 from rayraft.ray.operate.deadlines import FOREVER, independent_deadline, poll, seconds_left
 from rayraft.ray.placement import Place
+from rayraft.ray.process.hosting.departures import forget_departures, record_departure
 from rayraft.ray.process.hosting.handle import HostedNode
 from rayraft.ray.process.hosting.host import Host
 from rayraft.ray.spec import NodeSpec
@@ -153,12 +154,15 @@ def _host_class() -> Any:
 @independent_deadline()  # timing out early would kill the host along with other groups' nodes
 def terminate_actor(node: Any) -> None:
     """Terminate a node's actor permanently. A host keeps running as long as it has other nodes."""
-    if isinstance(node, HostedNode):
-        others = result_of(node.host.end.remote(node.group, node.node), TERMINATE_TIMEOUT_SECONDS)
-        if isinstance(others, int) and others:
-            return
-        node = node.host  # also if the host is unresponsive: the supervisor restarts its other nodes
-    ray.kill(node, no_restart=True)
+    if not isinstance(node, HostedNode):
+        ray.kill(node, no_restart=True)
+        return
+    others = result_of(node.host.end.remote(node.group, node.node), TERMINATE_TIMEOUT_SECONDS)
+    if isinstance(others, int) and others:
+        record_departure(node.host, node.group, node.node)
+    else:  # also if the host is unresponsive: the supervisor restarts its other nodes
+        ray.kill(node.host, no_restart=True)
+        forget_departures(node.host)
 
 
 def restart_process(node: Any) -> None:

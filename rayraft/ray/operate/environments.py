@@ -44,7 +44,8 @@ def in_group_environment(cluster: GroupActors, create: Callable[..., T], *argume
     try:
         return call_in_any_actor([actor for actor in actors if actor not in (None, without)], create, *arguments)
     except NoQuorum as error:
-        log.debug("%s: creating the actor in this process's environment", error)
+        level = logging.WARNING if isinstance(error.__cause__, TimeoutError) else logging.DEBUG
+        log.log(level, "%r: %s, so its new actor inherits this process's runtime environment", cluster.name, error)
         return create(*arguments)
 
 
@@ -55,7 +56,7 @@ def call_in_any_actor(actors: Iterable[Any], function: Callable[..., T], *argume
     while waiting:
         ready, waiting = ray.wait(waiting, timeout=seconds_left(READY_TIMEOUT_SECONDS))
         if not ready:
-            break
+            raise NoQuorum("none of the group's actors responded in time") from TimeoutError()
         if isinstance(result_of(ready[0], READY_TIMEOUT_SECONDS), Exception):
             continue
         # The lambda is pickled by value, so an actor running an older version can execute it.
@@ -64,7 +65,7 @@ def call_in_any_actor(actors: Iterable[Any], function: Callable[..., T], *argume
             return result  # type: ignore[no-any-return]
         if is_name_taken(getattr(result, "cause", result)):
             raise NameTaken(error_message(result))
-        raise NoQuorum(f"{function.__name__} failed in an actor of the group: {error_message(result)}")
+        raise NoQuorum(f"{function.__name__} failed in an actor of the group: {error_message(result)}") from result
     raise NoQuorum("none of the group's actors responded")
 
 

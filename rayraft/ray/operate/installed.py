@@ -5,36 +5,54 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 import ray
-from ray.exceptions import RayError
+from ray.exceptions import GetTimeoutError, RayError
 
 from rayraft.errors import WrongVersion
 from rayraft.ray.machine_tasks import submit_on_machine
+from rayraft.ray.operate.deadlines import independent_deadline, poll, seconds_left
 from rayraft.ray.placement import Place
+from rayraft.ray.survey import alive_machines
 from rayraft.versions import __version__
 
-RESPONSE_TIMEOUT_SECONDS = 20.0
+MIN_RESPONSE_TIMEOUT_SECONDS = 20.0  # the failure to diagnose may have used up the deadline
+POLL_SECONDS = 0.5
 
 
 def check_installed(places: Iterable[Place]) -> None:
-    """Raise WrongVersion if any of these machines has a different rayraft build. Unresponsive machines are skipped.
+    """Raise WrongVersion if any of these machines has a different rayraft build.
 
-    This runs a task on each machine, so call it only to diagnose a failure.
+    This runs a task on each machine, so call it only to diagnose a failure. It waits for a machine until the deadline,
+    unless Ray reports that the machine is down or draining.
     """
     ours = _installed()
-    asked = {place: submit_on_machine(place, _installed) for place in set(places)}
-    ray.wait(list(asked.values()), num_returns=len(asked), timeout=RESPONSE_TIMEOUT_SECONDS)
-    for place, answer in asked.items():
-        try:
-            theirs = ray.get(answer, timeout=0)
-        except RayError:
-            ray.cancel(answer, force=True)
-            continue
-        if theirs[1:] != ours[1:]:
-            raise WrongVersion(
-                f"machine {place} has a different rayraft build than this driver: {_describe_build(*theirs)} there, "
-                f"{_describe_build(*ours)} here. Install the same build on every machine in the Ray cluster "
-                "(`pip install ...`) and restart Ray there, or run the driver with the build that the machines have"
-            )
+    pending = {place: submit_on_machine(place, _installed) for place in set(places)}
+    with independent_deadline(max(seconds_left(), MIN_RESPONSE_TIMEOUT_SECONDS)):
+        for _ in poll(pause=POLL_SECONDS):
+            for place, task in list(pending.items()):
+                try:
+                    _check_same_build(place, ours, ray.get(task, timeout=0))
+                except GetTimeoutError:
+                    continue
+                except RayError:  # the caller reports the original failure
+                    pass
+                del pending[place]
+            if not any(map(_accepts_tasks, pending)):
+                break
+    for task in pending.values():
+        ray.cancel(task, force=True)
+
+
+def _accepts_tasks(place: Place) -> bool:
+    return any(machine.is_at(place) and machine.drain_deadline is None for machine in alive_machines(place.key))
+
+
+def _check_same_build(place: Place, ours: tuple[str, int, str], theirs: tuple[str, int, str]) -> None:
+    if theirs[1:] != ours[1:]:
+        raise WrongVersion(
+            f"machine {place} has a different rayraft build than this driver: {_describe_build(*theirs)} there, "
+            f"{_describe_build(*ours)} here. Install the same build on every machine in the Ray cluster "
+            "(`pip install ...`) and restart Ray there, or run the driver with the build that the machines have"
+        )
 
 
 def _describe_build(folder: str, protocol: int, code: str) -> str:

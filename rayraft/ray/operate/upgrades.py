@@ -34,22 +34,34 @@ SUCCESSORS_PROTOCOL = 12  # the first whose nodes can load a class that is packe
 MIN_UPGRADE_TIMEOUT_SECONDS = 1.0  # minimum timeout for the upgrade command once the dry run has passed
 
 
-@independent_deadline(CODE_COMPARISON_TIMEOUT_SECONDS)
-def code_differences(cluster: GroupActors, node: NodeId, cls: type, founding: bytes) -> list[str]:
+def code_differences(cluster: GroupActors, node: NodeId, cls: type, founding: bytes, *, strict: bool) -> list[str]:
     """Return the names of the parts of ``cls`` that differ from the code running on ``node``.
 
     ``founding`` is the pickled initial class that `start` would send. Returns an empty list if the comparison fails,
-    for example because the nodes run an older rayraft.
+    for example because the nodes run an older rayraft. With ``strict``, waits for the node until the deadline and then
+    raises NoQuorum. Otherwise, waits briefly and then logs a warning.
     """
     attached = read_attached_sources(founding)
     sources = unpack_sources(attached.sources) if attached is not None else {}
-    answer = _call_node(cluster, node, "code", list(sources))
+    answer = _fetch_code(cluster, node, list(sources), strict=strict)
     if isinstance(answer, Exception):
         log.debug("could not compare the code of %r with %s: %s", cluster.name, qualified_class_name(cls), answer)
         return []
     parts = edited_parts(answer.parts, fingerprint_class(cls, answer.modules, sources).parts)
     gone = sorted(module for module in answer.modules - sources.keys() if not is_importable(module))
     return [part.removeprefix(f"{cls.__name__}.") for part in parts] + [f"the module {module}" for module in gone]
+
+
+def _fetch_code(cluster: GroupActors, node: NodeId, modules: list[str], *, strict: bool) -> Any:
+    """Return the fingerprint of the node's class, or the exception. See `code_differences` for ``strict``."""
+    with independent_deadline(max(CODE_COMPARISON_TIMEOUT_SECONDS, seconds_left() if strict else 0.0)):
+        answer = _call_node(cluster, node, "code", modules)
+    if type(answer) is TimeoutError:
+        message = f"node {node} of {cluster.name!r} did not respond in time, so it is unknown whether it runs your code"
+        if strict:
+            raise NoQuorum(f"{message}. Try again with cluster.upgrade(...) or start(..., upgrade=True)")
+        log.warning(message)
+    return answer
 
 
 @independent_deadline(CODE_COMPARISON_TIMEOUT_SECONDS)
@@ -62,6 +74,11 @@ def stored_class_differences(cluster: GroupActors, node: NodeId, cls: type) -> l
 def _stored_classes(cluster: GroupActors, node: NodeId) -> StoredClasses | None:
     """Return None if the node cannot tell, as with an older rayraft. The dry run still finds what is left behind."""
     fields = _call_node(cluster, node, "left_behind", b"")
+    if type(fields) is TimeoutError:
+        log.warning(
+            f"node {node} of {cluster.name!r} did not list the classes of its stored objects in time, so it is unknown "
+            "whether they were edited. If they were, call handle.cluster.upgrade(...)"
+        )
     return StoredClasses(*fields[: len(StoredClasses._fields)]) if type(fields) is tuple else None
 
 
@@ -111,8 +128,8 @@ def groups_to_upgrade(groups: Sequence[Group], cls: type) -> Sequence[Group]:
     def is_upgraded(group: GroupActors) -> bool:
         report = newest_class_report(group.quick_reports())
         is_namesake = report.version > 0 and report.machine == cls.__name__
-        is_comparable = is_namesake and not isinstance(_call_node(group, report.node_id, "code", []), Exception)
-        return is_comparable and not code_differences(group, report.node_id, cls, founding)
+        is_comparable = is_namesake and not isinstance(_fetch_code(group, report.node_id, [], strict=True), Exception)
+        return is_comparable and not code_differences(group, report.node_id, cls, founding, strict=True)
 
     return [group for group in groups if not is_upgraded(group)] or groups
 

@@ -30,13 +30,13 @@ from rayraft.ray.names import Groups, find_nodes, list_groups, shard_name, shard
 from rayraft.ray.operate.actors import gather, map_concurrently
 from rayraft.ray.operate.deadlines import check_not_negative, deadline, deadline_from_timeout_argument, seconds_left
 from rayraft.ray.operate.environments import NewEnvironment
-from rayraft.ray.operate.group import GroupActors, new_client
+from rayraft.ray.operate.group import GroupActors, new_client, serving_leader
 from rayraft.ray.operate.members import DISK_SURVEY_TIMEOUT_SECONDS
 from rayraft.ray.operate.repairing import is_stuck
 from rayraft.ray.operate.rolling import Progress, ignore_progress, restart_nodes, restart_supervisor
 from rayraft.ray.operate.upgrades import dry_run_migration, groups_to_upgrade
 from rayraft.ray.placement import Place, choose_leaders, eligible_machines, preferred_machines, rebalancing_moves
-from rayraft.ray.reports import node_locations, received_reports, running_replicas
+from rayraft.ray.reports import Reports, node_locations, received_reports, running_replicas
 from rayraft.ray.session import is_connected
 from rayraft.ray.spec import NodeReport, NodeSpec
 from rayraft.ray.spread.backups import replacing_backup
@@ -85,8 +85,15 @@ def shut_down_empty_shards(cluster: ShardedCluster) -> None:
     for number in numbers[::-1]:
         if table.settled and number >= table.groups:
             group = cluster._shard(number)
-            if not any(status.sessions for status in running_replicas(group.reports()).values()):
+            if not _may_have_clients(group.reports()):
                 group.shutdown()
+
+
+def _may_have_clients(reports: Reports) -> bool:
+    """Return whether a node reports a session, or the leader may be among the nodes that are slow to respond."""
+    if any(status.sessions for status in running_replicas(reports).values()):
+        return True
+    return any(type(report) is TimeoutError for report in reports.values()) and serving_leader(reports) is None
 
 
 def check_routes(cls: type, shards: int) -> dict[str, Route]:

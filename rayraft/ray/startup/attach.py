@@ -139,14 +139,16 @@ def reconcile_code(cluster: Cluster, before: Found, options: StartOptions) -> No
 
     A resumed group is upgraded unless ``upgrade`` is False. A running group may have other clients, so it is upgraded
     only if ``upgrade`` is True. The exception is a group stuck on a command, which is upgraded by default because it
-    may be waiting for a fix. Raises UpgradeFailed.
+    may be waiting for a fix. Raises UpgradeFailed or NoQuorum.
     """
     name, upgrade = options.cls.__name__, options.upgrade
     resumed, stuck = before.origin is not Origin.RUNNING, before.stuck
     report = newest_class_report(cluster.quick_reports()) if stuck else cluster.leader_report(seconds_left())[0]
     may_upgrade = upgrade or (upgrade is None and (resumed or bool(stuck)))
     is_other = report.machine != name and not upgrade
-    changed = [] if is_other else code_differences(cluster, report.node_id, options.cls, options.spec_template.machine)
+    founding = options.spec_template.machine
+    strict = may_upgrade and not stuck  # the repair of a stuck group needs a handle, even if its nodes hang
+    changed = [] if is_other else code_differences(cluster, report.node_id, options.cls, founding, strict=strict)
     if may_upgrade and not (changed or is_other):
         changed = stored_class_differences(cluster, report.node_id, options.cls)
     if stuck and not (may_upgrade and changed):

@@ -30,6 +30,7 @@ from rayraft.ray.machine_tasks import submit_on_machine
 from rayraft.ray.names import is_shard, object_name_of
 from rayraft.ray.operate.actors import format_node_reasons, spec_from_template
 from rayraft.ray.operate.deadlines import poll, seconds_left
+from rayraft.ray.operate.notices import warn_once
 from rayraft.ray.operate.provisioning import MachineShortfall, explain_unusable_machines, wait_for_machines
 from rayraft.ray.placement import Machine, Place, eligible_machines, plan
 from rayraft.ray.registry import find_record
@@ -99,6 +100,7 @@ def survey_disks(options: StartOptions) -> DiskSurvey:
                 strict=False,
                 group=name,
             )
+            _warn_about_unsurveyed(name, outside, disk_survey)
         own = [
             disk for disk in disk_survey.disks_of_kind(DiskKind.MEMBER) if disk.identity and disk.identity.group == name
         ]
@@ -111,6 +113,17 @@ def survey_disks(options: StartOptions) -> DiskSurvey:
         f'with ray.init(address="{address}") and rayraft.connect({name!r}), or stop it '
         f"with `rayraft shutdown {name} --address {address}` and start it again"
     )
+
+
+def _warn_about_unsurveyed(name: str, machines: Iterable[Machine], disk_survey: DiskSurvey) -> None:
+    """A machine outside the placement must not block the start, but its silence does not prove that it has no data."""
+    answered = {*disk_survey.results_by_machine, *disk_survey.machines_without_rayraft}
+    if silent := ", ".join(machine.name for machine in machines if machine.place not in answered):
+        warning = (
+            f"some machines outside the placement of {object_name_of(name)!r} did not report their disks, so any of "
+            f"its data there is ignored: {silent}"
+        )
+        warn_once(warning, warning)
 
 
 def _all_disks_located(options: StartOptions, disk_survey: DiskSurvey) -> bool:

@@ -20,6 +20,7 @@ import rayraft
 from rayraft.raft.types import NodeId
 from rayraft.ray.names import Groups, actor_names, host_name, list_groups, nodes_in_host_name
 from rayraft.ray.placement import Place
+from rayraft.ray.process.hosting.departures import departed_nodes
 from rayraft.ray.process.hosting.handle import HostedNode
 from rayraft.ray.process.hosting.pipe import PipeClosed, PipeEnd
 from rayraft.ray.process.hosting.tombstones import has_tombstone, write_tombstone
@@ -163,14 +164,7 @@ def processes(kv: rayraft.Handle) -> dict[tuple[int, NodeId], int]:
     }
 
 
-@pytest.fixture
-def _wait_for_hosts(monkeypatch: pytest.MonkeyPatch) -> None:
-    """For a host that answers too late, `list_groups` lists all nodes in its name, including those that have left."""
-    monkeypatch.setattr("rayraft.ray.names.HOST_TIMEOUT_SECONDS", 60.0)
-
-
 @pytest.mark.cluster
-@pytest.mark.usefixtures("_wait_for_hosts")
 def test_hosted_nodes_can_be_killed_restarted_and_replaced_individually(ray_cluster: None, tmp_path: Path) -> None:
     kv: Any = rayraft.start(rayraft.KeyValue, name="hosted", shards=3, data_dir=tmp_path, allow_colocated=True)
     kv.options(in_parts=True).put_many({f"key {number}": number for number in range(100)})
@@ -203,13 +197,14 @@ def test_hosted_nodes_can_be_killed_restarted_and_replaced_individually(ray_clus
         until(lambda old=old: len({*processes(kv).values()} - {old}) == 9, what="all nodes")
     assert list_groups()["hosted#2"] == [1, 3, new], "the host has not started the old node again"
     assert kv.count() == 100
+    host = list_groups().host("hosted#1", 2)
+    assert departed_nodes(host) == {("hosted#2", 2)}
     kv.cluster.shutdown()
     assert not [name for name in actor_names() if name.startswith("hosted")]
 
 
 @pytest.mark.cluster
 @pytest.mark.long
-@pytest.mark.usefixtures("_wait_for_hosts")
 def test_restarted_host_actor_does_not_revive_removed_shards(ray_cluster: None, tmp_path: Path) -> None:
     kv: Any = rayraft.start(rayraft.KeyValue, name="ended", shards=3, nodes=1, data_dir=tmp_path, supervise=False)
     try:

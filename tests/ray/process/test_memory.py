@@ -7,6 +7,7 @@ import os
 import subprocess
 import sys
 import tempfile
+import threading
 from pathlib import Path
 from typing import Any
 
@@ -49,9 +50,10 @@ def test_oom_kill_is_logged_only_if_the_cgroup_counted_one_and_the_node_exited_u
     if stopped:
         record_clean_exit(str(tmp_path))
     container.write("cgroup/memory.events", f"oom 9\noom_kill {kills}")
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("rayraft.ray.process.oom.EXIT_CAUSE_LOOKUP_SECONDS", 60.0)
-        record_oom_kill(str(tmp_path))
+    record_oom_kill(str(tmp_path))
+    for thread in threading.enumerate():
+        if thread.name == "rayraft-oom":  # a slow lookup records its event in the background
+            thread.join()
     assert ["run out of memory and killed 1 of" in what for what in events(tmp_path)] == [True] * noted
 
 
