@@ -60,6 +60,8 @@ class Client(Pipeline):
        it stays open until the group is known to be shut down.
     2. When the group rejects a request because another shard owns its keys, it has applied all earlier requests and no
        later ones. The unapplied requests wait, in order, for `drain`.
+    3. Clients that share endpoints share one lock. A call that fails at once runs the callbacks of all of them, so
+       separate locks would be acquired in both orders.
     """
 
     def __init__(
@@ -198,7 +200,7 @@ class Client(Pipeline):
 
         With ``keeps_links``, closing the new client leaves the connections open for this one.
         """
-        client = Client(self._endpoints, self.config, self._clock, self._linger_s)
+        client = Client(self._endpoints, self.config, self._clock, self._linger_s, lock=self._lock)
         client._keeps_links_open = keeps_links
         self._successor_clients.append(client)
         return client

@@ -7,12 +7,14 @@ import sys
 import textwrap
 import threading
 from concurrent.futures import Future, ThreadPoolExecutor
+from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 import ray
 
+from rayraft.client.client import Client
 from rayraft.errors import ClientClosed, CommandFailed, NoSuchGroup
 from rayraft.ray import pending
 from rayraft.ray.client import endpoints
@@ -82,6 +84,32 @@ def test_submit_fails_with_client_closed_if_ray_is_not_initialized(monkeypatch: 
     node = Node()
     assert submit(node, outcomes) is None
     assert [type(outcome) for outcome in outcomes] == [ClientClosed]
+
+
+def test_two_clients_on_one_connection_do_not_deadlock_after_ray_shuts_down(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A failed call ends the watches of both clients, while each client's thread may be inside a call of its own."""
+    shared = RayEndpoints("bank", {1: Node()})
+    first = Client(shared)
+    second = first.successor(keeps_links=True)
+    for client in (first, second):
+        shared.watch(1, 0, 0, partial(client._on_leader_watch_response, 1))
+    monkeypatch.setattr(ray, "is_initialized", lambda: False)
+
+    def call_from_second() -> None:
+        if second._lock.acquire(blocking=False):
+            shared.submit(1, b"request", lambda _: None)
+            second._lock.release()
+
+    def call_from_first() -> None:
+        with first._lock:
+            (other := threading.Thread(target=call_from_second, daemon=True)).start()
+            until(lambda: not other.is_alive() or len(shared._pending_leader_watches) < 2)
+            shared.submit(1, b"request", lambda _: None)
+
+    (thread := threading.Thread(target=call_from_first, daemon=True)).start()
+    until(lambda: not thread.is_alive())
+    assert first.closed
+    assert second.closed
 
 
 class Head:
