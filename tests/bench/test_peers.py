@@ -45,7 +45,7 @@ def test_etcd_load_rejects_a_transaction_with_more_puts_than_keys(
         run_etcd_load(["http://127.0.0.1:9"], [], LoadShape(8, 120), 256, 64, 0.01)
 
 
-def test_quick_benchmark_includes_every_comparison_scenario() -> None:
+def test_quick_benchmark_includes_every_comparison_scenario_that_has_a_target() -> None:
     many = ["batches of 120", "best batch", "1000 singly", "best singly", "callers", "threads"]
     assert [*scenarios(quick_plan(Plan()))] == ["sequential", *many, "sequential reads"]
 

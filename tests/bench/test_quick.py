@@ -24,7 +24,7 @@ def measure(tmp_path: Path, *sections: str, file: io.StringIO | None = None) -> 
         replace(sizes, snapshot_keys=64, recovery_commands=100, memory_commands=80, disks=DataDirSettings(tmp_path))
     )
     plan = replace(plan, value_sizes=(1 << 10,), group_sizes=(1, 3), offered=(0.5, 1.1), runs=5)
-    plan = replace(plan, archive_gb=0.001, archive_records=100, disk_gb=(0.002,))
+    plan = replace(plan, archive_gb=0.001, archive_records=100, disk_gb=(0.002,), caller_processes=2)
     console = Console(file=file or io.StringIO(), width=120)
     report = run_sections(plan, sections, console)
     console.print(targets_table(report))

@@ -139,7 +139,7 @@ def test_report_summary_shows_headline_metrics_and_ratios_to_baselines(report: R
     assert len(found) == 4
     assert found[1] == "Put throughput is 60,000 ops/s pipelined from one thread and 90,000 ops/s in batches."
     rows = {row.name: {name: str(cell) for name, cell in row.cells.items()} for row in comparison_results(figures).rows}
-    assert rows["put throughput, batched"] == {"etcd": "3.00 x", "pipe": "0.80 x"}
+    assert rows["put throughput, batched on one handle"] == {"etcd": "3.00 x", "pipe": "0.80 x"}
     assert rows["put latency, p50"]["relay"] == "1.20 x"
 
 

@@ -135,6 +135,9 @@ class Plan:
         section="sequential, reads, workflows, disk, tls",
     )
     callers: int = option(64, "number of threads or coroutines.", least=1, section="links, threads, coroutines, peers")
+    caller_processes: int = option(
+        32, "number of callers in separate processes, or 0 to skip that load.", least=0, section="peers"
+    )
     offered: tuple[float, ...] = option(
         (0.05, 0.1, 0.2, 0.35, 0.5, 0.65, 0.8, 0.9, 1.0, 1.1),
         "offered loads, as fractions of the peak throughput, which is measured first.",

@@ -58,6 +58,7 @@ class LoadShape:
     pause_seconds: float = 0.0  # each caller pauses for a random time of up to this long before a call
     rate: float = 0.0  # puts per second in an open loop over ``clients`` connections; 0 means a closed loop
     use_threads: bool = False  # use one thread per client; only affects rayraft
+    own_connections: bool = False  # each client has its own connection and, for rayraft, its own process
 
     def __str__(self) -> str:
         return f"{self.clients:,} x {self.puts_per_call:,}"
@@ -140,6 +141,8 @@ def run_etcd_load(
     }
     if ca_file:
         options["ca-file"] = str(ca_file)
+    if shape.own_connections:
+        options["connections"] = shape.clients
     if shape.pause_seconds:
         options["pause"] = shape.pause_seconds
     if shape.rate:

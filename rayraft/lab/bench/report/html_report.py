@@ -29,8 +29,11 @@ HIGHLIGHT_TEMPLATES: Final[Sequence[Sequence[str]]] = (
     ("Put throughput is {single.rate} ops/s pipelined from one thread and {packed.rate} ops/s in batches.",
      "Pipelined puts from one thread reach {single.rate} ops/s.",
      "Batched puts reach {packed.rate} ops/s."),
-    ("Closed-loop coroutines reach {peers.callers.rayraft.rate} puts/s, compared with {peers.callers.etcd.rate} on "
-    "etcd.",
+    ("Callers in separate processes reach {peers.processes.rayraft.rate} puts/s, compared with "
+     "{peers.processes.etcd.rate} on etcd. Coroutines that share a handle reach {peers.callers.rayraft.rate}, compared "
+     "with {peers.callers.etcd.rate}.",
+     "Coroutines that share a handle reach {peers.callers.rayraft.rate} puts/s, compared with "
+     "{peers.callers.etcd.rate} on etcd.",
      "Closed-loop coroutines reach {coroutines.rate} puts/s.",
      "Closed-loop threads reach {callers.rate} puts/s."),
     ("Median downtime after the leader is killed is {kills.without_service.p50}.",),
@@ -51,14 +54,15 @@ COMPARISON_METRICS: Final[Mapping[str, Mapping[str, str]]] = {
         "pipe": "sequential.of_pipe.p50",
     },
     "read latency, p50": {"etcd": "peers.sequential_reads.etcd.ours_p50", "call": "sequential.read_of_call.p50"},
-    "put throughput, coroutines": {"etcd": "peers.callers.etcd.ours"},
-    "put throughput, threads": {"etcd": "peers.threads.etcd.ours"},
-    "put throughput, 1,000 in flight": {
+    "put throughput, separate processes": {"etcd": "peers.processes.etcd.ours"},
+    "put throughput, coroutines sharing a handle": {"etcd": "peers.callers.etcd.ours"},
+    "put throughput, threads sharing a handle": {"etcd": "peers.threads.etcd.ours"},
+    "put throughput, 1,000 in flight on one handle": {
         "etcd": "peers.1000_singly.etcd.ours",
         "PySyncObj": "peers.1000_singly.PySyncObj.ours",
     },
     "put throughput, pipelined": {"pipe": "single.of_pipe"},
-    "put throughput, batched": {"etcd": "peers.best_batch.etcd.ours", "pipe": "packed.of_pipe"},
+    "put throughput, batched on one handle": {"etcd": "peers.best_batch.etcd.ours", "pipe": "packed.of_pipe"},
     "workflow step latency, p50": {"DBOS": "workflows.of_dbos.step_p50"},
     "workflow throughput": {"DBOS": "workflows.of_dbos.rate"},
 }

@@ -54,6 +54,7 @@ def quick_plan(plan: Plan) -> Plan:
         recovery_parts=(0.02, 1.0),
         snapshots=1,
         turns=1,
+        caller_processes=0,
         shared=SharedGroup(),
     )
 

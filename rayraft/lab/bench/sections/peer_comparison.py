@@ -8,6 +8,7 @@ from functools import partial
 from statistics import median
 from typing import Final
 
+from rayraft.lab.bench.load.caller_processes import start_callers
 from rayraft.lab.bench.load.definition import ClientStyle, Load
 from rayraft.lab.bench.load.loops import CallStats
 from rayraft.lab.bench.load.rounds import alternate, median_ratio
@@ -24,6 +25,7 @@ from rayraft.lab.bench.session import node_reports
 RAYRAFT_SYSTEM_KEY: Final = "rayraft"
 # Unlike in a transaction, each put is a separate command with its own result.
 RAYRAFT_SEPARATE_COMMANDS_KEY: Final = "rayraft, by commands"
+PROCESSES_SCENARIO: Final = "processes"
 # Round length for sequential and for concurrent loads. All systems stay up and are idle while another is measured.
 # Rounds are short because machine speed drifts within minutes.
 SEQUENTIAL_ROUND_SECONDS: Final = 0.3
@@ -37,6 +39,7 @@ DISPLAY_NAMES: Final = {
     "best singly": "pipelined, tuned per system",
     "callers": "closed loop, coroutines",
     "threads": "closed loop, threads",
+    PROCESSES_SCENARIO: "closed loop, separate processes",
 }
 TABLE_FOOTNOTES: Final = (
     "calls x puts: calls in flight x puts per call; ops/s, min, max: median and range of the throughput over the "
@@ -44,12 +47,19 @@ TABLE_FOOTNOTES: Final = (
     "rayraft / peer: the median of the per-round ratios",
     "batch: one transaction; separate commands: one call with many commands, each with its own result",
     "pipelined: unbatched puts, many in flight; closed loop: each caller waits for a reply before its next put",
-    "each system's callers share one process: Python coroutines or threads for rayraft, goroutines for etcd",
+    "separate processes: a Ray actor and a handle per caller; for etcd, a goroutine and a connection per caller",
+    "one handle: rayraft's callers share a handle, which batches their calls; etcd's share up to 8 connections",
 )
 
 
 def _display_name(key: str) -> str:
     return DISPLAY_NAMES.get(key, key)
+
+
+def _heading(scenario: str) -> str:
+    """Return a scenario's table heading. CSV rows and histogram file names omit the part in parentheses."""
+    shares_handle = scenario not in ("sequential", "sequential reads", PROCESSES_SCENARIO)
+    return _display_name(scenario) + (" (one handle)" if shares_handle else "")
 
 
 def scenarios(plan: Plan) -> dict[str, dict[str, LoadShape]]:
@@ -60,7 +70,7 @@ def scenarios(plan: Plan) -> dict[str, dict[str, LoadShape]]:
     packs, wide = LoadShape(plan.in_flight, plan.peer_batch), LoadShape(8 * plan.in_flight, plan.peer_batch)
     best, single = LoadShape(plan.in_flight, plan.put_many_size), LoadShape(1000)
     awaited = LoadShape(plan.callers, use_coroutines=True)  # rayraft's callers are coroutines
-    return {
+    shapes = {
         "sequential": dict.fromkeys((RAYRAFT_SYSTEM_KEY, "etcd", "PySyncObj"), LoadShape(1)),
         f"batches of {plan.peer_batch}": dict.fromkeys(
             (RAYRAFT_SYSTEM_KEY, RAYRAFT_SEPARATE_COMMANDS_KEY, "etcd"), packs
@@ -82,6 +92,10 @@ def scenarios(plan: Plan) -> dict[str, dict[str, LoadShape]]:
             (RAYRAFT_SYSTEM_KEY, "etcd"), LoadShape(1, reads=True)
         ),  # reads what was put before
     }
+    if plan.caller_processes:  # runs last, because it adds keys to rayraft's store
+        separate = LoadShape(plan.caller_processes, own_connections=True)
+        shapes[PROCESSES_SCENARIO] = dict.fromkeys((RAYRAFT_SYSTEM_KEY, "etcd"), separate)
+    return shapes
 
 
 @dataclass(frozen=True, slots=True)
@@ -136,10 +150,15 @@ def peers(plan: Plan, stage: ProgressDisplay) -> Results:
             ),
             *others,
         ]
-        entrants = []
+        entrants, callers_intact = [], True
         for contest, shapes in scenarios(plan).items():
-            entrants += run_contest(plan, stage, contest, systems, shapes, target.records)
-        intact, machines = target.verify().intact, len({report.host for report in node_reports(target.handle)})
+            if contest == PROCESSES_SCENARIO:
+                measured, callers_intact = _run_processes_contest(plan, stage, target, others, shapes)
+            else:
+                measured = run_contest(plan, stage, contest, systems, shapes, target.records)
+            entrants += measured
+        intact = target.verify().intact and callers_intact
+        machines = len({report.host for report in node_reports(target.handle)})
     versions = {system.name: system.version for system in systems if system.name != RAYRAFT_SEPARATE_COMMANDS_KEY}
     commands = [line for system in systems for line in system.command_lines]
     return results_by_system(
@@ -173,6 +192,23 @@ def run_contest(
 
     rounds = alternate(stage, f"Puts ({contest})", loads, count, measure)
     return [SystemResult.from_rounds(contest, name, shapes[name], stats) for name, stats in rounds.items()]
+
+
+def _run_processes_contest(
+    plan: Plan,
+    stage: ProgressDisplay,
+    target: GroupUnderTest,
+    others: Sequence[PeerSystem],
+    shapes: Mapping[str, LoadShape],
+) -> tuple[list[SystemResult], bool]:
+    """Measure callers in separate processes. Return the results, and whether their writes are intact."""
+    count = plan.caller_processes
+    # The preloaded keys belong to the target's verifier, which does not see the writes of other processes.
+    keys = range(target.records, target.records + max(target.records, count))
+    start = start_callers(target.handle, count, keys, plan.put_value_bytes, plan.seed)
+    with stage.enter_with_progress(f"Starting {count} caller processes", start) as callers:
+        ours = PeerSystem(RAYRAFT_SYSTEM_KEY, "this", [], lambda _shape, _size, _records, seconds: callers.run(seconds))
+        return run_contest(plan, stage, PROCESSES_SCENARIO, [ours, *others], shapes, len(keys)), callers.is_intact()
 
 
 def _run_load_on_rayraft(
@@ -209,7 +245,7 @@ def results_by_system(
     """Return the results of all scenarios. ``left_out`` gives the reason for each skipped system."""
     rows = []
     for contest in dict.fromkeys(one.contest for one in entrants):
-        rows.append(Row(_display_name(contest)))
+        rows.append(Row(_heading(contest)))
         by_system = {one.system: one for one in entrants if one.contest == contest}
         for system, one in by_system.items():
             name = f"{contest}.{system}".replace(" ", "_")

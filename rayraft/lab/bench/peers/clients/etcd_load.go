@@ -22,8 +22,6 @@ import (
 	"go.etcd.io/etcd/clientv3"
 )
 
-const connections = 8
-
 var (
 	scatter = flag.Bool("scatter", false, "scatter consecutive records over the key space, as in disk_group.py")
 	fill    = flag.Bool("fill", false, "put each record once, retrying after errors, and stop when all are written")
@@ -47,6 +45,7 @@ type result struct {
 func main() {
 	endpoints := flag.String("endpoints", "127.0.0.1:2379", "comma-separated member addresses")
 	clients := flag.Int("clients", 1, "number of closed-loop goroutines")
+	connections := flag.Int("connections", 8, "maximum number of gRPC connections")
 	batch := flag.Int("batch", 1, "puts per transaction")
 	reads := flag.Bool("reads", false, "read instead of writing")
 	size := flag.Int("value-size", 256, "value size in bytes")
@@ -63,7 +62,7 @@ func main() {
 	}
 
 	var shared []*clientv3.Client
-	for i := 0; i < connections && i < *clients; i++ {
+	for i := 0; i < *connections && i < *clients; i++ {
 		client, err := clientv3.New(clientv3.Config{
 			Endpoints: strings.Split(*endpoints, ","), DialTimeout: 10 * time.Second, TLS: tlsConfig(*caFile),
 		})

@@ -1,0 +1,100 @@
+"""Blocking puts from separate processes, each with its own handle, which is how Ray tasks and actors call."""
+
+from __future__ import annotations
+
+import contextlib
+import random
+from array import array
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import ray
+from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
+
+from rayraft.client.handle import Handle
+from rayraft.errors import RayraftError
+from rayraft.lab.bench.load.loops import WARM_UP_CALLS, CallStats
+from rayraft.lab.bench.load.verifier import HISTORY_SAMPLE_INTERVAL, Verification, WriteVerifier
+from rayraft.lab.bench.load.ycsb import key_name
+from rayraft.lab.bench.report.stats import clock
+
+
+class Caller:
+    """A closed-loop caller that is the only writer of ``keys``."""
+
+    def __init__(self, handle: Handle, keys: range, value_size: int, seed: int) -> None:
+        self._handle, self._keys, self._random = handle, keys, random.Random(seed + keys.start)
+        self._verifier = WriteVerifier(value_size, seed, HISTORY_SAMPLE_INTERVAL)
+
+    def warm_up(self) -> None:
+        """Make the first calls, which find the leader and open the session and the links."""
+        for _ in range(WARM_UP_CALLS):
+            self._put()
+
+    def run(self, seconds: float) -> tuple[array[float], Counter[str]]:
+        """Put for ``seconds``, and at least once. Return the latencies, and the number of errors by type."""
+        latencies, errors, end = array("d"), Counter[str](), clock() + seconds
+        while True:
+            try:
+                latencies.append(self._put())
+            except RayraftError as error:
+                errors[type(error).__name__] += 1
+            if clock() >= end:
+                return latencies, errors
+
+    def verify(self) -> Verification:
+        return self._verifier.verify(self._handle)
+
+    def _put(self) -> float:
+        """Write a random key and return the latency."""
+        key = self._random.choice(self._keys)
+        version, value = self._verifier.next_value(key)
+        begin = clock()
+        try:
+            self._handle.put(key_name(key), value)
+        except RayraftError as error:
+            self._verifier.record_failed_write(key, version, begin, error)
+            raise
+        latency = clock() - begin
+        self._verifier.record_write(key, version, begin)
+        return latency
+
+
+@dataclass(frozen=True, slots=True)
+class CallerProcesses:
+    """`Caller` actors, which are connected and idle between rounds."""
+
+    actors: Sequence[Any]
+
+    def run(self, seconds: float) -> CallStats:
+        """Run one round, timed from the release of the first caller until the last one has returned."""
+        begin = clock()
+        parts = ray.get([actor.run.remote(seconds) for actor in self.actors])
+        elapsed = clock() - begin
+        latencies = [latency for own, _ in parts for latency in own]
+        return CallStats.from_latencies(latencies, elapsed, sum((errors for _, errors in parts), Counter[str]()))
+
+    def is_intact(self) -> bool:
+        """Read back every caller's keys, and return whether all acknowledged writes are there."""
+        return all(each.intact for each in ray.get([actor.verify.remote() for actor in self.actors]))
+
+
+@contextlib.contextmanager
+def start_callers(handle: Handle, count: int, keys: range, value_size: int, seed: int) -> Iterator[CallerProcesses]:
+    """Divide ``keys`` among ``count`` callers, and wait until all of them have warmed up.
+
+    They run on this machine, like the load generator for etcd.
+    """
+    here = NodeAffinitySchedulingStrategy(ray.get_runtime_context().get_node_id(), soft=True)
+    caller = ray.remote(num_cpus=0)(Caller).options(scheduling_strategy=here)
+    actors = [caller.remote(handle, keys[number::count], value_size, seed) for number in range(count)]
+    try:
+        # A process that is still starting takes CPU from the others, whose first calls could then time out.
+        ray.get([actor.__ray_ready__.remote() for actor in actors])
+        ray.get([actor.warm_up.remote() for actor in actors])
+        yield CallerProcesses(actors)
+    finally:
+        for actor in actors:
+            ray.kill(actor)

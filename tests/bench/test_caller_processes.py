@@ -1,0 +1,70 @@
+"""The comparison with etcd in which every caller has its own process."""
+
+from __future__ import annotations
+
+import subprocess
+from collections.abc import Callable
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+
+from rayraft import KeyValue
+from rayraft.errors import Overloaded
+from rayraft.lab.bench.load.caller_processes import Caller, start_callers
+from rayraft.lab.bench.load.ycsb import key_name
+from rayraft.lab.bench.peers import systems
+from rayraft.lab.bench.plan import Plan
+from rayraft.lab.bench.report.html_report import comparison_results, highlights
+from rayraft.lab.bench.report.report import Report
+from rayraft.lab.bench.sections.peer_comparison import scenarios
+from tests.bench.support import everything, text
+
+
+def test_both_systems_get_32_callers_unless_the_load_is_turned_off() -> None:
+    shapes = scenarios(Plan())["processes"]
+    assert {system: str(shape) for system, shape in shapes.items()} == {"rayraft": "32 x 1", "etcd": "32 x 1"}
+    assert "processes" not in scenarios(Plan.from_options(caller_processes=0))
+
+
+@pytest.mark.parametrize(("scenario", "flags"), [("processes", ["-connections=32"]), ("threads", [])])
+def test_etcd_gets_a_connection_per_caller_only_beside_caller_processes(
+    monkeypatch: pytest.MonkeyPatch, scenario: str, flags: list[str]
+) -> None:
+    run = Mock(return_value=subprocess.CompletedProcess([], 0, '{"seconds": 1, "errors": 0, "latencies": [0.1]}'))
+    monkeypatch.setattr(subprocess, "run", run)
+    monkeypatch.setattr(systems, "build_etcd_client", lambda: "etcd_load")
+    monkeypatch.setattr(systems, "etcd_leader", lambda *_: "leader")
+    systems.run_etcd_load([], [], scenarios(Plan())[scenario]["etcd"], 256, 64, 1)
+    assert [word for word in run.call_args.args[0] if word.startswith("-connections")] == flags
+
+
+def test_report_tells_separate_processes_from_a_shared_handle() -> None:
+    results = everything(1.0)["peers"]
+    for label in ("closed loop, separate processes", "coroutines (one handle)", "threads (one handle)"):
+        assert label in text(results.table())
+    assert "closed loop, threads: etcd" in dict(results.labeled_rows())  # the name in exported files
+    figures = Report({}, {}, [{"peers": results}]).figures()
+    assert {f"peers.{name}.etcd.ours" for name in ("processes", "callers", "threads")} <= figures.keys()
+    assert "put throughput, separate processes" in [row.name for row in comparison_results(figures).rows]
+    assert "separate processes" in highlights(figures)[0]
+
+
+def test_failed_put_counts_as_an_error_and_has_no_latency() -> None:
+    handle = Mock(put=Mock(side_effect=Overloaded("the queue is full")))
+    latencies, errors = Caller(handle, range(1), 16, 0).run(0)
+    assert not latencies
+    assert errors == {"Overloaded": 1}
+
+
+@pytest.mark.cluster
+def test_callers_write_their_own_keys_and_detect_a_lost_write(start_group: Callable[..., Any]) -> None:
+    store = start_group(KeyValue, "callers", nodes=1)
+    with start_callers(store, 2, range(16, 18), 32, 0) as callers:
+        for _ in range(2):
+            stats = callers.run(0)
+            assert (stats.latency.count, stats.errors) == (2, {})
+        assert [key for key in range(20) if store.get(key_name(key))] == [16, 17]
+        assert callers.is_intact()
+        store.delete(key_name(17))
+        assert not callers.is_intact()
