@@ -76,6 +76,7 @@ def test_put_and_get_commands_preserve_json_text_and_binary_values(kv: Any) -> N
 
 def test_key_put_with_a_ttl_expires(use: Use) -> None:
     with solo(rayraft.KeyValue, "kv") as group:
+        group.stop_clock()
         kv = use(group.connect())
         output("put kv a b --ttl 1000")
         assert kv.contains("a")

@@ -29,6 +29,7 @@ from rayraft.storage.memory import MemoryLogStore, MemorySnapshotStore
 from tests.replica.support import Outbox, start_replica
 
 WAIT_TIMEOUT = 30.0  # the limit, in seconds, for what must happen; a test that passes never waits so long
+ROUNDING_MS = 3  # a stopped clock still advances to a timer that is this close
 
 
 class Solo:
@@ -45,7 +46,8 @@ class Solo:
         self.sealed = ObjectMachine(machine).sealed
         self._machine = machine
         self._log, self._snapshots = MemoryLogStore(Configuration(voters=(1,))), MemorySnapshotStore()
-        self._ahead, self._real_time = 0.0, time.monotonic
+        self._ahead = 0.0  # of real time, while the clock runs
+        self._stopped_at: float | None = None
         self._late: list[Callable[[], None]] | None = None  # calls that wait for their turn
         self.cluster_id = new_cluster_id()
         self.replica = self._start()
@@ -69,7 +71,7 @@ class Solo:
         return replica
 
     def now(self) -> float:
-        return self._real_time() + self._ahead
+        return time.monotonic() + self._ahead if self._stopped_at is None else self._stopped_at
 
     @property
     def object(self) -> Any:
@@ -79,11 +81,21 @@ class Solo:
     # --- what a test does to it ---------------------------------------------------------------------------------------
 
     def pass_time(self, seconds: float) -> None:
-        self._soon(lambda: setattr(self, "_ahead", self._ahead + seconds))
+        """Advance the stopped clock."""
+        assert self._stopped_at is not None, "call stop_clock() first, so that real time cannot fire a timer"
+        self._soon(lambda: setattr(self, "_stopped_at", self.now() + seconds))
 
     def stop_clock(self) -> None:
         """Let time pass only through `pass_time`."""
-        self.do(lambda: setattr(self, "_real_time", itertools.repeat(time.monotonic()).__next__))
+        self.do(lambda: setattr(self, "_stopped_at", self.now()))
+
+    def resume_clock(self) -> None:
+        """Let the clock run on from its current time."""
+
+        def resume() -> None:
+            self._ahead, self._stopped_at = self.now() - time.monotonic(), None
+
+        self.do(resume)
 
     def end_process(self, name: str) -> None:
         self._soon(lambda: self.replica.processes_ended([name]))
@@ -164,6 +176,15 @@ class Solo:
             for action in todo:
                 action()
             self.replica.turn(self.now())
+            if self._stopped_at is not None and self._has_imminent_timer():
+                self._stopped_at += 0.001
+                self._soon(lambda: None)
+
+    def _has_imminent_timer(self) -> bool:
+        """Return whether only rounding delays a timer. The coordinator adds 1 ms even to one that is due at once."""
+        replica = self.replica
+        due = replica.machine.services.timers.next_due_time
+        return due is not None and replica.may_propose and 0 < due - replica.log_time.read(self.now()) <= ROUNDING_MS
 
     # --- the interface of groups --------------------------------------------------------------------------------------
 

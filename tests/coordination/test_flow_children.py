@@ -266,6 +266,8 @@ def test_waiting_for_a_deleted_run_does_not_execute_it_again(coord: Handle) -> N
 def test_a_child_is_kept_until_its_parent_is_done(
     group: Solo, coord: Handle, detached: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
+    group.stop_clock()
+
     def main() -> Any:
         child = flow("child", do, "charge").options(detached=detached).start()
         receive()
@@ -403,6 +405,7 @@ def test_replaying_a_parent_does_not_revert_its_child_to_older_code(coord: Handl
 
 @pytest.mark.parametrize("cause", ["timeout", "operator"])
 def test_retrying_a_parent_resumes_its_cancelled_or_timed_out_child(group: Solo, coord: Handle, cause: str) -> None:
+    group.stop_clock()
     run = Flow(coord, "main", lambda: flow("child", approval).options(timeout=100).start().result()).start()
     drain(coord)
     pass_time(group, coord, 150) if cause == "timeout" else Flow(coord, "child").cancel()
@@ -530,6 +533,8 @@ def delegating() -> Any:
 def test_rerunning_a_parent_resumes_a_timed_out_child_that_ran_no_compensation_steps(
     group: Solo, coord: Handle, child: Any, resumes: bool
 ) -> None:
+    group.stop_clock()
+
     def parent() -> Any:
         return flow("child", child).options(timeout=60).start().result()
 

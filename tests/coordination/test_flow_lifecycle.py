@@ -351,6 +351,7 @@ def test_retrying_a_parent_retries_the_child_that_failed_it(coord: Handle) -> No
 
 
 def test_a_run_times_out_while_it_is_suspended(group: Solo, coord: Handle) -> None:
+    group.stop_clock()
     run = Flow(coord, "a", member, "a", 0).options(timeout=timedelta(hours=1)).start()
     serve(coord)
     group.pass_time(3601)
@@ -414,6 +415,7 @@ def test_runs_are_listed_in_pages_and_deleted_in_bulk(coord: Handle, monkeypatch
 def test_retention_period_deletes_finished_runs_unless_their_parent_is_still_running(
     group: Solo, coord: Handle
 ) -> None:
+    group.stop_clock()
     runs = Flows(coord)
     Flow(coord, "old", len, "x").result()
     runs.set_retention(timedelta(hours=1))

@@ -568,6 +568,7 @@ def rise() -> str:
 
 
 def test_sleeping_run_is_suspended_and_resumes_when_due(group: Solo, processes: Processes, kept: None) -> None:
+    group.stop_clock()
     _, coord = processes.new()
     run = Flow(coord, "sleep", rise).start()
     serve(coord)

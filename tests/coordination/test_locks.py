@@ -93,6 +93,7 @@ def test_garbage_collected_lock_is_released(group: Solo, processes: Processes) -
 
 
 def test_lock_is_lost_when_its_ttl_expires(group: Solo, processes: Processes) -> None:
+    group.stop_clock()
     (_, ann), (_, bob) = processes.new(), processes.new()
     held = rayraft.Lock(ann, "nightly", ttl=60).acquire()
     assert held is not None
@@ -333,6 +334,7 @@ def test_holder_considers_its_lock_lost_when_its_lease_expires(
 def test_paused_holder_rechecks_its_locks_before_reporting_them_lost(
     group: Solo, processes: Processes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    group.stop_clock()
     apart = Apart(monkeypatch)
     monkeypatch.setattr("rayraft.coordination.lease.RENEWAL_GRACE_SECONDS", WAIT_TIMEOUT)
     (name, ann), (_, bob) = processes.new(), processes.new()
@@ -351,6 +353,7 @@ def test_paused_holder_rechecks_its_locks_before_reporting_them_lost(
 def test_process_without_keepalives_loses_its_lock_after_the_timeout(
     group: Solo, processes: Processes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    group.stop_clock()
     (name, ann), (_, bob) = processes.new(), processes.new()
     held = rayraft.Lock(ann, "nightly").acquire()
     monkeypatch.setattr(Mailbox, "_send_poll", lambda self, poll: None)

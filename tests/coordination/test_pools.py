@@ -55,6 +55,7 @@ def test_run_from_an_older_client_goes_to_the_shared_pool_even_if_other_pools_ar
 
 
 def test_a_pool_closes_only_when_idle(group: Solo, coord: Handle) -> None:
+    group.stop_clock()
     generation = submit(coord, "run", "a")
     assert not coord.close_pool("a", generation), "a run waits"
     take(coord, "m/1/a#1", "a", generation)

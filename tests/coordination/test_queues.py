@@ -56,6 +56,7 @@ def test_queue_blocks_and_raises_like_the_standard_library_queue(group: Solo, pr
 
 
 def test_only_the_current_holder_of_a_job_can_acknowledge_it_and_only_once(group: Solo, processes: Processes) -> None:
+    group.stop_clock()
     _, ann = processes.new()
     jobs = rayraft.Queue(ann, "jobs", ttl=60)
     jobs.put("a")

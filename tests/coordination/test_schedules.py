@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import pickle
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import datetime, timezone
@@ -22,7 +21,7 @@ from rayraft.coordination.replay.runtime import workflow_runtime
 from rayraft.errors import BadCall
 from rayraft.machine.coordination.cron import tick_name
 from rayraft.machine.coordination.runs import RUNS
-from rayraft.machine.coordination.schedules import CATCH_UP_TICKS, HOLD, MAX_HOLD, _pickled_call
+from rayraft.machine.coordination.schedules import CATCH_UP_PAUSE, CATCH_UP_TICKS, HOLD, MAX_HOLD, _pickled_call
 from rayraft.machine.paused_runs import PAUSE_RUNS
 from rayraft.testing import Sandbox
 from tests.coordination.support import WAIT_TIMEOUT, Processes, Solo
@@ -46,20 +45,21 @@ class World:
 
     def __init__(self, group: Solo, coord: Handle) -> None:
         self.group, self.coord = group, coord
-        self.offset = START - time.monotonic()
+        self.wall_time = START
+        group.stop_clock()
 
     def now(self) -> float:
-        return time.monotonic() + self.offset
+        return self.wall_time
 
     def advance(self, seconds: float, step: float = HOUR) -> None:
         """Move both clocks. Each ``step`` must cover at most one tick, or it looks like downtime."""
         for _ in range(round(seconds / min(step, seconds))):
-            self.offset += min(step, seconds)
+            self.wall_time += min(step, seconds)
             self.group.pass_time(min(step, seconds))
             self.settle()
 
     def go_down(self, seconds: float) -> None:
-        self.offset += seconds
+        self.wall_time += seconds
         self.coord.report_clock(self.now())
         self.settle()
 
@@ -71,7 +71,14 @@ class World:
             waiting = [flows.runs[name].until for name in flows.schedules if name in flows.resting]
             return all(tick is None or tick > self.now() for tick in waiting)
 
-        until(lambda: self.group.do(is_settled))
+        def catch_up() -> bool:
+            if self.group.do(is_settled):
+                return True
+            self.wall_time += CATCH_UP_PAUSE
+            self.group.pass_time(CATCH_UP_PAUSE)
+            return False
+
+        until(catch_up)
 
     def work(self) -> None:
         while (run := worker.take_run_from_shared_pool(self.coord, 0.02)) or Flows(self.coord).counts().get("waiting"):
@@ -246,7 +253,7 @@ def test_stale_clock_report_does_not_set_the_schedule_clock_back(world: World) -
 
 
 def test_worker_clock_reports_correct_the_skewed_clock_of_a_schedule_creator(world: World) -> None:
-    world.offset += DAY
+    world.wall_time += DAY
     world.start()
     world.go_down(-DAY)
     world.go_down(0)
@@ -270,7 +277,7 @@ def test_schedule_update_affects_only_later_ticks(world: World) -> None:
 @pytest.mark.parametrize("cron", ["0 * * * *", "30 * * * *"])
 def test_updating_a_schedule_right_after_an_outage_does_not_lose_the_missed_ticks(world: World, cron: str) -> None:
     world.start(missed="all")
-    world.offset += 2 * HOUR
+    world.wall_time += 2 * HOUR
     world.start(cron, missed="all")
     world.go_down(HOUR)
     assert world.ticks() == ["09:00", "10:00", "11:00" if cron[0] == "0" else "10:30"]
@@ -389,7 +396,7 @@ def test_converting_a_legacy_scheduler_neither_loses_nor_repeats_a_tick(world: W
         assert len(world.results()) == 2
     for name, _ in Flows(world.coord).list("report/"):  # an earlier coordinator deletes the children of a live parent
         assert world.coord.forget_run(name)
-    world.offset += is_behind * HOUR
+    world.wall_time += is_behind * HOUR
     world.start("30 * * * *", missed="all")
     assert Flow(world.coord, "schedule:report").status()["schedule"]
     world.go_down(HOUR)

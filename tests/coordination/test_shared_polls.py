@@ -50,6 +50,7 @@ def test_worker_receives_its_job_even_if_the_node_answers_long_polls_without_wai
 
 def test_idle_poll_without_a_slot_renews_its_lease_once_per_keepalive_interval() -> None:
     with solo() as group:
+        group.stop_clock()
         request = encode(Poll(group.cluster_id, 0, "@machine/1/0", exact=True, state=False))
 
         def poll() -> bytes:

@@ -114,6 +114,7 @@ def test_sync_with_block_acknowledges_a_task_inside_an_event_loop(
 def test_finished_task_is_not_redelivered_after_worker_death_or_ttl_expiry(
     group: Solo, processes: Processes, make: Make
 ) -> None:
+    group.stop_clock()
     (name, ann), (_, bob) = processes.new(), processes.new()
     with make(ann).take():  # type: ignore[attr-defined]
         pass

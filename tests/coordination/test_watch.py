@@ -52,6 +52,7 @@ def test_watch_yields_the_current_state_and_then_every_change(store: Solo) -> No
 
 
 def test_watch_can_report_the_last_value_of_a_deleted_key_on_request(store: Solo) -> None:
+    store.stop_clock()
     kv = store.connect()
     kv.put("before", 0)
     kv.delete("before")
@@ -104,6 +105,7 @@ def test_watch_resumes_from_a_saved_position_after_a_restart(store: Solo) -> Non
 
 
 def test_watch_resume_position_advances_even_when_only_unwatched_keys_change(store: Solo) -> None:
+    store.stop_clock()
     kv = store.connect()
     watch = rayraft.watch(kv, "quiet/")
     with pytest.raises(TimeoutError):
@@ -217,6 +219,7 @@ def test_invalid_watch_arguments_raise_with_an_explanation(store: Solo) -> None:
 
 
 def test_keys_expire_on_ttl_or_owner_process_exit(store: Solo) -> None:
+    store.stop_clock()
     kv = store.connect()
     kv.put("short", 1, ttl=30)
     kv.put("kept", 1, ttl=30)

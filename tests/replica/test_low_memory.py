@@ -6,7 +6,6 @@ import io
 import os
 import pickle
 import threading
-import time
 import weakref
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -27,6 +26,7 @@ from rayraft.replica.state_reader import StateReader
 from rayraft.storage.snapshots import FileSnapshotStore
 from tests.replica.containers import GB, Container
 from tests.replica.support import Caller, Group, ask, no_pause, result_of
+from tests.support import until
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 META = SnapshotMeta(7, 2)
@@ -79,11 +79,8 @@ class Cramped(Group):
 
 
 def eventually(result: Callable[[], Any]) -> Any:
-    deadline = time.monotonic() + 60
-    while (found := result()) is None:
-        assert time.monotonic() < deadline
-        time.sleep(0.005)
-    return found
+    """Return the first result that is not None, even if it is false."""
+    return until(lambda: None if (found := result()) is None else [found])[0]
 
 
 def write(group: Group, count: int) -> Caller:

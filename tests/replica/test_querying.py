@@ -248,6 +248,7 @@ def test_retried_query_runs_in_a_forked_child_so_a_crash_does_not_kill_the_node(
 
 def test_forked_query_is_killed_when_its_client_stops_fetching(tmp_path: Path) -> None:
     with forking(Reports, slow="when_open") as (group, reports):
+        group.stop_clock()
         reports.when_open.remote(str(tmp_path / "never"))
         until(
             lambda: group.do(

@@ -156,6 +156,11 @@ class Harness:
             assert not world.disagreements, about
             self._compare_effects(effects, program, about)
 
+    def _expire_run(self) -> None:
+        self.preloaded_group.stop_clock()
+        self.preloaded_group.pass_time(2 * RUN_TIMEOUT)
+        self.preloaded_group.resume_clock()  # the generated programs sleep in real time
+
     def _run(self, program: Generator, mode: str, seed: int) -> Any:
         coord, is_started = self.coord, mode != "in the program"
         world.open_all()
@@ -173,7 +178,7 @@ class Harness:
         world.actions = {
             "posted": (lambda: None) if is_started else send,
             "cancel": lambda: coord.cancel_run("main", True),
-            "expire": lambda: self.preloaded_group.pass_time(2 * RUN_TIMEOUT),
+            "expire": self._expire_run,
         }
 
         def new_flow() -> rayraft.Flow:
