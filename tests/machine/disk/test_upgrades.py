@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import io
 import threading
-from collections.abc import Iterator
 from typing import Any
-from unittest import mock
 
 import cloudpickle
 import msgspec
@@ -16,7 +14,6 @@ import rayraft
 from rayraft import DiskDict, DiskKeyValue, KeyValue
 from rayraft.errors import ClassNotLoadable, DiskFailed, UpgradeFailed
 from rayraft.machine.code.classes import load_class, pack_class, unpack_class
-from rayraft.machine.code.former_names import classes_by_former_name
 from rayraft.machine.code.migration import new_attributes
 from rayraft.machine.code.modules import DISK_KEYVALUE_MODULE, KEYVALUE_MODULE, unpack_sources
 from rayraft.machine.disk import rows
@@ -44,13 +41,6 @@ class Shop:
     def describe(self):
         return [(type(item) is {item}, item.version(), len(item.tags)) for item in self.items.values()]
 """
-
-
-@pytest.fixture(autouse=True)
-def restore_former_names() -> Iterator[None]:
-    """`renamed_from` registers a class for the whole process, and other tests have a `__main__.Item` too."""
-    with mock.patch.dict(classes_by_former_name):
-        yield
 
 
 @pytest.fixture(autouse=True)
