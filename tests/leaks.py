@@ -40,6 +40,8 @@ BACKGROUND_THREADS = (
     "rayraft-gateway-client",
     "rayraft-standby",
     "ThreadPoolExecutor-",
+    # It keeps retrying if its client closes between two polls.
+    "rayraft-catch-up",
 )
 UNCHECKED_MARKERS = frozenset({"cluster", "long", "slow"})  # their threads are not checked
 # Their pipes and balancers leave threads that stay blocked.
