@@ -7,23 +7,22 @@ BIN := $(VENV)/bin
 STAMP := $(VENV)/.installed
 
 .PHONY: demo docs spec bench bench-quick chaos lint format clean .venv
-.PHONY: test test-long test-slow test-seeds test-all test-range
+.PHONY: test test-long test-cluster test-seeds test-all test-range
 # For `make chaos`: the duration, and the seed of the fault schedule (default: random).
 MINUTES ?= 5
 SEED ?=
-# For `make test`: one more worker than cores, because some tests block on a disk or a subprocess.
-WORKERS ?= $(shell expr $$(nproc) + 1)
-# For `make test-long` and `make test-slow`: the Unix time after which no test starts.
-UNTIL ?=
-# For `make test-all`: PART=2/8 runs the second of eight parts.
+# For the tests without Ray. Tests with Ray run one at a time.
+WORKERS ?= $(shell nproc 2>/dev/null || getconf _NPROCESSORS_ONLN)
+# For `make test-all`: PART=2/24 runs the second of 24 parts.
 PART ?= 1/1
 # For `make test-seeds`: the first seed. It is a checksum of the commit ID or, without a repository, of the source.
 CHECKSUM = $(firstword $(shell { test -e .git && git rev-parse HEAD \
 	|| find rayraft tests -name '*.py' | LC_ALL=C sort | xargs cat; } | cksum))
 FROM ?= $(CHECKSUM)
-# For `make test-slow`: each commit takes the next share. Without the full history, the checksum picks one.
-SHARE ?= $(shell test -e .git && test "$$(git rev-parse --is-shallow-repository)" = false \
-	&& git rev-list --count HEAD || echo $(CHECKSUM))
+PYTEST = $(BIN)/python -m pytest $(PYTEST_FLAGS)
+PARALLEL = -n $(WORKERS) --dist loadfile
+# Every test process and every node would otherwise compile its modules again.
+unexport PYTHONDONTWRITEBYTECODE
 
 .venv: $(STAMP)
 
@@ -43,24 +42,24 @@ $(STAMP)-%: pyproject.toml
 demo: $(STAMP)-plot
 	$(BIN)/rayraft demo
 
-test: $(STAMP)
-	$(BIN)/python -m pytest -m 'not slow and not long' -n $(WORKERS) --dist worksteal --overlap
+# Naming the files of the smoke tests saves collecting all others again.
+test: $(STAMP)-test
+	$(PYTEST) --suite fast $(PARALLEL)
+	@$(PYTEST) --suite smoke $(sort $(shell grep -rl --include='test_*.py' 'mark\.smoke' tests))
 
-# Tests that would push `make test` past six minutes on two cores.
 test-long: $(STAMP)
-	$(BIN)/python -m pytest -m 'long and not slow' -n 2 --dist load $(if $(UNTIL),--until $(UNTIL))
+	$(PYTEST) --suite long $(PARALLEL) --durations=10
 
-test-slow: $(STAMP)
-	@echo 'To repeat this run: make test-slow SHARE=$(SHARE)'
-	$(BIN)/python -m pytest -m slow --share $(SHARE) --verbose --durations=5 $(if $(UNTIL),--until $(UNTIL))
+test-cluster: $(STAMP)
+	$(PYTEST) --suite cluster --durations=10
 
 test-seeds: $(STAMP)
 	@echo 'To repeat this run: make test-seeds FROM=$(FROM)'
 	$(BIN)/rayraft simulate --from $(FROM) --seeds 300 --seconds 10
 
 test-all: $(STAMP)
-	$(BIN)/python -m pytest --part $(PART)
-	$(BIN)/python -m pytest -m 'not slow and cluster' -n 2 --dist loadfile --no-links --part $(PART)
+	$(PYTEST) --part $(PART)
+	$(PYTEST) -m 'cluster and not slow' --no-links --part $(PART)
 
 # The oldest and newest supported versions. Both Python versions must be installed.
 test-range:
@@ -75,7 +74,7 @@ docs: $(STAMP)-docs
 	@echo 'Open site/index.html'
 
 spec: $(STAMP)
-	$(BIN)/python -m pytest --durations=0 tests/spec
+	$(PYTEST) --durations=0 tests/spec
 
 bench: $(STAMP)-plot,peers,archive
 	$(BIN)/rayraft bench --only all --repeats 3 --html bench-out

@@ -23,7 +23,7 @@ from rayraft.lab.bench import quiet
 from rayraft.lab.offline import offline_environment
 from rayraft.ray.process.priority import set_niceness
 
-pytest_plugins = ["tests.s3", "tests.azurite", "tests.parts", "tests.overlap", "tests.stalls"]
+pytest_plugins = ["tests.s3", "tests.azurite", "tests.suites", "tests.stalls", "tests.leaks"]
 
 # Each node is a process of its own, and starts half a second sooner with bytecode that is stored.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
@@ -55,7 +55,11 @@ def pytest_configure(config: pytest.Config) -> None:
     home = tempfile.TemporaryDirectory(prefix="rayraft-home-", ignore_cleanup_errors=True)
     config.add_cleanup(home.cleanup)
     os.environ.update(offline_environment(Path(home.name)))
-    os.environ["RAY_worker_niceness"] = "5"  # noqa: SIM112  # at Ray's 15, the tests that run alongside starve a worker
+    if "RAY_TMPDIR" not in os.environ:  # Ray's default is shared by all users, and its socket paths must be short
+        logs = tempfile.TemporaryDirectory(prefix="ray-", dir="/tmp", ignore_cleanup_errors=True)
+        config.add_cleanup(logs.cleanup)
+        os.environ["RAY_TMPDIR"] = logs.name
+    os.environ["RAY_worker_niceness"] = "5"  # noqa: SIM112  # at Ray's 15, a test's load starves a starting worker
     # By default, Ray Serve kills a proxy that a busy machine does not start within about 15 s.
     os.environ.update(RAY_SERVE_PROXY_READY_CHECK_TIMEOUT_S="120", RAY_SERVE_PROXY_HEALTH_CHECK_TIMEOUT_S="120")
 
@@ -67,7 +71,7 @@ def pytest_collection_finish() -> None:
 
 @pytest.fixture(autouse=True)
 def _restore_niceness() -> Iterator[None]:
-    """A node or an actor that runs inside a test raises its priority, which would starve the other workers' Rays."""
+    """A node or an actor that runs inside a test raises its priority, which later tests would inherit."""
     niceness = os.nice(0)
     yield
     if os.nice(0) != niceness:

@@ -85,6 +85,7 @@ def named(file: Path) -> str:
     return file.relative_to(PACKAGE).as_posix()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("room", MAY_IMPORT)
 def test_each_package_imports_only_from_lower_layers(room: str) -> None:
     files = sorted((PACKAGE / room).rglob("*.py")) or [PACKAGE / f"{room}.py"]
@@ -103,6 +104,7 @@ def test_every_package_has_a_layering_rule() -> None:
     assert rooms - {"__init__", "cli"} == MAY_IMPORT.keys()
 
 
+@pytest.mark.long
 def test_status_command_does_not_import_the_lab_package() -> None:
     program = (
         "import sys; from rayraft.cli import app; app(['status', '--help'], standalone_mode=False); "
@@ -119,6 +121,7 @@ def test_layering_check_detects_an_import_from_a_higher_layer() -> None:
     assert sorted(wrong_imports("replica", source)) == ["ray.exceptions", "rayraft.client"]
 
 
+@pytest.mark.long
 def test_no_two_classes_have_the_same_name() -> None:
     """The lab may use the words of the product for what it simulates and measures."""
     places = defaultdict[str, list[str]](list)

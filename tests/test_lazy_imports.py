@@ -40,6 +40,7 @@ def test_the_client_api_and_reply_types_import_neither_ray_nor_rocksdb() -> None
     run(f"from rayraft import {names}", "import rayraft.spread.handle, rayraft.ray.spec", ASSERT_NO_RAY)
 
 
+@pytest.mark.long
 def test_submodules_are_accessible_as_package_attributes_without_an_explicit_import() -> None:
     run("""
         import rayraft
@@ -50,6 +51,7 @@ def test_submodules_are_accessible_as_package_attributes_without_an_explicit_imp
         """)
 
 
+@pytest.mark.long
 def test_pickles_that_use_old_module_paths_load_in_a_fresh_process_without_importing_ray() -> None:
     pattern = re.compile(r'^@pickled_as\("([\w.]+)"(?:, "(\w+)")?\)\n(?:@.*\n)*(?:class|def) (\w+)', re.MULTILINE)
     found = [match for file in PACKAGE.rglob("*.py") for match in pattern.findall(file.read_text())]
@@ -59,6 +61,7 @@ def test_pickles_that_use_old_module_paths_load_in_a_fresh_process_without_impor
         run(f"import pickle; pickle.loads(b'c{module}\\n{name}\\n.')", ASSERT_NO_RAY)
 
 
+@pytest.mark.long
 def test_rayraft_loads_eagerly_if_ray_is_already_imported() -> None:
     run("""
         import ray, rayraft
@@ -67,11 +70,13 @@ def test_rayraft_loads_eagerly_if_ray_is_already_imported() -> None:
         """)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("module", ["rayraft.ray.process.hosting.preload", "rayraft.testing"])
 def test_importing_the_node_preload_or_testing_module_loads_the_whole_public_api_eagerly(module: str) -> None:
     run(f"import {module}", "assert {*rayraft.__all__} <= vars(rayraft).keys()")
 
 
+@pytest.mark.long
 def test_object_ref_arguments_are_rejected_even_if_ray_is_imported_after_rayraft() -> None:
     run("""
         from rayraft import BadCall
@@ -86,6 +91,7 @@ def test_object_ref_arguments_are_rejected_even_if_ray_is_imported_after_rayraft
         """)
 
 
+@pytest.mark.long
 def test_ray_backend_is_installed_even_if_ray_is_imported_after_rayraft() -> None:
     run("""
         from rayraft.coordination.replay.runtime import workflow_runtime
@@ -95,6 +101,7 @@ def test_ray_backend_is_installed_even_if_ray_is_imported_after_rayraft() -> Non
         """)
 
 
+@pytest.mark.long
 def test_a_fork_is_detected_if_the_child_is_the_first_to_use_rayraft() -> None:
     run("""
         import os, rayraft, ray
@@ -153,6 +160,7 @@ def test_every_module_imports_in_a_fresh_interpreter() -> None:
         list(pool.map(run, [f"import {module}" for module in modules]))
 
 
+@pytest.mark.long
 @pytest.mark.skipif(os.geteuid() != 0, reason="raising a priority requires root")
 @pytest.mark.parametrize("is_worker", [True, False])
 def test_import_temporarily_uses_the_raylets_cpu_priority_only_inside_a_ray_worker(is_worker: bool) -> None:

@@ -57,6 +57,7 @@ class History:
         assert [header for header, _ in spans[-1:]] == [header for header, _ in records[-1:]]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("start", [0, 9_990])
 def test_reading_records_from_bundles_gives_the_same_result_as_reading_them_one_by_one(start: int) -> None:
     history = History([1] * 10 + [500] + [150] * 4, start=start)

@@ -103,6 +103,7 @@ def test_verify_succeeds_on_an_intact_archive(history: History) -> None:
     assert "as of 2023-11-14 22:13:33 UTC, can be restored" in result.stdout
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("expire_before", [0, 8])
 @pytest.mark.parametrize("fault", ["delete", "truncate", "start", "end"])
 def test_verify_names_any_archive_object_that_is_corrupted_truncated_or_deleted(

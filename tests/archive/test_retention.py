@@ -12,6 +12,7 @@ from rayraft.errors import ArchiveUnavailable, WrongArchive
 from tests.archive.leader import DAY, HOUR, ScriptedLeader
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("restarts", [False, True])
 def test_forward_wall_clock_jump_does_not_expire_archived_history_early(restarts: bool) -> None:
     leader = ScriptedLeader(HOUR)

@@ -33,6 +33,7 @@ def call_durably(leader: ScriptedLeader, calls: int, per_second: float) -> None:
     leader.run(2.0)
 
 
+@pytest.mark.long
 def test_archiving_1_gb_at_one_put_per_second_stays_within_the_monthly_budget() -> None:
     bill = monthly_bill(SteadyLoad(GB, 1.0), scale=300)
     assert 30 * GB < bill.uploaded_bytes <= 50 * GB
@@ -40,11 +41,13 @@ def test_archiving_1_gb_at_one_put_per_second_stays_within_the_monthly_budget() 
     assert MONTH < bill.requests <= 1.3 * MONTH
 
 
+@pytest.mark.long
 def test_planted_bug_snapshotting_every_ten_minutes_exceeds_the_upload_budget(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(WriterTuning, "max_replay_records", lambda self, size: self.snapshot_records)
     assert monthly_bill(SteadyLoad(GB, 1.0), scale=300).uploaded_bytes > 1_000 * GB
 
 
+@pytest.mark.long
 def test_restore_with_the_longest_log_replay_needs_few_requests(tmp_path: Path) -> None:
     leader = archive_until_next_snapshot(tmp_path, state_bytes=3 << 20, value_bytes=10_000, rate=1.0)
     point = newest_point(leader.chain)
@@ -53,6 +56,7 @@ def test_restore_with_the_longest_log_replay_needs_few_requests(tmp_path: Path) 
     assert time_restore(leader, point).requests <= 2 * records / bundle_records + bundle_records + 5
 
 
+@pytest.mark.long
 def test_retention_deletes_old_records_and_bundles_of_a_low_traffic_group() -> None:
     leader = SteadyLeader(SteadyLoad(1 << 20, 0.1, HOUR), WriterTuning(snapshot_records=10**6), 10**6)
     while leader.seconds < 5 * HOUR:

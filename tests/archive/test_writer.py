@@ -19,6 +19,7 @@ def requests_during(leader: ScriptedLeader, seconds: float, command_bytes: int =
     return leader.bucket.requests - before
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("min_replay_bytes", [1, WriterTuning().min_replay_bytes], ids=["many snapshots", "default"])
 def test_busy_group_sends_at_most_two_object_store_requests_per_second(min_replay_bytes: int) -> None:
     leader = ScriptedLeader(HOUR / 2, WriterTuning(part_bytes=64, min_replay_bytes=min_replay_bytes), state_bytes=500)
@@ -30,6 +31,7 @@ def test_busy_group_sends_at_most_two_object_store_requests_per_second(min_repla
     assert len(head.base.part_names) > 5
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("retention", [600.0, HOUR, 7 * DAY])
 def test_idle_group_sends_at_most_two_object_store_requests_per_minute(retention: float) -> None:
     leader = ScriptedLeader(retention)
@@ -39,6 +41,7 @@ def test_idle_group_sends_at_most_two_object_store_requests_per_minute(retention
     assert (leader.head.deleted_below > 0) == (retention < DAY)
 
 
+@pytest.mark.long
 def test_object_store_requests_per_restore_do_not_grow_with_the_archive_length() -> None:
     tuning, counts = WriterTuning(snapshot_records=20), []
     leader = ScriptedLeader(tuning=tuning)

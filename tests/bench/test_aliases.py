@@ -23,6 +23,7 @@ from rayraft.lab.bench.suite import check_sections
 from tests.bench.support import SURROUNDINGS, everything, named, text
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("alias", "key"), SECTION_ALIASES.items())
 def test_benchmark_section_run_by_its_alias_is_saved_in_json_under_its_original_name(
     alias: str, key: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -47,6 +47,7 @@ def test_samples_of_one_distribution_rarely_differ_significantly() -> None:
     assert sum(p < SIGNIFICANCE_LEVEL for p in p_values) / len(p_values) <= SIGNIFICANCE_LEVEL + 0.02
 
 
+@pytest.mark.long
 def test_p_value_is_low_for_large_disjoint_samples_and_high_for_interleaved_samples() -> None:
     assert p_value(list(range(12)), list(range(100, 112))) < 0.001
     assert p_value(list(range(0, 24, 2)), list(range(1, 25, 2))) > 0.5

@@ -17,6 +17,8 @@ from rayraft.lab.bench.report.report import Report, plan_settings_as_json
 from rayraft.lab.bench.report.results import TOO_FEW_SAMPLES_FOOTNOTE, Results, Row
 from tests.bench.support import SURROUNDINGS, everything, text
 
+pytestmark = pytest.mark.long
+
 
 def milliseconds(count: int) -> Latency:
     return Latency.from_samples(number / 1000 for number in range(1, count + 1))

@@ -44,6 +44,7 @@ def test_prepared_puts_match_the_values_that_the_verifier_expects() -> None:
         assert {witness.last_issued_version(key) for key in keys_of(puts)} == {puts.version}
 
 
+@pytest.mark.long
 @given(st.integers(1, 25), st.integers(0, 200))
 def test_put_generator_yields_the_requested_total_evenly_across_keys(size: int, total: int) -> None:
     sets = list(PutGenerator(WriteVerifier(16), KEYS, size, seed=2).puts(total, never))

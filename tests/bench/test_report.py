@@ -48,6 +48,8 @@ from tests.bench.support import (
     throughput,
 )
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture
 def report() -> Report:
@@ -73,7 +75,6 @@ def test_full_report_renders_a_table_for_every_section(report: Report) -> None:
         assert text(section.table()).strip()
 
 
-@pytest.mark.long  # it draws every plot
 def test_html_report_is_self_contained(report: Report, tmp_path: Path) -> None:
     pytest.importorskip("matplotlib")
     page = write_report(report, tmp_path / "out").read_text()
@@ -158,7 +159,6 @@ def test_notebook_report_shows_tables_and_plots_or_an_install_hint(
     assert ("pip install" in shown) is not installed
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("section", list(SECTIONS))
 def test_html_report_renders_for_each_section_alone(section: str, tmp_path: Path) -> None:
     pytest.importorskip("matplotlib")

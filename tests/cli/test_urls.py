@@ -81,6 +81,7 @@ def test_misplaced_options_are_usage_errors(
     assert TOKEN not in result.output
 
 
+@pytest.mark.long
 def test_data_commands_import_neither_ray_nor_rocksdb() -> None:
     run("from rayraft.cli import coordination, data, flows, jobs, status", ASSERT_NO_RAY)
 

@@ -266,6 +266,7 @@ def test_garbage_collected_handle_stops_its_client_thread(store: Store) -> None:
     check_a_dropped_handle_ends_its_client(store)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("part", ["put", "options", "batch"])
 def test_client_stays_open_while_any_object_obtained_from_its_handle_is_referenced(store: Store, part: str) -> None:
     handle = connect("store")

@@ -23,6 +23,8 @@ from tests.client.support import STORES, Store
 from tests.planted import Plant, caught_by
 from tests.simulation import mutations as known
 
+pytestmark = pytest.mark.long
+
 WAIT_TIMEOUT = 0.5  # a planted bug may show as a call without an answer
 
 

@@ -121,6 +121,7 @@ def breaks_an_invariant(situation: tuple[dict[str, list[NodeDirectory]], set[int
     return False
 
 
+@pytest.mark.long
 @given(situations)
 def test_every_planned_node_move_keeps_the_invariants(
     situation: tuple[dict[str, list[NodeDirectory]], set[int]],

@@ -34,6 +34,7 @@ def ticks(cron: Cron, after: int, count: int, until: float = float("inf")) -> li
     return found
 
 
+@pytest.mark.long
 @settings(derandomize=True, max_examples=150, deadline=None)
 @given(
     st.tuples(
@@ -52,6 +53,7 @@ def test_cron_fire_times_match_the_cronsim_library(expression: str, zone: str, a
     assert ticks(compile_cron(expression, zone, NOW), after, 8) == [tick.timestamp() for tick in expected]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("zone", ZONES)
 @pytest.mark.parametrize(
     ("minutes", "hours"), [("30", "2"), ("0", "0"), ("0,15,45", "0-3,23"), ("*/20", "2"), ("15", "*"), ("*/10", "*")]

@@ -45,6 +45,7 @@ def after_cancellation() -> list[Any]:
 # --- cancellation -----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_shielded", [False, True], ids=["", "shielded"])
 @pytest.mark.parametrize("how", ["async", "sync", "thread", "remote"])
 def test_busy_async_tasks_start_only_cleanup_steps_after_cancellation(

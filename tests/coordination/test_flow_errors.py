@@ -100,6 +100,7 @@ def test_exception_larger_than_the_command_size_limit_stops_the_replay(processes
     assert log == ["fail", ("StatusError", LIMIT)]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", STEP_KINDS)
 def test_step_error_above_the_command_size_limit_is_stored_in_spill_dir(
     processes: Processes, tmp_path: Path, kind: str
@@ -124,6 +125,7 @@ def test_oversized_exception_stops_the_replay_if_the_spill_directory_is_unwritab
     assert log == ["fail", ("StatusError", LIMIT)]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("margin", [200, 300, 400])
 @pytest.mark.parametrize("kind", ["local", "mutating", "child"])
 def test_exception_just_under_the_command_size_limit_is_never_replayed_truncated(

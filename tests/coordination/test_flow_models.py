@@ -328,10 +328,12 @@ class Lifecycle(RuleBasedStateMachine):
         assert restored(Coordinator, saved(self.machine)).digest() == self.machine.digest()
 
 
+@pytest.mark.long
 def test_random_run_lifecycle_commands_keep_the_coordinator_invariants() -> None:
     run_machine(Lifecycle, examples=60, steps=50)
 
 
+@pytest.mark.long
 def test_run_scheduling_matches_the_reference_model() -> None:
     run_machine(Model, examples=30, steps=50)
 

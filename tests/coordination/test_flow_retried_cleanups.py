@@ -125,6 +125,7 @@ def slow_cleanup() -> None:
     assert world.may_clean_up.wait(WAIT_TIMEOUT)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_started", [False, True])
 def test_retry_during_a_childs_cleanup_does_not_block_the_cancelled_parents_cleanup(
     coord: Any, is_started: bool, monkeypatch: pytest.MonkeyPatch

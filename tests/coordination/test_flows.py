@@ -494,6 +494,7 @@ def test_large_step_results_are_spilled_to_files_until_the_run_is_done(processes
     assert not [*tmp_path.iterdir()]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("harm", [Path.unlink, lambda path: path.write_bytes(b"other")])
 def test_missing_or_corrupt_spill_file_stops_the_run_until_retried(
     processes: Processes, tmp_path: Path, harm: Any

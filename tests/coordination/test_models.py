@@ -295,6 +295,7 @@ TestSemaphoreModel = SemaphoreModel.TestCase
 TestSemaphoreModel.settings = settings(max_examples=60, stateful_step_count=30, deadline=None, derandomize=True)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", [Programs, Coroutines])
 def test_queue_progress_and_lock_clients_match_the_reference_model(kind: type[Programs], group: Solo) -> None:
     kind.group = group
@@ -355,6 +356,7 @@ def a_part_is_forgotten(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Ledger, "leave", mutant)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "plant", [small_ones_overtake, the_dead_inherit, nobody_comes_in_when_it_grows, a_smaller_one_has_more]
 )
@@ -364,6 +366,7 @@ def test_semaphore_model_detects_a_planted_bug(plant: Callable[..., None], monke
         run_machine(SemaphoreModel, examples=3000, steps=30)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("plant", [a_declined_job_keeps_its_place, a_part_is_forgotten])
 def test_queue_and_progress_client_model_detects_a_planted_bug(
     plant: Callable[..., None], monkeypatch: pytest.MonkeyPatch, group: Solo

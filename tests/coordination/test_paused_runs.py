@@ -87,6 +87,7 @@ def report(tick: Any, kv: Any) -> int:
     return charge(kv)
 
 
+@pytest.mark.long
 def test_paused_run_is_not_resumed_by_timers_messages_or_resubmission(sandbox: Sandbox, coord: Any, kv: Any) -> None:
     timed = suspended(Flow(coord, "timed", order, kv).options(timeout=2 * DAY).start())
     waiting = suspended(Flow(coord, "waiting", approval, kv).start())

@@ -353,6 +353,7 @@ class Ledgers(Model):
         assert found == answer
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("model", [Queues, Ledgers])
 def test_queue_and_progress_retries_match_the_reference_model(model: type[Model]) -> None:
     run_machine(model, examples=100, steps=40)

@@ -19,6 +19,8 @@ from rayraft.storage.records import HARD_STATE
 from tests.disks.support import Order, node_on, numbers_of, solo
 from tests.storage.support import flip, raw, wal
 
+pytestmark = pytest.mark.long
+
 NODE = "node-1"
 
 

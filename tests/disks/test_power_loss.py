@@ -16,7 +16,7 @@ from rayraft.storage.identity import read_identity
 from rayraft.storage.snapshots import FileSnapshotStore
 from tests.disks.support import LoopDisk, Order, Solo, assert_kept, loop_disk, node_on, numbers_of, solo
 
-pytestmark = pytest.mark.xdist_group("mounts")
+pytestmark = [pytest.mark.long, pytest.mark.xdist_group("mounts")]
 
 
 def run_until_power_loss(disk: LoopDisk, order: Order, count: int, *, snapshot: bool = False) -> Solo:
@@ -110,7 +110,6 @@ def test_acknowledged_writes_survive_ten_consecutive_power_losses(tmp_path: Path
 
 
 @pytest.mark.slow
-@pytest.mark.very_slow
 @pytest.mark.timeout(3600)
 def test_writes_survive_power_losses_while_another_process_fsyncs(tmp_path: Path) -> None:
     """`python -m tests.disks.neighbour` does this as often as one likes, and says how it goes on."""

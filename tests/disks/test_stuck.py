@@ -8,6 +8,7 @@ import sys
 from pathlib import Path
 
 import cloudpickle
+import pytest
 
 import rayraft
 from rayraft.errors import CommandFailed
@@ -21,6 +22,8 @@ from rayraft.replica import ReplicaConfig
 from rayraft.replica.administration import CommitRepair, PlaceHold, encode_admin_request
 from rayraft.replica.applying import MAX_CRASHES_PER_ENTRY
 from tests.support import until
+
+pytestmark = pytest.mark.long
 
 BROKEN = 139
 

@@ -9,6 +9,8 @@ import pytest
 from tests.disks.support import Order, Solo, assert_kept, need_failing_syncs, solo
 from tests.storage.support import start
 
+pytestmark = pytest.mark.long
+
 
 def run_until_sync_fails(order: Order) -> tuple[Solo, str]:
     need_failing_syncs()

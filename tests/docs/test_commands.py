@@ -36,6 +36,7 @@ LINES = TYPED + [
 ]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("page", "line"), LINES, ids=[f"{page.stem}: {line}" for page, line in LINES])
 def test_documented_command_uses_only_existing_subcommands_and_options(
     page: Path, line: str, monkeypatch: pytest.MonkeyPatch

@@ -25,6 +25,7 @@ from tests.releases.interface import RETURNED
 DOCS = ROOT / "docs"
 
 
+@pytest.mark.long
 def test_docs_site_builds_in_strict_mode(tmp_path: Path) -> None:
     pytest.importorskip("material")
     command = [sys.executable, "-m", "mkdocs", "build", "--strict", "--quiet", "--site-dir", str(tmp_path)]

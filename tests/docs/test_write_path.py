@@ -56,6 +56,7 @@ def put(tmp_path_factory: pytest.TempPathFactory) -> list[Call]:
     return min((calls[begin:end] for begin, end in pairwise(begins)), key=len)
 
 
+@pytest.mark.long
 def test_put_on_the_leader_stays_within_its_function_call_budget(put: list[Call]) -> None:
     assert len(put) <= MOST_CALLS, put
 

@@ -103,6 +103,7 @@ def test_exiting_client_finishes_its_pending_commands_and_releases_its_locks(ser
     assert rayraft.Lock(served.coord, "lock").acquire(timeout=0) is not None
 
 
+@pytest.mark.long
 def test_ray_shutdown_does_not_release_locks_held_through_a_gateway(served: Served) -> None:
     program = (
         "from rayraft.ray.client.exit_hooks import _wrap_to_drain_commands\n"
@@ -124,6 +125,7 @@ def test_forked_child_must_open_its_own_connection(served: Served) -> None:
     assert run_client(served, program) == "3\n"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(3))
 def test_commands_apply_once_while_connections_and_gateways_fail(served: Served, seed: int) -> None:
     kv, rng, results = served.connect(), random.Random(seed), []

@@ -265,6 +265,7 @@ def test_fuzzed_input_before_authentication_reaches_no_group(served: Served) -> 
     assert served.connect().increment("n") == 1
 
 
+@pytest.mark.long
 @pytest.mark.filterwarnings("error::pytest.PytestUnhandledThreadExceptionWarning")
 def test_fuzzed_authenticated_frames_get_a_reply_or_a_disconnect(
     served: Served, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture

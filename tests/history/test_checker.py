@@ -15,12 +15,14 @@ from tests.history.anomalies import PAIRS
 from tests.history.support import OPEN, append, brute_force, histories, increment, read, write
 
 
+@pytest.mark.long
 @settings(max_examples=300, deadline=None)
 @given(histories(5))
 def test_checker_agrees_with_brute_force_search(history: History) -> None:
     assert (check(history, KeyValueEntry()).verdict is Verdict.LINEARIZABLE) == brute_force(history)
 
 
+@pytest.mark.long
 def test_history_generator_yields_valid_and_invalid_histories_with_and_without_open_calls() -> None:
     """There are many with each verdict, also with operations whose outcome is unknown."""
     found: list[tuple[bool, bool]] = []
@@ -117,6 +119,7 @@ def long_history(operations: int, clients: int, unknown: float) -> History:
     return History(found)
 
 
+@pytest.mark.long
 def test_search_steps_grow_about_linearly_with_history_length() -> None:
     """This counts steps, not seconds. Ten times the history needs about ten times the steps."""
     short, long = (check(long_history(length, 10, 0.0), Register()) for length in (2_000, 20_000))

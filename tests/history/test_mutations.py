@@ -17,6 +17,8 @@ from tests.history import test_checker
 from tests.history.anomalies import PAIRS
 from tests.history.support import brute_force, histories
 
+pytestmark = pytest.mark.long
+
 Patch = pytest.MonkeyPatch
 
 
@@ -165,7 +167,6 @@ SEARCH = [
 ]
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("plant", SEARCH)
 def test_random_histories_catch_each_planted_checker_bug(plant: Callable[[Patch], None], monkeypatch: Patch) -> None:
     plant(monkeypatch)

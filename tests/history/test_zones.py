@@ -49,6 +49,7 @@ def agrees_with_the_search(examples: int = 400) -> None:
     check_one()
 
 
+@pytest.mark.long
 def test_fast_register_check_agrees_with_the_full_linearizability_search() -> None:
     agrees_with_the_search(1_000)
 

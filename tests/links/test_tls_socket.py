@@ -69,6 +69,7 @@ def random_frames(rng: random.Random, count: int) -> list[Frame]:
     return [Frame(1, number, rng.randbytes(rng.choice(SIZES) + rng.randrange(2))) for number in range(count)]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(40))
 def test_frames_survive_partial_reads_and_writes(files: CertificateFiles, seed: int) -> None:
     """The reader reads only when ``poll`` reports an event, so bytes left inside TLS would be missed."""

@@ -37,6 +37,7 @@ values = st.recursive(
 )
 
 
+@pytest.mark.long
 @QUICK
 @given(st.text(min_size=1), st.lists(values, max_size=3), st.dictionaries(st.text(), values, max_size=2))
 def test_call_encoding_round_trips_method_and_arguments(method: str, args: list[Any], kwargs: dict[str, Any]) -> None:

@@ -117,6 +117,7 @@ SOURCES = [
 ]
 
 
+@pytest.mark.long
 def test_replay_in_two_processes_exposes_each_source_of_nondeterminism() -> None:
     calls = [WORDS, *(call for source in SOURCES for call in (source, ("forget", ())))]
     founding, evidence = cloudpickle.dumps((Gallery, (), {})), Evidence(b"", log_of(calls))
@@ -125,6 +126,7 @@ def test_replay_in_two_processes_exposes_each_source_of_nondeterminism() -> None
     assert differing == [name for name, _ in SOURCES]
 
 
+@pytest.mark.long
 def test_determinism_check_names_the_first_nondeterministic_call() -> None:
     """Its class is that of a script, and queries count as calls."""
 
@@ -150,6 +152,7 @@ def test_nondeterministic_constructor_is_reported_instead_of_a_call() -> None:
         check_determinism(Born, calls)
 
 
+@pytest.mark.long
 def test_divergence_search_reports_a_nondeterministic_constructor() -> None:
     found = find_first_divergence(cloudpickle.dumps((Born, (), {})), Evidence(b"", log_of([("keep", (1,))])))
     assert str(found) == "__init__ is not deterministic: running it twice produces different states"
@@ -252,6 +255,7 @@ def log_of(calls: list[tuple[str, tuple[Any, ...]]]) -> list[Entry]:
     ]
 
 
+@pytest.mark.long
 def test_divergence_search_finds_one_nondeterministic_command_among_many() -> None:
     calls: list[tuple[str, tuple[Any, ...]]] = [("keep", (number,)) for number in range(2000)]
     calls[1499] = ("token", ())

@@ -118,6 +118,7 @@ def print_peak_allocations() -> None:
             tracemalloc.stop()
 
 
+@pytest.mark.long
 def test_large_values_are_hashed_without_being_copied() -> None:
     pytest.importorskip("numpy")
     # In a new process, because tracemalloc also counts the allocations of threads that other tests have started.

@@ -75,6 +75,7 @@ def digest_through_graph(value: Any) -> bytes:
     return digest._GraphWalk(None).graph_of([value]).digest()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     "build",
     [lambda: clique(14), lambda: clique(30, set), lambda: diamonds(200), lambda: linked_list(2_500)],
@@ -107,6 +108,7 @@ def test_digest_of_a_densely_linked_object_graph_matches_its_recorded_value() ->
     assert digest_of(clique(14, set)).hex() == "6ab85f0aea45f328aa76487be798ed63"
 
 
+@pytest.mark.long
 def test_tree_digest_computed_from_the_graph_matches_direct_traversal(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(digest, "_MAX_REPEATED_COST", 1 << 60)
     for value in (*gallery.different(), *map(random_graph, range(200)), *large_values()[1:5], [[b"x" * 5000]] * 2):

@@ -60,6 +60,7 @@ def test_class_using_now_and_after_works_outside_a_group(monkeypatch: pytest.Mon
     assert lease.holder == "ann"
 
 
+@pytest.mark.long
 def test_class_using_now_and_after_passes_the_determinism_check() -> None:
     rayraft.check_determinism(Lease, [("take", ("ann",)), ("take", ("bob",))])
     assert APPLY_CONTEXT.time is None  # this process is in no group

@@ -144,6 +144,7 @@ def test_a_reshard_can_be_interrupted_at_every_step(cls: type, then: str) -> Non
     assert steps > 20
 
 
+@pytest.mark.long
 @for_both_mails
 def test_two_concurrent_reshards_to_the_same_size_lose_no_rows(cls: type) -> None:
     for lead in range(8):
@@ -157,6 +158,7 @@ def test_two_concurrent_reshards_to_the_same_size_lose_no_rows(cls: type) -> Non
         assert_conserved(shards)
 
 
+@pytest.mark.long
 @for_both_mails
 def test_rows_written_during_a_reshard_end_up_in_the_shard_that_owns_their_key(cls: type) -> None:
     shards, written = filled(cls), []

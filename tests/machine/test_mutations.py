@@ -18,6 +18,8 @@ from tests.simulation import feature_mutations as more
 from tests.simulation import mutations as known
 from tests.stateful import run_machine
 
+pytestmark = pytest.mark.long
+
 
 def check_session_table_model() -> None:
     run_machine(test_sessions.SessionTableModel, examples=2000, steps=30)

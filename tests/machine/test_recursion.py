@@ -63,6 +63,7 @@ def chain(method: str = "lengthen") -> ObjectMachine:
     return machine
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("method", ["lengthen", "nest"])
 def test_deeply_nested_object_survives_a_snapshot_and_restore(method: str) -> None:
     limit = sys.getrecursionlimit()
@@ -74,6 +75,7 @@ def test_deeply_nested_object_survives_a_snapshot_and_restore(method: str) -> No
     assert sys.getrecursionlimit() == limit
 
 
+@pytest.mark.long
 def test_forked_child_snapshots_and_digests_a_deeply_nested_object(tmp_path: Path) -> None:
     machine, store, meta = chain(), FileSnapshotStore(tmp_path), SnapshotMeta(7, 2)
     snapshotter = ForkSnapshotter(store)

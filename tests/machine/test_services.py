@@ -168,6 +168,7 @@ def test_invalid_emit_or_exit_callback_raises_with_an_explanation() -> None:
         rayraft.after_end(7, Desk().stand_up)  # type: ignore[arg-type]
 
 
+@pytest.mark.long
 def test_class_using_events_tokens_and_exit_callbacks_works_outside_a_group(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(APPLY_CONTEXT, "time", None)
     desk = Desk()

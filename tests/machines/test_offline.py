@@ -16,7 +16,11 @@ from rayraft.lab.offline import BOOTSTRAP_CONFIG
 from tests.machines import offline_probe
 
 CAN_TRACE = os.geteuid() == 0 and all(map(shutil.which, ("strace", "unshare", "ip")))
-pytestmark = [pytest.mark.long, pytest.mark.skipif(not CAN_TRACE, reason="needs root, strace, unshare and ip")]
+pytestmark = [
+    pytest.mark.cluster,
+    pytest.mark.long,
+    pytest.mark.skipif(not CAN_TRACE, reason="needs root, strace, unshare and ip"),
+]
 
 
 def metadata_connections(kind: str, trace: Path, home: Path) -> list[str]:

@@ -16,6 +16,8 @@ from rayraft.cli.monitoring import alerts
 from rayraft.cli.monitoring.dashboard import PANELS
 from rayraft.ray.process.metrics import ARCHIVE_GAUGES, COUNTERS, DURATION_HISTOGRAMS, FOLLOWER_LAG_METRIC, GAUGES
 
+pytestmark = pytest.mark.long
+
 SCENARIOS = Path(__file__).with_name("scenarios.yml")
 MANUAL = Path(__file__).parents[2] / "docs" / "monitoring-reference.md"
 PROMTOOL = shutil.which("promtool")

@@ -112,6 +112,7 @@ def test_follower_reads_take_two_round_trips() -> None:
     check_follower_reads_take_two_round_trips()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("round_trips", "best"), [({2: 12, 3: 2}, 2), ({2: 2, 3: 80}, 2), ({2: 80, 3: 14, 4: 2, 5: 6}, 6)]
 )
@@ -119,6 +120,7 @@ def test_the_nearest_followers_form_the_quorum(round_trips: Mapping[NodeId, int]
     check_nearest_followers_form_the_quorum(round_trips, best)
 
 
+@pytest.mark.long
 def test_near_but_slow_follower_does_not_delay_commits() -> None:
     check_a_near_but_slow_follower_is_passed_over()
 

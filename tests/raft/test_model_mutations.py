@@ -18,6 +18,8 @@ from tests.raft.test_log import LogAgainstList
 from tests.raft.test_progress import FollowerProgressModel, WindowAgainstList
 from tests.stateful import run_machine
 
+pytestmark = pytest.mark.long
+
 Plant = Callable[[pytest.MonkeyPatch], None]
 
 

@@ -50,6 +50,8 @@ from tests.raft import (
     test_transfer,
 )
 
+pytestmark = pytest.mark.long
+
 CAUGHT = (AssertionError, pytest.fail.Exception)
 
 

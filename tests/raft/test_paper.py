@@ -335,6 +335,7 @@ def test_delayed_shorter_append_does_not_truncate_the_log() -> None:
     assert group.data(2) == [b"a", b"b", b"c"]
 
 
+@pytest.mark.long
 def test_replication_tolerates_duplicated_and_reordered_appends() -> None:
     for seed in range(20):
         rng = random.Random(seed)

@@ -221,6 +221,7 @@ def check_the_window(group: Group, load: Load) -> None:
     assert load.log_bytes <= CACHE_BYTES, "what it lacks is on the disk"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("trouble", [standing_still, mute])
 def test_a_slow_follower_never_slows_the_quorum(trouble: Trouble) -> None:
     """If one node never answers, the other two commit in as many rounds, turns and messages as if it did not exist."""
@@ -232,6 +233,7 @@ def test_a_slow_follower_never_slows_the_quorum(trouble: Trouble) -> None:
     check_the_window(group, load)
 
 
+@pytest.mark.long
 def test_unresponsive_follower_gets_only_one_window_of_entries() -> None:
     for size, messages in ((1, WINDOW_MESSAGES), (290, WINDOW_MESSAGES), (600, 2)):
         group, load = under_load(standing_still, size=size)
@@ -241,6 +243,7 @@ def test_unresponsive_follower_gets_only_one_window_of_entries() -> None:
         assert sum(entry.size for message in sent for entry in message.entries) == load.open_bytes
 
 
+@pytest.mark.long
 def test_intermittently_responsive_follower_never_slows_the_quorum() -> None:
     """Its answers open its window, and it catches up. The quorum needs no more rounds and messages for that."""
     _, without = under_load(gone)

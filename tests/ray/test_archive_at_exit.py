@@ -13,6 +13,8 @@ from rayraft.archive.chain import Chain
 from rayraft.archive.restoring import archived_entries, point_of
 from rayraft.archive.urls import open_bucket
 
+pytestmark = pytest.mark.cluster
+
 # The store is unreachable from before the last command until the job ends, so only the final upload can save it.
 JOB = """
 import signal, sys

@@ -157,6 +157,7 @@ def test_a_query_that_exhausts_memory_is_not_retried_in_the_node(node: Node, att
     assert attempts.run(slow_query, node) == (True, ["fork"])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("read", [snapshot, backup, periodic_digest, requested_digest])
 def test_forked_child_that_hangs_while_reading_the_state_is_killed(read: Read, node: Node, attempts: Attempts) -> None:
     assert attempts.run(read, node, "hang") == (False, ["fork"])

@@ -67,6 +67,7 @@ def test_group_recovers_after_a_majority_is_killed(ledger: rayraft.Handle) -> No
     assert_equal_states(ledger)
 
 
+@pytest.mark.smoke
 def test_group_recovers_after_all_nodes_are_killed_at_once(ledger: rayraft.Handle) -> None:
     with Marker(ledger, "all") as marker:
         marker.wait_for_more(20)

@@ -107,6 +107,7 @@ print(run(machine, "add", 5), machine.cls.__module__, machine.cls.add.__globals_
 """
 
 
+@pytest.mark.long
 def test_stored_initial_class_is_unaffected_by_source_file_edits(files: Files) -> None:
     """This includes what it uses from other modules, and what it imports only when it is called."""
     files.run(KEEP + ADD)
@@ -117,6 +118,7 @@ def test_stored_initial_class_is_unaffected_by_source_file_edits(files: Files) -
     assert files.run(again + ADD).startswith("5 tally"), "another class does not replace it"
 
 
+@pytest.mark.long
 def test_planted_bug_that_omits_module_sources_is_caught(files: Files) -> None:
     files.run(
         KEEP.replace(

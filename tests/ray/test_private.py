@@ -39,6 +39,7 @@ def private_names_in(source: str) -> list[str]:
     return [name for name in names_in(source) if PRIVATE_NAME.search(name)]
 
 
+@pytest.mark.long
 def test_no_other_module_uses_the_private_api() -> None:
     sources = {file.relative_to(PACKAGE).as_posix(): file.read_text() for file in PACKAGE.rglob("*.py")}
     found = {name: names for name, source in sources.items() if "ray" in source and (names := private_names_in(source))}

@@ -56,6 +56,7 @@ def test_backup_from_an_older_release_restores_and_accepts_writes(
     check_opens_and_goes_on(sample, tmp_path, plant(sample.path, tmp_path), founding)
 
 
+@pytest.mark.long
 @stored
 def test_replaying_logs_of_older_releases_gives_the_original_results(
     sample: Sample, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -71,6 +72,7 @@ def test_replaying_logs_of_older_releases_gives_the_original_results(
             assert list(outcomes) == list(expected)
 
 
+@pytest.mark.long
 def test_event_logs_of_older_releases_are_readable(tmp_path: Path) -> None:
     told = 0
     for number, parameter in enumerate(samples()):
@@ -81,6 +83,7 @@ def test_event_logs_of_older_releases_are_readable(tmp_path: Path) -> None:
     assert told, "no sample has events"
 
 
+@pytest.mark.long
 @stored
 def test_class_and_location_metadata_of_older_releases_is_readable(
     sample: Sample, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

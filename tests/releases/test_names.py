@@ -227,6 +227,7 @@ def contents(sample: Sample, place: Path) -> Iterator[bytes]:
         yield from (path.read_bytes() for path in disk.path.rglob("*") if path.is_file() and "log" not in path.parts)
 
 
+@pytest.mark.long
 def test_list_of_pickled_names_to_preserve_matches_the_data_stored_by_older_releases(tmp_path: Path) -> None:
     listed = {f"{module}.{name}" for module, names in NAMES.items() for name in names}
     found = {

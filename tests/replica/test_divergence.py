@@ -350,6 +350,7 @@ def check_random_scenario(seed: int) -> None:
     assert {data_of(replica)["k0"] for replica in group.replicas.values()} == {0}
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("first", range(0, 60, 10))
 def test_replicas_converge_after_random_corruption_crashes_and_partitions(first: int) -> None:
     for seed in range(first, first + 10):
@@ -552,6 +553,7 @@ def test_nodes_whose_state_digest_differs_from_the_majority_are_suspected_of_div
 # --- which command it was ---------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("method", "args"), [("roll", (10**9,)), ("stamp", ()), ("address", ())])
 def test_log_replay_identifies_the_nondeterministic_command(method: str, args: tuple[Any, ...]) -> None:
     group = Group(Dice, digest_entries=1000)

@@ -19,6 +19,7 @@ def marks(group: Group) -> list[int]:
     return [entry.index for entry in log.entries(1, 1 << 30) if entry.is_digest_point]
 
 
+@pytest.mark.long
 def test_new_group_compares_digests_after_10_100_and_1000_entries() -> None:
     group = Group(digest_entries=OFTEN, snapshot_entries=OFTEN)
     write(group, Caller(group, group.elect()), 1200)

@@ -21,6 +21,8 @@ from tests.replica import test_digest_stagger as turns
 from tests.replica import test_divergence as divergence_tests
 from tests.replica.test_fork_preparation import check_the_leader_logs_no_mark
 
+pytestmark = pytest.mark.long
+
 Plant = Callable[[pytest.MonkeyPatch], None]
 
 

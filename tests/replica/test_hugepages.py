@@ -28,7 +28,7 @@ from tests.support import until
 
 SIZE = 16 * HUGE_PAGE_BYTES
 REGIONS = hugepages._anonymous_memory_regions
-pytestmark = pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
+pytestmark = [pytest.mark.long, pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")]
 
 
 def gather_in_a_thread() -> None:

@@ -201,6 +201,7 @@ def test_leader_placement_ignores_an_unreachable_follower() -> None:
     assert world.run(30, c=10) == 4
 
 
+@pytest.mark.long
 def test_alternating_caller_zones_do_not_make_leadership_flap() -> None:
     world = World()
     for zone in itertools.islice(itertools.cycle("bca"), 120):  # half an hour
@@ -211,6 +212,7 @@ def test_alternating_caller_zones_do_not_make_leadership_flap() -> None:
     assert len([at for at in times if at > 1200]) <= 3
 
 
+@pytest.mark.long
 def test_delay_between_leadership_moves_doubles_when_the_target_keeps_handing_it_back() -> None:
     """The watchdog does that for a slow disk, and the supervisor for a draining machine."""
     world = World()
@@ -235,6 +237,7 @@ def test_failed_leadership_transfer_toward_clients_is_retried_with_backoff() -> 
     assert len(world.moves) == 2
 
 
+@pytest.mark.long
 def test_delay_between_leadership_moves_resets_after_a_quiet_period() -> None:
     world = World()
     assert [world.run(150, **{zone: 10}) for zone in "cac"] == [3, 1, 3]

@@ -18,6 +18,8 @@ from tests.replica import test_admission, test_replica, test_transfer
 from tests.simulation import mutations as known
 from tests.stateful import run_machine
 
+pytestmark = pytest.mark.long
+
 
 def check_admission_model() -> None:
     run_machine(test_admission.AdmissionModel, examples=2000, steps=20)

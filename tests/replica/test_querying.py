@@ -173,6 +173,7 @@ def test_oversized_query_result_raises_without_failing_other_queries_in_the_requ
         assert dict(rayraft.iterate(kv)) == ITEMS, "the iterator shrinks its pages"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("forks", [True, False])
 @pytest.mark.parametrize("limit", [10_000, oversized.MAX_REPLY_BYTES])
 def test_reply_size_limit_applies_to_each_query_not_to_the_whole_request(

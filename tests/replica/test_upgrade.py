@@ -335,6 +335,7 @@ def check_scenarios(seeds: range) -> None:
             assert replica.status().divergence is None, f"seed {seed}"
 
 
+@pytest.mark.long
 def test_each_command_runs_on_the_class_version_at_its_log_index() -> None:
     check_scenarios(range(25))
 

@@ -31,6 +31,7 @@ from tests.simulation.support import invoke
 SHORT = Setting(nodes=3, seconds=3.0, presets=("core",))
 
 
+@pytest.mark.long
 def test_parallel_and_serial_runs_give_the_same_results() -> None:
     alone = [outcome.result for outcome in run_seeds(range(6), SHORT, jobs=1)]
     shared = [outcome.result for outcome in run_seeds(range(6), SHORT, jobs=2)]
@@ -71,6 +72,7 @@ def test_an_unfinished_campaign_prints_its_totals_and_fails(
     assert ("--from 8" in " ".join(ended.output.split())) == (error is BrokenProcessPool)
 
 
+@pytest.mark.long
 def test_workers_exit_when_the_command_is_killed() -> None:
     program = (
         "from rayraft.lab.simulation.campaign import Setting, run_seeds\n"
@@ -132,6 +134,7 @@ def test_failing_seed_prints_its_violation_and_a_replay_command(monkeypatch: pyt
     assert "=> durable before ack" in invoke(*reduced.split()).output
 
 
+@pytest.mark.long
 def test_failure_is_minimized_to_the_features_and_faults_that_cause_it(monkeypatch: pytest.MonkeyPatch) -> None:
     a_snapshot_forgets_the_upgrade(monkeypatch)
     setting = Setting(nodes=3, seconds=5.0)
@@ -154,6 +157,7 @@ def test_replay_command_includes_the_preset_and_mixed_options() -> None:
     )
 
 
+@pytest.mark.long
 def test_the_trace_of_a_sharded_run_names_each_shard() -> None:
     ended = invoke("--sharded", "--archive", "--seed", "1", "--seconds", "1", "--trace")
     assert ended.exit_code == 0, ended.output

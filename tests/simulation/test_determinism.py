@@ -6,6 +6,8 @@ import os
 import subprocess
 import sys
 
+import pytest
+
 from rayraft.lab.simulation import Feature, simulate
 
 FEATURE_SETS = [
@@ -24,6 +26,7 @@ def test_different_seeds_give_different_runs() -> None:
     assert len({simulate(seed, seconds=2.0).digest for seed in range(6)}) == 6
 
 
+@pytest.mark.long
 def test_simulation_does_not_depend_on_the_python_hash_seed() -> None:
     environment = {**os.environ, "PYTHONHASHSEED": "1" if os.environ.get("PYTHONHASHSEED") == "0" else "0"}
     program = f"from {__name__} import digests; print(digests())"

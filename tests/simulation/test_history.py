@@ -19,6 +19,7 @@ from tests.simulation.support import first_failure
 LIMIT = 30  # seeds
 
 
+@pytest.mark.long
 def test_linearizability_check_alone_detects_stale_reads(monkeypatch: pytest.MonkeyPatch) -> None:
     """Every node answers reads from its own state, and the invariant on reads is switched off."""
 
@@ -47,6 +48,7 @@ def test_linearizability_check_alone_detects_a_command_applied_twice(monkeypatch
     assert failure.violation.name == "linearizable history"
 
 
+@pytest.mark.long
 def test_simulated_histories_cover_every_operation_type_and_need_few_checker_steps(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

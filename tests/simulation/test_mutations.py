@@ -17,6 +17,8 @@ from tests.simulation.museum import PAGE, Rate, measure, page, recorded_rates
 from tests.simulation.named_tests import CORE_TESTS, NAMED_TESTS
 from tests.simulation.support import PLANTED_BUGS, first_failure
 
+pytestmark = pytest.mark.long
+
 DETECTIONS = 3
 MAX_FALL, MAX_MEAN_FALL = 6, 2  # the factors by which one rate, and the mean of a group of rates, may fall
 GROUPS = 8
@@ -35,7 +37,6 @@ def check_rates(recorded: Mapping[str, Rate]) -> None:
     assert fall <= MAX_MEAN_FALL or len(rates) == 1, f"the mean rate has fallen by a factor of {fall:.1f}: {rates}"
 
 
-@pytest.mark.long
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("group", range(GROUPS))
 def test_detection_rates_of_planted_bugs_have_not_regressed(group: int) -> None:
@@ -60,7 +61,6 @@ def test_every_planted_bug_has_a_detection_rate_or_a_dedicated_test() -> None:
     assert PAGE.read_text() == page(RATES), "run python -m tests.simulation.museum"
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("bug", {bug.scenario: name for name, bug in PLANTED_BUGS.items()}.values())
 def test_each_mutation_test_scenario_passes_on_unmodified_code(bug: str) -> None:
     assert all(PLANTED_BUGS[bug].scenario(seed).commits for seed in range(3))

@@ -43,11 +43,13 @@ def test_runs_with_random_feature_mixes_keep_all_invariants() -> None:
     assert run(range(12), MIXED, jobs=1).pair_counts
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("preset", PRESETS)
 def test_each_simulation_preset_keeps_all_invariants(preset: str) -> None:
     assert run(range(2), Setting(seconds=10.0, presets=(preset,)), jobs=1).report_field_sums["acknowledged"] > 20
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("nodes", [1, 2, 3, 4, 5, 7])
 def test_invariants_hold_for_groups_of_one_to_seven_nodes(nodes: int) -> None:
     for seed in (1, 2, 3):

@@ -74,6 +74,7 @@ def test_no_shard_is_reported_stale_at_any_step_of_a_reshard() -> None:
         assert shards.stale() == []
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("steps_per_read", [1, 2, 5])
 def test_staleness_check_passes_while_a_reshard_runs_concurrently(steps_per_read: int) -> None:
     for head_start in range(len(history())):
@@ -88,6 +89,7 @@ def test_staleness_check_passes_while_a_reshard_runs_concurrently(steps_per_read
         assert stale_shards(execute, shards.count, 2) == []
 
 
+@pytest.mark.long
 def test_mix_of_shard_snapshots_from_a_reshard_is_accepted_only_if_it_has_each_key_once() -> None:
     refused = accepted = 0
     for snapshots in itertools.product(*(dict.fromkeys(each) for each in zip(*history(), strict=True))):

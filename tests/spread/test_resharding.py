@@ -33,6 +33,7 @@ def check_groups(diary: Spread) -> None:
         assert all(has is not None and has[slot_for_key(who)] for who in diary.held(number).notes)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(4))
 def test_writes_during_a_reshard_apply_exactly_once_and_in_order(seed: int) -> None:
     check_notes(seed)
@@ -66,6 +67,7 @@ def check_notes(seed: int) -> None:
         check_groups(diary)
 
 
+@pytest.mark.long
 def test_interrupted_reshard_can_be_resumed() -> None:
     with spread(1, 2) as diary:
         kv: Any = diary.handle()
@@ -81,6 +83,7 @@ def test_interrupted_reshard_can_be_resumed() -> None:
         check_groups(diary)
 
 
+@pytest.mark.long
 def test_multi_shard_calls_during_a_reshard_see_each_key_exactly_once() -> None:
     with spread(5, 2) as diary:
         over = threading.Event()
@@ -119,6 +122,7 @@ def test_multi_shard_calls_during_a_reshard_see_each_key_exactly_once() -> None:
         check_groups(diary)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 40))])
 def test_single_and_multi_shard_calls_keep_their_order_during_a_reshard(seed: int) -> None:
     rng = random.Random(seed)

@@ -80,6 +80,7 @@ def test_reshard_sends_its_control_commands_to_all_shards_in_parallel() -> None:
     assert (round_trips[PREPARE_RESHARD], round_trips[ASSIGN_SHARD], round_trips[FINISH_MOVES]) == (5 + 2, 1, 1)
 
 
+@pytest.mark.long
 def test_planted_bug_that_counts_network_latency_as_reshard_processing_time_is_caught(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

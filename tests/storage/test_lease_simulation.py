@@ -45,6 +45,7 @@ def violation(seed: int) -> str:
     return ""
 
 
+@pytest.mark.long
 def test_only_the_newest_lease_holder_acts_under_random_faults() -> None:
     counts = sum((World(seed).run() for seed in range(60)), Counter[str]())
     takeovers = {f"{old} to {new}" for old in ("server", "client") for new in ("server", "client")}

@@ -20,6 +20,8 @@ from tests.stateful import run_machine
 from tests.storage.test_log_model import MemoryMachine, RocksMachine
 from tests.storage.test_snapshot_model import FileSnapshots, MemorySnapshots
 
+pytestmark = pytest.mark.long
+
 Plant = Callable[[pytest.MonkeyPatch], None]
 # How a bug shows: the comparison fails, or the store refuses its own data.
 DIFFERENCE = (AssertionError, pytest.fail.Exception, KeyError, ValueError, DamagedLog, DamagedSnapshot)

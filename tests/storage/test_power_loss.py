@@ -46,6 +46,7 @@ def assert_kept(history: History, moment: Moment, log: RocksLogStore) -> None:
     log.check()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(6))
 def test_log_keeps_all_synced_writes_after_a_power_loss(directory: Path, seed: int) -> None:
     history = recorded(directory / "log", seed)
@@ -56,6 +57,7 @@ def test_log_keeps_all_synced_writes_after_a_power_loss(directory: Path, seed: i
             assert_kept(history, moment, log)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(10, 13))
 def test_bit_flip_in_the_log_is_detected_even_after_a_power_loss(directory: Path, seed: int) -> None:
     history = recorded(directory / "log", seed)
@@ -73,6 +75,7 @@ def test_bit_flip_in_the_log_is_detected_even_after_a_power_loss(directory: Path
     assert found >= 23
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(20, 23))
 def test_synced_writes_survive_a_second_power_loss_during_log_recovery(
     directory: Path, seed: int, monkeypatch: pytest.MonkeyPatch
@@ -108,6 +111,7 @@ def test_synced_writes_survive_a_second_power_loss_during_log_recovery(
     assert losses
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(30, 33))
 def test_synced_writes_survive_repeated_power_losses(directory: Path, seed: int) -> None:
     """The log is used for a while in between, and the guard may still have its content of long ago."""
@@ -148,6 +152,7 @@ def test_synced_writes_survive_a_torn_rocksdb_manifest_update(tmp_path: Path, se
             assert state_of(log) == history.states[-1]
 
 
+@pytest.mark.long
 def test_log_opens_after_a_torn_manifest_update_for_unsynced_writes(tmp_path: Path) -> None:
     """A large write fills a buffer at once, and its write-ahead log is lost."""
     rng = random.Random(1)
@@ -188,6 +193,7 @@ def test_bit_flip_in_the_rocksdb_manifest_is_detected(tmp_path: Path) -> None:
             RocksLogStore(image, THREE, create=False)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(50, 52))
 def test_log_is_usable_after_a_power_loss_during_its_creation(tmp_path: Path, seed: int) -> None:
     rng = random.Random(seed)

@@ -206,6 +206,7 @@ def test_recovery_from_only_a_witness_is_rejected(tmp_path: Path) -> None:
         plan_recovery([disk(tmp_path, 5, [1, 1], witnesses=(5,))])
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("steps", range(9))
 def test_recovery_interrupted_by_a_power_loss_succeeds_when_run_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, steps: int

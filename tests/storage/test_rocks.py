@@ -101,6 +101,7 @@ class TestCrash:
             pass
 
 
+@pytest.mark.long
 class TestDamage:
     def test_bit_flip_in_the_middle_of_the_wal_raises_damaged_log(self, tmp_path: Path) -> None:
         killed(tmp_path, HUNDRED)

@@ -66,6 +66,7 @@ def test_restart_keeps_the_block_cache_and_bloom_filter_options(node: Node) -> N
     assert {"bloomfilter", str(64 << 20)} <= set(first)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("restarts", [False, True], ids=["running", "restarted"])
 @pytest.mark.parametrize("size", [300, 5000, 200_000])
 @pytest.mark.parametrize("how", ["one range", "many ranges", "deletions", "shrinking"])

@@ -14,6 +14,8 @@ from rayraft.cli.ui.server import CancelAction, Server
 from rayraft.cli.ui.shards import with_sharded_objects
 from tests.ui.browser import shown
 
+pytestmark = pytest.mark.long
+
 
 def group(name: str = "kv", **parts: Any) -> dict[str, Any]:
     nodes = [
@@ -67,7 +69,6 @@ def test_failed_job_is_html_escaped_and_has_retry_and_drop_buttons(body: Callabl
     assert "<button" not in body(group(failed=[job]), buttons=False).partition("<main")[2]
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("answers", [1, 1000])
 def test_page_marks_its_data_as_stale_when_the_server_stops_responding(answers: int, body: Callable[..., str]) -> None:
     page = body(group(), answers=answers, milliseconds=6000)
@@ -76,7 +77,6 @@ def test_page_marks_its_data_as_stale_when_the_server_stops_responding(answers: 
     assert ('class="stale"' in page) == (answers == 1)
 
 
-@pytest.mark.long
 def test_group_tab_shows_healthy_only_if_all_nodes_are_healthy(body: Callable[..., str]) -> None:
     down = [node | {"well": node["node"] != 3} for node in group()["nodes"]]
     page = body(
@@ -95,7 +95,6 @@ def test_group_tab_shows_healthy_only_if_all_nodes_are_healthy(body: Callable[..
         assert tab in page
 
 
-@pytest.mark.long
 def test_numbers_are_formatted_with_units_and_without_scientific_notation(body: Callable[..., str]) -> None:
     idle = [[90.0, 0.0, 0.0, None, None], [91.0, 0.0, 0.0, None, None]]
     page = body(group(points=idle))
@@ -110,7 +109,6 @@ def test_numbers_are_formatted_with_units_and_without_scientific_notation(body: 
     assert "e+" not in page.partition("<main")[2]
 
 
-@pytest.mark.long
 def test_every_chart_has_axes_with_ticks_and_units(body: Callable[..., str]) -> None:
     breakdown = [{"who": "leader", "steps": [["fsync", 0.0004], ["apply", 0.0001]]}]
     page = body(group(points=[[90.0, 1234.5, 1.0, 0.002, 0.017]], steps=breakdown))
@@ -122,7 +120,6 @@ def test_every_chart_has_axes_with_ticks_and_units(body: Callable[..., str]) -> 
     ]
 
 
-@pytest.mark.long
 def test_workflow_runs_are_shown_with_their_state_and_current_step(body: Callable[..., str]) -> None:
     run = {
         "run": "<i>",
@@ -164,7 +161,6 @@ def test_stuck_workflow_shows_html_escaped_steps_and_can_be_cancelled(tmp_path: 
     assert actions == [CancelAction("kv", '"a"')]
 
 
-@pytest.mark.long
 def test_fenced_shard_is_flagged_and_its_archive_status_is_html_escaped(body: Callable[..., str]) -> None:
     lines = [{"text": "archive /mnt/<b>: fenced", "level": "bad"}]
     page = body(group("kv#0", archive=lines, fenced=True), group("kv#1"))

@@ -43,6 +43,7 @@ def check_every_point(seed: int, scenario: str) -> int:
     return point
 
 
+@pytest.mark.long
 def test_generated_parent_child_workflows_keep_their_invariants() -> None:
     check(range(44))
 

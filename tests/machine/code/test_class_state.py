@@ -94,6 +94,7 @@ def test_warning_names_mutated_class_attributes_and_suggests_a_fix() -> None:
     assert class_state_warning(KeyValue) == ""
 
 
+@pytest.mark.long
 def test_determinism_check_flags_class_state_but_not_caches_or_constants() -> None:
     cls = ledger()
     check_determinism(cls, [("square", (3,)), ("square", (3,))])

@@ -181,6 +181,7 @@ def started(group: Deployment, place: str, text: str, expression: str = "Item('t
     group.put(place, expression)
 
 
+@pytest.mark.long
 @for_each_place
 @pytest.mark.parametrize("uses_item", ["", USES_ITEM], ids=["argument only", "used by the class"])
 @pytest.mark.parametrize(
@@ -282,6 +283,7 @@ def test_upgrade_gives_stored_values_the_class_redefined_in_a_notebook(
     assert group.call("version") == [2]
 
 
+@pytest.mark.long
 @for_each_place
 @pytest.mark.parametrize(
     ("old", "new"),

@@ -109,6 +109,7 @@ def test_code_digest_is_unchanged_by_pickling_the_class() -> None:
     assert code_digest(load_class(pack_class(cls), cls).cls) == known
 
 
+@pytest.mark.long
 def test_code_digest_is_the_same_in_every_process() -> None:
     script = "from tests.machine.code.test_fingerprint import *; print(code_digest(made(SOURCE)))"
     found = {

@@ -84,6 +84,7 @@ JOBS: dict[str, Callable[[Store], Any]] = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("kind", "job"), [*((kind, "scan") for kind in VALUES), ("ndarray", "copy"), ("array", "union")]
 )

@@ -74,6 +74,7 @@ def step(machine: ObjectMachine, seed: float) -> Any:
     return run(machine, "put", key, seed, ttl=ttl, owned=owned)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(6))
 def test_timers_on_disk_match_timers_in_memory(seed: int) -> None:
     choose = random.Random(seed)

@@ -34,6 +34,7 @@ def restored(start_group: Start, path: Path, name: str, tmp_path: Path, **option
     return rayraft.restore(path, name=name, **options)  # type: ignore[arg-type]
 
 
+@pytest.mark.smoke
 def test_backup_restores_into_a_new_group_with_its_own_cluster_id(start_group: Start, tmp_path: Path) -> None:
     old = start_group(Ledger, "old", nodes=1)
     for amount in range(20):

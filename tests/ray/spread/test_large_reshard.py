@@ -46,7 +46,7 @@ def value_of(key: str) -> bytes:
     "megabytes",
     [
         pytest.param(30, marks=pytest.mark.long),
-        pytest.param(2_000, marks=[pytest.mark.slow, pytest.mark.very_slow, pytest.mark.timeout(3600)]),
+        pytest.param(2_000, marks=[pytest.mark.slow, pytest.mark.timeout(3600)]),
     ],
 )
 def test_every_key_survives_interrupted_reshards_under_load(start_group: Callable[..., Any], megabytes: int) -> None:

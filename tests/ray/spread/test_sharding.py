@@ -124,6 +124,7 @@ def grow(path: Path) -> None:
         kv.cluster.shutdown()
 
 
+@pytest.mark.smoke
 def test_custom_class_can_be_sharded_and_upgraded(silent: None, options: dict[str, Any]) -> None:
     options |= {"nodes": 3, "allow_colocated": True}
     bank = rayraft.start(Bank, shards=2, args=(100,), **options)

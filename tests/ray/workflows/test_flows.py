@@ -142,6 +142,7 @@ async def nest_later(number: int) -> Any:
     return await add_up.remote([number])
 
 
+@pytest.mark.smoke
 def test_remote_steps_behave_as_ray_tasks(start_group: Start) -> None:
     coord = start_group(rayraft.Coordinator, "coord", nodes=1)
     cpus = int(ray.cluster_resources()["CPU"])

@@ -97,6 +97,7 @@ def check_power_losses(group: DiskGroup, patch: pytest.MonkeyPatch, share: float
         shutil.rmtree(image, ignore_errors=True)
 
 
+@pytest.mark.long
 @pytest.mark.skipif(not Path("/proc/self/fd").exists(), reason="needs /proc")
 class TestPowerLoss:
     @pytest.mark.parametrize("share", [0.1, pytest.param(1.0, marks=pytest.mark.long)])
@@ -115,6 +116,7 @@ class TestPowerLoss:
             check_power_losses(new_group(), monkeypatch, 0.0)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 8))])
 def test_crashes_under_load_neither_lose_nor_duplicate_commands(new_group: NewGroup, seed: int) -> None:
     rng, group = random.Random(seed), new_group(snapshot_entries=7, forks=seed % 2 == 0)

@@ -93,6 +93,7 @@ def check_resuming(new_group: NewGroup, *, newer: bool) -> None:
     assert link.bytes < 1.3 * size, "files were sent twice"
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("newer", [False, True], ids=["the same snapshot", "a newer snapshot"])
 def test_restarted_follower_resumes_a_transfer_without_resending_files(new_group: NewGroup, newer: bool) -> None:
     check_resuming(new_group, newer=newer)
