@@ -44,8 +44,6 @@ BACKGROUND_THREADS = (
     "rayraft-catch-up",
 )
 UNCHECKED_MARKERS = frozenset({"cluster", "long", "slow"})  # their threads are not checked
-# Their pipes and balancers leave threads that stay blocked.
-UNCHECKED_MODULES = frozenset({"tests.ray.process.test_hosting", "tests.ray.spread.test_balancer"})
 COLLECT_AFTER_SECONDS = 0.25
 PASSED = pytest.StashKey[bool]()
 
@@ -140,8 +138,7 @@ def _isolate_test(request: pytest.FixtureRequest) -> Iterator[None]:
             return
         for client in before.new_clients():
             client.close()
-        is_exempt = markers & UNCHECKED_MARKERS or request.module.__name__ in UNCHECKED_MODULES
-        if PASSED in request.node.stash and not is_exempt:
+        if PASSED in request.node.stash and not markers & UNCHECKED_MARKERS:
             _join_threads(before)
 
 

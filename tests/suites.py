@@ -20,7 +20,7 @@ GUARANTEE_TESTS = frozenset(re.findall(r"`(tests/[\w/]+\.py::test_\w+)`", (ROOT 
 ALLOWED_SKIPS = (
     r"Python 3\.\d+ is not installed",
     r"set (KUBERAY_CRDS|RAYRAFT_SCENARIOS|RAYRAFT_HISTORIES)",
-    r"Linux 6\.\d+|transparent_hugepage",
+    r"Linux 6\.\d+|transparent_hugepage|netem is not available",
 )
 
 

@@ -16,7 +16,7 @@ from rayraft.lab.chaos.delay_line import TUN_DEVICE
 from rayraft.lab.chaos.machines import BedError, Machines, wait_for
 from tests.machines.support import hears
 
-pytestmark = [pytest.mark.cluster, pytest.mark.long]
+pytestmark = pytest.mark.long
 
 RECEIVE = """
 import hashlib, socket

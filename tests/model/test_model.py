@@ -39,7 +39,6 @@ def passed(seed: int, clients: Clients) -> Case:
     return case
 
 
-@pytest.mark.long
 def test_random_operation_sequences_match_the_model_and_cover_every_event_type(clients: Clients) -> None:
     events = sum((passed(seed, clients).events for seed in QUICK_SEEDS), Counter[str]())
     assert events.keys() >= EXPECTED_EVENTS

@@ -20,15 +20,13 @@ from tests.releases.support import Sample, samples, users_code
 
 pytestmark = pytest.mark.cluster
 Start = Callable[..., rayraft.Handle]
-IN_EVERY_RUN = ("d27a0d8/members", "d27a0d8/shop-snapshot")
+IN_EVERY_RUN = {"d27a0d8/members": pytest.mark.ci, "d27a0d8/shop-snapshot": pytest.mark.smoke}
 
 
 def chosen() -> list[Any]:
     """Return all groups, most of them for slow runs only: `test_data` opens their nodes without Ray."""
     return [
-        each
-        if each.id in IN_EVERY_RUN
-        else pytest.param(*each.values, id=each.id, marks=[*each.marks, pytest.mark.slow])
+        pytest.param(*each.values, id=each.id, marks=[*each.marks, IN_EVERY_RUN.get(each.id, pytest.mark.slow)])
         for each in samples()
     ]
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import multiprocessing
 import os
 import shutil
@@ -88,8 +89,10 @@ def test_tombstone_of_a_stopped_node_is_readable_after_an_earlier_torn_write(tmp
 class Ends:
     """Both ends of a line, each in threads of its own."""
 
-    def __init__(self, **functions: Callable[..., Any]) -> None:
+    def __init__(self, request: pytest.FixtureRequest, **functions: Callable[..., Any]) -> None:
         pool = ThreadPoolExecutor(4)
+        request.addfinalizer(lambda: pool.shutdown(wait=False))
+        request.addfinalizer(self._close)
         near, far = multiprocessing.Pipe()
         self.pipe = far
         self.near = PipeEnd(near, lambda method: (None, functions[method]))
@@ -98,17 +101,23 @@ class Ends:
         for thread in self.threads:
             thread.start()
 
+    def _close(self) -> None:
+        with contextlib.suppress(OSError):  # the test may have closed the pipe
+            self.cut()
+        self.near.close()
+        self.far.close()
+
     def cut(self) -> None:
         """End the pipe, as the end of a process does."""
         with socket.socket(fileno=os.dup(self.pipe.fileno())) as end:
             end.shutdown(socket.SHUT_RDWR)
 
 
-def test_pipe_calls_work_in_both_directions_and_propagate_errors() -> None:
+def test_pipe_calls_work_in_both_directions_and_propagate_errors(request: pytest.FixtureRequest) -> None:
     def divide(one: int, other: int) -> float:
         return one / other
 
-    ends = Ends(divide=divide, lock=threading.Lock)
+    ends = Ends(request, divide=divide, lock=threading.Lock)
     assert ends.near.call("divide", 6, 3).result(60.0) == 2.0
     assert ends.far.call("divide", 9, 3).result(60.0) == 3.0
     with pytest.raises(ZeroDivisionError):
@@ -117,16 +126,16 @@ def test_pipe_calls_work_in_both_directions_and_propagate_errors() -> None:
         ends.near.call("lock").result(60.0)  # it cannot be pickled
 
 
-def test_pipe_handler_can_reply_later_by_returning_a_future() -> None:
+def test_pipe_handler_can_reply_later_by_returning_a_future(request: pytest.FixtureRequest) -> None:
     later = Future[int]()
-    ends = Ends(later=lambda: later, now=lambda: 1)
+    ends = Ends(request, later=lambda: later, now=lambda: 1)
     waiting = ends.far.call("later")
     assert ends.far.call("now").result(60.0) == 1
     later.set_result(2)
     assert waiting.result(60.0) == 2
 
 
-def test_pipe_call_does_not_block_if_the_peer_is_not_reading() -> None:
+def test_pipe_call_does_not_block_if_the_peer_is_not_reading(request: pytest.FixtureRequest) -> None:
     near, far = multiprocessing.Pipe()
     end = PipeEnd(near, lambda _: (None, print))
     with ThreadPoolExecutor(1) as pool, far:
@@ -134,14 +143,14 @@ def test_pipe_call_does_not_block_if_the_peer_is_not_reading() -> None:
     end.close()
 
 
-def test_pending_and_new_calls_raise_when_the_pipe_closes() -> None:
+def test_pending_and_new_calls_raise_when_the_pipe_closes(request: pytest.FixtureRequest) -> None:
     asked, forever = threading.Event(), threading.Event()
 
     def wait() -> None:
         asked.set()
         forever.wait()
 
-    ends = Ends(wait=wait)
+    ends = Ends(request, wait=wait)
     waiting = ends.near.call("wait")
     asked.wait()
     ends.cut()

@@ -46,8 +46,9 @@ def whole(monkeypatch: pytest.MonkeyPatch) -> Whole:
     return made
 
 
-def test_balancer_finishes_a_stalled_reshard(whole: Whole) -> None:
+def test_balancer_finishes_a_stalled_reshard(whole: Whole, request: pytest.FixtureRequest) -> None:
     keeper = Balancer("kv", Rules())
+    request.addfinalizer(keeper.stop)
     whole.now = whole.now.resized(3)
     keeper.reconcile(0.0)
     whole.now = whole.now.with_groups([0])  # somebody is at it
@@ -57,8 +58,9 @@ def test_balancer_finishes_a_stalled_reshard(whole: Whole) -> None:
     assert whole.done == ["reshard 3"]
 
 
-def test_balancer_rebalances_after_a_delay_when_a_machine_joins(whole: Whole) -> None:
+def test_balancer_rebalances_after_a_delay_when_a_machine_joins(whole: Whole, request: pytest.FixtureRequest) -> None:
     keeper = Balancer("kv", Rules())
+    request.addfinalizer(keeper.stop)
     at = 0.0
 
     def look(seconds: float) -> Any:
@@ -81,8 +83,9 @@ def test_balancer_rebalances_after_a_delay_when_a_machine_joins(whole: Whole) ->
     )
 
 
-def test_balancer_does_not_rebalance_if_replacement_is_disabled(whole: Whole) -> None:
+def test_balancer_does_not_rebalance_if_replacement_is_disabled(whole: Whole, request: pytest.FixtureRequest) -> None:
     keeper = Balancer("kv", Rules(replace_after=None))
+    request.addfinalizer(keeper.stop)
     keeper.reconcile(0.0)
     keeper.reconcile(1.0)
     whole.homes.append("m3")
