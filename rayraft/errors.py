@@ -57,6 +57,13 @@ class StateDiverged(RayraftError):
     """
 
 
+class ReplayRefused(StateDiverged):
+    """Replaying the log might not give the acknowledged state, because packages or a command's outcome have changed.
+
+    The message names the command and the packages. The data is intact, and opens with the old packages.
+    """
+
+
 class ClientClosed(RayraftError):
     """The handle was closed, or the group was shut down, before the call got a reply."""
 

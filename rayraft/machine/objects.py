@@ -61,6 +61,7 @@ from rayraft.machine.marks import command_flags, marked_methods, method_route
 from rayraft.machine.marks import query as query
 from rayraft.machine.moment import APPLY_CONTEXT
 from rayraft.machine.moves.commands import READ_PAGE, Mover
+from rayraft.machine.outcomes import TIMER_POSITION, OutcomeRecorder
 from rayraft.machine.oversized import CALLS_PER_SIZE_CHECK, ResultSizeBudget, UncopiedResult
 from rayraft.machine.paused_runs import COUNT_PAUSED_RUNS, bind_pause_commands, count_paused_runs
 from rayraft.machine.query_guard import QueryGuard
@@ -105,6 +106,7 @@ class ObjectMachine:
         self._commands: dict[str, Callable[..., Any]] = {}
         self._queries: dict[str, Callable[..., Any]] = {}
         self.guard: QueryGuard | None = None
+        self.recorder: OutcomeRecorder | None = None
         self.slow_query: UserCall | None = None
         self.rows = RowStore()
         self.services = Services(self.rows)
@@ -125,6 +127,10 @@ class ObjectMachine:
     @property
     def cls(self) -> type:
         return self._loaded_class.cls
+
+    @property
+    def loaded_class(self) -> LoadedClass:
+        return self._loaded_class
 
     @property
     def version(self) -> int:
@@ -231,7 +237,10 @@ class ObjectMachine:
         CURRENT.rows = rows = self.rows
         rows.is_writable = True
         try:
-            return encode_results(self._run(self._commands, self.decode_packet_calls(packet), freeze_result, []))
+            results = self._run(self._commands, self.decode_packet_calls(packet), freeze_result, [])
+            if self.recorder is not None:
+                self.recorder.commands += len(results)
+            return encode_results(results)
         finally:
             APPLY_CONTEXT.services, rows.is_writable = None, False
             if rows.open_values:  # from the arguments of a packet that was rejected
@@ -350,6 +359,8 @@ class ObjectMachine:
                     raise
                 if len(tracebacks) < MAX_TRACEBACKS and (where := format_traceback(error)):
                     tracebacks[len(results)] = where
+                if self.recorder is not None and methods is self._commands:
+                    self.recorder.errors.append((self.recorder.commands + len(results), error))
                 results.append(Raised.of(error))
             if open_values:
                 self._store_open_values(results)
@@ -362,6 +373,8 @@ class ObjectMachine:
         except RowFault:
             raise
         except BaseException as error:
+            if self.recorder is not None:
+                self.recorder.errors.append((self.recorder.commands + len(results) - 1, error))
             results[-1] = Raised.of(error)
 
     def _unknown_method_message(self, name: str) -> str:
@@ -393,6 +406,8 @@ class ObjectMachine:
         except (ClassNotLoadable, RowFault):
             raise
         except BaseException as error:  # there is no caller to receive it
+            if self.recorder is not None:
+                self.recorder.errors.append((TIMER_POSITION, error))
             text = "the call of %s.%s scheduled by rayraft.after raised %s: %s"
             log.warning(text, self.cls.__name__, later.method, type(error).__name__, error)
 

@@ -6,6 +6,8 @@ from collections.abc import Callable
 from typing import Any, BinaryIO, NamedTuple, Protocol
 
 from rayraft.machine.archive_state import ArchiveState
+from rayraft.machine.code.packages import Environment
+from rayraft.machine.outcomes import OutcomeRecorder
 from rayraft.machine.oversized import ResultSizeBudget
 from rayraft.machine.query_guard import QueryGuard
 from rayraft.machine.requests import RequestKey
@@ -60,6 +62,9 @@ class StateMachine(Protocol):
     archive: ArchiveState
     queries: QueryTarget
     upgrade_proposed: bool  # set by `reject_unloadable_calls` when it sees a class upgrade
+    # Both are None unless a node process runs a user's class.
+    environment: Environment | None
+    recorder: OutcomeRecorder | None
 
     @property
     def time(self) -> int:
@@ -71,6 +76,9 @@ class StateMachine(Protocol):
     @property
     def is_in_memory(self) -> bool:
         """Whether all of the state is in memory. Otherwise a forked child can save and hash it, but not query it."""
+
+    def changed_packages(self, term: int) -> str:
+        """List the packages of the class that are known to differ from those of the leader of ``term``."""
 
     def raise_fault(self) -> None:
         """Raise the StorageError that a call has met, even if it ran on another thread."""

@@ -13,8 +13,10 @@ import msgspec
 from rayraft.machine.archive_state import ArchiveState, Attach, decode_control
 from rayraft.machine.calls import encode_call, encode_tracebacks
 from rayraft.machine.code.modules import DISK_KEYVALUE_MODULE, KEYVALUE_MODULE
+from rayraft.machine.code.packages import Environment, UsedPackages
 from rayraft.machine.moment import APPLY_CONTEXT
 from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
+from rayraft.machine.outcomes import OutcomeRecorder
 from rayraft.machine.protocol import CommandTarget, MachineDescription, QueryTarget
 from rayraft.machine.recursion import set_recursion_headroom
 from rayraft.machine.requests import (
@@ -44,7 +46,22 @@ _LENGTH_PREFIX = struct.Struct("<Q")
 class ReplicatedMachine:
     """The `StateMachine` of a user's object: applies log entries in order, and each request at most once."""
 
-    __slots__ = ("_commands", "archive", "machine", "queries", "rows", "services", "sessions", "upgrade_proposed")
+    __slots__ = (
+        "_changes",
+        "_commands",
+        "_leader_versions",
+        "_read_environment",
+        "_used_packages",
+        "archive",
+        "environment",
+        "machine",
+        "queries",
+        "recorder",
+        "rows",
+        "services",
+        "sessions",
+        "upgrade_proposed",
+    )
 
     def __init__(self, machine: ObjectMachine, sessions: SessionTable | None = None) -> None:
         self.machine, self.services, self.rows = machine, machine.services, machine.rows
@@ -53,6 +70,30 @@ class ReplicatedMachine:
         self.queries: QueryTarget = machine
         self._commands: CommandTarget = machine
         self.upgrade_proposed = False  # a class upgrade has been proposed
+        self.environment: Environment | None = None
+        self.recorder: OutcomeRecorder | None = None
+        self._read_environment: Callable[[], Environment] | None = None
+        self._leader_versions: tuple[int, dict[str, str]] | None = None  # with the leader's term
+        self._changes: dict[str, str] | None = None  # a cache of how ``environment`` differs from those
+
+    def record_outcomes(self, read_environment: Callable[[], Environment]) -> None:
+        """Set ``environment`` and ``recorder`` as soon as the class is a user's. rayraft's own use no packages."""
+        self._read_environment = read_environment
+        self._start_recording()
+
+    def _start_recording(self) -> None:
+        if self._read_environment is not None and self.machine.guard is not None:
+            self.environment, self._read_environment = self._read_environment(), None
+            self._used_packages = UsedPackages()
+            self.recorder = self.machine.recorder = OutcomeRecorder()
+
+    def changed_packages(self, term: int) -> str:
+        if self.environment is None or self._leader_versions is None or self._leader_versions[0] != term:
+            return ""
+        if self._changes is None:
+            self._changes = self.environment.changes_since(self._leader_versions[1])
+        used = self._used_packages.of(self.machine.loaded_class, self.environment) if self._changes else ()
+        return ", ".join(change for package, change in self._changes.items() if package in used)
 
     @property
     def time(self) -> int:
@@ -85,8 +126,15 @@ class ReplicatedMachine:
             self.archive.log_bytes += len(entry.data)
             if entry.term != self.archive.command_term:
                 self.archive.record_branch_point(entry)
+        if (record := batch.execution) is not None and self.recorder is not None:
+            self.recorder.record = record
+            if record.versions is not None:
+                self._leader_versions, self._changes = (entry.term, record.versions), None
         set_recursion_headroom()
-        return list(map(self._apply_request, repeat(entry.index), count(), batch.requests))
+        replies = list(map(self._apply_request, repeat(entry.index), count(), batch.requests))
+        if self._read_environment is not None and self.machine.guard is not None:  # upgraded to a user's class
+            self._start_recording()
+        return replies
 
     def apply_through(self, target: CommandTarget, entry: Entry) -> list[tuple[RequestKey, bytes]]:
         self._commands = target
@@ -151,7 +199,7 @@ class ReplicatedMachine:
         self.rows.drop_unused_tables()
 
     def save(self, stream: BinaryIO) -> None:
-        sessions = self.sessions.dump(self.archive.dump())
+        sessions = self.sessions.dump(self.archive.dump(), self._leader_versions)
         stream.write(_LENGTH_PREFIX.pack(len(sessions)))
         stream.write(sessions)
         self.machine.save(stream)
@@ -166,9 +214,11 @@ class ReplicatedMachine:
 
     def restore(self, stream: BinaryIO) -> None:
         (length,) = _LENGTH_PREFIX.unpack(stream.read(_LENGTH_PREFIX.size))
-        self.archive = ArchiveState.load(self.sessions.load(stream.read(length)))
+        saved = self.sessions.load(stream.read(length))
+        self.archive, self._leader_versions, self._changes = ArchiveState.load(saved.archive), saved.environment, None
         APPLY_CONTEXT.time = self.sessions.time
         self.machine.restore(stream)
+        self._start_recording()
         self.machine.reject_calls(self.archive.fenced)
 
     def encode_scan_query(self, prefix: str, *, exact: bool) -> bytes:

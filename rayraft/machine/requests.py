@@ -13,6 +13,8 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 import msgspec
 
+from rayraft.machine.outcomes import ExecutionRecord
+
 NEW_SESSION = 0
 CLOSE_SESSION = 0  # the request number that closes a session
 TIMER_SESSION = (1 << 64) - 1  # the pseudo-session in which a leader logs due timers
@@ -168,8 +170,8 @@ class CommandBatch(msgspec.Struct, frozen=True, array_like=True):
     ``founded`` is the Unix time in seconds at which the leader's group was bootstrapped, restored or recovered.
     ``opened`` means that the leader unpickled every call before logging it, so a node that fails to do so is missing a
     dependency. ``limits_iteration`` means that a loop over a `DiskDict` has a step limit, which must not change how
-    older entries replay. ``wall_time`` is the leader's Unix time in milliseconds, if the group has an archive. Older
-    versions ignore and omit these four fields.
+    older entries replay. ``wall_time`` is the leader's Unix time in milliseconds, if the group has an archive.
+    ``execution`` is for `rayraft.replica.replay_check`. Older versions ignore and omit the fields that they lack.
     """
 
     time: int
@@ -178,6 +180,16 @@ class CommandBatch(msgspec.Struct, frozen=True, array_like=True):
     opened: bool = False
     limits_iteration: bool = False
     wall_time: int = 0
+    rules: int = 0
+    execution: ExecutionRecord | None = None
+
+
+def with_execution_record(fields: tuple[object, ...], record: ExecutionRecord) -> tuple[object, ...]:
+    """Extend the fields that follow a batch's requests with the omitted defaults and ``record``."""
+    return (*fields, *_BATCH_DEFAULTS[len(fields) :], record)
+
+
+_BATCH_DEFAULTS = msgspec.structs.astuple(CommandBatch(0, []))[2:-1]
 
 
 # A tuple of the fields may leave out the last ones.

@@ -34,6 +34,7 @@ class SessionTableSnapshot(msgspec.Struct, array_like=True, omit_defaults=True):
     time: int
     sessions: list[tuple[int, Session]]
     archive: bytes = b""  # the `ArchiveState`, which older versions ignore
+    environment: tuple[int, dict[str, str]] | None = None  # a term and its leader's packages; likewise ignored
 
 
 class SessionTable:
@@ -159,11 +160,12 @@ class SessionTable:
             self._total_reply_bytes -= self._reply_sizes.pop(oldest)
             self._sessions[oldest].replies.clear()
 
-    def dump(self, archive: bytes = b"") -> bytes:
-        return msgspec.msgpack.encode(SessionTableSnapshot(self.time, list(self._sessions.items()), archive))
+    def dump(self, archive: bytes = b"", environment: tuple[int, dict[str, str]] | None = None) -> bytes:
+        fields = self.time, list(self._sessions.items()), archive
+        return msgspec.msgpack.encode(fields if environment is None else SessionTableSnapshot(*fields, environment))
 
-    def load(self, data: bytes) -> bytes:
-        """Replace the sessions with the result of `dump`, and return its ``archive``."""
+    def load(self, data: bytes) -> SessionTableSnapshot:
+        """Replace the sessions with the result of `dump`, and return it decoded."""
         dump = msgspec.msgpack.decode(data, type=SessionTableSnapshot)
         self.time, self._sessions = dump.time, dict(dump.sessions)
         for _, known in dump.sessions:
@@ -173,7 +175,7 @@ class SessionTable:
         self._total_reply_bytes = sum(self._reply_sizes.values())
         self._evict_replies()
         self._rebuild_expiry_heap()
-        return dump.archive
+        return dump
 
     def _rebuild_expiry_heap(self) -> None:
         self._expiry_heap = [(known.deadline, session) for session, known in self._sessions.items()]

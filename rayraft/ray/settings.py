@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, get_args
 
 from rayraft.client.config import ClientConfig
 from rayraft.errors import BadConfiguration
@@ -13,6 +13,7 @@ from rayraft.raft.types import NodeId
 from rayraft.ray.process.priority import NICENESS
 from rayraft.ray.supervision import Rules
 from rayraft.replica import ReplicaConfig
+from rayraft.replica.config import ReplayCheckLevel
 from rayraft.versions import stored_with
 
 MAX_NODES = 9
@@ -98,6 +99,9 @@ class Settings:
     max_replay_time: float | None = 1.0
     # Whether leadership moves to a voter that would serve most calls clearly faster, such as one in the callers' zone.
     follow_workload: bool = True
+    # What stops a replay of the log. "strict": a changed package, or a command with another outcome than at first.
+    # "outcomes": only the latter. "off": nothing, which can lose acknowledged writes.
+    replay_check: ReplayCheckLevel = "strict"
 
     if TYPE_CHECKING:  # the constructor also takes a timedelta, but the fields are always numbers
 
@@ -125,6 +129,7 @@ class Settings:
             idle_heartbeat_interval: Duration | None = ...,
             max_replay_time: Duration | None = ...,
             follow_workload: bool = ...,
+            replay_check: ReplayCheckLevel = ...,
         ) -> None: ...
 
     def __post_init__(self) -> None:
@@ -135,6 +140,8 @@ class Settings:
                 raise BadConfiguration(f"{name} must be a positive number of seconds, or None for never, not {seconds}")
         if not isinstance(self.follow_workload, bool):  # "False" would count as true
             raise BadConfiguration(f"follow_workload must be True or False, not {self.follow_workload!r}")
+        if self.replay_check not in get_args(ReplayCheckLevel):
+            raise BadConfiguration(f"replay_check must be 'strict', 'outcomes' or 'off', not {self.replay_check!r}")
         if self.link_ports is not None:
             check_ports(self.link_ports)
         if self.niceness is not None and not (isinstance(self.niceness, int) and -20 <= self.niceness < 20):
@@ -169,4 +176,5 @@ class Settings:
             snapshot_bytes_per_second=self.snapshot_bytes_per_second,
             max_replay_time=self.max_replay_time,
             follow_workload=self.follow_workload,
+            replay_check=self.replay_check,
         )

@@ -13,6 +13,7 @@ from rayraft.raft.types import Entry, EntryKind
 from rayraft.replica.call_by_call import apply_call_by_call, encoded_call_at, format_call, upgrade_class
 from rayraft.replica.divergence_check import DivergenceCheck
 from rayraft.replica.health import HaltReason, StateHealth
+from rayraft.replica.replay_check import ReplayCheck
 from rayraft.replica.status import RepairKey, Stuck, repair_key
 from rayraft.storage.crash_marker import CrashMarker
 
@@ -41,18 +42,21 @@ class EntryApplier:
         crash_marker: CrashMarker,
         health: StateHealth,
         state_check: DivergenceCheck,
+        replay_check: ReplayCheck,
         halt: Callable[[HaltReason, int], None],
     ) -> None:
         self._log, self._machine, self._health = log, machine, health
         self._divergence_check, self._halt = state_check, halt
-        self._crash_marker = crash_marker
+        self._crash_marker, self._replay_check = crash_marker, replay_check
         self._applied_repairs: set[Repair] = set()  # repairs applied since the state was restored
 
     def restore(self, state: BinaryIO, index: int) -> None:
         """Replace the state with that of a snapshot at ``index``."""
         self._machine.restore(state)
         self._applied_repairs.clear()
-        self._health.stuck = None
+        if self._health.halted is not None:
+            self._replay_check.on_state_replaced()
+        self._health.stuck, self._health.replay_refusal = None, ""
         self._crash_marker.record_restore(index)
         if 0 < self._crash_marker.crashed_entry_index <= index:
             self._crash_marker.clear_crashed_entry()
@@ -81,6 +85,12 @@ class EntryApplier:
         notes.applied = index
         if not usual and index == notes.suspect:
             self._crash_marker.record_survival()
+        if (recorder := self._machine.recorder) is not None and (
+            refusal := self._replay_check.refusal(entry, recorder)
+        ):
+            self._health.replay_refusal = refusal
+            self._halt(HaltReason.REFUSED, index)
+            return []
         return outcome
 
     def _apply_crashed_or_repaired_entry(self, entry: Entry) -> Replies | HaltReason:
@@ -166,6 +176,8 @@ class EntryApplier:
         It may not be taken between a repaired entry and its repair, because a node that started from that snapshot
         would not know that the repair was already honored.
         """
+        if not self._replay_check.may_snapshot:
+            return False
         if not self._applied_repairs:
             return True
         return self._log.applied >= self._log.repairs.last_repair_up_to(

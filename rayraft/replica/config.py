@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import Literal, TypeAlias
 
 from rayraft.errors import BadConfiguration
 from rayraft.raft.ready import RaftConfig
 from rayraft.versions import between_versions
+
+ReplayCheckLevel: TypeAlias = Literal["strict", "outcomes", "off"]
 
 
 @between_versions
@@ -46,6 +49,8 @@ class ReplicaConfig:
     max_replay_time: float | None = None
     # Whether leadership moves to a voter that is closer to most callers (`rayraft.replica.locality`).
     follow_workload: bool = True
+    # Which differences from the first execution stop a replay (`rayraft.replica.replay_check`).
+    replay_check: ReplayCheckLevel = "strict"
 
     def __post_init__(self) -> None:
         for name in ("snapshot_entries", "snapshot_bytes", "max_entry_bytes"):

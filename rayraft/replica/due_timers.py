@@ -11,6 +11,7 @@ from rayraft.raft.reads import FOREVER
 from rayraft.replica.clock import TurnClock
 from rayraft.replica.liveness import Liveness
 from rayraft.replica.logtime import LogTime
+from rayraft.replica.replay_check import ReplayCheck
 
 # While timers are pending, a restart of all nodes sets log time back by at most this much.
 LOG_TIME_CHECKPOINT_SECONDS = 10.0
@@ -26,10 +27,16 @@ class ScheduledCallProposer:
     """
 
     def __init__(
-        self, raft: Raft, machine: StateMachine, clock: TurnClock, log_time: LogTime, liveness: Liveness
+        self,
+        raft: Raft,
+        machine: StateMachine,
+        clock: TurnClock,
+        log_time: LogTime,
+        liveness: Liveness,
+        replay_check: ReplayCheck,
     ) -> None:
         self._raft, self._machine, self._clock = raft, machine, clock
-        self._log_time, self._liveness = log_time, liveness
+        self._log_time, self._liveness, self._replay_check = log_time, liveness, replay_check
         self.timers, self._rows = machine.services.timers, machine.services.rows
         self._last_proposed_index = 0  # index of the last entry proposed here
         self._last_exit_callback_check = (
@@ -78,7 +85,10 @@ class ScheduledCallProposer:
         calls = list(map(self._machine.encode_timer_call, numbers))
         self._rows.raise_fault()  # otherwise a call that only this node cannot read would be refused on all of them
         requests = [encode_timer_request(calls)] if calls else []
-        self._last_proposed_index = raft.propose([encode_batch((time, requests, *self._log_time.batch_fields(now)))])
+        fields: tuple[object, ...] = self._log_time.batch_fields(now)
+        if self._machine.recorder is not None:
+            fields = self._replay_check.with_record(fields)
+        self._last_proposed_index = raft.propose([encode_batch((time, requests, *fields))])
 
     def _due_exit_callbacks(self, timers: Timers) -> list[int]:
         over = self._liveness.dead_processes

@@ -79,10 +79,12 @@ class HaltedNodeRecovery:
         """Transfer leadership to a healthy node. The log is sound, so this node may lead until then.
 
         A stuck leader first waits to learn which other nodes are stuck, since those keep requesting a snapshot from it.
+        So does a leader that got the leadership back, because halted nodes would otherwise pass it around forever.
         """
         raft, divergence = self._raft, self._health.divergence
         unfit = set(divergence.nodes if divergence is not None else ())
-        if halt.reason is HaltReason.STUCK:
+        halt.first_term_as_leader = halt.first_term_as_leader or raft.term
+        if halt.reason is HaltReason.STUCK or raft.term > halt.first_term_as_leader:
             grace_period = STUCK_LEADER_WAIT_ELECTION_TIMEOUTS * raft.config.election_timeout
             if raft.now - halt.halted_since < grace_period:
                 return

@@ -23,6 +23,7 @@ from rayraft.raft.reads import FOREVER
 from rayraft.raft.ready import Ready
 from rayraft.raft.types import (
     AnyMessage,
+    AppendEntries,
     Entry,
     InstallSnapshot,
     InstallSnapshotResponse,
@@ -50,6 +51,7 @@ from rayraft.replica.logtime import LogTime
 from rayraft.replica.pausing import ApplyPause
 from rayraft.replica.querying import QueryRunner
 from rayraft.replica.reading import ReadHandler
+from rayraft.replica.replay_check import ReplayCheck
 from rayraft.replica.snapshot_exchange import SnapshotExchange
 from rayraft.replica.snapshotter import Snapshotter
 from rayraft.replica.stalls import STALL_REPORT_INDEX, QueryStalls
@@ -136,7 +138,9 @@ class Replica:
         self.divergence_check = check = DivergenceCheck(
             config, raft, machine, store, snapshots, reader, health, pause, counters, send, self.halt, on_divergence
         )
-        self.applier = applying = EntryApplier(raft.log, machine, deaths or CrashMarker(), health, check, self.halt)
+        marker = deaths or CrashMarker()
+        self._replay_check = replay_check = ReplayCheck(config.replay_check, raft, machine, marker)
+        self.applier = applying = EntryApplier(raft.log, machine, marker, health, check, replay_check, self.halt)
         self.compaction = Compaction(
             config,
             raft,
@@ -176,7 +180,9 @@ class Replica:
             self.submit,
         )
         self.liveness = Liveness(config.silence)
-        self._scheduled_call_proposer = ScheduledCallProposer(raft, machine, turn_clock, self.log_time, self.liveness)
+        self._scheduled_call_proposer = ScheduledCallProposer(
+            raft, machine, turn_clock, self.log_time, self.liveness, replay_check
+        )
         self._query_stalls = QueryStalls(raft, turn_clock, send)
         self.query_runner = QueryRunner(
             raft, machine, turn_clock, health, pause, self._query_stalls, forks=fork_queries
@@ -189,6 +195,7 @@ class Replica:
         timeout = config.raft.election_timeout
         self._watchdog = SlowLeaderWatchdog(slow=config.slow_turn * timeout, window=10 * timeout)
         self._message_handlers: dict[type, Callable[[Any], None]] = {
+            AppendEntries: self._on_first_append,
             InstallSnapshot: self._snapshot_exchange.on_chunk,
             InstallSnapshotResponse: self._snapshot_exchange.on_response,
             SnapshotRequest: self._snapshot_exchange.on_snapshot_request,
@@ -250,6 +257,7 @@ class Replica:
             hold_target=0 if hold is None else hold.index,
             hold_nodes=() if hold is None else hold.nodes,
             highest_applied=self.applier.highest_applied,
+            replay_refusal=self._health.replay_refusal,
         )
 
     @property
@@ -373,6 +381,12 @@ class Replica:
         """Process a message from another node. Most messages go to the Raft core."""
         self._message_handlers.get(type(message), self.raft.step)(message)
 
+    def _on_first_append(self, message: AppendEntries) -> None:
+        if message.term >= self.raft.term:
+            self._replay_check.on_leader_contact(message.term, message.commit)
+            del self._message_handlers[AppendEntries]
+        self.raft.step(message)
+
     def _on_state_digest(self, message: StateDigest) -> None:
         if message.index == STALL_REPORT_INDEX:
             self._query_stalls.on_report(message)
@@ -390,6 +404,8 @@ class Replica:
         due_calls.next_proposal_at = FOREVER  # a leader has a turn at every heartbeat anyway
         if raft.leading is not None and due_calls.timers.pending_calls and self.may_propose:
             due_calls.propose()
+        if self._replay_check.report_due_at <= now and self.may_propose and self._replay_check.take_due_report():
+            raft.propose(self._batch_requests([]))
         self._process_pending_work()
         self._housekeeping()
 
@@ -432,7 +448,10 @@ class Replica:
     def _batch_requests(self, requests: list[bytes]) -> list[bytes]:
         """Pack the requests into as few entries as the size limit allows."""
         now = self.clock()
-        time, fields = self.log_time.read(now), self.log_time.batch_fields(now)
+        time = self.log_time.read(now)
+        fields: tuple[object, ...] = self.log_time.batch_fields(now)
+        if self.machine.recorder is not None:
+            fields = self._replay_check.with_record(fields)
         batches: list[bytes] = []
         batch: list[bytes] = []
         size = 0
@@ -535,7 +554,7 @@ class Replica:
         if self.raft.leading is None:
             self.raft.wake()
             refusal = not_leader_reply(self.raft.leader, self.raft.term)
-        elif self._health.halted is not None and self._health.halted.reason is HaltReason.STUCK:
+        elif self._health.halted is not None and self._health.halted.reason in (HaltReason.STUCK, HaltReason.REFUSED):
             refusal = self._health.rejection_reply()
         else:
             refusal = reply(Status.BUSY)
@@ -658,6 +677,7 @@ class Replica:
         self.machine.sessions.check()
         self.archiving.check()
         self.query_runner.check()
+        self._replay_check.check()
         assert self._health.halted is None or not (self.pending_requests or self.pending_polls), (
             "5: a caller is waiting at a halted node"
         )

@@ -97,3 +97,4 @@ class ReplicaStatus:
     hold_target: int = 0
     hold_nodes: tuple[NodeId, ...] = ()
     highest_applied: int = 0  # the last entry that it has ever applied, in any process or through a snapshot
+    replay_refusal: str = ""  # why it does not replay its log; it then counts as diverged

@@ -3,6 +3,8 @@
 The record is a memory-mapped page of a file, so an update needs no system call. The kernel keeps the page when the
 process crashes and eventually writes it to disk. After a power loss the disk may hold an older page, in which case a
 crash is counted late or not at all, and the node assumes that it may have applied its whole log.
+
+The same page keeps the outcomes of the latest entries for `rayraft.replica.replay_check`.
 """
 
 from __future__ import annotations
@@ -19,6 +21,7 @@ from rayraft.storage.files import write_file
 from rayraft.storage.space import path_exists, translate_disk_errors
 
 _PAGE_BYTES = 4096  # fully allocated, because writing to an unallocated part on a full disk would kill the process
+_ERROR_SLOTS = 24  # as many as keep the record within one sector
 
 
 class CrashRecord(ctypes.Structure):
@@ -35,8 +38,16 @@ class CrashRecord(ctypes.Structure):
     repairs: int
     highest_applied: int
     boot: int  # identifies the boot whose memory may hold a newer page; 0 if the disk has the latest
+    environment: int  # the ID of the packages with which this node has followed the log from the next index on
+    environment_since: int
+    outcomes_after: int  # the outcomes are known after this index, up to the next one, which has the given term
+    outcomes_last: int
+    outcomes_term: int
 
-    _fields_ = [(name, ctypes.c_uint64) for name in __annotations__]
+    _fields_ = [(name, ctypes.c_uint64) for name in __annotations__] + [
+        (name, ctypes.c_uint64 * _ERROR_SLOTS)  # type: ignore[misc]
+        for name in ("error_indexes", "error_outcomes")  # of the entries whose outcome is not 0
+    ]
 
 
 class CrashMarker:
@@ -165,3 +176,29 @@ class CrashMarker:
         """Clear the record of the crashing entry, because it was applied or a later state was installed."""
         self.record.suspect = self.record.crashes = 0
         self._flush()
+
+    def record_outcome(self, index: int, term: int, outcome: int) -> None:
+        """Record the outcome of an entry, unless this node has applied it before."""
+        record = self.record
+        if index <= record.outcomes_last:
+            return
+        if index > record.outcomes_last + 1:
+            record.outcomes_after = index - 1
+        if outcome:
+            indexes = record.error_indexes[:]
+            slot = indexes.index(oldest := min(indexes))
+            record.outcomes_after = max(record.outcomes_after, oldest)
+            record.error_outcomes[slot], record.error_indexes[slot] = outcome, index
+        record.outcomes_term, record.outcomes_last = term, index
+
+    def outcome_at(self, index: int) -> int | None:
+        """Return the outcome that the entry had when this node first applied it, or None if that is unknown."""
+        record = self.record
+        if not record.outcomes_after < index <= record.outcomes_last:
+            return None
+        indexes = record.error_indexes[:]
+        return int(record.error_outcomes[indexes.index(index)]) if index in indexes else 0
+
+    def forget_outcomes(self) -> None:
+        self.record.outcomes_last = self.record.outcomes_after = self.record.outcomes_term = 0
+        self.record.error_indexes[:] = [0] * _ERROR_SLOTS

@@ -164,7 +164,7 @@ class _ClassFingerprinter:
         module = function.__globals__.get("__name__") or ""
         for name, value in used_globals(function).items():
             yield name, self._record_global(module, name, value, function)
-        for name in _modules_imported_by(function):
+        for name in modules_imported_by(function):
             if name in self._sources:  # hash its source, because the module may not be imported yet
                 self.parts[name] = "", self._source_hashes(name).hash
 
@@ -229,7 +229,7 @@ def _hash(value: Any) -> str:
         return type(value).__name__
 
 
-def _modules_imported_by(function: FunctionType) -> Iterator[str]:
+def modules_imported_by(function: FunctionType) -> Iterator[str]:
     """Yield the modules that a function imports when it is called."""
     package = function.__globals__.get("__package__") or ""
     instructions = [

@@ -42,7 +42,7 @@ BUILTIN_CLASSES = {
 }
 MAX_MODULE_CHARS = 1 << 20  # only a hash is stored for a larger module
 MAX_TOTAL_SOURCE_CHARS = 8 << 20  # beyond this, the modules farthest from the class are loaded from files
-_SITE_DIRECTORIES = {"site-packages", "dist-packages"}
+SITE_DIRECTORIES = {"site-packages", "dist-packages"}
 _STDLIB_PATHS = {sysconfig.get_path("stdlib"), sysconfig.get_path("platstdlib")}
 _LOGICAL_LINE_PATTERN = r"(?:[^\n\\;]|\\\n|\\)*"  # a line, including backslash continuations
 _IMPORT_STATEMENT_PATTERN = re.compile(
@@ -101,7 +101,7 @@ def collect_module_sources(modules: Iterable[str], packages: Collection[str] = (
         sources[name] = Source(stored_text, file, package, _hash(text) if stored_text is None else "")
         if "." in name:
             waiting.append(name.rpartition(".")[0])
-        waiting += _modules_imported_by(text, name, package=package)
+        waiting += modules_imported_by(text, name, package=package)
     return sources
 
 
@@ -168,12 +168,12 @@ def _is_user_module(name: str, file: str, packages: Collection[str]) -> bool:
     if not file:
         paths = list(getattr(sys.modules.get(name), "__path__", ()))
         return bool(paths) and all(_is_user_module(name, f"{path}/", packages) for path in paths)
-    return _SITE_DIRECTORIES.isdisjoint(Path(file).parts) and not any(
+    return SITE_DIRECTORIES.isdisjoint(Path(file).parts) and not any(
         file.startswith(f"{path}/") for path in _STDLIB_PATHS
     )
 
 
-def _modules_imported_by(text: str, name: str, *, package: bool) -> list[str]:
+def modules_imported_by(text: str, name: str, *, package: bool) -> list[str]:
     """Return every module that the source may import. Some of the names may not be modules."""
     here = name if package else name.rpartition(".")[0]
     imported: list[str] = []

@@ -24,7 +24,7 @@ from rayraft.machine.code.by_value import original_class
 from rayraft.machine.code.fingerprint import code_digest
 from rayraft.machine.code.former_names import ModuleAndName, classes_by_former_name, former_names, moved_class_hint
 from rayraft.machine.code.modules import MAIN_MODULE, Overlay
-from rayraft.machine.foreign import LEGACY_ACTOR_HANDLE_MARKER, legacy_builtin_type, open_if_possible
+from rayraft.machine.foreign import legacy_builtin_type, open_if_possible
 from rayraft.machine.yielding import contains_bytes, unpickle
 
 _BY_VALUE_MARKER = b"_make_skeleton_"  # appears in every pickle that contains a class by value
@@ -37,6 +37,7 @@ _MAX_LOCAL_CLASSES = 1000
 LOADS_OVERRIDE: ContextVar[Callable[[bytes], Any] | None] = ContextVar("rayraft_own_loads", default=None)
 _canonical_classes: WeakValueDictionary[str, type] = WeakValueDictionary()  # definition -> its canonical class
 _all_past_canonical_classes: WeakSet[type] = WeakSet()  # every class that has ever been canonical
+unpickled_modules: set[str] = set()  # those that states and calls have referred to in this process
 
 
 def qualified_class_name(cls: type) -> str:
@@ -99,7 +100,7 @@ def loads(data: bytes, names: Mapping[ModuleAndName, type]) -> Any:
 
 def loads_call(data: bytes, names: Mapping[ModuleAndName, type]) -> Any:
     """Unpickle a call, using the classes in ``names`` or else those shipped by value in the call."""
-    if _BY_VALUE_MARKER in data or LEGACY_ACTOR_HANDLE_MARKER in data or names:
+    if pickle.STACK_GLOBAL in data or names:  # otherwise it refers to no class or function
         unpickler = CallUnpickler(io.BytesIO(data), names.get)
         call = unpickler.load()
         # If any were already known, reload with those.
@@ -160,6 +161,7 @@ class ClassMappingUnpickler(pickle.Unpickler):
             )
         if module == _CLOUDPICKLE_MODULE and name == "_builtin_type":
             return legacy_builtin_type
+        unpickled_modules.add(module)
         known = self._lookup_class((module, name))
         return super().find_class(module, name) if known is None else known
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 
-from rayraft.errors import LostDisk, NoQuorum, RayraftError, UpgradeFailed, WrongVersion
+from rayraft.errors import LostDisk, NoQuorum, RayraftError, ReplayRefused, UpgradeFailed, WrongVersion
 from rayraft.machine.code.unpickling import qualified_class_name
 from rayraft.machine.marks import marked_methods
 from rayraft.machine.requests import Status
@@ -45,8 +45,8 @@ def stuck_command(reports: Reports) -> Stuck | None:
 def wait_for_leader(cluster: GroupActors, timeout_s: float = FOREVER) -> Stuck | None:
     """Wait as `GroupActors.leader` does, but also accept a stuck group that is waiting for an operator.
 
-    Returns the command that the group is stuck on, or None. Raises NoQuorum, or LostDisk if a majority of the disks was
-    refused.
+    Returns the command that the group is stuck on, or None. Raises NoQuorum, LostDisk if a majority of the disks was
+    refused, or ReplayRefused if no node can rebuild the state.
     """
     end = time.monotonic() + timeout_s
     while True:
@@ -58,13 +58,23 @@ def wait_for_leader(cluster: GroupActors, timeout_s: float = FOREVER) -> Stuck |
                 reports = cluster.reports()
             timed_out = time.monotonic() > end or deadline_expired()
             # Wait for all nodes or the timeout, because a node that is still starting may be able to apply the command.
-            if is_stuck(reports) and (timed_out or len(running_replicas(reports)) == len(reports)):
-                return stuck_command(reports)
+            if timed_out or len(running_replicas(reports)) == len(reports):
+                if is_stuck(reports):
+                    return stuck_command(reports)
+                if refusal := _replay_refusal(reports):
+                    raise ReplayRefused(f"{cluster.name!r} cannot serve: {refusal}") from None
             refused = [each.error for each in received_reports(reports).values() if isinstance(each.error, LostDisk)]
             if len(refused) >= majority(len(reports)):
                 raise refused[0] from None
             if timed_out:
                 raise
+
+
+def _replay_refusal(reports: Reports) -> str:
+    """Return why the log is not replayed, if all running nodes other than witnesses refuse it."""
+    replicas = running_replicas(reports).items()
+    refusals = [each.replay_refusal for node, each in replicas if node not in each.configuration.witnesses]
+    return refusals[0] if refusals and all(refusals) else ""
 
 
 def is_stuck(reports: Reports) -> bool:

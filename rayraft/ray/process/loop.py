@@ -27,6 +27,7 @@ from rayraft.links.hub import Connection, Hub
 from rayraft.links.round_trips import decode_round_trips, encode_round_trips
 from rayraft.links.tls import AnySocket
 from rayraft.machine.calls import encode_node_error
+from rayraft.machine.code.packages import installed_environment
 from rayraft.machine.determinism import Evidence
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.requests import Status, reply
@@ -144,6 +145,7 @@ class RaftLoop:
             self.database = database = StateDatabase(directory / STATE_DIRECTORY)
             crash_marker = CrashMarker.open_file(directory / "log" / "applying")
             crash_marker.begin_boot(boot_id(), store.last_index())
+            machine.record_outcomes(installed_environment)
             self._replica = Replica(
                 spec.config,
                 store,

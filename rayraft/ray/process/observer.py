@@ -121,7 +121,7 @@ def describe_changes(old: ReplicaStatus, old_version: int, new: ReplicaStatus, v
         events.append((f"could not take a snapshot: {new.snapshot_error}", False))
     if new.diverged != old.diverged:
         recovered = "matches the other replicas again"
-        events.append((f"has diverged: {new.divergence}" if new.diverged else recovered, False))
+        events.append(((new.replay_refusal or f"has diverged: {new.divergence}") if new.diverged else recovered, False))
     if new.stuck is not None and old.stuck is None:
         events.append((str(new.stuck), False))
     return events + describe_archive_changes(old.archive, new.archive)

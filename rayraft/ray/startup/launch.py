@@ -326,9 +326,12 @@ def _size_mismatch_error(group: str, actual: int, requested: int) -> BadConfigur
 def _raise_fatal_node_errors(group: str, reports: Iterable[NodeReport]) -> None:
     """Raise errors that need an operator. Lost or corrupt disks are fatal only if no majority remains.
 
-    A node that is stuck on a command counts as started, because it must be running to be repaired.
+    A node that is stuck on a command counts as started, because it must be running to be repaired. So does one that
+    refuses its log, because another node may have a snapshot for it.
     """
-    errors = [None if report.replica and report.replica.stuck else report.error for report in reports]
+    errors = [
+        None if each.replica and (each.replica.stuck or each.replica.replay_refusal) else each.error for each in reports
+    ]
     failed = [error for error in errors if error is not None]
     for error in failed:
         if isinstance(error, WrongDirectory):

@@ -24,8 +24,8 @@ from rayraft.machine.code.classes import (
 from rayraft.machine.code.fingerprint import edited_parts, fingerprint_class
 from rayraft.machine.code.modules import (
     KEYVALUE_MODULE,
-    _modules_imported_by,
     collect_module_sources,
+    modules_imported_by,
     uninstall_overlay,
     unpack_sources,
 )
@@ -251,9 +251,9 @@ def test_editing_a_module_too_large_to_store_makes_the_class_unloadable(
     ],
 )
 def test_import_scanner_finds_nested_relative_and_multiline_imports(text: str, imported: set[str]) -> None:
-    assert imported <= set(_modules_imported_by(text, "here.there.me", package=False))
+    assert imported <= set(modules_imported_by(text, "here.there.me", package=False))
     if not imported:
-        assert _modules_imported_by(text, "here.there.me", package=False) == []
+        assert modules_imported_by(text, "here.there.me", package=False) == []
 
 
 def test_source_size_limit_drops_the_most_indirect_imports_first(
