@@ -20,6 +20,7 @@ nav:
       - coordination.md
       - workflows.md
       - upgrades.md
+      - packages.md
       - disk.md
       - shards.md
       - applications.md

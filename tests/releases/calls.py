@@ -14,6 +14,7 @@ HERE = Path(__file__).parent
 PROGRAMS = HERE / "programs"  # classes that users have written; stored groups name them
 # Fields of `Settings` that are newer than the first samples.
 LATER_SETTINGS = ", links=True, link_ports=None, idle_heartbeat_interval=2.0, max_replay_time=1.0, follow_workload=True"
+LATER_SETTINGS += ", replay_check='strict'"
 
 
 def commit() -> str:

@@ -133,7 +133,7 @@ def test_snapshot_keeps_the_versions_for_the_rest_of_the_term() -> None:
 def test_one_snapshot_takes_the_whole_group_past_an_upgrade() -> None:
     site = Site()
     site.add(1, 2)
-    site.snapshot(site.followers()[0].raft.id)
+    site.snapshot(site.elect().raft.id)
     site.broken = {1, 2, 3}
     site.restart(NEW)
     assert site.total() == 20
