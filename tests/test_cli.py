@@ -63,6 +63,7 @@ ALIASES = [
 ]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(("line", "parameter", "new", "old"), ALIASES)
 def test_renamed_option_accepts_both_its_new_and_old_name(line: str, parameter: str, new: str, old: str) -> None:
     name, *arguments = line.split()

@@ -7,6 +7,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 FIRST_MODULE = """
 import threading, pytest, rayraft, tests.leaks
 from rayraft.client.client import Client
@@ -62,6 +64,7 @@ def test_only_the_session_survives(): assert [*map(remains, ["session", "module"
 """
 
 
+@pytest.mark.long
 def test_leaks_are_removed_or_fail_only_the_leaking_test(tmp_path: Path) -> None:
     (tmp_path / "test_first.py").write_text(FIRST_MODULE)
     (tmp_path / "test_second.py").write_text(SECOND_MODULE)

@@ -10,6 +10,7 @@ import pytest
 NOTEBOOKS = sorted((Path(__file__).parents[1] / "notebooks").glob("*.ipynb"))
 
 
+@pytest.mark.long
 def test_notebooks_are_stored_with_output_and_without_errors() -> None:
     nbformat = pytest.importorskip("nbformat")
     assert [path.stem for path in NOTEBOOKS] == ["benchmarks", "client", "coordination", "flows"]

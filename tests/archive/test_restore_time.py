@@ -56,6 +56,7 @@ def test_supported_time_formats_parse_to_the_expected_timestamp(at: object, seco
     assert parse_restore_time(at) == NINE + seconds_after_nine
 
 
+@pytest.mark.long
 def test_a_naive_pandas_timestamp_is_local() -> None:
     pandas = pytest.importorskip("pandas")
     assert parse_restore_time(pandas.Timestamp("2020-12-24 01:00")) == NINE

@@ -67,6 +67,7 @@ def test_retention_deletes_old_records_and_bundles_of_a_low_traffic_group() -> N
     assert min(bundle.last for bundle in bundles) >= head.deleted_below
 
 
+@pytest.mark.long
 def test_frequent_durable_calls_do_not_trigger_extra_snapshot_uploads_of_a_large_state() -> None:
     leader = ScriptedLeader(is_new=False, state_bytes=10 << 20)
     leader.run(5.0)
@@ -91,6 +92,7 @@ def test_log_growth_under_previous_leaders_counts_toward_the_next_snapshot(tunin
     assert snapshot_count(leader) == 1 + 1
 
 
+@pytest.mark.long
 def test_frequent_elections_do_not_keep_old_segments_from_expiring() -> None:
     leader = ScriptedLeader(HOUR)
     for _ in range(20):

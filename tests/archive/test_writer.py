@@ -118,6 +118,7 @@ def test_writer_uploads_its_backlog_without_pausing_after_compaction_leaves_a_lo
     assert (leader.head.kind, leader.head.last_index, len(leader.head.gaps)) == (RecordKind.SEGMENT, len(leader.log), 1)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_busy", [False, True])
 def test_writer_rebuilds_a_deleted_archive_from_a_snapshot(is_busy: bool) -> None:
     leader = ScriptedLeader(HOUR)

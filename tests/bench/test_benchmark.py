@@ -51,7 +51,7 @@ def test_importing_rayraft_does_not_load_the_benchmark_modules() -> None:
         (
             ["peers"],
             {"threads": 3},
-            "unknown option threads: choose from archive, archive_gb, archive_records, batch, callers",
+            "unknown option threads: choose from archive, archive_gb, archive_records, batch, caller_processes",
         ),
         (["peers"], {"callers": 0}, "callers must be a number, 1 or more, not 0"),
         (["peers"], {"seconds": "3"}, "seconds must be a number, 0.1 or more, not '3'"),
@@ -129,6 +129,7 @@ def test_result_with_failed_calls_serializes_to_json() -> None:
     assert json.loads(saved)["alone"]["errors"] == {"ValueError": 3}
 
 
+@pytest.mark.long
 def test_notebook_progress_updates_a_single_display_in_place(monkeypatch: pytest.MonkeyPatch) -> None:
     display = pytest.importorskip("IPython.display")
     shown: list[str] = []

@@ -47,6 +47,7 @@ def run(
     return run_load(store, Load(ALL_WORKLOADS[workload], RECORDS, style, **options), witness)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("style", [ClientStyle.CLOSED, ClientStyle.AWAITED, ClientStyle.PIPELINED])
 @pytest.mark.parametrize("workload", ALL_WORKLOADS)
 def test_every_workload_completes_without_errors_in_every_client_style(
@@ -229,6 +230,7 @@ def test_verifier_reports_corrupt_values_as_damaged_not_lost(store: Store, witne
     assert not verification.intact
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("style", [ClientStyle.CLOSED, ClientStyle.AWAITED, ClientStyle.PIPELINED])
 @pytest.mark.parametrize("workload", ALL_WORKLOADS)
 def test_recorded_history_of_a_load_is_complete_and_linearizable(

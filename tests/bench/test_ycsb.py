@@ -47,6 +47,7 @@ def sigmas(observed: int, share: float, draws: int = DRAWS) -> float:
     return abs(observed - draws * share) / max(1.0, math.sqrt(draws * share * (1 - share)))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", sorted(PUBLISHED))
 def test_operation_mix_matches_the_published_ycsb_proportions(name: str) -> None:
     counts = Counter(kind for kind, _ in take(DRAWS, name, 1000, seed=1))

@@ -165,6 +165,7 @@ def test_restore_comparison_ignores_keys_that_changed_in_the_original_during_the
     assert differing_keys(before, copy, after) == ["extra", "lost", "stale"]
 
 
+@pytest.mark.long
 def test_recovery_cut_short_by_the_deadline_is_not_reported_as_an_error(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -73,6 +73,7 @@ def test_chaos_run_passes_with_all_features_enabled() -> None:
     assert outcome.disk_activity["blocks rewritten"]
 
 
+@pytest.mark.long
 @pytest.mark.skipif(certificates.why_not() is not None, reason="needs OpenSSL 3")
 def test_machine_certificate_is_valid_for_its_address_only(tmp_path: Path) -> None:
     authority = certificates.Authority(tmp_path)

@@ -100,6 +100,7 @@ def test_json_report_contains_the_plan_faults_and_command_count(outcome: Outcome
     assert record["commands"] == 1234
 
 
+@pytest.mark.long
 def test_timeline_is_saved_as_a_png(outcome: Outcome, tmp_path: Path) -> None:
     pytest.importorskip("matplotlib")
     draw_timeline(outcome, tmp_path / "timeline.png")

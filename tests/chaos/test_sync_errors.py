@@ -10,6 +10,8 @@ import pytest
 from rayraft.lab.chaos.sync_errors import fail_next_sync
 from tests.support import until
 
+pytestmark = pytest.mark.long
+
 STUBBORN = """#!/bin/sh
 trap '' TERM
 echo $$ > {pid}

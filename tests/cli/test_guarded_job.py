@@ -84,6 +84,7 @@ def start() -> Iterator[Start]:
         yield start
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("linux", [True, pytest.param(False, marks=pytest.mark.long)])
 def test_the_lock_is_held_until_background_processes_have_exited(start: Start, linux: bool) -> None:
     locked = start("exit 7", linux=linux)

@@ -282,6 +282,7 @@ def test_leader_hint_from_an_older_term_is_ignored() -> None:
         assert made.result() == "a"
 
 
+@pytest.mark.long
 def test_silently_lost_request_is_retried_after_the_client_was_idle() -> None:
     """The client's thread was waiting without a limit. A caller that sends must tell it when to look again."""
     with scenario_in_session(attempt_timeout=1.0) as s:
@@ -294,6 +295,7 @@ def test_silently_lost_request_is_retried_after_the_client_was_idle() -> None:
             assert result.result() == number
 
 
+@pytest.mark.long
 def test_silently_lost_request_sent_by_the_background_thread_is_retried() -> None:
     """As all that waited for the answer before."""
     with scenario_in_session(attempt_timeout=1.0, window=1) as s:

@@ -190,6 +190,7 @@ class ArchivedSpread(Spread):
         self.archives.append(FakeArchive(self.groups[number]))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(3))
 def test_calls_keep_their_order_and_archive_durability_during_resharding(seed: int) -> None:
     shards, people = ArchivedSpread(seed, 2), [f"person {number}" for number in range(8)]

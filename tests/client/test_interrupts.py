@@ -81,6 +81,7 @@ def works(made: Scenario) -> None:
     assert (made.client._pending_calls, made.client._pending_bytes) == (0, 0)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("waits", [True, False])
 @pytest.mark.parametrize("fresh", [True, False])
 def test_ctrl_c_at_any_line_of_a_call_leaves_the_client_usable(fresh: bool, waits: bool) -> None:
@@ -152,6 +153,7 @@ class Forgetful:
         self.holds = False
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("again", [False, True])
 def test_ctrl_c_while_handling_session_expiry_leaves_no_call_hanging(again: bool) -> None:
     """Each request under way is either sent once more or fails. All its callers must learn which."""

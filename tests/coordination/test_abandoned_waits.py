@@ -91,6 +91,7 @@ def somebody_waits(group: Solo) -> bool:
     return not nobody_waits(group)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("wait", WAITS)
 def test_interrupted_thread_leaves_the_wait_queue(
     wait: str, group: Solo, occupied: rayraft.Handle, processes: Processes
@@ -239,6 +240,7 @@ LIMITED: dict[str, Wait] = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("begun", [True, False])
 @pytest.mark.parametrize("call", LIMITED)
 def test_request_to_an_unresponsive_group_times_out_and_acquires_nothing_later(

@@ -152,6 +152,7 @@ def test_remote_step_interrupted_by_a_crash_restarts_only_after_the_replay_succe
     assert Flow(coord, "main", main, "second").result() == "slow"
 
 
+@pytest.mark.long
 @HOW
 def test_rerun_repeats_a_failed_step_that_holds_an_asyncio_lock_other_tasks_need(coord: Handle, how: str) -> None:
     async def job(lock: asyncio.Lock, name: str) -> None:

@@ -237,6 +237,7 @@ def test_replaying_a_wrapped_async_step_sets_the_asyncio_event_that_it_originall
     assert replayed(processes, lambda: asyncio.run(main())) == [True, 1]
 
 
+@pytest.mark.long
 def test_anyio_cancel_scope_cancels_a_hanging_step(processes: Processes) -> None:
     anyio = pytest.importorskip("anyio")
 

@@ -102,6 +102,7 @@ def app(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Deployment]
         yield Deployment(sandbox, tmp_path, monkeypatch)
 
 
+@pytest.mark.long
 def test_upgraded_runs_keep_their_arguments_and_history(app: Deployment) -> None:
     old = app.module("v1")
     app.suspend("a/1", old.order, "tea", count=2)
@@ -117,6 +118,7 @@ def test_upgraded_runs_keep_their_arguments_and_history(app: Deployment) -> None
     assert app.runs.upgrade(new.order) == 0
 
 
+@pytest.mark.long
 def test_upgraded_run_skips_a_new_patch_guarded_step_if_it_is_already_past_that_point(app: Deployment) -> None:
     source = SHOP + "def ship(): return CHECK, note('pack'), rayraft.receive(), rayraft.patched('later')"
     old = app.module("v1", source.replace("CHECK", "None").replace("rayraft.patched('later')", "False"))
@@ -128,6 +130,7 @@ def test_upgraded_run_skips_a_new_patch_guarded_step_if_it_is_already_past_that_
     assert app.finish("not begun") == (("v2", "check"), ("v2", "pack"), "go", True)
 
 
+@pytest.mark.long
 def test_run_upgraded_while_executing_switches_to_the_new_code_at_its_next_replay(
     app: Deployment, tmp_path: Path
 ) -> None:
@@ -162,6 +165,7 @@ def test_failed_run_is_upgraded_but_not_retried(app: Deployment) -> None:
     assert run.result(WAIT_TIMEOUT) == "tea"
 
 
+@pytest.mark.long
 def test_upgraded_run_loads_its_arguments_and_step_results_with_the_new_class_definitions(app: Deployment) -> None:
     old = app.module("v1")
     app.suspend("run", old.label, old.Item("tea"))
@@ -169,12 +173,14 @@ def test_upgraded_run_loads_its_arguments_and_step_results_with_the_new_class_de
     assert app.finish("run") == ("v2 tea", "v2 tea", True)
 
 
+@pytest.mark.long
 def test_upgrade_keeps_the_arguments_of_the_latest_continue_as_new(app: Deployment) -> None:
     app.suspend("run", app.module("v1").count_down, 3)
     assert app.runs.upgrade(app.module("v2").count_down) == 1
     assert app.finish("run") == ("go", ("v2", 0))
 
 
+@pytest.mark.long
 def test_upgrade_checks_the_signature_against_continue_as_new_arguments(app: Deployment) -> None:
     source = "import rayraft\ndef loop(state=None): return rayraft.receive() if state else rayraft.continue_as_new(1)"
     app.suspend("run", app.module("v1", source).loop)
@@ -182,6 +188,7 @@ def test_upgrade_checks_the_signature_against_continue_as_new_arguments(app: Dep
     assert app.runs.upgrade(app.module("v2", "def loop(state): pass").loop) == 1
 
 
+@pytest.mark.long
 def test_upgraded_child_run_keeps_its_new_code_while_its_parent_runs_the_old_code(app: Deployment) -> None:
     app.suspend("parent", app.module("v1").parent, app.coord)
     until(lambda: app.sandbox.advance(2) or app.runs.counts() == {"resting": 2})
@@ -221,6 +228,7 @@ def test_upgrade_skips_a_closure_that_captures_different_values(
     assert [Flow(app.coord, name).result(WAIT_TIMEOUT) for name in ("ann", "bob")] == [("v2", "ann"), ("v1", "bob")]
 
 
+@pytest.mark.long
 def test_upgrading_runs_from_another_script_requires_a_name_prefix(
     app: Deployment, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -233,6 +241,7 @@ def test_upgrading_runs_from_another_script_requires_a_name_prefix(
     assert app.finish("shop/1")[-1] == app.finish("depot/1")[-1] == ("v2", 1)
 
 
+@pytest.mark.long
 def test_upgrade_follows_a_function_moved_from_a_script_to_a_module(
     app: Deployment, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -138,6 +138,7 @@ def test_delayed_run_keeps_its_start_time_across_pause_and_resume(coord: Any, kv
     assert (delayed.status()["until"], paused(coord)) == (due, [])
 
 
+@pytest.mark.long
 def test_children_resume_with_their_parent(coord: Any, kv: Any) -> None:
     started = suspended(Flow(coord, "parent", parent, coord, kv).start())
     suspended(Flow(coord, "parent 2", order, kv).start())

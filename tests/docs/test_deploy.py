@@ -51,6 +51,7 @@ def crd_validator(kind: str) -> jsonschema.Draft4Validator:
     return jsonschema.Draft4Validator(strict(version["schema"]["openAPIV3Schema"]))
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", KINDS)
 def test_documented_kuberay_manifest_validates_against_its_crd_schema(kind: str) -> None:
     (manifest,) = documents(kind)
@@ -58,6 +59,7 @@ def test_documented_kuberay_manifest_validates_against_its_crd_schema(kind: str)
     crd_validator(kind).validate(manifest)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", KINDS)
 def test_crd_validation_rejects_unknown_fields(kind: str) -> None:
     (manifest,) = documents(kind)

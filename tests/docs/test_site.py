@@ -34,6 +34,7 @@ def test_docs_site_builds_in_strict_mode(tmp_path: Path) -> None:
     assert done.returncode == 0, done.stdout + done.stderr
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("name", ["api", "cli"])
 def test_generated_reference_page_is_up_to_date(name: str) -> None:
     generated = runpy.run_path(str(DOCS / f"{name}_reference.py"))["page"]()

@@ -13,6 +13,8 @@ import pytest
 
 from tests.ray.loops import Caller, Loops
 
+pytestmark = pytest.mark.long
+
 ROOT = Path(__file__).parents[2]
 MOST_CALLS = 150
 MOST_FILES = 17
@@ -56,7 +58,6 @@ def put(tmp_path_factory: pytest.TempPathFactory) -> list[Call]:
     return min((calls[begin:end] for begin, end in pairwise(begins)), key=len)
 
 
-@pytest.mark.long
 def test_put_on_the_leader_stays_within_its_function_call_budget(put: list[Call]) -> None:
     assert len(put) <= MOST_CALLS, put
 

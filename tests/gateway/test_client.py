@@ -137,6 +137,7 @@ def test_commands_apply_once_while_connections_and_gateways_fail(served: Served,
     assert [result.result() for result in results] == [*range(1, len(results) + 1)]
 
 
+@pytest.mark.long
 def test_unresponsive_connection_is_replaced_and_the_command_applies_once(
     fast_heartbeats: None, served: Served
 ) -> None:
@@ -149,6 +150,7 @@ def test_unresponsive_connection_is_replaced_and_the_command_applies_once(
     assert (result.result(), kv.get("n")) == (2, 2)
 
 
+@pytest.mark.long
 def test_timeout_error_during_a_gateway_outage_includes_the_gateway_address(served: Served) -> None:
     kv = served.connect()
     served.gateway.close()

@@ -195,6 +195,7 @@ def test_weak_credentials_get_a_warning(tmp_path: Path, caplog: pytest.LogCaptur
 # --- limits -----------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 def test_idle_handshakes_are_evicted_to_admit_a_new_client(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(server, "MAX_HANDSHAKES", 8)
     monkeypatch.setattr(handshake, "HANDSHAKE_TIMEOUT_SECONDS", 3600.0)

@@ -82,6 +82,7 @@ def test_call_in_the_older_pickle_format_still_decodes() -> None:
     assert [load_call(item) for item in decode_calls(older)] == [("put", ("key", 1), {})]
 
 
+@pytest.mark.long
 @QUICK
 @given(st.lists(values))
 def test_result_encoding_round_trips_in_order(results: list[Any]) -> None:

@@ -144,6 +144,7 @@ class Born(Gallery):
         self.secret = random.random()
 
 
+@pytest.mark.long
 def test_nondeterministic_constructor_is_reported_instead_of_a_call() -> None:
     calls: list[Any] = [("keep", (number,)) for number in range(100)]
     with pytest.raises(
@@ -158,6 +159,7 @@ def test_divergence_search_reports_a_nondeterministic_constructor() -> None:
     assert str(found) == "__init__ is not deterministic: running it twice produces different states"
 
 
+@pytest.mark.long
 def test_deterministic_class_passes_the_check_despite_sets_and_exceptions() -> None:
     calls: list[Any] = [("keep", (number,)) for number in range(50)]
     check_determinism(Gallery, [*calls, WORDS, ("fail", ()), ("keep", ({"a", "b"},))], kwargs={"start": 5})

@@ -123,6 +123,7 @@ def staying_user(shards: Shards) -> str:
     return next(user for user in USERS if shards.owner(user) is not None)
 
 
+@pytest.mark.long
 @for_both_mails
 @pytest.mark.parametrize(
     "then", ["resume", *(pytest.param(then, marks=pytest.mark.long) for then in ("go back", "abort"))]

@@ -40,6 +40,7 @@ def one_group_in_a_process() -> Iterator[None]:
     classes.load_first_working_pickle.cache_clear()
 
 
+@pytest.mark.long
 @stored
 def test_group_from_an_older_release_opens_intact_and_accepts_writes(
     sample: Sample, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -48,6 +49,7 @@ def test_group_from_an_older_release_opens_intact_and_accepts_writes(
     check_opens_and_goes_on(sample, data_dir, founding, founding)
 
 
+@pytest.mark.long
 @backups
 def test_backup_from_an_older_release_restores_and_accepts_writes(
     sample: Sample, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

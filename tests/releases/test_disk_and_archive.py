@@ -35,6 +35,7 @@ def test_at_least_one_stored_disk_state_sample_exists() -> None:
     assert SAMPLES
 
 
+@pytest.mark.long
 @stored
 def test_archive_written_by_an_older_release_passes_verification(sample: Path, tmp_path: Path) -> None:
     unpack(sample, tmp_path)

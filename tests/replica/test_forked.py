@@ -112,6 +112,7 @@ def test_forked_child_closes_inherited_sockets(tmp_path: Path) -> None:
     check_that_a_copy_holds_no_connection(tmp_path)
 
 
+@pytest.mark.long
 def test_planted_descriptor_leak_in_a_forked_child_is_caught(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(forked, "_close_descriptors_except", lambda kept: None)
     with pytest.raises(AssertionError, match="keeps the connection up"):

@@ -149,6 +149,7 @@ def test_catching_up_node_does_not_pause_at_every_digest_entry() -> None:
     assert group[node].apply_pause.pause_count <= 2
 
 
+@pytest.mark.long
 def test_forked_snapshot_aborts_on_low_memory_and_retries_without_a_fork(container: Container, tmp_path: Path) -> None:
     store = FileSnapshotStore(tmp_path / "snapshots")
     saver, parent = ForkSnapshotter(store), os.getpid()

@@ -296,6 +296,7 @@ def standstill(kind: SideEffect, patch: pytest.MonkeyPatch) -> None:
     simulation.run()  # to the end: all have applied the same, and the clients' history is linearizable
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("kind", [SideEffect.LOG_SYNC, SideEffect.APPLY_ENTRY])
 def test_hung_leader_is_replaced_and_steps_down_when_it_resumes(
     kind: SideEffect, monkeypatch: pytest.MonkeyPatch
@@ -326,6 +327,7 @@ def check_leadership_is_not_passed_on_and_on() -> None:
     assert leaders <= 4
 
 
+@pytest.mark.long
 def test_leadership_does_not_flap_when_all_nodes_are_slow() -> None:
     check_leadership_is_not_passed_on_and_on()
 

@@ -275,6 +275,7 @@ def test_reshard_blocked_by_a_pending_timer_leaves_all_keys_served() -> None:
         check_groups(diary)
 
 
+@pytest.mark.long
 @for_both_stores
 def test_resharding_to_one_shard_allows_transactions_over_all_keys(store_class: type) -> None:
     """What needs all keys in one group works again, also a transaction over all keys."""

@@ -57,6 +57,7 @@ def test_lease_simulation_is_deterministic_for_a_given_seed() -> None:
     assert World(7).run() == World(7).run()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("bug", PLANTED_BUGS)
 def test_lease_simulation_catches_each_planted_bug(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
     method, correct, wrong, invariant = PLANTED_BUGS[bug]

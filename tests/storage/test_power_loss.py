@@ -127,6 +127,7 @@ def test_synced_writes_survive_repeated_power_losses(directory: Path, seed: int)
         history.guards = [*guards, *history.guards]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("seed", range(40, 42))
 def test_synced_writes_survive_a_torn_rocksdb_manifest_update(tmp_path: Path, seed: int) -> None:
     """RocksDB has written the log to a table, and begun to say so in its MANIFEST. The write-ahead logs are there."""
@@ -235,6 +236,7 @@ def test_planted_bug_treating_wal_zero_padding_as_a_lost_write_is_caught(
         test_log_keeps_all_synced_writes_after_a_power_loss(directory, 0)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("lost", [1, SECTOR, 10 * SECTOR])
 def test_zeroed_synced_writes_are_reported_as_damage_not_wal_padding(extended: Path, lost: int) -> None:
     written = wal(extended).read_bytes().rstrip(b"\0")

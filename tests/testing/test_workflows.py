@@ -62,6 +62,7 @@ def inline_child(coord: Any, kv: Any) -> int:
     return daily(kv, 1)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("is_started", [True, False], ids=["started", "in a thread"])
 @pytest.mark.parametrize("function", [daily, daily_async, started_child, inline_child])
 def test_advancing_the_sandbox_clock_completes_consecutive_sleeps(

@@ -6,10 +6,13 @@ import ast
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import pytest
+
 from rayraft.machine import objects
 from rayraft.machine.code.functions import parse_source
 
 
+@pytest.mark.long
 def test_parse_source_is_thread_safe() -> None:
     text = Path(objects.__file__).read_text()
     expected = ast.dump(ast.parse(text))

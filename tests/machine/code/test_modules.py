@@ -282,6 +282,7 @@ def compare(project: Project, machine: bytes) -> list[str]:
     return edited_parts(there.parts, fingerprint_class(new, there.modules, unpack_sources(kept.sources)).parts)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("file", "old", "new", "parts"),
     [

@@ -71,6 +71,7 @@ def samples(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
     del sys.modules["portable_samples"]
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("minor", [minor for minor in range(10, 15) if (3, minor) != THIS_PYTHON])
 def test_pickled_values_round_trip_through_another_python_version(minor: int, samples: Any, tmp_path: Path) -> None:
     values = samples.OWN + samples.STANDARD

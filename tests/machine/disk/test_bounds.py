@@ -107,6 +107,7 @@ def test_scanning_or_copying_a_disk_dict_uses_bounded_memory(
         database.close()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("make", "reach"),
     [

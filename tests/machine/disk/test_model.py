@@ -241,6 +241,7 @@ def test_disk_dict_matches_a_dict_model_without_a_storage_engine(seed: int) -> N
     check_history(seed, lambda: None)
 
 
+@pytest.mark.long
 @SEEDED
 @given(SEEDS)
 def test_disk_dict_matches_a_dict_model_with_a_busy_storage_engine(seed: int) -> None:
@@ -353,6 +354,7 @@ BUGS: dict[str, Plant] = {
 }
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("bug", BUGS)
 def test_disk_dict_model_detects_a_planted_bug(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
     def check() -> None:

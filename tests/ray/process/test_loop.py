@@ -38,6 +38,7 @@ def make(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Make]:
         loops.close()
 
 
+@pytest.mark.long
 def test_node_applies_commands_received_over_a_link(make: Make) -> None:
     caller = Caller(make().leader())
     assert [caller.command("increment", "n") for _ in range(20)] == list(range(1, 21))

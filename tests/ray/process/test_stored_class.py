@@ -128,6 +128,7 @@ def start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Start]:
     uninstall_overlay()
 
 
+@pytest.mark.long
 def test_log_is_replayed_with_the_code_that_wrote_it(start: Start) -> None:
     assert start(tally(SCRIPT)).run("add", 5) == 5
     node = start(tally(EDITED))

@@ -67,6 +67,7 @@ class Run:
         return self.actor.calls - before
 
 
+@pytest.mark.long
 def test_calls_to_an_unresponsive_peer_back_off(monkeypatch: pytest.MonkeyPatch) -> None:
     """Ray keeps every open call in memory."""
     run = Run(monkeypatch)

@@ -53,6 +53,7 @@ def roles(group: Group) -> tuple[NodeId, NodeId, NodeId]:
     return leader, first, second
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("links", [True, False])
 def test_rolled_back_follower_is_rejected_until_its_current_disk_returns(
     links: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -166,6 +166,7 @@ def test_follower_catches_up_from_the_log_after_a_long_snapshot_transfer(new_gro
     check_transfer_under_load(new_group)
 
 
+@pytest.mark.long
 def test_planted_bug_compacting_the_log_during_a_snapshot_transfer_is_caught(
     new_group: NewGroup, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -57,6 +57,7 @@ def check_damage_under_a_command(group: DiskGroup, suffix: str) -> None:
     group.assert_matches_model()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("suffix", [".sst", ".blob"])
 def test_corrupt_file_read_by_a_command_stops_only_that_node(new_group: NewGroup, suffix: str) -> None:
     check_damage_under_a_command(with_cold_files(new_group), suffix)
@@ -103,6 +104,7 @@ def test_missing_database_file_stops_the_node_and_a_restart_recovers(new_group: 
     group.assert_matches_model()
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("pattern", ["*.snapshot", "*/*.snapshot", "*/MANIFEST-*", "*/CURRENT", "*/*.sst", "*/*.blob"])
 def test_a_node_does_not_start_from_an_incomplete_snapshot(new_group: NewGroup, pattern: str) -> None:
     group = with_cold_files(new_group, voters=(1,))
@@ -149,6 +151,7 @@ def test_repeated_disk_errors_during_apply_are_not_blamed_on_the_command(
     assert group[node].stuck is None
 
 
+@pytest.mark.long
 def test_flush_that_fills_the_disk_raises_disk_full(tmp_path: Path) -> None:
     with small_disk(tmp_path / "disk", 2 << 20) as disk:
         database = StateDatabase(disk / "state")
