@@ -259,6 +259,17 @@ class StepsReport(Message, frozen=True, array_like=True, tag=16):
     sync: float
 
 
+class Extension(Message, frozen=True, array_like=True, tag=17):
+    """The envelope for every further kind of message between replicas. The Raft core never sees it.
+
+    It is sent only over a link whose handshake shows that the peer can decode it, and a receiver ignores an unknown
+    ``kind``. The sender must therefore cope with a peer that never gets it.
+    """
+
+    kind: str
+    payload: bytes = b""
+
+
 AnyMessage: TypeAlias = (
     RequestVote
     | VoteResponse
@@ -276,4 +287,5 @@ AnyMessage: TypeAlias = (
     | SnapshotRequest
     | StepsRequest
     | StepsReport
+    | Extension
 )

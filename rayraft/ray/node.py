@@ -1,64 +1,24 @@
-"""The node actor: the remote interface that peers, clients and operators call."""
+"""The node actor: a frozen facade over `rayraft.ray.process.service.NodeService`."""
 
 from __future__ import annotations
 
-import contextlib
-import threading
-import time
-from collections.abc import Callable, Collection, Iterator, Sequence
-from dataclasses import replace
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, TypeVar
 
-import cloudpickle
 import ray
 
-from rayraft.client.leader import View
-from rayraft.errors import (
-    StorageError,
-    UpgradeFailed,
-)
-from rayraft.machine.code.classes import load_class, shipped_sources
-from rayraft.machine.code.fingerprint import Code, fingerprint_class
-from rayraft.machine.code.migration import NewAttributes, new_attributes
-from rayraft.machine.disk.rows import RowStore
-from rayraft.machine.requests import Status, reply
-from rayraft.machine.spare_polls import without_spare_flag
-from rayraft.raft.types import NodeId
-from rayraft.ray.ends import which_ended
-from rayraft.ray.founding import (
-    record_upgrade_on_disk,
-    store_initial_class,
-)
+from rayraft.machine.code.fingerprint import Code
+from rayraft.machine.code.migration import NewAttributes
+from rayraft.raft.types import NodeId, SnapshotMeta
 from rayraft.ray.offers import Offer
-from rayraft.ray.process.backup_source import BackupSource
-from rayraft.ray.process.lifecycle import Lifecycle, replicas_on_machine
-from rayraft.ray.process.runtime import RayRuntime, Runtime
-from rayraft.ray.registry import with_group_record
-from rayraft.ray.spec import NodeSpec, NodeState
-from rayraft.ray.wire import join
-from rayraft.replica import Replica
-from rayraft.replica.forked import POLL_SECONDS, ChildFailed, OutOfHeadroom
-from rayraft.replica.headroom import estimate_pickle_memo_bytes, format_megabytes, headroom, state_bytes
-from rayraft.replica.state_reader import StateReader
+from rayraft.ray.placement import Place
+from rayraft.ray.process import lifecycle
+from rayraft.ray.process.runtime import Runtime
+from rayraft.ray.process.service import NodeService
+from rayraft.ray.spec import ArchiveSeed, NodeReport, NodeSpec
 from rayraft.storage.backup import BackupHeader
-from rayraft.storage.event_log import read_events
 
-Result = TypeVar("Result")
 Method = TypeVar("Method", bound=Callable[..., Any])
-LEADER_WATCH_TIMEOUT_SECONDS = 30.0
-LIVENESS_LONG_POLL_SECONDS = 60.0
-SMALL_STATE_BYTES = 64 << 20  # bytes; below this, buffers and caches dominate the estimate of the object's size
-DIGEST_TIMEOUT_SECONDS = 60.0  # see `StateReader`; short, because the call occupies one of the actor's threads
-
-
-def concurrency_groups(links: bool) -> dict[str, int]:
-    """Return the number of threads for each kind of remote call. Calls that may block get their own threads.
-
-    Keep the numbers low. Every hundred threads delay the exit of a killed process, and so its detection, by 2 ms.
-    """
-    if links:
-        return {"peer": 8, "client": 24, "watch": 16, "presence": 4}
-    return {"peer": 24, "client": 64, "watch": 64, "presence": 10}
 
 
 def in_concurrency_group(threads: str) -> Callable[[Method], Method]:
@@ -72,298 +32,155 @@ def in_concurrency_group(threads: str) -> Callable[[Method], Method]:
     return mark
 
 
-class Node(Lifecycle):
-    """The Ray actor interface of one Raft node.
+class Node:
+    """The Ray actor of one node. Never add, remove or change a method: use `rayraft.ray.dispatch.call_node`.
 
-    Every blocking call has a timeout, and never occupies a thread that is needed to unblock it.
+    Ray pickles an actor class with a reference to each method, and every version must be able to load that pickle. A
+    restarted actor also keeps the methods and signatures of the version that created it.
     """
 
     def __init__(self, spec: NodeSpec, runtime: Runtime | None = None, *machine: bytes) -> None:
-        """``machine`` is ``spec.machine`` in chunks. See `rayraft.ray.operate.actors.create_actor`."""
-        self._watchers = 0
-        # Beyond this many watches, new ones return immediately so that the slots never run out.
-        self._max_watchers = concurrency_groups(spec.links)["watch"] * 3 // 4
-        self._watch_lock = threading.Lock()
-        spec = with_group_record(spec)
-        super().__init__(replace(spec, machine=join(machine)) if machine else spec, runtime or RayRuntime())
-
-    # --- calls from peers ---------------------------------------------------------------------------------------------
+        self.service = NodeService(spec, runtime, *machine)
 
     @in_concurrency_group("peer")
     def deliver(self, *parts: bytes) -> bytes:
-        """Receive messages from a peer that has no link to this node, and return the messages for that peer."""
-        if self._loop is None:
-            if self._state is NodeState.BLANK:
-                self._fail_without_disk()  # the sender considers this node a member
-            return b""
-        return self._loop.deliver(join(parts))
+        return self.service.deliver(*parts)
 
     @in_concurrency_group("peer")
     def greet(self, node: NodeId, offer: Offer | None) -> Offer | None:
-        """Exchange TCP addresses and keys with a peer that has restarted or has lost its connection to this node."""
-        return self._loop.on_greeting(node, offer) if self._loop is not None else None
+        return self.service.greet(node, offer)
 
     @in_concurrency_group("presence")
     def presence(self) -> None:
-        """Block as a long poll. Followers keep this call pending, so it fails as soon as this process dies."""
-        if self._loop is not None:
-            self._loop.stopped.wait(LIVENESS_LONG_POLL_SECONDS)
-            if self._state is NodeState.FAILED and self._error is not None:
-                raise self._error  # the process is about to exit
-
-    # --- calls from clients -------------------------------------------------------------------------------------------
+        self.service.presence()
 
     @in_concurrency_group("peer")
     def offer_link(self) -> Offer | None:
-        """Return the address and key for opening a link to this process, or None if links are unavailable."""
-        return self._loop.offer if self._loop is not None else None
+        return self.service.offer_link()
 
     @in_concurrency_group("client")
     def submit(self, *parts: bytes) -> bytes:
-        """Handle an encoded batch of commands, and return the encoded reply."""
-        return self._ask("submit", join(parts))
+        return self.service.submit(*parts)
 
     @in_concurrency_group("client")
     def query(self, *parts: bytes) -> bytes:
-        """Handle an encoded batch of queries, and return the encoded reply."""
-        return self._ask("query", join(parts))
+        return self.service.query(*parts)
 
     @in_concurrency_group("client")
     def order(self, data: bytes) -> bytes:
-        """Handle an admin request (`rayraft.replica.administration`), and return the encoded reply."""
-        return self._ask("order", data)
-
-    def _ask(self, kind: str, data: bytes) -> bytes:
-        if self._loop is None or self._state is not NodeState.RUNNING:
-            return reply(Status.FAILED, str(self._error or self._state.value).encode())
-        return self._loop.request(kind, data)
+        return self.service.order(data)
 
     @in_concurrency_group("watch")
     def watch(self, term: int, leader: NodeId) -> bytes:
-        """Wait until the leader or term differs from the caller's, or the membership changes.
-
-        Return this node's view, after at most `LEADER_WATCH_TIMEOUT_SECONDS`.
-        """
-        if self._loop is None:
-            return View().encode()
-        with self._room_to_wait() as has_slot:
-            if not has_slot:
-                return self._loop.view.encode()
-            return self._loop.wait_for_view(term, leader, LEADER_WATCH_TIMEOUT_SECONDS).encode()
+        return self.service.watch(term, leader)
 
     @in_concurrency_group("watch")
     def poll(self, data: bytes) -> bytes:
-        """Long-poll the event feed (`rayraft.machine.feed`), and return the encoded reply.
-
-        Without a free slot, the client polls again after a backoff. Spare polls never wait, so they take no slot.
-        """
-        with self._room_to_wait() as has_slot:
-            return self._ask("watch" if has_slot else "watch_without_waiting", without_spare_flag(data))
-
-    @contextlib.contextmanager
-    def _room_to_wait(self) -> Iterator[bool]:
-        with self._watch_lock:
-            has_slot = self._watchers < self._max_watchers
-            self._watchers += has_slot
-        try:
-            yield has_slot
-        finally:
-            with self._watch_lock:
-                self._watchers -= has_slot
-
-    # --- admin calls --------------------------------------------------------------------------------------------------
+        return self.service.poll(data)
 
     def upgraded_class(self) -> bytes:
-        """Return the packed class from the latest upgrade, or empty bytes if the initial class is in use."""
-        return self._machine.upgraded_class if self._machine is not None else b""
+        return self.service.upgraded_class()
 
     def sharding(self) -> tuple[dict[str, Any], bytes]:
-        """Return this group's shard information and its pickled method routes.
-
-        If keys have ever moved, the first shard also includes the routing ``table`` (`rayraft.machine.routing_table`).
-        """
-        machine = self._machine
-        if machine is None:
-            return {}, b""
-        shard = machine.services.shard
-        known = (
-            {"number": shard.number, "of": shard.initial_shard_count, "table": shard.table}
-            if shard.initial_shard_count
-            else {}
-        )
-        return known, cloudpickle.dumps(machine.routes)
+        return self.service.sharding()
 
     def prepare_upgrade(self, packed: bytes) -> int:
-        """Test an upgrade to the class in ``packed`` on a copy of the state, and return the current class version.
-
-        Raises UpgradeFailed or ClassNotLoadable.
-        """
-        machine = self._state_machine()
-        stores = self._identity is None or self._spec.node_id not in self._identity.witnesses
-
-        def between_turns(_: Replica) -> tuple[bytes, RowStore, list[tuple[str, bytes]], int]:
-            if stores:  # on this thread, because the new modules become importable and no other thread may see them
-                load_class(packed, machine.cls)
-            return machine.pickled_state(), machine.rows.scratch_copy(), machine.pickled_timer_calls(), machine.version
-
-        if stores:
-            _check_memory_for_upgrade(self, 0)
-        state, rows, calls, version = _run_when_state_is_idle(self, between_turns)
-        if stores:
-            _check_memory_for_upgrade(self, len(state))
-            machine.dry_run_upgrade(state, packed, rows, calls)
-        store_initial_class(self._spec.directory, self._spec.machine)
-        record_upgrade_on_disk(self._spec.directory)
-        self._spec = replace(self._spec, keep_class=True)
-        return int(version)
+        return self.service.prepare_upgrade(packed)
 
     def new_attributes(self, packed: bytes) -> NewAttributes:
-        """Return the attributes that the constructor of the class in ``packed`` sets but the state lacks.
-
-        Raises ClassNotLoadable or UpgradeFailed.
-        """
-        machine = self._state_machine()
-        _check_memory_for_upgrade(self, 0)
-
-        def between_turns(_: Replica) -> NewAttributes:
-            return new_attributes(machine.live_object(), load_class(packed, machine.cls), self._spec.machine)
-
-        return _run_when_state_is_idle(self, between_turns)
+        return self.service.new_attributes(packed)
 
     def left_behind(self, packed: bytes) -> Sequence[Any]:
-        """Return the classes of stored objects that the code in ``packed`` does not define.
-
-        If ``packed`` is empty, return the fields of `StoredClasses`. A restarted actor keeps the methods and signatures
-        of the version that created it, so this cannot be a method of its own.
-        """
-        machine = self._machine
-        if machine is None:
-            return []
-        if not packed:
-            return _run_when_state_is_idle(self, lambda _: tuple(machine.stored_classes()))
-        _check_memory_for_upgrade(self, 0)
-        return _run_when_state_is_idle(self, lambda _: machine.classes_lost_by_upgrade(packed))
+        return self.service.left_behind(packed)
 
     def code(self, modules: Collection[str]) -> Code:
-        """Return the code of this node's class. ``modules`` lists the modules that the caller's class uses."""
-        cls = self._state_machine().cls
-        return fingerprint_class(cls, modules, shipped_sources(cls))
+        return self.service.code(modules)
 
     def digest(self) -> tuple[int, bytes]:
-        """Return the applied index and the digest of the object's state at that index.
-
-        Client sessions are excluded, so a group restored from a backup has the same digest. A witness has no state and
-        returns an empty digest.
-        """
-        reader = StateReader(DIGEST_TIMEOUT_SECONDS)
-        try:
-            with contextlib.suppress(OutOfHeadroom):
-                return _digest(self, reader)
-            return _digest(self, reader)  # this time without a fork
-        except ChildFailed as error:
-            raise StorageError(
-                f"node {self._spec.node_id} could not compute the digest of its state: {error}"
-            ) from None
+        return self.service.digest()
 
     def spec(self) -> NodeSpec:
-        """Return the spec that this node was started with, which serves as a template for new nodes."""
-        return self._spec
+        return self.service.spec()
 
     def events(self) -> list[tuple[float, str, bool]]:
-        """Return the events that this node recorded during the last week."""
-        return [tuple(event) for event in read_events(self._spec.directory)]  # type: ignore[misc]
+        return self.service.events()
 
     @in_concurrency_group("peer")
     def which_ended(self, processes: Collection[str]) -> dict[str, bool | None]:
-        """Return whether each process has exited, or None for a process that did not run on this machine."""
-        return which_ended(processes)
+        return self.service.which_ended(processes)
 
     def silent_processes(self) -> dict[str, float]:
-        """Return nothing. Supervisors from earlier versions call this, but nodes probe silent processes themselves."""
-        return {}
+        return self.service.silent_processes()
 
     def processes_ended(self, processes: Collection[str]) -> None:
-        """Do nothing. Like `silent_processes`, this exists for supervisors from earlier versions."""
+        self.service.processes_ended(processes)
 
     def campaign(self) -> None:
-        """Start an election without waiting for the timeout. Do nothing if there is a leader."""
-        self._running().run(lambda replica: replica.raft.campaign() if not replica.raft.leader else None)
+        self.service.campaign()
 
     def take_snapshot(self) -> int:
-        """Request a snapshot, and return the lowest index that it can have."""
-
-        def request_snapshot(replica: Replica) -> int:
-            replica.compaction.request_snapshot()
-            return replica.raft.log.applied
-
-        index: int = self._running().run(request_snapshot)
-        return index
+        return self.service.take_snapshot()
 
     def backup_begin(self) -> str:
-        """Start saving the state for a backup (`rayraft.ray.operate.backup`).
-
-        Return the ticket for the other three backup calls.
-        """
-        self._running()
-        return self._backup().begin()
+        return self.service.backup_begin()
 
     def backup_header(self, ticket: str) -> BackupHeader | None:
-        return self._backup().header(ticket)
+        return self.service.backup_header(ticket)
 
     def backup_read(self, ticket: str, offset: int) -> bytes:
-        return self._backup().read(ticket, offset)
+        return self.service.backup_read(ticket, offset)
 
     def backup_end(self, ticket: str) -> None:
-        self._backup().end(ticket)
+        self.service.backup_end(ticket)
 
-    def _backup(self) -> BackupSource:
-        if self._backups is None:
-            raise StorageError(f"node {self._spec.node_id} is not running, so it has no backup")
-        return self._backups
+    def format(
+        self, cluster_id: str, voters: tuple[NodeId, ...], witnesses: tuple[NodeId, ...] = (), awaiting: bool = False
+    ) -> NodeReport:
+        return self.service.format(cluster_id, voters, witnesses, awaiting)
+
+    def seal(self, archive: str = "") -> NodeReport:
+        return self.service.seal(archive)
+
+    def plant(self, meta: SnapshotMeta, offset: int, data: bytes) -> int:
+        return self.service.plant(meta, offset, data)
+
+    def planted(self, meta: SnapshotMeta, seed: ArchiveSeed | None = None) -> NodeReport:
+        return self.service.planted(meta, seed)
+
+    def join(self, cluster_id: str) -> NodeReport:
+        return self.service.join(cluster_id)
+
+    def report(self) -> NodeReport:
+        return self.service.report()
+
+    def note_places(self, places: Mapping[NodeId, Place]) -> None:
+        self.service.note_places(places)
+
+    def retire(self, cluster_id: str | None = None) -> None:
+        self.service.retire(cluster_id)
+
+    def stop(self) -> None:
+        self.service.stop()
+
+    # Never called, but the actor classes that earlier versions pickled refer to them.
+    def _ask(self) -> None: ...
+    def _backup(self) -> None: ...
+    def _describe(self) -> None: ...
+    def _fail(self) -> None: ...
+    def _fail_without_disk(self) -> None: ...
+    def _make_room(self) -> None: ...
+    def _may_recover(self) -> None: ...
+    def _methods(self) -> None: ...
+    def _on_removed(self) -> None: ...
+    def _open(self) -> None: ...
+    def _open_again(self) -> None: ...
+    def _open_log(self) -> None: ...
+    def _room_to_wait(self) -> None: ...
+    def _running(self) -> None: ...
+    def _serve(self) -> None: ...
+    def _state_machine(self) -> None: ...
+    def _use_founding_class(self) -> None: ...
+    def _warning(self) -> None: ...
 
 
-def _check_memory_for_upgrade(node: Node, pickled: int) -> None:
-    """Raise UpgradeFailed if memory is too low for an upgrade, which once logged would get every node killed.
-
-    A migration holds the old object, the new object, and a pickle and a memo of each. Colocated nodes migrate at the
-    same time. ``pickled`` is the size of the pickle that this process already holds, or 0 if it has none yet.
-    """
-    size = state_bytes() - pickled
-    if size < SMALL_STATE_BYTES:
-        return
-    # Until the pickle exists, use the object's size as an estimate for both pickles.
-    needed = replicas_on_machine(node) * (size + (2 * pickled or size) + 2 * estimate_pickle_memo_bytes())
-    free = headroom() + pickled
-    if needed > free:
-        raise UpgradeFailed(
-            f"node {node._spec.node_id} has too little memory for an upgrade, which copies the object. Its machine "
-            f"needs about {format_megabytes(needed)} free and has {format_megabytes(free)}. Nothing was changed. Add "
-            "memory, or shrink the object first"
-        )
-
-
-def _run_when_state_is_idle(node: Node, function: Callable[[Replica], Result]) -> Result:
-    """Run ``function`` between event-loop iterations, once no other thread is reading the object's state.
-
-    Loading a class would interfere with such a reader.
-    """
-    while True:
-        done: list[Result] = node._running().run(
-            lambda replica: [] if replica.apply_pause.readers else [function(replica)]
-        )
-        if done:
-            return done[0]
-        time.sleep(POLL_SECONDS)
-
-
-def _digest(node: Node, reader: StateReader) -> tuple[int, bytes]:
-    def start(replica: Replica) -> int:
-        index = replica.raft.log.applied
-        if replica.raft.stores_data:
-            reader.start(replica.machine.object_digest, replica.apply_pause.at(index))
-        return index
-
-    index, digest = node._running().run(start), None
-    while reader.busy and (digest := reader.poll()) is None:
-        time.sleep(POLL_SECONDS)
-    return index, digest or b""
+vars(lifecycle)["Lifecycle"] = Node  # those pickles look up some of the methods under this name

@@ -1,4 +1,28 @@
-"""Encode messages and requests as Ray call arguments, and define the protocol versions."""
+"""Encode messages and requests as Ray call arguments, and define the protocol versions.
+
+| Protocol | Adds |
+| --- | --- |
+| 10 | The oldest that this version is compatible with |
+| 11 | Archives |
+| 12 | Verified moves between shards, holds on poison commands, and classes packed with successors |
+| 13 | `call_node`, the `Extension` message, and bootstrap from one node's initial state |
+
+To extend the protocol, raise `PROTOCOL_VERSION`, add a threshold below, and use one of these:
+
+- A node operation is a method of `NodeService`, called with `rayraft.ray.dispatch.call_node`.
+- A message between nodes is a kind of `rayraft.raft.types.Extension`, with an entry in `Replica.extension_handlers`.
+
+The following encodings reuse a slot that means something else. Released versions depend on them. Add no more.
+
+| Looks like | Is | Where |
+| --- | --- | --- |
+| ``seal(archive)`` | Permission to upload | `rayraft.ray.process.lifecycle` |
+| ``left_behind(b"")`` | A request for the stored classes | `rayraft.ray.process.service` |
+| `StateDigest` at index -1 | A disk stamp | `rayraft.replica.disk_guard` |
+| `StateDigest` at index -2 | A stall report | `rayraft.replica.stalls` |
+| The low bytes of the float ``max_age`` | Query flags | `rayraft.machine.pieces` |
+| A method named ``#cluster`` | The cluster ID | `rayraft.ray.cluster` |
+"""
 
 from __future__ import annotations
 
@@ -12,9 +36,13 @@ from rayraft.raft.types import AnyMessage
 # The newest protocol version that this release supports, and the oldest that it is compatible with. Raise the oldest
 # whenever nodes of two versions could disagree on the meaning of a message or the effect of a command. If clients
 # are affected, also raise `rayraft.gateway.handshake.PARTY`.
-PROTOCOL_VERSION = 12
+PROTOCOL_VERSION = 13
 ARCHIVE_PROTOCOL = 11  # the first version whose nodes can archive
 MOVE_PROTOCOL = 12  # the first version whose nodes verify a move between shards
+HOLD_PROTOCOL = 12  # the first version whose nodes obey a hold
+SUCCESSORS_PROTOCOL = 12  # the first version whose nodes can load a class that is packed with successors
+DISPATCH_PROTOCOL = 13  # the first version whose nodes accept `call_node`
+EXTENSION_PROTOCOL = 13  # the first version whose nodes can decode an `Extension`
 OLDEST_PROTOCOL = 10
 # Ray inlines arguments smaller than 100 KiB. Larger ones go through the object store.
 MAX_INLINE_BYTES = 96 << 10

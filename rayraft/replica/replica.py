@@ -25,6 +25,7 @@ from rayraft.raft.types import (
     AnyMessage,
     AppendEntries,
     Entry,
+    Extension,
     InstallSnapshot,
     InstallSnapshotResponse,
     SnapshotMeta,
@@ -194,7 +195,9 @@ class Replica:
         self._tracing = Tracing(raft, store, clock, send)
         timeout = config.raft.election_timeout
         self._watchdog = SlowLeaderWatchdog(slow=config.slow_turn * timeout, window=10 * timeout)
+        self.extension_handlers: dict[str, Callable[[Extension], None]] = {}  # by kind
         self._message_handlers: dict[type, Callable[[Any], None]] = {
+            Extension: self._on_extension,
             AppendEntries: self._on_first_append,
             InstallSnapshot: self._snapshot_exchange.on_chunk,
             InstallSnapshotResponse: self._snapshot_exchange.on_response,
@@ -386,6 +389,10 @@ class Replica:
             self._replay_check.on_leader_contact(message.term, message.commit)
             del self._message_handlers[AppendEntries]
         self.raft.step(message)
+
+    def _on_extension(self, message: Extension) -> None:
+        if (handle := self.extension_handlers.get(message.kind)) is not None:
+            handle(message)
 
     def _on_state_digest(self, message: StateDigest) -> None:
         if message.index == STALL_REPORT_INDEX:

@@ -17,8 +17,8 @@ import msgspec
 from rayraft.lab.chaos.sync_errors import fail_next_sync
 from rayraft.machine.calls import encode_call
 from rayraft.machine.requests import Status, encode_open_session, encode_request
-from rayraft.ray.node import Node
 from rayraft.ray.process import disk_monitor, lifecycle, loop
+from rayraft.ray.process.service import NodeService
 from rayraft.ray.spec import NodeSpec, NodeState
 from tests.disks.support import Order, solo_spec
 
@@ -27,8 +27,8 @@ def say(*words: Any) -> None:
     os.write(1, (" ".join(map(str, words)) + "\n").encode())  # in one piece, because several threads print
 
 
-def come_up(spec: NodeSpec) -> Node:
-    solo = Node(spec)
+def come_up(spec: NodeSpec) -> NodeService:
+    solo = NodeService(spec)
     if solo.report().state is NodeState.BLANK:
         solo.format("c1", (1,))
         solo.seal()
@@ -42,7 +42,7 @@ def come_up(spec: NodeSpec) -> Node:
     return solo
 
 
-def write(solo: Node, order: Order) -> None:
+def write(solo: NodeService, order: Order) -> None:
     """Add one number after another without end. Repeat those that are refused."""
     nonce = 1
     while (answer := solo.submit(encode_open_session(nonce, 0)))[0] != Status.OK:

@@ -20,7 +20,7 @@ from rayraft.lab.chaos.disks import LoopDisk
 from rayraft.machine.calls import decode_results, encode_call, unwrap_result
 from rayraft.machine.requests import Status, encode_queries, pack_calls
 from rayraft.raft.ready import RaftConfig
-from rayraft.ray.node import Node
+from rayraft.ray.process.service import NodeService
 from rayraft.ray.spec import NodeSpec, NodeState
 from rayraft.replica import ReplicaConfig
 
@@ -130,16 +130,16 @@ def solo(order: Order, environment: dict[str, str] | None = None) -> Iterator[So
 
 
 @contextlib.contextmanager
-def node_on(order: Order) -> Iterator[Node]:
+def node_on(order: Order) -> Iterator[NodeService]:
     """Return a node on that directory in this process, started as Ray would start it."""
-    node = Node(solo_spec(order))
+    node = NodeService(solo_spec(order))
     try:
         yield node
     finally:
         node.stop()
 
 
-def numbers_of(node: Node) -> list[str]:
+def numbers_of(node: NodeService) -> list[str]:
     """Return the state, by a linearizable query."""
     queries = encode_queries(pack_calls([encode_call("all", (), {})]))
     node.campaign()

@@ -10,7 +10,7 @@ import pytest
 
 from rayraft.errors import DiskFull
 from rayraft.raft.types import SnapshotMeta
-from rayraft.ray.node import Node
+from rayraft.ray.process.service import NodeService
 from rayraft.ray.spec import NodeState
 from rayraft.storage.space import check_free_space, free_space
 from tests.disks.support import Order, fill, node_on, numbers_of, small_disk, solo
@@ -129,7 +129,7 @@ def test_disk_full_error_names_the_directory_and_the_fix(tmp_path: Path) -> None
     assert caught.value.directory == str(tmp_path / "not" / "there")
 
 
-def status(node: Node):  # type: ignore[no-untyped-def]
+def status(node: NodeService):  # type: ignore[no-untyped-def]
     replica = node.report().replica
     assert replica is not None, node.report().error
     return replica

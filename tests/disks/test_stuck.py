@@ -16,7 +16,7 @@ from rayraft.machine.calls import decode_results, encode_call, unwrap_result
 from rayraft.machine.requests import Status, encode_open_session, encode_request
 from rayraft.raft.ready import RaftConfig
 from rayraft.raft.repairs import Repair
-from rayraft.ray.node import Node
+from rayraft.ray.process.service import NodeService
 from rayraft.ray.spec import NodeSpec, NodeState
 from rayraft.replica import ReplicaConfig
 from rayraft.replica.administration import CommitRepair, PlaceHold, encode_admin_request
@@ -36,9 +36,9 @@ class Pictures:
         return picture
 
 
-def node_at(directory: str) -> Node:
+def node_at(directory: str) -> NodeService:
     config = ReplicaConfig(RaftConfig(node_id=1, election_timeout=0.3, heartbeat_interval=0.03))
-    node = Node(NodeSpec("solo", 1, directory, cloudpickle.dumps((Pictures, (), {})), config))
+    node = NodeService(NodeSpec("solo", 1, directory, cloudpickle.dumps((Pictures, (), {})), config))
     if node.report().state is NodeState.BLANK:
         node.format("c1", (1,))
         node.seal()
@@ -46,7 +46,7 @@ def node_at(directory: str) -> Node:
     return node
 
 
-def opened(node: Node) -> int:
+def opened(node: NodeService) -> int:
     """Open a session as soon as the node serves."""
     nonce = iter(range(1, 1_000))
     answer = until(lambda: (got := node.submit(encode_open_session(next(nonce), 0)))[0] == Status.OK and got)

@@ -12,7 +12,7 @@ import pytest
 
 from rayraft.errors import StorageError
 from rayraft.machine.objects import ObjectMachine
-from rayraft.ray.node import Node
+from rayraft.ray.process.service import NodeService
 from rayraft.ray.spec import NodeState
 from tests.disks.support import Order, node_on, numbers_of
 
@@ -20,7 +20,7 @@ pytestmark = pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 
 
 @pytest.fixture
-def node(tmp_path: Path) -> Iterator[Node]:
+def node(tmp_path: Path) -> Iterator[NodeService]:
     with node_on(Order(directory=str(tmp_path / "node-1"))) as node:
         node.format("c1", (1,))
         node.seal()
@@ -28,13 +28,13 @@ def node(tmp_path: Path) -> Iterator[Node]:
         yield node
 
 
-def at_once(node: Node) -> tuple[int, bytes]:
+def at_once(node: NodeService) -> tuple[int, bytes]:
     found: tuple[int, bytes] = node._running().run(lambda r: (r.raft.log.applied, r.machine.machine.digest()))
     return found
 
 
 def test_node_keeps_serving_while_its_digest_is_computed(
-    node: Node, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    node: NodeService, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     expected, really = at_once(node), ObjectMachine.digest
     begun, may_end = tmp_path / "begun", tmp_path / "may end"
@@ -58,7 +58,7 @@ def test_node_keeps_serving_while_its_digest_is_computed(
         assert digest.result() == expected
 
 
-def test_failed_digest_raises_storage_error(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_digest_raises_storage_error(node: NodeService, monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(machine: ObjectMachine) -> bytes:
         raise ValueError("no order among these keys")
 
@@ -67,19 +67,21 @@ def test_failed_digest_raises_storage_error(node: Node, monkeypatch: pytest.Monk
         node.digest()
 
 
-def test_hung_digest_times_out_with_storage_error(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_hung_digest_times_out_with_storage_error(node: NodeService, monkeypatch: pytest.MonkeyPatch) -> None:
     def hang(machine: ObjectMachine) -> bytes:
         signal.pause()
         return b"never"
 
     monkeypatch.setattr(ObjectMachine, "digest", hang)
-    monkeypatch.setattr("rayraft.ray.node.DIGEST_TIMEOUT_SECONDS", 0.0)
+    monkeypatch.setattr("rayraft.ray.process.service.DIGEST_TIMEOUT_SECONDS", 0.0)
     monkeypatch.setattr("rayraft.replica.state_reader.MAX_LOCK_WAIT_SECONDS", 0.0)
     with pytest.raises(StorageError, match="hung for"):
         node.digest()
 
 
-def test_a_node_with_too_large_an_object_warns_and_stays_healthy(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_node_with_too_large_an_object_warns_and_stays_healthy(
+    node: NodeService, monkeypatch: pytest.MonkeyPatch
+) -> None:
     assert node._memory_monitor is not None
     monkeypatch.setattr("rayraft.ray.process.oom.state_bytes", lambda: 1 << 50)
     node._memory_monitor.check()

@@ -12,7 +12,7 @@ from rayraft.machine.archived_calls import ArchivedCall, envelop
 from rayraft.machine.feed import decode_poll_response, encode
 from rayraft.machine.requests import Status
 from rayraft.machine.spare_polls import decode_any_poll, spare_poll, without_spare_flag
-from rayraft.ray.node import concurrency_groups
+from rayraft.ray.process.service import concurrency_groups
 
 
 @pytest.mark.cluster

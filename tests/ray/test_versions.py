@@ -16,7 +16,7 @@ import pytest
 
 import rayraft
 from rayraft.ray import wire
-from rayraft.ray.node import Node
+from rayraft.ray.process.service import NodeService
 from rayraft.ray.spec import NodeReport, NodeState
 from rayraft.ray.wire import OLDEST_PROTOCOL, PROTOCOL_VERSION, check_version
 from tests.disks.support import Order, solo_spec
@@ -26,7 +26,7 @@ def test_node_with_an_incompatible_protocol_fails_without_writing(tmp_path: Path
     """Ray starts such a process after a crash if another version was installed meanwhile."""
     spec = replace(solo_spec(Order(directory=str(tmp_path / "node"))), niceness=None)
     old = OLDEST_PROTOCOL - 1
-    node = Node(replace(spec, protocol=old, oldest_protocol=old))
+    node = NodeService(replace(spec, protocol=old, oldest_protocol=old))
     try:
         report = node.format("a-cluster", (1,))
         assert report.state is NodeState.FAILED

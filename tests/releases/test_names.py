@@ -150,6 +150,7 @@ BETWEEN_VERSIONS = {
     "rayraft.ray.ends": ["which_ended"],
     "rayraft.ray.flows": ["FlowDispatcher", "FlowWorker", "PoolWorker", "work_apart"],
     "rayraft.ray.founding": ["founding_machine"],
+    "rayraft.ray.gateway": ["GatewayActor"],
     "rayraft.ray.ground": ["Ground", "Holder"],
     "rayraft.ray.hosting.handle": ["HostedNode"],
     "rayraft.ray.hosting.host": ["Host"],
@@ -169,6 +170,7 @@ BETWEEN_VERSIONS = {
 # installed by then, as `rayraft restart` wants it, and that must have all of them.
 ACTORS = {
     "rayraft.ray.flows": ("FlowWorker", "__init__ _main _serve _work"),
+    "rayraft.ray.gateway": ("GatewayActor", "__init__ _listen _listen_until_successful error stop"),
     "rayraft.ray.node": (
         "Node",
         "_fail_without_disk _state_machine left_behind which_ended "
@@ -314,3 +316,7 @@ def test_actors_have_exactly_the_methods_of_the_last_release(module: str) -> Non
     name, methods = ACTORS[module]
     found = inspect.getmembers(getattr(importlib.import_module(module), name), inspect.isfunction)
     assert {each for each, _ in found} == {*methods.split()}
+
+
+def test_methods_that_released_node_actors_inherited_resolve_to_the_facade() -> None:
+    assert _find("rayraft.ray.node:Node") is _find("rayraft.ray.process.lifecycle:Lifecycle")

@@ -11,10 +11,11 @@ import ray
 from rayraft.errors import LostDisk
 from rayraft.lab.chaos.machines import selector
 from rayraft.ray.cluster import find_cluster
-from rayraft.ray.node import Node, concurrency_groups
+from rayraft.ray.node import Node
 from rayraft.ray.operate.actors import result_of
 from rayraft.ray.operate.deadlines import poll
 from rayraft.ray.operate.members import spec_of
+from rayraft.ray.process.service import concurrency_groups
 from rayraft.ray.spec import NodeReport, NodeState
 
 REPORT_TIMEOUT_SECONDS: Final = 2.0

@@ -18,12 +18,13 @@ from rayraft.errors import BadConfiguration
 from rayraft.raft.types import NO_NODE, NodeId
 from rayraft.ray.client.connection import inherit_connection, run_until_deadline
 from rayraft.ray.names import NAMESPACE, NodeKey, actor_name, host_name
-from rayraft.ray.node import Node, concurrency_groups
+from rayraft.ray.node import Node
 from rayraft.ray.operate.deadlines import FOREVER, independent_deadline, poll, seconds_left
 from rayraft.ray.placement import Place
 from rayraft.ray.process.hosting.departures import forget_departures, record_departure
 from rayraft.ray.process.hosting.handle import HostedNode
 from rayraft.ray.process.hosting.host import Host
+from rayraft.ray.process.service import concurrency_groups
 from rayraft.ray.spec import NodeSpec
 from rayraft.ray.survey import directory_of
 from rayraft.ray.wire import split

@@ -28,13 +28,13 @@ from rayraft.ray.operate.deadlines import (
 from rayraft.ray.operate.group import GroupActors, newest_class_report, newest_leader, serving_leader
 from rayraft.ray.operate.upgrades import non_witness_members, upgrade_error, with_new_attributes
 from rayraft.ray.reports import Reports, received_reports, running_replicas, status_with_newest_log
+from rayraft.ray.wire import HOLD_PROTOCOL
 from rayraft.replica.administration import AdminRequest, CommitRepair, ReleaseHold, encode_admin_request
 from rayraft.replica.repair_decision import Goal, RepairStep, RepairVerdict, decide, furthest_stuck
 from rayraft.replica.status import Stuck, repair_key
 
 STUCK_CHECK_INTERVAL_SECONDS = 2.0  # interval between checks for stuck nodes
 ADMIN_REQUEST_SECONDS = 10.0  # timeout for one attempt at an admin request
-HOLD_PROTOCOL = 12  # the first protocol version whose nodes obey a hold
 
 
 def stuck_command(reports: Reports) -> Stuck | None:

@@ -26,11 +26,11 @@ from rayraft.ray.operate.deadlines import independent_deadline, seconds_left
 from rayraft.ray.operate.group import GroupActors, new_client, newest_class_report
 from rayraft.ray.operate.notices import warn_once
 from rayraft.ray.reports import received_reports
+from rayraft.ray.wire import SUCCESSORS_PROTOCOL
 
 log = logging.getLogger("rayraft")
 Group = TypeVar("Group", bound=GroupActors)
 CODE_COMPARISON_TIMEOUT_SECONDS = 10.0
-SUCCESSORS_PROTOCOL = 12  # the first whose nodes can load a class that is packed with successors
 MIN_UPGRADE_TIMEOUT_SECONDS = 1.0  # minimum timeout for the upgrade command once the dry run has passed
 
 

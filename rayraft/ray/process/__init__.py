@@ -1,4 +1,4 @@
-"""The internals of a node process. Its remote interface is `rayraft.ray.node`.
+"""The internals of a node process. Its operations are in `service.py`, and its actor is `rayraft.ray.node`.
 
 Start with `loop.py`, the event loop. `lifecycle.py` starts and stops the node, and `transport.py` carries its Raft
 messages.

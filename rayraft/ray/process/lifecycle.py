@@ -91,12 +91,10 @@ PRIVATE_UMASK = 0o077  # RocksDB's files inherit this, and they contain user dat
 MAX_DISK_REOPEN_DELAY_SECONDS = 60.0  # between attempts to reopen a failed disk; free space is checked more often
 
 
-class Lifecycle:
-    """Moves a node through its states (`NodeState`). The base class of the actor, `rayraft.ray.node.Node`.
+class NodeLifecycle:
+    """Moves a node through its states (`NodeState`). The base class of `rayraft.ray.process.service.NodeService`.
 
-    Disk errors are returned by `report` and never raised to Ray, which would terminate the actor. Ray pickles an actor
-    class with the names of all its methods, and other versions must be able to load it, so helpers are module-level
-    functions.
+    Disk errors are returned by `report` and never raised to Ray, which would terminate the actor.
     """
 
     def __init__(self, spec: NodeSpec, runtime: Runtime) -> None:
@@ -156,7 +154,7 @@ class Lifecycle:
                 self._make_room()
                 if self._spec.launch:
                     record_previous_holder(self._spec.directory, has_exited)
-                with _holding_lease(self):
+                with self._holding_lease():
                     self._use_founding_class(identity)
                     loop = self._open_log(identity, create=False)
                 self._serve(loop, identity)
@@ -215,7 +213,7 @@ class Lifecycle:
         self._event_log.record(f"started on {os.uname().nodename} as process {os.getpid()}")
         self._memory_monitor = MemoryPressureMonitor(
             self._event_log,
-            lambda: object_bytes_on_machine(replicas_on_machine(self), has_disk_state=loop.database.has_files),
+            lambda: object_bytes_on_machine(self._replicas_on_machine(), has_disk_state=loop.database.has_files),
         )
         self._memory_monitor.start(loop.stopped)
         Observer(loop, self._event_log, self._warning, self._runtime.report_vitals).start()
@@ -274,7 +272,7 @@ class Lifecycle:
         on_disk, own = read_identity(self._spec.directory), self._identity
         if on_disk is not None and own is not None and on_disk.disk_id == own.disk_id:  # not emptied or reused
             self._identity = record_node_removed(self._spec.directory)
-        _release_lease(self)
+        self._release_lease()
         self._state, self._loop = NodeState.REMOVED, None
         self._runtime.report_vitals(None)
         self._error = NodeRemoved(
@@ -329,7 +327,7 @@ class Lifecycle:
                 self._spec = replace(self._spec, machine=store_initial_class(self._spec.directory, self._spec.machine))
                 if self._spec.keep_class:
                     record_upgrade_on_disk(self._spec.directory)
-                with _holding_lease(self):
+                with self._holding_lease():
                     loop = self._open_log(self._identity, create=True)
                     self._identity = seal(self._spec.directory, self._describe())
                 self._serve(loop, self._identity)
@@ -384,13 +382,13 @@ class Lifecycle:
 
     def report(self) -> NodeReport:
         """Return this node's status, even if it is not serving."""
-        refused = _guard_error(self) is not None
+        refused = self._guard_error() is not None
         running = self._loop is not None and self._state is NodeState.RUNNING and not refused
-        replica = _replica_status(self) if running else None
+        replica = self._replica_status() if running else None
         diverged = replica is not None and replica.diverged
         archiving = self._loop.archiving if self._loop is not None and running else None
         held_points = archiving.branch_points if archiving is not None and archiving.is_held else None
-        provenance = _provenance(self) if running else Provenance()
+        provenance = self._provenance() if running else Provenance()
         return NodeReport(
             node_id=self._spec.node_id,
             state=NodeState.FAILED if refused else NodeState.DIVERGED if diverged else self._state,
@@ -429,7 +427,7 @@ class Lifecycle:
             self._locations = known
 
     def _warning(self) -> RayraftError | None:
-        return _guard_error(self) or (
+        return self._guard_error() or (
             self._disk_monitor.warning if self._disk_monitor is not None and self._state is NodeState.RUNNING else None
         )
 
@@ -457,7 +455,7 @@ class Lifecycle:
             if self._loop is not None:
                 self._loop.stop()
                 record_clean_exit(self._spec.directory)
-            _release_lease(self)
+            self._release_lease()
             self._state = NodeState.STOPPED
 
     def _state_machine(self) -> NodeMachine:
@@ -470,19 +468,52 @@ class Lifecycle:
             raise self._error or StorageError(f"node {self._spec.node_id} is {self._state.value}, not running")
         return self._loop
 
+    @contextlib.contextmanager
+    def _holding_lease(self) -> Iterator[None]:
+        """Acquire the directory's lease, and keep it unless the block fails."""
+        lease = self._lease = acquire_lease(self._spec.directory)
+        lease.keep_alive(lambda error: self._loop.fail(error) if self._loop is not None else None)
+        try:
+            record_oom_kill(self._spec.directory)  # first, because loading the state may exhaust the memory
+            yield
+            lease.renew()  # the lease may have expired during a long log replay
+        except BaseException:
+            lease.release()
+            raise
 
-@contextlib.contextmanager
-def _holding_lease(node: Lifecycle) -> Iterator[None]:
-    """Acquire the directory's lease, and keep it unless the block fails."""
-    lease = node._lease = acquire_lease(node._spec.directory)
-    lease.keep_alive(lambda error: node._loop.fail(error) if node._loop is not None else None)
-    try:
-        record_oom_kill(node._spec.directory)  # first, because loading the state may exhaust the memory
-        yield
-        lease.renew()  # the lease may have expired during a long log replay
-    except BaseException:
-        lease.release()
-        raise
+    def _replica_status(self) -> ReplicaStatus | None:
+        """Return the replica's status, or None if the node stops or fails before it can answer."""
+        try:
+            status: ReplicaStatus = self._running().run(Replica.status)
+        except RayraftError:
+            if self._loop is not None and not self._loop.stopped.is_set():
+                raise
+            return None
+        return status
+
+    def _provenance(self) -> Provenance:
+        """A node reports even if its disk has just failed."""
+        try:
+            return read_provenance(self._spec.directory)
+        except StorageError:
+            return Provenance(own_archives=(), may_have_twin=True)
+
+    def _guard_error(self) -> LostDisk | None:
+        """Return why a running node refuses to serve. It stays up so that its peers learn what it knows."""
+        loop = self._loop
+        return loop.guard.error if loop is not None and self._state is NodeState.RUNNING else None
+
+    def _release_lease(self) -> None:
+        """Release the lease, unless the node thread is hung and could still write."""
+        if self._lease is not None and (self._loop is None or self._loop.stopped.is_set()):
+            self._lease.release()
+
+    def _replicas_on_machine(self) -> int:
+        """Return how many of the group's replicas are on this machine."""
+        members = self._loop.view.members if self._loop is not None else ()
+        witnesses = self._identity.witnesses if self._identity is not None else ()
+        homes = [self._locations.get(member) for member in members if member not in witnesses]
+        return max(1, homes.count(self._spec.home))
 
 
 def _declared_methods(founding: bytes) -> dict[str, bool]:
@@ -491,37 +522,6 @@ def _declared_methods(founding: bytes) -> dict[str, bool]:
     except ClassNotLoadable:  # reported by `format`, or when the disk is opened
         return {}
     return command_flags(marked_methods(cls))
-
-
-def _replica_status(node: Lifecycle) -> ReplicaStatus | None:
-    """Return the replica's status, or None if the node stops or fails before it can answer."""
-    try:
-        status: ReplicaStatus = node._running().run(Replica.status)
-    except RayraftError:
-        if node._loop is not None and not node._loop.stopped.is_set():
-            raise
-        return None
-    return status
-
-
-def _provenance(node: Lifecycle) -> Provenance:
-    """A node reports even if its disk has just failed."""
-    try:
-        return read_provenance(node._spec.directory)
-    except StorageError:
-        return Provenance(own_archives=(), may_have_twin=True)
-
-
-def _guard_error(node: Lifecycle) -> LostDisk | None:
-    """Return why a running node refuses to serve. It stays up so that its peers learn what it knows."""
-    loop = node._loop
-    return loop.guard.error if loop is not None and node._state is NodeState.RUNNING else None
-
-
-def _release_lease(node: Lifecycle) -> None:
-    """Release the lease, unless the node thread is hung and could still write."""
-    if node._lease is not None and (node._loop is None or node._loop.stopped.is_set()):
-        node._lease.release()
 
 
 def _tune_gc() -> None:
@@ -560,11 +560,3 @@ def _directory_bytes(directory: str) -> int:
                 info = os.stat(os.path.join(folder, name))
                 total += min(info.st_size, 512 * info.st_blocks)  # the tail of a write-ahead log is sparse
     return total
-
-
-def replicas_on_machine(node: Lifecycle) -> int:
-    """Return how many of the group's replicas are on the machine of ``node``."""
-    members = node._loop.view.members if node._loop is not None else ()
-    witnesses = node._identity.witnesses if node._identity is not None else ()
-    homes = [node._locations.get(member) for member in members if member not in witnesses]
-    return max(1, homes.count(node._spec.home))

@@ -15,11 +15,11 @@ from rayraft.backoff import Backoff
 from rayraft.links.deadman import DeadManSwitch
 from rayraft.links.frames import FrameWriter, Kind
 from rayraft.links.hub import Connection
-from rayraft.raft.types import AnyMessage, NodeId
+from rayraft.raft.types import AnyMessage, Extension, NodeId
 from rayraft.ray.offers import Offer
 from rayraft.ray.process.runtime import Runtime
 from rayraft.ray.resolver import ActorResolver
-from rayraft.ray.wire import decode_messages, encode_messages, split
+from rayraft.ray.wire import EXTENSION_PROTOCOL, decode_messages, encode_messages, split
 from rayraft.replica import Replica
 
 if TYPE_CHECKING:
@@ -136,6 +136,8 @@ class RayTransport:
     def send(self, messages: list[AnyMessage]) -> None:
         by_peer: dict[NodeId, list[AnyMessage]] = {}
         for message in messages:
+            if type(message) is Extension and not self.supports(message.dst, EXTENSION_PROTOCOL):
+                continue  # an older peer would fail to decode the whole batch
             if message.dst in by_peer:
                 by_peer[message.dst].append(message)
             else:
@@ -160,6 +162,10 @@ class RayTransport:
     def is_linked(self, node: NodeId) -> bool:
         peer = self._peers.get(node)
         return peer is not None and bool(peer.links)
+
+    def supports(self, node: NodeId, protocol: int) -> bool:
+        """Return whether the link to ``node`` has negotiated at least ``protocol``."""
+        return self.is_linked(node) and self._peers[node].links[-1].version >= protocol
 
     def peer_links(self) -> dict[NodeId, Connection]:
         """Return the link in use to each member that has one."""

@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 
 from rayraft.errors import StorageError
-from rayraft.ray.node import Node
 from rayraft.ray.operate.group import GroupActors
 from rayraft.ray.process import backup_source
+from rayraft.ray.process.service import NodeService
 from rayraft.ray.spec import NodeState
 from rayraft.storage.snapshots import FileSnapshotStore
 from tests.disks.support import Order, node_on, numbers_of
@@ -27,7 +27,7 @@ def order(tmp_path: Path) -> Order:
 
 
 @pytest.fixture
-def node(order: Order) -> Iterator[Node]:
+def node(order: Order) -> Iterator[NodeService]:
     with node_on(order) as node:
         node.format("c1", (1,))
         node.seal()
@@ -39,12 +39,12 @@ def files(order: Order) -> list[Path]:
     return list(Path(order.directory, "backup").glob("*"))
 
 
-def look(node: Node) -> None:
+def look(node: NodeService) -> None:
     assert node._disk_monitor is not None
     node._disk_monitor.check_disk()
 
 
-def saved(node: Node) -> str:
+def saved(node: NodeService) -> str:
     """Return the ticket of a backup that can be fetched."""
     ticket, deadline = node.backup_begin(), time.monotonic() + 60
     while node.backup_header(ticket) is None:
@@ -53,7 +53,7 @@ def saved(node: Node) -> str:
 
 
 def test_failed_backup_reports_the_real_cause_instead_of_blaming_log_compaction(
-    node: Node, monkeypatch: pytest.MonkeyPatch
+    node: NodeService, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fail(*_: object) -> None:
         raise ValueError("cannot pickle now")
@@ -72,7 +72,7 @@ def test_failure_to_get_the_state_digest_of_a_node_is_logged_with_its_cause(capl
 
 
 def test_abandoned_backup_file_is_deleted_after_a_timeout(
-    node: Node, order: Order, monkeypatch: pytest.MonkeyPatch
+    node: NodeService, order: Order, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ticket = saved(node)
     look(node)
@@ -87,7 +87,7 @@ def test_abandoned_backup_file_is_deleted_after_a_timeout(
     assert node.backup_read(saved(node), 0), "the next one is not disturbed"
 
 
-def test_leftover_backup_file_is_deleted_on_restart(node: Node, order: Order) -> None:
+def test_leftover_backup_file_is_deleted_on_restart(node: NodeService, order: Order) -> None:
     saved(node)
     assert files(order)
     node.stop()
@@ -97,7 +97,7 @@ def test_leftover_backup_file_is_deleted_on_restart(node: Node, order: Order) ->
 
 
 def test_leftover_backup_filling_the_disk_does_not_block_startup(
-    node: Node, order: Order, monkeypatch: pytest.MonkeyPatch
+    node: NodeService, order: Order, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     saved(node)
     node.stop()

@@ -16,7 +16,7 @@ import pytest
 import rayraft
 from rayraft.machine.code.modules import Overlay, restoring_overlay, uninstall_overlay
 from rayraft.ray.founding import attach_module_sources
-from rayraft.ray.node import Node
+from rayraft.ray.process.service import NodeService
 from rayraft.ray.spec import NodeReport, NodeSpec, NodeState
 from tests.disks.support import Order, solo_spec
 from tests.machine.support import Journal
@@ -50,8 +50,8 @@ class Strict(Journal):
 
 
 @pytest.fixture
-def nodes(tmp_path: Path) -> Iterator[list[Node]]:
-    made: list[Node] = []
+def nodes(tmp_path: Path) -> Iterator[list[NodeService]]:
+    made: list[NodeService] = []
     yield made
     for node in made:
         node.stop()
@@ -62,12 +62,12 @@ def spec_of(directory: Path, cls: type, *args: Any, **kwargs: Any) -> NodeSpec:
     return replace(spec, machine=cloudpickle.dumps((cls, args, kwargs)))
 
 
-def formatted(nodes: list[Node], directory: Path, cls: type, *args: Any, **kwargs: Any) -> NodeReport:
-    nodes.append(Node(spec_of(directory, cls, *args, **kwargs)))
+def formatted(nodes: list[NodeService], directory: Path, cls: type, *args: Any, **kwargs: Any) -> NodeReport:
+    nodes.append(NodeService(spec_of(directory, cls, *args, **kwargs)))
     return nodes[-1].format("a-cluster", (1,))
 
 
-def test_format_reports_a_digest_of_the_initial_state(nodes: list[Node], tmp_path: Path) -> None:
+def test_format_reports_a_digest_of_the_initial_state(nodes: list[NodeService], tmp_path: Path) -> None:
     one, other = (formatted(nodes, tmp_path / name, Journal).initial for name in "ab")
     assert one == other != b""
     one, other = (formatted(nodes, tmp_path / name, Counted).initial for name in "cd")
@@ -75,7 +75,7 @@ def test_format_reports_a_digest_of_the_initial_state(nodes: list[Node], tmp_pat
 
 
 def test_bootstrap_does_not_construct_the_object_again_after_computing_its_digest(
-    nodes: list[Node], tmp_path: Path
+    nodes: list[NodeService], tmp_path: Path
 ) -> None:
     initial = formatted(nodes, tmp_path / "node", Counted).initial
     made = Counted.made
@@ -85,7 +85,7 @@ def test_bootstrap_does_not_construct_the_object_again_after_computing_its_diges
     assert nodes[0]._machine.digest() == initial
 
 
-def test_unpicklable_object_is_rejected_before_anything_is_written(nodes: list[Node], tmp_path: Path) -> None:
+def test_unpicklable_object_is_rejected_before_anything_is_written(nodes: list[NodeService], tmp_path: Path) -> None:
     report = formatted(nodes, tmp_path / "node", Locked)
     assert isinstance(report.error, rayraft.BadConfiguration)
     assert "the attribute 'lock' of Locked cannot be pickled" in str(report.error)
@@ -96,7 +96,7 @@ def test_unpicklable_object_is_rejected_before_anything_is_written(nodes: list[N
     ("args", "words"), [((-1,), "ValueError: no such size: -1"), ((), "missing 1 required positional argument: 'size'")]
 )
 def test_constructor_error_is_reported_without_a_traceback(
-    nodes: list[Node], tmp_path: Path, args: tuple[int, ...], words: str
+    nodes: list[NodeService], tmp_path: Path, args: tuple[int, ...], words: str
 ) -> None:
     report = formatted(nodes, tmp_path / "node", Strict, *args)
     assert isinstance(report.error, rayraft.BadConfiguration)
@@ -116,23 +116,23 @@ def elsewhere(monkeypatch: pytest.MonkeyPatch) -> Callable[[], None]:
 
 
 def test_requesting_a_node_report_does_not_install_the_import_hook_for_stored_modules(
-    nodes: list[Node], tmp_path: Path
+    nodes: list[NodeService], tmp_path: Path
 ) -> None:
     """A supervisor may ask for a report, on another thread, while the node joins."""
     spec = spec_of(tmp_path / "node", Counted)
     with restoring_overlay():
-        nodes.append(Node(replace(spec, machine=attach_module_sources(spec.machine))))
+        nodes.append(NodeService(replace(spec, machine=attach_module_sources(spec.machine))))
         uninstall_overlay()
         assert nodes[0].report().methods == {"change": True}
         assert Overlay.current is None
 
 
 def test_missing_module_error_names_the_module_and_the_fix(
-    nodes: list[Node], tmp_path: Path, elsewhere: Callable[[], None]
+    nodes: list[NodeService], tmp_path: Path, elsewhere: Callable[[], None]
 ) -> None:
     spec = spec_of(tmp_path / "node", sys.modules["only_at_home"].Shy)
     elsewhere()
-    nodes.append(Node(spec))
+    nodes.append(NodeService(spec))
     assert nodes[0].report().state is NodeState.BLANK
     report = nodes[0].format("a-cluster", (1,))
     assert isinstance(report.error, rayraft.ClassNotLoadable)
@@ -142,15 +142,15 @@ def test_missing_module_error_names_the_module_and_the_fix(
 
 
 def test_module_missing_at_restart_fails_with_class_not_loadable(
-    nodes: list[Node], tmp_path: Path, elsewhere: Callable[[], None]
+    nodes: list[NodeService], tmp_path: Path, elsewhere: Callable[[], None]
 ) -> None:
     spec = spec_of(tmp_path / "node", sys.modules["only_at_home"].Shy)
-    nodes.append(Node(spec))
+    nodes.append(NodeService(spec))
     nodes[0].format("a-cluster", (1,))
     assert nodes[0].seal().state is NodeState.RUNNING
     nodes[0].stop()
     elsewhere()
-    nodes.append(Node(spec))
+    nodes.append(NodeService(spec))
     report = nodes[1].report()
     assert (report.state, report.methods) == (NodeState.FAILED, {})
     assert isinstance(report.error, rayraft.ClassNotLoadable)

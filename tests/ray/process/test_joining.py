@@ -9,8 +9,8 @@ import cloudpickle
 import pytest
 
 from rayraft.raft.ready import RaftConfig
-from rayraft.ray.node import Node
 from rayraft.ray.process import lifecycle
+from rayraft.ray.process.service import NodeService
 from rayraft.ray.spec import NodeReport, NodeSpec, NodeState
 from rayraft.replica import ReplicaConfig
 from rayraft.storage.identity import create_identity, read_identity
@@ -18,14 +18,14 @@ from tests.ray.support import Ledger
 
 
 @pytest.fixture
-def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Node:
+def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> NodeService:
     return new_node(tmp_path, monkeypatch)
 
 
-def new_node(directory: Path, monkeypatch: pytest.MonkeyPatch) -> Node:
+def new_node(directory: Path, monkeypatch: pytest.MonkeyPatch) -> NodeService:
     monkeypatch.setattr(lifecycle, "_tune_gc", lambda: None)  # it changes the whole process
     config = ReplicaConfig(RaftConfig(4))
-    return Node(NodeSpec("g", 4, str(directory), cloudpickle.dumps((Ledger, (), {})), config, niceness=None))
+    return NodeService(NodeSpec("g", 4, str(directory), cloudpickle.dumps((Ledger, (), {})), config, niceness=None))
 
 
 def is_marked(directory: Path) -> bool:
@@ -33,21 +33,21 @@ def is_marked(directory: Path) -> bool:
     return identity is not None and identity.removed
 
 
-def test_cancelled_join_marks_a_partially_initialized_disk_as_removed(node: Node, tmp_path: Path) -> None:
+def test_cancelled_join_marks_a_partially_initialized_disk_as_removed(node: NodeService, tmp_path: Path) -> None:
     node.format("c", ())
     node.retire("c")
     assert is_marked(tmp_path)
     assert node.report().state is NodeState.REMOVED
 
 
-def test_join_arriving_after_its_cancellation_writes_nothing(node: Node, tmp_path: Path) -> None:
+def test_join_arriving_after_its_cancellation_writes_nothing(node: NodeService, tmp_path: Path) -> None:
     node.retire("c")
     assert node.join("c").state is NodeState.FAILED
     assert read_identity(tmp_path) is None
 
 
 def test_join_cancelled_in_progress_marks_the_disk_as_removed(
-    node: Node, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    node: NodeService, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     formatting, go_on = threading.Event(), threading.Event()
     real = node.format

@@ -21,8 +21,8 @@ from rayraft.machine.objects import UPGRADE_COMMAND
 from rayraft.machine.requests import Status, encode_open_session, encode_request
 from rayraft.raft.ready import RaftConfig
 from rayraft.ray.founding import CLASS_FILE, INITIAL_CLASS_FILE
-from rayraft.ray.node import Node
 from rayraft.ray.process import lifecycle
+from rayraft.ray.process.service import NodeService
 from rayraft.ray.spec import NodeSpec, NodeState
 from rayraft.replica import ReplicaConfig
 from rayraft.storage.identity import read_identity, rewrite_identity
@@ -64,7 +64,7 @@ class Alone:
     def __init__(self, directory: Path, cls: type) -> None:
         config = ReplicaConfig(RaftConfig(1, election_timeout=0.3, heartbeat_interval=0.03), snapshot_trailing=0)
         machine = cloudpickle.dumps((cls, (), {}))
-        self.node = Node(NodeSpec("g", 1, str(directory), machine, config, niceness=None, links=False))
+        self.node = NodeService(NodeSpec("g", 1, str(directory), machine, config, niceness=None, links=False))
         if self.node.report().state is NodeState.BLANK:
             assert self.node.format("c", (1,)).error is None
             self.node.seal()

@@ -15,12 +15,13 @@ from multiprocessing.connection import Connection
 from typing import Any
 
 from rayraft.raft.types import NodeId
-from rayraft.ray.node import Node, concurrency_groups
+from rayraft.ray.node import Node
 from rayraft.ray.offers import Offer
 from rayraft.ray.pending import OnReply
 from rayraft.ray.process.hosting.pipe import PipeEnd
 from rayraft.ray.process.runtime import PEER_HANDSHAKE_TIMEOUT_SECONDS
 from rayraft.ray.process.runtime import Instrument as Make
+from rayraft.ray.process.service import NodeService, concurrency_groups
 from rayraft.ray.spec import NodeSpec, Vitals
 
 _SET_PARENT_DEATH_SIGNAL = 1
@@ -86,19 +87,19 @@ def be_node(pipe: Connection, spec: NodeSpec, address: str) -> None:
     """Run the node for ``spec`` until the host kills this process or exits. Ray restarts an exited host."""
     if sys.platform == "linux":
         ctypes.CDLL(None).prctl(_SET_PARENT_DEATH_SIGNAL, signal.SIGKILL)
-    node: Future[Node] = Future()
+    node: Future[NodeService] = Future()
     pools = {
         kind: ThreadPoolExecutor(threads, f"rayraft-{kind}")  # threads start on demand
         for kind, threads in {**concurrency_groups(links=False), "": ADMIN_THREADS}.items()
     }
 
     def serve(method: str) -> tuple[Executor, Callable[..., Any]]:
-        kind = getattr(getattr(Node, method), "threads", "")
+        kind = getattr(getattr(Node, method, None), "threads", "")
         return pools[kind], lambda *arguments: getattr(node.result(), method)(*arguments)
 
     host = PipeEnd(pipe, serve)
     threading.Thread(target=_serve_until_closed, args=(host,), name="rayraft-host", daemon=True).start()
-    node.set_result(Node(spec, HostedRuntime(host, address)))
+    node.set_result(NodeService(spec, HostedRuntime(host, address)))
     threading.Event().wait()
 
 

@@ -76,7 +76,7 @@ class Host:
         return has_tombstone(spec, self._name)
 
     async def call(self, group: str, node: NodeId, method: str, *arguments: Any) -> Any:
-        """Call a method of `rayraft.ray.node.Node` on one of the hosted nodes."""
+        """Call a method of `NodeService` on one of the hosted nodes."""
         process = self._nodes.get((group, node))
         if process is None:
             raise NodeRemoved(f"node {node} of {group!r} has been stopped")

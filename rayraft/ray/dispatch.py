@@ -1,0 +1,18 @@
+"""Call a node operation that is not a method of the frozen actor class."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from rayraft.ray.process.hosting.handle import HostedNode
+
+
+def call_node(node: Any, operation: str, *arguments: Any) -> Any:
+    """Call a public method of `NodeService` through the handle ``node``, and return the object reference.
+
+    This reaches the code that the process runs, whichever version created its actor. First check that
+    `NodeReport.protocol` is at least the operation's threshold in `rayraft.ray.wire`.
+    """
+    if isinstance(node, HostedNode):
+        return getattr(node, operation).remote(*arguments)
+    return node.__ray_call__.remote(lambda actor, *values: getattr(actor.service, operation)(*values), *arguments)

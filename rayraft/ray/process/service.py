@@ -1,0 +1,342 @@
+"""The operations that peers, clients and operators call on a node."""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+import time
+from collections.abc import Callable, Collection, Iterator, Sequence
+from dataclasses import replace
+from typing import Any, TypeVar
+
+import cloudpickle
+
+from rayraft.client.leader import View
+from rayraft.errors import (
+    StorageError,
+    UpgradeFailed,
+)
+from rayraft.machine.code.classes import load_class, shipped_sources
+from rayraft.machine.code.fingerprint import Code, fingerprint_class
+from rayraft.machine.code.migration import NewAttributes, new_attributes
+from rayraft.machine.disk.rows import RowStore
+from rayraft.machine.requests import Status, reply
+from rayraft.machine.spare_polls import without_spare_flag
+from rayraft.raft.types import NodeId
+from rayraft.ray.ends import which_ended
+from rayraft.ray.founding import (
+    record_upgrade_on_disk,
+    store_initial_class,
+)
+from rayraft.ray.offers import Offer
+from rayraft.ray.process.backup_source import BackupSource
+from rayraft.ray.process.lifecycle import NodeLifecycle
+from rayraft.ray.process.runtime import RayRuntime, Runtime
+from rayraft.ray.registry import with_group_record
+from rayraft.ray.spec import NodeSpec, NodeState
+from rayraft.ray.wire import join
+from rayraft.replica import Replica
+from rayraft.replica.forked import POLL_SECONDS, ChildFailed, OutOfHeadroom
+from rayraft.replica.headroom import estimate_pickle_memo_bytes, format_megabytes, headroom, state_bytes
+from rayraft.replica.state_reader import StateReader
+from rayraft.storage.backup import BackupHeader
+from rayraft.storage.event_log import read_events
+
+Result = TypeVar("Result")
+LEADER_WATCH_TIMEOUT_SECONDS = 30.0
+LIVENESS_LONG_POLL_SECONDS = 60.0
+SMALL_STATE_BYTES = 64 << 20  # bytes; below this, buffers and caches dominate the estimate of the object's size
+DIGEST_TIMEOUT_SECONDS = 60.0  # see `StateReader`; short, because the call occupies one of the actor's threads
+
+
+def concurrency_groups(links: bool) -> dict[str, int]:
+    """Return the number of threads for each kind of remote call. Calls that may block get their own threads.
+
+    Keep the numbers low. Every hundred threads delay the exit of a killed process, and so its detection, by 2 ms.
+    """
+    if links:
+        return {"peer": 8, "client": 24, "watch": 16, "presence": 4}
+    return {"peer": 24, "client": 64, "watch": 64, "presence": 10}
+
+
+class NodeService(NodeLifecycle):
+    """One Raft node. To add an operation, add a method here and call it with `rayraft.ray.dispatch.call_node`.
+
+    Every blocking call has a timeout, and never occupies a thread that is needed to unblock it.
+    """
+
+    def __init__(self, spec: NodeSpec, runtime: Runtime | None = None, *machine: bytes) -> None:
+        """``machine`` is ``spec.machine`` in chunks. See `rayraft.ray.operate.actors.create_actor`."""
+        self._watchers = 0
+        # Beyond this many watches, new ones return immediately so that the slots never run out.
+        self._max_watchers = concurrency_groups(spec.links)["watch"] * 3 // 4
+        self._watch_lock = threading.Lock()
+        spec = with_group_record(spec)
+        super().__init__(replace(spec, machine=join(machine)) if machine else spec, runtime or RayRuntime())
+
+    # --- calls from peers ---------------------------------------------------------------------------------------------
+
+    def deliver(self, *parts: bytes) -> bytes:
+        """Receive messages from a peer that has no link to this node, and return the messages for that peer."""
+        if self._loop is None:
+            if self._state is NodeState.BLANK:
+                self._fail_without_disk()  # the sender considers this node a member
+            return b""
+        return self._loop.deliver(join(parts))
+
+    def greet(self, node: NodeId, offer: Offer | None) -> Offer | None:
+        """Exchange TCP addresses and keys with a peer that has restarted or has lost its connection to this node."""
+        return self._loop.on_greeting(node, offer) if self._loop is not None else None
+
+    def presence(self) -> None:
+        """Block as a long poll. Followers keep this call pending, so it fails as soon as this process dies."""
+        if self._loop is not None:
+            self._loop.stopped.wait(LIVENESS_LONG_POLL_SECONDS)
+            if self._state is NodeState.FAILED and self._error is not None:
+                raise self._error  # the process is about to exit
+
+    # --- calls from clients -------------------------------------------------------------------------------------------
+
+    def offer_link(self) -> Offer | None:
+        """Return the address and key for opening a link to this process, or None if links are unavailable."""
+        return self._loop.offer if self._loop is not None else None
+
+    def submit(self, *parts: bytes) -> bytes:
+        """Handle an encoded batch of commands, and return the encoded reply."""
+        return self._ask("submit", join(parts))
+
+    def query(self, *parts: bytes) -> bytes:
+        """Handle an encoded batch of queries, and return the encoded reply."""
+        return self._ask("query", join(parts))
+
+    def order(self, data: bytes) -> bytes:
+        """Handle an admin request (`rayraft.replica.administration`), and return the encoded reply."""
+        return self._ask("order", data)
+
+    def _ask(self, kind: str, data: bytes) -> bytes:
+        if self._loop is None or self._state is not NodeState.RUNNING:
+            return reply(Status.FAILED, str(self._error or self._state.value).encode())
+        return self._loop.request(kind, data)
+
+    def watch(self, term: int, leader: NodeId) -> bytes:
+        """Wait until the leader or term differs from the caller's, or the membership changes.
+
+        Return this node's view, after at most `LEADER_WATCH_TIMEOUT_SECONDS`.
+        """
+        if self._loop is None:
+            return View().encode()
+        with self._room_to_wait() as has_slot:
+            if not has_slot:
+                return self._loop.view.encode()
+            return self._loop.wait_for_view(term, leader, LEADER_WATCH_TIMEOUT_SECONDS).encode()
+
+    def poll(self, data: bytes) -> bytes:
+        """Long-poll the event feed (`rayraft.machine.feed`), and return the encoded reply.
+
+        Without a free slot, the client polls again after a backoff. Spare polls never wait, so they take no slot.
+        """
+        with self._room_to_wait() as has_slot:
+            return self._ask("watch" if has_slot else "watch_without_waiting", without_spare_flag(data))
+
+    @contextlib.contextmanager
+    def _room_to_wait(self) -> Iterator[bool]:
+        with self._watch_lock:
+            has_slot = self._watchers < self._max_watchers
+            self._watchers += has_slot
+        try:
+            yield has_slot
+        finally:
+            with self._watch_lock:
+                self._watchers -= has_slot
+
+    # --- admin calls --------------------------------------------------------------------------------------------------
+
+    def upgraded_class(self) -> bytes:
+        """Return the packed class from the latest upgrade, or empty bytes if the initial class is in use."""
+        return self._machine.upgraded_class if self._machine is not None else b""
+
+    def sharding(self) -> tuple[dict[str, Any], bytes]:
+        """Return this group's shard information and its pickled method routes.
+
+        If keys have ever moved, the first shard also includes the routing ``table`` (`rayraft.machine.routing_table`).
+        """
+        machine = self._machine
+        if machine is None:
+            return {}, b""
+        shard = machine.services.shard
+        known = (
+            {"number": shard.number, "of": shard.initial_shard_count, "table": shard.table}
+            if shard.initial_shard_count
+            else {}
+        )
+        return known, cloudpickle.dumps(machine.routes)
+
+    def prepare_upgrade(self, packed: bytes) -> int:
+        """Test an upgrade to the class in ``packed`` on a copy of the state, and return the current class version.
+
+        Raises UpgradeFailed or ClassNotLoadable.
+        """
+        machine = self._state_machine()
+        stores = self._identity is None or self._spec.node_id not in self._identity.witnesses
+
+        def between_turns(_: Replica) -> tuple[bytes, RowStore, list[tuple[str, bytes]], int]:
+            if stores:  # on this thread, because the new modules become importable and no other thread may see them
+                load_class(packed, machine.cls)
+            return machine.pickled_state(), machine.rows.scratch_copy(), machine.pickled_timer_calls(), machine.version
+
+        if stores:
+            self._check_memory_for_upgrade(0)
+        state, rows, calls, version = self._run_when_state_is_idle(between_turns)
+        if stores:
+            self._check_memory_for_upgrade(len(state))
+            machine.dry_run_upgrade(state, packed, rows, calls)
+        store_initial_class(self._spec.directory, self._spec.machine)
+        record_upgrade_on_disk(self._spec.directory)
+        self._spec = replace(self._spec, keep_class=True)
+        return int(version)
+
+    def new_attributes(self, packed: bytes) -> NewAttributes:
+        """Return the attributes that the constructor of the class in ``packed`` sets but the state lacks.
+
+        Raises ClassNotLoadable or UpgradeFailed.
+        """
+        machine = self._state_machine()
+        self._check_memory_for_upgrade(0)
+
+        def between_turns(_: Replica) -> NewAttributes:
+            return new_attributes(machine.live_object(), load_class(packed, machine.cls), self._spec.machine)
+
+        return self._run_when_state_is_idle(between_turns)
+
+    def left_behind(self, packed: bytes) -> Sequence[Any]:
+        """Return the classes of stored objects that the code in ``packed`` does not define.
+
+        If ``packed`` is empty, return the fields of `StoredClasses`. See `rayraft.ray.wire`.
+        """
+        machine = self._machine
+        if machine is None:
+            return []
+        if not packed:
+            return self._run_when_state_is_idle(lambda _: tuple(machine.stored_classes()))
+        self._check_memory_for_upgrade(0)
+        return self._run_when_state_is_idle(lambda _: machine.classes_lost_by_upgrade(packed))
+
+    def code(self, modules: Collection[str]) -> Code:
+        """Return the code of this node's class. ``modules`` lists the modules that the caller's class uses."""
+        cls = self._state_machine().cls
+        return fingerprint_class(cls, modules, shipped_sources(cls))
+
+    def digest(self) -> tuple[int, bytes]:
+        """Return the applied index and the digest of the object's state at that index.
+
+        Client sessions are excluded, so a group restored from a backup has the same digest. A witness has no state and
+        returns an empty digest.
+        """
+        reader = StateReader(DIGEST_TIMEOUT_SECONDS)
+        try:
+            with contextlib.suppress(OutOfHeadroom):
+                return self._digest(reader)
+            return self._digest(reader)  # this time without a fork
+        except ChildFailed as error:
+            raise StorageError(
+                f"node {self._spec.node_id} could not compute the digest of its state: {error}"
+            ) from None
+
+    def spec(self) -> NodeSpec:
+        """Return the spec that this node was started with, which serves as a template for new nodes."""
+        return self._spec
+
+    def events(self) -> list[tuple[float, str, bool]]:
+        """Return the events that this node recorded during the last week."""
+        return [tuple(event) for event in read_events(self._spec.directory)]  # type: ignore[misc]
+
+    def which_ended(self, processes: Collection[str]) -> dict[str, bool | None]:
+        """Return whether each process has exited, or None for a process that did not run on this machine."""
+        return which_ended(processes)
+
+    def silent_processes(self) -> dict[str, float]:
+        """Return nothing. Supervisors from earlier versions call this, but nodes probe silent processes themselves."""
+        return {}
+
+    def processes_ended(self, processes: Collection[str]) -> None:
+        """Do nothing. Like `silent_processes`, this exists for supervisors from earlier versions."""
+
+    def campaign(self) -> None:
+        """Start an election without waiting for the timeout. Do nothing if there is a leader."""
+        self._running().run(lambda replica: replica.raft.campaign() if not replica.raft.leader else None)
+
+    def take_snapshot(self) -> int:
+        """Request a snapshot, and return the lowest index that it can have."""
+
+        def request_snapshot(replica: Replica) -> int:
+            replica.compaction.request_snapshot()
+            return replica.raft.log.applied
+
+        index: int = self._running().run(request_snapshot)
+        return index
+
+    def backup_begin(self) -> str:
+        """Start saving the state for a backup (`rayraft.ray.operate.backup`).
+
+        Return the ticket for the other three backup calls.
+        """
+        self._running()
+        return self._backup().begin()
+
+    def backup_header(self, ticket: str) -> BackupHeader | None:
+        return self._backup().header(ticket)
+
+    def backup_read(self, ticket: str, offset: int) -> bytes:
+        return self._backup().read(ticket, offset)
+
+    def backup_end(self, ticket: str) -> None:
+        self._backup().end(ticket)
+
+    def _backup(self) -> BackupSource:
+        if self._backups is None:
+            raise StorageError(f"node {self._spec.node_id} is not running, so it has no backup")
+        return self._backups
+
+    def _check_memory_for_upgrade(self, pickled: int) -> None:
+        """Raise UpgradeFailed if memory is too low for an upgrade, which once logged would get every node killed.
+
+        A migration holds the old object, the new object, and a pickle and a memo of each. Colocated nodes migrate at the
+        same time. ``pickled`` is the size of the pickle that this process already holds, or 0 if it has none yet.
+        """
+        size = state_bytes() - pickled
+        if size < SMALL_STATE_BYTES:
+            return
+        # Until the pickle exists, use the object's size as an estimate for both pickles.
+        needed = self._replicas_on_machine() * (size + (2 * pickled or size) + 2 * estimate_pickle_memo_bytes())
+        free = headroom() + pickled
+        if needed > free:
+            raise UpgradeFailed(
+                f"node {self._spec.node_id} has too little memory for an upgrade, which copies the object. Its machine "
+                f"needs about {format_megabytes(needed)} free and has {format_megabytes(free)}. Nothing was changed. Add "
+                "memory, or shrink the object first"
+            )
+
+    def _run_when_state_is_idle(self, function: Callable[[Replica], Result]) -> Result:
+        """Run ``function`` between event-loop iterations, once no other thread is reading the object's state.
+
+        Loading a class would interfere with such a reader.
+        """
+        while True:
+            done: list[Result] = self._running().run(
+                lambda replica: [] if replica.apply_pause.readers else [function(replica)]
+            )
+            if done:
+                return done[0]
+            time.sleep(POLL_SECONDS)
+
+    def _digest(self, reader: StateReader) -> tuple[int, bytes]:
+        def start(replica: Replica) -> int:
+            index = replica.raft.log.applied
+            if replica.raft.stores_data:
+                reader.start(replica.machine.object_digest, replica.apply_pause.at(index))
+            return index
+
+        index, digest = self._running().run(start), None
+        while reader.busy and (digest := reader.poll()) is None:
+            time.sleep(POLL_SECONDS)
+        return index, digest or b""
