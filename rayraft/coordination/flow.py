@@ -55,7 +55,7 @@ from rayraft.coordination.replay.code import (
     pack_code_as_source,
 )
 from rayraft.coordination.replay.execution import RunExecution
-from rayraft.coordination.replay.identity import call_hash, stable_value
+from rayraft.coordination.replay.identity import NO_RECEIVER, call_hash, stable_content
 from rayraft.coordination.replay.results import StepResult
 from rayraft.coordination.replay.runtime import backend_for, workflow_runtime
 from rayraft.coordination.replay.worker import ContinueAsNew, acquire_run, execute_run
@@ -84,6 +84,7 @@ from rayraft.machine.coordination.runs import (
 )
 from rayraft.machine.coordination.workflows import Submission
 from rayraft.machine.digest import digest_of
+from rayraft.machine.digest_content import content_of
 from rayraft.machine.paused_runs import describe_pause
 from rayraft.parameters import Duration, normalize_arguments, to_seconds
 
@@ -141,7 +142,7 @@ class Flow(Primitive):
     kind = "flow"
     # Defaults for attributes that pickles from earlier versions lack.
     _timeout, _is_detached, _is_started = 0.0, False, False
-    _arguments_hash = ""  # inside a workflow, the hash of the arguments that it was started with
+    _arguments_hash = NO_RECEIVER  # inside a workflow, the hash of the arguments that it was started with
     _code: tuple[PackedCode, bytes] | None = None  # the submitted code and the signature of its arguments
 
     def __init__(
@@ -464,6 +465,8 @@ class Flow(Primitive):
                 submission = submission._replace(sources=code.modules.sources)
             elif response == UNSIGNED and (yield from self._may_replace_code(signature, keep=keep)):
                 submission = submission._replace(compared=True)
+            elif response == CONFLICT and submission.signature == signature != (older := self._older_hash(signature)):
+                submission = submission._replace(signature=older)
             elif response == CONFLICT and (yield from self._has_equal_arguments()):
                 submission = submission._replace(signature=b"", compared=True)
             elif response is not None:
@@ -475,6 +478,12 @@ class Flow(Primitive):
                 raise parent.run.stop_execution()
             if response not in (NO_MODULES, UNSIGNED, CONFLICT):
                 return response
+
+    def _older_hash(self, signature: bytes) -> bytes:
+        """Return ``signature`` as earlier versions stored it, with arrays and frames hashed as they are pickled."""
+        if self._function is None or hash_run_arguments(self._function) != signature:
+            return signature
+        return call_hash("", *_run_arguments(self._function)).hash
 
     def _may_replace_code(self, signature: bytes, *, keep: bool) -> WaitGenerator[bool]:
         """Return whether a run stored without an argument hash may get this code, by comparing its arguments."""
@@ -672,12 +681,12 @@ def has_code(data: bytes) -> bool:
 
 
 def hash_run_arguments(call: Call) -> bytes:
-    return call_hash("", *_run_arguments(call)).hash
+    return call_hash("", *_run_arguments(call), convert=content_of).hash
 
 
 def _comparable_value(value: Any) -> Any:
-    """Like `stable_value`. Equal paths may differ in how they were joined, which Python 3.13 pickles."""
-    return (type(value).__name__, value.parts) if isinstance(value, PurePath) else stable_value(value)
+    """Like `stable_content`. Equal paths may differ in how they were joined, which Python 3.13 pickles."""
+    return (type(value).__name__, value.parts) if isinstance(value, PurePath) else stable_content(value)
 
 
 def _run_arguments(call: Call) -> tuple[tuple[Any, ...], dict[str, Any]]:

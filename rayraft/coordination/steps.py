@@ -18,6 +18,7 @@ from rayraft.coordination.journal import CURRENT_WORKFLOW_SCOPE, Branch, ThisSte
 from rayraft.coordination.primitive import check_timeout
 from rayraft.coordination.replay.calls import InlineStepCall, call_remotely, call_unrecorded
 from rayraft.coordination.replay.execution import HistorySlot
+from rayraft.coordination.replay.identity import NO_RECEIVER
 from rayraft.coordination.replay.remote import call_here
 from rayraft.coordination.replay.results import StepResult, completion_order
 from rayraft.coordination.replay.runtime import workflow_runtime
@@ -144,7 +145,7 @@ class StepFunction(Generic[Arguments, Value]):
             run.classes.register_classes_of(self.function)
         if owner is not None:
             run.classes.register_classes_of(owner)
-        receiver = "" if owner is None else run.implicit_inputs.identify_self(owner, caller)
+        receiver = NO_RECEIVER if owner is None else run.implicit_inputs.identify_self(owner, caller)
         return run.claim_history_slot(
             scope, self.name, args, kwargs, function=self.is_local and self.function, receiver=receiver
         )

@@ -12,13 +12,14 @@ from typing import Any, NamedTuple, TypeAlias
 import cloudpickle
 
 from rayraft.machine.digest_graph import DIGEST_SIZE, Graph, Vertex
+from rayraft.machine.digest_tensors import tensor_content
 from rayraft.machine.recursion import with_deep_stack
 from rayraft.machine.state import cached_property_names
 
 # Returns a list's items as chunks from `encode_items`, or None. The walk does not count these values, so they must have
 # no cycles, and one digest may get at most ten million of them: more could exceed the limits of `Graph` unnoticed.
 ListEncoder: TypeAlias = Callable[[list[Any]], "list[bytes] | None"]
-DIGEST_HOOK = "__rayraft_digest__"  # returns what to hash for an object that maintains its own digest
+DIGEST_HOOK = "__rayraft_digest__"  # returns what to hash in place of an object; see docs/divergence.md
 _COSTLY_OBJECT = 64  # values visited
 _MAX_REPEATED_COST = 10_000  # below this, building a graph is not worth its time
 _TYPES_HASHED_BY_NAME = (type, FunctionType, BuiltinFunctionType)
@@ -208,6 +209,10 @@ def _hash_object(hasher: Any, value: Any, walk: _Walk) -> None:
     hasher.update(f"o{type(value).__module__}.{type(value).__qualname__}:".encode())
     if (summarize := getattr(type(value), DIGEST_HOOK, None)) is not None:
         _hash_value(hasher, summarize(value), walk)
+        return
+    if "torch" in sys.modules and (tensor := tensor_content(value)) is not None:
+        _hash_value(hasher, tensor[0], walk)
+        _hash_value(hasher, _RawBytes(tensor[1]), walk)
         return
     try:
         reduced = _reduce_without_copy(value)

@@ -51,7 +51,8 @@ from rayraft.machine.code.unpickling import (
     class_names_in_pickle,
     load_with_class_mapping,
 )
-from rayraft.machine.digest import digest_of
+from rayraft.machine.digest import DIGEST_HOOK, digest_of
+from rayraft.machine.digest_content import content_of
 from rayraft.machine.disk.disk_dict import DiskDict, check_class_attributes, has_disk_dict_in_memory
 from rayraft.machine.disk.rows import CURRENT, RowFault, RowStore, SavedRows, current_rows
 from rayraft.machine.disk.tables import loading_state
@@ -588,13 +589,14 @@ class ObjectMachine:
         self._object = object_from_state(self.cls, state)
         self._bind_methods()
 
-    def digest(self) -> bytes:
-        """Return a hash of the state. Do not change the format: logs contain these digests."""
+    def digest(self, stand_in: Callable[[Any], Any] = content_of) -> bytes:
+        """Return a hash of the state. Logs contain these, and those of rayraft's own classes must never change."""
         with self._reading_state():
             self.rows.raise_fault()
-            state = object_state(self._object)
+            state = getattr(self.cls, DIGEST_HOOK, object_state)(self._object)
             used = self.services.summary()
-            return digest_of((*self._last_upgrade, *used, state) if self.version or used else state)
+            hashed = (*self._last_upgrade, *used, state) if self.version or used else state
+            return digest_of(hashed, None if self.guard is None else stand_in)
 
 
 def _rejection_reason(error: BaseException) -> str:

@@ -123,5 +123,12 @@ class StateMachine(Protocol):
     def digest(self) -> bytes:
         """Return a hash of the object and the sessions."""
 
+    @property
+    def digest_tag(self) -> str:
+        """Unequal digests prove a difference only if their tags are equal (`rayraft.machine.digest_tags`)."""
+
+    def tagged_digest(self) -> bytes:
+        """Return `digest` and one more byte, which is 1 if the hash would be the same under every tag."""
+
     def object_digest(self) -> bytes:
         """Return a hash of the object alone, which a group restored from a backup shares."""

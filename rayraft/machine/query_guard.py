@@ -21,7 +21,7 @@ import msgspec
 from rayraft.machine.arguments import PLAIN_TYPES
 from rayraft.machine.calls import Call, decode_calls, load_call
 from rayraft.machine.code.classes import LoadedClass
-from rayraft.machine.digest import digest_of
+from rayraft.machine.digest_content import content_digest
 from rayraft.machine.marks import marked_methods
 from rayraft.machine.recursion import dump
 from rayraft.machine.state import (
@@ -317,7 +317,7 @@ def _attribute_digests(state: Any) -> dict[str, bytes]:
     """Return a digest of each attribute in a state."""
     attributes = state_attributes(state)
     parts = {"its state": state} if attributes is None else attributes
-    return {str(name): digest_of(value) for name, value in parts.items()}
+    return {str(name): content_digest(value) for name, value in parts.items()}
 
 
 def _changed_keys(before: dict[str, bytes], after: dict[str, bytes]) -> list[str]:

@@ -14,6 +14,7 @@ from rayraft.machine.archive_state import ArchiveState, Attach, decode_control
 from rayraft.machine.calls import encode_call, encode_tracebacks
 from rayraft.machine.code.modules import DISK_KEYVALUE_MODULE, KEYVALUE_MODULE
 from rayraft.machine.code.packages import Environment, UsedPackages
+from rayraft.machine.digest_tags import FOREIGN_ROWS, TaggedContent, tag_of
 from rayraft.machine.moment import APPLY_CONTEXT
 from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
 from rayraft.machine.outcomes import OutcomeRecorder
@@ -49,6 +50,7 @@ class ReplicatedMachine:
     __slots__ = (
         "_changes",
         "_commands",
+        "_has_foreign_rows",
         "_leader_versions",
         "_read_environment",
         "_used_packages",
@@ -71,6 +73,7 @@ class ReplicatedMachine:
         self._commands: CommandTarget = machine
         self.upgrade_proposed = False  # a class upgrade has been proposed
         self.environment: Environment | None = None
+        self._has_foreign_rows = False
         self.recorder: OutcomeRecorder | None = None
         self._read_environment: Callable[[], Environment] | None = None
         self._leader_versions: tuple[int, dict[str, str]] | None = None  # with the leader's term
@@ -199,7 +202,7 @@ class ReplicatedMachine:
         self.rows.drop_unused_tables()
 
     def save(self, stream: BinaryIO) -> None:
-        sessions = self.sessions.dump(self.archive.dump(), self._leader_versions)
+        sessions = self.sessions.dump(self.archive.dump(), self._leader_versions, self.digest_tag)
         stream.write(_LENGTH_PREFIX.pack(len(sessions)))
         stream.write(sessions)
         self.machine.save(stream)
@@ -219,6 +222,7 @@ class ReplicatedMachine:
         APPLY_CONTEXT.time = self.sessions.time
         self.machine.restore(stream)
         self._start_recording()
+        self._has_foreign_rows = saved.digest_tag != tag_of(self.environment) and self.rows.has_package_objects
         self.machine.reject_calls(self.archive.fenced)
 
     def encode_scan_query(self, prefix: str, *, exact: bool) -> bytes:
@@ -232,9 +236,21 @@ class ReplicatedMachine:
         args = (prefix, 1) if exact and is_sorted else (prefix,)
         return pack_calls([encode_broadcast(encode_call("scan", args, {}), self.services.shard.last_move)])
 
+    @property
+    def digest_tag(self) -> str:
+        tag = tag_of(self.environment)
+        return tag + FOREIGN_ROWS if tag and self._has_foreign_rows else tag
+
     def object_digest(self) -> bytes:
-        return self.machine.digest()
+        return self.machine.digest(TaggedContent(tag)) if (tag := self.digest_tag) else self.machine.digest()
+
+    def tagged_digest(self) -> bytes:
+        content = TaggedContent(self.digest_tag)
+        return self._with_sessions(self.machine.digest(content)) + bytes([content.is_portable])
 
     def digest(self) -> bytes:
         """Return a hash of the state and the sessions, both of which are replicated."""
-        return hashlib.blake2b(self.sessions.digest() + self.machine.digest(), digest_size=16).digest()
+        return self._with_sessions(self.object_digest())
+
+    def _with_sessions(self, object_digest: bytes) -> bytes:
+        return hashlib.blake2b(self.sessions.digest() + object_digest, digest_size=16).digest()

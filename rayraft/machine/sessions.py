@@ -35,6 +35,7 @@ class SessionTableSnapshot(msgspec.Struct, array_like=True, omit_defaults=True):
     sessions: list[tuple[int, Session]]
     archive: bytes = b""  # the `ArchiveState`, which older versions ignore
     environment: tuple[int, dict[str, str]] | None = None  # a term and its leader's packages; likewise ignored
+    digest_tag: str = ""  # the tag under which the rows on disk were hashed; likewise ignored
 
 
 class SessionTable:
@@ -160,9 +161,13 @@ class SessionTable:
             self._total_reply_bytes -= self._reply_sizes.pop(oldest)
             self._sessions[oldest].replies.clear()
 
-    def dump(self, archive: bytes = b"", environment: tuple[int, dict[str, str]] | None = None) -> bytes:
+    def dump(
+        self, archive: bytes = b"", environment: tuple[int, dict[str, str]] | None = None, digest_tag: str = ""
+    ) -> bytes:
         fields = self.time, list(self._sessions.items()), archive
-        return msgspec.msgpack.encode(fields if environment is None else SessionTableSnapshot(*fields, environment))
+        return msgspec.msgpack.encode(
+            SessionTableSnapshot(*fields, environment, digest_tag) if environment or digest_tag else fields
+        )
 
     def load(self, data: bytes) -> SessionTableSnapshot:
         """Replace the sessions with the result of `dump`, and return it decoded."""

@@ -227,7 +227,7 @@ class Removed(Message, frozen=True, array_like=True, tag=12):
     """Tells the receiver that a committed configuration removed it. This is permanent: IDs are never reused."""
 
 
-class StateDigest(Message, frozen=True, array_like=True, tag=13):
+class StateDigest(Message, frozen=True, array_like=True, repr_omit_defaults=True, tag=13):
     """A node's state digest right after entry ``index``. The digest is empty if the node has none.
 
     The Raft core ignores this message. Replicas use it to compare states (`rayraft.replica.divergence_check`). With a
@@ -236,6 +236,8 @@ class StateDigest(Message, frozen=True, array_like=True, tag=13):
 
     index: int
     digest: bytes
+    # A tag and the digest to use with it. Older versions ignore this. Unlike an `Extension`, it needs no link.
+    tagged: tuple[str, bytes] | None = None
 
 
 class SnapshotRequest(Message, frozen=True, array_like=True, tag=14):

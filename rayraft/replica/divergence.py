@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 import msgspec
 
+from rayraft.machine.digest_tags import UNTAGGED
 from rayraft.raft.quorum import majority
 from rayraft.raft.types import NodeId
 from rayraft.versions import between_versions
@@ -31,6 +32,39 @@ class Verdict(msgspec.Struct, frozen=True, array_like=True):
         tied = len(groups) == 2 and groups[0][1] == groups[1][1]
         right = self.majority_digest() or (None if tied or not groups else groups[0][0])
         return tuple(sorted(node for node, digest in self.digests.items() if digest != right))
+
+
+class TaggedVerdict(Verdict, frozen=True, array_like=True):
+    """A verdict with the tag and digest of every node. Untagged nodes read only the inherited fields."""
+
+    all_voters: tuple[NodeId, ...] = ()
+    reports: dict[NodeId, tuple[str, bytes]] = {}
+
+
+def make_verdict(index: int, voters: tuple[NodeId, ...], reports: dict[NodeId, tuple[str, bytes]]) -> Verdict:
+    """Return the verdict to log for the nodes' tags and digests."""
+    digests = _comparable_digests(reports, UNTAGGED, None)
+    if all(tag == UNTAGGED for tag, _ in reports.values()):
+        return Verdict(index, voters, digests)
+    # An untagged node needs a majority to record its snapshots, so incomparable nodes do not count if the rest agree.
+    counted = tuple(node for node in voters if node in digests or node not in reports) or tuple(digests)
+    return TaggedVerdict(index, counted if len(set(digests.values())) == 1 else voters, digests, voters, reports)
+
+
+def comparable_part(verdict: Verdict, tag: str, own: bytes | None) -> tuple[Verdict, bool]:
+    """Return what a verdict proves to a node with this tag and digest, and whether any nodes were left out."""
+    if tag == UNTAGGED:
+        return verdict, False
+    if isinstance(verdict, TaggedVerdict) and verdict.reports:
+        digests = _comparable_digests(verdict.reports, tag, own)
+        return Verdict(verdict.index, verdict.all_voters, digests), len(digests) < len(verdict.reports)
+    digests = {node: digest for node, digest in verdict.digests.items() if digest == own}
+    return Verdict(verdict.index, verdict.voters, digests), bool(verdict.digests)
+
+
+def _comparable_digests(reports: dict[NodeId, tuple[str, bytes]], tag: str, own: bytes | None) -> dict[NodeId, bytes]:
+    known = {own, *(digest for other, digest in reports.values() if other == tag)}
+    return {node: digest for node, (_, digest) in reports.items() if digest in known}
 
 
 @between_versions

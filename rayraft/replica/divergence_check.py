@@ -13,6 +13,7 @@ from dataclasses import dataclass, field, replace
 import msgspec
 
 from rayraft.machine.determinism import Evidence
+from rayraft.machine.digest_tags import UNTAGGED
 from rayraft.machine.protocol import StateMachine
 from rayraft.machine.query_guard import CHECKS_AFTER_DIVERGENCE
 from rayraft.raft.quorum import UNBOUNDED_INDEX, majority
@@ -20,7 +21,7 @@ from rayraft.raft.raft import Raft
 from rayraft.raft.reads import FOREVER
 from rayraft.raft.types import NO_NODE, AnyMessage, Entry, NodeId, StateDigest, total_entry_size
 from rayraft.replica.config import ReplicaConfig
-from rayraft.replica.divergence import Divergence, Verdict
+from rayraft.replica.divergence import Divergence, TaggedVerdict, Verdict, comparable_part, make_verdict
 from rayraft.replica.forked import ChildFailed
 from rayraft.replica.health import HaltReason, StateHealth
 from rayraft.replica.pausing import ApplyPause
@@ -43,7 +44,7 @@ MUTATING_QUERY_SEARCH_ID = 0  # a pseudo-index that identifies the search for qu
 
 
 _encoder = msgspec.msgpack.Encoder()
-_decoder = msgspec.msgpack.Decoder(Verdict)
+_decoder = msgspec.msgpack.Decoder(TaggedVerdict)
 
 
 @dataclass(slots=True)
@@ -55,6 +56,8 @@ class DigestComparison:
     digest_start_at: float | None = None  # when this node may start its digest; None once started, or without a state
     # This node's digest and, on the leader, the reported ones. None means that the node has no digest.
     digests: dict[NodeId, bytes | None] = field(default_factory=dict)
+    tags: dict[NodeId, str] = field(default_factory=dict)  # a missing one is `UNTAGGED`
+    is_portable: bool = False  # whether this node's digest would be the same under every tag
     leader_digest_finished_at: float | None = None  # when the leader's own digest finished
     early_verdict: tuple[int, Verdict] | None = None  # a verdict that arrived before this node's digest, with its index
     last_report_sent: tuple[NodeId, float] | None = None  # the leader that this node last sent its digest to, and when
@@ -66,10 +69,13 @@ class DivergenceCheck:
     1. A digest reflects the state right after the digest point and no later entry, however late it is computed.
     2. A node is evaluated only by a digest that this process computed from the state it still has, so `reset` must
        follow every replacement of the state.
-    3. ``verified_index`` is the highest digest point at which a majority shared this node's state. A snapshot at a
-       later index may be incorrect, so the replica neither records nor sends it.
+    3. ``verified_index`` is the highest digest point at which a majority shared this node's state or, if some nodes
+       were not comparable, all the others did. A snapshot at a later index may be incorrect, so the replica neither
+       records nor sends it.
     4. Witnesses have no state and do not take part. A new witness may not know its role yet, so the leader ignores its
        reports, and no node evaluates itself before it knows that it is a member.
+    5. A digest counts against a node only if a node with the same tag has it too (`rayraft.machine.digest_tags`). So
+       nodes with other packages or another version never overrule it by themselves.
     """
 
     def __init__(
@@ -202,7 +208,10 @@ class DivergenceCheck:
         if turn is not None and (self._raft.now >= turn or self._raft.is_leader):
             self._lift_apply_limit()
             self._digested_index, pauses = self.latest_digest_index, self._apply_pause.pause_count
-            self.digester.start(self._machine.digest, self._apply_pause.at(self._digested_index))
+            if tag := self._machine.digest_tag:
+                self._comparison.tags[self._raft.id] = tag
+            compute = self._machine.tagged_digest if tag else self._machine.digest
+            self.digester.start(compute, self._apply_pause.at(self._digested_index))
             self._paused_for_last_digest = self._apply_pause.pause_count > pauses
 
     def _poll_digester(self) -> None:
@@ -219,6 +228,8 @@ class DivergenceCheck:
         self._counters.digests += bool(digest)
         newest = self._comparison
         if index == newest.index:
+            if digest and self._raft.id in newest.tags:
+                digest, newest.is_portable = digest[:-1], bool(digest[-1])
             newest.digests[self._raft.id] = digest or None
             waiting, newest.early_verdict = newest.early_verdict, None
             if waiting is not None:
@@ -239,6 +250,7 @@ class DivergenceCheck:
                 newest.early_verdict = (index, verdict)
                 return
             own = newest.digests.get(id)
+        verdict, is_partial = comparable_part(verdict, newest.tags.get(id, self._machine.digest_tag), own)
         agreed = verdict.majority_digest()
         suspects = verdict.suspects() if len(set(verdict.digests.values())) > 1 else ()
         is_wrong = own is not None and agreed is not None and own != agreed
@@ -259,7 +271,8 @@ class DivergenceCheck:
         elif agreed is not None and (known := self._health.divergence) is not None and trusted:
             absent = set(self._raft.configuration.members()) - verdict.digests.keys()
             self._health.divergence = replace(known, over=known.over or absent.isdisjoint(known.nodes))
-        if trusted and own is not None and own == agreed:
+        is_undisputed = is_partial and set(verdict.digests.values()) <= {own}
+        if trusted and own is not None and (own == agreed or is_undisputed):
             self.verified_index = max(self.verified_index, verdict.index)
 
     def reset(self, index: int) -> None:
@@ -330,8 +343,12 @@ class DivergenceCheck:
             if not self._has_enough_digests():
                 return False
             voters = tuple(sorted(raft.configuration.all_voters() - set(raft.configuration.witnesses)))
-            known = {node: digest for node, digest in sorted(newest.digests.items()) if digest is not None}
-            data = _encoder.encode(Verdict(newest.index, voters, known))
+            known = {
+                node: (newest.tags.get(node, UNTAGGED), digest)
+                for node, digest in sorted(newest.digests.items())
+                if digest is not None
+            }
+            data = _encoder.encode(make_verdict(newest.index, voters, known))
         elif self._is_check_due(unchecked) and self.digester.prepare():  # the leader's fork stalls every client
             data = b""
         else:
@@ -380,7 +397,8 @@ class DivergenceCheck:
     def on_digest_report(self, message: StateDigest) -> None:
         progress = self._raft.progress.get(message.src)
         if message.index == self.latest_digest_index and progress is not None and not progress.witness:
-            self._comparison.digests[message.src] = message.digest or None
+            self._comparison.tags[message.src], digest = message.tagged or (UNTAGGED, message.digest)
+            self._comparison.digests[message.src] = digest or None
 
     # --- follower -----------------------------------------------------------------------------------------------------
 
@@ -398,4 +416,15 @@ class DivergenceCheck:
             if leader == raft.leader and raft.now - at < raft.config.election_timeout / 2:
                 return None
         newest.last_report_sent = (raft.leader, raft.now)
-        return StateDigest(raft.term, raft.id, raft.leader, newest.index, newest.digests[raft.id] or b"")
+        digest, tag = newest.digests[raft.id] or b"", newest.tags.get(raft.id)
+        untagged = digest if not tag or self._may_report_untagged() else b""
+        return StateDigest(raft.term, raft.id, raft.leader, newest.index, untagged, (tag, digest) if tag else None)
+
+    def _may_report_untagged(self) -> bool:
+        """Return whether a leader that predates tags may count this node's digest.
+
+        It gets enough digests to verify its snapshots, but too few to overrule anyone (invariant 5).
+        """
+        raft = self._raft
+        voters = raft.configuration.all_voters() - set(raft.configuration.witnesses)
+        return self._comparison.is_portable and raft.id in sorted(voters - {raft.leader})[: majority(len(voters)) - 1]

@@ -249,6 +249,7 @@ class Replica:
             snapshot_error=self.compaction.last_snapshot_error,
             diverged=self._health.halted is not None and stuck is None,
             divergence=self._health.divergence,
+            digest_tag=self.machine.digest_tag,
             checked=self.divergence_check.verified_index,
             answering=raft.responsive_peers,
             stuck=stuck,

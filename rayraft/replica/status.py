@@ -98,3 +98,4 @@ class ReplicaStatus:
     hold_nodes: tuple[NodeId, ...] = ()
     highest_applied: int = 0  # the last entry that it has ever applied, in any process or through a snapshot
     replay_refusal: str = ""  # why it does not replay its log; it then counts as diverged
+    digest_tag: str = ""  # state hashes are comparable only between nodes with the same tag

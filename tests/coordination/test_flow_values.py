@@ -59,6 +59,35 @@ def test_step_mutation_of_its_argument_is_replayed(processes: Processes, make: A
     assert log == ["changed", "end"]
 
 
+class Table:
+    def __init__(self, rows: Any) -> None:
+        self.rows = rows
+
+    @step
+    def total(self, more: Any) -> float:
+        log.do("total")
+        return float((self.rows + more).sum())
+
+
+def use_rows(rows: Any) -> Any:
+    return Table(rows).total(rows), do("end")
+
+
+@pytest.mark.parametrize("is_older_history", [False, True])
+def test_arrays_match_by_content_and_by_older_hashes(
+    processes: Processes, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, is_older_history: bool
+) -> None:
+    _, coord = processes.new()
+    rows = np.ones((2, 3), order="F")
+    with monkeypatch.context() as patch:
+        if is_older_history:
+            patch.setattr("rayraft.machine.digest_content._converter_for", lambda cls: None)
+        crash(Flow(coord, "main", use_rows, rows), before="end")
+    assert Flow(coord, "main", use_rows, rows if is_older_history else rows.copy("C")).result()[0] == 12
+    assert log == ["total", "end"]
+    assert "different arguments" not in caplog.text
+
+
 def test_partly_consumed_generator_argument_stops_the_replay(processes: Processes) -> None:
     def main() -> Any:
         numbers = (number for number in range(3))

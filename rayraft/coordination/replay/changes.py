@@ -24,7 +24,7 @@ from uuid import UUID
 
 from rayraft.coordination.replay.attributes import attributes_of, has_own_attributes
 from rayraft.coordination.replay.classes import Classes, ClassPickler
-from rayraft.coordination.replay.identity import stable_value
+from rayraft.coordination.replay.identity import stable_content
 from rayraft.coordination.replay.lists import Block, HashedArguments
 from rayraft.coordination.replay.results import StepResult
 from rayraft.coordination.replay.runtime import workflow_runtime
@@ -329,7 +329,7 @@ def _snapshot_content(value: Any, kind: str) -> Any:
             return {"cell_contents": value.cell_contents}
         if type(value).__name__ == "ndarray" and value.flags.c_contiguous and value.dtype.kind in "biufc":
             return value.shape, zlib.crc32(value.data)
-        return digest_of(value, stable_value)
+        return digest_of(value, stable_content)
     except Exception:
         return {} if kind == CELL else None
 
@@ -372,7 +372,7 @@ class _PicklesAsCopy:
 
 def _is_equal(one: Any, other: Any) -> bool:
     with suppress(Exception):
-        return digest_of(one, stable_value) == digest_of(other, stable_value)
+        return digest_of(one, stable_content) == digest_of(other, stable_content)
     return False
 
 

@@ -18,7 +18,7 @@ from rayraft.coordination.outcomes import Outcome, pack_error
 from rayraft.coordination.replay.calls import history_entry_for_outcome
 from rayraft.coordination.replay.execution import HistorySlot, RunExecution
 from rayraft.coordination.replay.history import HistoryEntry
-from rayraft.coordination.replay.identity import call_hash
+from rayraft.coordination.replay.identity import NO_RECEIVER, Receiver, call_hash
 from rayraft.coordination.replay.recording import EFFECT, WAIT
 from rayraft.coordination.replay.results import RecordedResult
 from rayraft.errors import BadCall, CommandTimeout, Overloaded, SessionExpired
@@ -49,7 +49,7 @@ class ParentCall(NamedTuple):
 
 
 def _claim_history_slot(
-    scope: Branch, flow: Flow, method: str, *, has_effect: bool = True, arguments: str = ""
+    scope: Branch, flow: Flow, method: str, *, has_effect: bool = True, arguments: Receiver = NO_RECEIVER
 ) -> HistorySlot:
     run = scope.run
     claim = run.claim_history_slot(
@@ -61,12 +61,12 @@ def _claim_history_slot(
     return claim
 
 
-def _hash_arguments(run: RunExecution, flow: Flow) -> str:
+def _hash_arguments(run: RunExecution, flow: Flow) -> Receiver:
     is_schedule = run.name.startswith("schedule:")  # an update changes the arguments of the runs that it has started
     if flow._function is None or run.history.has_legacy_rules or is_schedule:
-        return ""
+        return NO_RECEIVER
     _, args, kwargs = flow._function
-    return call_hash("", args, dict(sorted(kwargs.items()))).hash.hex()
+    return Receiver.of(lambda convert: call_hash("", args, dict(sorted(kwargs.items())), convert=convert).hash.hex())
 
 
 def _until_answered(idempotent: Callable[[], WaitGenerator[Any]]) -> WaitGenerator[Any]:

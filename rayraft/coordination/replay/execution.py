@@ -41,9 +41,11 @@ from rayraft.coordination.replay.history import (
     HistoryEntry,
 )
 from rayraft.coordination.replay.identity import (
+    NO_RECEIVER,
     CallHash,
     ImplicitStepInputs,
     LegacyStepKeys,
+    Receiver,
     call_hash,
     format_call,
     thread_hash,
@@ -54,6 +56,7 @@ from rayraft.coordination.replay.runtime import backend_for, workflow_runtime
 from rayraft.coordination.replay.suspension import Suspender
 from rayraft.errors import FlowStopped
 from rayraft.machine.coordination.runs import CANCELLED, MISMATCH
+from rayraft.machine.digest_content import ContentTracker
 
 if TYPE_CHECKING:
     from rayraft.coordination.replay.loop import ReplayLoop
@@ -300,7 +303,7 @@ class RunExecution(Holding):
         kwargs: dict[str, Any],
         *,
         function: Any = None,
-        receiver: str = "",
+        receiver: Receiver = NO_RECEIVER,
         is_step: bool = True,
         has_effect: bool = True,
     ) -> HistorySlot:
@@ -314,7 +317,7 @@ class RunExecution(Holding):
         if (handled := sys.exc_info()[1]) is not None and self.is_crash(handled):
             raise self.stop_as_crashed(handled)
         history, text = self.history, format_call(name, args, kwargs)
-        hashed = call_hash(name + receiver, args, kwargs, self.classes.register_classes_of, self.implicit_inputs.lists)
+        hashed = self._hash_call(name, receiver, args, kwargs)
         branch = self.branch(scope, lambda: hashed.hash + thread_hash([*args, *kwargs.values()], function))
         if not history.has_legacy_keys:
             key = branch.next_step_key()
@@ -329,7 +332,7 @@ class RunExecution(Holding):
         )
         if entry is not None and entry.hash != hashed.hash and not is_unchecked:
             difference = " on an object with different attributes" if is_step else " with different arguments"
-            where = difference if receiver and entry.call == text else ""
+            where = difference if receiver.by_content and entry.call == text else ""
             raise self.halt_on_mismatch(entry, f"calls {text}{where} there")
         if history.unreplayed_keys:
             history.unreplayed_keys.pop(key, None)
@@ -350,6 +353,16 @@ class RunExecution(Holding):
         if self.gate.unreplayed:
             self.gate.on_claim(claim)
         return claim
+
+    def _hash_call(self, name: str, receiver: Receiver, args: tuple[Any, ...], kwargs: dict[str, Any]) -> CallHash:
+        """Hash a call by content, unless an earlier version has recorded it by its pickled form."""
+        visit, lists, tracker = self.classes.register_classes_of, self.implicit_inputs.lists, ContentTracker()
+        hashed = call_hash(name + receiver.by_content, args, kwargs, visit, lists, tracker)
+        if (tracker.has_replaced or receiver.by_content != receiver.as_pickled) and self.history.loaded_hashes:
+            as_pickled = call_hash(name + receiver.as_pickled, args, kwargs, visit, lists)
+            if as_pickled.hash in self.history.loaded_hashes:
+                return as_pickled
+        return hashed
 
     def _check_history_size(self, call: str) -> None:
         """Warn once about a large history, and halt before a new call extends one that has reached the limit."""

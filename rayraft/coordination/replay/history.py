@@ -69,6 +69,7 @@ class History:
 
     def __init__(self, stored: Iterable[HistoryEntry] = (), *, is_legacy_group: bool = False) -> None:
         self.entries = {entry.key: entry for entry in stored}
+        self.loaded_hashes = {entry.hash for entry in self.entries.values()}
         self.has_legacy_keys = any(entry.flags & FLAG_LEGACY_KEYS for entry in self.entries.values())
         # Earlier versions claim an entry for each wait on a child, and do not hash its arguments. A history keeps the
         # rules that it began with. A group that has not been upgraded may still have workers of those versions.

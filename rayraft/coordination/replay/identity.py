@@ -22,8 +22,10 @@ from rayraft.coordination.replay.lists import HashedArguments, ListCache
 from rayraft.coordination.replay.results import StepResult
 from rayraft.coordination.replay.runtime import workflow_runtime
 from rayraft.machine.arguments import PLAIN_TYPES
-from rayraft.machine.digest import digest_of
+from rayraft.machine.digest import DIGEST_HOOK, digest_of
+from rayraft.machine.digest_content import ContentTracker, content_of
 
+Convert = Callable[[Any], Any]  # returns what to hash in place of an object
 HASH_BYTES: Final = 8
 _repr = Repr()
 _repr.maxother = _repr.maxstring = 40
@@ -32,6 +34,25 @@ _repr.maxother = _repr.maxstring = 40
 class CallHash(NamedTuple):
     hash: bytes
     hashed_arguments: list[Any]  # the arguments whose content is included in the hash
+
+
+class Receiver(NamedTuple):
+    """Identifies the object of a call. Histories from earlier versions hash arrays and frames as they are pickled."""
+
+    by_content: str = ""
+    as_pickled: str = ""
+
+    @classmethod
+    def of(cls, identify: Callable[[Convert], str]) -> Receiver:
+        by_content = identify(tracker := ContentTracker())
+        return cls(by_content, identify(_unchanged) if tracker.has_replaced else by_content)
+
+
+NO_RECEIVER: Final = Receiver()
+
+
+def _unchanged(value: Any) -> Any:
+    return value
 
 
 def format_call(name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
@@ -51,6 +72,7 @@ def call_hash(
     kwargs: dict[str, Any],
     visit: Callable[[Any], None] = lambda value: None,
     lists: ListCache | None = None,
+    convert: Convert = _unchanged,
 ) -> CallHash:
     """Return a hash that is equal for equal calls in every process. ``visit`` sees each object in the arguments.
 
@@ -63,7 +85,7 @@ def call_hash(
         visit(value)
         if isinstance(value, StepResult):
             value.mark_awaited()
-        return stable_value(value)
+        return convert(stable_value(value))
 
     parts, covered = list[Any](), HashedArguments(lists)
     for value in (*args, *kwargs.values()):
@@ -102,21 +124,28 @@ def stable_value(value: Any) -> Any:
     return value
 
 
-def stable_self_state(value: Any) -> Any:
+def stable_content(value: Any) -> Any:
+    """Like `stable_value`, but for comparisons whose hashes are not stored."""
+    return content_of(stable_value(value))
+
+
+def stable_self_state(value: Any, convert: Convert = _unchanged) -> Any:
     """Like `stable_value`, but for a step's ``self``, which is hashed by its data without connections and locks."""
     if (other := stable_value(value)) is not value:
         return other
+    if hasattr(type(value), DIGEST_HOOK) and has_own_attributes(type(value)):
+        return value
     if has_own_attributes(type(value)) and not isinstance(value, (dict, list, tuple, int, float, str, bytes)):
-        fields = [(name, _digest_or_none(each)) for name, each in attributes_of(value).items()]
+        fields = [(name, _digest_or_none(each, convert)) for name, each in attributes_of(value).items()]
         return type(value).__qualname__, sorted(field for field in fields if field[1] is not None)
-    return _digest_or_none(value)
+    return _digest_or_none(value, convert)
 
 
-def _digest_or_none(value: Any) -> Any:
+def _digest_or_none(value: Any, convert: Convert) -> Any:
     if type(value) in PLAIN_TYPES or type(value) in (list, tuple, dict, set) or has_own_attributes(type(value)):
         return value
     with suppress(Exception):
-        return digest_of(value, stable_value)
+        return digest_of(value, lambda each: convert(stable_value(each)))
     return None
 
 
@@ -125,7 +154,7 @@ class ImplicitStepInputs:
 
     def __init__(self) -> None:
         self._run_arguments: dict[int, tuple[Any, str]] = {}  # the objects passed to the run, with their names
-        self._self_identities: dict[int, tuple[weakref.ref[Any], str]] = {}
+        self._self_identities: dict[int, tuple[weakref.ref[Any], Receiver]] = {}
         self.workflow_closure_cells: set[int] = set()
         self.lists = ListCache()
         # The watches of the async steps in flight. Their objects are counted only when another step overlaps.
@@ -142,17 +171,19 @@ class ImplicitStepInputs:
                 for part, value in (("", root), *parts.items()):
                     self._run_arguments.setdefault(id(value), (value, f"{name}.{part}"))
 
-    def identify_self(self, owner: Any, caller: FrameType) -> str:
+    def identify_self(self, owner: Any, caller: FrameType) -> Receiver:
         """Identify a step's ``self``: by name if it is a global or a run argument, otherwise by its initial state."""
         if id(owner) in self._run_arguments:
-            return f"@{self._run_arguments[id(owner)][1]}"
+            return Receiver.of(lambda _: f"@{self._run_arguments[id(owner)][1]}")
         if (known := self._self_identities.get(id(owner))) is not None and known[0]() is owner:
             return known[1]
         name = next((name for name in caller.f_code.co_names if caller.f_globals.get(name) is owner), "")
         try:
-            identity = f"@{name or digest_of(owner, stable_self_state).hex()}"
+            identity = Receiver.of(
+                lambda convert: f"@{name or digest_of(owner, partial(stable_self_state, convert=convert)).hex()}"
+            )
         except Exception:
-            identity = f"@{type(owner).__qualname__}"
+            identity = Receiver.of(lambda _: f"@{type(owner).__qualname__}")
         with suppress(TypeError):
             self._self_identities[id(owner)] = weakref.ref(owner), identity
         return identity

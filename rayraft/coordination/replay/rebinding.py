@@ -21,6 +21,7 @@ from rayraft.coordination.steps import StepFunction
 from rayraft.errors import BadCall
 from rayraft.machine.code.former_names import classes_by_former_name
 from rayraft.machine.code.modules import MAIN_MODULE
+from rayraft.machine.digest_content import content_of
 
 
 class Rebound(NamedTuple):
@@ -146,7 +147,7 @@ def _identity(value: Any) -> Any:
     """Return the name of a piece of code, or the hash of any other value."""
     if isinstance(value, ModuleType):
         return value.__name__
-    return getattr(value, "__qualname__", None) or call_hash("", (value,), {}).hash
+    return getattr(value, "__qualname__", None) or call_hash("", (value,), {}, convert=content_of).hash
 
 
 class _Missing:

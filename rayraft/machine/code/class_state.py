@@ -16,7 +16,7 @@ import cloudpickle
 
 from rayraft.machine.code.by_value import pickle_with_visitor
 from rayraft.machine.code.functions import function_syntax_tree
-from rayraft.machine.digest import digest_of
+from rayraft.machine.digest_content import content_digest
 from rayraft.machine.marks import marked_methods
 from rayraft.machine.query_guard import CONTAINER_TYPES
 from rayraft.versions import pickled_as
@@ -55,7 +55,7 @@ class ClassState:
             try:
                 pickled = cloudpickle.dumps(value)
                 self._original_values[key] = OriginalAttributeValue(
-                    digest_of(value), pickled if len(pickled) <= _MAX_COPY_BYTES else b""
+                    content_digest(value), pickled if len(pickled) <= _MAX_COPY_BYTES else b""
                 )
             except Exception:  # a lock or a connection cannot be saved
                 continue
@@ -69,7 +69,7 @@ class ClassState:
             for key, value in _data_attributes(self._cls)
             if key in self._original_values
             and self._can_be_saved(value)
-            and digest_of(value) != self._original_values[key].digest
+            and content_digest(value) != self._original_values[key].digest
         }
 
     @property

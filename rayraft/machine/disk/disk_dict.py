@@ -49,6 +49,7 @@ class DiskDict(MutableMapping[Key, Value]):
     """
 
     __slots__ = ("_table",)
+    _is_disk_dict = True  # for `values`, which cannot import this class
     _table: SortedTable
 
     def __init__(self, items: Mapping[Key, Value] | Iterable[tuple[Key, Value]] = (), /, **named: Value) -> None:

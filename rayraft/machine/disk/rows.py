@@ -139,7 +139,7 @@ class RowStore:
         self.aliases = AliasWatch()
         # For resharding. The first gets a row's key before a command changes its value, and may raise. The second gets
         # the key, the new row and the old row of every change, including a rollback.
-        self.check_write: Callable[[bytes], None] | None = None
+        self.check_write: Callable[..., bool] | None = None
         self.on_write: Callable[[bytes, bytes | None, bytes | None], None] | None = None
         self.buffered_bytes = 0
         self.scanned_bytes = 0  # of all pages so far
@@ -189,6 +189,11 @@ class RowStore:
     def add_table_user(self, user: object, number: int) -> None:
         """Keep a table's rows for as long as ``user`` exists."""
         self._table_users[user] = number
+
+    @property
+    def has_package_objects(self) -> bool:
+        """Whether any table holds instances of classes from installed packages."""
+        return any(getattr(user, "has_package_objects", False) for user in list(self._table_users))
 
     def drop_unused_tables(self) -> None:
         """Delete the rows of DiskDicts that no longer exist. Call this between commands. Raises a StorageError."""

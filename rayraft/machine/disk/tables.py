@@ -7,6 +7,7 @@ import threading
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import Any, NamedTuple, Protocol
 
 from sortedcontainers import SortedDict
@@ -19,6 +20,7 @@ from rayraft.machine.disk.values import (
     IMMUTABLE_TYPES,
     decode_record,
     encode_record,
+    is_package_class,
     is_pickled_in,
     record_hash,
     sum_of_hashes,
@@ -182,6 +184,10 @@ class StoredTable:
         """The classes that the records refer to by position."""
         return self._classes
 
+    @property
+    def has_package_objects(self) -> bool:
+        return any(map(is_package_class, self._classes))
+
     def contains(self, key: bytes) -> bool:
         return self._rows.get(self._prefix + key) is not None
 
@@ -297,10 +303,24 @@ class StoredTable:
         self._low, self._high = min(self._low, min(records)), max(self._high, max(records) + b"\0")
         self._rows.put_many(records, old)
 
+    def _has_same_content(self, row_key: bytes, record: bytes, old: bytes | None) -> bool:
+        """Return whether two hashes differ only because ``old`` was written with other packages."""
+        if old is None or not self.has_package_objects:
+            return False
+        try:
+            rehashed = encode_record(row_key[TABLE_PREFIX_BYTES:], decode_record(old, self._classes), [])
+        except Exception:  # unpickling runs the value's own methods
+            return False
+        return record_hash(rehashed) == record_hash(record)
+
     def _write(self, row_key: bytes, record: bytes, old: bytes | None) -> None:
         # Whether two pickles are equal can differ between nodes, but not whether their hashes are.
-        if self._rows.check_write is not None and (old is None or record_hash(old) != record_hash(record)):
-            self._rows.check_write(row_key)
+        if (
+            self._rows.check_write is not None
+            and (old is None or record_hash(old) != record_hash(record))
+            and not self._rows.check_write(row_key, partial(self._has_same_content, row_key, record, old))
+        ):
+            return
         if old is None:
             self.length += 1
             self.hash = (self.hash + record_hash(record)) % _HASH_MODULUS

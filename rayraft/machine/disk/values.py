@@ -10,14 +10,18 @@ from __future__ import annotations
 import io
 import pickle
 import struct
+import sys
 from collections.abc import Callable, Iterable
+from functools import lru_cache
 from hashlib import blake2b
+from pathlib import Path
 from typing import Any
 
 import cloudpickle
 import google_crc32c
 
-from rayraft.machine.digest import DIGEST_HOOK, digest_of
+from rayraft.machine.code.modules import MAIN_MODULE, SITE_DIRECTORIES
+from rayraft.machine.digest_content import content_digest
 from rayraft.machine.recursion import PICKLE_PROTOCOL
 from rayraft.machine.sealed import Sealed
 
@@ -56,7 +60,7 @@ class _RecordPickler(cloudpickle.Pickler):  # type: ignore[misc]
             if obj not in self._classes:
                 self._classes.append(obj)
             return _class_at, (self._classes.index(obj),)
-        if hasattr(type(obj), DIGEST_HOOK):
+        if hasattr(type(obj), "_is_disk_dict"):
             raise TypeError("it contains a DiskDict. Use one DiskDict with tuples as keys instead")
         return super().reducer_override(obj)
 
@@ -92,9 +96,21 @@ def encode_record(key: bytes, value: Any, classes: list[type]) -> bytes:
             "across several keys"
         )
     hasher = _EMPTY_HASHER.copy()
-    hasher.update(key + _TAG_AND_CRC.pack(tag, _crc(digest_of(value) if tag is _PICKLE else data)))
+    hasher.update(key + _TAG_AND_CRC.pack(tag, _crc(content_digest(value) if tag is _PICKLE else data)))
     record: bytes = hasher.digest() + tag + data
     return record
+
+
+def is_package_class(cls: type) -> bool:
+    """Return whether a class comes from an installed package, so that an upgrade can change its instances' hashes."""
+    module = str(cls.__module__)
+    is_ours = module.partition(".")[0] in (MAIN_MODULE, "rayraft")
+    return not is_ours and _is_installed(getattr(sys.modules.get(module), "__file__", None) or "")
+
+
+@lru_cache(maxsize=1024)
+def _is_installed(file: str) -> bool:
+    return not SITE_DIRECTORIES.isdisjoint(Path(file).parts)
 
 
 def is_pickled_in(record: bytes, value: Any, classes: list[type]) -> bool:

@@ -8,14 +8,14 @@ from __future__ import annotations
 
 import reprlib
 from collections import Counter, OrderedDict, defaultdict, deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from itertools import islice
 from operator import is_
 from typing import Any, NamedTuple
 
 from rayraft.errors import BadCall
-from rayraft.machine.digest import digest_of
+from rayraft.machine.digest_content import content_digest
 from rayraft.machine.disk.disk_dict import DiskDict, stored_table_of
 from rayraft.machine.disk.keys import decode_key
 from rayraft.machine.disk.rows import TABLE_PREFIX_BYTES, RowStore
@@ -121,12 +121,16 @@ class _WatchedCall:
             self._slots = {*map(slot_for_row, self._keys)} - {NO_SLOT}
         return slot_for_row(key) not in self._slots
 
-    def check_disk_write(self, row_key: bytes) -> None:
+    def check_disk_write(self, row_key: bytes, is_unchanged: Callable[[], bool] = lambda: False) -> bool:
+        """Return whether to write a row. ``is_unchanged`` is costly, so only a stray row needs it."""
         attribute = self.tables.get(row_key[:TABLE_PREFIX_BYTES])
         if attribute is not None and self._is_stray(key := decode_key(row_key[TABLE_PREFIX_BYTES:])):
+            if is_unchanged():
+                return False
             if self._shard.is_resharding:
                 raise self._refusal(attribute, key)
             self._record(attribute, key)
+        return True
 
     def check_memory(self) -> None:
         shard, refusal = self._shard, None
@@ -211,7 +215,7 @@ class InitialRows:
 
 
 def _digest_of_row(container: Any, key: Any) -> bytes:
-    return b"" if isinstance(container, set) else digest_of(container[key])
+    return b"" if isinstance(container, set) else content_digest(container[key])
 
 
 def is_resolved(stray: StrayWrite, obj: Any, routes: Mapping[str, Route]) -> bool:

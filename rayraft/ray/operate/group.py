@@ -190,7 +190,8 @@ class GroupActors:
         """Wait until all nodes have the same applied index and state. Return the index and state hash of each node.
 
         Use this only on an idle group, because under load the nodes are never at the same index. If replicas differ,
-        this triggers a comparison so that the diverged replica is rebuilt.
+        this triggers a comparison so that the diverged replica is rebuilt. Only nodes with the same packages and digest
+        format are compared, and a warning says if others have different hashes.
 
         Raises StateDiverged if the replicas still differ, naming the responsible command if it is known. Raises
         CommandTimeout if nodes are unreachable or have not converged after ``timeout_s`` seconds.
@@ -198,10 +199,11 @@ class GroupActors:
         triggers, diverged_at = Backoff(INITIAL_TRIGGER_BACKOFF, MAX_TRIGGER_BACKOFF), 0
         digests: dict[NodeId, tuple[int, str]] = {}
         answers: dict[NodeId, Any] = {}
+        tags: dict[NodeId, str] = {}
         for _ in poll():
             # A digest is a pass over the whole state, so a node computes one only for an index that it has none for.
-            applied = self._applied_after_catching_up()
-            known = {} if _diverged_nodes(digests) else digests
+            applied = self._applied_after_catching_up(tags)
+            known = {} if _diverged_nodes(digests, tags) else digests
             stale = {
                 node: handle
                 for node, handle in self._handles.items()
@@ -214,7 +216,7 @@ class GroupActors:
                 self.look_again()
             elif len(set(digests.values())) <= 1:
                 return digests
-            elif differing := _diverged_nodes(digests):
+            elif differing := _diverged_nodes(digests, tags):
                 diverged_at = diverged_at or digests[differing[0]][0]
                 reported = self._divergences() if triggers.attempts else []
                 if any(divergence.culprit and not divergence.by_majority for divergence in reported):
@@ -224,18 +226,24 @@ class GroupActors:
                     self._trigger_state_comparison()
                     triggers.postpone(time.monotonic())
                 time.sleep(STATE_COMPARISON_INTERVAL_SECONDS)
-        raise self._convergence_error(answers, to_seconds(timeout_s))
+            elif len({index for index, _ in digests.values()}) == 1 and tags.keys() >= digests.keys():
+                log.warning("the nodes of %r run different versions, so not all states were compared", self.name)
+                return digests
+        raise self._convergence_error(answers, tags, to_seconds(timeout_s))
 
-    def _applied_after_catching_up(self) -> dict[NodeId, int]:
+    def _applied_after_catching_up(self, tags: dict[NodeId, str]) -> dict[NodeId, int]:
         """Return the nodes' applied indexes once they are equal or stall, or after half of the remaining time.
 
-        Even in an idle group, followers apply the last entry only after the next heartbeat.
+        Even in an idle group, followers apply the last entry only after the next heartbeat. ``tags`` receives the
+        nodes' digest tags.
         """
         applied: dict[NodeId, int] = {}
         changed_at = time.monotonic()
         for _ in poll(seconds_left() / 2):
             before = applied
-            applied = {node: status.applied for node, status in running_replicas(self.quick_reports()).items()}
+            statuses = running_replicas(self.quick_reports())
+            applied = {node: status.applied for node, status in statuses.items()}
+            tags |= {node: status.digest_tag for node, status in statuses.items()}
             if applied != before:
                 changed_at = time.monotonic()
             if len(set(applied.values())) <= 1 or time.monotonic() - changed_at >= CATCH_UP_STALL_SECONDS:
@@ -253,9 +261,11 @@ class GroupActors:
         reported = [status.divergence for status in running_replicas(self.quick_reports()).values()]
         return [divergence for divergence in reported if divergence is not None and not divergence.over]
 
-    def _convergence_error(self, answers: Mapping[NodeId, Any], timeout_s: float) -> RayraftError:
+    def _convergence_error(
+        self, answers: Mapping[NodeId, Any], tags: Mapping[NodeId, str], timeout_s: float
+    ) -> RayraftError:
         digests = _digests_from_reports(answers)
-        differing = _diverged_nodes(digests)
+        differing = _diverged_nodes(digests, tags)
         if differing:
             description = max(map(str, self._divergences()), key=len, default="")
             same = f"nodes {differing} have applied the log up to entry {digests[differing[0]][0]} and have different"
@@ -354,11 +364,11 @@ def _digests_from_reports(answers: Mapping[NodeId, Any]) -> dict[NodeId, tuple[i
     return {node: (index, digest.hex()) for node, (index, digest) in responses.items() if digest}
 
 
-def _diverged_nodes(digests: Mapping[NodeId, tuple[int, str]]) -> list[NodeId]:
-    """Return nodes that are at the same applied index but have different states."""
-    by_index: dict[int, dict[NodeId, str]] = {}
+def _diverged_nodes(digests: Mapping[NodeId, tuple[int, str]], tags: Mapping[NodeId, str]) -> list[NodeId]:
+    """Return nodes that have the same applied index and digest tag, but different states."""
+    by_index: dict[tuple[int, str | None], dict[NodeId, str]] = {}
     for node, (index, digest) in digests.items():
-        by_index.setdefault(index, {})[node] = digest
+        by_index.setdefault((index, tags.get(node)), {})[node] = digest
     return next((sorted(there) for there in by_index.values() if len(set(there.values())) > 1), [])
 
 

@@ -21,6 +21,7 @@ class ScriptedGroup(group.GroupActors):
     def __init__(self, monkeypatch: pytest.MonkeyPatch, *script: tuple[int, int, int]) -> None:
         super().__init__("kv", dict.fromkeys((1, 2, 3)))
         self.script, self.applied = iter(script), script[0]
+        self.tags = ("", "", "")
         self.asked: list[list[int]] = []
         self.wrong_answers: list[Any] = []  # node 3 gives these first
         monkeypatch.setattr(group, "call_all", self.call_all)
@@ -28,7 +29,10 @@ class ScriptedGroup(group.GroupActors):
 
     def quick_reports(self) -> dict[int, Any]:
         self.applied = next(self.script, self.applied)
-        statuses = (replace(replica("follower", 9, 0), applied=index) for index in self.applied)
+        statuses = (
+            replace(replica("follower", 9, 0), applied=index, digest_tag=tag)
+            for index, tag in zip(self.applied, self.tags, strict=True)
+        )
         return {node: report(node, NodeState.RUNNING, None, status) for node, status in enumerate(statuses, 1)}
 
     def look_again(self) -> None:
@@ -61,6 +65,12 @@ def test_digest_request_is_retried_only_on_the_node_that_failed(monkeypatch: pyt
     nodes.wrong_answers.append(TimeoutError())
     assert nodes.wait_until_equal() == EQUAL
     assert nodes.asked == [[1, 2, 3], [3]]
+
+
+def test_node_with_other_packages_is_not_taken_for_diverged(monkeypatch: pytest.MonkeyPatch) -> None:
+    nodes = ScriptedGroup(monkeypatch, (9, 9, 9))
+    nodes.tags, nodes.wrong_answers = ("old", "old", "new"), [(9, b"\x02")]
+    assert nodes.wait_until_equal() == EQUAL | {3: (9, "02")}
 
 
 def test_state_digests_are_requested_again_after_a_mismatch_at_the_same_log_index(
