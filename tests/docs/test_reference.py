@@ -33,8 +33,6 @@ def written(cell: str) -> Any:
         return eval(found[1], {"ClientConfig": rayraft.ClientConfig})
     if cell in ("True", "False", "None"):
         return {"True": True, "False": False, "None": None}[cell]
-    if cell.startswith('"'):
-        return cell.strip('"')
     number, _, unit = cell.replace(",", "").partition(" ")
     return float(number) * UNITS.get(unit, 1)
 
