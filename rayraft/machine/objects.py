@@ -62,13 +62,14 @@ from rayraft.machine.marks import command_flags, marked_methods, method_route
 from rayraft.machine.marks import query as query
 from rayraft.machine.moment import APPLY_CONTEXT
 from rayraft.machine.moves.commands import READ_PAGE, Mover
+from rayraft.machine.moves.strays import initial_row_digests
 from rayraft.machine.outcomes import TIMER_POSITION, OutcomeRecorder
 from rayraft.machine.oversized import CALLS_PER_SIZE_CHECK, ResultSizeBudget, UncopiedResult
 from rayraft.machine.paused_runs import COUNT_PAUSED_RUNS, bind_pause_commands, count_paused_runs
 from rayraft.machine.query_guard import QueryGuard
 from rayraft.machine.recursion import dump, dumps, has_deep_stack, is_recursion_error, with_deep_stack
 from rayraft.machine.requests import pack_calls, unpack_calls
-from rayraft.machine.services import Services
+from rayraft.machine.services import Services, WithServices
 from rayraft.machine.shards import BROADCAST_CALL, STALE_BROADCAST_CALL, raise_wrong_shard
 from rayraft.machine.state import object_from_state, object_state
 from rayraft.machine.user_code import UserCall
@@ -79,6 +80,7 @@ UPGRADE_COMMAND = "__rayraft_upgrade__"  # replaces the class
 FIRE_TIMER_COMMAND = "__rayraft_later__"  # runs a scheduled call that is due
 MAX_TRACEBACKS = 16  # errors per packet that include a traceback
 _NOT_UPGRADED = Upgraded(0, b"")
+_BLANK_KEY = "blank"  # marks the snapshot of a machine without a state, such as a witness
 
 
 class ObjectMachine:
@@ -91,6 +93,7 @@ class ObjectMachine:
     3. The state of the services (timers, the change feed and so on) is replicated too.
     4. The rows of its DiskDicts are part of the state. If their engine fails, every method raises that StorageError
        instead of returning a result, whatever the user's code has caught.
+    5. A ``blank`` machine has no state until `restore` or `construct`. Only the latter runs ``__init__``.
     """
 
     def __init__(
@@ -99,6 +102,8 @@ class ObjectMachine:
         args: Sequence[Any] = (),
         kwargs: dict[str, Any] | None = None,
         names: ShippedClasses | None = None,
+        *,
+        blank: bool = False,
     ) -> None:
         check_class_attributes(cls)
         self._initial_class = LoadedClass(cls, ShippedClasses() if names is None else names)
@@ -113,11 +118,34 @@ class ObjectMachine:
         self.services = Services(self.rows)
         self._fenced = ""  # why the object's own methods must not run
         self._use_class(self._initial_class, _NOT_UPGRADED)
+        self._constructor = partial(cls, *args, **(kwargs or {}))
+        self._initial_rows: list[bytes] | None = None
+        self.mover = Mover(self.services, self.rows, self.initial_rows)
+        self.is_blank = True
+        self._object: Any = None
+        if not blank:
+            self.construct()
+
+    def construct(self) -> None:
+        """Run ``__init__``, unless there already is a state."""
+        if not self.is_blank:
+            return
         with APPLY_CONTEXT.during_init(), self.rows.writable():
-            self._object = cls(*args, **(kwargs or {}))
+            self._object = self._constructor()
             self._move_disk_dicts_to_disk()
-        self.mover = Mover(self.services, self.rows, self._object)
+        self._initial_rows, self.is_blank = initial_row_digests(self._object), False
         self._bind_methods()
+
+    def initial_rows(self) -> list[bytes]:
+        """Return the `initial_row_digests`. If an earlier version did not store them, use a scratch object."""
+        if self.services.initial_rows is not None:
+            return self.services.initial_rows
+        if self._initial_rows is None:
+            services, APPLY_CONTEXT.services = APPLY_CONTEXT.services, None
+            with suppress(Exception), APPLY_CONTEXT.during_init(), RowStore().writable():
+                self._initial_rows = initial_row_digests(self._constructor())
+            APPLY_CONTEXT.services = services
+        return self._initial_rows or []
 
     def _move_disk_dicts_to_disk(self) -> None:
         """Reload the state if it has a DiskDict from an argument or a default, as a node that restores it would."""
@@ -465,7 +493,7 @@ class ObjectMachine:
         """Return the object's state. Its DiskDicts refer to the rows, which this thread can then read."""
         CURRENT.rows = self.rows
         try:
-            return dumps(object_state(self._object))
+            return dumps(None if self.is_blank else object_state(self._object))
         except Exception as error:
             raise UpgradeFailed(f"the state cannot be serialized, so it cannot be migrated: {error}") from error
 
@@ -525,6 +553,9 @@ class ObjectMachine:
         return UserCall()
 
     def _save(self, stream: BinaryIO) -> None:
+        if self.is_blank:
+            dump(WithServices({_BLANK_KEY: True}, None), stream)
+            return
         self.rows.raise_fault()
         if self.rows.in_use:
             dump(self.rows.saved(), stream)
@@ -551,7 +582,8 @@ class ObjectMachine:
 
     def discard_state(self) -> None:
         """Drop the object, so that the old and new states are never both in memory. `restore` must follow."""
-        self._replace_object(None)
+        if not self.is_blank:
+            self._replace_object(None)
 
     def restore(self, stream: BinaryIO) -> None:
         """Replace the state with the result of `save`. The engine must already have the rows from that moment."""
@@ -578,6 +610,9 @@ class ObjectMachine:
         return load_with_class_mapping(stream, self._loaded_class.names) if upgraded.version else first
 
     def _restore(self, saved: Any) -> None:
+        self.is_blank = isinstance(saved, WithServices) and _BLANK_KEY in saved.used
+        if self.is_blank:
+            return
         saved = self.services.unwrap_snapshot(saved)
         attributes, state = saved if isinstance(saved, WithClassState) else ({}, saved)
         check_state_is_readable(self.cls, state, ClassNotLoadable)

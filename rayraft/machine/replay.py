@@ -26,8 +26,8 @@ _CLOCK_SHIFT_SECONDS = 1_000_003.7  # how far the second process's clock is ahea
 class StateRecordingMachine(ObjectMachine):
     """Runs one command at a time and records the state every ``stride`` commands from ``low`` to ``high``."""
 
-    def __init__(self, founding: tuple[Any, ...], low: int, high: int, stride: int) -> None:
-        super().__init__(*founding)
+    def __init__(self, founding: tuple[Any, ...], low: int, high: int, stride: int, *, blank: bool) -> None:
+        super().__init__(*founding, blank=blank)
         self._first_recorded_command, self._last_recorded_command, self._recording_interval = low, high, stride
         self._last_applied_command = (0, b"")  # the entry index and command that produced the current state
         self.commands_applied = 0
@@ -57,7 +57,7 @@ def replay(work: ReplayWork, *, reseed: bool) -> list[ReplayedState]:
     founding = load_initial_class(work.founding)
     if reseed:
         random.seed()  # override any seed that the user's module has set
-    stepping = StateRecordingMachine(founding, *work.span)
+    stepping = StateRecordingMachine(founding, *work.span, blank=bool(work.evidence.snapshot))
     machine = ReplicatedMachine(stepping)
     if work.evidence.snapshot:
         machine.restore(io.BytesIO(work.evidence.snapshot))

@@ -117,6 +117,8 @@ class ReplicatedMachine:
     def apply(self, entry: Entry) -> list[tuple[RequestKey, bytes]]:
         """Apply one entry, and return the reply to each request in it."""
         if entry.kind is not _COMMAND_ENTRY_KIND or not entry.data:  # a witness gets entries without their data
+            if entry.index == 1:  # only in a log that does not start from a stored state
+                self.machine.construct()
             self.archive.record_raft_entry(entry)
             return []
         batch = decode_batch(entry.data)

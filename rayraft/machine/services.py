@@ -33,7 +33,7 @@ class Services:
     2. A fenced call runs only if no earlier call had a newer token for the same fence.
     """
 
-    __slots__ = ("_last_token", "feed", "fences", "rows", "shard", "timers")
+    __slots__ = ("_last_token", "feed", "fences", "initial_rows", "rows", "shard", "timers")
 
     def __init__(self, rows: RowStore | None = None) -> None:
         self.rows = rows or RowStore()
@@ -42,6 +42,7 @@ class Services:
         self._last_token = 0
         self.shard = Shard()
         self.fences: dict[str, int] = {}  # name -> newest token, least recently used first
+        self.initial_rows: list[bytes] | None = None  # `initial_row_digests`, if they were stored at bootstrap
 
     @property
     def last_token(self) -> int:
@@ -98,6 +99,8 @@ class Services:
             "shard": self.shard.to_snapshot(),
         }
         used = {name: value for name, value in parts.items() if value}
+        if self.initial_rows is not None:
+            used["initial_rows"] = self.initial_rows
         return WithServices(used, saved) if used else saved
 
     def unwrap_snapshot(self, saved: Any) -> Any:
@@ -109,6 +112,7 @@ class Services:
         self.feed.load(last, events, used.get("old", {}))
         self._last_token = used.get("token", 0)
         self.fences = dict(used.get("fences", {}))
+        self.initial_rows = used.get("initial_rows")
         self.shard = Shard(used.get("shard", {}))
         return saved
 

@@ -21,6 +21,7 @@ from rayraft.machine.code.classes import (
     LoadedClass,
     Upgraded,
     attach_sources,
+    is_python_compatible,
     load_initial_class,
     pack_initial_class,
     python_mismatch_message,
@@ -44,6 +45,17 @@ INITIAL_CLASS_FILE = "founding-class"  # renamed to this at the first upgrade, a
 
 class NodeMachine(ObjectMachine):
     """The state machine in a node process, which makes the modules of its class importable."""
+
+    def construct(self) -> None:
+        try:
+            super().construct()
+        except RayraftError:
+            raise
+        except Exception as error:
+            raise BadConfiguration(
+                f"{self.cls.__name__} cannot be created from the args and kwargs passed to start: "
+                f"{type(error).__name__}: {error}"
+            ) from error
 
     def live_object(self) -> Any:
         """Return the object itself, not a copy. Read it only on the thread that applies commands."""
@@ -84,16 +96,40 @@ def open_initial_class(founding: bytes) -> tuple[type, Any, Any, ShippedClasses]
 
 def make_initial_machine(founding: bytes) -> NodeMachine:
     """Create the initial object. Raises ClassNotLoadable or BadConfiguration."""
+    return NodeMachine(*open_initial_class(founding))
+
+
+def make_blank_machine(founding: bytes) -> NodeMachine:
+    """Create a machine without running a user's constructor. Raises ClassNotLoadable or BadConfiguration."""
     cls, args, kwargs, names = open_initial_class(founding)
-    try:
-        return NodeMachine(cls, args, kwargs, names)
-    except RayraftError:
-        raise
-    except Exception as error:
-        raise BadConfiguration(
-            f"{cls.__name__} cannot be created from the args and kwargs passed to start: {type(error).__name__}: "
-            f"{error}"
-        ) from error
+    return NodeMachine(cls, args, kwargs, names, blank=not is_built_in(cls.__module__))
+
+
+def is_built_in(name: str) -> bool:
+    """Return whether a module or qualified class name is that of a built-in class, which always starts empty."""
+    return name.startswith("rayraft.machine.")
+
+
+def resolve_stored_class(stored: bytes, given: bytes | None) -> tuple[bytes, str]:
+    """Return the initial class to run for a disk, an archive or a backup that holds the class ``stored``.
+
+    That is the stored class with its stored source, unless it is bytecode for another Python version. In that case,
+    return the result of `substitute_initial_class`, or raise ClassNotLoadable if no class is ``given``.
+    """
+    attached = read_attached_sources(stored)
+    if attached is None or is_python_compatible(stored):
+        return stored, ""
+    if given is None:
+        raise ClassNotLoadable(python_mismatch_message("of this object", attached.python))
+    return substitute_initial_class(stored, given)
+
+
+def class_to_restore(stored: bytes, given: bytes | None) -> bytes:
+    """Like `resolve_stored_class`, but raise ClassNotLoadable instead of returning an unusable substitute."""
+    founding, reason = resolve_stored_class(stored, given)
+    if reason:
+        raise ClassNotLoadable(reason)
+    return founding
 
 
 # --- storage ----------------------------------------------------------------------------------------------------------

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import importlib.util
 import logging
 import os
+import sys
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
@@ -19,14 +21,15 @@ from rayraft.archive.restoring import chosen_point, format_time
 from rayraft.archive.urls import is_url, normalize_url
 from rayraft.client.handle import DEFAULT_TIMEOUT_S, Handle
 from rayraft.errors import BadConfiguration, DamagedBackup, NoQuorum, StorageError, WrongArchive
+from rayraft.machine.code.classes import read_attached_sources
+from rayraft.machine.code.modules import MAIN_MODULE, restoring_overlay
 from rayraft.machine.code.unpickling import qualified_class_name
 from rayraft.machine.keyvalue_disk import DiskKeyValue
 from rayraft.machine.parting import check_reshardable
-from rayraft.machine.user_class import unwrap_user_class
 from rayraft.parameters import Duration, normalize_arguments, to_seconds
 from rayraft.raft.types import Configuration, NodeId, SnapshotMeta
 from rayraft.ray.cluster import Cluster
-from rayraft.ray.founding import open_initial_class
+from rayraft.ray.founding import class_to_restore, is_built_in, open_initial_class
 from rayraft.ray.names import SHARD_DIRECTORY_PREFIX, is_shard, shard_number_of
 from rayraft.ray.operate.actors import errors_by_node, format_node_reasons, gather
 from rayraft.ray.operate.archive import open_chain
@@ -53,6 +56,7 @@ if TYPE_CHECKING:
     from rayraft.ray.typed import ClassOf
 
 log = logging.getLogger("rayraft")
+OptionsFor = Callable[[Any, Sequence[Any], Mapping[str, Any] | None], StartOptions]
 _RETRY_ADVICE = "empty the new group's directories on every machine, and restore the backup again"
 
 
@@ -91,7 +95,7 @@ def restore(
     unsharded backup can also be restored to ``shards`` if its methods declare their routing (see `command`). With
     ``shards=1``, the new object has one shard and can be resharded later.
 
-    The arguments are the same as for `start`. Without ``machine``, the class and its arguments are read from the file.
+    The arguments are the same as for `start`. The object runs its stored code, and is upgraded to ``machine`` if given.
     **Unpickling runs code, so restore only files that you trust.** The group gets a new ID. Sessions of the old group's
     clients are not restored, so none of their commands is applied twice. The directories ``data_dir/node-i`` must be
     missing or empty.
@@ -113,8 +117,11 @@ def restore(
                 f"{url} is the archive of an object without shards. Restore it without shards=, then take a backup and "
                 f"restore that with shards={shards}"
             )
-        cls = machine or _archived_class(f"{url}/{SHARD_DIRECTORY_PREFIX}0" if is_sharded else url, restore_at)
-        options = options_for(cls, (), None)
+        if machine is None:
+            stored = _archived_class(f"{url}/{SHARD_DIRECTORY_PREFIX}0" if is_sharded else url, restore_at)
+            options = _options_for_stored_class(stored, options_for)
+        else:
+            options = options_for(machine, (), None)
         upgrade = machine is not None
         return _restore_archive(replace(options, restore_from=url, restore_at=restore_at, upgrade=upgrade), shards)
     if at is not None:
@@ -123,11 +130,35 @@ def restore(
         return _restore_backup(Path(local).expanduser(), machine, args, kwargs, shards, options_for)
 
 
-def _archived_class(url: str, time: float | None) -> type:
+def _archived_class(url: str, time: float | None) -> bytes:
     chain = open_chain(url)
     _, point = chosen_point(chain, time)
-    cls, *_ = open_initial_class(chain.content(point.base.class_name))
-    return cls
+    return chain.content(point.base.class_name)
+
+
+def _options_for_stored_class(stored: bytes, options_for: OptionsFor) -> StartOptions:
+    """Return options for the class of a backup or an archive, without replacing the caller's own modules."""
+    with restoring_overlay():
+        cls, _, _, names = open_initial_class(class_to_restore(stored, None))
+        options = options_for(cls, (), None)
+    if names.overlay is not None:
+        packages = {name.partition(".")[0] for name in names.overlay.sources} - {MAIN_MODULE}
+        if not any(name in sys.modules or importlib.util.find_spec(name) for name in packages):
+            names.overlay.install()  # results may contain instances of its classes
+    return options
+
+
+def _options_for_backup(
+    header: BackupHeader, path: Path, given: StartOptions | None, options_for: OptionsFor
+) -> StartOptions:
+    """Return options that run the backup's own code, and then upgrade to the ``given`` class."""
+    stored = class_to_restore(header.machine, given.spec_template.machine if given else None)
+    # The built-in classes read the states of all their earlier versions, and the oldest backups have no source.
+    reads_state = is_built_in(header.machine_name) and (given is None or issubclass(given.cls, DiskKeyValue))
+    if reads_state or read_attached_sources(stored) is None:
+        return given or options_for(*_class_from_backup(header, path))
+    options = given or _options_for_stored_class(stored, options_for)
+    return replace(options, backup_class=stored, upgrade=given is not None)
 
 
 def _restore_archive(options: StartOptions, shards: int | None) -> Handle:
@@ -155,14 +186,14 @@ def _restore_backup(
     args: Sequence[Any],
     kwargs: Mapping[str, Any] | None,
     shards: int | None,
-    options_for: Callable[[Any, Sequence[Any], Mapping[str, Any] | None], StartOptions],
+    options_for: OptionsFor,
 ) -> Handle:
     headers = verify_complete(path)
     files, (header, *_) = list(headers), headers.values()
     sharded = path.is_dir() or shards is not None or path == backup_files(path.parent, 1)[0]
-    if machine is None:
-        machine, args, kwargs = _class_from_backup(header, path)
-    machine = unwrap_user_class(machine)
+    given = None if machine is None else options_for(machine, args, kwargs)
+    options = _options_for_backup(header, path, given, options_for)
+    machine = options.cls
 
     def plant(cluster: Cluster) -> None:
         _seed_nodes(cluster, files[shard_number_of(cluster.name)], options.initial_configuration)
@@ -171,13 +202,13 @@ def _restore_backup(
         check_routes(machine, len(files) if shards is None else shards)
     if shards not in (None, len(files)):
         check_reshardable(machine)
-    options = replace(options_for(machine, args, kwargs), ancestors=tuple(each.cluster_id for each in headers.values()))
+    options = replace(options, ancestors=tuple(each.cluster_id for each in headers.values()))
     options = replace(options, seed_disks=plant, cluster_id=_successor_id(options, headers.values()))
     handle = start_object(options, len(files) if sharded else None)
     if not sharded and is_shard(header.group):
         with deadline(options.start_timeout_s):
             _reject_partial_shard_backup(handle.cluster, path, header)
-    if issubclass(machine, DiskKeyValue):
+    if issubclass(machine, DiskKeyValue) and not options.backup_class:
         _convert_to_disk(handle, machine, header, options.start_timeout_s)
     if shards not in (None, len(files)):
         handle.cluster.reshard(shards)

@@ -218,7 +218,8 @@ def _start_group(options: StartOptions, launched: Launch | None = None, binding:
         result = cluster.found
         assert result is not None
         log.log(logging.WARNING if result.lost else logging.INFO, "%r: %s", cluster.name, result)
-        if result.origin is not Origin.NEW and not (options.restore_from and options.upgrade is False):
+        is_restore = options.restore_from or options.backup_class
+        if options.upgrade is not False if is_restore else result.origin is not Origin.NEW:
             reconcile_code(cluster, result, options)
             if result.stuck:  # an upgrade may have repaired it
                 _start_archiving_or_stop(cluster, launched.plan.options if launched else options)

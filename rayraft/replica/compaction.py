@@ -277,6 +277,8 @@ class Compaction:
 
     def _compact(self, snapshot: SnapshotMeta, keep_from: int) -> None:
         first = self._store.first_index()
+        if self._disk is not None:  # a new node that is sent entry 1 instead of a snapshot would run the constructor
+            keep_from = max(keep_from, 2)
         keep_from = min(keep_from, policy.first_index_for_archive(self._machine.archive, self.pinned_snapshot))
         if self._snapshots.has_files(snapshot):
             followers = {node: progress for node, progress in self._raft.progress.items() if node != self._raft.id}

@@ -46,7 +46,7 @@ from rayraft.machine.moves.state import (
     MoveState,
     Tally,
 )
-from rayraft.machine.moves.strays import KEY_ADVICE, MAX_INITIAL_ROWS, InitialRows, StrayWatch, StrayWrite, is_resolved
+from rayraft.machine.moves.strays import KEY_ADVICE, MAX_INITIAL_ROWS, StrayWatch, StrayWrite, is_resolved, row_digest
 from rayraft.machine.parting import check_reshardable
 from rayraft.machine.routes import HASH_SLOT_COUNT, Route
 from rayraft.machine.services import Services
@@ -83,7 +83,7 @@ class Readiness(msgspec.Struct):
     is_indexed: bool
     stray: str = ""  # describes a stray write
     misplaced: str = ""  # describes a row that the shard does not own
-    expendable: list[tuple[int, bytes]] = []  # unowned `InitialRows`: the slot, and the pickled attribute and key
+    expendable: list[tuple[int, bytes]] = []  # unowned `row_digest`: the slot, and the pickled attribute and key
 
 
 decode_readiness = msgspec.msgpack.Decoder(Readiness).decode
@@ -99,9 +99,9 @@ class Mover:
        all differ between nodes. Those only reach the operator.
     """
 
-    def __init__(self, services: Services, rows: RowStore, initial_object: Any) -> None:
-        self._services, self._rows, self._object = services, rows, initial_object
-        self._initial_rows = InitialRows(initial_object)
+    def __init__(self, services: Services, rows: RowStore, initial_rows: Callable[[], list[bytes]]) -> None:
+        self._services, self._rows, self._initial_rows = services, rows, initial_rows
+        self._object: Any = None
         self._names: Mapping[ModuleAndName, type] = {}
         self._watch: StrayWatch | None = None
         self._call_counts = Counter[str]()
@@ -169,8 +169,9 @@ class Mover:
         shard.is_resharding = True
         unowned = compress(range(HASH_SLOT_COUNT), map(not_, shard.owned_slots or ()))
         rows = self._view({NO_SLOT, *unowned} - (shard.move.slots if shard.move else set())).keys(MAX_INITIAL_ROWS + 1)
+        initial = set(self._initial_rows() if rows else ())
         for name, key in rows:
-            if slot_for_row(key) == NO_SLOT or not self._initial_rows.includes(obj, name, key):
+            if slot_for_row(key) == NO_SLOT or not initial or row_digest(name, getattr(obj, name), key) not in initial:
                 return Readiness(True, self._stray_reason(), self._misplaced_reason(name, key))
         expendable = [(slot_for_row(key), cloudpickle.dumps((name, key))) for name, key in rows]
         return Readiness(True, self._stray_reason(), "", expendable)

@@ -199,22 +199,16 @@ def _is_same(before: list[Any], after: list[Any]) -> bool:
     return len(before) == len(after) and before[0] == after[0] and all(map(is_, before[1:], after[1:]))
 
 
-class InitialRows:
-    """The rows that ``__init__`` creates. Every shard starts with them, so an unowned one is expendable."""
-
-    def __init__(self, obj: Any) -> None:
-        self._digests: dict[tuple[str, Any], bytes] = {}
-        with suppress(Exception):  # `reshard` reports invalid attributes, and rows that are missing here
-            for name, container in containers_of(obj).items():
-                for key in islice(container, MAX_INITIAL_ROWS):
-                    self._digests[name, key] = _digest_of_row(container, key)
-
-    def includes(self, obj: Any, name: str, key: Any) -> bool:
-        """Return whether this row is an initial one that has not changed."""
-        return (name, key) in self._digests and self._digests[name, key] == _digest_of_row(getattr(obj, name), key)
+def initial_row_digests(obj: Any) -> list[bytes]:
+    """Identify the rows that ``__init__`` has created. Every shard starts with them, so unowned ones are expendable."""
+    digests: list[bytes] = []
+    with suppress(Exception):  # `reshard` reports invalid attributes, and rows that are missing here
+        for name, container in containers_of(obj).items():
+            digests.extend(row_digest(name, container, key) for key in islice(container, MAX_INITIAL_ROWS))
+    return digests
 
 
-def _digest_of_row(container: Any, key: Any) -> bytes:
+def row_digest(name: str, container: Any, key: Any) -> bytes:
     return b"" if isinstance(container, set) else content_digest(container[key])
 
 

@@ -10,7 +10,7 @@ import sys
 import threading
 import time
 import traceback
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -35,8 +35,8 @@ from rayraft.errors import (
     StorageError,
     WrongDirectory,
 )
-from rayraft.machine.code.classes import is_python_compatible
 from rayraft.machine.marks import command_flags, marked_methods
+from rayraft.machine.recursion import with_deep_stack
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.raft.types import NodeId, SnapshotMeta
 from rayraft.ray.founding import (
@@ -46,11 +46,11 @@ from rayraft.ray.founding import (
     describe_class,
     founding_machine,
     guess_initial_class,
-    make_initial_machine,
+    make_blank_machine,
     open_initial_class,
     record_upgrade_on_disk,
+    resolve_stored_class,
     store_initial_class,
-    substitute_initial_class,
 )
 from rayraft.ray.leases import acquire_lease, holding_leases
 from rayraft.ray.placement import Place
@@ -68,6 +68,7 @@ from rayraft.ray.survey import create_symlink, read_locations, write_locations
 from rayraft.ray.wire import check_version
 from rayraft.replica import Replica, ReplicaStatus
 from rayraft.replica.divergence import Divergence
+from rayraft.storage import initial_state
 from rayraft.storage.event_log import EventLog
 from rayraft.storage.files import remove_temporary_files
 from rayraft.storage.identity import (
@@ -165,9 +166,9 @@ class NodeLifecycle:
         """Use the class that the log started with, regardless of the class passed to `start`."""
         directory = self._spec.directory
         founding = founding_machine(directory)
-        if founding is not None and not is_python_compatible(founding):
-            founding, self._unloadable_reason = substitute_initial_class(founding, self._spec.machine)
-        elif founding is None:
+        if founding is not None:
+            founding, self._unloadable_reason = resolve_stored_class(founding, self._spec.machine)
+        else:
             founding, same = guess_initial_class(self._spec.machine, identity)
             if same and identity.founding is not None:
                 founding = store_initial_class(directory, founding)
@@ -176,7 +177,7 @@ class NodeLifecycle:
         self._spec = replace(self._spec, machine=founding, keep_class=upgraded)
 
     def _open_log(self, identity: Identity, *, create: bool) -> RaftLoop:
-        machine, self._initial_machine = self._initial_machine or make_initial_machine(self._spec.machine), None
+        machine, self._initial_machine = self._initial_machine or make_blank_machine(self._spec.machine), None
         if self._unloadable_reason:
             machine.serve_only_upgraded(self._unloadable_reason)
         try:
@@ -285,14 +286,31 @@ class NodeLifecycle:
     def format(
         self, cluster_id: str, voters: tuple[NodeId, ...], witnesses: tuple[NodeId, ...] = (), awaiting: bool = False
     ) -> NodeReport:
-        """Run the first phase of bootstrap: create the object and write an identity to the blank disk."""
-        initial = b""
+        """Run the first phase of bootstrap: write an identity to the blank disk.
+
+        Unless the node joins or is ``awaiting`` a restore, also construct the object and report its digest.
+        """
+        constructs = bool(voters) and not awaiting
+        self._format(cluster_id, voters, witnesses, awaiting=awaiting, constructs=constructs)
+        machine = self._initial_machine if constructs and self._state is NodeState.FORMATTED else None
+        return replace(self.report(), initial=b"" if machine is None else machine.digest())
+
+    def _format(
+        self,
+        cluster_id: str,
+        voters: tuple[NodeId, ...],
+        witnesses: tuple[NodeId, ...],
+        *,
+        awaiting: bool,
+        constructs: bool,
+    ) -> None:
         try:
             if self._state in (NodeState.BLANK, NodeState.FORMATTED):
                 delete_initial_class(self._spec.directory)
-                self._initial_machine = make_initial_machine(self._spec.machine)
-                self._initial_machine.check_picklable()
-                initial = self._initial_machine.digest()
+                self._initial_machine = make_blank_machine(self._spec.machine)
+                if constructs:
+                    self._initial_machine.construct()
+                    self._initial_machine.check_picklable()
             if self._state is NodeState.BLANK:
                 self._identity = create_identity(
                     self._spec.directory,
@@ -307,7 +325,45 @@ class NodeLifecycle:
                 self._state = NodeState.FORMATTED
         except Exception as error:
             self._fail(error)
-        return replace(self.report(), initial=initial)
+
+    def holds_restored_state(self) -> bool:
+        """Return whether an interrupted restore has used this unsealed disk."""
+        return self._identity is not None and initial_state.is_restored(Path(self._spec.directory), self._identity)
+
+    def prepare_initial_state(
+        self, cluster_id: str, voters: tuple[NodeId, ...], witnesses: tuple[NodeId, ...]
+    ) -> NodeReport:
+        """Like `format`, but only the first voter constructs the object, and saves it for the others to `plant`."""
+        constructs = self._spec.node_id == voters[0]
+        self._format(cluster_id, voters, witnesses, awaiting=False, constructs=constructs)
+
+        def prepare(directory: Path, identity: Identity) -> None:
+            machine = self._initial_machine
+            assert machine is not None
+            initial_state.discard(directory)
+            if constructs:
+                machine.services.initial_rows = machine.initial_rows()
+            if constructs or identity.node_id in identity.witnesses:
+                with_deep_stack(lambda: initial_state.save(directory, ReplicatedMachine(machine).save))
+
+        return self._change_unsealed_disk(prepare)
+
+    def read_initial_state(self, offset: int) -> bytes:
+        return initial_state.read_chunk(Path(self._spec.directory), offset)
+
+    def install_initial_state(self) -> NodeReport:
+        """Start the log after the initial state that this node has saved or received. `seal` follows."""
+        return self._change_unsealed_disk(initial_state.install)
+
+    def _change_unsealed_disk(self, change: Callable[[Path, Identity], None]) -> NodeReport:
+        if self._state is NodeState.FORMATTED and self._identity is not None:
+            try:
+                with holding_leases([directory := Path(self._spec.directory)]) as ensure_valid:
+                    change(directory, self._identity)
+                    ensure_valid()
+            except Exception as error:
+                self._fail(error)
+        return self.report()
 
     def seal(self, archive: str = "") -> NodeReport:
         """Run the second phase of bootstrap: start participating, now that every node has an identity.
@@ -349,7 +405,7 @@ class NodeLifecycle:
         if self._state is NodeState.FORMATTED and self._identity is not None:
             try:
                 directory, configuration = Path(self._spec.directory), meta.configuration
-                machine = ReplicatedMachine(self._initial_machine or make_initial_machine(self._spec.machine))
+                machine = ReplicatedMachine(self._initial_machine or make_blank_machine(self._spec.machine))
                 bare = machine.save if self._spec.node_id in configuration.witnesses else None
                 if seed is not None:
                     meta = SnapshotMeta(seed.closing.index, seed.closing.term, configuration)

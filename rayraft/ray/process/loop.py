@@ -140,6 +140,8 @@ class RaftLoop:
             fence=fence,
         )
         try:
+            if not store.snapshot().index and (identity.voters or store.last_index()):
+                machine.machine.construct()  # this log does not start from a stored state
             self.scrub = Scrubber(store)
             self.snapshots = snapshots = FileSnapshotStore(directory / "snapshots")
             self.database = database = StateDatabase(directory / STATE_DIRECTORY)

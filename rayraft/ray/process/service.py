@@ -300,8 +300,8 @@ class NodeService(NodeLifecycle):
     def _check_memory_for_upgrade(self, pickled: int) -> None:
         """Raise UpgradeFailed if memory is too low for an upgrade, which once logged would get every node killed.
 
-        A migration holds the old object, the new object, and a pickle and a memo of each. Colocated nodes migrate at the
-        same time. ``pickled`` is the size of the pickle that this process already holds, or 0 if it has none yet.
+        A migration holds the old object, the new object, and a pickle and a memo of each. Colocated nodes migrate at
+        the same time. ``pickled`` is the size of the pickle that this process already holds, or 0 if it has none yet.
         """
         size = state_bytes() - pickled
         if size < SMALL_STATE_BYTES:
@@ -312,8 +312,8 @@ class NodeService(NodeLifecycle):
         if needed > free:
             raise UpgradeFailed(
                 f"node {self._spec.node_id} has too little memory for an upgrade, which copies the object. Its machine "
-                f"needs about {format_megabytes(needed)} free and has {format_megabytes(free)}. Nothing was changed. Add "
-                "memory, or shrink the object first"
+                f"needs about {format_megabytes(needed)} free and has {format_megabytes(free)}. Nothing was changed. "
+                "Add memory, or shrink the object first"
             )
 
     def _run_when_state_is_idle(self, function: Callable[[Replica], Result]) -> Result:

@@ -22,17 +22,15 @@ from rayraft.archive.restoring import (
 )
 from rayraft.errors import (
     ArchiveInUse,
-    ClassNotLoadable,
     DamagedArchive,
     NoQuorum,
     NoSuchGroup,
     WrongArchive,
 )
 from rayraft.machine.archive_state import Attachment
-from rayraft.machine.code.classes import is_python_compatible
 from rayraft.raft.types import SnapshotMeta
 from rayraft.ray.cluster import Cluster
-from rayraft.ray.founding import substitute_initial_class
+from rayraft.ray.founding import class_to_restore
 from rayraft.ray.names import SHARD_DIRECTORY_PREFIX, is_shard, list_groups, shard_number_of
 from rayraft.ray.operate.actors import errors_by_node, format_node_reasons, gather
 from rayraft.ray.operate.archive import check_group_name, check_new_archive, foreign_disks_error, open_chain
@@ -232,11 +230,7 @@ def _set_aside(options: StartOptions, stale: list[Disk], disks: DiskSurvey) -> D
 
 def _with_archived_class(options: StartOptions, chain: Chain, point: RestorePoint) -> StartOptions:
     """Return options that start from the archived initial class. `start` then upgrades it as after a restart."""
-    initial_class = chain.content(point.base.class_name)
-    if not is_python_compatible(initial_class):
-        initial_class, reason = substitute_initial_class(initial_class, options.spec_template.machine)
-        if reason:
-            raise ClassNotLoadable(reason)
+    initial_class = class_to_restore(chain.content(point.base.class_name), options.spec_template.machine)
     options = options.with_template(machine=initial_class, keep_class=point.machine_version > 0)
     return replace(options, create=True)
 

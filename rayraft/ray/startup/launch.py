@@ -8,6 +8,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any
 
 import ray
@@ -42,6 +43,7 @@ from rayraft.ray.registry import find_record, forget_latest_record, make_record,
 from rayraft.ray.reports import running_replicas, status_with_newest_log
 from rayraft.ray.spec import NodeReport, NodeSpec, NodeState
 from rayraft.ray.startup.archived import plan_with_archive
+from rayraft.ray.startup.construction import call_nodes, construct_once, should_construct_once
 from rayraft.ray.startup.object_id import object_id_of_shards
 from rayraft.ray.startup.options import StartOptions
 from rayraft.ray.startup.plan import StartPlan, directory_in_use_error, plan_start, survey_when_ready
@@ -72,6 +74,7 @@ def launch(
     """
     # Only the first shard waits for machines, because the other shards use the same ones.
     disks = disks or [survey_when_ready(groups[0]), *map_concurrently(survey_when_ready, groups[1:])]
+    groups = [each.with_template(machine=each.backup_class) if each.backup_class else each for each in groups]
     seed_of_backup = groups[0].seed_disks
     if any(options.archive or options.restore_from for options in groups):
         with deadline_extended():
@@ -164,7 +167,7 @@ def finish_launch(launched: Launch) -> Cluster:
         is_new, lost = plan.needs_bootstrap and not any(map(_is_sealed, reports.values())), {}
         restored = None
         if is_new:
-            restored = _bootstrap(cluster, options, plan.cluster_id)
+            restored = _bootstrap(cluster, options, plan.cluster_id, reports)
         else:
             lost = _resume(cluster, plan, reports)
         here = [cluster.actor(node) for node in reports]
@@ -191,12 +194,19 @@ def _is_sealed(report: NodeReport) -> bool:
     return report.identity is not None and report.identity.sealed
 
 
-def _bootstrap(cluster: Cluster, options: StartOptions, cluster_id: str) -> RestorePoint | None:
+def _bootstrap(
+    cluster: Cluster, options: StartOptions, cluster_id: str, reports: Mapping[NodeId, NodeReport]
+) -> RestorePoint | None:
     """Bootstrap the group. No node starts Raft until all nodes have an identity and the same initial state.
 
     Return the point that it was restored to, if that state came from an archive.
     """
     voters, witnesses = options.initial_configuration.voters, options.initial_configuration.witnesses
+    call = partial(call_nodes, cluster)
+    if options.seed_disks is None and should_construct_once(call, options.cls, reports):
+        construct_once(call, cluster_id, options.initial_configuration)
+        _run_bootstrap_phase(cluster, voters, "seal")
+        return None
     formatted = _run_bootstrap_phase(
         cluster, voters, "format", cluster_id, voters, witnesses, options.seed_disks is not None
     )
@@ -209,8 +219,8 @@ def _bootstrap(cluster: Cluster, options: StartOptions, cluster_id: str) -> Rest
     elif options.settings.digest_entries and len({report.initial for report in formatted.values()}) > 1:
         raise BadConfiguration(
             f"{options.class_description.name}.__init__ is not deterministic: the nodes created different objects, so "
-            "the group was not bootstrapped. Make __init__ depend only on its arguments, and pass timestamps, random "
-            "numbers and IDs in args or kwargs"
+            "the group was not bootstrapped. Make __init__ depend only on its arguments, or install this version of "
+            "rayraft on every machine"
         )
     _run_bootstrap_phase(cluster, voters, "seal")
     return restored

@@ -51,6 +51,7 @@ class StartOptions:
     create: bool = True  # whether the group may be bootstrapped
     # Seeds new nodes with their initial state, and returns the point if that came from an archive.
     seed_disks: Callable[[Cluster], RestorePoint | None] | None = None
+    backup_class: bytes = b""  # the initial class of the backup that seeds them, which they run instead of ``cls``
     archive: ArchiveSettings | None = None  # None keeps the group's archive, if it has one
     unnamed_settings: frozenset[str] = frozenset()  # the fields of ``archive`` that only hold defaults
     stop_archiving: bool = False

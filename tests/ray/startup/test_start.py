@@ -18,7 +18,6 @@ import ray
 
 import rayraft
 from rayraft.ray.spec import NodeReport, NodeState
-from rayraft.ray.survey import read_directories
 from rayraft.storage.identity import create_identity, seal
 from rayraft.storage.rocks import RocksLogStore
 from tests.ray.recorded import Recorded
@@ -167,14 +166,10 @@ class Rolled:
     def change(self) -> None: ...
 
 
-def test_bootstrap_rejects_a_nondeterministic_constructor(start_group: Start, tmp_path: Path) -> None:
-    with pytest.raises(rayraft.BadConfiguration, match=r"Rolled\.__init__ is not deterministic"):
-        start_group(Rolled, "rolled")
-    sealed = [
-        found.identity.sealed for found in read_directories(str(tmp_path / "rolled")) if found.identity is not None
-    ]
-    assert sealed == [False] * 3
-    start_group(Rolled, "rolled-unasked", settings=rayraft.Settings(digest_entries=0)).change()
+def test_replicas_of_a_nondeterministic_constructor_are_equal(start_group: Start) -> None:
+    rolled = start_group(Rolled, "rolled")
+    rolled.change()
+    rolled.cluster.wait_until_equal()
 
 
 def purse(edited: bool = False) -> type:

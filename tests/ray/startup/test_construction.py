@@ -1,0 +1,117 @@
+"""The constructor runs once, on one node."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from typing import Any
+
+import cloudpickle
+import pytest
+
+import rayraft
+from rayraft.machine.replicated import ReplicatedMachine
+from rayraft.raft.types import Configuration, Entry, EntryKind
+from rayraft.ray.founding import make_blank_machine
+from rayraft.ray.process.service import NodeService
+from rayraft.ray.spec import NodeSpec, NodeState
+from rayraft.ray.startup.construction import construct_once, should_construct_once
+from rayraft.storage import initial_state
+from tests.support import until
+
+pytestmark = pytest.mark.long
+VOTERS = (1, 2, 3)
+
+
+class Weights:
+    """It consumes its checkpoint, so a second construction fails."""
+
+    def __init__(self, checkpoint: str) -> None:
+        os.unlink(checkpoint)
+        self.values = os.urandom(5000)
+        self.rows = rayraft.DiskDict({"first": os.urandom(8)})
+
+    def __getstate__(self) -> dict[str, Any]:
+        return {"values": self.values, "rows": self.rows}
+
+    @rayraft.command
+    def change(self) -> None: ...
+
+
+class Nodes(dict[int, NodeService]):
+    def __init__(self, root: Path) -> None:
+        self.root, self.checkpoint = root, root / "checkpoint"
+        self.founding = cloudpickle.dumps((Weights, (str(self.checkpoint),), {}))
+        self.checkpoint.touch()
+
+    def restart(self, *nodes: int) -> None:
+        for node in nodes:
+            if node in self:
+                self[node].stop()
+            directory, config = str(self.root / f"node-{node}"), rayraft.Settings().replica_config(node)
+            self[node] = NodeService(NodeSpec("g", node, directory, self.founding, config, niceness=None, links=False))
+
+    def call(self, nodes: Iterable[int], operation: str, *arguments: Any) -> dict[int, Any]:
+        answers = {node: getattr(self[node], operation)(*arguments) for node in nodes}
+        assert [each.error for each in answers.values() if getattr(each, "error", None)] == []
+        return answers
+
+    def digests(self, *nodes: int) -> set[bytes]:
+        return {digest for _, digest in self.call(nodes, "digest").values()}
+
+
+@pytest.fixture
+def nodes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Nodes]:
+    monkeypatch.setattr(initial_state, "CHUNK_BYTES", 2000)
+    monkeypatch.setattr("rayraft.ray.process.runtime.RayRuntime.find", lambda *_: None)
+    monkeypatch.setattr("rayraft.ray.process.runtime.RayRuntime.greet", lambda *_: None)
+    made = Nodes(tmp_path)
+    made.restart(*VOTERS)
+    yield made
+    made.call(made, "stop")
+
+
+def test_no_other_replica_witness_restart_or_new_node_constructs(nodes: Nodes) -> None:
+    construct_once(nodes.call, "c", Configuration(voters=VOTERS, witnesses=(3,)))
+    nodes.call(VOTERS, "seal")
+    (digest,) = nodes.digests(1, 2)
+    nodes.restart(*VOTERS, 4)
+    nodes.call([4], "join", "c")
+    assert {report.state for report in nodes.call(nodes, "report").values()} == {NodeState.RUNNING}
+    assert nodes.digests(1, 2) == {digest}
+
+
+def test_interrupted_bootstrap_does_not_mix_the_states_of_two_attempts(nodes: Nodes) -> None:
+    construct_once(nodes.call, "c", Configuration(voters=VOTERS))
+    nodes.restart(*VOTERS)
+    nodes.checkpoint.touch()
+    assert should_construct_once(nodes.call, Weights, nodes.call(VOTERS, "report"))
+    construct_once(nodes.call, "c", Configuration(voters=VOTERS))
+    nodes.call([1], "seal")
+    nodes.restart(*VOTERS)
+    nodes.call(VOTERS, "seal")
+    assert len(nodes.digests(*VOTERS)) == 1
+
+
+def test_new_object_does_not_replace_an_interrupted_restore(nodes: Nodes) -> None:
+    nodes.call([2], "format", "c", VOTERS, (), True)
+    assert nodes.checkpoint.exists()
+    assert not should_construct_once(nodes.call, Weights, nodes.call(VOTERS, "report"))
+
+
+def test_earlier_group_stops_constructing_at_its_first_snapshot(nodes: Nodes) -> None:
+    nodes[1].format("c", (1,))
+    nodes[1].seal()
+    nodes[1].campaign()
+    until(nodes[1].take_snapshot)
+    until(lambda: nodes.call([1], "report")[1].replica.first_index > 1)  # so a new node gets the snapshot
+    before = nodes.digests(1)
+    nodes.restart(1)
+    assert nodes.digests(1) == before
+
+
+def test_node_that_joins_an_earlier_group_without_a_snapshot_constructs_at_the_first_entry(nodes: Nodes) -> None:
+    machine = make_blank_machine(nodes.founding)
+    ReplicatedMachine(machine).apply(Entry(1, 1, EntryKind.NOOP))
+    assert len(machine.live_object().values) == 5000
