@@ -31,7 +31,8 @@ from rayraft.machine.code.classes import unpack_class
 from rayraft.machine.marks import marked_methods
 from rayraft.machine.moment import APPLY_CONTEXT
 from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
-from rayraft.machine.recursion import save_to_bytes, set_recursion_headroom
+from rayraft.machine.recursion import save_to_bytes, set_recursion_headroom, with_deep_stack
+from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.requests import (
     NEW_SESSION,
     CommandBatch,
@@ -192,7 +193,7 @@ def check_determinism(
     """Check in your own tests that a class is deterministic, by running ``calls`` in two fresh processes.
 
     Each call is (name, args) or (name, args, kwargs). Raises StateDiverged if the two objects differ, naming the first
-    command (or ``__init__``) after which they do. It is also raised if a query mutates the object, if commands keep
+    command after which they do. It is also raised if a query mutates the object, if commands keep
     state in class attributes, or if saving and restoring a snapshot changes the object. Raises BadCall if a method does
     not exist or the arguments do not match its signature.
     """
@@ -200,17 +201,18 @@ def check_determinism(
     planned = _parse_calls(machine, marks, calls)
     commands = {number: encode_call(*call) for number, call in enumerate(planned, 1) if marks[call.method].is_command}
     entries = [_log_entry_for_call(number, command) for number, command in commands.items()]
-    difference = find_first_divergence(
-        pickle_with_visitor((machine, tuple(args), kwargs or {})), Evidence(b"", entries)
-    )
+    founding = pickle_with_visitor((machine, tuple(args), kwargs or {}))
+    difference = find_first_divergence(founding, Evidence(b"", entries))
+    if difference is not None and not difference.step:  # a group constructs once, so start both from the same state
+        class_state = ClassState(machine)
+        initial = snapshot_of(ReplicatedMachine(ObjectMachine(machine, args, kwargs)))
+        class_state.restore_attributes({})
+        difference = find_first_divergence(founding, Evidence(initial, entries))
     if difference is not None:
-        what, then = f"{machine.__name__}.__init__", "constructed the object"
-        if difference.step:
-            what, then = f"call {difference.index} of {len(planned)}, {difference.call},", "made the same calls"
         raise StateDiverged(
-            f"{what} is not deterministic: two processes that {then} have different states after it. It must depend "
-            "only on the state and its arguments. Pass times, random numbers and IDs as arguments, and iterate over "
-            "sets in sorted order"
+            f"call {difference.index} of {len(planned)}, {difference.call}, is not deterministic: two processes that "
+            "made the same calls have different states after it. It must depend only on the state and its arguments. "
+            "Pass times, random numbers and IDs as arguments, and iterate over sets in sorted order"
         )
     class_state, limit = ClassState(machine), sys.getrecursionlimit()
     try:
@@ -229,6 +231,14 @@ def check_determinism(
         sys.setrecursionlimit(limit)
         class_state.restore_attributes({})
         APPLY_CONTEXT.time = None
+
+
+def snapshot_of(machine: ReplicatedMachine) -> bytes:
+    def save() -> bytes:
+        machine.save(stream := io.BytesIO())
+        return stream.getvalue()
+
+    return with_deep_stack(save)
 
 
 def _log_entry_for_call(number: int, command: bytes) -> Entry:

@@ -628,7 +628,7 @@ class ObjectMachine:
         """Return a hash of the state. Logs contain these, and those of rayraft's own classes must never change."""
         with self._reading_state():
             self.rows.raise_fault()
-            state = getattr(self.cls, DIGEST_HOOK, object_state)(self._object)
+            state = None if self.is_blank else getattr(self.cls, DIGEST_HOOK, object_state)(self._object)
             used = self.services.summary()
             hashed = (*self._last_upgrade, *used, state) if self.version or used else state
             return digest_of(hashed, None if self.guard is None else stand_in)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any
@@ -14,7 +15,8 @@ from rayraft.machine.code.by_value import pickle_with_visitor
 from rayraft.machine.code.class_state import ClassState, class_state_warning
 from rayraft.machine.code.lint import determinism_warning
 from rayraft.machine.code.unpickling import ShippedClasses, loads
-from rayraft.machine.determinism import Evidence, find_first_divergence
+from rayraft.machine.determinism import Evidence, find_first_divergence, snapshot_of
+from rayraft.machine.moment import APPLY_CONTEXT
 from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.raft.types import Entry
@@ -34,6 +36,7 @@ class Blueprint:
         self._pickled_class_and_arguments = pickle_initial_class(cls, args, kwargs)
         self._class_state = ClassState(cls, empty=self.is_builtin)
         self._shipped_classes = ShippedClasses()
+        self._initial_state = b""
         pickle_with_visitor((cls, args, kwargs), self._remember_class)
 
     def _remember_class(self, value: Any) -> None:
@@ -53,8 +56,19 @@ class Blueprint:
                 warn_once(warning, warning)
 
     def build(self) -> ReplicatedMachine:
-        """Return the initial state machine. Raises BadConfiguration."""
+        """Return the initial state machine. A user's constructor runs only once. Raises BadConfiguration."""
         self.reset_class_attributes()
+        if self._initial_state:
+            machine = ReplicatedMachine(ObjectMachine(self.cls, names=self._shipped_classes, blank=True))
+            with APPLY_CONTEXT.during_init():
+                machine.restore(io.BytesIO(self._initial_state))
+            return machine
+        machine = self._construct()
+        if not self.is_builtin:
+            self._initial_state = snapshot_of(machine)
+        return machine
+
+    def _construct(self) -> ReplicatedMachine:
         _, args, kwargs = loads(self._pickled_class_and_arguments, self._shipped_classes)
         try:
             machine = ObjectMachine(self.cls, args, kwargs, self._shipped_classes)
@@ -77,7 +91,9 @@ class Blueprint:
         difference = None
         with suppress(CommandFailed):
             difference = find_first_divergence(
-                self._pickled_class_and_arguments, Evidence(b"", entries), timeout_s=DIVERGENCE_SEARCH_TIMEOUT_SECONDS
+                self._pickled_class_and_arguments,
+                Evidence(self._initial_state, entries),
+                timeout_s=DIVERGENCE_SEARCH_TIMEOUT_SECONDS,
             )
         cause = difference or "a command depends on something that has since changed, or a query modified the object"
         raise StateDiverged(

@@ -145,12 +145,8 @@ class Born(Gallery):
 
 
 @pytest.mark.long
-def test_nondeterministic_constructor_is_reported_instead_of_a_call() -> None:
-    calls: list[Any] = [("keep", (number,)) for number in range(100)]
-    with pytest.raises(
-        StateDiverged, match=r"^Born.__init__ is not deterministic: two processes that constructed the object"
-    ):
-        check_determinism(Born, calls)
+def test_nondeterministic_constructor_passes_because_it_runs_once() -> None:
+    check_determinism(Born, [("keep", (number,)) for number in range(100)])
 
 
 @pytest.mark.long

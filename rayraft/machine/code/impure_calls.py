@@ -34,7 +34,6 @@ STRING_HASH_DIAGNOSIS = Diagnosis(
 )
 SET_ORDER_DIAGNOSIS = Diagnosis("iterates over a set of strings, whose order differs between nodes", "use sorted(...)")
 # ``__init__`` runs before log time starts, and gets its arguments from `rayraft.start`.
-CONSTRUCTOR_FIX_ADVICE = "pass the value with rayraft.start(..., args=(...,))"
 
 _IMPURE_MODULES = {  # every function in these modules is impure
     "glob": EXTERNAL_STATE_DIAGNOSIS,

@@ -26,7 +26,7 @@ from rayraft.machine.code.functions import (
     functions_for_attribute,
     underlying_functions,
 )
-from rayraft.machine.code.impure_calls import CONSTRUCTOR_FIX_ADVICE, EXTERNAL_STATE_DIAGNOSIS, Diagnosis, diagnose_call
+from rayraft.machine.code.impure_calls import EXTERNAL_STATE_DIAGNOSIS, Diagnosis, diagnose_call
 from rayraft.machine.code.modules import is_user_module
 from rayraft.machine.code.set_order import SetOrderChecker, syntax_node_name
 from rayraft.machine.marks import marked_methods
@@ -57,7 +57,7 @@ def determinism_warning(cls: type) -> str:
 
 
 class _DeterminismLinter:
-    """Walks from a class's commands and ``__init__`` through all the user functions that they call.
+    """Walks from a class's commands through all the user functions that they call.
 
     Yields each nondeterministic expression with its location.
     """
@@ -65,6 +65,7 @@ class _DeterminismLinter:
     def __init__(self, cls: type) -> None:
         self._cls = cls
         self._seen: set[Any] = set()  # functions, and classes that commands instantiate
+        self._helpers: set[type] = set()  # those classes, and the ones that the constructor instantiates
         bases = filter(self._is_user_code, cls.__mro__)
         functions = [each for base in bases for member in vars(base).values() for each in underlying_functions(member)]
         self._set_order_checker = SetOrderChecker(map(function_syntax_tree, functions))
@@ -76,7 +77,10 @@ class _DeterminismLinter:
 
     def findings(self) -> Iterator[str]:
         commands = [name for name, mark in marked_methods(self._cls).items() if mark.is_command]
-        for name in ("__init__", *commands):
+        # The constructor runs only once, so it may do anything. Walk it to learn which helpers the commands can reach.
+        list(self._check_member(self._cls, "__init__", ""))
+        self._seen.clear()
+        for name in commands:
             yield from self._check_member(self._cls, name, f"{self._cls.__name__}.{name}")
 
     def _check_member(self, cls: type, name: str, method: str) -> Iterator[str]:
@@ -113,10 +117,11 @@ class _DeterminismLinter:
             yield from self._check_function(target, None, method)
         elif isinstance(target, type) and target not in self._seen and self._is_user_code(target):
             self._seen.add(target)
+            self._helpers.add(target)
             yield from self._check_constructor(target, method, where)
         elif target is _UNRESOLVED_VALUE and isinstance(node, ast.Attribute):
             # Commands may have created the object.
-            for helper in [each for each in self._seen if isinstance(each, type)]:
+            for helper in list(self._helpers):
                 yield from self._check_member(helper, node.attr, method)
 
     def _check_constructor(self, helper: type, method: str, where: str) -> Iterator[str]:
@@ -132,7 +137,6 @@ class _DeterminismLinter:
 
 
 def _describe_finding(where: str, what: str, why: Diagnosis) -> str:
-    why = why._replace(remedy=CONSTRUCTOR_FIX_ADVICE) if ".__init__, line " in where else why
     return f"{where}: {what} {why}"
 
 

@@ -209,7 +209,7 @@ def initial_row_digests(obj: Any) -> list[bytes]:
 
 
 def row_digest(name: str, container: Any, key: Any) -> bytes:
-    return b"" if isinstance(container, set) else content_digest(container[key])
+    return content_digest((name, key, b"" if isinstance(container, set) else content_digest(container[key])))
 
 
 def is_resolved(stray: StrayWrite, obj: Any, routes: Mapping[str, Route]) -> bool:

@@ -195,6 +195,7 @@ class Good(Base):
     def __init__(self) -> None:
         super().__init__()
         self.random = random.Random(7)
+        self.id = uuid.uuid4()
         self.time: Callable[[], float] = rayraft.now
 
     @rayraft.command

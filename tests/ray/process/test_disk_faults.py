@@ -129,7 +129,7 @@ def test_leader_with_a_corrupt_snapshot_is_rebuilt_after_sending_it_to_a_new_nod
 
 def has_snapshot(ledger: rayraft.Handle, node: int) -> bool:
     found = report(ledger, node)
-    return found is not None and found.replica is not None and found.replica.snapshot > 0
+    return found is not None and found.replica is not None and found.replica.snapshot > 1
 
 
 @pytest.mark.parametrize("role", ["follower", "leader"])

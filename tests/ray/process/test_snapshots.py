@@ -42,9 +42,9 @@ def test_log_is_compacted_and_a_killed_node_restarts_from_its_snapshot(start_gro
         marker.wait_for_more(150)
     for node in (1, 3):
         found = report(ledger, node)
-        assert found.replica.first_index > 1
+        assert found.replica.first_index > 2
         assert found.replica.counters.snapshots >= 1
-    until(lambda: cut(ledger, 2), what="the return of node 2")
+    until(lambda: cut(ledger, 2) > 1, what="the return of node 2")
     marker.assert_exactly_once()
     assert_equal_states(ledger)
 
@@ -121,7 +121,7 @@ def test_an_operator_can_ask_for_a_snapshot(start_group: Start) -> None:
     bank = Recorded(ledger)
     bank.deposit("ann", 5)
     ledger.cluster.take_snapshot()
-    until(lambda: cut(ledger, 1), what="the snapshot")
+    until(lambda: cut(ledger, 1) > 1, what="the snapshot")
     signal_node(ledger, 1)
     assert bank.balance_of("ann") == 5
     bank.assert_linearizable(at_least=2)

@@ -18,6 +18,7 @@ from rayraft.ray.process.service import NodeService
 from rayraft.ray.spec import NodeSpec, NodeState
 from rayraft.ray.startup.construction import construct_once, should_construct_once
 from rayraft.storage import initial_state
+from rayraft.testing import Sandbox
 from tests.support import until
 
 pytestmark = pytest.mark.long
@@ -37,6 +38,10 @@ class Weights:
 
     @rayraft.command
     def change(self) -> None: ...
+
+    @rayraft.query
+    def read(self) -> bytes:
+        return self.values + self.rows["first"]
 
 
 class Nodes(dict[int, NodeService]):
@@ -115,3 +120,47 @@ def test_node_that_joins_an_earlier_group_without_a_snapshot_constructs_at_the_f
     machine = make_blank_machine(nodes.founding)
     ReplicatedMachine(machine).apply(Entry(1, 1, EntryKind.NOOP))
     assert len(machine.live_object().values) == 5000
+
+
+def test_sandbox_constructs_once(tmp_path: Path) -> None:
+    (checkpoint := tmp_path / "checkpoint").touch()
+    with Sandbox() as sandbox:
+        sandbox.start(Weights, args=(str(checkpoint),)).change()
+
+
+@pytest.mark.cluster
+def test_no_new_node_restart_or_restore_constructs(start_group: Any, tmp_path: Path) -> None:
+    (checkpoint := tmp_path / "checkpoint").touch()
+    options = {"nodes": 1, "args": (str(checkpoint),), "archive": tmp_path / "archive"}
+    group = start_group(Weights, "once", **options)
+    values = group.read()
+    group.cluster.backup(tmp_path / "backup")
+    group.cluster.add_node()
+    group.cluster.wait_until_equal()
+    group.cluster.shutdown()
+    assert start_group(Weights, "once", **options).read() == values
+    for name in "backup", "archive":
+        start_group.names.append(name)
+        copy = rayraft.restore(tmp_path / name, name=name, nodes=1, data_dir=tmp_path / f"{name}-copy", supervise=False)
+        assert copy.read() == values
+
+
+@rayraft.by_key("rows")
+class Seeded:
+    def __init__(self) -> None:
+        self.rows = {f"key-{number}": os.urandom(8) for number in range(20)}
+
+    @rayraft.command(key="key")
+    def get(self, key: str) -> bytes:
+        return self.rows[key]
+
+
+@pytest.mark.cluster
+def test_restarted_shards_recognize_their_initial_rows(start_group: Any) -> None:
+    group = start_group(Seeded, "seeded", nodes=1, shards=2)
+    rows = {key: group.get(key) for key in Seeded().rows}
+    group.cluster.shutdown()
+    group = start_group(Seeded, "seeded", nodes=1, shards=2)
+    group.cluster.reshard(1)
+    assert {key: group.get(key) for key in rows} == rows
+    group.cluster.shutdown()
