@@ -19,7 +19,7 @@ from rayraft.client.node_errors import NodeErrors, copy_error
 from rayraft.client.trace import CommandTrace
 from rayraft.errors import BadCall, CommandTimeout
 from rayraft.machine.arguments import PLAIN_TYPES
-from rayraft.machine.calls import decode_results, unwrap_result
+from rayraft.machine.calls import decode_results, unwrap_result, warn_once
 from rayraft.parameters import Duration, merge_synonyms, to_seconds
 
 if TYPE_CHECKING:
@@ -45,7 +45,7 @@ class Reply(Struct, eq=False):
         if self.decoded is None:
             with self._lock:
                 if self.decoded is None:
-                    results = decode_results(self._encoded)
+                    results = decode_results(self._encoded, warn_once)
                     self.decoded = results if self.make_safe is None else [*map(self.make_safe, results)]
                     self._encoded = b""
         return self.decoded

@@ -8,9 +8,11 @@ usually without pickle.
 from __future__ import annotations
 
 import io
+import logging
 import pickle
 from collections import ChainMap, deque
-from collections.abc import Mapping
+from collections.abc import Callable, Iterable, Mapping
+from functools import lru_cache
 from numbers import Real
 from types import FunctionType
 from typing import Any, ClassVar, NamedTuple
@@ -140,7 +142,7 @@ def _fits_msgpack(argument: Any) -> bool:
 
 
 def ttl_seconds(ttl: Any) -> Any:
-    """Validate a key's TTL here, because the frozen source of `KeyValue` stores the value before it checks the TTL."""
+    """Validate a key's TTL here, because older stored versions of `KeyValue` write the value before they check it."""
     seconds = to_seconds(ttl)
     if not (isinstance(seconds, Real) and seconds < MAX_TTL_SECONDS and not seconds < 0):
         raise BadCall(f"ttl must be None, a timedelta or seconds from 0 to under {MAX_TTL_SECONDS:,}, not {ttl!r:.100}")
@@ -248,7 +250,18 @@ def encode_tracebacks(tracebacks: Mapping[int, str]) -> bytes:
     return pickle.dumps(dict(tracebacks), PICKLE_PROTOCOL) if tracebacks else b""
 
 
-def decode_results(data: bytes) -> list[Any]:
+def encode_warnings(tracebacks: Mapping[int, str], warnings: Iterable[str]) -> bytes:
+    """Encode what follows pickled results if the caller must be warned. Older clients read only the tracebacks."""
+    return pickle.dumps(dict(tracebacks), PICKLE_PROTOCOL) + pickle.dumps([*warnings], PICKLE_PROTOCOL)
+
+
+@lru_cache(maxsize=1024)
+def warn_once(message: str) -> None:
+    """Log a warning from a node, once per process."""
+    logging.getLogger("rayraft").warning("%s", message)
+
+
+def decode_results(data: bytes, warn: Callable[[str], None] | None = None) -> list[Any]:
     """Return one item per command: a plain value, a flat container, a `Pickled` or a `Raised`. See `unwrap_result`."""
     if data[0] != _PICKLE_FIRST_BYTE:  # a MessagePack list never starts with this byte
         return decode_calls(data)
@@ -257,6 +270,9 @@ def decode_results(data: bytes) -> list[Any]:
     if stream.tell() < len(data):
         for number, where in pickle.load(stream).items():
             results[number].where = where
+    if warn is not None and stream.tell() < len(data):
+        for message in pickle.load(stream):
+            warn(message)
     return results
 
 

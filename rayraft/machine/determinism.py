@@ -34,6 +34,7 @@ from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
 from rayraft.machine.recursion import save_to_bytes, set_recursion_headroom, with_deep_stack
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.requests import (
+    LATEST_RULES,
     NEW_SESSION,
     CommandBatch,
     decode_batch,
@@ -247,13 +248,16 @@ def _log_entry_for_call(number: int, command: bytes) -> Entry:
         number,
         1,
         EntryKind.COMMAND,
-        encode_batch(CommandBatch(number * 1000, [encode_timer_request([command])], limits_iteration=True)),
+        encode_batch(
+            CommandBatch(number * 1000, [encode_timer_request([command])], limits_iteration=True, rules=LATEST_RULES)
+        ),
     )
 
 
 def _apply_command(machine: ObjectMachine, number: int, command: bytes) -> bytes:
     """Apply one command the way a node would apply its log entry, and return the encoded result."""
     APPLY_CONTEXT.time, APPLY_CONTEXT.bootstrap_time, APPLY_CONTEXT.leader_validated_calls = number * 1000, 0, False
+    APPLY_CONTEXT.rules = LATEST_RULES
     set_recursion_headroom()
     return machine.apply(pack_calls([command]))
 

@@ -89,6 +89,8 @@ class KeyValue(HandleMembers):
         The key expires after ``ttl`` seconds, or when the calling process exits if ``owned`` is True. Setting the key
         again replaces its expiry.
         """
+        if ttl is not None:
+            _check_ttl(self, ttl)
         self._set(key, value)
         if self._notes is not None or ttl is not None or owned:
             self._end_later(_plain(key), ttl, owned)
@@ -264,6 +266,9 @@ class KeyValue(HandleMembers):
         if not self.unchanged(read, scanned):
             return False
         ends = ends or {}
+        for end in ends.values():
+            if end is not None and end[0] is not None:
+                _check_ttl(self, end[0])
         for key in [key for key, end in ends.items() if end is None]:
             self._set(key, put.pop(key))
         self.put_many(put)
@@ -345,6 +350,12 @@ class Notes:
     def changed(self, key: str) -> None:
         self.count += 1
         self.versions[key] = self.count
+
+
+def _check_ttl(store: KeyValue, ttl: Any) -> None:
+    """Raise BadCall before anything is written. Only `after` knows which unusual values this log entry allows."""
+    if type(ttl) not in (int, float) or not 0 <= ttl < 1e9:
+        cancel(after(ttl, store._end))
 
 
 def _plain(key: Any) -> Any:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -13,18 +14,22 @@ from rayraft.errors import BadCall
 from rayraft.machine.calls import encode_call
 from rayraft.machine.disk.rows import CURRENT
 from rayraft.machine.feed import encode_value
+from rayraft.machine.requests import TIMER_RULES
 from rayraft.machine.services import Services
+from rayraft.machine.timer_target import scheduled_method_name
 from rayraft.machine.timers import AtEnd, Timer
+from rayraft.parameters import Duration, to_seconds
 
 
 class ApplyContext:
     """The context of the command or query that is running. A node runs one at a time."""
 
-    __slots__ = ("bootstrap_time", "leader_validated_calls", "services", "time")
+    __slots__ = ("bootstrap_time", "leader_validated_calls", "rules", "services", "time")
 
     def __init__(self) -> None:
         self.time: int | None = None  # log time in ms; None outside a node
         self.bootstrap_time = 0  # Unix time in s of the group's bootstrap, restore or recovery; 0 if unknown
+        self.rules = 0  # those of the command's `CommandBatch`
         self.services: Services | None = None  # set only while a command runs
         self.leader_validated_calls = False  # the leader was able to unpickle the command's arguments
 
@@ -38,6 +43,14 @@ class ApplyContext:
             self.time = before
 
 
+class QueryTime(threading.local):
+    """The time of the queries that this thread is running. Snapshots and digests in other threads must not see it."""
+
+    clock: Callable[[], int] | None = None
+    reading = 0  # the first reading of the clock, which holds for the whole packet
+
+
+QUERY_TIME = QueryTime()
 APPLY_CONTEXT = ApplyContext()
 _ARGUMENT_NOT_GIVEN: Any = object()
 
@@ -47,14 +60,17 @@ def now() -> float:
 
     Log time starts at the Unix time when the group was bootstrapped and advances with the nodes' clocks, including
     during elections. It pauses while all nodes are down, so it gradually falls behind the wall clock. To record when
-    something happened, pass `time.time()` as an argument instead. A query sees the time of the last command, and
+    something happened, pass `time.time()` as an argument instead. A query sees the current log time, and
     ``__init__`` sees 0. Outside a group, such as in a test of the plain class, this returns `time.time()`.
     """
+    if QUERY_TIME.clock is not None:
+        QUERY_TIME.reading = QUERY_TIME.reading or QUERY_TIME.clock()
+        return QUERY_TIME.reading / 1000
     return time.time() if APPLY_CONTEXT.time is None else APPLY_CONTEXT.time / 1000
 
 
-def after(seconds: float, method: Callable[..., Any], *args: Any, **kwargs: Any) -> int:
-    """Schedule one call of a method after a delay in seconds. Return a timer ID for `cancel`.
+def after(seconds: Duration, method: Callable[..., Any], *args: Any, **kwargs: Any) -> int:
+    """Schedule one call of a method after a delay, in seconds or as a `timedelta`. Return a timer ID for `cancel`.
 
     Call this from a command. Pass ``method`` as ``self.name``; it needs no decorator. The call runs on every node and
     survives leader changes and a restart of all nodes. The delay is measured in log time (see `now`), and the timer
@@ -62,19 +78,18 @@ def after(seconds: float, method: Callable[..., Any], *args: Any, **kwargs: Any)
     Exceptions from the method are logged on the nodes. Outside a group, such as in a test of the plain class, the
     method is never called.
 
-    Unlike other durations, ``seconds`` cannot be a `timedelta`: pass ``delay.total_seconds()``. A logged command that
-    failed for this reason must fail again when it is replayed.
-
-    Raises BadCall in a query, or if the call cannot be serialized.
+    Raises BadCall in a query, if ``method`` belongs to another object, or if the call cannot be serialized.
     """
-    _check_method(method, "after(seconds, method, ...)")
+    name = _method_name(method, "after(seconds, method, ...)")
+    if APPLY_CONTEXT.rules >= TIMER_RULES or APPLY_CONTEXT.services is None:
+        seconds = to_seconds(seconds)
     if not (isinstance(seconds, Real) and 0 <= float(seconds) < 1e9):
         raise BadCall(f"after(seconds, ...) takes a non-negative number of seconds, not {seconds!r}")
     services = _services_for_command("after")
     if services is None:
         return 0
     due = (APPLY_CONTEXT.time or 0) + int(seconds * 1000)
-    return services.timers.add(Timer(due, method.__name__, encode_call(method.__name__, args, kwargs)))
+    return services.timers.add(Timer(due, name, encode_call(name, args, kwargs)))
 
 
 def after_end(process: str, method: Callable[..., Any], *args: Any, **kwargs: Any) -> int:
@@ -84,13 +99,13 @@ def after_end(process: str, method: Callable[..., Any], *args: Any, **kwargs: An
     process is killed or exits normally, the call follows within milliseconds. If its machine becomes unreachable, the
     call waits until the process is declared dead, after 90 s. In all other respects this behaves like `after`.
     """
-    _check_method(method, "on_process_exit(process, method, ...)")
+    name = _method_name(method, "on_process_exit(process, method, ...)")
     if not isinstance(process, str):
         raise BadCall(f"on_process_exit(process, ...) takes the value of rayraft.this_process(), not {process!r}")
     services = _services_for_command("on_process_exit")
     if services is None:
         return 0
-    return services.timers.add(AtEnd(process, method.__name__, encode_call(method.__name__, args, kwargs)))
+    return services.timers.add(AtEnd(process, name, encode_call(name, args, kwargs)))
 
 
 on_process_exit = after_end  # the documented name; pickles and stored source use the original
@@ -154,9 +169,13 @@ def new_token() -> int:
     return time.time_ns() if services is None else services.next_token(APPLY_CONTEXT.bootstrap_time)
 
 
-def _check_method(method: Callable[..., Any], call: str) -> None:
+def _method_name(method: Callable[..., Any], call: str) -> str:
     if not inspect.ismethod(method):
         raise BadCall(f"{call} takes a bound method of the object, such as self.expire, not {method!r}")
+    services = APPLY_CONTEXT.services
+    if APPLY_CONTEXT.rules < TIMER_RULES or services is None:
+        return method.__name__
+    return scheduled_method_name(method, method.__self__ if services.owner is None else services.owner, call)
 
 
 def _services_for_command(function: str) -> Services | None:

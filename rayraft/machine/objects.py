@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
+import pickle
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -15,7 +16,7 @@ import msgspec
 
 from rayraft.errors import ArchiveFenced, BadCall, BadConfiguration, ClassNotLoadable, RayraftError, UpgradeFailed
 from rayraft.machine import shard_commands
-from rayraft.machine.arguments import PLAIN_TYPES, SealedArguments, sealed_arguments
+from rayraft.machine.arguments import PICKLE_PROTOCOL, PLAIN_TYPES, SealedArguments, sealed_arguments
 from rayraft.machine.calls import (
     FENCED_CALL_METHOD,
     PICKLE_PREFIX,
@@ -27,6 +28,7 @@ from rayraft.machine.calls import (
     encode_call,
     encode_results,
     encode_tracebacks,
+    encode_warnings,
     format_traceback,
     freeze_result,
     load_call,
@@ -60,7 +62,7 @@ from rayraft.machine.marks import Mark as Mark  # stored classes find these thre
 from rayraft.machine.marks import command as command
 from rayraft.machine.marks import command_flags, marked_methods, method_route
 from rayraft.machine.marks import query as query
-from rayraft.machine.moment import APPLY_CONTEXT
+from rayraft.machine.moment import APPLY_CONTEXT, QUERY_TIME
 from rayraft.machine.moves.commands import READ_PAGE, Mover
 from rayraft.machine.moves.strays import initial_row_digests
 from rayraft.machine.outcomes import TIMER_POSITION, OutcomeRecorder
@@ -113,6 +115,7 @@ class ObjectMachine:
         self._queries: dict[str, Callable[..., Any]] = {}
         self.guard: QueryGuard | None = None
         self.recorder: OutcomeRecorder | None = None
+        self.query_clock: Callable[[], int] | None = None
         self.slow_query: UserCall | None = None
         self.rows = RowStore()
         self.services = Services(self.rows)
@@ -195,6 +198,7 @@ class ObjectMachine:
 
     def _bind_methods(self) -> None:
         """Bind the command and query tables to the object in place, so calls after a rollback see the new object."""
+        self.services.owner = self._object
         self._commands.clear()
         self._queries.clear()
         self._commands |= self.mover.bind(self._object, self._loaded_class.names)
@@ -284,6 +288,10 @@ class ObjectMachine:
         results = self.query_results(packet, budget, freeze_result)
         if budget is not None:
             budget.check(results)
+        if self.guard is not None and self.guard.warnings:
+            return pickle.dumps(results, PICKLE_PROTOCOL) + encode_warnings(
+                self.tracebacks, self.guard.warnings.values()
+            )
         return encode_results(results) + encode_tracebacks(self.tracebacks)
 
     def query_results(
@@ -292,9 +300,13 @@ class ObjectMachine:
         """Run a packet of queries until the ``budget`` is exhausted. Without one, ``keep`` gets non-plain results."""
         CURRENT.rows = rows = self.rows
         try:
-            if self.guard is None:
+            if self.guard is None or self._fenced:  # the guard would bind the object's own methods again
                 return self._run_queries(budget, keep, packet)
-            return self.guard.run_queries(partial(self._run_queries, budget, keep), packet)
+            QUERY_TIME.clock, QUERY_TIME.reading = self.query_clock, 0
+            try:
+                return self.guard.run_queries(partial(self._run_queries, budget, keep), packet)
+            finally:
+                QUERY_TIME.clock = None
         finally:
             if rows.fault is not None:
                 raise rows.fault
@@ -475,7 +487,7 @@ class ObjectMachine:
                 f"rayraft.after has scheduled calls of {', '.join(missing)}, but the new class has no such method. "
                 "Nothing was changed. Keep the method until these calls have run"
             )
-        with self.rows.transaction():
+        with self.rows.transaction(), self.services.without_owner():
             new = migrate(self.cls, state := self.pickled_state(), loaded, self.rows.store_open_values)
             if recheck:
                 CompatibilityCheck(self._loaded_class, loaded).recheck_state(object_state(new), state)

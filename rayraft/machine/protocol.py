@@ -38,6 +38,7 @@ class QueryTarget(Protocol):
 
     tracebacks: dict[int, str]  # by call index in the last packet
     slow_query: UserCall | None  # the last query that ran beside the event loop; saving and hashing wait for it
+    query_clock: Callable[[], int] | None  # the current log time in ms, for `rayraft.now`
     guard: QueryGuard | None  # None if the queries are known to be read-only
 
     def query(self, packet: bytes, budget: ResultSizeBudget | None = None) -> bytes:

@@ -2,7 +2,7 @@
 
 A query runs on only one node, directly on the object, because a copy would cost more than most queries. Looking up a
 missing key in a `collections.defaultdict` creates the key, which makes this replica diverge. Such queries are common
-and look correct, so they are served rather than rejected.
+and look correct, so they are served rather than rejected, with a warning for the caller.
 """
 
 from __future__ import annotations
@@ -22,6 +22,7 @@ from rayraft.machine.arguments import PLAIN_TYPES
 from rayraft.machine.calls import Call, decode_calls, load_call
 from rayraft.machine.code.classes import LoadedClass
 from rayraft.machine.digest_content import content_digest
+from rayraft.machine.generators import RandomGenerator, find_generators
 from rayraft.machine.marks import marked_methods
 from rayraft.machine.recursion import dump
 from rayraft.machine.state import (
@@ -43,6 +44,8 @@ INITIAL_FULLY_CHECKED_CALLS = 3  # initial calls of each query that get a full c
 CHECK_INTERVAL_PACKETS = 1_000  # packets between further full checks of each query
 CHECKS_AFTER_DIVERGENCE = 100  # calls of each query that get a full check after a divergence
 MAX_REPORTED_ATTRIBUTES = 3  # attributes listed in a message
+MAX_WATCHED_GENERATORS = 4  # the nearest random generators, which are compared around every call of every query
+QUICK_SEARCH_OBJECTS = 200  # the size of the search for those generators
 MAX_RECENT_PACKETS = 16  # query packets to remember, each of at most `SMALL_STATE_BYTES`
 
 
@@ -87,11 +90,18 @@ class QueryGuard:
     3. Cached properties that commands read (all but `query_only_cached_properties`) are removed from the object after a
        query fills them, because commands must see the same state on every node. Later queries get the cached values
        back. Call `invalidate` before running commands.
+    4. A query that draws from a random generator of the object finds it freshly seeded, and leaves it as it was. Other
+       queries see the generator's true state.
     """
 
     def __init__(self, loaded: LoadedClass, methods: dict[str, Method], replace: Callable[[bytes], None]) -> None:
         """``methods`` maps names to queries. ``replace`` builds an object from a pickled state and calls `bind`."""
         self.mutating_queries: dict[str, str] = {}  # query -> the attributes that it mutated
+        self.warnings: dict[str, str] = {}  # by query, for the caller of the last packet
+        self._sampling_queries: set[str] = set()  # those that have drawn from a generator
+        self._watched_generators: list[RandomGenerator] = []
+        self._all_generators: list[RandomGenerator] | None = None  # found on demand
+        self._attribute_types: list[type] = []  # at the last search
         self._methods = methods
         self._replace_object = replace
         self._shipped_classes = loaded.names
@@ -117,15 +127,17 @@ class QueryGuard:
         """Run subsequent queries on ``obj``."""
         self._object, self._attributes = obj, getattr(obj, "__dict__", {})
         self.invalidate()
-        self._schedule_full_checks(self._remaining_checks)
+        self._watch_generators()
 
     def invalidate(self) -> None:
         """Discard the saved view of the object and the values cached by queries, because commands are about to run."""
-        self._shallow_snapshot = None
+        self._shallow_snapshot = self._all_generators = None
         if self._hidden_caches:
             self._hidden_caches.clear()
 
     def _capture_shallow_snapshot(self) -> ShallowSnapshot:
+        if self._watched_generators or self._attribute_types != [*map(type, self._attributes.values())]:
+            self._watch_generators()  # a command may have added or replaced one
         self._unfilled_caches = self._caches_read_by_commands - self._attributes.keys()
         self._shallow_snapshot = take_shallow_snapshot(self._attributes)
         return self._shallow_snapshot
@@ -134,8 +146,12 @@ class QueryGuard:
         """Check the given number of upcoming calls of each query for mutations, using `_run_checked`."""
         self._remaining_checks = checks
         for name, count in checks.items():
-            check = count > 0 or name in self.mutating_queries
-            self._methods[name] = partial(self._run_checked, name) if check else getattr(self._object, name)
+            if count > 0 or name in self.mutating_queries:
+                self._methods[name] = partial(self._run_checked, name)
+            elif self._watched_generators or name in self._sampling_queries:
+                self._methods[name] = partial(self._run_sampling, name, False)
+            else:
+                self._methods[name] = getattr(self._object, name)
 
     def check_upcoming_calls(self, calls: int) -> None:
         """Compare the whole state before and after each of the next ``calls`` calls of every query."""
@@ -143,6 +159,14 @@ class QueryGuard:
 
     def run_queries(self, run: Callable[[bytes], list[Any]], packet: bytes) -> list[Any]:
         """Return ``run(packet)`` for a packet of queries. ``run`` must dispatch through ``methods``."""
+        self.warnings, known = {}, len(self._sampling_queries)
+        results = self._run_and_undo(run, packet)
+        if len(self._sampling_queries) == known:
+            return results
+        self._schedule_full_checks(self._remaining_checks)
+        return self._run_and_undo(run, packet)  # every node and forked child would repeat that first draw
+
+    def _run_and_undo(self, run: Callable[[bytes], list[Any]], packet: bytes) -> list[Any]:
         self._packet_count += 1
         if self._packet_count % CHECK_INTERVAL_PACKETS == 0:
             self.check_upcoming_calls(1)
@@ -190,6 +214,32 @@ class QueryGuard:
             )
         return [name for name in changed if name not in self._query_only_caches]
 
+    # --- random generators --------------------------------------------------------------------------------------------
+
+    def _watch_generators(self) -> None:
+        self._attribute_types = [*map(type, self._attributes.values())]
+        roots = [*self._attributes.values(), self._object]
+        self._watched_generators = find_generators(roots, QUICK_SEARCH_OBJECTS)[:MAX_WATCHED_GENERATORS]
+        self._schedule_full_checks(self._remaining_checks)
+
+    def _run_sampling(self, name: str, is_thorough: bool, /, *args: Any, **kwargs: Any) -> Any:
+        """Run a query that may draw random numbers, and restore the generators."""
+        is_sampling, generators = name in self._sampling_queries, self._watched_generators
+        if is_thorough or is_sampling:
+            if self._all_generators is None:
+                self._all_generators = find_generators([*self._attributes.values(), self._object])
+            generators = self._all_generators
+        saved = [generator.save() for generator in generators]
+        try:
+            for generator in generators if is_sampling else ():
+                generator.reseed()
+            return getattr(self._object, name)(*args, **kwargs)
+        finally:
+            for generator, state in zip(generators, saved, strict=True):
+                if generator.save() != state:
+                    generator.restore(state)
+                    self._sampling_queries.add(name)
+
     # --- checking one call --------------------------------------------------------------------------------------------
 
     def _run_checked(self, name: str, /, *args: Any, **kwargs: Any) -> Any:
@@ -203,7 +253,7 @@ class QueryGuard:
             else MUTATING_QUERY_SIZE_MULTIPLIER * SMALL_STATE_BYTES,
         )
         try:
-            result = getattr(self._object, name)(*args, **kwargs)
+            result = self._run_sampling(name, self._remaining_checks[name] > 0, *args, **kwargs)
             if copy is None and type(result) not in PLAIN_TYPES and self._changed_state_attributes(before):
                 # The result may alias state that is about to be restored.
                 return cloudpickle.loads(cloudpickle.dumps(result))
@@ -212,6 +262,7 @@ class QueryGuard:
             self._hide_caches()
             if changed := self._undo_mutations(before, copy):
                 self._flag_mutating_query(name, changed)
+                self.warnings[name] = self._mutation_warning(name)
             if self._remaining_checks[name]:
                 self._schedule_full_checks({**self._remaining_checks, name: self._remaining_checks[name] - 1})
 
@@ -249,7 +300,8 @@ class QueryGuard:
     def _mutation_warning(self, query: str) -> str:
         return (
             f"the query {query} of {type(self._object).__name__} changes the object ({self.mutating_queries[query]}). "
-            "A query runs on only one node, so its changes must be undone, which slows every call. Mark it with "
+            "A query runs on only one node, so its changes must be undone, which slows every call. The next call "
+            "does not see them. Mark it with "
             "@rayraft.command, or make it read-only: defaultdict[key] adds a missing key, but defaultdict.get(key) "
             "does not"
         )
@@ -286,7 +338,7 @@ class QueryGuard:
         for name, calls in self._decode_packet_calls(packets).items():
             for call in calls:
                 with suppress(BaseException):  # a user's method may raise anything
-                    getattr(self._object, name)(*call.args, **call.kwargs)
+                    self._run_sampling(name, True, *call.args, **call.kwargs)
             self._hide_caches()
             now = _attribute_digests(object_state(self._object))
             if changed := _changed_keys(state, now):

@@ -126,6 +126,7 @@ class ReplicatedMachine:
         APPLY_CONTEXT.time = self.sessions.time
         APPLY_CONTEXT.bootstrap_time = batch.founded
         APPLY_CONTEXT.leader_validated_calls = batch.opened
+        APPLY_CONTEXT.rules = self.sessions.rules = batch.rules
         self.rows.limits_iteration = batch.limits_iteration
         if self.archive.attachment is not None:
             self.archive.log_bytes += len(entry.data)

@@ -23,6 +23,9 @@ ARCHIVE_SESSION = TIMER_SESSION - 1  # the pseudo-session of `rayraft.machine.ar
 MAX_REQUESTS_IN_FLIGHT = 128
 _UNIQUE_SESSION_ID_BIT = 1 << 63  # set in the nonce of a request that opens a session; see `session_id`
 _BATCH_POSITION_BITS = 20
+# A change to what a command does needs a new version of the rules, because logged entries must replay unchanged.
+TIMER_RULES = 1  # `rayraft.after` accepts a timedelta, and rejects the methods of other objects
+LATEST_RULES = TIMER_RULES
 RequestKey: TypeAlias = tuple[int, int]  # (session, number)
 
 _REQUEST_HEADER = struct.Struct("<QQQ")
@@ -171,6 +174,7 @@ class CommandBatch(msgspec.Struct, frozen=True, array_like=True):
     ``opened`` means that the leader unpickled every call before logging it, so a node that fails to do so is missing a
     dependency. ``limits_iteration`` means that a loop over a `DiskDict` has a step limit, which must not change how
     older entries replay. ``wall_time`` is the leader's Unix time in milliseconds, if the group has an archive.
+    ``rules`` is the version of the rules that the commands run under, at most `LATEST_RULES`.
     ``execution`` is for `rayraft.replica.replay_check`. Older versions ignore and omit the fields that they lack.
     """
 

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from copy import copy
 from typing import Any, NamedTuple
 
@@ -33,16 +34,26 @@ class Services:
     2. A fenced call runs only if no earlier call had a newer token for the same fence.
     """
 
-    __slots__ = ("_last_token", "feed", "fences", "initial_rows", "rows", "shard", "timers")
+    __slots__ = ("_last_token", "feed", "fences", "initial_rows", "owner", "rows", "shard", "timers")
 
     def __init__(self, rows: RowStore | None = None) -> None:
         self.rows = rows or RowStore()
+        self.owner: Any = None  # the object whose methods the timers call
         self.timers = Timers(self.rows)
         self.feed = ChangeFeed()
         self._last_token = 0
         self.shard = Shard()
         self.fences: dict[str, int] = {}  # name -> newest token, least recently used first
         self.initial_rows: list[bytes] | None = None  # `initial_row_digests`, if they were stored at bootstrap
+
+    @contextmanager
+    def without_owner(self) -> Iterator[None]:
+        """Let a migration schedule the methods of the object that it is building."""
+        owner, self.owner = self.owner, None
+        try:
+            yield
+        finally:
+            self.owner = owner
 
     @property
     def last_token(self) -> int:

@@ -36,6 +36,7 @@ class SessionTableSnapshot(msgspec.Struct, array_like=True, omit_defaults=True):
     archive: bytes = b""  # the `ArchiveState`, which older versions ignore
     environment: tuple[int, dict[str, str]] | None = None  # a term and its leader's packages; likewise ignored
     digest_tag: str = ""  # the tag under which the rows on disk were hashed; likewise ignored
+    rules: int = 0  # likewise ignored
 
 
 class SessionTable:
@@ -60,6 +61,7 @@ class SessionTable:
         "_reply_sizes",
         "_sessions",
         "_total_reply_bytes",
+        "rules",
         "time",
     )
 
@@ -71,6 +73,7 @@ class SessionTable:
         self._total_reply_bytes = 0
         self._sessions: dict[int, Session] = {}
         self._expiry_heap: list[tuple[int, int]] = []  # a heap of (time, session)
+        self.rules = 0  # those of the last `CommandBatch`; not in the digest, because older versions lack them
         self.time = 0
 
     def __len__(self) -> int:
@@ -166,13 +169,15 @@ class SessionTable:
     ) -> bytes:
         fields = self.time, list(self._sessions.items()), archive
         return msgspec.msgpack.encode(
-            SessionTableSnapshot(*fields, environment, digest_tag) if environment or digest_tag else fields
+            SessionTableSnapshot(*fields, environment, digest_tag, self.rules)
+            if environment or digest_tag or self.rules
+            else fields
         )
 
     def load(self, data: bytes) -> SessionTableSnapshot:
         """Replace the sessions with the result of `dump`, and return it decoded."""
         dump = msgspec.msgpack.decode(data, type=SessionTableSnapshot)
-        self.time, self._sessions = dump.time, dict(dump.sessions)
+        self.time, self.rules, self._sessions = dump.time, dump.rules, dict(dump.sessions)
         for _, known in dump.sessions:
             if known.last_reply_confirmed < 0:
                 known.last_reply_confirmed = min(known.replies, default=known.last_applied_request + 1) - 1

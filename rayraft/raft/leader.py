@@ -418,7 +418,7 @@ class LeaderRole:
     def on_heartbeat_response(self, message: HeartbeatResponse) -> None:
         progress, now = self.progress[message.src], self._raft.now
         progress.last_response = max(progress.last_response, now)
-        progress.last_follower_timestamp = message.stamp
+        progress.last_follower_timestamp, progress.rules = message.stamp, message.rules
         sent_at = self._raft.timestamp_to_local_time(message.echo)
         if sent_at > progress.acked_heartbeat_sent_at:
             progress.acked_heartbeat_sent_at = sent_at

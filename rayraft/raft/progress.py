@@ -93,6 +93,7 @@ class FollowerProgress:
     acked_read_round: int = 0  # the newest read round this follower has confirmed
     acked_heartbeat_sent_at: float = NEVER  # send time of the newest acknowledged heartbeat, on the leader's clock
     last_follower_timestamp: float = 0.0  # the follower's clock in its newest response
+    rules: int | None = None  # the follower's `Raft.rules`, once it has answered a heartbeat
     quiesced_since: float = 0.0  # stamp of the newest heartbeat on which the follower agreed to quiesce
     round_trip: float = 0.0  # the network round trip in seconds, measured by heartbeats; 0 until the first one
     # The most messages that may be added to the window to cover the round trip. A rejection resets it to 0, because

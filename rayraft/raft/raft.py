@@ -94,6 +94,7 @@ class Raft:
         self._snapshot_to_install: SnapshotMeta | None = None
         self._last_index_sent_to_apply = self.log.applied  # the last committed index handed to the caller
         self.apply_limit = UNBOUNDED_INDEX  # set by the caller to hold back the entries above this index
+        self.rules = 0  # the newest version of the state machine's rules that this node supports; set by the caller
         self.log_time: LogClock | None = None  # optionally set by the caller
         self.elections = Elections(self, rng)
 
@@ -629,7 +630,14 @@ class Raft:
         if message.time and self.log_time is not None:
             self.log_time.on_heartbeat(message.time)
         answer = HeartbeatResponse(
-            self.term, self.id, message.src, message.read_id, self.new_timestamp(), message.stamp, message.silence
+            self.term,
+            self.id,
+            message.src,
+            message.read_id,
+            self.new_timestamp(),
+            message.stamp,
+            message.silence,
+            self.rules,
         )
         self.send_after_persist(answer)
 

@@ -13,7 +13,8 @@ from rayraft.replica.liveness import Liveness
 from rayraft.replica.logtime import LogTime
 from rayraft.replica.replay_check import ReplayCheck
 
-# While timers are pending, a restart of all nodes sets log time back by at most this much.
+# While timers are pending or the leader's queries read it, a restart of all nodes sets log time back by at most
+# this much.
 LOG_TIME_CHECKPOINT_SECONDS = 10.0
 
 
@@ -72,15 +73,17 @@ class ScheduledCallProposer:
         if timers.awaited_processes:
             self._liveness.tick(raft.term, now)
         time = self._log_time.read(now)
+        self._log_time.has_work = False
+        checkpoint = self._machine.time + int(LOG_TIME_CHECKPOINT_SECONDS * 1000)
         numbers = self._due_exit_callbacks(timers)
         if (next_due := timers.next_due_time) is not None:
-            due = min(next_due, self._machine.time + int(LOG_TIME_CHECKPOINT_SECONDS * 1000))
+            due = min(next_due, checkpoint)
             if time >= due:
                 numbers += timers.due_timer_ids(time)
             elif not numbers:
                 self.next_proposal_at = now + (due - time) / 1000
                 return
-        elif not numbers:
+        elif not numbers and self._log_time.last_query_time < checkpoint:
             return
         calls = list(map(self._machine.encode_timer_call, numbers))
         self._rows.raise_fault()  # otherwise a call that only this node cannot read would be refused on all of them

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from rayraft.machine.protocol import StateMachine
+from rayraft.machine.requests import LATEST_RULES
 from rayraft.raft.raft import Raft
 from rayraft.raft.types import EntryKind
 from rayraft.replica.health import StateHealth
@@ -21,6 +22,7 @@ class LogTime:
        all nodes, it continues from that time. Expiry is then delayed. Nothing ever expires earlier than it should by
        the clocks that advanced log time.
     4. A halted leader, whose state lacks part of the log, does not know the log time and sends none.
+    5. A query sees this node's estimate, which is never earlier than the last applied entry.
     """
 
     def __init__(
@@ -39,6 +41,21 @@ class LogTime:
         self._term = 0  # the term in which the log time was ``_base_log_time``
         self._base_log_time = 0
         self._base_local_time = 0.0  # the local clock reading that corresponds to ``_base_log_time``
+        self.last_query_time = 0
+        self.has_work = False  # `ScheduledCallProposer.propose` must run even without timers
+        machine.queries.query_clock = self._read_for_query
+
+    def start(self) -> None:
+        """Announce the latest rules, and let time run even on a leader that has no follower to send heartbeats to."""
+        self._raft.rules, self.has_work = LATEST_RULES, True
+
+    def _read_for_query(self) -> int:
+        """Return the current log time on any node. This may run off the node thread."""
+        elapsed = int((self._clock() - self._base_local_time) * 1000)
+        estimate = self._base_log_time and self._base_log_time + elapsed
+        self.last_query_time = time = max(estimate, self._machine.time) or int(self._wall_clock() * 1000)
+        self.has_work = True
+        return time
 
     def read(self, now: float) -> int:
         """Return the timestamp for an entry proposed at local time ``now``, or 0 if this leader is halted.
@@ -53,10 +70,23 @@ class LogTime:
 
     def batch_fields(self, now: float) -> tuple[int, ...]:
         """Return the fields that follow the requests in a `CommandBatch` for local time ``now``, without defaults."""
+        # Built-in classes behave the same under all rules.
+        rules = self._shared_rules() if self._machine.queries.guard is not None else 0
         if self._machine.archive.attachment is not None:
             wall_time = self._wall_clock() - (self._clock() - now)
-            return self.bootstrap_time, True, not self._machine.is_in_memory, int(wall_time * 1000)
+            fields = self.bootstrap_time, True, not self._machine.is_in_memory, int(wall_time * 1000)
+            return (*fields, rules) if rules else fields
+        if rules:
+            return self.bootstrap_time, True, not self._machine.is_in_memory, 0, rules
         return (self.bootstrap_time, True) if self._machine.is_in_memory else (self.bootstrap_time, True, True)
+
+    def _shared_rules(self) -> int:
+        """Return the newest rules that every member supports. One that has not answered supports those in the log."""
+        rules, logged = self._raft.rules, self._machine.sessions.rules
+        for node, progress in self._raft.progress.items():
+            if node != self._raft.id:
+                rules = min(rules, logged if progress.rules is None else progress.rules)
+        return rules
 
     def _begin_term(self, now: float) -> None:
         continued = (

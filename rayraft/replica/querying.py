@@ -19,7 +19,8 @@ from typing import Any, BinaryIO, NamedTuple, TypeAlias
 import msgspec
 
 from rayraft.errors import QueryAborted
-from rayraft.machine.calls import Raised, decode_msgpack_call, encode_results
+from rayraft.machine.calls import Raised, decode_msgpack_call, encode_results, encode_warnings
+from rayraft.machine.generators import reseed_global_generators
 from rayraft.machine.oversized import (
     PAGINATION_ADVICE,
     RESULTS_END,
@@ -304,6 +305,8 @@ class QueryRunner:
             with call or nullcontext():
                 calls = unpack_calls(question.packet)[job.earlier_calls :]
                 if results is None:
+                    if call is None and queries.guard is not None:  # in a forked child
+                        reseed_global_generators(self._machine.description.cls)
                     began, budget = time.monotonic(), ResultSizeBudget() if job.fetched_in_chunks else None
                     results = queries.query_results(pack_calls(calls), budget)
                     seconds = time.monotonic() - began
@@ -312,6 +315,8 @@ class QueryRunner:
             stream.write(b"" if job.earlier_calls else RESULTS_START)
             written = write_results(results, queries.tracebacks, stream, may_stop=job.fetched_in_chunks)
             stream.write(RESULTS_END if written == len(calls) else b"")
+            if written == len(calls) and queries.guard is not None and queries.guard.warnings:
+                stream.write(encode_warnings({}, queries.guard.warnings.values()))
         if envelope is not None:
             size = stream.tell() - start
             stream.write(envelope[1])

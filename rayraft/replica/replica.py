@@ -410,7 +410,7 @@ class Replica:
             clock.turn_start = now
         raft.tick(clock.turn_start)
         due_calls.next_proposal_at = FOREVER  # a leader has a turn at every heartbeat anyway
-        if raft.leading is not None and due_calls.timers.pending_calls and self.may_propose:
+        if raft.leading is not None and (due_calls.timers.pending_calls or self.log_time.has_work) and self.may_propose:
             due_calls.propose()
         if self._replay_check.report_due_at <= now and self.may_propose and self._replay_check.take_due_report():
             raft.propose(self._batch_requests([]))

@@ -99,6 +99,7 @@ class LocalNode:
             clock=self._now,
             cluster_id=self._cluster_id,
         )
+        replica.log_time.start()
         digest = replica.machine.digest() if replica.recorded_snapshot.index else b""
         self._run_loop_iteration()
         replica.raft.campaign()
@@ -146,7 +147,7 @@ class LocalNode:
         return cast("Workflows | None", workflows_of(cast(ReplicatedMachine, self._replica.machine).machine._object))
 
     def advance_log_time(self) -> None:
-        """Append the current time to the log, so that queries see it, and run the timers that are due."""
+        """Append the current time to the log, so that it survives a restart, and run the timers that are due."""
         replica = self._replica
         self._run_loop_iteration()
         replica.raft.propose(

@@ -217,15 +217,14 @@ def test_a_timedelta_ttl_logged_by_an_earlier_version_still_fails_on_replay(monk
     """Otherwise a node that replays the command would diverge from one whose snapshot includes it."""
     monkeypatch.setattr(APPLY_CONTEXT, "time", 0)
     monkeypatch.setattr(APPLY_CONTEXT, "services", Services())
+    monkeypatch.setattr(APPLY_CONTEXT, "rules", 0)
     with pytest.raises(BadCall, match="non-negative number of seconds"):
         rayraft.KeyValue().put("a", 1, ttl=HOUR)  # type: ignore[arg-type]
 
 
-def test_timer_rejects_a_timedelta_delay_but_passes_timedelta_arguments_to_its_callback(sandbox: Sandbox) -> None:
+def test_timer_accepts_a_timedelta_delay_and_passes_timedelta_arguments_to_its_callback(sandbox: Sandbox) -> None:
     reminders = sandbox.start(Reminders)
-    with pytest.raises(rayraft.BadCall, match="number of seconds"):  # as in earlier versions, whose logs are replayed
-        reminders.remind(HOUR)
-    reminders.remind(HOUR.total_seconds(), timeout=BRIEF)
+    reminders.remind(HOUR, timeout=BRIEF)
     sandbox.advance(HOUR / 2)
     assert reminders.fired() == []
     sandbox.advance(HOUR)

@@ -38,6 +38,7 @@ from rayraft.errors import (
 from rayraft.machine.marks import command_flags, marked_methods
 from rayraft.machine.recursion import with_deep_stack
 from rayraft.machine.replicated import ReplicatedMachine
+from rayraft.machine.requests import TIMER_RULES
 from rayraft.raft.types import NodeId, SnapshotMeta
 from rayraft.ray.founding import (
     INITIAL_CLASS_FILE,
@@ -344,7 +345,9 @@ class NodeLifecycle:
             if constructs:
                 machine.services.initial_rows = machine.initial_rows()
             if constructs or identity.node_id in identity.witnesses:
-                with_deep_stack(lambda: initial_state.save(directory, ReplicatedMachine(machine).save))
+                state = ReplicatedMachine(machine)
+                state.sessions.rules = TIMER_RULES  # every version that bootstraps this way supports them
+                with_deep_stack(lambda: initial_state.save(directory, state.save))
 
         return self._change_unsealed_disk(prepare)
 

@@ -174,6 +174,7 @@ class RaftLoop:
             self._hub.close()
             raise
         self.archiving = self._replica.archiving
+        self._replica.log_time.start()
         self._replica.query_runner.run_event_loop = self._main
         self._failure_detector = FailureDetector(self._replica, self._query_machines)
         self._locality = LeaderLocality(
