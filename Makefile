@@ -57,7 +57,7 @@ test-seeds: $(STAMP)
 	@echo 'To repeat this run: make test-seeds FROM=$(FROM)'
 	$(BIN)/rayraft simulate --from $(FROM) --seeds 300 --seconds 10
 
-test-all: $(STAMP)
+test-all: $(STAMP) $(STAMP)-applications
 	$(PYTEST) --part $(PART)
 	$(PYTEST) -m 'cluster and not slow' --no-links --part $(PART)
 

@@ -161,3 +161,96 @@ def test_a_rolling_upgrade_enables_tls_links(shards: int, tmp_path: Path, monkey
     arguments = map(str, (installed, HERE, tmp_path / "data", shards, True))
     with python(UPGRADE + LINKED_AFTERWARDS, installed, tmp_path, *arguments) as program:
         assert program.communicate()[0].splitlines()[-2:] == ["True True True True", "True True"]
+
+
+WEIGHTS = """
+import numpy as np
+import rayraft
+
+class Weights:
+    def __init__(self):
+        self.values = np.zeros((4, 8))
+        self.rng = np.random.default_rng(0)
+        self.peaks = []
+
+    @rayraft.command
+    def push(self, gradient):
+        if gradient.max() == 0:
+            raise ValueError("empty gradient")
+        self.values += gradient * self.rng.random(8)
+        self.peaks.append(self.values.max())
+        return len(self.peaks)
+
+    @rayraft.query
+    def pull(self):
+        return self.values
+"""
+UPGRADE_WEIGHTS = """
+    import itertools, os, subprocess, sys, threading, numpy as np, ray, rayraft
+    from concurrent.futures import ThreadPoolExecutor
+    from weights import Weights
+
+    installed, newer, data = sys.argv[1:]
+    ray.init(num_cpus=1, include_dashboard=False, log_to_driver=False)
+    settings = rayraft.Settings(digest_entries=10, snapshot_entries=40, snapshot_trailing=5)
+    group = rayraft.start(Weights, name="weights", data_dir=data, settings=settings, timeout_s=120)
+    plain, stop, steps = Weights(), threading.Event(), itertools.count()
+
+    def push(weights, gradient):
+        try:
+            return weights.push(gradient)
+        except ValueError:
+            return "rejected"
+
+    def step():
+        gradient = np.full((4, 8), next(steps) % 7)
+        assert push(group, gradient) == push(plain, gradient)
+        assert np.array_equal(group.pull(), plain.pull())
+
+    def replicas():
+        found = [report.replica for report in group.cluster.reports().values() if getattr(report, "replica", None)]
+        assert not any(replica.divergence or replica.snapshot_error for replica in found), found
+        return found
+
+    def step_until_compared_and_saved():
+        index = group.cluster.leader_report()[1].commit
+        while sum(min(replica.checked, replica.snapshot) > index for replica in replicas()) < 3:
+            step()
+
+    def repeat(action, interval):
+        while not stop.wait(interval):
+            action()
+
+    step_until_compared_and_saved()
+    os.unlink(installed)
+    os.symlink(newer, installed)
+    restart = f'''
+    import ray, rayraft
+    ray.init({ray.get_runtime_context().gcs_address!r}, log_to_driver=False)
+    cluster = rayraft.connect("weights").cluster
+    cluster.restart_nodes()
+    assert all(report.protocol == rayraft.versions.PROTOCOL_VERSION for report in cluster.reports().values())
+    '''
+    with ThreadPoolExecutor() as pool:  # a restart erases a node's report, so watch them throughout
+        load, watch = pool.submit(repeat, step, 0.005), pool.submit(repeat, replicas, 0.2)
+        restarted = subprocess.run([sys.executable, "-c", restart], stdout=sys.stderr)
+        stop.set()
+    load.result(), watch.result(), restarted.check_returncode()
+    step_until_compared_and_saved()
+    assert len(group.cluster.wait_until_equal(120)) == 3
+"""
+
+
+@pytest.mark.long
+@pytest.mark.cluster
+def test_mixed_versions_agree_on_a_numpy_class_during_a_rolling_upgrade(tmp_path: Path) -> None:
+    """Old and new nodes compare digests and exchange snapshots, while an old client checks every answer."""
+    (tmp_path / "weights.py").write_text(WEIGHTS)
+    installed = tmp_path / "installed"
+    installed.symlink_to(released("7b1cd879", tmp_path))
+    with python(UPGRADE_WEIGHTS, installed, tmp_path, *map(str, (installed, HERE, tmp_path / "data"))) as program:
+        try:
+            output, _ = program.communicate()
+        finally:
+            program.terminate()  # after a timeout
+    assert program.returncode == 0, output

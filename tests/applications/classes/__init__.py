@@ -1,0 +1,6 @@
+"""Classes as Ray's users write them, one per module.
+
+Each module also has its client code: ``write(app, step)`` sends commands and ``read(app)`` sends queries. Both return
+JSON values, and take a handle or a plain instance. Floats are compared exactly, so avoid NumPy's BLAS routines, whose
+rounding depends on the release.
+"""

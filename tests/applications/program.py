@@ -1,0 +1,208 @@
+"""A user's program with its own Ray: ``python -m tests.applications.program STAGE DIRECTORY``.
+
+The directory has the module ``hosted``, which defines the class. After each event the program runs one round of calls,
+and appends the answers to ``results.jsonl``, beside those of a plain instance.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import signal
+import sys
+import traceback
+from collections.abc import Callable
+from functools import partial
+from importlib import import_module
+from pathlib import Path
+from typing import Any
+
+import ray
+
+import rayraft
+from tests.ray.machines import retry_startup
+from tests.support import until
+
+ROUNDS = 12  # at least the number of events in a group's life
+STEPS_PER_ROUND = 3
+TIMEOUT_S = 180
+OPTIONS = {
+    "supervise": False,  # a supervisor would repair what the test looks for
+    "settings": rayraft.Settings(digest_entries=20, snapshot_trailing=0),
+    "timeout_s": TIMEOUT_S,
+    "start_timeout_s": TIMEOUT_S,
+}
+
+
+class Part:
+    """Makes one application of a `Bundle` look like its own handle."""
+
+    def __init__(self, call: Callable[..., Any], name: str) -> None:
+        self._call = partial(call, name)
+
+    def __getattr__(self, method: str) -> Callable[..., Any]:
+        return partial(self._call, method)
+
+
+def run_round(name: str, number: int, reader: Any, writer: Any) -> dict[str, Any]:
+    client = import_module(f"tests.applications.classes.{name}")
+    steps = range(number * STEPS_PER_ROUND, (number + 1) * STEPS_PER_ROUND)
+    return {
+        "after the event": client.read(reader),
+        "replies": [client.write(writer, step) for step in steps],
+        "after further commands": client.read(reader),
+    }
+
+
+class Deployment:
+    """A replicated object and the answers that it owes. These are in a file, so a later program can take over."""
+
+    def __init__(self, root: Path, name: str, nodes: int) -> None:
+        self.root = root
+        self.hosted = import_module("hosted")
+        self.cls = self.hosted.Application
+        self.checkpoint = root / f"{name}-checkpoint.txt"
+        self.expected = root / f"{name}-expected.json"
+        self.options = OPTIONS | {"name": name, "nodes": nodes, "data_dir": root / name}
+        self.handle: Any = None
+
+    @property
+    def cluster(self) -> rayraft.Cluster:
+        return self.handle.cluster
+
+    def create(self) -> None:
+        self.checkpoint.write_text("".join(f"{number}.5\n" for number in range(8)))
+        self.start()
+        seed = self.handle.initial_seed()
+        plain = {name: cls(str(self.checkpoint), seed) for name, cls in self.hosted.CLASSES.items()}
+        rounds = [{name: run_round(name, number, app, app) for name, app in plain.items()} for number in range(ROUNDS)]
+        self.expected.write_text(json.dumps(list(enumerate(rounds))))
+        self.checkpoint.write_text("100.0\n" * 8)  # exposes a constructor that runs again
+
+    def start(self) -> None:
+        self.handle = rayraft.start(self.cls, args=(str(self.checkpoint),), **self.options)
+
+    def restore(self, source: Path, name: str) -> None:
+        """Continue on a restored copy. The original stops afterwards, so its archive still has a log to replay."""
+        original = self.cluster
+        self.options |= {
+            "name": name,
+            "nodes": 1,
+            "data_dir": self.root / name,
+            "archive": self.root / f"{name}-archive",
+        }
+        self.handle = rayraft.restore(source, **self.options)
+        original.shutdown(TIMEOUT_S)
+
+    def kill(self, *nodes: int) -> None:
+        """Kill the processes of these nodes, and wait until Ray has restarted them."""
+        reports = self.cluster.reports(TIMEOUT_S)
+        killed = {reports[node].pid for node in nodes}
+        for pid in killed:
+            os.kill(pid, signal.SIGKILL)
+
+        def is_back(report: Any) -> bool:
+            return not isinstance(report, Exception) and report.pid not in killed and (report.replica or report.error)
+
+        until(lambda: all(map(is_back, self.cluster.reports().values())), "the killed nodes")
+
+    def check(self, event: str) -> None:
+        (number, expected), *later = json.loads(self.expected.read_text())
+        self.expected.write_text(json.dumps(later))
+        for name, answers in expected.items():
+            reader = writer = self.handle
+            if len(expected) > 1:
+                reader, writer = Part(self.handle.read, name), Part(self.handle.write, name)
+            try:
+                actual: Any = run_round(name, number, reader, writer)
+            except (rayraft.CommandTimeout, rayraft.NoQuorum):
+                raise  # every other application would wait as long
+            except Exception:
+                actual = traceback.format_exc()
+            with (self.root / "results.jsonl").open("a") as results:
+                print(json.dumps([event, name, actual, answers]), file=results)
+        self.cluster.wait_until_equal(TIMEOUT_S)
+        for report in self.cluster.reports(TIMEOUT_S).values():
+            assert report.replica.divergence is None, f"after {event}: {report.replica.divergence}"
+        print(f"checked: {event}", flush=True)
+
+
+def lifecycle(root: Path) -> None:
+    app = Deployment(root, "app", nodes=3)
+    app.create()
+    app.check("start")
+
+    app.kill(*app.cluster.nodes)
+    app.check("kill")
+
+    # Only one node loads the snapshot. It answers the calls, and must stay equal to the others.
+    assert not app.cluster.take_snapshot()
+    app.kill(1)
+    app.cluster.transfer_leadership(1, timeout_s=TIMEOUT_S)
+    app.check("snapshot")
+
+    app.cluster.transfer_leadership(app.cluster.replace_node(2, timeout_s=TIMEOUT_S), timeout_s=TIMEOUT_S)
+    app.check("new node")
+
+    app.cluster.shutdown(TIMEOUT_S)
+    app.start()
+    app.check("clean restart")
+
+    app.cls = app.hosted.Upgraded
+    app.cluster.upgrade(app.cls, timeout_s=TIMEOUT_S)
+    assert rayraft.connect("app").is_upgraded()
+    app.check("class upgrade")
+
+    app.cluster.backup(root / "backup")
+    app.restore(root / "backup", "from-backup")
+    app.check("backup restore")
+
+    app.cluster.flush_archive(TIMEOUT_S)
+    app.restore(app.options["archive"], "from-archive")
+    app.check("archive restore")
+
+    app.cluster.shutdown(TIMEOUT_S)
+    shutil.rmtree(app.options["data_dir"])
+    app.start()
+    app.check("lost disks")
+    app.cluster.shutdown(TIMEOUT_S)
+
+
+def old_packages(root: Path) -> None:
+    stopped = Deployment(root, "stopped", nodes=3)
+    stopped.create()
+    stopped.check("start before a shutdown")
+    stopped.cluster.shutdown(TIMEOUT_S)
+
+    killed = Deployment(root, "killed", nodes=1)
+    killed.create()
+    killed.check("start before a kill")
+    ray.kill(killed.cluster.actor(1), no_restart=True)
+    until(lambda: isinstance(killed.cluster.reports()[1], Exception), "the node's death")
+
+
+def new_packages(root: Path) -> None:
+    stopped = Deployment(root, "stopped", nodes=3)
+    stopped.start()
+    stopped.check("package upgrade after a shutdown")
+    stopped.cluster.shutdown(TIMEOUT_S)
+
+    try:
+        resume_killed(root)
+    except rayraft.ReplayRefused as error:
+        (root / "refusal.txt").write_text(str(error))
+
+
+def resume_killed(root: Path) -> None:
+    killed = Deployment(root, "killed", nodes=1)
+    killed.start()
+    killed.check("package upgrade after a kill")
+    killed.cluster.shutdown(TIMEOUT_S)
+
+
+if __name__ == "__main__":
+    stages = {stage.__name__: stage for stage in (lifecycle, old_packages, new_packages, resume_killed)}
+    no_metrics = {"enable_metrics_collection": False}
+    retry_startup(lambda: ray.init("local", num_cpus=1, include_dashboard=False, _system_config=no_metrics))
+    stages[sys.argv[1]](Path(sys.argv[2]))
