@@ -109,7 +109,7 @@ class Services:
             "fences": self.fences,
             "shard": self.shard.to_snapshot(),
         }
-        used = {name: value for name, value in parts.items() if value}
+        used: dict[str, Any] = {name: value for name, value in parts.items() if value}
         if self.initial_rows is not None:
             used["initial_rows"] = self.initial_rows
         return WithServices(used, saved) if used else saved
