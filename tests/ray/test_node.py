@@ -41,7 +41,7 @@ def test_node_keeps_serving_while_its_digest_is_computed(
     for path in (begun, may_end):
         os.mkfifo(path)
 
-    def slow(machine: ObjectMachine) -> bytes:
+    def slow(machine: ObjectMachine, *_stand_in: object) -> bytes:
         begun.write_bytes(b"!")
         may_end.read_bytes()
         return really(machine)
@@ -59,7 +59,7 @@ def test_node_keeps_serving_while_its_digest_is_computed(
 
 
 def test_failed_digest_raises_storage_error(node: NodeService, monkeypatch: pytest.MonkeyPatch) -> None:
-    def fail(machine: ObjectMachine) -> bytes:
+    def fail(machine: ObjectMachine, *_stand_in: object) -> bytes:
         raise ValueError("no order among these keys")
 
     monkeypatch.setattr(ObjectMachine, "digest", fail)
@@ -68,7 +68,7 @@ def test_failed_digest_raises_storage_error(node: NodeService, monkeypatch: pyte
 
 
 def test_hung_digest_times_out_with_storage_error(node: NodeService, monkeypatch: pytest.MonkeyPatch) -> None:
-    def hang(machine: ObjectMachine) -> bytes:
+    def hang(machine: ObjectMachine, *_stand_in: object) -> bytes:
         signal.pause()
         return b"never"
 
