@@ -15,7 +15,7 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from types import FunctionType
@@ -24,14 +24,15 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 import msgspec
 
 from rayraft.errors import BadCall, CommandFailed, StateDiverged
-from rayraft.machine.calls import Call, decode_call, encode_call
+from rayraft.machine.calls import Call, decode_call, decode_results, encode_call, unwrap_result
 from rayraft.machine.code.by_value import pickle_with_visitor
 from rayraft.machine.code.class_state import ClassState, class_state_message
 from rayraft.machine.code.classes import unpack_class
+from rayraft.machine.digest_content import content_digest
 from rayraft.machine.marks import marked_methods
 from rayraft.machine.moment import APPLY_CONTEXT
 from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
-from rayraft.machine.recursion import save_to_bytes, set_recursion_headroom, with_deep_stack
+from rayraft.machine.recursion import save_to_bytes, set_recursion_headroom
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.requests import (
     LATEST_RULES,
@@ -51,6 +52,9 @@ if TYPE_CHECKING:
     from rayraft.ray.typed import ClassOf
 
 STATE_DIGESTS_PER_REPLAY = 32  # each pass searches the segment of the log in which the previous pass found a difference
+QUERY_REPEATS = 10  # to recognize a query that samples, whose results cannot be compared
+_VARIES = b""
+Observation: TypeAlias = dict[str, bytes]  # digests of a call's result, and of each attribute after it
 CallSpec: TypeAlias = "tuple[str, Sequence[Any]] | tuple[str, Sequence[Any], dict[str, Any]]"
 
 
@@ -228,6 +232,7 @@ def check_determinism(
             if (answers, fresh.digest()) != outcome:
                 originals = {name: value for name, value in class_state.original_values.items() if name in changed}
                 raise StateDiverged(class_state_message(machine, originals))
+        _check_round_trips(ObjectMachine(machine, args, kwargs), planned)
     finally:  # leave the caller's process unchanged
         sys.setrecursionlimit(limit)
         class_state.restore_attributes({})
@@ -235,11 +240,7 @@ def check_determinism(
 
 
 def snapshot_of(machine: ReplicatedMachine) -> bytes:
-    def save() -> bytes:
-        machine.save(stream := io.BytesIO())
-        return stream.getvalue()
-
-    return with_deep_stack(save)
+    return save_to_bytes(machine.save)
 
 
 def _log_entry_for_call(number: int, command: bytes) -> Entry:
@@ -286,6 +287,48 @@ def _check_in_process(machine: ObjectMachine, calls: list[Call]) -> tuple[list[b
             "omits, and look for an attribute that changes when it is pickled and unpickled"
         )
     return answers, before
+
+
+def _observe(machine: ObjectMachine, calls: list[Call], *, round_trips: bool) -> Iterator[Observation]:
+    """Yield what each call does. With ``round_trips``, restore the object from a snapshot before each."""
+    APPLY_CONTEXT.time = 0
+    for number, call in enumerate(calls, 1):
+        if round_trips:
+            machine.restore(io.BytesIO(save_to_bytes(machine.save)))
+        encoded = encode_call(*call)
+        if machine.methods[call.method]:
+            replies = [_apply_command(machine, number, encoded)]
+        else:
+            replies = [machine.query(pack_calls([encoded])) for _ in range(QUERY_REPEATS)]
+        results = set(map(_result_digest, replies))
+        yield {"its result": results.pop() if len(results) == 1 else _VARIES, **machine.attribute_digests()}
+
+
+def _result_digest(reply: bytes) -> bytes:
+    try:
+        result = unwrap_result(decode_results(reply)[0])
+    except BaseException as error:  # a user's method may raise anything
+        result = type(error)
+    return content_digest(result)
+
+
+def _check_round_trips(machine: ObjectMachine, calls: list[Call]) -> None:
+    """Compare a run with snapshots against one without, from the same initial state."""
+    initial = save_to_bytes(machine.save)
+    plain_run = list(_observe(machine, calls, round_trips=False))
+    machine.restore(io.BytesIO(initial))
+    runs = zip(calls, plain_run, _observe(machine, calls, round_trips=True), strict=True)
+    for number, (call, plain, restored) in enumerate(runs, 1):
+        digests = {name: {plain.get(name), restored.get(name)} for name in plain | restored}
+        if changed := [name for name, found in digests.items() if len(found) > 1 and _VARIES not in found]:
+            advice = "; ".join(machine.losses.messages) or (
+                "look for code that depends on the order of a set, on an object's identity, or on what __getstate__ "
+                "omits"
+            )
+            raise StateDiverged(
+                f"call {number} of {len(calls)}, {describe_command(encode_call(*call))}, behaves differently after the "
+                f"object is restored from a snapshot (in {', '.join(changed)}): {advice}"
+            )
 
 
 def _parse_calls(cls: type, methods: Collection[str], calls: Iterable[Any]) -> list[Call]:

@@ -51,6 +51,7 @@ from rayraft.machine.code.unpickling import (
     ShippedClasses,
     class_ids_in_pickle,
     class_names_in_pickle,
+    load_object,
     load_with_class_mapping,
 )
 from rayraft.machine.digest import DIGEST_HOOK, digest_of
@@ -58,6 +59,8 @@ from rayraft.machine.digest_content import content_of
 from rayraft.machine.disk.disk_dict import DiskDict, check_class_attributes, has_disk_dict_in_memory
 from rayraft.machine.disk.rows import CURRENT, RowFault, RowStore, SavedRows, current_rows
 from rayraft.machine.disk.tables import loading_state
+from rayraft.machine.fidelity.identity import Owner
+from rayraft.machine.fidelity.losses import LossLog
 from rayraft.machine.marks import Mark as Mark  # stored classes find these three here
 from rayraft.machine.marks import command as command
 from rayraft.machine.marks import command_flags, marked_methods, method_route
@@ -68,12 +71,12 @@ from rayraft.machine.moves.strays import initial_row_digests
 from rayraft.machine.outcomes import TIMER_POSITION, OutcomeRecorder
 from rayraft.machine.oversized import CALLS_PER_SIZE_CHECK, ResultSizeBudget, UncopiedResult
 from rayraft.machine.paused_runs import COUNT_PAUSED_RUNS, bind_pause_commands, count_paused_runs
-from rayraft.machine.query_guard import QueryGuard
-from rayraft.machine.recursion import dump, dumps, has_deep_stack, is_recursion_error, with_deep_stack
+from rayraft.machine.query_guard import QueryGuard, attribute_digests
+from rayraft.machine.recursion import dump, dump_object, dumps, has_deep_stack, is_recursion_error, with_deep_stack
 from rayraft.machine.requests import pack_calls, unpack_calls
 from rayraft.machine.services import Services, WithServices
 from rayraft.machine.shards import BROADCAST_CALL, STALE_BROADCAST_CALL, raise_wrong_shard
-from rayraft.machine.state import object_from_state, object_state
+from rayraft.machine.state import object_state
 from rayraft.machine.user_code import UserCall
 
 log = logging.getLogger("rayraft")
@@ -117,6 +120,7 @@ class ObjectMachine:
         self.recorder: OutcomeRecorder | None = None
         self.query_clock: Callable[[], int] | None = None
         self.slow_query: UserCall | None = None
+        self.losses = LossLog()
         self.rows = RowStore()
         self.services = Services(self.rows)
         self._fenced = ""  # why the object's own methods must not run
@@ -154,7 +158,7 @@ class ObjectMachine:
         """Reload the state if it has a DiskDict from an argument or a default, as a node that restores it would."""
         if has_disk_dict_in_memory(lambda: object_state(self._object)):
             self.rows.store_open_values()
-            self._object = object_from_state(self.cls, cloudpickle.loads(dumps(object_state(self._object))))
+            self._object = load_object(self.cls, dump_object(self._object))
 
     @property
     def cls(self) -> type:
@@ -242,7 +246,7 @@ class ObjectMachine:
 
     def _run_atomic(self, name: str, /, *args: Any, **kwargs: Any) -> Any:
         """Run a command, and roll it back if it raises."""
-        before, checkpoint = dumps(object_state(self._object)), self.services.checkpoint()
+        before, checkpoint = dump_object(self._object), self.services.checkpoint()
         try:
             with self.rows.transaction():
                 return self.mover.command(name, self.routes.get(name))(*args, **kwargs)
@@ -252,9 +256,9 @@ class ObjectMachine:
             raise
 
     def _roll_back_to(self, pickled_state: bytes) -> None:
-        """Replace the object with one from `dumps`. The rows must be the same as they were then."""
+        """Replace the object with one from `dump_object`. The rows must be the same as they were then."""
         with self.rows.writable():
-            self._replace_object(cloudpickle.loads(pickled_state))
+            self._replace_object(load_object(self.cls, pickled_state))
 
     def _undo_query(self, pickled_state: bytes) -> None:
         with self.rows.writable(), loading_state(self.rows):
@@ -488,14 +492,14 @@ class ObjectMachine:
                 "Nothing was changed. Keep the method until these calls have run"
             )
         with self.rows.transaction(), self.services.without_owner():
-            new = migrate(self.cls, state := self.pickled_state(), loaded, self.rows.store_open_values)
+            new, *aliases = migrate(self.cls, state := self.pickled_state(), loaded, self.rows.store_open_values)
             if recheck:
                 CompatibilityCheck(self._loaded_class, loaded).recheck_state(object_state(new), state)
             del state
         class_attributes = self._class_state.changed_attributes()
         self._use_class(loaded, Upgraded(self.version + 1, packed))
         self._class_state.inherit_values(class_attributes)
-        self._object = new
+        self._object = load_object(self.cls, dump_object(new, *aliases)) if aliases else new
         self._move_disk_dicts_to_disk()
         self._bind_methods()
         self.mover.after_upgrade(self.routes)
@@ -505,7 +509,7 @@ class ObjectMachine:
         """Return the object's state. Its DiskDicts refer to the rows, which this thread can then read."""
         CURRENT.rows = self.rows
         try:
-            return dumps(None if self.is_blank else object_state(self._object))
+            return dumps(None) if self.is_blank else dump_object(self._object)
         except Exception as error:
             raise UpgradeFailed(f"the state cannot be serialized, so it cannot be migrated: {error}") from error
 
@@ -532,7 +536,7 @@ class ObjectMachine:
         """
         with UserCall(), (rows := rows or self.rows.scratch_copy()).writable():
             loaded = self._load_packed_class(packed)
-            new = migrate(self.cls, state, loaded, rows.store_open_values)
+            new, *_ = migrate(self.cls, state, loaded, rows.store_open_values)
             check = CompatibilityCheck(self._loaded_class, loaded)
             check.check_state(object_state(new), state)
             check.check_scheduled_calls(self.pickled_timer_calls() if calls is None else calls)
@@ -576,7 +580,7 @@ class ObjectMachine:
         try:
             state, class_attributes = object_state(self._object), self._class_state.changed_attributes()
             saved = WithClassState(class_attributes, state) if class_attributes else state
-            dump(self.services.wrap_for_snapshot(saved), stream)
+            self.losses.warn(dump(self.services.wrap_for_snapshot(saved), stream, [self._object]), self._object)
         except (OSError, RayraftError, MemoryError):  # caused by the disk or memory, not by the state
             raise
         except Exception as error:
@@ -588,40 +592,43 @@ class ObjectMachine:
         """Raise BadConfiguration if the state cannot be pickled, because no snapshot could ever be saved."""
         try:
             with open(os.devnull, "wb") as sink:
-                with_deep_stack(lambda: dump(object_state(self._object), sink))
+                losses = with_deep_stack(lambda: dump(object_state(self._object), sink, [self._object]))
+            self.losses.warn(losses, self._object)
         except Exception as error:
             raise BadConfiguration(explain_pickle_error(self._object, error)) from error
 
     def discard_state(self) -> None:
         """Drop the object, so that the old and new states are never both in memory. `restore` must follow."""
         if not self.is_blank:
-            self._replace_object(None)
+            self._replace_object(object.__new__(self.cls))
 
     def restore(self, stream: BinaryIO) -> None:
         """Replace the state with the result of `save`. The engine must already have the rows from that moment."""
         try:
             with self.rows.writable():
                 self.rows.restore(None)
-                first = load_with_class_mapping(stream, self._initial_class.names)
+                owner = Owner(self._initial_class.cls)
+                first = owner.load(load_with_class_mapping, stream, self._initial_class.names)
                 if isinstance(first, SavedRows):
                     self.rows.restore(first)
                 with loading_state(self.rows):
-                    self._restore(self._load_saved_state(first, stream))
+                    self._restore(self._load_saved_state(first, stream, owner), owner)
         except (ImportError, AttributeError, MemoryError) as error:
             raise not_loadable_error(f"the stored state of {self.cls.__name__} cannot be unpickled", error) from error
 
-    def _load_saved_state(self, first: Any, stream: BinaryIO) -> Any:
+    def _load_saved_state(self, first: Any, stream: BinaryIO, owner: Owner) -> Any:
         """Switch to the class of a snapshot whose first pickle is ``first``, and return its state."""
         if isinstance(first, SavedRows):
-            first = load_with_class_mapping(stream, self._initial_class.names)
+            first = owner.load(load_with_class_mapping, stream, self._initial_class.names)
         upgraded = first if isinstance(first, Upgraded) else _NOT_UPGRADED
         if upgraded != self._last_upgrade:
             self._use_class(
                 self._load_packed_class(upgraded.packed) if upgraded.version else self._initial_class, upgraded
             )
-        return load_with_class_mapping(stream, self._loaded_class.names) if upgraded.version else first
+        owner.cls = self.cls
+        return owner.load(load_with_class_mapping, stream, self._loaded_class.names) if upgraded.version else first
 
-    def _restore(self, saved: Any) -> None:
+    def _restore(self, saved: Any, owner: Owner) -> None:
         self.is_blank = isinstance(saved, WithServices) and _BLANK_KEY in saved.used
         if self.is_blank:
             return
@@ -629,12 +636,15 @@ class ObjectMachine:
         attributes, state = saved if isinstance(saved, WithClassState) else ({}, saved)
         check_state_is_readable(self.cls, state, ClassNotLoadable)
         self._class_state.restore_attributes(attributes)
-        self._replace_object(state)
+        self._replace_object(owner.build(state))
 
-    def _replace_object(self, state: Any) -> None:
-        """Replace the object with a new one built from ``state``. Reusing the old one would keep stale attributes."""
-        self._object = object_from_state(self.cls, state)
+    def _replace_object(self, obj: Any) -> None:
+        """Replace the object with a new one. Reusing the old one would keep stale attributes."""
+        self._object = obj
         self._bind_methods()
+
+    def attribute_digests(self) -> dict[str, bytes]:
+        return attribute_digests(getattr(self.cls, DIGEST_HOOK, object_state)(self._object))
 
     def digest(self, stand_in: Callable[[Any], Any] = content_of) -> bytes:
         """Return a hash of the state. Logs contain these, and those of rayraft's own classes must never change."""

@@ -21,6 +21,7 @@ import msgspec
 from rayraft.machine.arguments import PLAIN_TYPES
 from rayraft.machine.calls import Call, decode_calls, load_call
 from rayraft.machine.code.classes import LoadedClass
+from rayraft.machine.code.unpickling import loads_own_state
 from rayraft.machine.digest_content import content_digest
 from rayraft.machine.generators import RandomGenerator, find_generators
 from rayraft.machine.marks import marked_methods
@@ -272,7 +273,7 @@ class QueryGuard:
             return None
         stream = _SizeLimitedBuffer(limit)
         try:
-            dump(object_state(self._object), cast(BinaryIO, stream))
+            dump(object_state(self._object), cast(BinaryIO, stream), [self._object], limit)
         except Exception:  # too large or unpicklable
             return None
         return stream.getvalue()
@@ -284,8 +285,8 @@ class QueryGuard:
             if changed:
                 before.restore(self._attributes)
         elif changed or self._pickle_state(before, 2 * len(copy) + SMALL_STATE_BYTES) != copy:
-            old = cloudpickle.loads(copy)
-            changed = _changed_keys(_attribute_digests(old), _attribute_digests(object_state(self._object)))
+            old = loads_own_state(copy)
+            changed = _changed_keys(attribute_digests(old), attribute_digests(object_state(self._object)))
             if changed:
                 self._replace_object(copy)
         return changed
@@ -334,13 +335,13 @@ class QueryGuard:
         """Run queries and return the attributes that each one mutates. The changes are not undone."""
         mutations: dict[str, list[str]] = {}
         self._capture_shallow_snapshot()
-        state = _attribute_digests(object_state(self._object))
+        state = attribute_digests(object_state(self._object))
         for name, calls in self._decode_packet_calls(packets).items():
             for call in calls:
                 with suppress(BaseException):  # a user's method may raise anything
                     self._run_sampling(name, True, *call.args, **call.kwargs)
             self._hide_caches()
-            now = _attribute_digests(object_state(self._object))
+            now = attribute_digests(object_state(self._object))
             if changed := _changed_keys(state, now):
                 mutations[name], state = changed[:MAX_REPORTED_ATTRIBUTES], now
         return mutations
@@ -365,7 +366,7 @@ class _SizeLimitedBuffer(io.BytesIO):
         return super().write(data)
 
 
-def _attribute_digests(state: Any) -> dict[str, bytes]:
+def attribute_digests(state: Any) -> dict[str, bytes]:
     """Return a digest of each attribute in a state."""
     attributes = state_attributes(state)
     parts = {"its state": state} if attributes is None else attributes

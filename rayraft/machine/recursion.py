@@ -12,7 +12,7 @@ import os
 import pickle
 import sys
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from types import BuiltinFunctionType, FunctionType, ModuleType
@@ -20,7 +20,10 @@ from typing import Any, BinaryIO, TypeVar
 
 import cloudpickle
 
+from rayraft.machine.fidelity.losses import Losses
+from rayraft.machine.fidelity.reducer import Reduce, code_reducer, state_reducer
 from rayraft.machine.memo import CompactMemo
+from rayraft.machine.state import object_state
 
 Result = TypeVar("Result")
 RECURSION_HEADROOM = 1000  # frames that a command may add to the current stack; Python's default limit
@@ -31,6 +34,7 @@ STACK_BYTES_PER_CALL = 2048  # maximum stack bytes per call
 PYTHON_FRAMES_USE_HEAP = sys.version_info >= (3, 12)
 MAX_RECURSION_DEPTH = 50_000_000  # the limit when frames use no C stack; memory runs out first
 PICKLE_PROTOCOL = cloudpickle.DEFAULT_PROTOCOL
+_MAX_MEMO_REFERENCE_BYTES = 17  # a whole pickle that only refers to an earlier object; any bytearray takes more
 _BUILTIN_DATA_TYPES = {bool, bytes, dict, float, int, list, set, str, tuple, type(None)}
 _CODE_TYPES = (type, FunctionType, BuiltinFunctionType, ModuleType)
 _deep_stack_lock = threading.Lock()
@@ -94,16 +98,53 @@ def use_compact_pickle_memo() -> Iterator[None]:
         _thread_state.compact = False
 
 
-def dump(value: Any, stream: BinaryIO) -> None:
-    """Pickle a node's state. If that fails with `is_recursion_error`, retry in `with_deep_stack`."""
+def dump(value: Any, stream: BinaryIO, owners: Sequence[Any] = (), limit: int = sys.maxsize) -> Losses:
+    """Pickle a node's state. If that fails with `is_recursion_error`, retry in `with_deep_stack`.
+
+    References to ``owners`` load as the object that gets the state (`Owner`). If ``stream`` accepts only ``limit``
+    bytes, the search for shared memory gives up there too.
+    """
+    losses = Losses()
+
+    def traverse(visit: Reduce) -> Callable[[bytearray], bool]:
+        sink, reduce_code = _CountingSink(limit), code_reducer()
+        pickler = _new_pickler(sink, lambda obj: reduce_code(obj) if isinstance(obj, _CODE_TYPES) else visit(obj))
+        pickler.dump(value)
+        sink.limit = sys.maxsize
+
+        def is_in_state(buffer: bytearray) -> bool:
+            sink.size = 0
+            pickler.dump(buffer)
+            return sink.size <= _MAX_MEMO_REFERENCE_BYTES
+
+        return is_in_state
+
+    with dumping_state():
+        _new_pickler(stream, state_reducer(owners, traverse, losses)).dump(value)
+    return losses
+
+
+def _new_pickler(stream: Any, reduce: Reduce) -> Any:
     compact = getattr(_thread_state, "compact", False)
-    pickler: Any = (_DeepPickler if compact or (PYTHON_FRAMES_USE_HEAP and has_deep_stack()) else cloudpickle.Pickler)(
-        stream, PICKLE_PROTOCOL
-    )
+    pickler: Any
+    if compact or (PYTHON_FRAMES_USE_HEAP and has_deep_stack()):
+        pickler = _DeepPickler(stream, reduce)
+    else:
+        pickler = cloudpickle.Pickler(stream, PICKLE_PROTOCOL)
+        pickler.reducer_override = reduce
     if compact:
         pickler.memo = CompactMemo()
-    with dumping_state():
-        pickler.dump(value)
+    return pickler
+
+
+class _CountingSink:
+    def __init__(self, limit: int) -> None:
+        self.size, self.limit = 0, limit
+
+    def write(self, data: Any) -> None:
+        self.size += memoryview(data).nbytes
+        if self.size > self.limit:
+            raise ValueError("size limit exceeded")
 
 
 @contextmanager
@@ -124,7 +165,12 @@ def dumps(value: Any) -> bytes:
     return save_to_bytes(lambda stream: dump(value, stream))
 
 
-def save_to_bytes(save: Callable[[BinaryIO], None]) -> bytes:
+def dump_object(obj: Any, *aliases: Any) -> bytes:
+    """Pickle an object's state for `load_object`. References to ``aliases`` become references to the object."""
+    return save_to_bytes(lambda stream: dump(object_state(obj), stream, (obj, *aliases)))
+
+
+def save_to_bytes(save: Callable[[BinaryIO], object]) -> bytes:
     """Return the bytes that ``save`` writes, using a large stack if needed."""
 
     def work() -> bytes:
@@ -140,9 +186,9 @@ class _DeepPickler(pickle._Pickler):
 
     dispatch_table = cloudpickle.Pickler.dispatch_table
 
-    def __init__(self, stream: BinaryIO, protocol: int) -> None:
-        super().__init__(stream, protocol)
-        self._reduce = cloudpickle.Pickler(io.BytesIO(), protocol).reducer_override
+    def __init__(self, stream: BinaryIO, reduce: Reduce) -> None:
+        super().__init__(stream, PICKLE_PROTOCOL)
+        self._reduce = reduce
 
         def save_reduce(*reduced: Any, obj: Any = None) -> None:
             pickle._Pickler.save_reduce(self, *reduced, obj=obj)  # type: ignore[attr-defined]

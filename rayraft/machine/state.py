@@ -15,9 +15,9 @@ from rayraft.machine.code.functions import functions_for_attribute, nested_code_
 from rayraft.machine.marks import marked_methods
 
 
-def object_from_state(cls: type, state: Any) -> Any:
-    """Build an object from the result of `object_state`, as pickle does."""
-    obj: Any = object.__new__(cls)
+def object_from_state(cls: type, state: Any, blank: Any = None) -> Any:
+    """Build an object from the result of `object_state`, as pickle does. Fill ``blank``, if there is one."""
+    obj: Any = object.__new__(cls) if blank is None else blank
     if state is not None and hasattr(obj, "__setstate__"):
         obj.__setstate__(state)
         return obj

@@ -179,7 +179,9 @@ def test_result_isolation_check_detects_results_that_are_not_copied(monkeypatch:
 def test_rollback_test_detects_a_planted_bug_that_keeps_attributes_added_by_the_command(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(objects.ObjectMachine, "_replace_object", lambda self, state: vars(self._object).update(state))
+    monkeypatch.setattr(
+        objects.ObjectMachine, "_replace_object", lambda self, obj: vars(self._object).update(vars(obj))
+    )
     caught_by(lambda: test_objects.test_rolling_back_removes_attributes_that_the_command_made(test_objects.Drafts))
 
 

@@ -97,6 +97,7 @@ NAMES = {
     "rayraft.machine.coordination.coordinator": ["Coordinator"],
     "rayraft.machine.determinism": ["check_determinism"],
     "rayraft.machine.disk.disk_dict": ["DiskDict"],
+    "rayraft.machine.fidelity.identity": ["load_owner", "load_owner_state", "load_sentinel"],
     "rayraft.machine.foreign": ["Foreign"],
     "rayraft.machine.former": ["formerly"],
     "rayraft.machine.keyvalue": ["KeyValue"],

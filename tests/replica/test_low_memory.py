@@ -288,7 +288,7 @@ def test_compact_pickle_memo_produces_the_same_bytes_as_the_default() -> None:
     compact, ordinary = io.BytesIO(), io.BytesIO()
     with recursion.use_compact_pickle_memo():
         recursion.dump(value, compact)
-    recursion._DeepPickler(ordinary, recursion.PICKLE_PROTOCOL).dump(value)
+    recursion._DeepPickler(ordinary, lambda _: NotImplemented).dump(value)
     assert compact.getvalue() == ordinary.getvalue()
     lists, some, member, cycle, _ = pickle.loads(compact.getvalue())
     assert some[0] is lists[-1]

@@ -21,7 +21,7 @@ from rayraft.machine.determinism import find_first_divergence
 from rayraft.machine.marks import command
 from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
 from rayraft.machine.requests import Status, encode_request
-from rayraft.machine.state import object_state
+from rayraft.machine.state import object_from_state, object_state
 from rayraft.replica import Replica
 from tests.machine.purses import Clumsy, Purse
 
@@ -341,7 +341,11 @@ def test_each_command_runs_on_the_class_version_at_its_log_index() -> None:
 
 
 def test_planted_restore_that_ignores_the_upgraded_class_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(ObjectMachine, "restore", lambda self, stream: self._replace_object(_state_in(stream)))
+    monkeypatch.setattr(
+        ObjectMachine,
+        "restore",
+        lambda self, stream: self._replace_object(object_from_state(self.cls, _state_in(stream))),
+    )
     with pytest.raises((AssertionError, UpgradeFailed)):
         check_scenarios(range(25))
 

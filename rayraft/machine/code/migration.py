@@ -33,6 +33,7 @@ from rayraft.machine.code.layout import (
 from rayraft.machine.code.modules import KEYVALUE_MODULE
 from rayraft.machine.code.unpickling import ShippedClasses, loads, qualified_class_name
 from rayraft.machine.disk.disk_dict import DiskDict, check_class_attributes
+from rayraft.machine.fidelity.identity import Owner
 from rayraft.machine.marks import marked_methods
 from rayraft.machine.recursion import dumping_state, dumps
 from rayraft.machine.state import object_from_state, object_state
@@ -130,22 +131,28 @@ def _is_constant_or_empty_container(value: Any) -> bool:
         return False
 
 
-def migrate(old: type, state: bytes, loaded: LoadedClass, store_values: Callable[[], None]) -> Any:
+def migrate(old: type, state: bytes, loaded: LoadedClass, store_values: Callable[[], None]) -> list[Any]:
     """Build an instance of the new class from a copy of the old state. Raise UpgradeFailed or ClassNotLoadable.
 
-    ``store_values`` stores the values of DiskDicts that the migration has changed in place.
+    ``store_values`` stores the values of DiskDicts that the migration has changed in place. The result is the
+    instance, followed by any objects that stand for it in its own state (see `dump_object`).
     """
     try:
         marked_methods(loaded.cls)
         check_class_attributes(loaded.cls)
-        content = loads(state, loaded.names)
+        owner, aliases = Owner(loaded.cls), []
+        content = owner.load(loads, state, loaded.names)
         if MIGRATE_HOOK in vars(loaded.cls):  # an inherited hook was written for an earlier upgrade
             new = getattr(loaded.cls, MIGRATE_HOOK)(object_from_state(old, content))
+            if owner.referenced is not None:
+                aliases = [owner.referenced]
+                if hasattr(new, "__dict__"):  # the checks that follow also visit the alias
+                    owner.referenced.__dict__ = vars(new)
             if type(new) is not loaded.cls:
                 raise TypeError(f"{MIGRATE_HOOK} must return a {loaded.cls.__name__}, not a {type(new).__name__}")
         else:
             check_state_is_readable(loaded.cls, content, TypeError)
-            new = object_from_state(loaded.cls, content)
+            new = owner.build(content)
             for name, value in loads(loaded.values, loaded.names).items() if loaded.values else ():
                 set_attribute(new, name, value)
         store_values()
@@ -159,7 +166,7 @@ def migrate(old: type, state: bytes, loaded: LoadedClass, store_values: Callable
             f"the state cannot be migrated to {qualified_class_name(loaded.cls)}, so nothing was changed: "
             f"{type(error).__name__}: {error}"
         ) from error
-    return new
+    return [new, *aliases]
 
 
 def check_state_is_readable(cls: type, state: Any, error: type[Exception]) -> None:

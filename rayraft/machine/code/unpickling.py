@@ -24,6 +24,8 @@ from rayraft.machine.code.by_value import original_class
 from rayraft.machine.code.fingerprint import code_digest
 from rayraft.machine.code.former_names import ModuleAndName, classes_by_former_name, former_names, moved_class_hint
 from rayraft.machine.code.modules import MAIN_MODULE, Overlay
+from rayraft.machine.fidelity.constants import pinned_classes
+from rayraft.machine.fidelity.identity import Owner
 from rayraft.machine.foreign import legacy_builtin_type, open_if_possible
 from rayraft.machine.yielding import contains_bytes, unpickle
 
@@ -92,6 +94,17 @@ def class_names_in_pickle(state: bytes) -> set[ModuleAndName]:
 def class_ids_in_pickle(data: bytes) -> frozenset[bytes]:
     """Return the IDs of the classes that a pickle has by value, and any strings like them, without loading it."""
     return frozenset(_CLASS_ID_PATTERN.findall(data) if _BY_VALUE_MARKER in data else ())
+
+
+def loads_own_state(data: bytes) -> Any:
+    """Unpickle a state that this process has pickled."""
+    return ClassMappingUnpickler(io.BytesIO(data)).load()
+
+
+def load_object(cls: type, pickled_state: bytes) -> Any:
+    """Build an instance from the result of `dump_object`."""
+    owner = Owner(cls)
+    return owner.build(owner.load(loads_own_state, pickled_state))
 
 
 def loads(data: bytes, names: Mapping[ModuleAndName, type]) -> Any:
@@ -187,7 +200,8 @@ class ClassMappingUnpickler(pickle.Unpickler):
     def _set_class_state(self, cls: type, state: Any) -> type:
         if (name := self._incomplete.pop(id(cls), None)) is None:  # a substituted class is already complete
             return cls
-        cloudpickle.cloudpickle._class_setstate(cls, state)
+        if id(cls) not in pinned_classes:
+            cloudpickle.cloudpickle._class_setstate(cls, state)
         # The methods of a dataclass with slots refer to the class that the decorator replaced, which has no instances.
         if name not in self._incomplete.values():
             if self.created_classes.get(name, cls) not in cls.__mro__:

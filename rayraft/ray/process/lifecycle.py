@@ -351,6 +351,10 @@ class NodeLifecycle:
 
         return self._change_unsealed_disk(prepare)
 
+    def initial_state_warnings(self) -> list[str]:
+        """Return what the saved initial state does not preserve."""
+        return [] if self._initial_machine is None else self._initial_machine.losses.messages
+
     def read_initial_state(self, offset: int) -> bytes:
         return initial_state.read_chunk(Path(self._spec.directory), offset)
 

@@ -6,6 +6,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
@@ -19,6 +20,7 @@ from rayraft.ray.spec import NodeReport
 from rayraft.ray.wire import DISPATCH_PROTOCOL
 from rayraft.storage.initial_state import INITIAL_SNAPSHOT
 
+log = logging.getLogger("rayraft")
 CallNodes = Callable[..., dict[NodeId, Any]]  # `call_nodes`, bound to a cluster
 
 
@@ -51,6 +53,8 @@ def construct_once(call: CallNodes, cluster_id: str, configuration: Configuratio
     first, *others = voters
     for nodes in [first], others:  # in this order, so that nothing is written if the constructor fails
         call(nodes, "prepare_initial_state", cluster_id, voters, witnesses)
+    for warning in call([first], "initial_state_warnings")[first]:
+        log.warning("%s", warning)
     receivers, offset = [node for node in others if node not in witnesses], 0
     while receivers and (chunk := call([first], "read_initial_state", offset)[first]):
         call(receivers, "plant", INITIAL_SNAPSHOT, offset, chunk)

@@ -1,0 +1,1 @@
+"""Keep what a plain pickle round trip changes: shared memory, gradients and identities. Report the rest."""

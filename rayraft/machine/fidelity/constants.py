@@ -1,0 +1,69 @@
+"""Find the objects that a class's code can compare by identity, such as ``MISSING = object()``."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator
+from functools import lru_cache
+from types import FunctionType, ModuleType
+from typing import Any
+from weakref import WeakValueDictionary
+
+from rayraft.machine.code.functions import closure_values, underlying_functions, used_globals
+from rayraft.machine.code.modules import SITE_DIRECTORIES
+
+# Classes, by ID, that a pickle must not redefine, because that would replace the sentinels that their methods use.
+pinned_classes: WeakValueDictionary[int, type] = WeakValueDictionary()
+
+
+@lru_cache(maxsize=64)
+def constants_of(cls: type) -> dict[str, Any]:
+    """Return them by name. Snapshots store the names, which omit that of ``cls`` because an upgrade may change it."""
+    found: dict[str, Any] = {}
+    scopes: list[Any] = [base for base in cls.__mro__ if _is_user_code(base, cls)]
+    seen = set(map(id, scopes))
+    for scope in scopes:  # grows during iteration
+        for name, value in _named_values(scope, cls):
+            if issubclass(type(value), (type, FunctionType, ModuleType)):
+                if id(value) not in seen and _is_user_code(value, cls):
+                    scopes.append(value)
+                seen.add(id(value))
+            elif _is_compared_by_identity(type(value)):
+                found.setdefault(name, value)
+    if found:
+        pinned_classes.update({id(scope): scope for scope in scopes if isinstance(scope, type)})
+    return found
+
+
+def is_sentinel(constant: Any) -> bool:
+    """Return whether a constant has nothing but its identity."""
+    try:
+        return not any(constant.__reduce_ex__(2)[2:])
+    except Exception:  # it cannot be pickled at all
+        return False
+
+
+def _is_compared_by_identity(kind: Any) -> bool:
+    is_plain = all(getattr(kind, name) is getattr(object, name) for name in ("__eq__", "__reduce__", "__reduce_ex__"))
+    return kind is object or (is_plain and kind.__module__ != "builtins" and not hasattr(kind, "__get__"))
+
+
+def _is_user_code(scope: Any, cls: type) -> bool:
+    module = scope.__name__ if isinstance(scope, ModuleType) else str(scope.__module__)
+    package, file = module.partition(".")[0], getattr(sys.modules.get(module), "__file__", None) or ""
+    is_library = package in sys.stdlib_module_names or not SITE_DIRECTORIES.isdisjoint(file.split("/"))
+    return package != "rayraft" and (package == cls.__module__.partition(".")[0] or not is_library)
+
+
+def _named_values(scope: Any, cls: type) -> Iterator[tuple[str, Any]]:
+    if isinstance(scope, FunctionType):
+        module = "" if scope.__module__ == cls.__module__ else scope.__module__
+        for name, value in sorted((used_globals(scope) | closure_values(scope)).items()):
+            yield f"{module}:{name}", value
+        return
+    prefix = "self" if scope in cls.__mro__ else scope.__name__
+    for name, value in sorted(vars(scope).items()):
+        if not name.startswith("__"):
+            yield f"{prefix}.{name}", value
+        if isinstance(scope, type):
+            yield from ((name, function) for function in underlying_functions(value))

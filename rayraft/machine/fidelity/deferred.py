@@ -1,0 +1,29 @@
+"""Calls that run when a pickle is loaded. They let a pickle build objects without naming any rayraft function."""
+
+from __future__ import annotations
+
+from operator import getitem
+from typing import Any
+
+
+class Deferred:
+    """Unpickles as ``function(*args)``."""
+
+    def __init__(self, function: Any, *args: Any) -> None:
+        self._reduced: tuple[Any, ...] = function, args
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return self._reduced
+
+    def __call__(self, *args: Any) -> Any:
+        """Exists because pickle requires the function of a reduce tuple to be callable."""
+        raise NotImplementedError
+
+
+def followed_by(reduced: Any, setter: Any, value: Any) -> tuple[Any, ...]:
+    """Return a reduce tuple that builds an object from ``reduced``, and then calls ``setter(obj, value)``."""
+    if len(reduced) > 2:  # a reduce tuple has only one state
+        inner = Deferred(None)
+        inner._reduced = reduced
+        reduced = getitem, ((inner,), 0)
+    return *reduced, value, None, None, setter
