@@ -9,6 +9,7 @@ import logging
 import os
 import signal
 import site
+import sys
 import tempfile
 from collections.abc import Callable, Iterator
 from dataclasses import replace
@@ -76,6 +77,20 @@ def _restore_niceness() -> Iterator[None]:
     yield
     if os.nice(0) != niceness:
         set_niceness(niceness)
+
+
+@pytest.fixture(autouse=True)
+def _no_stray_ray() -> Iterator[None]:
+    """`rayraft.start` starts a Ray if there is none, and that one would keep the shared Ray from starting."""
+
+    def is_running() -> bool:  # tests replace `ray.is_initialized`
+        return getattr(sys.modules.get("ray._private.worker"), "_global_node", None) is not None
+
+    was_running = is_running()
+    yield
+    if is_running() and not was_running:
+        sys.modules["ray"].shutdown()
+        pytest.fail("the test left a Ray running: use the ray_cluster fixture")
 
 
 @pytest.fixture(autouse=True)

@@ -159,6 +159,7 @@ def test_notebook_report_shows_tables_and_plots_or_an_install_hint(
     assert ("pip install" in shown) is not installed
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("section", list(SECTIONS))
 def test_html_report_renders_for_each_section_alone(section: str, tmp_path: Path) -> None:
     pytest.importorskip("matplotlib")

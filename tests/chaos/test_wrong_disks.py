@@ -99,12 +99,12 @@ class EveryVariant(ChaosPlan):
 
 @pytest.mark.slow
 @pytest.mark.cluster
-@pytest.mark.parametrize("kind", WRONG_DISKS, ids=lambda kind: kind.name.lower())
-def test_node_rejects_a_foreign_rolled_back_or_cloned_disk_and_no_write_is_lost(kind: FaultKind) -> None:
+def test_node_rejects_a_foreign_rolled_back_or_cloned_disk_and_no_write_is_lost() -> None:
     need_machines()
-    outcome = run_chaos(EveryVariant(machines=3, kinds=(kind,), repeats=1, pause_s=0.05), Console())
+    outcome = run_chaos(EveryVariant(machines=3, kinds=tuple(WRONG_DISKS), repeats=1, pause_s=0.05), Console())
     assert outcome.passed, outcome.recovery_errors or outcome.violation or outcome.lost or outcome.repeated
     assert all(each.refusal and each.whole and not each.failed for each in outcome.injections), outcome.injections
-    if kind is not FaultKind.FOREIGN_DISK:
-        by_peers = [each for each in outcome.injections if kind is FaultKind.CLONED_DISK or "reboot" in each.target]
-        assert not [each for each in by_peers if "on this machine" in each.refusal], "only the peers can know"
+    assert {each.kind for each in outcome.injections} == set(WRONG_DISKS)
+    for each in outcome.injections:
+        if each.kind is FaultKind.CLONED_DISK or (each.kind is FaultKind.ROLLED_BACK_DISK and "reboot" in each.target):
+            assert "on this machine" not in each.refusal, "only the peers can know"

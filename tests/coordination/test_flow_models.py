@@ -354,7 +354,7 @@ def a_sleeper_is_not_woken(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Scheduling, "wake", lambda self, desk: [*self._rested()])
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("plant", [a_run_of_the_dead_is_forgotten, the_dead_add_steps, a_sleeper_is_not_woken])
 def test_run_scheduling_model_detects_a_planted_bug(
     plant: Callable[..., None], monkeypatch: pytest.MonkeyPatch

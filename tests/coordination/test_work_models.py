@@ -379,7 +379,7 @@ def parts_of_other_lists_are_handed_out(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Ledger, "_lists", lambda self, name: [*self.sizes])
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("plant", "model"),
     [

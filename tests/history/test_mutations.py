@@ -167,6 +167,7 @@ SEARCH = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("plant", SEARCH)
 def test_random_histories_catch_each_planted_checker_bug(plant: Callable[[Patch], None], monkeypatch: Patch) -> None:
     plant(monkeypatch)

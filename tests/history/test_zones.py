@@ -128,7 +128,7 @@ def writes_without_an_answer_have_ended(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(zones, "_return_time", lambda one: one.invoked if one.returned is None else one.returned)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "plant",
     [

@@ -51,7 +51,7 @@ def test_every_module_imports_without_linux_only_calls() -> None:
     python("-c", IMPORT_ALL)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "tests",
     [

@@ -163,7 +163,7 @@ def a_frozen_dataclass_with_slots_is_loaded_without_its_members(patch: Patch) ->
     patch.setattr(ClassMappingUnpickler, "_set_class_state", complete_one_class_per_name)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize(("plant", "symptom", "among"), BUGS)
 def test_model_based_test_catches_each_planted_bug(
     plant: Callable[[Patch], None], symptom: str, among: Filter, monkeypatch: Patch, tmp_path: Path

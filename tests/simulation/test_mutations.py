@@ -22,7 +22,7 @@ pytestmark = pytest.mark.long
 DETECTIONS = 3
 MAX_FALL, MAX_MEAN_FALL = 6, 2  # the factors by which one rate, and the mean of a group of rates, may fall
 GROUPS = 8
-RARE = 0.05  # measuring a lower rate takes too long for every CI run
+RARE = 0.05  # a lower rate takes long to measure, so it gets a test of its own
 RATES = recorded_rates()
 MEASURED = [name for name, rate in RATES.items() if rate.detections >= DETECTIONS]
 COMMON = [name for name in MEASURED if RATES[name].value >= RARE]
@@ -37,6 +37,7 @@ def check_rates(recorded: Mapping[str, Rate]) -> None:
     assert fall <= MAX_MEAN_FALL or len(rates) == 1, f"the mean rate has fallen by a factor of {fall:.1f}: {rates}"
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("group", range(GROUPS))
 def test_detection_rates_of_planted_bugs_have_not_regressed(group: int) -> None:
@@ -61,6 +62,7 @@ def test_every_planted_bug_has_a_detection_rate_or_a_dedicated_test() -> None:
     assert PAGE.read_text() == page(RATES), "run python -m tests.simulation.museum"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("bug", {bug.scenario: name for name, bug in PLANTED_BUGS.items()}.values())
 def test_each_mutation_test_scenario_passes_on_unmodified_code(bug: str) -> None:
     assert all(PLANTED_BUGS[bug].scenario(seed).commits for seed in range(3))

@@ -66,7 +66,7 @@ def test_thousands_of_random_feature_mixes_keep_all_invariants(first: int) -> No
 # --- runs prove nothing unless they do much work in spite of every kind of fault --------------------------------------
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.timeout(1800)
 def test_mixed_seeds_cover_every_supported_pair_of_features_under_a_fault() -> None:
     totals = run(range(MIXED_SEEDS), MIXED)

@@ -104,7 +104,7 @@ def split_ignored(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(RaftLog, "verify_committed", lambda self, index, term: None)
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("plant", "invariants"),
     [

@@ -155,6 +155,7 @@ def test_tla_model_keeps_its_invariants_in_every_reachable_state(config: str, st
     assert verdict.distinct_states == states
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", _broken_cases())
 def test_model_checker_finds_a_violation_for_each_planted_bug(case: Broken, tmp_path: Path) -> None:
     verdict = _check(case.config, tmp_path, case.invariant, Bug=f'"{case.rule}"', **case.constants)

@@ -36,7 +36,7 @@ def test_generated_workflows_behave_like_plain_functions_despite_crashes() -> No
     check(range(40))
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_more_generated_workflows_behave_like_plain_functions_despite_crashes() -> None:
     check(range(40, 400))
 
@@ -129,7 +129,7 @@ def failed_children_are_retried(patch: pytest.MonkeyPatch) -> str:
     return "0).result()\n    except Declined"
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "plant",
     [

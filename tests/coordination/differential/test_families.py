@@ -48,12 +48,12 @@ def test_generated_parent_child_workflows_keep_their_invariants() -> None:
     check(range(44))
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_more_generated_parent_child_workflows_keep_their_invariants() -> None:
     check(range(44, 176))
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_parent_child_invariants_hold_when_cancelled_at_every_point() -> None:
     assert check_every_point(200, "cancel") > 30
 
@@ -181,7 +181,7 @@ def timers_advance_the_clock_of_steps(patch: pytest.MonkeyPatch) -> Symptom:
     return Symptom("none", "do not finish", "upload_later")
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "plant",
     [

@@ -321,7 +321,7 @@ def test_supervisor_delay_settings_must_be_positive_or_none(name: str) -> None:
     ],
 )
 def test_start_rejects_invalid_arguments_before_writing_anything(
-    tmp_path: Path, machine: Any, options: dict[str, Any], words: str
+    ray_cluster: None, tmp_path: Path, machine: Any, options: dict[str, Any], words: str
 ) -> None:
     with pytest.raises(rayraft.BadConfiguration, match=words):
         rayraft.start(machine, **{"name": "bad", "data_dir": tmp_path, **options})
