@@ -34,6 +34,7 @@ class LogPosition(NamedTuple):
     snapshot_has_files: bool = False
     shard_count: int = 0  # see `RecordHeader`
     is_halted: bool = False  # then it does not know the log time, and ``clock_offset`` is an estimate
+    wanted_snapshot_index: int = 0  # an operator waits for the archive to have a snapshot at this index or later
 
 
 class UploadProgress(NamedTuple):
@@ -45,6 +46,7 @@ class UploadProgress(NamedTuple):
     is_released: bool
     verified_index: int = 0  # the store is known to hold everything that a restore to this entry needs
     error: str = ""  # a problem that does not stop the records
+    snapshot_index: int = 0  # of the snapshot that a restore starts from
 
 
 @between_versions

@@ -162,8 +162,12 @@ class WriterSession:
         interval = position.attachment.settings.interval
         is_large = position.log_bytes - self._archived_bytes >= self._tuning.segment_bytes
         is_urgent = position.is_awaited or position.is_final or is_large or self._is_catching_up
+        is_snapshot_awaited = self._snapshots.is_awaited(head, position)
+        is_urgent = is_urgent or (is_snapshot_awaited and head.last_index < position.snapshot.index)
         segment_at = inf if is_blocked or not is_behind else now if is_urgent else self._last_record_at + interval
         note_at = self._last_record_at + (interval if self._changes else self._heartbeat_interval(head))
+        if is_snapshot_awaited and "base" in self._changes:
+            note_at = now
         if position.is_final and not is_behind and not is_blocked and (self._auditor.has_passed or not head.lease):
             return self._append_note(head, position, lease=0.0) if head.lease else self._report(head, interval)
         is_record_due = min(segment_at, note_at) <= now
@@ -398,7 +402,15 @@ class WriterSession:
             error = f"{url}/{auditor.damage.name} is missing, so the archive is being repaired with a new snapshot"
         is_released = not head.lease and auditor.is_checked(head)
         return UploadProgress(
-            url, head.last_index, self._archived_bytes, head.time, head.gaps, is_released, auditor.verified_index, error
+            url,
+            head.last_index,
+            self._archived_bytes,
+            head.time,
+            head.gaps,
+            is_released,
+            auditor.verified_index,
+            error,
+            0 if head.base is None else head.base.index,
         )
 
     def _report(self, head: RecordHeader, wait: float) -> float:

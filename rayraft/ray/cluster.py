@@ -63,9 +63,10 @@ from rayraft.ray.operate.deadlines import (
     poll,
 )
 from rayraft.ray.operate.environments import NewEnvironment
-from rayraft.ray.operate.group import GroupActors, new_client, newest_class_report, serving_leader
+from rayraft.ray.operate.group import GroupActors, new_client, newest_class_report
 from rayraft.ray.operate.locations import record_members
 from rayraft.ray.operate.rolling import Progress, ignore_progress
+from rayraft.ray.operate.stop_snapshots import StopSnapshots
 from rayraft.ray.placement import Place
 from rayraft.ray.private import is_ray_client
 from rayraft.ray.registry import forget_records
@@ -81,7 +82,8 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("rayraft")
 SHUTDOWN_CATCH_UP_SECONDS = 5.0  # time for lagging nodes to catch up before shutdown
-SHUTDOWN_SNAPSHOT_SECONDS = 10.0
+SHUTDOWN_SNAPSHOT_SECONDS = 10.0  # or a third of the timeout, if that is longer
+SHUTDOWN_HOLD_SECONDS = 45.0  # commands wait this long after the snapshot, which covers the release of the archive
 NODE_STOP_TIMEOUT_SECONDS = 10.0  # time allowed for a node to close its disk
 # A pickled handle stores its cluster ID in ``sealed``, under a key that no method has. Older versions would drop a new
 # field, so replicas that store a handle would diverge during a rolling upgrade.
@@ -430,6 +432,9 @@ class Cluster(GroupActors):
     def shutdown(self, timeout_s: Duration = 30.0, *, timeout: Duration = 30.0) -> None:
         """Shut down the group. Its data is kept, and `rayraft.start` resumes from it.
 
+        The nodes and the archive get a snapshot, so that the next start replays nothing. It is skipped with a warning
+        if the group is unhealthy, or after 10 seconds or a third of ``timeout_s``, whichever is longer.
+
         Lagging nodes get a few seconds to catch up first. Raises GroupExists if any of the group's actors remain after
         ``timeout_s`` seconds, and WrongGroup if another group has taken its name.
 
@@ -443,13 +448,6 @@ class Cluster(GroupActors):
                 f"{self._name!r} has shut down, but its archive may be incomplete ({failure}). Keep its disks, and "
                 "start it again to upload the rest"
             )
-
-    def _checkpoint_disk_state(self, timeout_s: float) -> None:
-        """Spare the next start the replay of the log. For a state on disk, a snapshot costs less than that."""
-        with contextlib.suppress(RayraftError), deadline(timeout_s):
-            leader = serving_leader(self.quick_reports())
-            if leader is not None and leader.disk_state_bytes:
-                self.take_snapshot(timeout_s)
 
     def _release_archive(self, timeout_s: float) -> RayraftError | None:
         """Return the reason if the archive could not be completed."""
@@ -498,13 +496,18 @@ class Cluster(GroupActors):
             raise
         except NoSuchGroup:
             return None
-        if release:
-            self._checkpoint_disk_state(min(timeout_s, SHUTDOWN_SNAPSHOT_SECONDS))
-        failure = self._release_archive(timeout_s) if release else None
-        # An incompatible group must be stoppable, to restart it on this version.
-        with contextlib.suppress(WrongVersion):
-            self.wait_until_all_have(min(timeout_s, SHUTDOWN_CATCH_UP_SECONDS))
-        record_members(self)
+        snapshots, failure = StopSnapshots(self, hold_s=SHUTDOWN_HOLD_SECONDS), None
+        try:
+            if release:
+                snapshots.take(min(timeout_s, max(SHUTDOWN_SNAPSHOT_SECONDS, timeout_s / 3)), upload=True)
+                failure = self._release_archive(timeout_s)
+            # An incompatible group must be stoppable, to restart it on this version.
+            with contextlib.suppress(WrongVersion):
+                self.wait_until_all_have(min(timeout_s, SHUTDOWN_CATCH_UP_SECONDS))
+            record_members(self)
+        except BaseException:
+            snapshots.end_hold()
+            raise
         gather(
             {node: handle.stop.remote() for node, handle in self._handles.items()},
             min(timeout_s, NODE_STOP_TIMEOUT_SECONDS),

@@ -18,6 +18,7 @@ from rayraft.versions import stored_with
 
 MAX_NODES = 9
 ELECTION_TIMEOUTS_UNTIL_IDLE = 5  # a group counts as idle after this many election timeouts without work
+IDLE_SNAPSHOT_DELAY_SECONDS = 3.0
 GROUP_SIZES = range(1, MAX_NODES + 1, 2)  # the valid numbers of voters
 _DURATION_FIELDS = (
     "election_timeout",
@@ -176,5 +177,6 @@ class Settings:
             snapshot_bytes_per_second=self.snapshot_bytes_per_second,
             max_replay_time=self.max_replay_time,
             follow_workload=self.follow_workload,
+            idle_snapshot_delay=IDLE_SNAPSHOT_DELAY_SECONDS,
             replay_check=self.replay_check,
         )

@@ -35,6 +35,7 @@ from rayraft.ray.spread.cluster import check_routes, distribute_leaders, make_sh
 from rayraft.ray.startup.archive_hooks import start_archiving
 from rayraft.ray.startup.archived import ArchiveClaimLost, is_sharded_archive
 from rayraft.ray.startup.attach import attach, reconcile_code
+from rayraft.ray.startup.exit_snapshots import snapshot_at_exit
 from rayraft.ray.startup.launch import Launch, abort_launches, finish_launch, launch
 from rayraft.ray.startup.options import StartOptions, check_arguments
 from rayraft.ray.startup.plan import directory_in_use_error, not_sharded_error, survey_when_ready
@@ -224,6 +225,7 @@ def _start_group(options: StartOptions, launched: Launch | None = None, binding:
             if result.stuck:  # an upgrade may have repaired it
                 _start_archiving_or_stop(cluster, launched.plan.options if launched else options)
         handle = cluster.handle(options.settings.client, options.timeout_s)
+    snapshot_at_exit()
     resume_workers(handle, was_down=launched is not None, is_from_backup=options.seed_disks is not None)
     return handle
 

@@ -5,7 +5,7 @@
 | 10 | The oldest that this version is compatible with |
 | 11 | Archives |
 | 12 | Verified moves between shards, holds on poison commands, and classes packed with successors |
-| 13 | `call_node`, the `Extension` message, and bootstrap from one node's initial state |
+| 13 | `call_node`, the `Extension` message, snapshots before a stop, and bootstrap from one node's initial state |
 
 To extend the protocol, raise `PROTOCOL_VERSION`, add a threshold below, and use one of these:
 
@@ -43,6 +43,7 @@ HOLD_PROTOCOL = 12  # the first version whose nodes obey a hold
 SUCCESSORS_PROTOCOL = 12  # the first version whose nodes can load a class that is packed with successors
 DISPATCH_PROTOCOL = 13  # the first version whose nodes accept `call_node`
 EXTENSION_PROTOCOL = 13  # the first version whose nodes can decode an `Extension`
+STOP_SNAPSHOT_PROTOCOL = 13  # the first version whose nodes hold commands for a snapshot before a stop
 OLDEST_PROTOCOL = 10
 # Ray inlines arguments smaller than 100 KiB. Larger ones go through the object store.
 MAX_INLINE_BYTES = 96 << 10

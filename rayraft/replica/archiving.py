@@ -21,6 +21,7 @@ from rayraft.replica.admission import ReplyCallback
 from rayraft.replica.compaction import Compaction
 from rayraft.replica.health import StateHealth
 from rayraft.replica.logtime import LogTime
+from rayraft.replica.planned_snapshots import PlannedSnapshots
 from rayraft.storage.protocol import LogStore, SnapshotStore
 
 PROGRESS_ENTRIES, PROGRESS_BYTES = 1_000, 16 << 20  # progress is logged after this much, for the followers' compaction
@@ -57,6 +58,7 @@ class Archiving:
         store: LogStore,
         snapshots: SnapshotStore,
         compaction: Compaction,
+        planned_snapshots: PlannedSnapshots,
         health: StateHealth,
         log_time: LogTime,
         clock: Callable[[], float],
@@ -73,6 +75,7 @@ class Archiving:
         self.store_requests = 0
         self.is_draining = False  # no more commands are accepted, because the group is shutting down
         self._drain_until = 0.0
+        self._planned_snapshots, self._wanted_snapshot_index = planned_snapshots, 0
         self._release_callbacks: list[ReplyCallback] = []
         self._held_replies: deque[tuple[int, ReplyCallback, bytes]] = deque()
         self._progress = UploadProgress("", 0, 0, 0.0, (), is_released=False)
@@ -171,6 +174,17 @@ class Archiving:
             self._release_callbacks.append(answer)
             self.wake_writer()
 
+    def upload_snapshot(self, index: int) -> str | None:
+        """Have a snapshot at ``index`` or later uploaded. Return None meanwhile, and then "" or why it failed."""
+        if self._progress.snapshot_index >= index:
+            return ""
+        if (status := self.status()) is None or not self._raft.is_leader:
+            return "the node no longer writes the archive"
+        if index != self._wanted_snapshot_index:
+            self._wanted_snapshot_index = index
+            self.wake_writer()
+        return status.fenced or (status.error if status.error != self._cleanup_error else "") or None
+
     @property
     def release_awaits_verdict(self) -> bool:
         """Whether a release may need a snapshot that cannot be verified without further entries."""
@@ -234,6 +248,7 @@ class Archiving:
             last_token=self._machine.services.last_token,
             is_awaited=bool(self._held_replies),
             is_final=self.is_draining and last == raft.log.last,
+            wanted_snapshot_index=self._wanted_snapshot_index,
         )
 
     def entries(self, low: int, high: int, max_bytes: int) -> list[Entry]:
@@ -282,6 +297,7 @@ class Archiving:
         attachment = self._machine.archive.attachment
         if self._raft.term == term and attachment is not None:
             self.is_draining = False
+            self._planned_snapshots.hold_commands(0.0)  # the fence is a request too
             self._propose(Fence(attachment.settings.url, reason))
 
     def _propose(self, control: Control) -> None:

@@ -158,6 +158,16 @@ class Compaction:
         """Return the index of the snapshot that is waiting to be verified against other replicas, or 0."""
         return self._pending_snapshot.index if self._pending_snapshot is not None else 0
 
+    @property
+    def is_snapshot_in_use(self) -> bool:
+        """Whether a snapshot is being sent or uploaded."""
+        return self.pinned_snapshot is not None or bool(self._snapshot_sender.transfers_by_follower)
+
+    def is_state_small(self, max_bytes: int) -> bool:
+        """Return whether the last snapshot had at most ``max_bytes``, and the next one needs no long pause."""
+        last = self._store.snapshot()
+        return (not last.index or self._snapshots.size(last) <= max_bytes) and not self._snapshotter.would_pause_long()
+
     def _snapshot_due(self) -> bool:
         return policy.is_snapshot_due(self._config, self._interval, self._raft.log.applied)
 
@@ -168,8 +178,7 @@ class Compaction:
             limit is not None
             and self._interval.replay_seconds >= max(limit, self._last_snapshot_seconds)
             and self._pending_snapshot is None
-            and self.pinned_snapshot is None
-            and not self._snapshot_sender.transfers_by_follower
+            and not self.is_snapshot_in_use
         )
 
     def _needs_snapshot(self) -> bool:
@@ -269,7 +278,7 @@ class Compaction:
             return
         self._compact(done, min(self._first_index_to_keep, done.index + 1))
         # Otherwise a slow follower might never receive a complete snapshot.
-        if not self._snapshot_sender.transfers_by_follower and self.pinned_snapshot is None:
+        if not self.is_snapshot_in_use:
             self._snapshots.discard_except(done)
         self._counters.snapshots += 1
         self._admission.prune_idle_sessions()

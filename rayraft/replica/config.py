@@ -51,6 +51,8 @@ class ReplicaConfig:
     follow_workload: bool = True
     # Which differences from the first execution stop a replay (`rayraft.replica.replay_check`).
     replay_check: ReplayCheckLevel = "strict"
+    # A small object of a user's class gets a snapshot once it has had no command for this long. None disables this.
+    idle_snapshot_delay: float | None = None
 
     def __post_init__(self) -> None:
         for name in ("snapshot_entries", "snapshot_bytes", "max_entry_bytes"):

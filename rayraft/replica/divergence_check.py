@@ -105,6 +105,7 @@ class DivergenceCheck:
         self._comparison = DigestComparison(snapshot_index, raft.now)
         self._last_proposed_digest_entry = (0, 0)  # (term, index) of the last DIGEST entry that this node proposed
         self.last_decided_index = snapshot_index  # digest points up to this index have a verdict
+        self.staggers = True  # whether the nodes take turns to compute their digests
         self.has_work = False  # whether a comparison or report is in progress
         self.next_check_index = UNBOUNDED_INDEX  # the applied index at which the next digest point is due
         self.next_check_time = FOREVER  # the time at which the next digest point is due
@@ -189,7 +190,7 @@ class DivergenceCheck:
         raft, configuration = self._raft, self._raft.configuration
         if raft.leader in (NO_NODE, raft.id) or raft.id not in configuration.members():
             return 0
-        if raft.log.commit - self.latest_digest_index > FAR_BEHIND_ENTRIES:
+        if not self.staggers or raft.log.commit - self.latest_digest_index > FAR_BEHIND_ENTRIES:
             return 0
         followers = sorted(configuration.all_voters() - {raft.leader, *configuration.witnesses})
         halves = [len(half) for half in (configuration.voters, configuration.outgoing) if half]

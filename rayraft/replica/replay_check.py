@@ -51,7 +51,7 @@ class ReplayCheck:
         self._stored_index = raft.log.last_index()
         self._first_contact: tuple[int, int] | None = None  # the term and commit index of the first leader
         self._live_from = UNBOUNDED_INDEX
-        self._executed = self._confirmed = self._last_command_index = 0
+        self._executed = self._confirmed = self.last_command_index = 0
         self._unconfirmed: dict[int, tuple[int, str]] = {}  # the outcome, and the first error
         self._reported = (0, 0)  # the term and the last index of the latest record that this node proposed
         self._has_warned = False
@@ -90,7 +90,7 @@ class ReplayCheck:
     def take_due_report(self) -> bool:
         """Return whether the leader must propose an entry only for its record."""
         self.report_due_at = FOREVER
-        return self._last_command_index > self._confirmed
+        return self.last_command_index > self._confirmed
 
     # --- checking -----------------------------------------------------------------------------------------------------
 
@@ -109,7 +109,7 @@ class ReplayCheck:
             recorder.errors.clear()
         recorder.record, recorder.commands = None, 0
         if commands:
-            self._last_command_index, self.report_due_at = index, self._raft.now + REPORT_DELAY_SECONDS
+            self.last_command_index, self.report_due_at = index, self._raft.now + REPORT_DELAY_SECONDS
         refusal = "" if record is None else self._compare_with_log(record, entry.term)
         if index < self._live_from:
             refusal = refusal or self._compare_with_disk(entry, outcome)

@@ -50,6 +50,7 @@ from rayraft.replica.health import Halt, HaltReason, StateHealth
 from rayraft.replica.liveness import Liveness
 from rayraft.replica.logtime import LogTime
 from rayraft.replica.pausing import ApplyPause
+from rayraft.replica.planned_snapshots import PlannedSnapshots
 from rayraft.replica.querying import QueryRunner
 from rayraft.replica.reading import ReadHandler
 from rayraft.replica.replay_check import ReplayCheck
@@ -158,6 +159,7 @@ class Replica:
             counters,
             disk,
         )
+        self.planned_snapshots = PlannedSnapshots(config, raft, store, self.compaction, check, replay_check, health)
         self._snapshot_exchange = SnapshotExchange(
             raft, sender, self.compaction, store, snapshots, health, counters, send
         )
@@ -173,6 +175,7 @@ class Replica:
             store,
             snapshots,
             self.compaction,
+            self.planned_snapshots,
             health,
             self.log_time,
             clock,
@@ -215,7 +218,12 @@ class Replica:
         """Return when the next `turn` is due if there is no input, on the clock that `turn` uses."""
         raft, leading, compaction = self.raft, self.raft.leading, self.compaction
         deadline = raft.next_deadline if leading is None else leading.next_deadline
-        deadline = min(deadline, self._scheduled_call_proposer.next_proposal_at, self._watch_handler.next_expiry)
+        deadline = min(
+            deadline,
+            self._scheduled_call_proposer.next_proposal_at,
+            self._watch_handler.next_expiry,
+            self.planned_snapshots.next_deadline,
+        )
         compares = self.divergence_check.digester.busy or raft.apply_limit < UNBOUNDED_INDEX
         if compares or (compaction.has_work and compaction.busy) or self.snapshot_sender.transfers_by_follower:
             deadline = min(deadline, self._turn_clock.turn_start + 0.02, self.snapshot_sender.next_chunk_due_at)
@@ -278,7 +286,8 @@ class Replica:
     def is_settled(self) -> bool:
         """Whether this node is healthy and has no work that a leadership transfer would interrupt or wait for."""
         is_busy = self.snapshot_sender.transfers_by_follower or self._admin_handler.pending_requests
-        return self._health.halted is None and not (is_busy or self.apply_pause.readers or self.archiving.is_draining)
+        is_stopping = self.archiving.is_draining or self.planned_snapshots.holds_commands
+        return self._health.halted is None and not (is_busy or self.apply_pause.readers or is_stopping)
 
     def enable_latency_sampling(self, every_s: float) -> None:
         """Trace one request every ``every_s`` seconds while leading, for the latency spans in the status."""
@@ -409,6 +418,8 @@ class Replica:
         if now > clock.turn_start:
             clock.turn_start = now
         raft.tick(clock.turn_start)
+        if now >= self.planned_snapshots.next_tick:
+            self.planned_snapshots.tick()
         due_calls.next_proposal_at = FOREVER  # a leader has a turn at every heartbeat anyway
         if raft.leading is not None and (due_calls.timers.pending_calls or self.log_time.has_work) and self.may_propose:
             due_calls.propose()
@@ -538,14 +549,23 @@ class Replica:
             leading.uncommitted_window.full or self._health.halted is not None or self._must_hold_requests()
         )
 
-    def _must_hold_requests(self) -> bool:
+    def _may_propose_digest(self) -> bool:
+        """Like `may_propose`, but also before a planned stop, whose snapshots must be verified."""
+        leading = self.raft.leading
+        return leading is not None and not (
+            leading.uncommitted_window.full
+            or self._health.halted is not None
+            or self._must_hold_requests(for_stop=False)
+        )
+
+    def _must_hold_requests(self, *, for_stop: bool = True) -> bool:
         """Return whether requests must wait.
 
         A new leader does not know what its predecessor left in the log until its no-op is applied (§8). A leader that
         is transferring leadership stops proposing (thesis §3.10), so requests wait for the next leader, or for this one
         if the transfer fails. During a class upgrade, the leader cannot tell what the new class will be able to
         unpickle. After a release, the archive must stay complete until the group has shut down. Unpickling an
-        argument runs user code, which must wait for a slow query.
+        argument runs user code, which must wait for a slow query. No command may follow the snapshot for a stop.
         """
         leading, log = self.raft.leading, self.raft.log
         return leading is not None and (
@@ -554,6 +574,7 @@ class Replica:
             or log.applied < self._last_class_upgrade_index <= log.last
             or (self.archiving.is_draining and not self.archiving.release_awaits_verdict)
             or self.apply_pause.query is not None
+            or (self.planned_snapshots.holds_commands and for_stop)
         )
 
     def _hold_or_reject_requests(self) -> None:
@@ -609,7 +630,8 @@ class Replica:
         compares = compares or (compaction.has_work and compaction.unverified_snapshot_index > 0)
         if compares:
             check.compare()
-            if self.may_propose and check.propose(compaction.unverified_snapshot_index):
+            unverified = max(compaction.unverified_snapshot_index, self.planned_snapshots.index_to_verify)
+            if self._may_propose_digest() and check.propose(unverified):
                 self._process_pending_work()
         if self._admin_handler.pending_requests:
             self._admin_handler.reply_to_finished()

@@ -117,3 +117,22 @@ def test_cost_model_generates_put_commands_that_apply_successfully() -> None:
     replies = [data for entry in leader.entries(1, 3, 1 << 20) for _, data in machine.apply(entry)]
     assert [data[0] for data in replies] == [Status.OK] * 3
     assert decode_results(replies[-1][1:]) == [None]
+
+
+def test_small_snapshot_is_uploaded_only_on_request_and_then_at_once() -> None:
+    leader = ScriptedLeader()
+    call_durably(leader, 3, 1.0)
+    before = snapshot_count(leader)
+    leader.request_snapshot()
+    leader.run(100.0)
+    assert snapshot_count(leader) == before
+    assert leader.commit_durably()
+    leader.commit()
+    leader.request_snapshot()
+    leader.wanted_snapshot_index = len(leader.log)
+    leader.run(0.001)
+    assert leader.progress.snapshot_index == leader.restore().snapshot().index == len(leader.log)
+    leader.commit()
+    leader.request_snapshot()
+    leader.run(100.0)
+    assert snapshot_count(leader) == before + 1

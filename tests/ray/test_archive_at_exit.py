@@ -54,5 +54,7 @@ def test_last_commands_are_archived_on_sigterm_or_an_exception(tmp_path: Path, e
     head = chain.head()
     assert head is not None
     assert not head.lease
-    segments = archived_entries(chain, point_of(chain.url, head))
-    assert any(b"the last value" in entry.data for segment in segments for entry in segment)
+    point = point_of(chain.url, head)
+    restored = [entry.data for segment in archived_entries(chain, point) for entry in segment]
+    restored += chain.snapshot_parts(point.base) if point.base.index else ()
+    assert any(b"the last value" in data for data in restored)

@@ -37,6 +37,7 @@ _disconnect_hooks: dict[tuple[str, RayClientConnection | None], Callable[[], Non
 
 def call_before_disconnect(key: str, hook: Callable[[], None]) -> None:
     """Call ``hook`` once after the last commands are drained, before this driver exits or shuts Ray down."""
+    _disconnect_hooks.pop((key, current_connection()), None)  # the latest registration runs first
     _disconnect_hooks[key, current_connection()] = hook
     _replace_sigterm_handler()
 

@@ -19,9 +19,10 @@ from rayraft.raft.types import Configuration, NodeId
 from rayraft.ray.names import find_nodes, is_shard, list_groups, shard_number_of
 from rayraft.ray.operate import members
 from rayraft.ray.operate.actors import actor_running_node, gather, map_concurrently, replace_actor, result_of
-from rayraft.ray.operate.deadlines import FOREVER, independent_deadline, poll, seconds_left
+from rayraft.ray.operate.deadlines import FOREVER, deadline, independent_deadline, poll, seconds_left
 from rayraft.ray.operate.environments import NewEnvironment, in_group_environment
 from rayraft.ray.operate.group import MAX_CAUGHT_UP_LAG, GroupActors
+from rayraft.ray.operate.stop_snapshots import StopSnapshots
 from rayraft.ray.placement import MACHINE_LABEL, zones_of
 from rayraft.ray.process.hosting.handle import HostedNode
 from rayraft.ray.reports import Reports, received_reports, running_replicas
@@ -33,6 +34,8 @@ from rayraft.replica import ReplicaStatus
 from rayraft.replica.administration import PreferLeaders
 
 PRE_RESTART_WAIT_SECONDS = 5.0
+MAX_SNAPSHOT_SECONDS = 30.0
+SNAPSHOT_TIME_SHARE = 0.1  # of the remaining time, so that slow snapshots do not make the restart time out
 RESTART_RECOVERY_TIMEOUT_SECONDS = 20.0
 RESTORE_PREFERRED_LEADERS_SECONDS = 60.0  # timeout for finding the leader and restoring the preferred leaders
 Progress: TypeAlias = Callable[[str], None]
@@ -183,12 +186,18 @@ def restart_nodes(
         while True:
             todo = [node for node in cluster.configuration().members() if node not in done and node in cluster.nodes]
             if not todo:
+                if cluster._has_archive():  # its log has commands that ran with the old packages
+                    StopSnapshots(cluster).take(_snapshot_seconds(), (), upload=True)
                 return
             reports = cluster.reports()
             node = _next_to_restart(todo, leader, reports)
             host = getattr(cluster.actor(node), "host", None)
             if host is None or host not in restarted_hosts:
-                for group, leaving in _cohosted_nodes(cluster, node):
+                cohosted = list(_cohosted_nodes(cluster, node))
+                if not allow_downtime:  # checked again below, because the snapshot takes time
+                    _wait_until_safe_to_restart(cluster, cluster.configuration(), node)
+                _snapshot_before_restart(cohosted, allow_downtime)
+                for group, leaving in cohosted:
                     if not allow_downtime:
                         _wait_until_safe_to_restart(group, group.configuration(), leaving)
                     _hand_over_leadership(group, leaving, on_progress)
@@ -215,6 +224,20 @@ def restart_supervisor(cluster: GroupActors, environment: NewEnvironment | None)
         spec = members.spec_of(cluster, cluster.leader(seconds_left()))
         load_everything()  # sets `replace_supervisor`
         environment.call(spec, replace_supervisor, spec.group, rules)
+
+
+def _snapshot_seconds() -> float:
+    return min(MAX_SNAPSHOT_SECONDS, SNAPSHOT_TIME_SHARE * seconds_left())
+
+
+def _snapshot_before_restart(nodes: list[tuple[GroupActors, NodeId]], allow_downtime: bool) -> None:
+    """Take a snapshot on each node. A sole voter also holds commands, because it can copy no other node's state."""
+    seconds = _snapshot_seconds()
+    with deadline(seconds):
+        for group, node in nodes:
+            status = running_replicas(group.quick_reports()).get(node) if allow_downtime else None
+            is_alone = status is not None and {*status.configuration.voters} <= {node, *status.configuration.witnesses}
+            StopSnapshots(group, hold_s=PRE_RESTART_WAIT_SECONDS if is_alone else 0.0).take(seconds, [node])
 
 
 def _next_to_restart(todo: list[NodeId], leader: NodeId, reports: Reports) -> NodeId:

@@ -10,6 +10,7 @@ from dataclasses import replace
 from typing import Any, TypeVar
 
 import cloudpickle
+import msgspec
 
 from rayraft.client.leader import View
 from rayraft.errors import (
@@ -274,6 +275,22 @@ class NodeService(NodeLifecycle):
 
         index: int = self._running().run(request_snapshot)
         return index
+
+    def hold_commands(self, seconds: float) -> None:
+        """Keep commands and timers out of the log for this long (`rayraft.ray.operate.stop_snapshots`)."""
+        self._running().run(
+            lambda replica: replica.planned_snapshots.hold_commands(seconds and replica.clock() + seconds)
+        )
+
+    def advance_snapshot(self, goal: int, index_to_verify: int) -> dict[str, Any]:
+        """See `PlannedSnapshots.advance`."""
+        progress = self._running().run(lambda replica: replica.planned_snapshots.advance(goal, index_to_verify))
+        return msgspec.structs.asdict(progress)
+
+    def archive_snapshot(self, index: int) -> str | None:
+        """See `Archiving.upload_snapshot`."""
+        outcome: str | None = self._running().run(lambda replica: replica.archiving.upload_snapshot(index))
+        return outcome
 
     def backup_begin(self) -> str:
         """Start saving the state for a backup (`rayraft.ray.operate.backup`).
