@@ -85,8 +85,9 @@ def build_archive(plan: Plan, stage: ProgressDisplay, url: str, size: int, segme
                 for number in range(segments):
                     verifier.put_many(durable, [number % records])()
             return ArchivedStore(name, verifier, [report.home for report in node_reports(handle)], empty_start)
-        finally:
-            handle.cluster.shutdown(TIMEOUT_SECONDS)
+        finally:  # `shutdown` would upload a snapshot that replaces the segments
+            handle.cluster._release_archive(TIMEOUT_SECONDS)
+            handle.cluster._terminate(TIMEOUT_SECONDS)
 
 
 def time_restore(plan: Plan, stage: ProgressDisplay, url: str, store: ArchivedStore) -> tuple[float, bool]:
