@@ -52,7 +52,7 @@ def test_start_reports_a_command_that_crashes_the_node_on_replay(
 ) -> None:
     handle = start_group(Fragile, "fragile", nodes=1)
     handle.load(str(tmp_path / "flag"))
-    handle.cluster.shutdown()
+    handle.cluster._terminate()  # without a snapshot
     (tmp_path / "flag").touch()
     handle = start_group(Fragile, "fragile", nodes=1, start_timeout_s=180)
     assert "load(" in handle.cluster.found.stuck
