@@ -56,10 +56,10 @@ values = start()
 add_and_forbid_replay("exit")
 """
 SECOND = """
-add_and_forbid_replay("archive")
+add_and_forbid_replay("release")
 values.cluster.shutdown()
 shutil.rmtree(root / "data")
-assert (found := start().all()) == ["restart", "shutdown", "exit", "archive"], found
+assert (found := start().all()) == ["restart", "shutdown", "exit", "release"], found
 """
 
 
