@@ -227,9 +227,10 @@ UPGRADE_WEIGHTS = """
     restart = f'''
     import ray, rayraft
     ray.init({ray.get_runtime_context().gcs_address!r}, log_to_driver=False)
+    from rayraft.ray.spec import PROTOCOL_VERSION
     cluster = rayraft.connect("weights").cluster
     cluster.restart_nodes()
-    assert all(report.protocol == rayraft.versions.PROTOCOL_VERSION for report in cluster.reports().values())
+    assert all(report.protocol == PROTOCOL_VERSION for report in cluster.reports().values())
     '''
     with ThreadPoolExecutor() as pool:  # a restart erases a node's report, so watch them throughout
         load, watch = pool.submit(repeat, step, 0.005), pool.submit(repeat, replicas, 0.2)
