@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from rayraft.machine.code.packages import Environment
+from rayraft.machine.code.packages import InstalledPackages
 from rayraft.machine.digest_content import content_of
 from rayraft.machine.disk.disk_dict import stored_table_of
 from rayraft.machine.disk.values import is_package_class
@@ -18,7 +18,7 @@ UNTAGGED = ""  # rayraft's own classes, and versions that predate tags
 FOREIGN_ROWS = "+foreign-rows"  # the suffix of a tag if stored rows were hashed under another tag
 
 
-def tag_of(environment: Environment | None) -> str:
+def tag_of(environment: InstalledPackages | None) -> str:
     return UNTAGGED if environment is None else f"{DIGEST_SCHEME}:{environment.id:x}"
 
 

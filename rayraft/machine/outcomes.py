@@ -16,7 +16,7 @@ class ExecutionRecord(msgspec.Struct, frozen=True, array_like=True):
     after: int
     last: int
     outcomes: dict[int, int]  # by index, without those that are `NO_ERRORS`
-    versions: dict[str, str] | None = None  # the leader's `Environment`, in the first record of its term
+    versions: dict[str, str] | None = None  # the leader's `InstalledPackages`, in the first record of its term
 
 
 class OutcomeRecorder:

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any, BinaryIO, NamedTuple, Protocol
 
 from rayraft.machine.archive_state import ArchiveState
-from rayraft.machine.code.packages import Environment
+from rayraft.machine.code.packages import InstalledPackages
 from rayraft.machine.outcomes import OutcomeRecorder
 from rayraft.machine.oversized import ResultSizeBudget
 from rayraft.machine.query_guard import QueryGuard
@@ -64,7 +64,7 @@ class StateMachine(Protocol):
     queries: QueryTarget
     upgrade_proposed: bool  # set by `reject_unloadable_calls` when it sees a class upgrade
     # Both are None unless a node process runs a user's class.
-    environment: Environment | None
+    environment: InstalledPackages | None
     recorder: OutcomeRecorder | None
 
     @property

@@ -13,7 +13,7 @@ import msgspec
 from rayraft.machine.archive_state import ArchiveState, Attach, decode_control
 from rayraft.machine.calls import encode_call, encode_tracebacks
 from rayraft.machine.code.modules import DISK_KEYVALUE_MODULE, KEYVALUE_MODULE
-from rayraft.machine.code.packages import Environment, UsedPackages
+from rayraft.machine.code.packages import InstalledPackages, UsedPackages
 from rayraft.machine.digest_tags import FOREIGN_ROWS, TaggedContent, tag_of
 from rayraft.machine.moment import APPLY_CONTEXT
 from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
@@ -72,14 +72,14 @@ class ReplicatedMachine:
         self.queries: QueryTarget = machine
         self._commands: CommandTarget = machine
         self.upgrade_proposed = False  # a class upgrade has been proposed
-        self.environment: Environment | None = None
+        self.environment: InstalledPackages | None = None
         self._has_foreign_rows = False
         self.recorder: OutcomeRecorder | None = None
-        self._read_environment: Callable[[], Environment] | None = None
+        self._read_environment: Callable[[], InstalledPackages] | None = None
         self._leader_versions: tuple[int, dict[str, str]] | None = None  # with the leader's term
         self._changes: dict[str, str] | None = None  # a cache of how ``environment`` differs from those
 
-    def record_outcomes(self, read_environment: Callable[[], Environment]) -> None:
+    def record_outcomes(self, read_environment: Callable[[], InstalledPackages]) -> None:
         """Set ``environment`` and ``recorder`` as soon as the class is a user's. rayraft's own use no packages."""
         self._read_environment = read_environment
         self._start_recording()

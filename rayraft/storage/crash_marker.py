@@ -45,7 +45,7 @@ class CrashRecord(ctypes.Structure):
     outcomes_term: int
 
     _fields_ = [(name, ctypes.c_uint64) for name in __annotations__] + [
-        (name, ctypes.c_uint64 * _ERROR_SLOTS)  # type: ignore[misc]
+        (name, ctypes.c_uint64 * _ERROR_SLOTS)
         for name in ("error_indexes", "error_outcomes")  # of the entries whose outcome is not 0
     ]
 

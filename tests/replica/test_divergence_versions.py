@@ -10,7 +10,7 @@ import msgspec
 import pytest
 
 import rayraft
-from rayraft.machine.code.packages import Environment
+from rayraft.machine.code.packages import InstalledPackages
 from rayraft.machine.disk import values
 from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.replicated import ReplicatedMachine
@@ -20,7 +20,7 @@ from tests.machine.disk.support import on_engine
 from tests.machine.support import run
 from tests.replica.support import Caller, Group, compare, data_of, write
 
-OLD, NEW = Environment({"tables": "1"}), Environment({"tables": "2"})
+OLD, NEW = InstalledPackages({"tables": "1"}), InstalledPackages({"tables": "2"})
 
 
 class Store:
@@ -42,7 +42,9 @@ class VersionedMachine(ReplicatedMachine):
 class MixedGroup(Group):
     """Node 1 leads. A node without an environment reports and evaluates digests like a version that predates tags."""
 
-    def __init__(self, *environments: Environment | None, kind: type[ReplicatedMachine] = VersionedMachine) -> None:
+    def __init__(
+        self, *environments: InstalledPackages | None, kind: type[ReplicatedMachine] = VersionedMachine
+    ) -> None:
         self.environments, self.kind = dict(enumerate(environments, 1)), kind
         super().__init__(Store, voters=tuple(self.environments), digest_entries=1000)
         if (leader := self.elect()).raft.id != 1:
@@ -69,7 +71,7 @@ class MixedGroup(Group):
 
 
 @pytest.mark.parametrize("followers", [*product([None, OLD, NEW], repeat=2)])
-def test_mixed_group_records_snapshots(followers: tuple[Environment | None, ...]) -> None:
+def test_mixed_group_records_snapshots(followers: tuple[InstalledPackages | None, ...]) -> None:
     MixedGroup(NEW, *followers).check_snapshots_without_divergence()
 
 
@@ -91,7 +93,7 @@ def test_untagged_leader_gets_no_digest_that_depends_on_packages() -> None:
 
 
 @pytest.mark.parametrize("before", [None, OLD])
-def test_verdict_from_before_an_upgrade_halts_no_node(before: Environment | None) -> None:
+def test_verdict_from_before_an_upgrade_halts_no_node(before: InstalledPackages | None) -> None:
     group = MixedGroup(before, before, before)
     group.check_snapshots_without_divergence()
     for node in (1, 2, 3):
@@ -103,7 +105,7 @@ def test_verdict_from_before_an_upgrade_halts_no_node(before: Environment | None
 
 
 @pytest.mark.parametrize("second", [None, OLD, NEW])
-def test_corrupt_node_is_rebuilt_if_the_majority_includes_its_own_kind(second: Environment | None) -> None:
+def test_corrupt_node_is_rebuilt_if_the_majority_includes_its_own_kind(second: InstalledPackages | None) -> None:
     group = MixedGroup(NEW, second, NEW, kind=ReplicatedMachine)
     data_of(group[3])["k0"] = "corrupt"
     compare(group)
@@ -124,7 +126,7 @@ class Rows(Store):
         self._data[key]
 
 
-def reloaded(machine: ReplicatedMachine, environment: Environment) -> ReplicatedMachine:
+def reloaded(machine: ReplicatedMachine, environment: InstalledPackages) -> ReplicatedMachine:
     machine.save(stream := io.BytesIO())
     other = ReplicatedMachine(on_engine(Rows, engine=machine.rows.engine))
     other.environment = environment

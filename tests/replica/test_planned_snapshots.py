@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 import rayraft
-from rayraft.machine.code.packages import Environment
+from rayraft.machine.code.packages import InstalledPackages
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.raft.types import NodeId
 from rayraft.replica import planned_snapshots
@@ -33,7 +33,7 @@ class Idling(Group):
 
     def make_machine(self, node: NodeId) -> ReplicatedMachine:
         machine = super().make_machine(node)
-        machine.record_outcomes(lambda: Environment({}))
+        machine.record_outcomes(lambda: InstalledPackages({}))
         return machine
 
     def snapshots_after(self, command: str | None, seconds: int) -> list[int]:

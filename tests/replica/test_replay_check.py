@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 import rayraft
-from rayraft.machine.code.packages import Environment
+from rayraft.machine.code.packages import InstalledPackages
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.raft.types import NodeId
 from rayraft.replica.replay_check import ReplayCheck
@@ -59,7 +59,7 @@ class Site(Group):
 
     def make_machine(self, node: NodeId) -> ReplicatedMachine:
         machine = super().make_machine(node)
-        machine.record_outcomes(lambda: Environment(self.versions[node]))
+        machine.record_outcomes(lambda: InstalledPackages(self.versions[node]))
         return machine
 
     def start(self, node: NodeId, **more: Any) -> None:

@@ -32,7 +32,7 @@ _REQUIREMENT = re.compile(r"^Requires-Dist: *([\w.-]+)(?!.*\bextra *==)", re.MUL
 
 
 @dataclass(frozen=True)
-class Environment:
+class InstalledPackages:
     """What is installed. A package without metadata has a hash of its source in place of a version."""
 
     versions: Mapping[str, str]
@@ -62,12 +62,12 @@ class Environment:
 
 
 @cache
-def installed_environment() -> Environment:
+def installed_environment() -> InstalledPackages:
     """Return the environment at the first call. A process keeps the packages that it has imported."""
     return read_environment(sys.path)
 
 
-def read_environment(paths: Iterable[str]) -> Environment:
+def read_environment(paths: Iterable[str]) -> InstalledPackages:
     """Read the metadata directly, because `importlib.metadata` needs a second to map packages to distributions."""
     versions = {PYTHON: f"{sys.version_info.major}.{sys.version_info.minor}"}
     distributions: dict[str, tuple[Path, Collection[str]]] = {}
@@ -90,7 +90,7 @@ def read_environment(paths: Iterable[str]) -> Environment:
                 if files:
                     found[package] = f"source {_hash(_read(file).encode() for file in files).hex()}"
         versions = found | versions
-    return Environment({name: versions[name] for name in sorted(versions.keys() - _NODE_PACKAGES)}, distributions)
+    return InstalledPackages({name: versions[name] for name in sorted(versions.keys() - _NODE_PACKAGES)}, distributions)
 
 
 def _normalize(distribution: str) -> str:
@@ -124,7 +124,7 @@ class UsedPackages:
         self._key: object = None
         self._packages: set[str] = set()
 
-    def of(self, loaded: LoadedClass, environment: Environment) -> set[str]:
+    def of(self, loaded: LoadedClass, environment: InstalledPackages) -> set[str]:
         """Return Python, the packages and their dependencies, except those that are stored with the class."""
         if self._key != (key := (loaded.cls, len(sys.modules), len(unpickled_modules))):
             sources = {} if loaded.names.overlay is None else loaded.names.overlay.sources
@@ -142,7 +142,7 @@ def _package_of(module: str) -> str:
     return module.partition(".")[0]
 
 
-def _modules_in_code(values: list[Any], environment: Environment) -> Iterator[str]:
+def _modules_in_code(values: list[Any], environment: InstalledPackages) -> Iterator[str]:
     """Yield the modules that the user's classes and functions refer to, directly or through each other."""
     libraries, seen = {*environment.versions, *sys.stdlib_module_names, *_NODE_PACKAGES}, set[int]()
     for value in values:  # grows during iteration, and keeps the IDs in use
