@@ -40,8 +40,6 @@ BACKGROUND_THREADS = (
     "rayraft-gateway-client",
     "rayraft-standby",
     "ThreadPoolExecutor-",
-    # It keeps retrying if its client closes between two polls.
-    "rayraft-catch-up",
 )
 UNCHECKED_MARKERS = frozenset({"cluster", "long", "slow"})  # their threads are not checked
 COLLECT_AFTER_SECONDS = 0.25

@@ -285,17 +285,23 @@ class Mailbox:
         lease_valid = self.lease.renew(response.trust)
         missed = response.state is not None
         home = response.home if lease_valid or missed else ""  # with an empty home, the poll returns immediately
-        with contextlib.suppress(ClientClosed):  # the client has already failed this mailbox
+        refusal = None
+        try:
             self._send_poll(Poll(home, response.position, self._topic, exact=True, state=False))
+        except Exception as error:  # a client that closes between two polls has no poll to fail
+            refusal = error
         if not self.polling_started.done():
             self.polling_started.set_result(None)
             missed = bool(self._holdings) or not lease_valid  # events may have been missed while disconnected
-        if missed:
-            threading.Thread(target=self._resync_tickets, name="rayraft-catch-up", daemon=True).start()
-        self._resend_failed()
+        if refusal is None:
+            if missed:
+                threading.Thread(target=self._resync_tickets, name="rayraft-catch-up", daemon=True).start()
+            self._resend_failed()
         for _, _, data in response.events:
             if data is not None:
                 self._deliver(*self._decode_event(data))
+        if refusal is not None:  # after the events, which may include grants that cannot be undone
+            self._on_poll_response(refusal)
 
     def _decode_event(self, data: bytes) -> tuple[str, Any]:
         """Return an event's ticket and response. An unreadable response becomes an error for its waiter alone."""

@@ -17,7 +17,7 @@ from rayraft.client.coalescing import Coalescer
 from rayraft.client.waiting import sync_and_async
 from rayraft.coordination import held
 from rayraft.coordination.mailbox import Mailbox, Waiter
-from rayraft.errors import ClientClosed, CommandTimeout, LockLost
+from rayraft.errors import ClientClosed, CommandTimeout, LockLost, NoSuchGroup
 from tests.client.support import interrupted
 from tests.coordination.support import WAIT_TIMEOUT, Processes, Solo, Thread
 from tests.support import until
@@ -354,3 +354,25 @@ def test_lock_is_released_if_acquire_times_out_while_renewing_a_late_grant(
         waiting.result()
     until(lambda: not rayraft.Lock(bob, "nightly").locked())
     assert kept.value
+
+
+@pytest.mark.parametrize("error", [ClientClosed, NoSuchGroup])
+def test_client_that_closes_between_two_polls_fails_the_waiters_and_stops_the_resync(
+    error: type[Exception], processes: Processes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ann, bob = processes.new()[1], processes.new()[1]
+    mailbox = Mailbox.for_handle(bob)
+    granted, pending = (Thread(rayraft.Queue(bob, name).get) for name in ("first", "second"))
+    until(lambda: sum(each.pending_response is not None for each in mailbox._live_waiters()) == 2)
+
+    def close_and_expire(seconds: float | None) -> bool:
+        mailbox._client.close(error("closed"))
+        return False  # an expired lease starts a resync
+
+    monkeypatch.setattr(mailbox.lease, "renew", close_and_expire)
+    rayraft.Queue(ann, "first").put("job")
+    with pytest.raises(error):
+        pending.result()
+    with contextlib.suppress(error):  # the grant races with the failure
+        granted.result()
+    Thread(mailbox._resync_tickets).result()
