@@ -12,7 +12,7 @@ import time
 from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import CancelledError
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -34,6 +34,7 @@ MODULE = "users_workflows"
 # How a run is executed: by workers that crash before and after each entry, or at random; or by its own program.
 MODES = "every point", "at random", "in the program"
 RUN_TIMEOUT = 1e5
+MAX_EXECUTIONS = 1000  # of a run and its children; more is a livelock
 
 
 @cache
@@ -86,6 +87,7 @@ class Faults:
     def __init__(self, patch: pytest.MonkeyPatch) -> None:
         self.completed: dict[str, str] = {}  # by execution: the calls that were recorded as completed when it began
         self.crashes = 0
+        self.execution_began_at = time.monotonic()
         self._chance, self._random, self._calls, self._struck = 0.0, random.Random(), list[str](), set[Any]()
         write, init = recording.Recorder.write, execution.RunExecution.__init__
 
@@ -106,13 +108,14 @@ class Faults:
         def noting_init(run: Any, *args: Any) -> None:
             init(run, *args)
             self.completed[run.fence] = " ".join(self._calls)
+            self.execution_began_at = time.monotonic()
 
         patch.setattr(recording.Recorder, "write", crashing_write)
         patch.setattr(execution.RunExecution, "__init__", noting_init)
 
     def reset(self, seed: int, chance: float) -> None:
         self._chance, self._random, self._calls, self._struck = chance, random.Random(seed), [], set()
-        self.completed = {}
+        self.completed, self.execution_began_at = {}, time.monotonic()
 
     def _crash(self, run: Any) -> None:
         self.crashes += 1
@@ -151,17 +154,27 @@ class Harness:
         for mode in modes:
             about = f"seed {seed}, {mode}:\n{program.source}"
             self.faults.reset(seed, 1.0 if mode == "every point" else 0.15)
-            found = Thread(lambda mode=mode: self._run(program, mode, seed)).result()
-            assert found == (expected, Counter(sink)), about
+            thread = Thread(partial(self._run, program, mode, seed, about))
+            while thread.is_alive():  # the thread cannot check while an execution blocks it
+                self._fail_if_stuck(about)
+                thread.join(0.1)
+            assert thread.result() == (expected, Counter(sink)), about
             assert not world.disagreements, about
             self._compare_effects(effects, program, about)
+
+    def _fail_if_stuck(self, about: str) -> None:
+        """Detect a hang or a livelock. The total duration shows neither, because it depends on the machine's load."""
+        executions = len(self.faults.completed)
+        if executions > MAX_EXECUTIONS or time.monotonic() - self.faults.execution_began_at >= WAIT_TIMEOUT:
+            # Not an AssertionError, which would count as the detection of a planted bug.
+            pytest.fail(f"the run is stuck after {executions} executions: {self.coord.runs('')}; {about}")
 
     def _expire_run(self) -> None:
         self.preloaded_group.stop_clock()
         self.preloaded_group.pass_time(2 * RUN_TIMEOUT)
         self.preloaded_group.resume_clock()  # the generated programs sleep in real time
 
-    def _run(self, program: Generator, mode: str, seed: int) -> Any:
+    def _run(self, program: Generator, mode: str, seed: int, about: str) -> Any:
         coord, is_started = self.coord, mode != "in the program"
         world.open_all()
         world.reset(self.faults.completed)
@@ -185,9 +198,9 @@ class Harness:
             return rayraft.Flow(coord, "main", load(program.source)).options(timeout=RUN_TIMEOUT)
 
         def finish(flow: rayraft.Flow) -> Any:
-            restart, deadline = random.Random(seed).randrange(6), time.monotonic() + WAIT_TIMEOUT
+            restart = random.Random(seed).randrange(6)
             while is_started and coord.run_outcome("main")[0] is None:
-                assert time.monotonic() < deadline, flow.status()
+                self._fail_if_stuck(about)
                 if (run := worker.take_run_from_shared_pool(coord, 0.05)) is not None:
                     with contextlib.suppress(rayraft.FlowStopped):
                         worker.execute_run(run)
