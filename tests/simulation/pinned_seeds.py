@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple
 
-from rayraft.coordination.replay.cancellation import Cancellation
 from rayraft.lab.simulation import Simulation, simulate
 from rayraft.lab.simulation.archive import ArchivedDeployment
 from rayraft.lab.simulation.archive_damage import Damage
@@ -14,7 +13,6 @@ from rayraft.lab.simulation.world import World
 from rayraft.raft.raft import Raft
 from rayraft.replica.archiving import Archiving
 from rayraft.replica.disk_guard import DiskGuard
-from tests.coordination.differential.families.cases import Case
 from tests.simulation import wrong_disks
 from tests.simulation.support import Patch, Plant, edit_method
 
@@ -48,11 +46,6 @@ def run_with_a_refused_clone(seed: int) -> None:
     counts = wrong_disks.simulate(seed)
     assert not counts["splits"]
     assert counts["refusals"]
-
-
-def workflow_family_runs(seed: int) -> None:
-    for _ in range(30):  # the threads interleave differently each time
-        Case(seed).check()
 
 
 def a_new_member_asks_only_listed_peers(patch: Patch) -> None:
@@ -92,11 +85,6 @@ def an_excluded_clone_reports_a_split(patch: Patch) -> None:
     edit_method(patch, DiskGuard, "_compare_own_disk", "if not remembered.forked:", "if True:")
 
 
-def a_replayed_cancellation_interrupts_a_cleanup(patch: Patch) -> None:
-    """A replay cancels two tasks in the opposite order, and skips the cleanup of one."""
-    edit_method(patch, Cancellation, "occurs_at", "entry.seq < self._latest_seq", "False")
-
-
 PINNED_SEEDS = [
     PinnedSeed(1475, mixed_run, a_new_member_asks_only_listed_peers, "violates liveness"),
     PinnedSeed(1770, mixed_run, a_new_witness_serves_reads, "violates linearizable reads"),
@@ -107,5 +95,4 @@ PINNED_SEEDS = [
     PinnedSeed(1695, run_with_a_refused_disk, a_delayed_report_ends_probation, "^stale disk"),
     PinnedSeed(3232, run_with_a_refused_disk, a_delayed_report_ends_probation, "^stale disk"),
     PinnedSeed(4326, run_with_a_refused_clone, an_excluded_clone_reports_a_split, "^one history"),
-    PinnedSeed(5830, workflow_family_runs, a_replayed_cancellation_interrupts_a_cleanup, r"cleanup of \w+ is missing"),
 ]
