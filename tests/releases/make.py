@@ -1,7 +1,7 @@
 """Write small stored groups with the code of a release, each with a file that says what must be found in it.
 
-Run this in a checkout of that release, into which this folder was copied; docs/compatibility.md has the commands. It
-only uses the public interface, as a user's program would.
+Run this in a checkout of that release, into which this folder was copied; docs/contributor-notes.md has the commands.
+It only uses the public interface, as a user's program would.
 """
 
 from __future__ import annotations
@@ -40,6 +40,7 @@ QUERIES: dict[str, list[tuple[str, tuple[Any, ...]]]] = {
     "Diary": [("everything", ()), ("good", ())],
     "Pictures": [("everything", ())],
     "Offers": [("everything", ())],
+    "Weights": [("everything", ())],
     "Board": [("everything", ()), ("scan", ())],
     "Coordinator": [("overview", ()), ("scan", ()), ("answers", (["m/1/a#1", "m/2/b#1", "m/2/b#2"],))],
 }
@@ -87,6 +88,7 @@ def describe(handle: rayraft.Handle, machine: str) -> dict[str, Any]:
     report = cluster.reports()[cluster.leader()]
     return {
         "class": machine,
+        "logs_packages": hasattr(rayraft, "ReplayRefused") and not hasattr(rayraft, machine),
         "version": report.version,
         "methods": dict(sorted(report.methods.items())),
         "voters": list(members.voters),
@@ -620,6 +622,24 @@ def expiring() -> None:
     (OUT / "expiring.tar.xz").rename(OUT / "expiring.txz")
 
 
+def weights() -> None:
+    from weights import Weights
+
+    settings = rayraft.Settings(digest_entries=5, snapshot_trailing=0)
+    for name, nodes, snapshot in ("weights", 3, "the initial snapshot"), ("weights-snapshot", 1, "a later snapshot"):
+        group = Group(name, Weights, nodes=nodes, settings=settings)
+        group("add_later", "matrix", 1e8)
+        group("add_later", "bias", 0.1)
+        while not group.handle.everything()[2]:
+            time.sleep(0.1)
+        if name == "weights-snapshot":
+            group.snapshot()
+        group("clear_later", "bias")
+        for amount, layer in enumerate(["matrix", "bias", "missing"] * 4):
+            group("add", layer, amount)
+        group.keep(f"views and identities in {snapshot}; a log with rules, tagged verdicts and commands that raise")
+
+
 def told(group: Group) -> list[Any]:
     return [report for report in group.handle.cluster.reports().values() if not isinstance(report, Exception)]
 
@@ -650,16 +670,19 @@ GROUPS = (
     crawl,
     paused,
     expiring,
+    weights,
 )
 
 
+# An idle snapshot would replace the log that a sample is meant to keep.
+@mock.patch("rayraft.ray.settings.IDLE_SNAPSHOT_DELAY_SECONDS", None, create=True)
 def main(wanted: Iterable[str]) -> None:
     """Write the groups of these names, or all of them."""
     shutil.rmtree(WORK, ignore_errors=True)
     modules = WORK / "modules"
     modules.mkdir(parents=True)
     OUT.mkdir(exist_ok=True)
-    for program in ("ledger", "pictures", "offers", "board", "orders", "families", "crawl"):
+    for program in ("ledger", "pictures", "offers", "board", "orders", "families", "crawl", "weights"):
         shutil.copy(PROGRAMS / program / f"{program}.py", modules)
     os.environ["PYTHONPATH"] = str(modules)  # of Ray's workers
     sys.path.insert(0, str(modules))

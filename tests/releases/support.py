@@ -81,6 +81,11 @@ def _python(found: Mapping[str, Any]) -> pytest.MarkDecorator:
     )
 
 
+def settings_for(found: Mapping[str, Any]) -> rayraft.Settings | None:
+    """Return settings that replay a sample whose log names older versions of Python and NumPy than the installed."""
+    return rayraft.Settings(replay_check="outcomes") if found.get("logs_packages") else None
+
+
 def users_code(sample: Sample, patch: pytest.MonkeyPatch) -> Founding:
     """Return the class that a user of the stored group has today, and its constructor's arguments."""
     name = sample.found["class"]
@@ -97,6 +102,7 @@ def users_code(sample: Sample, patch: pytest.MonkeyPatch) -> Founding:
         "Pictures": ("pictures", "pictures"),
         "Offers": ("offers", "offers"),
         "Board": ("board", "board"),
+        "Weights": ("weights", "weights"),
     }[name]
     patch.syspath_prepend(str(PROGRAMS / folder))
     patch.delitem(sys.modules, module, raising=False)
@@ -104,7 +110,7 @@ def users_code(sample: Sample, patch: pytest.MonkeyPatch) -> Founding:
     patch.setitem(sys.modules, module, sys.modules.pop(module))  # so that it is removed after the test
     if name == "Shop":
         return code.Shop, ("ann",), {}
-    if name in ("Pictures", "Offers", "Board"):
+    if name in ("Pictures", "Offers", "Board", "Weights"):
         return getattr(code, name), (), {}
     if sample.found["group"] == "ledger":
         return code.Ledger, ("First",), {"open_to": (code.Rank.PLAIN, code.Rank.GOLD)}
@@ -143,8 +149,8 @@ class Disk:
 class StoredGroup(Group):
     """All nodes of a stored group in this process, each on its own disk."""
 
-    def __init__(self, data_dir: Path, founding: Founding) -> None:
-        super().__init__(founding[0], voters=(), digest_entries=10)
+    def __init__(self, data_dir: Path, founding: Founding, **settings: Any) -> None:
+        super().__init__(founding[0], voters=(), digest_entries=10, **settings)
         self.founding = founding
         self.disks = {node: disk for node, disk in Disk.all_of(data_dir).items() if not disk.identity.removed}
         self.time_of_day = dict.fromkeys(self.disks, 0.0)  # so that the old sessions do not expire

@@ -78,6 +78,7 @@ NAMES = {
         "Overloaded",
         "QueryAborted",
         "RayraftError",
+        "ReplayRefused",
         "SessionExpired",
         "StaleFence",
         "StateDiverged",
@@ -97,7 +98,6 @@ NAMES = {
     "rayraft.machine.coordination.coordinator": ["Coordinator"],
     "rayraft.machine.determinism": ["check_determinism"],
     "rayraft.machine.disk.disk_dict": ["DiskDict"],
-    "rayraft.machine.fidelity.identity": ["load_owner", "load_owner_state", "load_sentinel"],
     "rayraft.machine.foreign": ["Foreign"],
     "rayraft.machine.former": ["formerly"],
     "rayraft.machine.keyvalue": ["KeyValue"],
@@ -143,6 +143,7 @@ BETWEEN_VERSIONS = {
     "rayraft.machine.disk.tables": ["SavedTable"],
     "rayraft.machine.disk.timer_table": ["SavedTimers"],
     "rayraft.machine.disk.values": ["_class_at"],
+    "rayraft.machine.fidelity.identity": ["load_owner", "load_owner_state", "load_sentinel"],  # stored as strings
     "rayraft.machine.keyvalue_disk": ["DiskKeyValue"],
     "rayraft.machine.moment": ["keep_timers_on_disk"],
     "rayraft.machine.sealed": ["number", "same"],
