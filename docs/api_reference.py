@@ -27,8 +27,7 @@ CONVENTIONS = """## Conventions
 
 - **Timeouts.** `timeout` and `timeout_s` are interchangeable: wherever one is shown, the other works too. The same
   goes for `start_timeout` and `start_timeout_s`.
-- **Durations** are in seconds unless their name says otherwise, and also accept a `datetime.timedelta`,
-  except in `after`.
+- **Durations** are in seconds unless their name says otherwise, and also accept a `datetime.timedelta`.
 - **Awaitable** methods block when called directly. In a coroutine, use `await obj.method.remote(...)`.
 - **Node IDs** and shard numbers are integers.
 - [Settings](settings.md) and [errors](errors.md) have their own pages.

@@ -107,8 +107,7 @@ def restore(
         typer.Option(
             "--class",
             metavar="MODULE:CLASS",
-            help="Class of the object, such as shop.state:Shop. Default: the class in the backup. Use this option if "
-            "that class cannot be loaded here.",
+            help="Class to upgrade the restored object to, such as shop.state:Shop. Default: keep the stored class.",
         ),
     ] = None,
     shards: Annotated[
