@@ -105,6 +105,13 @@ def with_links(pytestconfig: pytest.Config) -> None:
         pytest.skip("it is about links")
 
 
+@pytest.fixture
+def no_planned_snapshots(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Groups take no snapshot when they stop or go idle, so a restart or a restore replays their log."""
+    monkeypatch.setattr("rayraft.ray.settings.IDLE_SNAPSHOT_DELAY_SECONDS", None)
+    monkeypatch.setattr("rayraft.ray.operate.stop_snapshots.StopSnapshots.take", lambda *args, **kwargs: None)
+
+
 @pytest.fixture(scope="session", autouse=True)
 def _build_the_cli_once() -> Iterator[None]:
     """`CliRunner.invoke` would build all commands from their signatures each time, which takes 0.1 s."""

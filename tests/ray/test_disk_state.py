@@ -126,6 +126,7 @@ def test_keyvalue_backup_can_be_restored_as_disk_keyvalue(start_group: Start, tm
         restored.cluster.shutdown()
 
 
+@pytest.mark.usefixtures("no_planned_snapshots")
 def test_the_archive_restores_a_group_on_empty_disks(start_group: Start, tmp_path: Path) -> None:
     kv = start_group(rayraft.DiskKeyValue, "archived-disk", nodes=1)
     kv.put_many(ITEMS)

@@ -134,6 +134,8 @@ FIRST = """
     ledger = rayraft.start(Ledger, name="phoenix", data_dir={directory!r}, allow_colocated=True)
     for number in range(50):
         print(ledger.mark(f"token-{{number}}"), flush=True)
+    from rayraft.ray.operate.stop_snapshots import StopSnapshots
+    StopSnapshots.take = lambda *args, **kwargs: None  # the next driver must replay the log
 """
 SECOND = """
     import ray, rayraft, logging

@@ -141,16 +141,21 @@ def test_supervisor_survives_a_kill_and_recreates_a_dead_node_actor(start_group:
 
 
 class Stubborn(Ledger):
-    """Its creation hangs once, in C and with the interpreter lock, so nothing in its process can help."""
+    """Loading it hangs once, in C and with the interpreter lock, so nothing in its process can help."""
 
     def __init__(self, trap: str) -> None:
         super().__init__()
+        self.trap = trap
+
+    def __setstate__(self, state: dict[str, object]) -> None:
+        vars(self).update(state)
         with contextlib.suppress(FileNotFoundError):
-            os.unlink(trap)
+            os.unlink(self.trap)
             ctypes.PyDLL(None).pause()
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("no_planned_snapshots")
 def test_supervisor_restarts_a_process_that_hangs_at_startup(start_group: Start, tmp_path: Path) -> None:
     trap = tmp_path / "trap"
     settings = rayraft.Settings(restart_after=10.0)

@@ -133,7 +133,7 @@ def test_group_keeps_serving_during_an_upgrade_to_a_newer_protocol(tmp_path: Pat
     )
     for file, field in (("ray/spec.py", "initial: bytes"), ("replica/status.py", "saving: bool")):
         change(newer / "rayraft" / file, f"    {field}", f"    of_the_next: int = 7\n    {field}")
-    for last in ("    silence: float = 0.0\n", "    last_term: int = 0\n"):  # of a Heartbeat, of a VoteResponse
+    for last in ("    time: int = 0\n", "    last_term: int = 0\n"):  # of a Heartbeat, of a VoteResponse
         change(newer / "rayraft/raft/types.py", last, f"{last}    of_the_next: int = 7\n")
     installed = tmp_path / "installed"
     installed.symlink_to(here.parent)

@@ -99,6 +99,7 @@ def test_leadership_moves_on_transfer_and_to_the_preferred_node(shared: rayraft.
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("no_planned_snapshots")
 def test_membership_changes_survive_a_cold_start(start_group: Start, ledger: rayraft.Handle) -> None:
     bank = Recorded(ledger)
     bank.deposit("ann", 1)
@@ -250,6 +251,7 @@ def is_marked(directory: Path) -> bool:
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("no_planned_snapshots")
 def test_recover_restarts_a_group_from_one_surviving_disk(start_group: Start, tmp_path: Path) -> None:
     handle = start_group(Ledger, "last", timeout_s=60)
     bank = Recorded(handle)

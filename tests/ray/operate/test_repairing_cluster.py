@@ -47,12 +47,13 @@ class Fragile:
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("no_planned_snapshots")
 def test_start_reports_a_command_that_crashes_the_node_on_replay(
     start_group: Callable[..., rayraft.Handle], tmp_path: Path
 ) -> None:
     handle = start_group(Fragile, "fragile", nodes=1)
     handle.load(str(tmp_path / "flag"))
-    handle.cluster._terminate()  # without a snapshot
+    handle.cluster.shutdown()
     (tmp_path / "flag").touch()
     handle = start_group(Fragile, "fragile", nodes=1, start_timeout_s=180)
     assert "load(" in handle.cluster.found.stuck

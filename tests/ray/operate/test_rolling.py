@@ -204,6 +204,10 @@ sys.path.insert(0, "modules")
 import rayraft, shop
 
 import ray
+from rayraft.ray import settings
+from rayraft.ray.operate.stop_snapshots import StopSnapshots
+settings.IDLE_SNAPSHOT_DELAY_SECONDS = None
+StopSnapshots.take = lambda *args, **kwargs: None
 ray.init("local", num_cpus=2, include_dashboard=False, log_to_driver=False)
 handle = rayraft.start(shop.Shop, name="shop", nodes=1, data_dir="data", timeout_s=60)
 assert handle.put(shop.Item("tea", 2)) == "v1 of 1: Item"

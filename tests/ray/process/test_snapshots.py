@@ -116,6 +116,7 @@ def report_index(handle: rayraft.Handle, node: int) -> int:
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("no_planned_snapshots")
 def test_an_operator_can_ask_for_a_snapshot(start_group: Start) -> None:
     ledger = start_group(SmallLedger, "asked", nodes=1)
     bank = Recorded(ledger)

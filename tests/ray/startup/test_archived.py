@@ -41,6 +41,7 @@ def destroy(handle: Any, data_dir: Path) -> None:
     shutil.rmtree(data_dir)
 
 
+@pytest.mark.usefixtures("no_planned_snapshots")
 def test_group_is_restored_from_its_archive_after_losing_all_disks(start: Start, tmp_path: Path) -> None:
     jobs = start(nodes=3, args=(7,))
     jobs.finish("a")
@@ -204,6 +205,7 @@ def test_archive_added_to_a_running_group_supports_point_in_time_restore(
     jobs.options(durability="archive").finish("the original is not fenced")
 
 
+@pytest.mark.usefixtures("no_planned_snapshots")
 def test_start_rejects_an_archive_that_is_damaged_or_belongs_to_another_group(
     start: Start, start_group: Start, archive: Path, tmp_path: Path
 ) -> None:
@@ -233,6 +235,7 @@ def test_start_rejects_an_archive_that_is_damaged_or_belongs_to_another_group(
         start_group(Jobs, "other", archive=tmp_path / "mistyped", nodes=1, create=False)
 
 
+@pytest.mark.usefixtures("no_planned_snapshots")
 def test_skipped_command_stays_skipped_after_an_archive_restore(start: Start, tmp_path: Path) -> None:
     jobs = start(timeout_s=60)
     jobs.finish("a")

@@ -197,6 +197,7 @@ def purse(edited: bool = False) -> type:
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("no_planned_snapshots")
 def test_restart_with_edited_code_upgrades_the_class_but_replays_the_log_with_old_code(
     start_group: Start, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -414,6 +415,7 @@ def test_start_raises_if_a_majority_of_disks_is_lost(start_group: Start, tmp_pat
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("no_planned_snapshots")
 def test_node_with_a_corrupt_log_fails_and_the_majority_keeps_serving(start_group: Start, tmp_path: Path) -> None:
     ledger = start_group(Ledger, "damaged")
     bank = Recorded(ledger)

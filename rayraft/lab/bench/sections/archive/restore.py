@@ -69,6 +69,14 @@ def _start(plan: Plan, name: str, directory: Path, **options: Any) -> tuple[Any,
     return handle, clock() - begin
 
 
+def _stop_without_snapshot(handle: Any) -> None:
+    """`shutdown` would upload a snapshot, which replaces the segments that the next restore must replay."""
+    failure = handle.cluster._release_archive(TIMEOUT_SECONDS)
+    handle.cluster._terminate(TIMEOUT_SECONDS)
+    if failure is not None:
+        raise failure
+
+
 def build_archive(plan: Plan, stage: ProgressDisplay, url: str, size: int, segments: int) -> ArchivedStore:
     """Archive a snapshot of ``size`` bytes of values, followed by ``segments`` segments with one put each."""
     plan, name = plan.with_settings(**NO_AUTO_SNAPSHOT_SETTINGS), f"bench-{os.urandom(4).hex()}"
@@ -85,9 +93,8 @@ def build_archive(plan: Plan, stage: ProgressDisplay, url: str, size: int, segme
                 for number in range(segments):
                     verifier.put_many(durable, [number % records])()
             return ArchivedStore(name, verifier, [report.home for report in node_reports(handle)], empty_start)
-        finally:  # `shutdown` would upload a snapshot that replaces the segments
-            handle.cluster._release_archive(TIMEOUT_SECONDS)
-            handle.cluster._terminate(TIMEOUT_SECONDS)
+        finally:
+            _stop_without_snapshot(handle)
 
 
 def time_restore(plan: Plan, stage: ProgressDisplay, url: str, store: ArchivedStore) -> tuple[float, bool]:
@@ -99,7 +106,7 @@ def time_restore(plan: Plan, stage: ProgressDisplay, url: str, store: ArchivedSt
             with stage.phase("Verifying all keys"):
                 return seconds, store.verifier.verify(handle).intact
         finally:
-            handle.cluster.shutdown(TIMEOUT_SECONDS)
+            _stop_without_snapshot(handle)
 
 
 class SnapshotLoader:
