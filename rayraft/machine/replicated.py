@@ -215,6 +215,9 @@ class ReplicatedMachine:
         sessions.advance_time(self.time)
         return ReplicatedMachine(self.machine, sessions).save
 
+    def construct(self) -> None:
+        self.machine.construct()
+
     def discard_state(self) -> None:
         self.machine.discard_state()
 

@@ -107,6 +107,11 @@ class Deployment:
 
         until(lambda: all(map(is_back, self.cluster.reports().values())), "the killed nodes")
 
+    def lead_from(self, node: int) -> None:
+        """A node that is still loading its state, and importing packages for it, cannot take over."""
+        until(lambda: node in self.cluster.wait_until_equal(TIMEOUT_S), f"the state of node {node}")
+        self.cluster.transfer_leadership(node, timeout_s=TIMEOUT_S)
+
     def check(self, event: str) -> None:
         (number, expected), *later = json.loads(self.expected.read_text())
         self.expected.write_text(json.dumps(later))
@@ -139,10 +144,10 @@ def lifecycle(root: Path) -> None:
     # Only one node loads the snapshot. It answers the calls, and must stay equal to the others.
     assert not app.cluster.take_snapshot()
     app.kill(1)
-    app.cluster.transfer_leadership(1, timeout_s=TIMEOUT_S)
+    app.lead_from(1)
     app.check("snapshot")
 
-    app.cluster.transfer_leadership(app.cluster.replace_node(2, timeout_s=TIMEOUT_S), timeout_s=TIMEOUT_S)
+    app.lead_from(app.cluster.replace_node(2, timeout_s=TIMEOUT_S))
     app.check("new node")
 
     app.cluster.shutdown(TIMEOUT_S)

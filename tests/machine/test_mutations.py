@@ -86,10 +86,11 @@ def test_compatibility_check_detects_a_changed_session_digest_format(monkeypatch
 def replies_left_out_of_the_snapshot(patch: pytest.MonkeyPatch) -> None:
     load = SessionTable.load
 
-    def without_replies(self: SessionTable, data: bytes) -> None:
-        load(self, data)
+    def without_replies(self: SessionTable, data: bytes) -> object:
+        saved = load(self, data)
         for session in self._sessions.values():
             session.replies.clear()
+        return saved
 
     patch.setattr(SessionTable, "load", without_replies)
 
@@ -102,11 +103,12 @@ def sessions_expire_by_a_local_clock(patch: pytest.MonkeyPatch) -> None:
 def times_of_use_left_out_of_the_snapshot(patch: pytest.MonkeyPatch) -> None:
     load = SessionTable.load
 
-    def load_anew(self: SessionTable, data: bytes) -> None:
-        load(self, data)
+    def load_anew(self: SessionTable, data: bytes) -> object:
+        saved = load(self, data)
         for session in self._sessions.values():
             session.last_used = self.time + 1000
         self._rebuild_expiry_heap()
+        return saved
 
     patch.setattr(SessionTable, "load", load_anew)
 
@@ -114,11 +116,12 @@ def times_of_use_left_out_of_the_snapshot(patch: pytest.MonkeyPatch) -> None:
 def times_to_live_left_out_of_the_snapshot(patch: pytest.MonkeyPatch) -> None:
     load = SessionTable.load
 
-    def load_with_defaults(self: SessionTable, data: bytes) -> None:
-        load(self, data)
+    def load_with_defaults(self: SessionTable, data: bytes) -> object:
+        saved = load(self, data)
         for session in self._sessions.values():
             session.ttl = sessions.DEFAULT_TTL_MS
         self._rebuild_expiry_heap()
+        return saved
 
     patch.setattr(SessionTable, "load", load_with_defaults)
 

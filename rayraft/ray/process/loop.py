@@ -141,7 +141,7 @@ class RaftLoop:
         )
         try:
             if not store.snapshot().index and (identity.voters or store.last_index()):
-                machine.machine.construct()  # this log does not start from a stored state
+                machine.construct()  # this log does not start from a stored state
             self.scrub = Scrubber(store)
             self.snapshots = snapshots = FileSnapshotStore(directory / "snapshots")
             self.database = database = StateDatabase(directory / STATE_DIRECTORY)

@@ -350,7 +350,9 @@ BUGS: dict[str, Plant] = {
     "a snapshot omits the buffer": snapshot_without_buffer,
     "a used table is dropped": lambda patch: patch.setattr(RowStore, "add_table_user", lambda *_: None),
     "the digest depends on history": lambda patch: patch.setattr(tables, "record_hash", lambda record: 1),
-    "the digest depends on the node": lambda patch: patch.setattr(values, "digest_of", lambda _: random.randbytes(9)),
+    "the digest depends on the node": lambda patch: patch.setattr(
+        values, "content_digest", lambda _: random.randbytes(9)
+    ),
 }
 
 
