@@ -594,6 +594,7 @@ class ObjectMachine:
             with open(os.devnull, "wb") as sink:
                 losses = with_deep_stack(lambda: dump(object_state(self._object), sink, [self._object]))
             self.losses.warn(losses, self._object)
+            self.losses.warn_about_omissions(self._object)
         except Exception as error:
             raise BadConfiguration(explain_pickle_error(self._object, error)) from error
 
@@ -615,6 +616,22 @@ class ObjectMachine:
                     self._restore(self._load_saved_state(first, stream, owner), owner)
         except (ImportError, AttributeError, MemoryError) as error:
             raise not_loadable_error(f"the stored state of {self.cls.__name__} cannot be unpickled", error) from error
+        except (OSError, RayraftError):
+            raise
+        except Exception as error:
+            raise ClassNotLoadable(
+                f"the stored state of {self.cls.__name__} cannot be unpickled ({type(error).__name__}: {error}). If "
+                "packages have changed, install the previous versions. Otherwise, check that every object in the "
+                "state survives pickle.loads(pickle.dumps(...))"
+            ) from error
+
+    def trial_load(self, stream: BinaryIO) -> None:
+        """Unpickle a state in a forked child. Skip the object's own ``__setstate__``, which may acquire resources."""
+        owner = Owner(self._initial_class.cls)
+        self.rows.detach_engine()
+        with self.rows.writable(), loading_state(self.rows):
+            first = owner.load(load_with_class_mapping, stream, self._initial_class.names)
+            self._load_saved_state(first, stream, owner)
 
     def _load_saved_state(self, first: Any, stream: BinaryIO, owner: Owner) -> Any:
         """Switch to the class of a snapshot whose first pickle is ``first``, and return its state."""

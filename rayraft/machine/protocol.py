@@ -121,6 +121,9 @@ class StateMachine(Protocol):
     def restore(self, stream: BinaryIO) -> None:
         """Replace the state with the result of `save`. The disk must already be at the same entry."""
 
+    def trial_load(self, stream: BinaryIO) -> None:
+        """Raise whatever unpickling the result of `save` raises. Call this only in a process that then exits."""
+
     def digest(self) -> bytes:
         """Return a hash of the object and the sessions."""
 

@@ -231,6 +231,10 @@ class ReplicatedMachine:
         self._has_foreign_rows = saved.digest_tag != tag_of(self.environment) and self.rows.has_package_objects
         self.machine.reject_calls(self.archive.fenced)
 
+    def trial_load(self, stream: BinaryIO) -> None:
+        stream.read(*_LENGTH_PREFIX.unpack(stream.read(_LENGTH_PREFIX.size)))
+        self.machine.trial_load(stream)
+
     def encode_scan_query(self, prefix: str, *, exact: bool) -> bytes:
         """Return a packet that calls the object's ``scan`` query, or empty bytes if it has none.
 

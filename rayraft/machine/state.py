@@ -18,7 +18,7 @@ from rayraft.machine.marks import marked_methods
 def object_from_state(cls: type, state: Any, blank: Any = None) -> Any:
     """Build an object from the result of `object_state`, as pickle does. Fill ``blank``, if there is one."""
     obj: Any = object.__new__(cls) if blank is None else blank
-    if state is not None and hasattr(obj, "__setstate__"):
+    if state is not None and hasattr(cls, "__setstate__"):  # an empty instance's ``__getattr__`` may recurse
         obj.__setstate__(state)
         return obj
     attributes, slots = _split_state(state)

@@ -22,6 +22,7 @@ from rayraft.replica.pausing import ApplyPause
 from rayraft.replica.snapshotter import RetryWithoutFork, SnapshotNotSaved, Snapshotter
 from rayraft.replica.status import Counters
 from rayraft.replica.transfer import SnapshotSender
+from rayraft.replica.trial_load import save_with_trial_load
 from rayraft.storage.protocol import LogStore, SnapshotStore
 
 log = logging.getLogger("rayraft")
@@ -252,7 +253,8 @@ class Compaction:
             self._machine.collect_garbage()
         self._interval = policy.Interval(index, self._config.snapshot_entries)
         self._first_index_to_keep = index + 1 - policy.trailing_entry_count(self._config, self._recent_entry_sizes)
-        self._snapshotter.begin(SnapshotMeta(index, term, members), self._machine.save, self._apply_pause.at(index))
+        save = save_with_trial_load(self._machine, self._machine.save)
+        self._snapshotter.begin(SnapshotMeta(index, term, members), save, self._apply_pause.at(index))
 
     def _record_snapshot_if_verified(self) -> None:
         """Record the new snapshot in the log store once it is durable and matches the other replicas' state."""

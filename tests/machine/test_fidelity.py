@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import pickle
 import sys
 from contextlib import nullcontext
@@ -10,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from rayraft.errors import StateDiverged
+from rayraft.errors import ClassNotLoadable, StateDiverged
 from rayraft.machine import determinism
 from rayraft.machine.code.classes import pack_class
 from rayraft.machine.code.unpickling import load_object
@@ -226,3 +227,54 @@ def test_determinism_check_compares_runs_with_and_without_snapshots(monkeypatch:
     determinism.check_determinism(Whole, [("check", ())] * 2)
     with pytest.raises(StateDiverged, match=r"call 2 of 2, rotate\(\), behaves differently.*its result"):
         determinism.check_determinism(Lossy, [("rotate", ())] * 2)
+
+
+def test_object_that_forwards_attributes_loads() -> None:
+    class Forwarding(Lossy):
+        def __getattr__(self, name: str) -> Any:
+            return getattr(self.windows, name)
+
+    machine = ObjectMachine(Forwarding)
+    data = saved(machine)
+    machine.discard_state()
+    machine.restore(io.BytesIO(data))
+    assert machine._object.copy() == []
+
+
+def test_any_failure_to_unpickle_has_a_named_error() -> None:
+    class Picky(Lossy):
+        def __setstate__(self, state: Any) -> None:
+            raise ValueError("incompatible dtype")
+
+    machine = ObjectMachine(Picky)
+    with pytest.raises(ClassNotLoadable, match=r"ValueError: incompatible dtype.*previous versions"):
+        machine.restore(io.BytesIO(saved(machine)))
+
+
+def test_attribute_that_only_the_constructor_creates_is_reported(caplog: pytest.LogCaptureFixture) -> None:
+    class Forgetful(Lossy):
+        def __getstate__(self) -> dict[str, Any]:
+            return {name: value for name, value in vars(self).items() if name != "windows"}
+
+    ObjectMachine(Forgetful).check_picklable()
+    [message] = caplog.messages
+    assert "'windows' of Forgetful is missing" in message
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("dtype", ["int64", "Int64", "str", "category", "datetime64[ns, UTC]"])
+def test_write_to_a_frame_or_series_does_not_reach_what_was_taken_from_it(dtype: str) -> None:
+    pd = pytest.importorskip("pandas")
+    frame, series = pd.DataFrame({"a": [1, 2]}).astype(dtype), pd.Series([1, 2]).astype(dtype)
+    frame, series, *taken = reloaded([frame, series, frame["a"], frame.set_index("a").index, pd.Index(series)])
+    before = repr(taken)
+    frame.iloc[0, 0] = series.iloc[0] = series.iloc[1]
+    assert repr(taken) == before or pd.__version__.startswith("2.")  # its views do share writes
+
+
+@pytest.mark.slow
+def test_optimizer_keeps_the_attributes_of_its_subclass() -> None:
+    torch = pytest.importorskip("torch")
+    optimizer = torch.optim.LBFGS(torch.nn.Linear(1, 1).parameters())
+    scheduler = reloaded(torch.optim.lr_scheduler.StepLR(optimizer, 1))
+    assert scheduler.optimizer.step(lambda: 1.0) == 1.0

@@ -12,7 +12,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from itertools import compress, groupby, islice
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol, cast
 
 from sortedcontainers import SortedList
 
@@ -62,6 +62,11 @@ class RowEngine(Protocol):
 
     def frozen_copy(self) -> RowEngine:
         """Return an engine that always has the current rows, and is always too busy to write."""
+
+
+class _DetachedEngine:
+    def __getattr__(self, name: str) -> Any:
+        raise StorageError("a forked child cannot use the database")
 
 
 class RowFault(BaseException):
@@ -404,6 +409,10 @@ class RowStore:
         self._replace_buffer(saved.buffer)
         self.version += 1
         self.aliases, self.on_write = AliasWatch(), None
+
+    def detach_engine(self) -> None:
+        """Make every use of the engine a fault. A forked child has neither its files nor its threads."""
+        self.engine = cast(RowEngine, _DetachedEngine())
 
     def scratch_copy(self) -> RowStore:
         """Return a copy for another thread. Changes to it stay in memory."""

@@ -16,7 +16,7 @@ from typing import Any
 
 from rayraft.machine.fidelity.deferred import Deferred, followed_by
 from rayraft.machine.fidelity.regions import Region, address_of, allocation_of, bounds_of, bytes_at
-from rayraft.machine.fidelity.survey import Survey, is_plain_array, reduce_pandas
+from rayraft.machine.fidelity.survey import Survey, collect_arrays, is_plain_array
 
 # `ndarray.resize` needs an array that owns its memory. Loading one takes a second copy, so each pickle has a budget.
 OWNED_BYTES = 64 << 20
@@ -30,10 +30,31 @@ class ArrayReducer:
         self._survey, self._report = survey, report
         self._written: dict[int, Any] = {}  # the arrays of invariant 1, by the ID of their allocation
         self._in_pandas: dict[int, Any] = {}
+        self._columns: dict[int, Any] = {}  # the arrays of pandas blocks, indexes and extension arrays, by ID
         self._owned_budget = OWNED_BYTES
 
     def reduce_pandas(self, obj: Any) -> Any:
-        return reduce_pandas(obj, self._in_pandas)
+        pandas = sys.modules["pandas"]
+        holders = pandas.Index, pandas.api.extensions.ExtensionArray
+        is_holder = isinstance(obj, holders) or type(obj).__module__.startswith("pandas.core.internals")
+        copies_on_write = int(pandas.__version__.partition(".")[0]) >= 3
+        reduced = obj.__reduce_ex__(5)
+        return collect_arrays(
+            self._unshared(reduced, {}) if is_holder and copies_on_write else reduced, self._in_pandas
+        )
+
+    def _unshared(self, part: Any, own: dict[int, Any]) -> Any:
+        """Copy the arrays that another pandas object holds too (invariant 4). ``own`` has those of this one, by ID."""
+        if type(part) in (tuple, list):
+            return type(part)(self._unshared(each, own) for each in part)
+        if type(part) is dict:
+            return {key: self._unshared(each, own) for key, each in part.items()}
+        if not isinstance(part, (sys.modules["numpy"].ndarray, sys.modules["pandas"].api.extensions.ExtensionArray)):
+            return part
+        if id(part) not in own:
+            own[id(part)] = part.copy() if id(part) in self._columns else part
+            self._columns[id(part)] = part
+        return own[id(part)]
 
     def reduce(self, array: Any) -> Any:
         if id(array) in self._in_pandas:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import gc
 import logging
 import os
+from collections.abc import Iterable
 from contextlib import suppress
 from types import FunctionType, ModuleType
 from typing import Any
@@ -60,7 +61,23 @@ class LossLog:
         self._pid = os.getpid()
 
     def warn(self, losses: Losses, owner: Any) -> None:
-        for message in losses.describe(owner):
+        self._log(losses.describe(owner))
+
+    def warn_about_omissions(self, owner: Any) -> None:
+        """Name the attributes that ``__getstate__`` omits and nothing recreates."""
+        cls = type(owner)
+        if hasattr(cls, "__setstate__") or hasattr(cls, "__getattr__"):
+            return
+        saved = state_attributes(object_state(owner)) or {}
+        self._log(
+            f"the attribute {name!r} of {cls.__name__} is missing on every replica, because __getstate__ omits it and "
+            "replicas load a snapshot instead of running __init__. Recreate it in __setstate__"
+            for name in getattr(owner, "__dict__", ())
+            if name not in saved and not hasattr(cls, name)
+        )
+
+    def _log(self, messages: Iterable[str]) -> None:
+        for message in messages:
             if message in self.messages:
                 continue
             self.messages.append(message)

@@ -17,7 +17,7 @@ from rayraft.machine.fidelity.constants import constants_of, is_sentinel
 from rayraft.machine.fidelity.identity import reduce_owner, reduce_owner_method, reduce_sentinel
 from rayraft.machine.fidelity.losses import Losses
 from rayraft.machine.fidelity.survey import Survey, Traversal, is_pandas_class, is_subclass
-from rayraft.machine.fidelity.tensors import TensorReducer, reduce_untyped_storage
+from rayraft.machine.fidelity.tensors import TensorReducer, reduce_optimizer, reduce_untyped_storage
 
 Reduce = Callable[[Any], Any]
 _DICT_VIEWS = {
@@ -98,6 +98,8 @@ def _reducer_chooser(owners: Sequence[Any], traverse: Traversal, losses: Losses)
             return tensors.reduce_storage
         if is_subclass(kind, "torch", "UntypedStorage"):
             return reduce_untyped_storage
+        if is_subclass(kind, "torch.optim", "Optimizer"):
+            return reduce_optimizer
         return arrays.reduce_pandas if is_pandas_class(kind) else None
 
     return choose

@@ -80,7 +80,7 @@ class Survey:
                 self._tensors.setdefault(obj.untyped_storage().data_ptr(), []).append(obj)
             return tuple, ([vars(obj), obj.grad if obj.is_leaf else None],)
         if is_pandas_class(kind):
-            return reduce_pandas(obj, self._in_pandas)
+            return collect_arrays(obj.__reduce_ex__(5), self._in_pandas)
         return NotImplemented
 
 
@@ -131,9 +131,9 @@ def is_pandas_class(cls: type) -> bool:
     return str(cls.__module__).partition(".")[0] == "pandas" and not issubclass(cls, type)
 
 
-def reduce_pandas(obj: Any, arrays: dict[int, Any]) -> Any:
-    """Reduce a pandas object as usual, and add the arrays that it holds to ``arrays``, by ID."""
-    parts, seen = [reduced := obj.__reduce_ex__(5)], set()
+def collect_arrays(reduced: Any, arrays: dict[int, Any]) -> Any:
+    """Add the arrays in a pandas object's reduce tuple to ``arrays``, by ID, and return the tuple."""
+    parts, seen = [reduced], set()
     for part in parts:  # grows during iteration
         if isinstance(part, sys.modules["numpy"].ndarray):
             arrays[id(part)] = part

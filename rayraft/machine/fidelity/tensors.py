@@ -59,6 +59,20 @@ def reduce_untyped_storage(storage: Any) -> Any:
     return getitem, ((torch.TypedStorage(wrap_storage=storage, dtype=torch.uint8, _internal=True),), 0)
 
 
+def reduce_optimizer(optimizer: Any) -> Any:
+    """Add the attributes of a subclass such as LBFGS, which `Optimizer.__getstate__` drops. Hooks stay out."""
+    kind, reduced = type(optimizer), optimizer.__reduce_ex__(5)
+    base = sys.modules["torch.optim"].Optimizer
+    if any(getattr(kind, name) is not getattr(base, name) for name in ("__getstate__", "__reduce__", "__reduce_ex__")):
+        return reduced
+    added = {
+        name: value
+        for name, value in vars(optimizer).items()
+        if not name.startswith("_optimizer_") and not hasattr(kind, name)  # a scheduler patches ``step``
+    }
+    return *reduced[:2], added | reduced[2]
+
+
 def _compact_copy(tensor: Any) -> Any:
     torch = sys.modules["torch"]
     threads = torch.get_num_threads()

@@ -17,6 +17,7 @@ from rayraft.ray.spec import NodeSpec
 from rayraft.replica.checkpointer import Checkpointer
 from rayraft.replica.replica import Replica
 from rayraft.replica.snapshotter import RetryWithoutFork, SnapshotNotSaved
+from rayraft.replica.trial_load import save_with_trial_load
 from rayraft.storage.backup import BackupHeader
 from rayraft.storage.snapshots import FileSnapshotStore
 from rayraft.versions import __version__
@@ -79,7 +80,8 @@ class BackupSource:
             raise StorageError(f"node {self._spec.node_id} is being rebuilt, so its state cannot be backed up")
         meta = SnapshotMeta(index, term)
         self._class_name = qualified_class_name(replica.machine.description.cls)  # an upgrade may have changed it
-        self._snapshotter.begin(meta, replica.machine.backup_view(), replica.apply_pause.at(index))
+        save = save_with_trial_load(replica.machine, replica.machine.backup_view())
+        self._snapshotter.begin(meta, save, replica.apply_pause.at(index))
         return meta
 
     def header(self, ticket: str) -> BackupHeader | None:
