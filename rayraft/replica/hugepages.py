@@ -36,7 +36,7 @@ _SMAPS_REGION_PATTERN: Final = re.compile(
 _libc = ctypes.CDLL(None)
 
 
-class Region(NamedTuple):
+class MappedRegion(NamedTuple):
     """An address range and the number of its bytes that are resident."""
 
     start: int
@@ -84,7 +84,7 @@ def collapse_memory() -> None:
             _collapse_region(region)
 
 
-def _collapse_region(region: Region) -> None:
+def _collapse_region(region: MappedRegion) -> None:
     refused = 0
     for page in _resident_huge_pages(region):
         if has_live_child() or refused == MAX_CONSECUTIVE_FAILURES:
@@ -96,12 +96,12 @@ def _collapse_region(region: Region) -> None:
             refused += 1
 
 
-def _anonymous_memory_regions() -> Iterator[Region]:
+def _anonymous_memory_regions() -> Iterator[MappedRegion]:
     for start, end, kilobytes in _SMAPS_REGION_PATTERN.findall(Path("/proc/self/smaps").read_bytes()):
-        yield Region(int(start, 16), int(end, 16), int(kilobytes) * 1024)
+        yield MappedRegion(int(start, 16), int(end, 16), int(kilobytes) * 1024)
 
 
-def _resident_huge_pages(region: Region) -> Iterator[int]:
+def _resident_huge_pages(region: MappedRegion) -> Iterator[int]:
     """Yield the addresses of the huge-page ranges that are almost entirely resident."""
     first = -(-region.start // HUGE_PAGE_BYTES) * HUGE_PAGE_BYTES
     count = (region.end - first) // HUGE_PAGE_BYTES

@@ -21,7 +21,7 @@ from rayraft.replica.hugepages import (
     HUGE_PAGE_BYTES,
     MAX_CONSECUTIVE_FAILURES,
     HugePageCollapser,
-    Region,
+    MappedRegion,
     collapse_memory,
 )
 from tests.support import until
@@ -214,7 +214,11 @@ def test_nothing_is_collapsed_when_transparent_huge_pages_are_disabled(
 def test_repeated_failures_to_collapse_huge_pages_skip_only_the_current_memory_region(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    first, second, asked = Region(0, 40 * HUGE_PAGE_BYTES, 0), Region(50 * HUGE_PAGE_BYTES, 52 * HUGE_PAGE_BYTES, 0), []
+    first, second, asked = (
+        MappedRegion(0, 40 * HUGE_PAGE_BYTES, 0),
+        MappedRegion(50 * HUGE_PAGE_BYTES, 52 * HUGE_PAGE_BYTES, 0),
+        [],
+    )
 
     def collapse(page: int) -> bool:
         asked.append(page // HUGE_PAGE_BYTES)
