@@ -152,6 +152,7 @@ _CONVERTERS: dict[str, Callable[[Any], Any]] = {
     "numpy.longdouble": _array,
     "numpy.clongdouble": _array,
     "numpy.MaskedArray": _masked_array,
+    "numpy.BitGenerator": lambda bits: bits.state,  # loading a pickle of NumPy 1 draws a new seed sequence
     "pandas.DataFrame": _frame,
     "pandas.Series": lambda series: (_labels(series), _values(series)),
     "pandas.Index": _index,

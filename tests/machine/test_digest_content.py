@@ -121,3 +121,10 @@ def test_scikit_learn_models_hash_by_content() -> None:
     check_stable_and_distinct(vectorizers, lambda each: each.transform(texts))
     check_stable_and_distinct([each.transform(texts) for each in vectorizers], lambda matrix: matrix.max())
     assert content_digest(estimators["TfidfVectorizer"]().fit(texts)) == content_digest(vectorizers[0])
+
+
+def test_generators_with_equal_states_are_equal_whatever_their_seed_sequences() -> None:
+    one, other = np.random.default_rng(1), np.random.default_rng(2)
+    assert content_digest(one) != content_digest(other)
+    other.bit_generator.state = one.bit_generator.state
+    assert content_digest(one) == content_digest(other)
