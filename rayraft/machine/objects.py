@@ -650,10 +650,12 @@ class ObjectMachine:
         if self.is_blank:
             return
         saved = self.services.unwrap_snapshot(saved)
+        generators = self.services.generators.saved()
         attributes, state = saved if isinstance(saved, WithClassState) else ({}, saved)
         check_state_is_readable(self.cls, state, ClassNotLoadable)
         self._class_state.restore_attributes(attributes)
         self._replace_object(owner.build(state))
+        self.services.generators.restore(generators)  # ``__setstate__`` may have drawn from them
 
     def _replace_object(self, obj: Any) -> None:
         """Replace the object with a new one. Reusing the old one would keep stale attributes."""

@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 from rayraft.errors import StaleFence
 from rayraft.machine.disk.rows import RowStore
 from rayraft.machine.feed import ChangeFeed
+from rayraft.machine.global_generators import GlobalGenerators
 from rayraft.machine.shards import Shard
 from rayraft.machine.timers import Timers, WithTimers
 
@@ -34,7 +35,7 @@ class Services:
     2. A fenced call runs only if no earlier call had a newer token for the same fence.
     """
 
-    __slots__ = ("_last_token", "feed", "fences", "initial_rows", "owner", "rows", "shard", "timers")
+    __slots__ = ("_last_token", "feed", "fences", "generators", "initial_rows", "owner", "rows", "shard", "timers")
 
     def __init__(self, rows: RowStore | None = None) -> None:
         self.rows = rows or RowStore()
@@ -43,6 +44,7 @@ class Services:
         self.feed = ChangeFeed()
         self._last_token = 0
         self.shard = Shard()
+        self.generators = GlobalGenerators()
         self.fences: dict[str, int] = {}  # name -> newest token, least recently used first
         self.initial_rows: list[bytes] | None = None  # `initial_row_digests`, if they were stored at bootstrap
 
@@ -108,6 +110,7 @@ class Services:
             "token": self._last_token,
             "fences": self.fences,
             "shard": self.shard.to_snapshot(),
+            "generators": self.generators.saved(),
         }
         used: dict[str, Any] = {name: value for name, value in parts.items() if value}
         if self.initial_rows is not None:
@@ -123,6 +126,7 @@ class Services:
         self.feed.load(last, events, used.get("old", {}))
         self._last_token = used.get("token", 0)
         self.fences = dict(used.get("fences", {}))
+        self.generators.restore(used.get("generators", {}))
         self.initial_rows = used.get("initial_rows")
         self.shard = Shard(used.get("shard", {}))
         return saved

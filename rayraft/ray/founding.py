@@ -10,6 +10,7 @@ from __future__ import annotations
 import logging
 import os
 from collections.abc import Iterable
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -47,8 +48,11 @@ class NodeMachine(ObjectMachine):
     """The state machine in a node process, which makes the modules of its class importable."""
 
     def construct(self) -> None:
+        if not self.is_blank:
+            return
         try:
-            super().construct()
+            with nullcontext() if is_built_in(self.cls.__module__) else self.services.generators.tracking():
+                super().construct()
         except RayraftError:
             raise
         except Exception as error:

@@ -20,7 +20,6 @@ from rayraft.replica.forked import ChildFailed, fork
 from rayraft.replica.headroom import headroom
 from rayraft.replica.snapshotter import SaveStateCallback
 
-MAX_TRIAL_BYTES = 32 << 20
 TRIAL_SECONDS = 10.0
 MEMORY_PER_PICKLED_BYTE = 16
 _STATE_ERRORS = (AssertionError, AttributeError, LookupError, RecursionError, TypeError, ValueError, pickle.PickleError)
@@ -36,7 +35,7 @@ def save_with_trial_load(machine: StateMachine, save: SaveStateCallback) -> Save
         if os.getpid() == node:  # the node could not fork, so neither can the trial
             save(stream)
             return
-        tee = _Tee(stream, min(MAX_TRIAL_BYTES, headroom() // MEMORY_PER_PICKLED_BYTE))
+        tee = _Tee(stream, headroom() // MEMORY_PER_PICKLED_BYTE)
         save(cast(BinaryIO, tee))
         if tee.copy is not None and (error := _load_error(machine, tee.copy)):
             raise pickle.UnpicklingError(
