@@ -124,7 +124,7 @@ def test_scikit_learn_models_hash_by_content() -> None:
 
 
 def test_generators_with_equal_states_are_equal_whatever_their_seed_sequences() -> None:
-    one, other = np.random.default_rng(1), np.random.default_rng(2)
+    one, other = numpy.random.default_rng(1), numpy.random.default_rng(2)
     assert content_digest(one) != content_digest(other)
     other.bit_generator.state = one.bit_generator.state
     assert content_digest(one) == content_digest(other)

@@ -33,9 +33,13 @@ class Seeding:
 
 
 def snapshot_in_a_child(machine: NodeMachine) -> io.BytesIO:
-    with tempfile.TemporaryFile(buffering=0) as file:
-        fork(lambda: machine.save(file) or b"", background=False).wait(HANG_TIMEOUT)
-        file.seek(0)
+    def save() -> bytes:
+        with open(file.name, "wb") as stream:
+            machine.save(stream)
+        return b""
+
+    with tempfile.NamedTemporaryFile() as file:
+        fork(save, background=False).wait(HANG_TIMEOUT)
         return io.BytesIO(file.read())
 
 
