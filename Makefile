@@ -26,10 +26,10 @@ unexport PYTHONDONTWRITEBYTECODE
 
 .venv: $(STAMP)
 
-# Installs rayraft with the extras $(1).
+# Installs rayraft with the extras $(1). Compiling all of their modules would double the time.
 define install
 test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
-$(BIN)/python -m pip install --quiet --disable-pip-version-check -e '.[$(1)]' $(PINS)
+$(BIN)/python -m pip install --quiet --no-compile --disable-pip-version-check -e '.[$(1)]' $(PINS)
 touch $@
 endef
 

@@ -124,6 +124,7 @@ def test_scikit_learn_models_hash_by_content() -> None:
 
 
 def test_generators_with_equal_states_are_equal_whatever_their_seed_sequences() -> None:
+    numpy = pytest.importorskip("numpy")
     one, other = numpy.random.default_rng(1), numpy.random.default_rng(2)
     assert content_digest(one) != content_digest(other)
     other.bit_generator.state = one.bit_generator.state
