@@ -122,8 +122,7 @@ def _isolate_module() -> Iterator[None]:
         yield
         _module_fixtures.clear()
         for client in before.new_clients():
-            if client.pending_commands():  # an idle client closes itself with its last handle
-                client.close()
+            client.close()  # even an idle one keeps looking for its nodes
 
 
 @pytest.fixture(autouse=True)

@@ -75,6 +75,7 @@ def test_full_report_renders_a_table_for_every_section(report: Report) -> None:
         assert text(section.table()).strip()
 
 
+@pytest.mark.slow
 def test_html_report_is_self_contained(report: Report, tmp_path: Path) -> None:
     pytest.importorskip("matplotlib")
     page = write_report(report, tmp_path / "out").read_text()

@@ -387,7 +387,7 @@ def snapshot_without_the_time(patch: Patch) -> None:
     A node that starts from it expires sessions at another point than the others.
     """
 
-    def dump(self: SessionTable, archive: object) -> bytes:
+    def dump(self: SessionTable, *parts: object) -> bytes:
         return msgspec.msgpack.encode(SessionTableSnapshot(0, list(self._sessions.items())))
 
     patch.setattr(SessionTable, "dump", dump)
@@ -479,8 +479,8 @@ def a_snapshot_forgets_the_later_calls(patch: Patch) -> None:
     """A snapshot does not contain the calls that are still to come. A node that starts from it never makes them."""
     restore = ObjectMachine._restore
 
-    def mutant(self: ObjectMachine, saved: Any) -> None:
-        restore(self, saved)
+    def mutant(self: ObjectMachine, *saved: Any) -> None:
+        restore(self, *saved)
         self.services.timers.replace(self.services.timers.last_timer_id, {})
 
     patch.setattr(ObjectMachine, "_restore", mutant)

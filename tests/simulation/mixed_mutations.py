@@ -300,9 +300,9 @@ def a_move_stores_no_rows(patch: Patch) -> None:
 def a_snapshot_forgets_the_upgrade(patch: Patch) -> None:
     load = ObjectMachine._load_saved_state
 
-    def mutant(self: ObjectMachine, first: Any, stream: Any) -> Any:
+    def mutant(self: ObjectMachine, *arguments: Any) -> Any:
         before = self._last_upgrade
-        state = load(self, first, stream)
+        state = load(self, *arguments)
         self._last_upgrade = before
         return state
 

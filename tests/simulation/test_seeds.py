@@ -79,7 +79,7 @@ def test_mixed_seeds_cover_every_supported_pair_of_features_under_a_fault() -> N
     assert not [name for name in expected if totals.fault_counts[name] < MIXED_SEEDS / 100]
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_core_preset_seeds_exercise_every_basic_fault_type_and_read_consistency_level() -> None:
     totals = run(range(CORE_SEEDS), Setting(seconds=15.0, presets=("core",)))
     faults, sums = totals.fault_counts, totals.report_field_sums
@@ -98,7 +98,7 @@ def test_core_preset_seeds_exercise_every_basic_fault_type_and_read_consistency_
     assert sums["snapshots_installed"] > CORE_SEEDS
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_coordination_seeds_exercise_worker_crashes_and_takeovers_of_locks_and_workflows() -> None:
     seeds = 24
     counts = counts_of(simulate(seed, Feature.COORDINATION) for seed in range(seeds))
@@ -112,7 +112,7 @@ def test_coordination_seeds_exercise_worker_crashes_and_takeovers_of_locks_and_w
     assert counts[Fault.WALL_CLOCK.value]
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_sharded_seeds_cover_resharding_and_key_moves_under_load() -> None:
     seeds, features = 12, (Feature.SHARDS, Feature.TWO_OPERATORS)
     counts = counts_of(simulate(seed, *features, nodes=3, seconds=15.0) for seed in range(seeds))
@@ -122,7 +122,7 @@ def test_sharded_seeds_cover_resharding_and_key_moves_under_load() -> None:
     assert counts["operations"] > 50 * seeds
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.timeout(1800)
 def test_archive_preset_seeds_exercise_every_disaster_and_object_store_fault() -> None:
     counts = run(range(86), Setting(presets=("archive",))).fault_counts

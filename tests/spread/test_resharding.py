@@ -123,7 +123,7 @@ def test_multi_shard_calls_during_a_reshard_see_each_key_exactly_once() -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 40))])
+@pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 40))])
 def test_single_and_multi_shard_calls_keep_their_order_during_a_reshard(seed: int) -> None:
     rng = random.Random(seed)
     with spread(seed, 2) as diary:
