@@ -27,6 +27,8 @@ class BatchTimes(msgspec.Struct, array_like=True):
     opened: bool = False
     limits_iteration: bool = False
     wall_time: int = 0
+    rules: int = 0
+    execution: msgspec.Raw = msgspec.Raw()
 
 
 _decode_times = msgspec.msgpack.Decoder(BatchTimes).decode

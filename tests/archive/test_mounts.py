@@ -16,6 +16,8 @@ from rayraft.errors import ArchiveUnavailable
 from tests.archive.support import OPERATIONS, bind_mounted, names
 from tests.disks.support import small_disk
 
+pytestmark = pytest.mark.long
+
 
 @pytest.fixture(params=["same device", "other device"])
 def volume(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Path]:

@@ -12,6 +12,8 @@ from _pytest.mark import ParameterSet
 from rayraft.lab.history import Verdict, check
 from rayraft.lab.history.formats import read
 
+pytestmark = pytest.mark.long
+
 _ROOT = Path(__file__).resolve().parents[2]
 
 

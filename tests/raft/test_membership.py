@@ -111,11 +111,13 @@ def run(stanzas: Sequence[Stanza]) -> int:
     return len(stanzas)
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("path", scenarios.scenario_files("confchange"))
 def test_configuration_changes_match_the_etcd_test_data(path: Path) -> None:
     assert run(scenarios.read(path)) > 0
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("path", scenarios.scenario_files("confchange"))
 def test_etcd_comparison_fails_if_any_expected_line_changes(path: Path) -> None:
     """Changing any of these lines makes the comparison fail."""

@@ -19,6 +19,7 @@ from tests.raft.support import check_overlap
 # --- the reference library's tables -----------------------------------------------------------------------------------
 
 
+@pytest.mark.long
 @pytest.mark.parametrize("path", scenarios.scenario_files("quorum"))
 def test_quorum_results_match_the_etcd_test_data(path: Path) -> None:
     stanzas = scenarios.read(path)

@@ -54,7 +54,8 @@ def started(monkeypatch: pytest.MonkeyPatch) -> list[type]:
         return SimpleNamespace(close=lambda: None, cluster=SimpleNamespace(found=None))
 
     # The classes here have no methods.
-    monkeypatch.setattr(restore, "check_arguments", lambda cls, *_: StartOptions(None, cls, None, 3, 0))
+    template = SimpleNamespace(machine=b"")
+    monkeypatch.setattr(restore, "check_arguments", lambda cls, *_: StartOptions(template, cls, None, 3, 0))
     monkeypatch.setattr(restore, "start_object", start)
     monkeypatch.setattr(restore, "_successor_id", lambda *_: "new")  # it would start Ray
     monkeypatch.setattr("rayraft.cli.backup.ray_session", lambda *_, **__: contextlib.nullcontext())

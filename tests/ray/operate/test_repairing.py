@@ -63,6 +63,7 @@ class ScriptedGroup:
                 leader=1,
                 serves=node == 1 and stuck is None,
                 term=3,
+                replay_refusal="",
                 last_index=9,
                 answering=(),
                 hold_index=0 if node in self.behind else self.hold,
