@@ -12,7 +12,7 @@ import typer
 from rayraft.client.handle import DEFAULT_TIMEOUT_S, Handle
 from rayraft.connecting import connect
 from rayraft.errors import BadConfiguration
-from rayraft.gateway.tokens import CA_FILE_VARIABLE, TOKEN_VARIABLE, read_tokens
+from rayraft.gateway.tokens import CA_FILE_VARIABLE, TOKEN_VARIABLE
 from rayraft.gateway.url import is_url
 
 NameOrUrlArgument = Annotated[
@@ -45,8 +45,7 @@ def connected(
 ) -> Iterator[Handle]:
     """Yield a handle to the object. Ray is imported only for a plain name."""
     if uses_gateway(name, address, token_file, ca_file):
-        token = None if token_file is None else read_tokens(token_file)[0]
-        with connect(name, timeout_s=timeout, token=token, ca_file=ca_file) as handle:
+        with connect(name, timeout_s=timeout, token_file=token_file, ca_file=ca_file) as handle:
             yield handle
     else:
         from rayraft.ray.session import ray_session

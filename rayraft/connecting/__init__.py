@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, overload
 from rayraft.client.config import ClientConfig, check_timeout
 from rayraft.client.handle import DEFAULT_TIMEOUT_S, Handle, check_handle_class
 from rayraft.errors import BadConfiguration
-from rayraft.gateway.url import is_url
+from rayraft.gateway.url import is_url, parse_url
 from rayraft.lazy import import_ray
 from rayraft.machine.user_class import unwrap_user_class
 from rayraft.parameters import Duration, normalize_arguments, to_seconds
@@ -30,6 +30,7 @@ def connect(
     timeout_s: Duration = ...,
     config: ClientConfig | None = ...,
     token: str | None = ...,
+    token_file: str | PathLike[str] | None = ...,
     ca_file: str | PathLike[str] | None = ...,
     timeout: Duration = ...,
 ) -> Handle: ...
@@ -41,6 +42,7 @@ def connect(
     timeout_s: Duration = ...,
     config: ClientConfig | None = ...,
     token: str | None = ...,
+    token_file: str | PathLike[str] | None = ...,
     ca_file: str | PathLike[str] | None = ...,
     timeout: Duration = ...,
 ) -> Instance: ...
@@ -53,6 +55,7 @@ def connect(
     timeout_s: Duration = DEFAULT_TIMEOUT_S,
     config: ClientConfig | None = None,
     token: str | None = None,
+    token_file: str | PathLike[str] | None = None,
     ca_file: str | PathLike[str] | None = None,
     timeout: Duration = DEFAULT_TIMEOUT_S,
 ) -> Any:
@@ -70,6 +73,8 @@ def connect(
         timeout_s: The timeout for calls on the handle, in seconds.
         config: See `ClientConfig`.
         token: For a URL, one of the gateway's tokens. Defaults to RAYRAFT_TOKEN.
+        token_file: In place of ``token``, a file with one token per line. It is read for every new connection, so
+            tokens rotate without a restart. A pickled handle includes its path.
         ca_file: For a URL, the PEM file of the authority that signed the gateway's certificate. Defaults to
             RAYRAFT_CA_FILE, or else to the system's authorities. A fingerprint in the URL takes its place.
         timeout: Another name for ``timeout_s``.
@@ -81,13 +86,16 @@ def connect(
     cls = None if machine is None else unwrap_user_class(machine)
     if is_url(name):
         from rayraft.connecting.remote import connect_to_url
+        from rayraft.gateway.tokens import Credentials
 
         check_timeout(timeout_s)
-        return check_handle_class(cls, connect_to_url(name, token, ca_file, config or ClientConfig(), timeout_s))
-    if token is not None or ca_file is not None:
+        address, name = parse_url(name)
+        credentials = Credentials.of(token, ca_file, token_file)
+        return check_handle_class(cls, connect_to_url(address, name, credentials, config or ClientConfig(), timeout_s))
+    if token is not None or token_file is not None or ca_file is not None:
         raise BadConfiguration(
-            f"token and ca_file apply to a gateway's URL, but {name!r} is a name. Use rayraft://HOST:PORT/NAME, or "
-            "omit them inside the Ray cluster"
+            f"token, token_file and ca_file apply to a gateway's URL, but {name!r} is a name. Use "
+            "rayraft://HOST:PORT/NAME, or omit them inside the Ray cluster"
         )
     import_ray()
     from rayraft.ray.spread.cluster import connect_by_name

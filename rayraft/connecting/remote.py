@@ -26,8 +26,8 @@ from rayraft.gateway import keepalive
 from rayraft.gateway.connection import GatewayConnection, connection_to
 from rayraft.gateway.endpoints import GatewayEndpoints
 from rayraft.gateway.protocol import Describe, Description, EnsureWorkers, GetStatus, ListNodes, NodeList, Target
-from rayraft.gateway.tokens import TOKEN_VARIABLE, Credentials
-from rayraft.gateway.url import GatewayAddress, parse_url
+from rayraft.gateway.tokens import Credentials
+from rayraft.gateway.url import GatewayAddress
 from rayraft.machine.arguments import SealedArguments
 from rayraft.machine.routing_table import decode_table
 from rayraft.parameters import Duration, normalize_arguments, to_seconds
@@ -41,10 +41,10 @@ os.register_at_fork(after_in_child=_shared_clients.clear)
 
 
 def connect_to_url(
-    url: str, token: str | None, ca_file: str | os.PathLike[str] | None, config: ClientConfig, timeout_s: float
+    address: GatewayAddress, name: str, credentials: Credentials, config: ClientConfig, timeout_s: float
 ) -> Handle:
-    address, name = parse_url(url)
-    connection = connection_to(address, Credentials.of(token, ca_file))
+    address = credentials.attach_paths(address)
+    connection = connection_to(address, credentials)
     found = connection.request(Describe(Target(name)), Description, max(timeout_s, MIN_REPLY_TIMEOUT_SECONDS))
     _known_credentials[address] = connection.credentials
     commands = frozenset(method for method, is_command in found.methods.items() if is_command)
@@ -89,12 +89,7 @@ def _connect_shard(spread: ShardedObject, number: int, first: Handle, shared: bo
 
 def _connection_for(address: GatewayAddress) -> GatewayConnection:
     """Return the connection for a handle that was passed to this process, and so has no token."""
-    if address not in _known_credentials and not os.environ.get(TOKEN_VARIABLE):
-        raise BadConfiguration(
-            f"this handle uses the gateway at {address}, but its token is not passed along with it. Set "
-            f"{TOKEN_VARIABLE} in this process, or first call rayraft.connect({address.url('NAME')!r}, token=...)"
-        )
-    return connection_to(address, _known_credentials.get(address) or Credentials.of())
+    return connection_to(address, Credentials.for_passed_handle(address, _known_credentials.get(address)))
 
 
 def _local_cluster() -> ModuleType | None:

@@ -77,7 +77,7 @@ def dial(address: GatewayAddress, credentials: Credentials) -> tuple[AnySocket, 
             wants_tls = credentials.ca_file or address.fingerprint or address.server_name
             is_plain = not wants_tls and is_loopback(raw.getpeername()[0])
             sock = raw if is_plain else _verify_gateway(raw, address, credentials, deadline)
-            python = _log_in(sock, address, credentials.key, deadline)
+            python = _log_in(sock, address, credentials.current_keys()[0], deadline)
             raw.setblocking(False)
             on_error.pop_all()
             return sock, python

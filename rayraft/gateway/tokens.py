@@ -7,11 +7,12 @@ import logging
 import os
 import secrets
 from collections.abc import Collection
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Final
+from typing import Final, cast
 
 from rayraft.errors import BadConfiguration
+from rayraft.gateway.url import GatewayAddress
 
 log = logging.getLogger("rayraft")
 TOKEN_VARIABLE: Final = "RAYRAFT_TOKEN"
@@ -62,20 +63,68 @@ def read_tokens(path: str | os.PathLike[str]) -> list[str]:
 class Credentials:
     """What a client needs for a gateway besides its address."""
 
-    key: bytes = field(repr=False)
+    keys: tuple[bytes, ...] = field(repr=False)
     ca_file: str = ""
+    token_file: str = ""
 
     @classmethod
-    def of(cls, token: object = None, ca_file: str | os.PathLike[str] | None = None) -> Credentials:
+    def of(cls, token: object = None, ca_file: object = None, token_file: object = None) -> Credentials:
         """Use the environment for arguments that are None. Raise BadConfiguration."""
+        ca_path = _absolute_path("ca_file", os.environ.get(CA_FILE_VARIABLE) if ca_file is None else ca_file)
+        if token_file is not None:
+            if token is not None:
+                raise BadConfiguration("both token and token_file were given. Pass only one of them")
+            path = _absolute_path("token_file", token_file)
+            keys = _keys_of(read_tokens(cast("str", token_file)))
+            # A pipe, as from the shell's <(...), can be read only once.
+            return cls((), ca_path, path) if os.path.isfile(path) else cls(keys, ca_path)
         token = os.environ.get(TOKEN_VARIABLE, "") if token is None else token
         token = token.decode(errors="replace") if isinstance(token, bytes) else token
         if not isinstance(token, str):
-            raise BadConfiguration(f"token must be a string, not {type(token).__name__}. Read it from its file first")
+            raise BadConfiguration(f"token must be a string, not {type(token).__name__}. Pass a path as token_file=...")
         if not (tokens := parse_tokens(token)):
             raise BadConfiguration(f"a gateway requires a token. Pass token=..., or set {TOKEN_VARIABLE}")
-        ca_file = os.environ.get(CA_FILE_VARIABLE) if ca_file is None else ca_file
-        return cls(key_of(tokens[0]), str(Path(ca_file).expanduser().absolute()) if ca_file else "")
+        return cls(_keys_of(tokens), ca_path)
+
+    @classmethod
+    def for_passed_handle(cls, address: GatewayAddress, known: Credentials | None) -> Credentials:
+        """Add the handle's files, if they exist here, to ``known`` or else the environment. Raise BadConfiguration."""
+        token_file, ca_file = (path if os.path.isfile(path) else "" for path in (address.token_file, address.ca_file))
+        own = known or cls(
+            _keys_of(parse_tokens(os.environ.get(TOKEN_VARIABLE, ""))),
+            _absolute_path("ca_file", os.environ.get(CA_FILE_VARIABLE) or ca_file),
+        )
+        if not (own.keys or own.token_file or token_file):
+            missing = f", and its token file {address.token_file!r} does not exist here" if address.token_file else ""
+            raise BadConfiguration(
+                f"this handle uses the gateway at {address}, but its token is not passed along with it{missing}. Set "
+                f"{TOKEN_VARIABLE} in this process, or first call rayraft.connect({address.url('NAME')!r}, token=...)"
+            )
+        return replace(own, token_file=own.token_file or token_file)
+
+    def attach_paths(self, address: GatewayAddress) -> GatewayAddress:
+        """Return the address to pickle with a handle."""
+        return replace(address, token_file=self.token_file, ca_file=self.ca_file) if self.token_file else address
+
+    def current_keys(self) -> tuple[bytes, ...]:
+        """Return the keys to try, in order. Raise BadConfiguration if there is none."""
+        try:
+            return self.keys + _keys_of(read_tokens(self.token_file) if self.token_file else ())
+        except BadConfiguration:
+            if not self.keys:
+                raise
+            return self.keys
+
+
+def _keys_of(tokens: Collection[str]) -> tuple[bytes, ...]:
+    return tuple(dict.fromkeys(map(key_of, tokens)))
+
+
+def _absolute_path(parameter: str, path: object) -> str:
+    """Links stay unresolved, because Kubernetes updates a Secret by replacing one."""
+    if path is not None and not isinstance(path, str | os.PathLike):
+        raise BadConfiguration(f"{parameter} must be a path, not {type(path).__name__}. Pass the name of the file")
+    return str(Path(path).expanduser().absolute()) if path else ""
 
 
 class TokenSet:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
 from urllib.parse import parse_qsl, unquote, urlencode, urlsplit
 
@@ -27,6 +27,9 @@ class GatewayAddress:
     port: int = DEFAULT_PORT
     fingerprint: str = ""  # of the only certificate to accept
     server_name: str = ""  # the name in the certificate, if it differs from ``host``
+    # The paths that the handle was connected with, for a process that unpickles it.
+    token_file: str = field(default="", compare=False, repr=False)
+    ca_file: str = field(default="", compare=False, repr=False)
 
     def __str__(self) -> str:
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"

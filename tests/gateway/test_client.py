@@ -222,7 +222,7 @@ def test_pickled_gateway_handle_does_not_contain_the_auth_token(
     data = pickle.dumps(kv)
     credentials = kv._access.client(1)[0]._endpoints.connection.credentials
     assert TOKEN.encode() not in data
-    assert credentials.key not in data
+    assert credentials.keys[0] not in data
     assert TOKEN not in repr([kv, kv.cluster, kv._group, credentials])
     assert pickle.loads(data).increment("n") == 1
 
