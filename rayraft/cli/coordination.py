@@ -21,6 +21,7 @@ from rayraft.cli.common import (
 from rayraft.cli.connection import CaFileOption, NameOrUrlArgument, TokenFileOption, connected
 from rayraft.cli.guarded_job import guarded_job
 from rayraft.cli.run_report import with_state_labels
+from rayraft.client.handle import supports_query
 from rayraft.client.watch import watch as follow
 from rayraft.coordination.locks import Lock
 from rayraft.errors import BadConfiguration
@@ -80,7 +81,7 @@ def locks(
     are not stored, so they are not listed.
     """
     with connected(name, address, token_file, ca_file) as handle:
-        if "overview" not in handle._group.queries:
+        if not supports_query(handle, "overview"):
             raise BadConfiguration(f"{handle.name!r} has no locks: its object is not a rayraft.Coordinator")
         primitives: dict[str, dict[str, Any]] = handle.overview()
     if as_json:

@@ -26,7 +26,7 @@ from rayraft.cli.common import (
 from rayraft.cli.connection import CaFileOption, NameOrUrlArgument, TokenFileOption, connected
 from rayraft.cli.values import format_cell, format_json, format_raw, parse_argument, parse_json
 from rayraft.client.config import check_timeout
-from rayraft.client.handle import DEFAULT_TIMEOUT_S, Handle
+from rayraft.client.handle import DEFAULT_TIMEOUT_S, Handle, group_of
 from rayraft.errors import BadConfiguration, RayraftError
 from rayraft.spread.handle import ShardedHandle
 
@@ -65,7 +65,7 @@ def _connected_handle(
 
 
 def _method_names(handle: Handle) -> list[str]:
-    return sorted(handle._group.commands | handle._group.queries)
+    return sorted(group_of(handle).commands | group_of(handle).queries)
 
 
 def _require_key_value_store(handle: Handle) -> None:

@@ -20,6 +20,7 @@ from rayraft.cli.common import (
     stderr_console,
 )
 from rayraft.cli.run_report import RunRow
+from rayraft.client.handle import supports_query
 from rayraft.connecting import connect
 from rayraft.coordination.flows import Flows
 from rayraft.errors import RayraftError
@@ -76,7 +77,7 @@ def failed_run_events(name: str) -> list[MergedEvent]:
     """Return an event for each failed workflow run, or an empty list if there are none or the group is down."""
     try:
         with connect(name, timeout_s=CONNECT_TIMEOUT_SECONDS) as handle:
-            failed_runs = dict(Flows(handle).list(state=FAILED)) if "runs" in handle._group.queries else {}
+            failed_runs = dict(Flows(handle).list(state=FAILED)) if supports_query(handle, "runs") else {}
     except RayraftError:
         return []
     failed = [RunRow.from_summary(run, facts) for run, facts in failed_runs.items()]

@@ -26,7 +26,7 @@ from rayraft.cli.common import (
 )
 from rayraft.cli.connection import CaFileOption, NameOrUrlArgument, TokenFileOption, connected
 from rayraft.cli.run_report import RunReport, RunRow, Wait, history_warning
-from rayraft.client.handle import Handle
+from rayraft.client.handle import Handle, supports_query
 from rayraft.coordination.flow import Flow
 from rayraft.coordination.flows import FINISHED_STATES, STATES, Flows
 from rayraft.coordination.run_states import state_label
@@ -52,7 +52,7 @@ RunNameArgument = Annotated[
 @contextlib.contextmanager
 def _coordinator(name: str, address: str | None, token_file: Path | None, ca_file: Path | None) -> Iterator[Handle]:
     with connected(name, address, token_file, ca_file) as handle:
-        if "runs" not in handle._group.queries:
+        if not supports_query(handle, "runs"):
             raise BadConfiguration(
                 f"{handle.name!r} does not support workflows: its object is not a rayraft.Coordinator, or is an "
                 f"older version of it. Upgrade an older one with `rayraft upgrade {handle.name} rayraft:Coordinator`"

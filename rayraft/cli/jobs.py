@@ -19,7 +19,7 @@ from rayraft.cli.common import (
     subcommands,
 )
 from rayraft.cli.connection import CaFileOption, NameOrUrlArgument, TokenFileOption, connected
-from rayraft.client.handle import Handle
+from rayraft.client.handle import Handle, supports_query
 from rayraft.console import format_duration
 from rayraft.coordination.features import features_of
 from rayraft.coordination.tasks import Failure
@@ -39,7 +39,7 @@ JobSourceArgument = Annotated[
 @contextlib.contextmanager
 def _coordinator(name: str, address: str | None, token_file: Path | None, ca_file: Path | None) -> Iterator[Handle]:
     with connected(name, address, token_file, ca_file) as handle:
-        if "failed" not in handle._group.queries:
+        if not supports_query(handle, "failed"):
             raise BadConfiguration(
                 f"{handle.name!r} does not track failed jobs: its object is not a rayraft.Coordinator, or is an "
                 f"older version of it. Upgrade an older one with `rayraft upgrade {handle.name} rayraft:Coordinator`"

@@ -366,7 +366,7 @@ class Client(Pipeline):
         """Fail all calls in a forked child. The client keeps working in the parent."""
         self._lock = threading.RLock()
         self._close_reason = self._new_call_error = ClientClosed(
-            FORKED_HANDLE_MESSAGE if getattr(self._cluster, "is_outside", False) else FORKED_MESSAGE
+            FORKED_HANDLE_MESSAGE if self.gateway is not None else FORKED_MESSAGE
         )
         for packet in self._packets():
             packet.abandon(self._close_reason)

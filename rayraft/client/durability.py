@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 
 from rayraft.client.client import Client, KeepAlive
-from rayraft.client.endpoints import Endpoints, PendingReply, ReplyCallback
+from rayraft.client.endpoints import Endpoints, GatewayRoute, PendingReply, ReplyCallback
 from rayraft.client.lane import CallLane, SentRequest
 from rayraft.client.reads import Reads
 from rayraft.errors import BadConfiguration, RayraftError
@@ -35,6 +35,10 @@ class ArchivedEndpoints:
     """Wraps each call in the envelope of `rayraft.machine.archived_calls`."""
 
     _inner: Endpoints
+
+    @property
+    def gateway(self) -> GatewayRoute | None:
+        return self._inner.gateway
 
     @property
     def nodes(self) -> Sequence[NodeId]:
@@ -79,7 +83,7 @@ class ArchivedClient(Client):
         config = parent.config
         config = replace(config, window=max(config.window, min(MIN_WINDOW, config.max_window)))
         super().__init__(ArchivedEndpoints(parent._endpoints), config, parent._clock, lock=parent._lock)
-        self._parent, self._cluster = parent, parent._cluster
+        self._parent = parent
         self._close_reason, self._new_call_error = parent._close_reason, parent._new_call_error
 
     def hold(self) -> KeepAlive:

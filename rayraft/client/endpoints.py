@@ -24,11 +24,30 @@ class PendingReply(Protocol):
         ...
 
 
+class GatewayRoute(Protocol):
+    """What a client knows about the gateway that relays its calls. Both values may change after a reconnect."""
+
+    @property
+    def python(self) -> tuple[int, int]:
+        """The cluster's Python version."""
+        ...
+
+    @property
+    def outage(self) -> BaseException | None:
+        """Why there is no connection to the gateway, if there is none."""
+        ...
+
+
 class Endpoints(Protocol):
     """The nodes of a group. All methods return immediately.
 
     ``done`` is called later, on any thread, with the reply or with an exception if the outcome is unknown.
     """
+
+    @property
+    def gateway(self) -> GatewayRoute | None:
+        """The gateway that relays the calls, or None if they go directly to the nodes. It never changes."""
+        ...
 
     @property
     def nodes(self) -> Sequence[NodeId]:

@@ -376,6 +376,49 @@ def _rebuild(
     return Handle(group.access().with_durability(durability), group, timeout_s, reads, fence)
 
 
+# A handle's public names belong to the user's class, so other modules inspect it with these functions.
+
+
+def group_of(handle: Handle) -> Group:
+    return handle._group
+
+
+def supports(handle: Handle, name: str) -> bool:
+    """Return whether the group had this command when the handle was made."""
+    return name in handle._group.commands
+
+
+def supports_query(handle: Handle, name: str) -> bool:
+    """Like `supports`, for a query. A command of that name does not count, because calling it changes the state."""
+    return name in handle._group.queries
+
+
+def timeout_of(handle: Handle) -> float:
+    """Return the timeout of each call, in seconds."""
+    return handle._timeout_s
+
+
+def provider_of(handle: Handle | Method | Batch) -> ClientProvider:
+    """Return the provider of the client, without connecting. Raise BadCall for a sharded handle, which has several."""
+    return handle._access
+
+
+def client_of(handle: Handle | Batch, timeout_s: float | None = None) -> Client:
+    """Return the client, connecting first if necessary. ``timeout_s`` defaults to the handle's timeout."""
+    return handle._access.client(handle._timeout_s if timeout_s is None else timeout_s)[0]
+
+
+def waits_for_archive(handle: Handle) -> bool:
+    """Return whether the handle has ``durability="archive"``."""
+    return handle._access.durability == ARCHIVE
+
+
+def with_new_client(handle: Handle) -> Handle:
+    """Return a handle with the same settings, to replace one whose client was drained."""
+    access = handle._access.with_new_client()
+    return Handle(access, handle._group, handle._timeout_s, handle._reads, handle._fence, handle._trace)
+
+
 def check_handle_class(cls: type | None, handle: Handle) -> Handle:
     """Return the handle, or raise BadConfiguration if its group has no command in common with ``cls``.
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import deque
 from typing import Any
 
-from rayraft.client.handle import Handle
+from rayraft.client.handle import Handle, supports_query
 from rayraft.client.waiting import LazyCall, WaitGenerator, wait, wait_async
 from rayraft.errors import BadCall, QueryAborted
 
@@ -31,7 +31,7 @@ def iterate(kv: Handle, prefix: str = "", *, start: str = "", end: str | None = 
     Raises:
         BadCall: ``kv`` is not a `KeyValue` handle, a bound is not a string, or ``page_size`` is below 1.
     """
-    if not isinstance(kv, Handle) or not {"scan", "get_many"} <= kv._group.queries:
+    if not isinstance(kv, Handle) or not (supports_query(kv, "scan") and supports_query(kv, "get_many")):
         raise BadCall(f"iterate takes a KeyValue handle, not {kv!r}: get one with rayraft.connect(name)")
     for name, bound in (("prefix", prefix), ("start", start), ("end", "" if end is None else end)):
         if not isinstance(bound, str):

@@ -11,8 +11,6 @@ from collections.abc import Callable
 from functools import partial
 from math import inf
 from queue import Empty, SimpleQueue
-from types import SimpleNamespace
-from typing import Any
 
 from rayraft.client.config import ClientConfig
 from rayraft.client.download import FETCH_TIMEOUT_MARGIN_SECONDS, ChunkedReply
@@ -83,8 +81,7 @@ class Pipeline(ABC):
         self.node_errors = NodeErrors()
         self.halted = False  # another shard owns some of the keys, so nothing new is sent
         self._endpoints = endpoints
-        # Its ``python`` is the cluster's version, which may change after a reconnect.
-        self._cluster: Any = endpoints if hasattr(endpoints, "python") else SimpleNamespace(python=THIS_PYTHON)
+        self.gateway = endpoints.gateway
         self._clock = clock
         self._leader_tracker = LeaderTracker(endpoints, random.Random())
         self._lock = lock  # reentrant, because a reply may arrive within the call that sends the request
@@ -124,7 +121,7 @@ class Pipeline(ABC):
     @property
     def other_python(self) -> OtherPython | None:
         """The cluster's current Python version, or None if it is the same as this process's."""
-        return other_python(self._cluster.python)
+        return None if self.gateway is None else other_python(self.gateway.python)
 
     # --- the fast path ------------------------------------------------------------------------------------------------
 
@@ -145,7 +142,7 @@ class Pipeline(ABC):
         size, config = len(call), self.config
         if size > config.max_call_bytes:
             raise call_too_large_error(size, config.max_call_bytes)
-        if self._cluster.python != THIS_PYTHON:
+        if self.gateway is not None and self.gateway.python != THIS_PYTHON:
             self.check_calls([call])
         if self._lock._is_owned():  # type: ignore[attr-defined]
             reject_in_signal_handler()
@@ -237,7 +234,7 @@ class Pipeline(ABC):
 
     def _send_attempt(self, lane: CallLane, sent: SentRequest, awaited: Packet | None = None) -> None:
         """Send or resend a request to a node."""
-        if self._cluster.python != THIS_PYTHON:
+        if self.gateway is not None and self.gateway.python != THIS_PYTHON:
             self._adapt_request(lane, sent)
         now, data = time.monotonic(), sent.data
         # Seconds until another node is tried.
@@ -299,7 +296,7 @@ class Pipeline(ABC):
             for tracing in sent.traces:
                 tracing.record_reply()
             reply = Reply(answer[1:])
-            if self._cluster.python != THIS_PYTHON:
+            if self.gateway is not None and self.gateway.python != THIS_PYTHON:
                 self._guard_reply(lane, reply)
             with self._lock:
                 if lane.sent_requests.get(sent.number) is not sent:
@@ -392,7 +389,7 @@ class Pipeline(ABC):
 
     def batch(self, packet: Packet, timeout_s: float) -> None:
         """Send a packet of commands as one request. The caller must block on it immediately."""
-        if self._cluster.python != THIS_PYTHON:
+        if self.gateway is not None and self.gateway.python != THIS_PYTHON:
             try:
                 self.check_calls(packet.calls)
             except BadCall as error:

@@ -9,7 +9,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any, Concatenate, Generic, ParamSpec, TypeVar, cast
 
 from rayraft.backoff import Backoff
-from rayraft.client.handle import Handle
+from rayraft.client.handle import Handle, supports, timeout_of
 from rayraft.client.identity import this_process
 from rayraft.errors import BadCall, CommandTimeout
 from rayraft.machine.calls import ttl_seconds
@@ -53,13 +53,13 @@ class transaction(Generic[Arguments, Value]):
 
         Raises CommandTimeout if it keeps conflicting with other clients until the handle's timeout expires.
         """
-        if not isinstance(kv, Handle) or "commit" not in kv._group.commands:
+        if not isinstance(kv, Handle) or not supports(kv, "commit"):
             raise BadCall(
                 f"a transaction takes a rayraft.KeyValue handle as its first argument, not {kv!r}. If the group was "
                 "created by an older version, call kv.cluster.upgrade(rayraft.KeyValue) and then "
                 "rayraft.connect(...) again"
             )
-        deadline, backoff = time.monotonic() + kv._timeout_s, Backoff(INITIAL_BACKOFF, MAX_BACKOFF)
+        deadline, backoff = time.monotonic() + timeout_of(kv), Backoff(INITIAL_BACKOFF, MAX_BACKOFF)
         while True:
             view = TransactionView(kv)
             try:

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
-from rayraft.client.handle import Handle
+from rayraft.client.handle import Handle, provider_of, supports, timeout_of
 from rayraft.client.node_errors import copy_error
 from rayraft.client.other_python import decode_event
 from rayraft.client.waiting import LazyCall, Timeouts, WaitableFuture, WaitGenerator, sync_and_async
@@ -88,7 +88,7 @@ class Watch:
         self._handle = handle
         self._connect(poll)
         # A key-value store publishes nothing until asked to. It can send its full state, so the watch can start later.
-        self._must_enable_feed = "follow" in handle._group.commands
+        self._must_enable_feed = supports(handle, "follow")
         self._is_first_response = poll.after == POLL_FROM_CURRENT_POSITION
         self._poll_request = poll
         # An event's value is decoded on delivery, because decoding may raise an exception.
@@ -103,7 +103,9 @@ class Watch:
 
     def _connect(self, poll: Poll, *, again: bool = False) -> None:
         handle = self._handle._handle_for_topic(poll.topic, exact=poll.exact, again=again)
-        self._client, self._keep_alive = handle._access.client(handle._timeout_s)  # the token keeps the client open
+        self._client, self._keep_alive = provider_of(handle).client(
+            timeout_of(handle)
+        )  # the token keeps the client open
 
     def _send_poll(self) -> None:
         self._response = future = WaitableFuture()
@@ -136,7 +138,7 @@ class Watch:
     @normalize_arguments
     def next(self, timeout_s: Duration | None = None, *, timeout: Duration | None = None) -> WaitGenerator[Change]:
         """Wait for the next change and return it. Raises TimeoutError after ``timeout_s`` seconds."""
-        limits = Timeouts(to_seconds(timeout_s), self._handle._timeout_s)
+        limits = Timeouts(to_seconds(timeout_s), timeout_of(self._handle))
         if self._must_enable_feed:
             yield LazyCall(self._handle.options(timeout_s=limits.reply_seconds_left).follow)
             with self._lock:
@@ -160,7 +162,7 @@ class Watch:
                         self._resume_on_new_shard()
                 continue
             except TimeoutError as error:
-                if (outage := getattr(self._client._cluster, "outage", None)) is None:
+                if (gateway := self._client.gateway) is None or (outage := gateway.outage) is None:
                     raise
                 raise TimeoutError(f"{error}: {outage}") from copy_error(outage)
             except BadConfiguration:

@@ -15,7 +15,16 @@ from typing import Any, NoReturn, cast
 
 from rayraft.client.client import Client, KeepAlive, wait_for_pending_commands
 from rayraft.client.config import ClientConfig
-from rayraft.client.handle import DEFAULT_TIMEOUT_S, ClientProvider, Handle, PartHandle
+from rayraft.client.handle import (
+    DEFAULT_TIMEOUT_S,
+    ClientProvider,
+    Handle,
+    PartHandle,
+    client_of,
+    group_of,
+    provider_of,
+    timeout_of,
+)
 from rayraft.client.other_python import load_routes
 from rayraft.client.waiting import MIN_REPLY_TIMEOUT_SECONDS
 from rayraft.coordination.mailbox import release_all_holdings
@@ -54,7 +63,7 @@ def connect_to_url(
         _new_handle(connection, replace(group, name=shard), nodes, timeout_s) for shard, nodes in found.nodes.items()
     ]
     if not found.routes:
-        return PartHandle(handles[0]._access, group, timeout_s) if "#" in name else handles[0]
+        return PartHandle(provider_of(handles[0]), group, timeout_s) if "#" in name else handles[0]
     find = partial(RemoteCluster, address)
     routes = load_routes(found.routes, connection.python)
     spread = ShardedObject(name, commands, queries, routes, find, _connect_shard, found.sealed)
@@ -79,12 +88,12 @@ def _new_client(
 
 def _connect_shard(spread: ShardedObject, number: int, first: Handle, shared: bool) -> Handle:
     """Return a handle to a shard that a router has just discovered."""
-    group = replace(cast("RemoteGroup", first._group), name=f"{spread.name}#{number}")
+    group = replace(cast("RemoteGroup", group_of(first)), name=f"{spread.name}#{number}")
     if shared:
         return Handle(group.access(), group)
     connection = _connection_for(group.address)
     nodes = connection.request(ListNodes(group.target), NodeList, DEFAULT_TIMEOUT_S).nodes
-    return _new_handle(connection, group, nodes, first._timeout_s)
+    return _new_handle(connection, group, nodes, timeout_of(first))
 
 
 def _connection_for(address: GatewayAddress) -> GatewayConnection:
@@ -113,8 +122,7 @@ def _drain_at_exit() -> None:
 
 def _gateway_endpoints(handle: Handle) -> GatewayEndpoints | None:
     """Return None if the handle was passed into its group's own Ray cluster, where it needs no gateway."""
-    endpoints = handle._access.client(handle._timeout_s)[0]._cluster  # an archived client wraps its ``_endpoints``
-    return endpoints if isinstance(endpoints, GatewayEndpoints) else None
+    return cast("GatewayEndpoints | None", client_of(handle).gateway)
 
 
 class GatewayBackend(WorkflowBackend):
@@ -123,13 +131,13 @@ class GatewayBackend(WorkflowBackend):
     def ensure_workers(self, coordinator: Handle, modules: str = "") -> str:
         if (endpoints := _gateway_endpoints(coordinator)) is None:
             return workflow_runtime.backend.ensure_workers(coordinator, modules)
-        return endpoints.connection.request(EnsureWorkers(endpoints.target, modules), str, coordinator._timeout_s)
+        return endpoints.connection.request(EnsureWorkers(endpoints.target, modules), str, timeout_of(coordinator))
 
     def restore_workers(self, coordinator: Handle) -> None:
         if (endpoints := _gateway_endpoints(coordinator)) is None:
             workflow_runtime.backend.restore_workers(coordinator)
         else:
-            endpoints.connection.request(EnsureWorkers(endpoints.target, None), str, coordinator._timeout_s)
+            endpoints.connection.request(EnsureWorkers(endpoints.target, None), str, timeout_of(coordinator))
 
 
 @between_versions

@@ -7,7 +7,7 @@ from itertools import accumulate
 from operator import and_
 from typing import Final, NamedTuple
 
-from rayraft.client.handle import Handle
+from rayraft.client.handle import Handle, client_of, group_of
 from rayraft.client.other_python import OtherPython
 from rayraft.coordination.primitive import unsupported_error
 
@@ -31,12 +31,12 @@ def _features(commands: frozenset[str]) -> Features:
 
 
 def features_of(coordinator: Handle) -> Features:
-    return _features(coordinator._group.commands)
+    return _features(group_of(coordinator).commands)
 
 
 def other_python_of(coordinator: Handle) -> OtherPython | None:
     """Return the Python version of the coordinator's cluster, or None if it is the same as this process's."""
-    return coordinator._access.client(coordinator._timeout_s)[0].other_python
+    return client_of(coordinator).other_python
 
 
 def require_lifecycle(coordinator: Handle, what: str) -> None:

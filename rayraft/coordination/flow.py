@@ -16,8 +16,7 @@ from functools import partial
 from pathlib import PurePath
 from typing import Any, Final, NoReturn
 
-from rayraft.client.durability import ARCHIVE
-from rayraft.client.handle import Handle, is_same_group
+from rayraft.client.handle import Handle, is_same_group, supports, timeout_of, waits_for_archive
 from rayraft.client.hints import reject_await
 from rayraft.client.waiting import (
     LazyCall,
@@ -159,7 +158,7 @@ class Flow(Primitive):
             kwargs: Keyword arguments for the function.
         """
         if not features_of(check_handle(coordinator)).runs:
-            if "acquire" in coordinator._group.commands:
+            if supports(coordinator, "acquire"):
                 raise unsupported_error(coordinator, "runs")
             raise BadCall(not_a_coordinator_message(coordinator))
         super().__init__(coordinator, name)
@@ -214,14 +213,14 @@ class Flow(Primitive):
         limit = check_timeout(timeout)
         if isinstance(scope := CURRENT_WORKFLOW_SCOPE.get(), Branch):
             return (yield from child_result(scope, self, limit))
-        return (yield from self._run_to_completion(Timeouts(limit, self._coordinator._timeout_s), None))
+        return (yield from self._run_to_completion(Timeouts(limit, timeout_of(self._coordinator)), None))
 
     def _future(self) -> StepResult:
         """Return a future for the result, for use with `rayraft.wait` and similar functions."""
         if isinstance(scope := CURRENT_WORKFLOW_SCOPE.get(), Branch):
             return ChildResult.of(scope, self).start()
         future = StepResult(f"the run {self.name!r}")
-        finishing = wait_async(self._run_to_completion(Timeouts(None, self._coordinator._timeout_s), None))
+        finishing = wait_async(self._run_to_completion(Timeouts(None, timeout_of(self._coordinator)), None))
         workflow_runtime.submit(finishing).add_done_callback(lambda done: future.arrival.compute(done.result))
         return future
 
@@ -440,7 +439,7 @@ class Flow(Primitive):
             code = code._replace(data=other.check_pickle(f"the workflow {name}", code.data))
         group = self._coordinator
         inherits = parent is not None and parent.is_archived and is_same_group(parent.coordinator, group)
-        if inherits or group._access.durability == ARCHIVE:
+        if inherits or waits_for_archive(group):
             code = code._replace(data=flag_as_archived(code.data))
         self._code = code, hash_run_arguments(self._function)
         return self._code

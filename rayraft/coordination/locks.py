@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
-from rayraft.client.handle import Handle
+from rayraft.client.handle import Handle, supports
 from rayraft.client.uptime import uptime
 from rayraft.client.waiting import LazyCall, WaitGenerator, current_task_or_thread, sync_and_async, wait, wait_async
 from rayraft.client.watch import Watch, watch
@@ -235,7 +235,7 @@ class Semaphore(_LockBase):
         granted until enough have been released. A request for more permits than the new size is skipped until the
         semaphore grows again.
         """
-        if "resize" not in self._coordinator._group.commands:
+        if not supports(self._coordinator, "resize"):
             raise BadCall(
                 f"{self._coordinator.name!r} runs code from an earlier version of rayraft: call "
                 "cluster.upgrade(rayraft.Coordinator), then rayraft.connect(...) to get a handle that supports "

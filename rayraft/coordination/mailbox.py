@@ -15,8 +15,8 @@ from queue import SimpleQueue
 from typing import TYPE_CHECKING, Any, Final
 
 from rayraft.client.client import CLOSED_MESSAGE, Client, KeepAlive
-from rayraft.client.durability import ARCHIVE, QUORUM
-from rayraft.client.handle import Handle
+from rayraft.client.durability import QUORUM
+from rayraft.client.handle import Handle, group_of, provider_of, supports, timeout_of, waits_for_archive
 from rayraft.client.identity import this_process
 from rayraft.client.node_errors import copy_error
 from rayraft.client.other_python import decode_event
@@ -133,12 +133,12 @@ class Mailbox:
 
     def __init__(self, coordinator: Handle) -> None:
         """Create the mailbox. It receives no events until `connect` is called."""
-        if "acquire" not in coordinator._group.commands:
+        if not supports(coordinator, "acquire"):
             raise BadCall(not_a_coordinator_message(coordinator))
         self.coordinator = coordinator
-        self._group_key = coordinator.name, getattr(coordinator._group, "address", None)
-        self._timeout_s = coordinator._timeout_s
-        self._is_archived = coordinator._access.durability == ARCHIVE
+        self._group_key = coordinator.name, getattr(group_of(coordinator), "address", None)
+        self._timeout_s = timeout_of(coordinator)
+        self._is_archived = waits_for_archive(coordinator)
         self._client: Client
         self._keepalive: KeepAlive
         self._topic = f"@{this_process()}"
@@ -161,19 +161,19 @@ class Mailbox:
 
         Raise BadCall if the group is not a coordinator, or ClientClosed if the handle is closed.
         """
-        access = check_handle(handle)._access
+        access = provider_of(check_handle(handle))
         mailbox: Mailbox | None = access.mailbox
         if mailbox is None:
             made = cls(handle)
             with _creation_lock:  # another thread may do the same
                 mailbox = access.mailbox = access.mailbox or made
         if not mailbox._is_polling:
-            mailbox.connect(handle._timeout_s if timeout_s is None else timeout_s)
+            mailbox.connect(timeout_of(handle) if timeout_s is None else timeout_s)
         return mailbox
 
     def connect(self, timeout_s: float) -> None:
         """Start polling for events. Raise ClientClosed if the handle is closed."""
-        client, keepalive = self.coordinator._access.client(timeout_s)
+        client, keepalive = provider_of(self.coordinator).client(timeout_s)
         with self.lock:
             if self._is_polling:  # another thread connected first
                 return
@@ -398,13 +398,13 @@ class Mailbox:
     def _release_during_outage(self, method: str, ticket: str, timeout_s: float) -> None:
         """Also send a release at quorum durability while the archive is down, so that other clients can go on."""
         if isinstance(self._client.node_errors.cause, ArchiveUnavailable):
-            client = self.coordinator._access.with_durability(QUORUM).current_client
+            client = provider_of(self.coordinator).with_durability(QUORUM).current_client
             if client is not None and not client.closed:
                 client.command_soon(encode_call(method, (ticket,), {}), timeout_s)
 
     def abandon_ticket(self, ticket: str) -> None:
         """Leave the wait queue. Anything granted in the meantime is returned as if it had never been taken."""
-        self.post_command("put_back" if "put_back" in self.coordinator._group.commands else "leave", ticket)
+        self.post_command("put_back" if supports(self.coordinator, "put_back") else "leave", ticket)
 
     def release_later(self, ticket: str) -> None:
         """Release a lock, job or run in the background. Safe to call from the garbage collector."""
@@ -523,7 +523,7 @@ def request(
     grant cannot be undone, so it counts even if it arrives late. Exceptions from the command propagate.
     ``max_queued_s`` ends the wait in the queue sooner, without shortening the wait for any reply.
     """
-    limits = Timeouts(timeout_s, check_handle(coordinator)._timeout_s)
+    limits = Timeouts(timeout_s, timeout_of(check_handle(coordinator)))
     mailbox = Mailbox.for_handle(coordinator, limits.reply_seconds_left)
     if not mailbox.polling_started.done():
         try:
@@ -547,12 +547,14 @@ def request(
             except TimeoutError:
                 last_s = MIN_REPLY_TIMEOUT_SECONDS if is_final else WITHDRAW_TIMEOUT_SECONDS
                 if max_queued_s is not None:  # the caller may have time left
-                    last_s = max(last_s, coordinator._timeout_s if limits.seconds_left is None else limits.seconds_left)
-                group = coordinator.options(timeout_s=min(coordinator._timeout_s, last_s))
+                    last_s = max(
+                        last_s, timeout_of(coordinator) if limits.seconds_left is None else limits.seconds_left
+                    )
+                group = coordinator.options(timeout_s=min(timeout_of(coordinator), last_s))
                 waiter.is_settled = yield LazyCall(group.withdraw, waiter.ticket)
                 if waiter.is_settled:
                     return None
-                answer = yield arrival.with_timeout(coordinator._timeout_s)  # the request was granted just now
+                answer = yield arrival.with_timeout(timeout_of(coordinator))  # the request was granted just now
         if mailbox.error is not None and not is_final:
             raise copy_error(mailbox.error)
         made = make(waiter.ticket, answer)

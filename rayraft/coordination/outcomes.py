@@ -16,7 +16,7 @@ from pathlib import Path
 from types import MemberDescriptorType
 from typing import Any, Final, NamedTuple, NoReturn, TypeAlias
 
-from rayraft.client.handle import Handle
+from rayraft.client.handle import Handle, provider_of
 from rayraft.coordination.spill_storage import delete_results, read_result, write_result
 from rayraft.errors import BadCall, CommandFailed, FlowStopped, Unreadable
 from rayraft.machine.arguments import PLAIN_TYPES, pickle_value
@@ -102,7 +102,7 @@ def remove_files(paths: Iterable[bytes]) -> None:
 
 def check_size(coordinator: Handle, what: str, data: bytes) -> bytes:
     """Return the data. Raise BadCall if it is too large for one command."""
-    limit = coordinator._access.config.max_call_bytes
+    limit = provider_of(coordinator).config.max_call_bytes
     if len(data) + COMMAND_OVERHEAD_BYTES > limit:
         raise BadCall(
             f"{what} takes {len(data)} bytes, but the limit is {limit} (ClientConfig.max_call_bytes): write it to a "
@@ -171,7 +171,7 @@ def pack_run_error(
     Also return whether the data is the error itself. FlowStopped replaces an error that is too large.
     """
     data, lost = _pack_chain(error, dumps, outer)
-    limit = coordinator._access.config.max_call_bytes
+    limit = provider_of(coordinator).config.max_call_bytes
     if len(data) + len(pickle_value(others)) + COMMAND_OVERHEAD_BYTES <= limit:
         return data, not lost
     why = (

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, ClassVar
 
-from rayraft.client.handle import Handle
+from rayraft.client.handle import Handle, provider_of, timeout_of
 from rayraft.client.waiting import LazyCall, Timeouts, WaitGenerator
 from rayraft.errors import BadCall, BadConfiguration
 from rayraft.parameters import Duration, to_seconds
@@ -24,8 +24,8 @@ class Primitive:
 
     def _flushed_handle(self) -> WaitGenerator[Handle]:
         """Wait until this process's posted commands are applied, and return the handle to use for reads."""
-        group, limits = self._coordinator, Timeouts(None, self._coordinator._timeout_s)
-        if (mailbox := group._access.mailbox) is not None and (yield from mailbox.flush(group)):
+        group, limits = self._coordinator, Timeouts(None, timeout_of(self._coordinator))
+        if (mailbox := provider_of(group).mailbox) is not None and (yield from mailbox.flush(group)):
             group = group.options(timeout_s=limits.reply_seconds_left)
         return group
 

@@ -7,8 +7,7 @@ import queue
 from collections.abc import Iterable
 from typing import Any
 
-from rayraft.client.durability import ARCHIVE
-from rayraft.client.handle import Handle
+from rayraft.client.handle import Handle, waits_for_archive
 from rayraft.client.waiting import WaitGenerator, sync_and_async
 from rayraft.coordination.mailbox import request
 from rayraft.coordination.primitive import check_delay, check_timeout
@@ -181,7 +180,7 @@ class Queue(TaskSource[Job]):
         job = yield from self._next_task(check_timeout(timeout) if block else 0)
         if job is None:
             raise queue.Empty
-        if self._coordinator._access.durability == ARCHIVE:
+        if waits_for_archive(self._coordinator):
             yield from self._finish_until_archived(job)
         with contextlib.suppress(RayraftError):  # the acknowledgment is resent in the background
             # Acknowledge only now, so that the job stays in the queue if the caller stopped waiting.

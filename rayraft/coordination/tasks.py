@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Iterator
 from functools import cache, partial
 from typing import Any, Final, Generic, NamedTuple, TypeVar
 
-from rayraft.client.handle import Handle
+from rayraft.client.handle import Handle, supports
 from rayraft.client.other_python import COMMAND_RESULT
 from rayraft.client.uptime import uptime
 from rayraft.client.waiting import LazyCall, WaitGenerator, sync_and_async, wait, wait_async
@@ -71,7 +71,7 @@ class Task(Holding):
 
     def requeue(self) -> None:
         """Move the task to the back of the queue for another worker. This does not count as a failure."""
-        self._end("decline" if "decline" in self._mailbox.coordinator._group.commands else "leave")
+        self._end("decline" if supports(self._mailbox.coordinator, "decline") else "leave")
 
     give_back = requeue
 
@@ -284,7 +284,7 @@ class TaskSource(Primitive, Generic[TaskT]):
     @property
     def knows_failures(self) -> bool:
         """Whether the group tracks failures. Earlier versions of the coordinator do not."""
-        return "retry" in self._coordinator._group.commands
+        return supports(self._coordinator, "retry")
 
     def _require_failure_tracking(self, feature: str) -> None:
         if not self.knows_failures:

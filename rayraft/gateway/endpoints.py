@@ -45,8 +45,11 @@ class GatewayEndpoints:
         self._refreshed_at = self._measured_at = -inf
         self._uploads: dict[bytes, LinkCall] = {}  # large requests in flight
 
-    is_outside = True  # it needs no Ray
     python = property(attrgetter("connection.python"))  # the cluster's version; every call reads it
+
+    @property
+    def gateway(self) -> GatewayEndpoints:
+        return self
 
     @property
     def shutdown_error(self) -> RayraftError | None:

@@ -19,7 +19,7 @@ from rayraft.archive.restoring import format_time
 from rayraft.archive.source import ArchiveStatus
 from rayraft.client.client import Client
 from rayraft.client.config import ClientConfig
-from rayraft.client.handle import DEFAULT_TIMEOUT_S, ClientProvider, Handle, PartHandle
+from rayraft.client.handle import DEFAULT_TIMEOUT_S, ClientProvider, Handle, PartHandle, provider_of
 from rayraft.client.waiting import MIN_REPLY_TIMEOUT_SECONDS
 from rayraft.errors import (
     ArchiveFenced,
@@ -572,7 +572,7 @@ def connect(name: str, *, timeout_s: float = DEFAULT_TIMEOUT_S, config: ClientCo
     cluster = find_cluster(name)
     with deadline(max(timeout_s, MIN_REPLY_TIMEOUT_SECONDS)):
         handle = cluster.handle(config or ClientConfig(), timeout_s)
-    return PartHandle(handle._access, cluster, timeout_s) if is_shard(name) else handle
+    return PartHandle(provider_of(handle), cluster, timeout_s) if is_shard(name) else handle
 
 
 def find_cluster(name: str, running: Groups | None = None) -> Cluster:

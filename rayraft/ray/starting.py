@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Literal, cast
 import msgspec
 
 from rayraft.archive.options import Archive
-from rayraft.client.handle import DEFAULT_TIMEOUT_S, Handle
+from rayraft.client.handle import DEFAULT_TIMEOUT_S, Handle, client_of
 from rayraft.errors import ArchiveFenced, BadConfiguration, NoQuorum, WrongArchive
 from rayraft.machine.calls import encode_call
 from rayraft.machine.code.class_state import class_state_warning
@@ -272,13 +272,13 @@ def _start_sharded(
         part = options.for_shard(number)
         binding = started[0].cluster._binding if number else None
         handle = started[number] = _start_group(part, launches.pop(part.name, None), binding)
-        client, _ = handle._access.client(options.timeout_s)
+        client = client_of(handle, options.timeout_s)
         call = encode_call(ASSIGN_SHARD, (number, of, number >= of), {})
         assignment: dict[str, Any] = client.command(call, options.timeout_s).result()
         return int(assignment["of"])
 
     def fetch_table(of: int) -> Table:
-        client, _ = started[0]._access.client(options.timeout_s)
+        client = client_of(started[0], options.timeout_s)
         return decode_stored_table(client.query(encode_call(ROUTING_TABLE, (), {}), options.timeout_s).result(), of)
 
     try:

@@ -15,7 +15,17 @@ from types import TracebackType
 from typing import Any
 
 from rayraft.client.config import ClientConfig
-from rayraft.client.handle import Batch, ClientProvider, Handle, Method, SerializedGroup
+from rayraft.client.handle import (
+    Batch,
+    ClientProvider,
+    Handle,
+    Method,
+    SerializedGroup,
+    client_of,
+    group_of,
+    provider_of,
+    timeout_of,
+)
 from rayraft.client.hints import reject_await
 from rayraft.client.results import Packet, Result
 from rayraft.errors import BadCall, ClientClosed, CommandFailed, CommandTimeout
@@ -91,7 +101,7 @@ class ShardedHandle(Handle):
         self._sharded_object = self._group = spread
         self._in_parts = in_parts
         self._settings = settings
-        self._timeout_s = self._shard_handle(self._router.routing, 0)._timeout_s
+        self._timeout_s = timeout_of(self._shard_handle(self._router.routing, 0))
 
     @cached_property
     def cluster(self) -> Any:
@@ -172,7 +182,7 @@ class ShardedHandle(Handle):
 
 def _cluster_id_of(handle: Handle) -> str:
     """Return the ID that a shard's handle is bound to, if any."""
-    return getattr(handle._group, "_cluster_id", "")
+    return getattr(group_of(handle), "_cluster_id", "")
 
 
 _routers: weakref.WeakValueDictionary[tuple[str, str, ClientConfig], Router] = weakref.WeakValueDictionary()
@@ -188,7 +198,7 @@ def _rebuild(
     table: bytes,
 ) -> ShardedHandle:
     """Unpickle a handle from another process. All such handles share their connections and their router."""
-    key = spread.name, _cluster_id_of(handles[0]), handles[0]._access.config
+    key = spread.name, _cluster_id_of(handles[0]), provider_of(handles[0]).config
     with _routers_lock:
         router = _routers.get(key)
         if router is None:
@@ -239,7 +249,7 @@ class ShardedMethod:
                 send, encode, name, sealed, timeout_s, reads = method._send_parameters  # `Method.remote`, inlined
                 return send(encode(name, args, kwargs, sealed), timeout_s, reads)
             except Elsewhere:
-                self._router.wait_for_new_routing(routing, self._handle._timeout_s)
+                self._router.wait_for_new_routing(routing, timeout_of(self._handle))
 
     def _send_with_retry(self, args: tuple[Any, ...], kwargs: dict[str, Any], *, waits: bool = False) -> Any:
         """Send a call that has no single positional key. ``waits`` means that the caller will block immediately."""
@@ -248,7 +258,7 @@ class ShardedMethod:
             try:
                 return self._send(routing, args, kwargs, waits=waits)
             except Elsewhere:
-                self._router.wait_for_new_routing(routing, self._handle._timeout_s)
+                self._router.wait_for_new_routing(routing, timeout_of(self._handle))
 
     def _send(self, routing: Routing, args: tuple[Any, ...], kwargs: dict[str, Any], *, waits: bool = False) -> Any:
         route = self._route
@@ -290,7 +300,7 @@ class ShardedMethod:
         except Elsewhere:  # other parts were already sent and must not be resent
             _, encode, name, sealed, timeout_s, reads = method._send_parameters
             call = SplittableCall(encode(name, args, kwargs, sealed))
-            return self._router.send(call, reads, timeout_s, method._access.durability)
+            return self._router.send(call, reads, timeout_s, provider_of(method).durability)
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         """Send the call, wait for the reply, and return the result."""
@@ -306,7 +316,7 @@ class ShardedMethod:
                 method = known[1] if known and known[0] is routing else self._method(routing, owner)
                 return method(*args, **kwargs)
             except Elsewhere:
-                self._router.wait_for_new_routing(routing, self._handle._timeout_s)
+                self._router.wait_for_new_routing(routing, timeout_of(self._handle))
 
     def __repr__(self) -> str:
         return f"<rayraft method {self._name}: call it, {self._name}(...), or {self._name}.remote(...)>"
@@ -359,7 +369,7 @@ class AllShardsResult(MergedResult):
         self._method, self._args, self._kwargs = method, args, kwargs
         self._retries_end: float | None = None
         if self._is_command and method._router.table.version:
-            method._router.wait_for_table(lambda table: table.settled, method._handle._timeout_s)
+            method._router.wait_for_table(lambda table: table.settled, timeout_of(method._handle))
         super().__init__(self._send(), self._merge_results)
 
     @property
@@ -369,7 +379,7 @@ class AllShardsResult(MergedResult):
     def _send(self) -> list[Result]:
         method, router = self._method, self._method._router
         while len((routing := router.routing).handles) < len((table := router.table).joined):
-            router.wait_for_new_routing(routing, method._handle._timeout_s)
+            router.wait_for_new_routing(routing, timeout_of(method._handle))
         results: list[Result] = []
         for number, joined in enumerate(table.joined):
             wrap = partial(encode_broadcast, last=0 if method._route.any_time else joined)
@@ -394,7 +404,7 @@ class AllShardsResult(MergedResult):
         raise Elsewhere
 
     def _retry(self) -> None:
-        is_command, timeout_s = self._is_command, self._method._handle._timeout_s
+        is_command, timeout_s = self._is_command, timeout_of(self._method._handle)
         self._retries_end = self._retries_end or time.monotonic() + timeout_s
         if time.monotonic() > self._retries_end:
             raise CommandTimeout(
@@ -403,7 +413,7 @@ class AllShardsResult(MergedResult):
                 outcome_known=not is_command,
             )
         self._method._router.wait_for_table(
-            lambda table: table.settled if is_command else table.move is None, self._method._handle._timeout_s
+            lambda table: table.settled if is_command else table.move is None, timeout_of(self._method._handle)
         )
         self._results = self._send()
 
@@ -444,7 +454,7 @@ class ShardedBatch:
         if len(self._batches) > 1 and not self._handle._in_parts:
             raise not_atomic_error("a batch", len(self._batches))
         for batch in self._batches.values() if len(self._batches) > 1 else ():  # before any part is sent
-            batch._access.client(batch._timeout_s)[0].check_calls(batch._packet.calls)
+            client_of(batch).check_calls(batch._packet.calls)
         for number, batch in self._batches.items():
             batch._packet.whole = not self._handle._in_parts
             try:
@@ -453,7 +463,7 @@ class ShardedBatch:
                 batch.__exit__(kind, error, trace)
             except Elsewhere:
                 batch._packet.collecting = False
-                self._handle._router.reroute(None, batch._packet, batch._access.durability)
+                self._handle._router.reroute(None, batch._packet, provider_of(batch).durability)
                 batch._wait()
 
     def __getattr__(self, name: str) -> Callable[..., Result]:

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple, TypeAlias
 from rayraft.backoff import Backoff
 from rayraft.client.client import Client, KeepAlive
 from rayraft.client.durability import ARCHIVE, QUORUM, archived_client
-from rayraft.client.handle import Handle
+from rayraft.client.handle import Handle, client_of, provider_of, with_new_client
 from rayraft.client.interrupts import wait_for
 from rayraft.client.reads import Reads
 from rayraft.client.results import Packet, Reply, Result
@@ -118,7 +118,7 @@ class Router:
 
     def client(self, handle: Handle) -> Client:
         """Return a shard's client, set up to notify this router when keys have moved."""
-        client, _ = handle._access.client(handle._timeout_s)
+        client = client_of(handle)
         client.on_keys_moved = self._on_keys_moved
         return client
 
@@ -172,7 +172,7 @@ class Router:
         """Fetch the routing table from the first shard."""
         asker = self._table_client
         if asker is None or asker[0].closed:
-            client = self.routing.handles[0]._access.client(TABLE_TIMEOUT_SECONDS)[0].successor(keeps_links=True)
+            client = client_of(self.routing.handles[0], TABLE_TIMEOUT_SECONDS).successor(keeps_links=True)
             asker = self._table_client = client, client.hold()
         data = asker[0].query(encode_call(ROUTING_TABLE, (), {}), TABLE_TIMEOUT_SECONDS, waits=True).result()
         table = decode_stored_table(data, len(self.routing.handles))
@@ -228,7 +228,9 @@ class Router:
         losers = [
             number
             for number, handle in enumerate(routing.handles)
-            if number in lost or number >= groups or ((held := handle._access.current_client) and held.has_lost_keys)
+            if number in lost
+            or number >= groups
+            or ((held := provider_of(handle).current_client) and held.has_lost_keys)
         ]
         handles = list(routing.handles)
         if groups > len(handles):
@@ -389,13 +391,6 @@ def split_packet(
         packets[position] = Packet(sort_key=(*whole.sort_key, position), deadline=whole.deadline, on_complete=on_end)
         packets[position].add(call, whole.max_timeout)
     return packets
-
-
-def with_new_client(handle: Handle) -> Handle:
-    """Return a handle with a new client."""
-    return Handle(
-        handle._access.with_new_client(), handle._group, handle._timeout_s, handle._reads, handle._fence, handle._trace
-    )
 
 
 def _wake_router(

@@ -65,6 +65,7 @@ class LocalNode:
     `replica_execution_context`.
     """
 
+    gateway = None
     nodes = (SANDBOX_NODE_ID,)
 
     def __init__(self, blueprint: Blueprint, clock: SandboxClock, on_failure: Callable[[RayraftError], None]) -> None:

@@ -21,9 +21,14 @@ ENDPOINT_ATTRIBUTES = "nodes", "shutdown_error", "refresh", "submit", "query", "
 BOTH_VERSIONS = rf"cluster runs Python 3\.99 and this process runs Python 3\.{THIS_PYTHON[1]}\b"
 
 
+def gateway_to(python: tuple[int, int]) -> SimpleNamespace:
+    return SimpleNamespace(python=python, outage=None)
+
+
 def outside(group: Solo, python: tuple[int, int] = OTHER) -> Any:
     """Return a handle whose client sees a cluster with this version."""
-    endpoints = SimpleNamespace(python=python, **{name: getattr(group, name) for name in ENDPOINT_ATTRIBUTES})
+    gateway = gateway_to(python)
+    endpoints = SimpleNamespace(gateway=gateway, **{name: getattr(group, name) for name in ENDPOINT_ATTRIBUTES})
     return Handle(access_to(Client(endpoints)), group, WAIT_TIMEOUT)
 
 

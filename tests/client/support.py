@@ -138,6 +138,7 @@ class Scripted:
     seen: list[Call] = field(default_factory=list)
     deferred: list[Deferred] | None = None
     shutdown_error: RayraftError | None = None
+    gateway = None
 
     def refresh(self, delay_s: float = 0.0) -> None:
         """Do nothing: the members never change here."""
@@ -233,7 +234,7 @@ class FlakyGroup:
     """A real machine with its admission, a leader that moves, and a network that loses, repeats and reorders."""
 
     nodes = NODES
-    shutdown_error = None
+    gateway = shutdown_error = None
 
     def refresh(self, delay_s: float = 0.0) -> None:
         """Do nothing: the members never change here."""

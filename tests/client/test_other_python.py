@@ -21,7 +21,7 @@ from rayraft.machine.calls import encode_call
 from rayraft.machine.code.by_value import pickling_by_value
 from rayraft.machine.code.portable import THIS_PYTHON
 from rayraft.machine.routes import Route
-from tests.client.other_python import BOTH_VERSIONS, OTHER, no_code_is_built, outside
+from tests.client.other_python import BOTH_VERSIONS, OTHER, gateway_to, no_code_is_built, outside
 from tests.client.support import WAIT_TIMEOUT
 from tests.coordination.support import Solo, Thread, solo
 from tests.spread.support import spread
@@ -141,7 +141,7 @@ def test_whole_batch_is_rejected_if_one_call_contains_pickled_code(box: Solo) ->
 def test_multi_shard_call_containing_pickled_code_is_sent_to_no_shard() -> None:
     with spread(1, 2) as shards:
         for group in shards.groups:
-            group.python = OTHER  # type: ignore[attr-defined]
+            group.gateway = gateway_to(OTHER)
         diary, people = shards.handle().options(in_parts=True), [f"person {number}" for number in range(8)]
         for last in people:
             notes = dict.fromkeys(people, 1) | {last: lambda: 1}
@@ -154,18 +154,18 @@ def test_multi_shard_call_containing_pickled_code_is_sent_to_no_shard() -> None:
 
 
 def test_client_with_archive_durability_refuses_to_send_code_to_another_python_version(box: Solo) -> None:
-    box.python = OTHER  # type: ignore[attr-defined]
+    box.gateway = gateway_to(OTHER)
     client, _held = box.connect()._access.client(WAIT_TIMEOUT)
     with pytest.raises(BadCall, match=BOTH_VERSIONS):
         archived_client(client).send(encode_call("add", (lambda: 1,), {}), WAIT_TIMEOUT)
 
 
 def test_queued_call_with_pickled_code_is_rejected_if_the_cluster_changes_python_version(box: Solo) -> None:
-    box.python = THIS_PYTHON  # type: ignore[attr-defined]
+    box.gateway = gateway_to(THIS_PYTHON)
     handle = box.connect()
     box.be_silent()  # the calls wait for their session
     results = [handle.add.remote(item) for item in (1, lambda: 1, 2)]
-    box.python = OTHER  # type: ignore[attr-defined]
+    box.gateway.python = OTHER
     box.answer_again()
     with pytest.raises(BadCall, match=BOTH_VERSIONS):
         results[1].result()

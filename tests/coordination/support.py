@@ -36,6 +36,7 @@ class Solo:
     """A group with one node, whose thread is here. Clients call it as they call any other."""
 
     nodes = (1,)
+    gateway: Any = None
     shutdown_error = None
 
     def __init__(self, machine: type = Coordinator, name: str = "coord") -> None:

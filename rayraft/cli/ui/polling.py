@@ -18,7 +18,7 @@ from rayraft.cli.run_report import with_state_labels
 from rayraft.cli.ui.runs import cancel_run, find_runs, run_row, run_steps
 from rayraft.cli.ui.server import CancelAction, JobAction, RunsQuery, StepsQuery
 from rayraft.cli.ui.shards import MAX_ITEMS_PER_LIST, with_sharded_objects
-from rayraft.client.handle import Handle
+from rayraft.client.handle import Handle, group_of, provider_of, supports_query
 from rayraft.client.reads import MONITORING_READS
 from rayraft.client.trace import SPAN_LABELS
 from rayraft.connecting import connect
@@ -190,11 +190,11 @@ class GroupPoller:
     def _poll_coordinator_state(self) -> None:
         if self.coordinator is None:
             handle = connect(self.name, timeout_s=COORDINATOR_POLL_INTERVAL_SECONDS)
-            self._may_be_coordinator = "overview" in handle._group.queries
+            self._may_be_coordinator = supports_query(handle, "overview")
             if not self._may_be_coordinator:
                 return
             self.coordinator = Handle(
-                handle._access, handle._group, COORDINATOR_POLL_INTERVAL_SECONDS, MONITORING_READS
+                provider_of(handle), group_of(handle), COORDINATOR_POLL_INTERVAL_SECONDS, MONITORING_READS
             )
         self.coordinator_state = _fetch_coordinator_state(self.coordinator)
 
@@ -219,8 +219,8 @@ class GroupPoller:
 
 def _fetch_coordinator_state(handle: Handle) -> dict[str, Any]:
     """Return a coordinator's locks, queues and other primitives, workflow runs and failed jobs, with a timestamp."""
-    failed = list_failed_jobs(handle, "", MAX_FAILED_JOBS) if "failed" in handle._group.queries else {}
-    runs = recent_runs(handle, "", MAX_ITEMS_PER_LIST) if "runs" in handle._group.queries else {}
+    failed = list_failed_jobs(handle, "", MAX_FAILED_JOBS) if supports_query(handle, "failed") else {}
+    runs = recent_runs(handle, "", MAX_ITEMS_PER_LIST) if supports_query(handle, "runs") else {}
     return {
         "places": dict(list(with_state_labels(handle.overview()).items())[:MAX_ITEMS_PER_LIST]),
         "places_at": time.time(),

@@ -10,7 +10,7 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from rayraft.client.handle import is_same_group
+from rayraft.client.handle import is_same_group, timeout_of
 from rayraft.client.waiting import SyncOrAsync, Timeouts, WaitGenerator, wait_async
 from rayraft.client.waiting import wait as take_steps
 from rayraft.coordination.journal import CURRENT_WORKFLOW_SCOPE, Branch
@@ -187,7 +187,7 @@ class ChildResult(RecordedResult):
         run, flow = self.run, self._flow
         try:
             outcome: Outcome = yield from _until_answered(
-                lambda: flow._run_to_completion(Timeouts(None, flow._coordinator._timeout_s), self)
+                lambda: flow._run_to_completion(Timeouts(None, timeout_of(flow._coordinator)), self)
             )
         except BadCall as error:
             return Outcome(error=error)

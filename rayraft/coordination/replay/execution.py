@@ -16,7 +16,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from rayraft.client.durability import ARCHIVE
-from rayraft.client.handle import Handle
+from rayraft.client.handle import Handle, waits_for_archive
 from rayraft.client.uptime import uptime
 from rayraft.client.waiting import WaitGenerator, current_task_or_thread
 from rayraft.client.waiting import wait as take_steps
@@ -142,7 +142,7 @@ class RunExecution(Holding):
 
     @property
     def is_archived(self) -> bool:
-        return self.coordinator._access.durability == ARCHIVE
+        return waits_for_archive(self.coordinator)
 
     @property
     def inbox(self) -> Inbox:

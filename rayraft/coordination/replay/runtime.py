@@ -12,7 +12,7 @@ from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
 
-from rayraft.client.handle import Handle
+from rayraft.client.handle import Handle, group_of
 from rayraft.coordination.replay.backend import WorkflowBackend
 from rayraft.coordination.replay.progress import ProgressReporter
 from rayraft.lazy import load_if_ray_is_imported
@@ -108,4 +108,4 @@ workflow_runtime = WorkflowRuntime()
 
 def backend_for(coordinator: Handle) -> WorkflowBackend:
     """Return the backend of a group's runs: that of its sandbox, or this process's."""
-    return getattr(coordinator._group, "run_host", workflow_runtime.backend)
+    return getattr(group_of(coordinator), "run_host", workflow_runtime.backend)

@@ -13,19 +13,17 @@ import threading
 from collections.abc import Callable, Iterator
 from contextvars import copy_context
 from queue import SimpleQueue
-from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, cast
+from typing import Any, ParamSpec, TypeVar, cast
 
 import ray
 
+from rayraft.client.handle import Handle, client_of, group_of, provider_of, timeout_of
 from rayraft.client.interrupts import wait_for
 from rayraft.client.waiting import WaitableFuture
 from rayraft.errors import ClientClosed, NoQuorum
 from rayraft.ray.client.auto_init import guard_auto_init
 from rayraft.ray.operate.deadlines import FOREVER, seconds_left
 from rayraft.ray.private import CLIENT_WORKER_MODULE, ClientWorker, attach_to_client_worker, has_other_connections
-
-if TYPE_CHECKING:
-    from rayraft.client.handle import Handle
 
 Arguments = ParamSpec("Arguments")
 Value = TypeVar("Value")
@@ -212,8 +210,9 @@ def _open_connection(worker: ClientWorker) -> RayClientConnection:
 
 def connection_of(handle: Handle) -> RayClientConnection | None:
     """Return the Ray Client connection that a handle's calls use, if any."""
-    owner = getattr(handle._group, "_binding", None)
-    if owner is None and (client := handle._access.current_client) is not None:  # a passed handle connects on first use
+    owner = getattr(group_of(handle), "_binding", None)
+    # A passed handle connects on first use.
+    if owner is None and (client := provider_of(handle).current_client) is not None:
         owner = client._endpoints
     return getattr(owner, "ray_client", None)
 
@@ -287,7 +286,7 @@ def in_cluster_of_handle(work: Function) -> Function:
     @functools.wraps(work)
     def limited(handle: Handle, /, *args: Any, **kwargs: Any) -> Any:
         if CLIENT_WORKER_MODULE in sys.modules:
-            handle._access.client(handle._timeout_s)  # a passed handle chooses its connection now
-        return run_with_timeout(lambda: work(handle, *args, **kwargs), handle._timeout_s, handle)
+            client_of(handle)  # a passed handle chooses its connection now
+        return run_with_timeout(lambda: work(handle, *args, **kwargs), timeout_of(handle), handle)
 
     return cast("Function", limited)

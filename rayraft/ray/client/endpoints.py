@@ -38,6 +38,8 @@ class RayEndpoints:
     3. Through Ray Client, all threads use the connection that the endpoints were created with.
     """
 
+    gateway = None
+
     def __init__(self, group: str, handles: Mapping[NodeId, Any], binding: Binding | None = None) -> None:
         self._group, self._binding = group, binding or Binding(group)
         self._binding.accept(handles.values())

@@ -19,9 +19,8 @@ from typing import Any
 import ray
 
 from rayraft.client.client import wait_for_pending_commands
-from rayraft.client.handle import Handle
+from rayraft.client.handle import Handle, provider_of
 from rayraft.coordination.mailbox import release_all_holdings
-from rayraft.gateway.endpoints import GatewayEndpoints
 from rayraft.ray import private
 from rayraft.ray.client.cancellation import install_cancellation_check
 from rayraft.ray.client.connection import RayClientConnection, connection_of, current_connection
@@ -135,8 +134,8 @@ def _wrap_to_drain_commands(shutdown: Callable[..., None]) -> Callable[..., None
 
 
 def _uses_ray(handle: Handle) -> bool:
-    client = handle._access.current_client
-    return client is None or not isinstance(client._cluster, GatewayEndpoints)
+    client = provider_of(handle).current_client
+    return client is None or client.gateway is None
 
 
 def _at_exit() -> None:

@@ -6,7 +6,7 @@ import contextlib
 from collections.abc import Mapping
 from typing import Any
 
-from rayraft.client.handle import Handle
+from rayraft.client.handle import Handle, client_of
 from rayraft.errors import LostDisk, RayraftError, WrongArchive
 from rayraft.machine.calls import encode_call
 from rayraft.ray.cluster import Origin
@@ -23,7 +23,7 @@ def check_shards_line_up(options: StartOptions, shards: Mapping[int, Handle], in
     """
 
     def execute(command: ShardCommand) -> Any:
-        client, _ = shards[command.group]._access.client(options.timeout_s)
+        client = client_of(shards[command.group], options.timeout_s)
         send = client.query if command.is_query else client.command
         return send(encode_call(command.method, command.args, {}), options.timeout_s).result()
 

@@ -13,7 +13,7 @@ import cloudpickle
 
 from rayraft.archive.source import ArchiveStatus
 from rayraft.client.config import ClientConfig
-from rayraft.client.handle import DEFAULT_TIMEOUT_S, Handle
+from rayraft.client.handle import DEFAULT_TIMEOUT_S, Handle, group_of, provider_of
 from rayraft.errors import ArchiveUnavailable, BadConfiguration, NoQuorum, NoSuchGroup, RayraftError, UpgradeFailed
 from rayraft.machine.calls import encode_call
 from rayraft.machine.marks import marked_methods, method_route
@@ -132,7 +132,7 @@ def make_sharded_handle(
     name: str, handles: Sequence[Handle], routes: Mapping[str, Route], table: Table
 ) -> ShardedHandle:
     """Combine the handles of the shards into a handle to the sharded object."""
-    group = handles[0]._group
+    group = group_of(handles[0])
     spread = ShardedObject(name, group.commands, group.queries, routes, ShardedCluster, _connect_group, group.sealed)
     return ShardedHandle((), spread, router=spread.router(handles, table if table.version else None))
 
@@ -140,8 +140,8 @@ def make_sharded_handle(
 @pickled_as("rayraft.ray.sharding")
 def _connect_group(spread: ShardedObject, number: int, first: Handle, shared: bool) -> Handle:
     """Return a handle to a shard that a router has just discovered. ``first`` is the handle to the first shard."""
-    name, config = shard_name(spread.name, number), first._access.config
-    passed = replace(cast("Passed", first._group.passed(config)), name=name)
+    name, config = shard_name(spread.name, number), provider_of(first).config
+    passed = replace(cast("Passed", group_of(first).passed(config)), name=name)
     if not shared:
         binding = Binding(name, passed._cluster_id, follows_successors=True)
         return run_with_timeout(
