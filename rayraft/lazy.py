@@ -8,6 +8,7 @@ Some modules install hooks when they are imported, and some processes must not i
    side installs (`load_if_ray_is_imported`).
 3. Every module that needs no Ray is loaded before stored source replaces the built-in classes, so that none of them
    binds names from another version (`load_available`).
+4. On Windows, the modules that need Ray are never loaded, even if the application imports Ray.
 """
 
 from __future__ import annotations
@@ -38,6 +39,10 @@ def lazy_attributes(
     def get(name: str) -> Any:
         if name in table:
             if table[name] in _MODULES_THAT_IMPORT_RAY:
+                if sys.platform == "win32":
+                    from rayraft.portability import UnavailableOnWindows
+
+                    return scope.setdefault(name, UnavailableOnWindows(name, (), {"__module__": package}))
                 import_ray()
             value = scope[name] = getattr(import_module(table[name]), name)
             if package == "rayraft":
@@ -70,7 +75,7 @@ def import_ray() -> None:
 
 def load_if_ray_is_imported() -> None:
     """Call `load_everything` if the process has imported Ray. Until then, no Ray object or connection can exist."""
-    if not _is_fully_loaded and sys.modules.get("ray") is not None:
+    if not _is_fully_loaded and sys.modules.get("ray") is not None and sys.platform != "win32":
         load_everything()
 
 

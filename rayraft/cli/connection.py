@@ -14,6 +14,7 @@ from rayraft.connecting import connect
 from rayraft.errors import BadConfiguration
 from rayraft.gateway.tokens import CA_FILE_VARIABLE, TOKEN_VARIABLE
 from rayraft.gateway.url import is_url
+from rayraft.portability import reject_on_windows
 
 NameOrUrlArgument = Annotated[
     str, typer.Argument(metavar="NAME", help="Name of the group, or a gateway URL: rayraft://HOST:PORT/NAME.")
@@ -36,6 +37,8 @@ def uses_gateway(name: str, address: str | None, token_file: Path | None, ca_fil
             f"--token-file and --ca-file apply to a gateway's URL, but {name!r} is a name: use "
             "rayraft://HOST:PORT/NAME, or omit them"
         )
+    if not is_url(name):
+        reject_on_windows(f"connecting by name ({name!r})")
     return is_url(name)
 
 

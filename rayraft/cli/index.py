@@ -59,6 +59,11 @@ COMMANDS_BY_PANEL: Final = {
         "check-history": ("lab.simulate", "Check recorded histories for linearizability."),
     },
 }
+# The commands that need neither Ray nor POSIX process control.
+WINDOWS_COMMANDS: Final = {
+    *COMMANDS_BY_PANEL[common.HELP_PANEL_DATA],
+    *("status", "locks", "jobs", "flows", "monitoring"),
+}
 MODULE_BY_COMMAND: Final = {
     name: f"rayraft.cli.{module}" for commands in COMMANDS_BY_PANEL.values() for name, (module, _) in commands.items()
 }

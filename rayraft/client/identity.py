@@ -6,12 +6,15 @@ import calendar
 import contextlib
 import hashlib
 import os
+import socket
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from functools import cache
 from pathlib import Path
 
+from rayraft.lazy import IMPORT_TIME
+from rayraft.portability import IS_WINDOWS
 from rayraft.procfs import read_stat
 
 _HAS_PROC = sys.platform == "linux"
@@ -57,7 +60,7 @@ def use_process_name(process: int) -> Iterator[None]:
 def process_name(process: int | None = None) -> str:
     """Return the name of a process of this machine, by default this one, without announcing it to any group."""
     process = process or os.getpid()
-    return f"{os.uname().nodename}/{process}/{_machine_id()}{_start_time(process) or 0:x}"
+    return f"{socket.gethostname()}/{process}/{_machine_id()}{_start_time(process) or 0:x}"
 
 
 def has_process_name() -> bool:
@@ -73,7 +76,8 @@ def on_process_name_assigned(callback: Callable[[], None]) -> None:
 def has_exited(process: str) -> bool | None:
     """Return whether a process has exited, or None if it ran on another machine or before the last boot."""
     _, number, suffix = [*process.rsplit("/", 2), "", ""][:3]
-    if not number.isdecimal() or suffix[:_MACHINE_ID_DIGITS] != _machine_id():
+    # On Windows, signal 0 is Ctrl-C.
+    if IS_WINDOWS or not number.isdecimal() or suffix[:_MACHINE_ID_DIGITS] != _machine_id():
         return None
     try:
         os.kill(int(number), 0)
@@ -92,7 +96,7 @@ def host_of(process: str) -> str:
 
 def boot_id() -> str:
     """Return the ID of the running kernel, which all its containers share. Without /proc, return the host name."""
-    return Path("/proc/sys/kernel/random/boot_id").read_text().strip() if _HAS_PROC else os.uname().nodename
+    return Path("/proc/sys/kernel/random/boot_id").read_text().strip() if _HAS_PROC else socket.gethostname()
 
 
 @cache
@@ -106,6 +110,8 @@ def _start_time(process: int) -> int | None:
 
     Return 0 for a zombie process, and None if the time cannot be read.
     """
+    if IS_WINDOWS:  # no node checks it there, so it only has to distinguish processes with the same PID
+        return int(IMPORT_TIME * 1e6)
     if not _HAS_PROC:
         return _start_time_from_ps(process)
     try:

@@ -23,6 +23,7 @@ Arguments = ParamSpec("Arguments")
 Value = TypeVar("Value")
 # Long enough for a leaderless group to elect a leader. A caller with a shorter timeout still waits this long for the
 # group's reply, because a missing reply would say nothing about the outcome.
+FOREVER_SECONDS = 1e9  # `threading.TIMEOUT_MAX` is only 49 days on Windows
 MIN_REPLY_TIMEOUT_SECONDS = 2.0
 TIMEOUT_MESSAGE = "nothing arrived before the timeout"
 
@@ -74,7 +75,7 @@ class TimedWait:
 
     def __init__(self, future: WaitableFuture, timeout_s: float | None) -> None:
         self._future = future
-        self._deadline = time.monotonic() + (threading.TIMEOUT_MAX if timeout_s is None else timeout_s)
+        self._deadline = time.monotonic() + (FOREVER_SECONDS if timeout_s is None else timeout_s)
 
     def _seconds_left(self) -> float:
         return max(0.0, self._deadline - time.monotonic())

@@ -14,6 +14,7 @@ from rayraft.gateway.url import is_url, parse_url
 from rayraft.lazy import import_ray
 from rayraft.machine.user_class import unwrap_user_class
 from rayraft.parameters import Duration, normalize_arguments, to_seconds
+from rayraft.portability import reject_on_windows
 from rayraft.versions import pickled_as
 
 if TYPE_CHECKING:
@@ -97,6 +98,7 @@ def connect(
             f"token, token_file and ca_file apply to a gateway's URL, but {name!r} is a name. Use "
             "rayraft://HOST:PORT/NAME, or omit them inside the Ray cluster"
         )
+    reject_on_windows(f"connecting by name ({name!r})")
     import_ray()
     from rayraft.ray.spread.cluster import connect_by_name
 

@@ -40,6 +40,7 @@ from rayraft.gateway.url import GatewayAddress
 from rayraft.machine.arguments import SealedArguments
 from rayraft.machine.routing_table import decode_table
 from rayraft.parameters import Duration, normalize_arguments, to_seconds
+from rayraft.portability import IS_WINDOWS
 from rayraft.raft.types import NodeId
 from rayraft.spread.handle import ShardedHandle, ShardedObject
 from rayraft.versions import between_versions
@@ -103,7 +104,7 @@ def _connection_for(address: GatewayAddress) -> GatewayConnection:
 
 def _local_cluster() -> ModuleType | None:
     """Return `rayraft.ray.gateway` if this process is in a Ray cluster. Never import Ray."""
-    if not getattr(sys.modules.get("ray"), "is_initialized", bool)():
+    if IS_WINDOWS or not getattr(sys.modules.get("ray"), "is_initialized", bool)():
         return None
     from rayraft.ray import gateway
 

@@ -13,7 +13,7 @@ from difflib import get_close_matches
 from types import FrameType, MethodType
 from typing import Any, Final, Generic, ParamSpec, TypeVar, overload
 
-from rayraft.archive.urls import normalize_url
+from rayraft.archive.urls import is_url, normalize_url
 from rayraft.coordination.journal import CURRENT_WORKFLOW_SCOPE, Branch, ThisStep
 from rayraft.coordination.primitive import check_timeout
 from rayraft.coordination.replay.calls import InlineStepCall, call_remotely, call_unrecorded
@@ -24,6 +24,7 @@ from rayraft.coordination.replay.results import StepResult, completion_order
 from rayraft.coordination.replay.runtime import workflow_runtime
 from rayraft.errors import BadCall, BadConfiguration
 from rayraft.parameters import Duration, merge_synonyms, normalize_arguments, to_seconds
+from rayraft.portability import IS_WINDOWS
 
 Arguments = ParamSpec("Arguments")
 Value = TypeVar("Value")
@@ -274,6 +275,11 @@ def _check_options(given: dict[str, Any]) -> dict[str, Any]:
             options["spill_dir"] = normalize_url(os.curdir if directory == "" else directory)
         except BadConfiguration as error:
             raise BadCall(f"spill_dir must be a directory path or an object storage URL: {error}") from None
+        if IS_WINDOWS and not is_url(options["spill_dir"]):
+            raise BadCall(
+                f"spill_dir={directory!r} is a Windows path, which workers on Linux cannot read. Use an s3://, gs:// "
+                "or az:// URL"
+            )
     return options
 
 

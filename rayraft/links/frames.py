@@ -6,6 +6,8 @@ import enum
 import mmap
 import struct
 from collections import deque
+from collections.abc import Iterable
+from functools import partial
 from typing import Any, NamedTuple
 
 from rayraft.links.tls import AnySocket, TlsSocket
@@ -15,6 +17,7 @@ MAX_BODY_BYTES = 1 << 30  # bytes: four times a node's largest reply
 READ_BUFFER_BYTES = 256 << 10  # size of a reading thread's buffer, shared by its connections
 LARGE_FRAME_BYTES = 32 << 10  # a larger incomplete body gets its own buffer, to avoid copying it on every read
 MAX_SEND_BUFFERS = 512  # the number of buffers that one system call accepts
+MAX_JOINED_BYTES = 256 << 10  # without ``sendmsg``, the most that is copied for one system call
 
 
 class Kind(enum.IntEnum):
@@ -48,6 +51,8 @@ class BrokenFrame(ConnectionError):
 
 def new_read_buffer() -> memoryview:
     """Return a buffer for `FrameReader.read`. Each reading thread needs one."""
+    if not hasattr(mmap, "MAP_PRIVATE"):  # Windows
+        return memoryview(bytearray(READ_BUFFER_BYTES))
     return memoryview(mmap.mmap(-1, READ_BUFFER_BYTES, mmap.MAP_PRIVATE))  # pages use no memory until touched
 
 
@@ -138,16 +143,24 @@ def new_frame_reader(sock: AnySocket) -> FrameReader:
     return TlsFrameReader() if isinstance(sock, TlsSocket) else FrameReader()
 
 
+def _send_joined(sock: Any, parts: Iterable[bytes | memoryview]) -> int:
+    """Emulate ``sendmsg``, which Windows lacks."""
+    joined = bytearray()
+    for part in parts:
+        joined += memoryview(part)[: MAX_JOINED_BYTES - len(joined)]
+    return int(sock.send(joined))
+
+
 class FrameWriter:
     """Sends frames without blocking, and buffers whatever the socket does not accept.
 
     1. Frames are sent whole and in order: no frame overtakes buffered bytes.
     """
 
-    __slots__ = ("_buffers", "_sock", "buffered_bytes")
+    __slots__ = ("_buffers", "_send", "buffered_bytes")
 
     def __init__(self, sock: AnySocket) -> None:
-        self._sock = sock
+        self._send = getattr(sock, "sendmsg", None) or partial(_send_joined, sock)
         self._buffers: deque[memoryview] = deque()
         self.buffered_bytes = 0  # buffered and not yet sent
 
@@ -159,7 +172,7 @@ class FrameWriter:
             self._buffer(body, 0)
             return
         try:
-            sent = self._sock.sendmsg((header, body))
+            sent = self._send((header, body))
         except BlockingIOError:
             sent = 0
         if sent < len(header) + len(body):
@@ -177,7 +190,7 @@ class FrameWriter:
         while buffers:
             parts = [buffers[position] for position in range(min(len(buffers), MAX_SEND_BUFFERS))]
             try:
-                sent = self._sock.sendmsg(parts)
+                sent = self._send(parts)
             except BlockingIOError:
                 return False
             self.buffered_bytes -= sent

@@ -6,7 +6,6 @@ import contextlib
 import itertools
 import logging
 import os
-import select
 import socket
 import threading
 import time
@@ -16,7 +15,7 @@ from typing import TypeAlias
 from msgspec import Struct
 
 from rayraft.links.frames import Frame, FrameWriter, Kind, new_frame_reader, new_read_buffer
-from rayraft.links.poller import READABLE, WRITABLE, new_poller
+from rayraft.links.poller import READABLE, WRITABLE, new_poll, new_poller
 from rayraft.links.round_trips import min_round_trip
 from rayraft.links.tls import AnySocket
 
@@ -65,8 +64,8 @@ class Link:
         self._read_lock = threading.Lock()
         self._call_numbers = itertools.count(1)
         self._calls: dict[int, ReplyCallback] = {}  # in flight, by number
-        self._readable = select.poll()
-        self._readable.register(self.fd, select.POLLIN)
+        self._readable = new_poll()
+        self._readable.register(self.fd, READABLE)
         self._thread = _link_thread()
         self.lost = False
         self._thread.add(self)

@@ -1,4 +1,4 @@
-"""Wait on many sockets at once, using epoll on Linux and poll elsewhere."""
+"""Wait on many sockets at once, using epoll on Linux, select on Windows and poll elsewhere."""
 
 from __future__ import annotations
 
@@ -7,8 +7,42 @@ import select
 import socket
 from typing import Final
 
-READABLE: Final = select.POLLIN  # epoll uses the same bits
-WRITABLE: Final = select.POLLOUT
+READABLE: Final = getattr(select, "POLLIN", 1)  # epoll uses the same bits
+WRITABLE: Final = getattr(select, "POLLOUT", 4)
+
+
+class SelectPoll:
+    """The subset of `select.poll` that links use, for Windows. It accepts only sockets."""
+
+    def __init__(self) -> None:
+        self._masks: dict[int, int] = {}
+
+    def register(self, descriptor: int, events: int) -> None:
+        self._masks[descriptor] = events
+
+    def poll(self, timeout_ms: float | None = None) -> list[tuple[int, int]]:
+        """Return the ready descriptors and their events. A closed one is readable, so its reader gets the error."""
+        try:
+            return _select(self._masks, None if timeout_ms is None else timeout_ms / 1000)
+        except OSError:  # another thread has closed a socket, and the error does not say which
+            ready = []
+            for descriptor, events in self._masks.items():
+                try:
+                    ready += _select({descriptor: events}, 0)
+                except OSError:
+                    ready.append((descriptor, READABLE))
+            return ready
+
+
+def _select(masks: dict[int, int], timeout_s: float | None) -> list[tuple[int, int]]:
+    readers, writers = ([each for each in masks if masks[each] & event] for event in (READABLE, WRITABLE))
+    readable, writable, _ = select.select(readers, writers, [], timeout_s)
+    return [(each, READABLE * (each in readable) | WRITABLE * (each in writable)) for each in {*readable, *writable}]
+
+
+def new_poll() -> select.poll | SelectPoll:
+    """Return a poll object for one thread. Unlike `new_poller`, it uses no descriptor."""
+    return select.poll() if hasattr(select, "poll") else SelectPoll()
 
 
 class PortablePoller:
@@ -20,6 +54,8 @@ class PortablePoller:
         self._polling = False
         self._wake, self._wakeups = socket.socketpair()
         self._wake.setblocking(False)
+        with contextlib.suppress(OSError):  # on Windows the pair uses TCP, where Nagle's algorithm would delay wakeups
+            self._wake.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
     def register(self, descriptor: int, events: int) -> None:
         self._masks[descriptor] = [events]
@@ -43,8 +79,8 @@ class PortablePoller:
     def poll(self, timeout_s: float | None = None) -> list[tuple[int, int]]:
         """Return the ready descriptors and their events. A concurrent change may cause an early, empty return."""
         self._polling = True  # set before copying, so a change is either in the copy or interrupts the wait
-        masks, poll = self._masks.copy(), select.poll()
-        poll.register(self._wakeups, READABLE)
+        masks, poll = self._masks.copy(), new_poll()
+        poll.register(self._wakeups.fileno(), READABLE)
         for descriptor, (events,) in masks.items():
             if events:
                 poll.register(descriptor, events)

@@ -24,10 +24,12 @@ from rayraft.machine.fidelity.losses import Losses
 from rayraft.machine.fidelity.reducer import Reduce, code_reducer, state_reducer
 from rayraft.machine.memo import CompactMemo
 from rayraft.machine.state import object_state
+from rayraft.portability import IS_WINDOWS
 
 Result = TypeVar("Result")
 RECURSION_HEADROOM = 1000  # frames that a command may add to the current stack; Python's default limit
-STACK_SIZES = (1 << 30, 1 << 28, 1 << 26)  # thread stack sizes to try, in bytes; only used pages take memory
+# Thread stack sizes to try, in bytes. Only used pages take memory. Windows rejects 256 MiB or more.
+STACK_SIZES = (1 << 26,) if IS_WINDOWS else (1 << 30, 1 << 28, 1 << 26)
 STACK_BYTES_PER_CALL = 2048  # maximum stack bytes per call
 # Since Python 3.12, calls between Python functions use no C stack, but the C pickler stops at a nesting depth of about
 # 1,000 to 10,000 regardless of the stack size.

@@ -85,7 +85,8 @@ def shift_clock_and_addresses() -> None:
 
 if __name__ == "__main__":
     with os.fdopen(os.dup(1), "wb") as answer:
-        os.nice(5)
+        if hasattr(os, "nice"):
+            os.nice(5)
         os.dup2(2, 1)  # keep output from commands out of the result
         is_second = sys.argv[1] == "1"
         if is_second:

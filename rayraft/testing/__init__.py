@@ -4,7 +4,11 @@ Start with `sandbox.py`. `node.py` runs the replica, and `plugin.py` provides th
 """
 
 from rayraft.lazy import load_everything
-from rayraft.testing.sandbox import Sandbox
+from rayraft.portability import reject_on_windows
+
+reject_on_windows("rayraft.testing")
+
+from rayraft.testing.sandbox import Sandbox  # noqa: E402
 
 __all__ = ["Sandbox"]
 load_everything()  # as on a node

@@ -10,13 +10,34 @@ from typing import Any
 
 import pytest
 
-from rayraft.links.poller import READABLE, WRITABLE, PortablePoller, new_poller
+from rayraft.links.descriptors import count_open
+from rayraft.links.poller import READABLE, WRITABLE, PortablePoller, SelectPoll, new_poller
 
 
-@pytest.fixture(params=[new_poller, PortablePoller])
-def poller(request: pytest.FixtureRequest) -> Iterator[Any]:
-    with closing(request.param()) as made:
+@pytest.fixture(params=[new_poller, PortablePoller, SelectPoll])
+def poller(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
+    if request.param is SelectPoll:
+        monkeypatch.setattr("rayraft.links.poller.new_poll", SelectPoll)
+    with closing(new_poller() if request.param is new_poller else PortablePoller()) as made:
+        if request.param is SelectPoll:
+            skip_if_select_cannot_watch_new_sockets()
         yield made
+
+
+def skip_if_select_cannot_watch_new_sockets() -> None:
+    if count_open() > 1000:
+        pytest.skip("on Linux, select accepts only descriptors below 1024")
+
+
+def test_select_reports_a_closed_socket_and_the_events_of_the_others() -> None:
+    skip_if_select_cannot_watch_new_sockets()
+    near, far = socket.socketpair()
+    with near, far:
+        poll, masks = SelectPoll(), {near.fileno(): READABLE, far.fileno(): WRITABLE}
+        for descriptor, events in masks.items():
+            poll.register(descriptor, events)
+        near.close()
+        assert dict(poll.poll()) == masks
 
 
 def test_poller_reports_only_the_events_a_socket_is_registered_for(poller: Any) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 from rayraft.parameters import Duration, normalize_arguments, to_seconds
+from rayraft.portability import reject_on_windows
 
 if TYPE_CHECKING:
     from rayraft.lab.bench.report.report import Report
@@ -47,6 +48,7 @@ def benchmark(
     Raises:
         BadConfiguration: A section or option is unknown, or an option's value is invalid.
     """
+    reject_on_windows("rayraft.benchmark")
     from rayraft.lab.bench.notebook import run_benchmark
 
     if "warmup" in options:

@@ -13,6 +13,7 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import importlib
+import os
 import re
 import sys
 import sysconfig
@@ -108,7 +109,7 @@ def collect_module_sources(modules: Iterable[str], packages: Collection[str] = (
 def legacy_keyvalue_sources() -> Sources:
     """Return the first version of `rayraft.KeyValue`, which groups without stored source still run."""
     file = Path(__file__).parents[1] / "keyvalue_1.py"
-    return {KEYVALUE_MODULE: Source(file.read_text(), str(file), package=False)}
+    return {KEYVALUE_MODULE: Source(file.read_text("utf-8"), str(file), package=False)}
 
 
 def main_source() -> Source | None:
@@ -169,7 +170,7 @@ def _is_user_module(name: str, file: str, packages: Collection[str]) -> bool:
         paths = list(getattr(sys.modules.get(name), "__path__", ()))
         return bool(paths) and all(_is_user_module(name, f"{path}/", packages) for path in paths)
     return SITE_DIRECTORIES.isdisjoint(Path(file).parts) and not any(
-        file.startswith(f"{path}/") for path in _STDLIB_PATHS
+        file.startswith(path + os.sep) for path in _STDLIB_PATHS
     )
 
 
