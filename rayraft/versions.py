@@ -33,11 +33,18 @@ def pickled_as(module: str, name: str = "") -> Callable[[Named], Named]:
 def between_versions(cls: Record) -> Record:
     """Pickle a dataclass or Struct by field name, so that later versions can add fields.
 
-    Unknown fields are ignored and missing fields get their defaults, so every new field needs a default.
+    Unknown fields are ignored and missing fields get their defaults, so every new field needs a default. A field
+    with ``compare=False`` is omitted while it holds its default, so adding one changes no existing pickle or digest.
     """
+    fields = dataclasses.fields(cls) if dataclasses.is_dataclass(cls) else ()
+    optional = [field for field in fields if field.init and not field.compare]
 
     def reduce(self: Any) -> tuple[Any, ...]:
-        return _made, (cls, {name: getattr(self, name) for name in _fields(cls)})
+        values = {name: getattr(self, name) for name in _fields(cls)}
+        for field in optional:
+            if values[field.name] == field.default:
+                del values[field.name]
+        return _made, (cls, values)
 
     cls.__reduce__ = reduce  # type: ignore[assignment]
     if dataclasses.is_dataclass(cls):  # the first version pickled the list of its values

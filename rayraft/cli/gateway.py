@@ -119,7 +119,7 @@ def _print_instructions(config: GatewayConfig, port: int, cert: Path | None, how
     address = GatewayAddress(host, port, "" if cert else config.certificate.fingerprint)
     arguments = [f'"{address.url(min(config.groups or ["NAME"]))}"']
     if config.tokens.path is not None:
-        arguments.append(f"token=open({str(config.tokens.path)!r}).read()")
+        arguments.append(f"token_file={str(config.tokens.path)!r}")
     if cert is not None:
         arguments.append('ca_file="ca.pem"')
     source = f"set {TOKEN_VARIABLE} on" if config.tokens.path is None else "copy the token file to"

@@ -7,6 +7,7 @@ finds the groups for a gateway.
 # The modules:
 # - `server`, `relay`, `upstreams`: accepting clients, and forwarding their calls
 # - `endpoints`, `connection`: a client's connection, which reconnects by itself
+# - `dialing`: trying each address and token
 # - `keepalive`: telling groups that a client process is alive
 # - `handshake`, `protocol`: the wire format before and after authentication
 # - `url`, `tokens`, `certificates`: addresses and credentials

@@ -4,25 +4,22 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
-import logging
 import os
-import re
 import ssl
 import subprocess
 import tempfile
 from collections.abc import Callable
 from pathlib import Path
-from typing import Final, NoReturn
+from typing import Final, cast
 
 from rayraft.errors import BadConfiguration
+from rayraft.links.certificates import CertificateLoader, load_authorities, load_identity
+from rayraft.links.validity import read_chain
 
-log = logging.getLogger("rayraft")
 _OPENSSL_COMMAND: Final = (
     "openssl req -x509 -nodes -days 3650 -subj /CN=rayraft-gateway -newkey ec "
     "-pkeyopt ec_paramgen_curve:prime256v1 -pkeyopt ec_param_enc:named_curve"
 )
-_NOT_YET_VALID, _EXPIRED = 9, 10  # OpenSSL's verification errors
-_PEM_CERTIFICATE: Final = re.compile(f"{ssl.PEM_HEADER}.*?{ssl.PEM_FOOTER}", re.DOTALL)
 
 
 def fingerprint_of(certificate: bytes) -> str:
@@ -36,11 +33,9 @@ def client_context(ca_file: str, *, is_pinned: bool) -> ssl.SSLContext:
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     if is_pinned:
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
-    elif not ca_file:
-        context.load_default_certs()
     else:
         try:
-            context.load_verify_locations(ca_file)
+            load_authorities(context, ca_file or None)
         except OSError as error:
             raise BadConfiguration(
                 f"cannot load the CA file {ca_file!r} ({describe_tls_error(error)}). It must hold the certificate that "
@@ -63,60 +58,43 @@ class ServerCertificate:
     def __init__(self, certificate: Path, key: Path | None = None) -> None:
         """``key`` may be omitted if ``certificate`` contains it. Raise BadConfiguration."""
         self._paths = certificate, key or certificate
-        self._stamp = self._current_stamp()
-        self._context, self.fingerprint = self._load()
+        self._loader = CertificateLoader(
+            self._paths,
+            self._build,
+            lambda error: f"the gateway keeps its previous certificate: {self._explain(error)}",
+        )
+        try:
+            self._loader.load()
+        except OSError as error:
+            raise BadConfiguration(self._explain(error)) from None
+        self._current()  # warns about its expiry
 
     def __reduce__(self) -> tuple[type[ServerCertificate], tuple[Path, Path]]:
         return ServerCertificate, self._paths
 
     def context(self) -> ssl.SSLContext:
-        if (stamp := self._current_stamp()) != self._stamp:
-            try:
-                self._context, self.fingerprint = self._load()
-            except BadConfiguration as error:  # the second file may follow in a moment
-                log.warning("the gateway keeps its previous certificate: %s", error)
-            self._stamp = stamp
-        return self._context
+        return self._current()[0]
 
-    def _current_stamp(self) -> list[tuple[int, ...]]:
-        with contextlib.suppress(OSError):
-            return [(stat.st_ino, stat.st_size, stat.st_mtime_ns) for stat in map(os.stat, self._paths)]
-        return []
+    @property
+    def fingerprint(self) -> str:
+        return self._current()[1]
 
-    def _load(self) -> tuple[ssl.SSLContext, str]:
+    def _current(self) -> tuple[ssl.SSLContext, str]:
+        return cast("tuple[ssl.SSLContext, str]", self._loader.current())
+
+    def _build(self) -> tuple[ssl.SSLContext, str]:
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-        context.minimum_version, context.num_tickets = ssl.TLSVersion.TLSv1_2, 0
+        context.minimum_version = ssl.TLSVersion.TLSv1_2
+        load_identity(context, *self._paths)
+        return context, fingerprint_of(read_chain(self._paths[0])[0])
+
+    def _explain(self, error: OSError) -> str:
         certificate, key = self._paths
-        try:
-            context.load_cert_chain(certificate, key, _reject_encrypted_key)
-            first = _PEM_CERTIFICATE.findall(certificate.read_text(errors="replace"))[0]
-        except OSError as error:
-            with_key = "without --key" if key == certificate else f"with the key {str(key)!r}"
-            raise BadConfiguration(
-                f"cannot load the certificate {str(certificate)!r} {with_key} "
-                f"({describe_tls_error(error)}). Pass a PEM certificate with --cert and its unencrypted key with --key"
-            ) from None
-        _warn_if_not_valid_now(context, certificate)
-        return context, fingerprint_of(ssl.PEM_cert_to_DER_cert(first))
-
-
-def _warn_if_not_valid_now(context: ssl.SSLContext, path: Path) -> None:
-    """Perform a handshake in memory, because `ssl` offers no other way to read a certificate's dates."""
-    trusting = client_context(str(path), is_pinned=False)
-    trusting.check_hostname = False
-    trusting.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
-    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
-    client, server = trusting.wrap_bio(to_client, to_server), context.wrap_bio(to_server, to_client, True)
-    for side in (client, server, client):
-        try:
-            side.do_handshake()
-        except ssl.SSLError as error:
-            if getattr(error, "verify_code", 0) in (_NOT_YET_VALID, _EXPIRED):
-                log.warning("clients will reject %r (%s). Replace it", str(path), describe_tls_error(error))
-
-
-def _reject_encrypted_key() -> NoReturn:
-    raise OSError("the key is encrypted")  # OpenSSL would prompt for the password
+        with_key = "without --key" if key == certificate else f"with the key {str(key)!r}"
+        return (
+            f"cannot load the certificate {str(certificate)!r} {with_key} ({describe_tls_error(error)}). Pass a PEM "
+            "certificate with --cert and its unencrypted key with --key"
+        )
 
 
 def self_signed_certificate(path: Path) -> ServerCertificate:

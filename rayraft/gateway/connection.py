@@ -18,9 +18,10 @@ from rayraft.client.endpoints import PendingReply, ReplyCallback
 from rayraft.client.interrupts import wait_for
 from rayraft.client.node_errors import copy_error
 from rayraft.client.waiting import WaitableFuture
-from rayraft.errors import AccessDenied, GatewayError, RayraftError
+from rayraft.errors import AccessDenied, BadConfiguration, GatewayError, RayraftError
 from rayraft.gateway import protocol
-from rayraft.gateway.handshake import Untrusted, dial
+from rayraft.gateway.dialing import HandshakeTimeout, dial
+from rayraft.gateway.handshake import Untrusted
 from rayraft.gateway.tokens import Credentials
 from rayraft.gateway.url import GatewayAddress
 from rayraft.links.frames import Frame, Kind
@@ -113,7 +114,8 @@ class GatewayConnection:
 
             def is_refused() -> bool:
                 is_transient = isinstance(self.error, GatewayError) and not isinstance(self.error, _REFUSALS)
-                is_hopeless = self.python == (0, 0) and time.monotonic() > give_up_at
+                is_absent = self.python == (0, 0) and not isinstance(self.error, HandshakeTimeout)
+                is_hopeless = is_absent and time.monotonic() > give_up_at
                 return self._attempts > attempts and (is_hopeless or not is_transient)
 
             if not self.is_up:
@@ -173,7 +175,7 @@ class GatewayConnection:
         link.call(Kind.CONTROL, _PING, on_reply)
 
 
-_REFUSALS = AccessDenied, Untrusted
+_REFUSALS = AccessDenied, Untrusted, BadConfiguration
 
 
 def _run(reference: weakref.ref[GatewayConnection], wakeup: threading.Event) -> None:

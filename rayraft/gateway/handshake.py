@@ -25,7 +25,7 @@ from typing import Final
 
 from rayraft.errors import AccessDenied, GatewayError, WrongVersion
 from rayraft.gateway.certificates import client_context, describe_tls_error, fingerprint_of
-from rayraft.gateway.tokens import CA_FILE_VARIABLE, Credentials
+from rayraft.gateway.tokens import CA_FILE_VARIABLE
 from rayraft.gateway.url import GatewayAddress
 from rayraft.links.handshake import (
     HELLO_BYTES,
@@ -48,6 +48,7 @@ MAX_TLS_HANDSHAKE_BYTES: Final = 16 << 10  # from a client, which sends no certi
 TLS_REQUIRED: Final = b"rayraft: this gateway requires TLS\n".ljust(HELLO_BYTES)
 WELCOME_BYTES: Final = PROOF_BYTES + 2
 DENIED: Final = bytes(WELCOME_BYTES)
+_NOT_YET_VALID, _EXPIRED = 9, 10  # OpenSSL's verification errors
 
 
 class Untrusted(GatewayError):
@@ -62,42 +63,33 @@ def is_loopback(ip: str) -> bool:
 # --- the client -------------------------------------------------------------------------------------------------------
 
 
-def dial(address: GatewayAddress, credentials: Credentials) -> tuple[AnySocket, tuple[int, int]]:
-    """Return an authenticated, non-blocking connection and the gateway's Python version.
+def authenticate(
+    raw: socket.socket, address: GatewayAddress, ca_file: str, key: bytes
+) -> tuple[AnySocket, tuple[int, int]]:
+    """Authenticate a new connection. Return it, non-blocking, with the gateway's Python version.
 
-    Raise GatewayError, WrongVersion, or BadConfiguration for the CA file.
+    Raise an OSError such as GatewayError, WrongVersion, or BadConfiguration for the CA file.
     """
-    try:
-        with contextlib.ExitStack() as on_error:
-            raw = on_error.enter_context(
-                socket.create_connection((address.host, address.port), HANDSHAKE_TIMEOUT_SECONDS / 2)
-            )
-            configure_socket(raw)
-            deadline = time.monotonic() + HANDSHAKE_TIMEOUT_SECONDS
-            wants_tls = credentials.ca_file or address.fingerprint or address.server_name
-            is_plain = not wants_tls and is_loopback(raw.getpeername()[0])
-            sock = raw if is_plain else _verify_gateway(raw, address, credentials, deadline)
-            python = _log_in(sock, address, credentials.current_keys()[0], deadline)
-            raw.setblocking(False)
-            on_error.pop_all()
-            return sock, python
-    except GatewayError:
-        raise
-    except OSError as error:
-        raise GatewayError(
-            f"cannot reach the gateway at {address} ({describe_tls_error(error)}). Check the address, the network, and "
-            "that `rayraft gateway` is running"
-        ) from None
+    configure_socket(raw)
+    deadline = time.monotonic() + HANDSHAKE_TIMEOUT_SECONDS
+    is_plain = not (ca_file or address.fingerprint or address.server_name) and is_loopback(raw.getpeername()[0])
+    sock = raw if is_plain else _verify_gateway(raw, address, ca_file, deadline)
+    python = _log_in(sock, address, key, deadline)
+    raw.setblocking(False)
+    return sock, python
 
 
-def _verify_gateway(
-    raw: socket.socket, address: GatewayAddress, credentials: Credentials, deadline: float
-) -> TlsSocket:
-    context = client_context(credentials.ca_file, is_pinned=bool(address.fingerprint))
-    sock = TlsSocket(raw, context, address.server_name or address.host)
+def _verify_gateway(raw: socket.socket, address: GatewayAddress, ca_file: str, deadline: float) -> TlsSocket:
+    context = client_context(ca_file, is_pinned=bool(address.fingerprint))
+    sock = TlsSocket(raw, context, (address.server_name or address.host).removesuffix("."))  # as in certificates
     try:
         sock.handshake(deadline)
     except ssl.SSLCertVerificationError as error:
+        if error.verify_code in (_NOT_YET_VALID, _EXPIRED):
+            raise Untrusted(
+                f"the certificate of the gateway at {address} is not trusted ({describe_tls_error(error)}). Renew it "
+                "or its CA's certificate, or correct this machine's clock"
+            ) from None
         raise Untrusted(
             f"the certificate of the gateway at {address} is not trusted ({describe_tls_error(error)}). Pass its CA's "
             f"certificate as ca_file or in {CA_FILE_VARIABLE}, or use the URL with the fingerprint that the gateway "

@@ -81,7 +81,7 @@ class Relay:
             case protocol.Ping():
                 done(None)
             case protocol.Describe(target):
-                upstreams.look_up(target, directory.describe, done)
+                upstreams.describe(target, done)
             case protocol.GetStatus(target, timeout_s):
                 timeout_s = min(MAX_STATUS_TIMEOUT_SECONDS, timeout_s)
                 upstreams.look_up(target, lambda target: directory.status(target, timeout_s), done)

@@ -101,14 +101,17 @@ class Gateway:
 
     def _start_handshake(self, sock: socket.socket, peer: str) -> None:
         with self._changed:
-            try:
-                if len(self._relays) >= (limit := open_files_limit() // 2):  # the rest is for Ray and the nodes
-                    raise OSError(f"{limit} clients are connected. Raise `ulimit -n`, or run another gateway")
-                threading.Thread(target=self._admit, args=(sock, peer), name="rayraft-admit", daemon=True).start()
-            except BaseException:
-                sock.close()
-                raise
             self._handshakes[sock] = time.monotonic()
+        try:
+            if len(self._relays) >= (limit := open_files_limit() // 2):  # the rest is for Ray and the nodes
+                raise OSError(f"{limit} clients are connected. Raise `ulimit -n`, or run another gateway")
+            # This waits until the thread runs, so holding the lock would delay the handshakes that are complete.
+            threading.Thread(target=self._admit, args=(sock, peer), name="rayraft-admit", daemon=True).start()
+        except BaseException:
+            with self._changed:
+                del self._handshakes[sock]
+            sock.close()
+            raise
 
     def _admit(self, raw: socket.socket, peer: str) -> None:
         admitted, certificate = None, self._config.certificate
@@ -151,6 +154,8 @@ class Gateway:
             else:
                 relay.link.close(LinkLost("the token was revoked"))
         self._upstreams.forget_idle(time.monotonic())
+        if self._config.certificate is not None:
+            self._config.certificate.context()  # reports a failed renewal or an expiry even if no client arrives
 
     def close(self) -> None:
         """Stop listening and disconnect all clients."""

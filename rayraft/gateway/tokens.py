@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import hashlib
+import json
 import logging
 import os
+import re
 import secrets
 from collections.abc import Collection
 from dataclasses import dataclass, field, replace
@@ -20,6 +22,9 @@ CA_FILE_VARIABLE: Final = "RAYRAFT_CA_FILE"
 MAX_TOKEN_FILE_BYTES: Final = 1 << 20
 MIN_STRONG_TOKEN_LENGTH: Final = 16
 NEW_TOKEN_COMMAND: Final = "openssl rand -hex 32"
+# Windows PowerShell appends UTF-16 with >> and single bytes with Add-Content, whatever the file's encoding is.
+_APPENDED_UTF16: Final = re.compile(rb"([^\0]*\n)((?:\xff\xfe)?(?:[^\0]\0)+)")
+_APPENDED_ASCII: Final = re.compile(rb"(\xff\xfe.*\n\0)([ -~\t\r\n]*\r\n)", re.DOTALL)
 
 
 def new_token() -> str:
@@ -33,8 +38,18 @@ def key_of(token: str) -> bytes:
 
 def parse_tokens(text: str) -> list[str]:
     """Return the tokens in the text of a token file: one per line, except for blank lines and comments."""
-    lines = (line.strip() for line in text.removeprefix("\ufeff").splitlines())
+    lines = (line.strip("\ufeff\x1a").strip() for line in text.splitlines())  # joined files have BOMs and a Ctrl-Z
     return [line for line in lines if line and not line.startswith("#")]
+
+
+def _decode_tokens(data: bytes) -> list[str]:
+    """Return the tokens in UTF-8, UTF-16 or UTF-32 text. Comments may use a code page. Raise UnicodeError."""
+    mixed = (_APPENDED_ASCII if data.startswith((b"\xff\xfe", b"\xfe\xff")) else _APPENDED_UTF16).fullmatch(data)
+    parts = mixed.groups() if mixed else [data]
+    tokens = parse_tokens("".join(part.decode(json.detect_encoding(part), "replace") for part in parts))
+    if any("\0" in token or "\ufffd" in token for token in tokens):  # a gateway must not accept debris as a token
+        raise UnicodeError
+    return tokens
 
 
 def read_tokens(path: str | os.PathLike[str]) -> list[str]:
@@ -45,15 +60,15 @@ def read_tokens(path: str | os.PathLike[str]) -> list[str]:
             data = file.read(MAX_TOKEN_FILE_BYTES + 1)
         if len(data) > MAX_TOKEN_FILE_BYTES:
             problem = f"{name} is larger than {MAX_TOKEN_FILE_BYTES >> 20} MiB"
-        elif tokens := parse_tokens(data.decode("utf-16" if data.startswith(b"\xff\xfe") else "utf-8")):
+        elif tokens := _decode_tokens(data):
             return tokens
         else:
             problem = f"{name} contains no token"
     except OSError as error:
         # A name that is not a file may be a token that was passed by mistake.
         problem = f"{name if os.path.lexists(path) or os.sep in name else 'given'} cannot be read ({error.strerror})"
-    except UnicodeDecodeError:
-        problem = f"{name} is not text"
+    except UnicodeError:
+        problem = f"{name} is not text in UTF-8 or UTF-16"
     raise BadConfiguration(
         f"the token file {problem}. It must hold one token per line. Create one with `{NEW_TOKEN_COMMAND} > FILE`"
     )
@@ -79,7 +94,7 @@ class Credentials:
             # A pipe, as from the shell's <(...), can be read only once.
             return cls((), ca_path, path) if os.path.isfile(path) else cls(keys, ca_path)
         token = os.environ.get(TOKEN_VARIABLE, "") if token is None else token
-        token = token.decode(errors="replace") if isinstance(token, bytes) else token
+        token = token.decode(json.detect_encoding(token), "replace") if isinstance(token, bytes) else token
         if not isinstance(token, str):
             raise BadConfiguration(f"token must be a string, not {type(token).__name__}. Pass a path as token_file=...")
         if not (tokens := parse_tokens(token)):

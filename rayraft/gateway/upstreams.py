@@ -19,6 +19,7 @@ MAX_QUEUED_LOOKUPS = 10_000  # reached only while the Ray head is down, because 
 MAX_CALLS_AWAITING_LOOKUP = 1_000  # per group
 LOOKUP_RETRY_SECONDS = 0.5
 IDLE_SECONDS = 600.0  # after this long without a call, the connections to a group are closed
+_TOO_MANY_LOOKUPS = "the gateway is still waiting for earlier lookups. Check that the Ray head is up"
 
 
 class GroupDirectory(Protocol):
@@ -61,6 +62,7 @@ class Upstreams:
         """``exposed`` names the objects that clients may use. None allows all."""
         self.directory, self._exposed = directory, exposed
         self.by_target: dict[bytes, Upstream] = {}
+        self._describing: dict[Target, list[Callable[[object], None]]] = {}  # the callers of each queued lookup
         self._lock = threading.Lock()
         self._lookups: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
         for _ in range(LOOKUP_THREADS):  # an executor would keep the process alive while Ray blocks
@@ -73,9 +75,32 @@ class Upstreams:
     def look_up(self, target: Target, function: Callable[[Target], object], done: Callable[..., None]) -> None:
         """Call ``function`` on another thread if the target is exposed, and pass its result or error to ``done``."""
         if self._lookups.qsize() >= MAX_QUEUED_LOOKUPS:
-            done(Overloaded("the gateway is still waiting for earlier lookups. Check that the Ray head is up"))
+            done(Overloaded(_TOO_MANY_LOOKUPS))
         else:
             self._lookups.put(lambda: done(self._outcome(target, function)))
+
+    def describe(self, target: Target, done: Callable[[object], None]) -> None:
+        """Pass the target's `Description` or an error to ``done``.
+
+        Every `connect` asks for one, and it takes several Ray calls, so callers share a lookup. They join only one that
+        has not begun, and so never get an answer that predates their request.
+        """
+        with self._lock:
+            waiting = self._describing.get(target, [])
+            if len(waiting) + self._lookups.qsize() < MAX_QUEUED_LOOKUPS:
+                if not waiting:
+                    self._describing[target] = waiting
+                    self._lookups.put(lambda: self._describe_for_all(target))
+                waiting.append(done)
+                return
+        done(Overloaded(_TOO_MANY_LOOKUPS))
+
+    def _describe_for_all(self, target: Target) -> None:
+        with self._lock:
+            waiting = self._describing.pop(target)
+        outcome = self._outcome(target, self.directory.describe)
+        for done in waiting:
+            done(outcome)
 
     def _outcome(self, target: Target, function: Callable[[Target], object]) -> object:
         try:

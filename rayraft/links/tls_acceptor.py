@@ -16,6 +16,7 @@ from rayraft.links.poller import READABLE, new_poller
 from rayraft.links.tls import TlsSocket
 
 CLOSE_TIMEOUT_SECONDS = 1.0  # the thread may be waiting for the disk that holds the certificate
+CERTIFICATE_CHECK_SECONDS = 10.0
 
 
 @dataclass(slots=True)
@@ -43,6 +44,7 @@ class TlsAcceptor:
         self._listener, self._credentials, self._on_secured = listener, credentials, on_secured
         self._handshakes: dict[int, _Handshake] = {}  # by file descriptor, oldest first
         self._resume_accepting_at = float("inf")
+        self._check_certificate_at = 0.0
         self._stop_sender, self._stop_receiver = socket.socketpair()
         self._poller = new_poller()
         for sock in (listener, self._stop_receiver):
@@ -62,8 +64,6 @@ class TlsAcceptor:
 
     def _run(self) -> None:
         with self._listener, self._stop_receiver, contextlib.closing(self._poller):
-            with contextlib.suppress(UnusableCertificate):
-                self._credentials.current()  # reports unusable files before the first caller arrives
             while self._stop_receiver.fileno() not in (ready := dict(self._poller.poll(self._expire()))):
                 for number in ready.keys() & self._handshakes.keys():
                     self._advance(self._handshakes[number])
@@ -112,13 +112,17 @@ class TlsAcceptor:
         self._remove(handshake.sock)
         handshake.sock.close()
 
-    def _expire(self) -> float | None:
-        """Drop expired handshakes and resume accepting after a pause. Return the seconds until the next check."""
+    def _expire(self) -> float:
+        """Drop expired handshakes and do the other timed work. Return the seconds until more is due."""
         now = time.monotonic()
         for handshake in [each for each in self._handshakes.values() if each.deadline <= now]:
             self._abort(handshake)
         if self._resume_accepting_at <= now:
             self._resume_accepting_at = float("inf")
             self._poller.register(self._listener.fileno(), READABLE)
-        due = min([self._resume_accepting_at, *(each.deadline for each in self._handshakes.values())])
-        return None if due == float("inf") else due - now
+        if self._check_certificate_at <= now:
+            self._check_certificate_at = now + CERTIFICATE_CHECK_SECONDS
+            with contextlib.suppress(UnusableCertificate):
+                self._credentials.current()  # reports unusable or expiring files even if no caller arrives
+        deadlines = (each.deadline for each in self._handshakes.values())
+        return min(self._resume_accepting_at, self._check_certificate_at, *deadlines) - now

@@ -16,6 +16,7 @@ import pytest
 import rayraft
 from rayraft.gateway import handshake, protocol, server
 from rayraft.gateway.certificates import ServerCertificate, self_signed_certificate
+from rayraft.gateway.dialing import dial
 from rayraft.gateway.protocol import Target, call_prefix, encode_request
 from rayraft.gateway.server import Gateway, GatewayConfig
 from rayraft.gateway.tokens import Credentials, TokenSet, key_of, read_tokens
@@ -146,7 +147,7 @@ def test_client_rejects_a_server_that_cannot_prove_it_knows_the_auth_token() -> 
     with socket.create_server(("127.0.0.1", 0)) as listener:
         threading.Thread(target=impersonate, args=(listener,), daemon=True).start()
         with pytest.raises(rayraft.AccessDenied):
-            handshake.dial(GatewayAddress(*listener.getsockname()), Credentials.of(TOKEN))
+            dial(GatewayAddress(*listener.getsockname()), Credentials.of(TOKEN))
 
 
 def test_a_recorded_handshake_cannot_be_replayed(served: Served) -> None:
@@ -223,7 +224,7 @@ def test_oversized_tls_handshake_is_disconnected(served: Served, monkeypatch: py
 
 
 def test_gateway_disconnects_an_authenticated_client_that_sends_nothing(served: Served) -> None:
-    sock, _ = handshake.dial(GatewayAddress("127.0.0.1", served.gateway.port), Credentials.of(TOKEN, served.files.ca))
+    sock, _ = dial(GatewayAddress("127.0.0.1", served.gateway.port), Credentials.of(TOKEN, served.files.ca))
     link = Link(sock)
     until(lambda: served.gateway._relays)
     for _ in range(32):
@@ -301,7 +302,7 @@ def test_fuzzed_authenticated_frames_get_a_reply_or_a_disconnect(
     address, link, outcomes = GatewayAddress("127.0.0.1", served.gateway.port), None, set()
     for _ in range(1500):
         if link is None or link.lost:
-            link = Link(handshake.dial(address, Credentials.of(TOKEN))[0])
+            link = Link(dial(address, Credentials.of(TOKEN))[0])
         kind, body = rng.choice(seeds)
         if kind == Kind.REPLY:  # a link ignores a reply to no call
             continue

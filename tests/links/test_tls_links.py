@@ -15,9 +15,8 @@ from typing import Any
 import pytest
 from cryptography.hazmat.primitives.asymmetric import rsa
 
-from rayraft.links import credentials as credentials_module
+from rayraft.links import certificates, tls_acceptor
 from rayraft.links import hub as hub_module
-from rayraft.links import tls_acceptor
 from rayraft.links.credentials import TlsCredentials, UnusableCertificate
 from rayraft.links.frames import Frame, FrameWriter, Kind
 from rayraft.links.handshake import HELLO_BYTES, MAGIC, LinkRefused, connect, key_proof, new_hello, new_key
@@ -37,7 +36,7 @@ def load(files: CertificateFiles) -> TlsCredentials:
 
 @pytest.fixture(autouse=True)
 def forget_warnings() -> None:
-    credentials_module._warn_once.cache_clear()
+    certificates.warn_once.cache_clear()
 
 
 @pytest.fixture
@@ -174,7 +173,7 @@ def test_tls_accepts_intermediate_cas_combined_pem_files_and_1024_bit_rsa_keys(t
 def test_unusable_certificate_files_warn_once_and_work_after_being_replaced(
     tmp_path: Path, fault: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(credentials_module, "RETRY_SECONDS", 0.0)  # file times are coarser than this test
+    monkeypatch.setattr(certificates, "RETRY_SECONDS", 0.0)  # file times are coarser than this test
     authority = Authority()
     good = authority.issue(tmp_path / "good")
     files = authority.issue(tmp_path, days=-1 if fault == "expired" else 1)

@@ -29,7 +29,7 @@ IN_CLUSTER, GATEWAY, RAY_CLIENT = "in the cluster", "gateway", "Ray Client"
 # The server forks once per client, only to run a new program. gRPC's fork handlers sometimes abort that child.
 RAY_CLIENT_SERVER_ENV: Final = {"GRPC_ENABLE_FORK_SUPPORT": "0"}
 _OPENSSL_COMMAND: Final = (
-    "openssl req -x509 -nodes -days 1 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -pkeyopt "
+    "openssl req -x509 -nodes -days 30 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -pkeyopt "
     f"ec_param_enc:named_curve -subj /CN=bench -addext subjectAltName=IP:{LOOPBACK} -keyout key.pem -out cert.pem"
 )
 
