@@ -13,7 +13,6 @@ Some modules install hooks when they are imported, and some processes must not i
 
 from __future__ import annotations
 
-import os
 import sys
 import threading
 import time
@@ -22,12 +21,13 @@ from importlib import import_module
 from importlib.util import find_spec
 from typing import Any
 
+from rayraft.per_process import PerProcess
+
 IMPORT_TIME = time.time()  # when this process first imported rayraft
 
 _MODULES_THAT_IMPORT_RAY = "rayraft.ray.cluster", "rayraft.ray.restore", "rayraft.ray.starting"
 _is_fully_loaded = False
-_was_forked_from_ray = False
-_ray_import_lock = threading.RLock()
+_ray_import_lock = PerProcess(threading.RLock)
 
 
 def lazy_attributes(
@@ -64,7 +64,7 @@ def import_ray() -> None:
     """Import Ray, but keep the exception hook and the log level that the application has set by now."""
     import logging  # slow to import, and Ray needs it anyway
 
-    with _ray_import_lock:
+    with _ray_import_lock():
         if "ray" not in sys.modules:
             hook, level = sys.excepthook, logging.getLogger("ray").level
             import_module("ray")
@@ -101,17 +101,3 @@ def _bind_public_names(*, with_ray: bool) -> None:
     for name, module in scope["_MODULE_BY_NAME"].items():
         if name not in scope and (with_ray or not module.startswith("rayraft.ray.")):
             scope[name] = getattr(import_module(module), name)
-
-
-def was_forked_from_ray() -> bool:
-    """Return whether this process was forked from one that was connected to Ray."""
-    return _was_forked_from_ray
-
-
-def _after_fork() -> None:
-    global _was_forked_from_ray, _ray_import_lock
-    _ray_import_lock = threading.RLock()
-    _was_forked_from_ray = getattr(sys.modules.get("ray"), "is_initialized", bool)()
-
-
-os.register_at_fork(after_in_child=_after_fork)

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 PACKAGE = Path(__file__).parents[1] / "rayraft"
-ALWAYS = {"backoff", "errors", "lazy", "parameters", "portability", "versions"}
+ALWAYS = {"backoff", "errors", "lazy", "parameters", "per_process", "portability", "versions"}
 OLD_PLACES = {  # for stored pickles
     "client/sharded.py",
     "machine/attributes.py",
@@ -32,6 +32,7 @@ MAY_IMPORT = {
     "errors": set[str](),
     "lazy": set[str](),
     "parameters": set[str](),
+    "per_process": set[str](),
     "versions": set[str](),
     "raft": set[str](),
     "links": set[str](),

@@ -26,12 +26,13 @@ def test_lazy_import_table_matches_the_typed_imports_and_dunder_all() -> None:
     assert typed.keys() == {*rayraft.__all__, "__version__"}
 
 
-def test_importing_rayraft_loads_only_the_lazy_import_module() -> None:
+def test_importing_rayraft_loads_only_lazy_imports_and_fork_detection() -> None:
     run("""
         import rayraft
         assert {*rayraft.__all__} <= {*dir(rayraft)}
         assert not hasattr(rayraft, "missing") and not hasattr(rayraft, "ray.cluster")
-        assert {name for name in sys.modules if name.startswith(("ray", "rocks"))} == {"rayraft", "rayraft.lazy"}
+        loaded = {name for name in sys.modules if name.startswith(("ray", "rocks"))}
+        assert loaded == {"rayraft", "rayraft.lazy", "rayraft.per_process"}
         """)
 
 

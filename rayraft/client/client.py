@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import os
 import threading
 import time
 import weakref
 from collections.abc import Callable
 from math import inf
+from typing import Any
 
 from rayraft.client.config import ClientConfig
 from rayraft.client.endpoints import Endpoints
@@ -15,6 +15,7 @@ from rayraft.client.lane import CallLane, SentRequest
 from rayraft.client.node_errors import copy_error
 from rayraft.client.pipeline import OPEN_SESSION_REQUEST_NUMBER, Pipeline
 from rayraft.client.polls import ChangeFeedPolls, PollCallback
+from rayraft.client.process_exit import LOCK_TIMEOUT_SECONDS, ExitStage, call_at_exit
 from rayraft.client.reads import Reads
 from rayraft.client.results import Packet, Result
 from rayraft.client.shutdown import report_unanswered, wait_for_replies
@@ -22,15 +23,16 @@ from rayraft.client.uptime import uptime
 from rayraft.errors import BadCall, ClientClosed
 from rayraft.machine.feed import Poll
 from rayraft.machine.shards import Elsewhere
+from rayraft.per_process import current_process, reset_after_fork
 
 FORKED_MESSAGE = (
     "this process was forked from one that uses Ray, and Ray does not work in a forked process: start it with the "
     "'spawn' or 'forkserver' method instead, or connect only after the fork. Under gunicorn --preload, call "
     "rayraft.connect in the application's lifespan or in the post_fork hook, not at import time"
 )
-FORKED_HANDLE_MESSAGE = (
-    "this handle was inherited through fork, and its connection belongs to the parent process. Call rayraft.connect "
-    "again in this process, or pass the handle by pickling it, as multiprocessing.Pool does"
+FORKED_CALL_MESSAGE = (
+    "this call was made before this process was forked, so only the parent process receives its reply. Wait for the "
+    "result before forking"
 )
 CLOSED_MESSAGE = "the handle was closed before the call received a reply"
 WRONG_SHARD_MESSAGE = (
@@ -87,7 +89,29 @@ class Client(Pipeline):
         self._linger_s = linger_s
         self._unused_since = inf
         self._close_reason: BaseException | None = None  # why the client is closed
+        self.provider: Callable[[], Any] = lambda: None  # a weak reference to the `ClientProvider` that owns it
         live_clients.add(self)
+        reset_after_fork(self, Client.abandon)
+        call_at_exit(ExitStage.DRAIN, wait_for_pending_commands)
+
+    def start(self) -> None:
+        """Start the thread now. If gevent patched before the first call, a greenlet would block on a native queue."""
+        with self._lock:
+            self._start_thread()
+
+    def _replacement(self, timeout_s: float) -> Client:
+        current_process()
+        if (provider := self.provider()) is None:
+            raise ClientClosed(FORKED_MESSAGE)
+        client: Client = provider.client(timeout_s)[0]
+        return client
+
+    def is_responsive(self) -> bool:
+        """Return whether an exit hook may use this client: it belongs to this process, and its lock is not stuck."""
+        if not (self.process.is_current and self._lock.acquire(timeout=LOCK_TIMEOUT_SECONDS)):
+            return False
+        self._lock.release()
+        return True
 
     def command_soon(self, call: bytes, timeout_s: float) -> Result:
         """Send one encoded command in the background, sharing a packet with the next call if one follows at once.
@@ -125,10 +149,20 @@ class Client(Pipeline):
 
     def pending_commands(self) -> list[Packet]:
         """Return the batches of commands that await a reply, in order. Later calls go into new batches."""
-        with self._lock:
-            self._commands.close_current_packet()
+        if not self.process.is_current or not (self._pending_calls or self._drained):
+            return []
+        is_locked = self._lock.acquire(timeout=LOCK_TIMEOUT_SECONDS)
+        try:
+            if is_locked:
+                self._commands.close_current_packet()
             returned = [packet for packet in self._drained if not packet.done]
             packets = [packet for packet in self._commands.packets() + returned if packet.sent_call_count]
+        finally:
+            if is_locked:
+                self._lock.release()
+        if not is_locked:
+            report_unanswered(packets, "a thread blocked the client")
+            return []
         if packets:
             self._wake_thread()  # send them now, without waiting for more callers
         return packets
@@ -366,21 +400,13 @@ class Client(Pipeline):
         """Fail all calls in a forked child. The client keeps working in the parent."""
         self._lock = threading.RLock()
         self._close_reason = self._new_call_error = ClientClosed(
-            FORKED_HANDLE_MESSAGE if self.gateway is not None else FORKED_MESSAGE
+            FORKED_CALL_MESSAGE if self.gateway is not None else FORKED_MESSAGE
         )
-        for packet in self._packets():
-            packet.abandon(self._close_reason)
+        for packet in self._packets() + self._drained:
+            if not packet.done:
+                packet.abandon(self._close_reason)
 
 
 def wait_for_pending_commands(event: str) -> None:
     """Call `wait_for_replies` for this process's pending commands, excluding any sent during the wait."""
     wait_for_replies([packet for client in list(live_clients) for packet in client.pending_commands()], event)
-
-
-def _abandon_clients() -> None:
-    """Abandon the clients in a forked child, which lacks their threads and may have inherited held locks."""
-    for client in list(live_clients):
-        client.abandon()
-
-
-os.register_at_fork(after_in_child=_abandon_clients)

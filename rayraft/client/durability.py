@@ -86,6 +86,9 @@ class ArchivedClient(Client):
         self._parent = parent
         self._close_reason, self._new_call_error = parent._close_reason, parent._new_call_error
 
+    def _replacement(self, timeout_s: float) -> Client:
+        return archived_client(self._parent._replacement(timeout_s))
+
     def hold(self) -> KeepAlive:
         return self._parent.hold()
 

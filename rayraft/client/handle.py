@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import sys
+import weakref
 from asyncio import _get_running_loop as running_loop
 from collections.abc import Callable
 from functools import cached_property
@@ -24,6 +25,7 @@ from rayraft.machine.calls import encode_call, encode_fenced
 from rayraft.machine.marks import marked_methods
 from rayraft.machine.shards import THIS_SHARD_ONLY, encode_broadcast
 from rayraft.parameters import Duration, normalize_arguments, to_seconds
+from rayraft.per_process import current_process
 
 if TYPE_CHECKING:
     from typing_extensions import Self
@@ -71,6 +73,7 @@ class ClientProvider:
     """Provides handles with their client, which is created on first use and lives as long as the handles."""
 
     __slots__ = (
+        "__weakref__",
         "_client_and_keep_alive",
         "_closed",
         "_factory",
@@ -105,10 +108,22 @@ class ClientProvider:
         """
         if self._closed:
             raise ClientClosed(HANDLE_CLOSED_MESSAGE)
-        held = self._client_and_keep_alive
+        held, process = self._client_and_keep_alive, current_process()
         # A shared client closes when Ray or the group shuts down, but either may have restarted since.
-        if held is None or (self._is_client_shared and held[0].closed and not held[0].is_drained):
-            held = self._client_and_keep_alive = self._factory(timeout_s)
+        if (
+            held is None
+            or held[0].process is not process
+            or (self._is_client_shared and held[0].closed and not held[0].is_drained)
+        ):
+            held = self._adopt(self._factory(timeout_s))
+        return held
+
+    def _adopt(self, held: tuple[Client, KeepAlive]) -> tuple[Client, KeepAlive]:
+        client, previous = held[0], self.current_client
+        client.provider = weakref.ref(self)
+        if previous is not None:  # a sharded handle's cached methods bypass its router
+            client.on_keys_moved = client.on_keys_moved or previous.on_keys_moved
+        self._client_and_keep_alive = held
         return held
 
     def bind_client_method(self, method: str, timeout_s: float) -> Callable[..., Any]:
@@ -129,10 +144,9 @@ class ClientProvider:
             raise ClientClosed(HANDLE_CLOSED_MESSAGE)
         if self._is_client_shared or self._client_and_keep_alive is None:
             return ClientProvider(self._factory, self.config, shared=self._is_client_shared)
-        client = self._client_and_keep_alive[0].successor()
-        held = client, client.hold()
-        provider = ClientProvider(lambda _: held, self.config)
-        provider._client_and_keep_alive = held
+        client = self.client(DEFAULT_TIMEOUT_S)[0].successor()
+        provider = ClientProvider(self._factory, self.config)
+        provider._adopt((client, client.hold()))
         return provider
 
     def close(self) -> None:
@@ -145,7 +159,7 @@ class ClientProvider:
             for mailbox in mailboxes:
                 mailbox.release_all()
 
-        if held is None or self._is_client_shared:
+        if held is None or self._is_client_shared or not held[0].process.is_current:
             release_all()
         elif mailboxes:
             held[0].retire(release_all)

@@ -14,13 +14,14 @@ from functools import cache
 from pathlib import Path
 
 from rayraft.lazy import IMPORT_TIME
+from rayraft.per_process import Process, current_process
 from rayraft.portability import IS_WINDOWS
 from rayraft.procfs import read_stat
 
 _HAS_PROC = sys.platform == "linux"
 _MACHINE_ID_DIGITS = 8  # hex digits that identify one boot of a machine and a container on it
 _MONTHS = ("Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec")
-_pid_and_name: tuple[int, str] = (0, "")  # this process's PID and name; the PID differs after a fork
+_process_and_name: tuple[Process | None, str] = (None, "")
 _name_callbacks: list[Callable[[], None]] = []
 
 
@@ -30,14 +31,14 @@ def this_process() -> str:
     Pass it to a command that needs to identify its caller. The object can then use `rayraft.on_process_exit` to be
     notified when the process exits.
     """
-    if _pid_and_name[0] != os.getpid():
+    if _process_and_name[0] is not current_process():
         _set_process_name(process_name())
-    return _pid_and_name[1]
+    return _process_and_name[1]
 
 
 def _set_process_name(name: str) -> None:
-    global _pid_and_name
-    _pid_and_name = os.getpid(), name
+    global _process_and_name
+    _process_and_name = current_process(), name
     for callback in _name_callbacks[:]:
         callback()
 
@@ -48,13 +49,13 @@ def use_process_name(process: int) -> Iterator[None]:
 
     Enter this context before connecting to a group.
     """
-    global _pid_and_name
-    before = _pid_and_name
+    global _process_and_name
+    before = _process_and_name
     _set_process_name(process_name(process))
     try:
         yield
     finally:
-        _pid_and_name = before
+        _process_and_name = before
 
 
 def process_name(process: int | None = None) -> str:
@@ -65,7 +66,7 @@ def process_name(process: int | None = None) -> str:
 
 def has_process_name() -> bool:
     """Return whether `this_process` has been called, in which case groups may be tracking this process's exit."""
-    return _pid_and_name[0] == os.getpid()
+    return _process_and_name[0] is current_process()
 
 
 def on_process_name_assigned(callback: Callable[[], None]) -> None:

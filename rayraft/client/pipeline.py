@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import queue
 import random
 import threading
 import time
@@ -10,7 +11,6 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 from functools import partial
 from math import inf
-from queue import Empty, SimpleQueue
 
 from rayraft.client.config import ClientConfig
 from rayraft.client.download import FETCH_TIMEOUT_MARGIN_SECONDS, ChunkedReply
@@ -40,6 +40,7 @@ from rayraft.machine.requests import (
     query_packet,
     request_packet,
 )
+from rayraft.per_process import current_process
 from rayraft.raft.types import NO_NODE, NodeId
 
 MAX_LANES = 16  # query lanes; beyond this, idle ones are dropped
@@ -78,6 +79,7 @@ class Pipeline(ABC):
         self, endpoints: Endpoints, config: ClientConfig, clock: Callable[[], float], lock: threading.RLock
     ) -> None:
         self.config = config
+        self.process = current_process()
         self.node_errors = NodeErrors()
         self.halted = False  # another shard owns some of the keys, so nothing new is sent
         self._endpoints = endpoints
@@ -96,7 +98,7 @@ class Pipeline(ABC):
         self._session_renewed = False  # the session replaces an expired one and has had no reply yet
         self._thread: threading.Thread | None = None
         # Reentrant: the garbage collector may call `_wake_thread` at any time.
-        self._wakeups: SimpleQueue[None] = SimpleQueue()
+        self._wakeups: queue.SimpleQueue[None] = queue.SimpleQueue()  # gevent may replace the class
         # Makes the thread call `_run_due_work`.
         self._wake_thread: Callable[[], None] = partial(self._wakeups.put, None)
         self._wake_on_every_reply = False  # whether every reply wakes the thread
@@ -109,6 +111,10 @@ class Pipeline(ABC):
         """Call `_send_due_requests` and return when to run again, or None to stop the thread. Called without the
         lock.
         """
+
+    @abstractmethod
+    def _replacement(self, timeout_s: float) -> Pipeline:
+        """Return the client that takes this one's calls in a forked child, or raise ClientClosed."""
 
     @abstractmethod
     def _on_ray_shutdown(self, error: BaseException) -> None:
@@ -139,6 +145,8 @@ class Pipeline(ABC):
         ``waits`` means that the caller will block on the result immediately, so its thread can receive the reply
         itself. Raise BadCall if the call is too large or has code for another Python, Overloaded or ClientClosed.
         """
+        if not self.process.flag[0]:
+            return self._replacement(timeout_s).send(call, timeout_s, reads, waits=waits, tracing=tracing)
         size, config = len(call), self.config
         if size > config.max_call_bytes:
             raise call_too_large_error(size, config.max_call_bytes)
@@ -389,6 +397,9 @@ class Pipeline(ABC):
 
     def batch(self, packet: Packet, timeout_s: float) -> None:
         """Send a packet of commands as one request. The caller must block on it immediately."""
+        if not self.process.flag[0]:
+            self._replacement(timeout_s).batch(packet, timeout_s)
+            return
         if self.gateway is not None and self.gateway.python != THIS_PYTHON:
             try:
                 self.check_calls(packet.calls)
@@ -478,8 +489,8 @@ class Pipeline(ABC):
         with self._lock:
             if self._thread is not threading.current_thread():  # `_start_thread` was interrupted
                 return
-        while (due := self._run_due_work()) is not None:
-            with contextlib.suppress(Empty):
+        while self.process.flag[0] and (due := self._run_due_work()) is not None:
+            with contextlib.suppress(queue.Empty):
                 self._wakeups.get(timeout=None if due == inf else max(0.0, due - time.monotonic()))
                 while True:
                     self._wakeups.get_nowait()

@@ -21,6 +21,7 @@ from rayraft.errors import BadCall, CommandTimeout
 from rayraft.machine.arguments import PLAIN_TYPES
 from rayraft.machine.calls import decode_results, unwrap_result, warn_once
 from rayraft.parameters import Duration, merge_synonyms, to_seconds
+from rayraft.per_process import current_process
 
 if TYPE_CHECKING:
     import typing_extensions
@@ -231,6 +232,7 @@ class Packet(Struct, eq=False):
 
     def wait(self, timeout_s: float) -> bool:
         """Wait up to ``timeout_s`` seconds for completion, and return whether the packet completed."""
+        current_process()  # fails the packet if it was inherited through a fork
         deadline = time.monotonic() + timeout_s
         waiter = threading.Lock()
         waiter.acquire()
@@ -266,6 +268,7 @@ class Packet(Struct, eq=False):
 
         The future resolves to False if the caller should stop waiting.
         """
+        current_process()
         if self.done:
             return None
         future = loop.create_future()
@@ -326,6 +329,7 @@ class Result(Generic[Value], metaclass=UsageHintMeta):
 
     def done(self) -> bool:
         """Return True if the call has completed, so that `result` returns or raises immediately."""
+        current_process()
         return self._packet.done
 
     @property

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterator
 from typing import Any, NamedTuple
@@ -17,8 +16,10 @@ from rayraft.errors import BadCall, BadConfiguration, ClientClosed
 from rayraft.machine.feed import POLL_FROM_CURRENT_POSITION, Poll, PollResponse
 from rayraft.machine.shards import Elsewhere
 from rayraft.parameters import Duration, normalize_arguments, to_seconds
+from rayraft.per_process import per_process_lock
 
 PUT, DELETE, RESET = "put", "delete", "reset"
+WATCH_CLOSED_MESSAGE = "this watch was closed"
 
 
 class Change(NamedTuple):
@@ -94,7 +95,8 @@ class Watch:
         # An event's value is decoded on delivery, because decoding may raise an exception.
         self._buffered_changes: deque[tuple[Change, bytes | None]] = deque()
         self._delivered_position = ""
-        self._lock = threading.Lock()  # two threads may share a watch
+        self._lock = per_process_lock()  # two threads may share a watch
+        self._is_closed = False
         self._response = WaitableFuture()
         self._cancel_poll: Callable[[], None] = lambda: None
         self._refused_response: WaitableFuture | None = None  # a refusal that a caller has already seen
@@ -115,6 +117,15 @@ class Watch:
                 return
             except Elsewhere:
                 self._connect(self._poll_request, again=True)
+
+    def _resume_after_fork(self) -> None:
+        with self._lock():
+            if self._is_closed:
+                raise ClientClosed(WATCH_CLOSED_MESSAGE)
+            if not self._client.process.is_current:
+                self._connect(self._poll_request)
+                if not self._must_enable_feed:
+                    self._send_poll()
 
     def _resume_on_new_shard(self) -> None:
         """Resume at the shard that now owns the keys, which has not seen their earlier changes."""
@@ -139,14 +150,16 @@ class Watch:
     def next(self, timeout_s: Duration | None = None, *, timeout: Duration | None = None) -> WaitGenerator[Change]:
         """Wait for the next change and return it. Raises TimeoutError after ``timeout_s`` seconds."""
         limits = Timeouts(to_seconds(timeout_s), timeout_of(self._handle))
+        if not self._client.process.is_current:
+            self._resume_after_fork()
         if self._must_enable_feed:
             yield LazyCall(self._handle.options(timeout_s=limits.reply_seconds_left).follow)
-            with self._lock:
+            with self._lock():
                 if self._must_enable_feed:
                     self._must_enable_feed = False
                     self._send_poll()
         while True:
-            with self._lock:
+            with self._lock():
                 if self._buffered_changes:
                     change, data = self._buffered_changes.popleft()
                     self._delivered_position = change.position
@@ -157,7 +170,7 @@ class Watch:
             try:
                 response: PollResponse = yield future.with_timeout(limits.seconds_left)
             except Elsewhere:
-                with self._lock:
+                with self._lock():
                     if future is self._response:
                         self._resume_on_new_shard()
                 continue
@@ -168,7 +181,7 @@ class Watch:
             except BadConfiguration:
                 self._refused_response = future
                 raise
-            with self._lock:
+            with self._lock():
                 if future is self._response:  # no other thread has handled it
                     self._on_response(response)
         if data is None:
@@ -198,9 +211,12 @@ class Watch:
 
     def close(self) -> None:
         """Close the watch. A loop that is waiting for a change raises ClientClosed."""
+        self._is_closed = True
+        if not self._client.process.is_current:
+            return
         self._cancel_poll()
         self._refused_response = None
-        self._response.resolve(ClientClosed("this watch was closed"))
+        self._response.resolve(ClientClosed(WATCH_CLOSED_MESSAGE))
 
     def __iter__(self) -> Iterator[Change]:
         return self

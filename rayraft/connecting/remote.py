@@ -2,18 +2,15 @@
 
 from __future__ import annotations
 
-import atexit
 import contextlib
-import os
 import pickle
-import sys
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
-from functools import cache, partial
+from functools import partial
 from types import ModuleType
 from typing import Any, NoReturn, cast
 
-from rayraft.client.client import Client, KeepAlive, wait_for_pending_commands
+from rayraft.client.client import Client, KeepAlive
 from rayraft.client.config import ClientConfig
 from rayraft.client.handle import (
     DEFAULT_TIMEOUT_S,
@@ -26,11 +23,12 @@ from rayraft.client.handle import (
     timeout_of,
 )
 from rayraft.client.other_python import load_routes
+from rayraft.client.shared import ClientKey, has_shared_client, hold_shared_client
 from rayraft.client.waiting import MIN_REPLY_TIMEOUT_SECONDS
-from rayraft.coordination.mailbox import release_all_holdings
+from rayraft.coordination.mailbox import release_holdings_at_exit
 from rayraft.coordination.replay.backend import WorkflowBackend
 from rayraft.coordination.replay.runtime import workflow_runtime
-from rayraft.errors import BadConfiguration, ClientClosed, NoSuchGroup
+from rayraft.errors import BadConfiguration, GatewayError, NoSuchGroup
 from rayraft.gateway import keepalive
 from rayraft.gateway.connection import GatewayConnection, connection_to
 from rayraft.gateway.endpoints import GatewayEndpoints
@@ -40,14 +38,13 @@ from rayraft.gateway.url import GatewayAddress
 from rayraft.machine.arguments import SealedArguments
 from rayraft.machine.routing_table import decode_table
 from rayraft.parameters import Duration, normalize_arguments, to_seconds
+from rayraft.per_process import PerProcess, current_process, is_ray_initialized
 from rayraft.portability import IS_WINDOWS
 from rayraft.raft.types import NodeId
 from rayraft.spread.handle import ShardedHandle, ShardedObject
 from rayraft.versions import between_versions
 
 _known_credentials: dict[GatewayAddress, Credentials] = {}  # the last ones that each gateway has accepted
-_shared_clients: dict[tuple[GatewayAddress, Target, ClientConfig], Client] = {}
-os.register_at_fork(after_in_child=_shared_clients.clear)
 
 
 def connect_to_url(
@@ -72,19 +69,32 @@ def connect_to_url(
 
 
 def _new_handle(connection: GatewayConnection, group: RemoteGroup, nodes: Iterable[NodeId], timeout_s: float) -> Handle:
-    client = _new_client(connection, group, nodes)
-    return Handle(ClientProvider(lambda _: (client, client.hold()), group.config), group, timeout_s)
+    """Return a handle with its own client in each process that inherits it."""
+    address, credentials, python, nodes = connection.address, connection.credentials, connection.python, tuple(nodes)
+
+    @PerProcess
+    def client() -> Client:
+        own = connection_to(address, credentials)
+        if own.python == (0, 0):  # calls are checked against it before the handshake ends
+            own.python = python
+        return _new_client(own, group, nodes)
+
+    provider = ClientProvider(lambda _: (client(), client().hold()), group.config)
+    provider.client(timeout_s)
+    return Handle(provider, group, timeout_s)
 
 
 def _new_client(
     connection: GatewayConnection, group: RemoteGroup, nodes: Iterable[NodeId], linger_s: float = 0.0
 ) -> Client:
     endpoints = GatewayEndpoints(connection, group.target, nodes)
-    keepalive.keepalives.add(endpoints)
-    _drain_at_exit()
+    keepalive.keepalives().add(endpoints)
+    release_holdings_at_exit()
     if (local := _local_cluster()) is not None:
         local.drain_after_tasks()
-    return Client(endpoints, group.config, linger_s=linger_s)
+    client = Client(endpoints, group.config, linger_s=linger_s)
+    client.start()
+    return client
 
 
 def _connect_shard(spread: ShardedObject, number: int, first: Handle, shared: bool) -> Handle:
@@ -104,21 +114,11 @@ def _connection_for(address: GatewayAddress) -> GatewayConnection:
 
 def _local_cluster() -> ModuleType | None:
     """Return `rayraft.ray.gateway` if this process is in a Ray cluster. Never import Ray."""
-    if IS_WINDOWS or not getattr(sys.modules.get("ray"), "is_initialized", bool)():
+    if IS_WINDOWS or current_process().is_forked_from_ray or not is_ray_initialized():
         return None
     from rayraft.ray import gateway
 
     return gateway
-
-
-@cache
-def _drain_at_exit() -> None:
-    @atexit.register
-    def drain() -> None:
-        with contextlib.suppress(KeyboardInterrupt):
-            wait_for_pending_commands("the end of this process")
-            release_all_holdings()  # no machine of the cluster can confirm that this process has exited
-            wait_for_pending_commands("the end of this process")
 
 
 def _gateway_endpoints(handle: Handle) -> GatewayEndpoints | None:
@@ -175,20 +175,27 @@ class RemoteGroup:
 
     def _acquire_client(self, timeout_s: float) -> tuple[Client, KeepAlive]:
         """Return the client that this process's passed handles share. Inside the group's cluster, it needs no token."""
-        key = self.address, self.target, self.config
-        if (client := _shared_clients.get(key)) is not None:
-            if client.is_drained:
-                client = _shared_clients[key] = client.successor()
-            with contextlib.suppress(ClientClosed):
-                return client, client.hold()
-            _shared_clients.pop(key, None)
-        if self.address not in _known_credentials and (local := _local_cluster()) is not None:
+        key = ClientKey(self.name, self._cluster_id, self.config, self.gateway_key)
+        if self.address not in _known_credentials and not has_shared_client(key) and (local := _local_cluster()):
             with contextlib.suppress(NoSuchGroup):
                 return cast("tuple[Client, KeepAlive]", local.local_client(self.target, self.config, timeout_s))
-        connection = _connection_for(self.address)
-        nodes = connection.request(ListNodes(self.target), NodeList, timeout_s).nodes
-        client = _shared_clients.setdefault(key, _new_client(connection, self, nodes, self.config.linger))
-        return client, client.hold()
+
+        def connect() -> Client:
+            connection = _connection_for(self.address)
+            nodes = connection.request(ListNodes(self.target), NodeList, timeout_s).nodes
+            return _new_client(connection, self, nodes, self.config.linger)
+
+        if (held := hold_shared_client(key, connect, timeout_s)) is None:
+            raise GatewayError(f"the gateway at {self.address} did not reply within {timeout_s:g} s. Check the network")
+        return held
+
+    @property
+    def gateway_key(self) -> tuple[GatewayAddress, Credentials | None]:
+        """Identifies the connection that a handle gets if it is passed to this process now."""
+        try:
+            return self.address, _known_credentials.get(self.address) or Credentials.of()
+        except BadConfiguration:
+            return self.address, None
 
 
 class RemoteCluster:

@@ -42,6 +42,7 @@ class Holding:
 
     1. A holding ends exactly once: it is released, finished or lost.
     2. A holding is released when it is garbage collected.
+    3. It stays with the process that acquired it. In a forked child it is lost, and releasing it does nothing.
     """
 
     __slots__ = ("__weakref__", "_lost", "_mailbox", "ended", "ticket", "ttl", "until", "was_lost")
@@ -75,6 +76,8 @@ class Holding:
 
     @property
     def is_lost(self) -> bool:
+        if self._mailbox.is_inherited:
+            return True
         if not self.was_lost and not self.ended and self._mailbox.lease.is_expired():
             self.lose()  # the loss is permanent, because the holder may already have stopped its work
             self._mailbox.release_later(self.ticket)

@@ -48,7 +48,8 @@ class Held(Holding):
         """
         if self.is_lost:
             raise LockLost(
-                f"{self.fence} is lost: its TTL expired, its handle was closed, or this process was presumed dead"
+                f"{self.fence} is lost: its TTL expired, its handle was closed, or this process was presumed dead "
+                "or is a forked child of the holder"
             )
 
     def __repr__(self) -> str:

@@ -4,22 +4,23 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import queue
 import threading
 import time
 import weakref
 from collections import deque
 from collections.abc import Callable
 from contextvars import ContextVar
-from functools import cache, partial
-from queue import SimpleQueue
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from rayraft.client.client import CLOSED_MESSAGE, Client, KeepAlive
+from rayraft.client.client import CLOSED_MESSAGE, Client, KeepAlive, wait_for_pending_commands
 from rayraft.client.durability import QUORUM
 from rayraft.client.handle import Handle, group_of, provider_of, supports, timeout_of, waits_for_archive
 from rayraft.client.identity import this_process
 from rayraft.client.node_errors import copy_error
 from rayraft.client.other_python import decode_event
+from rayraft.client.process_exit import ExitStage, call_at_exit, run_with_timeout
 from rayraft.client.results import Result
 from rayraft.client.waiting import MIN_REPLY_TIMEOUT_SECONDS, LazyCall, Timeouts, WaitableFuture, WaitGenerator
 from rayraft.coordination.lease import ProcessLease
@@ -38,16 +39,16 @@ from rayraft.machine.calls import decode_results, encode_call
 from rayraft.machine.code.portable import first_string
 from rayraft.machine.feed import POLL_FROM_CURRENT_POSITION, Poll, PollResponse
 from rayraft.machine.spare_polls import spare_poll
+from rayraft.per_process import PerProcess, current_process, per_process_lock
 
 if TYPE_CHECKING:
     from rayraft.coordination.held import Holding
 
-_ticket_numbers = itertools.count(1)
+_ticket_numbers = itertools.count(1)  # a ticket also contains the name of its process
 # Commands that a closed client could not send, by group and gateway.
-_unsent_commands: dict[tuple[str, object], list[tuple[str, tuple[Any, ...]]]] = {}
-_creation_lock = threading.Lock()
-_mailboxes: weakref.WeakSet[Mailbox] = weakref.WeakSet()
-_deferred_callbacks: SimpleQueue[tuple[float, Callable[[], None]]] = SimpleQueue()  # pairs of due time and callback
+_unsent_commands = PerProcess(dict[tuple[str, object], list[tuple[str, tuple[Any, ...]]]])
+_creation_lock = per_process_lock()
+_mailboxes: PerProcess[weakref.WeakSet[Mailbox]] = PerProcess(weakref.WeakSet)
 _UNSET: Final = object()
 # Called before a workflow blocks on other runs. Its worker then takes another run, possibly one of those.
 RELEASE_WORKER_SLOT: ContextVar[Callable[[], None]] = ContextVar("rayraft_free_slot", default=lambda: None)
@@ -117,7 +118,7 @@ class Waiter:
             arrival.resolve(response)
 
     def __del__(self) -> None:
-        if not getattr(self, "is_settled", True):  # Ctrl-C interrupted the normal cleanup
+        if not getattr(self, "is_settled", True) and not self._mailbox.is_inherited:  # Ctrl-C interrupted `close`
             run_in_background(partial(self._mailbox.abandon_ticket, self.ticket))
 
 
@@ -152,8 +153,14 @@ class Mailbox:
         self.polling_started = WaitableFuture()
         self.lease = ProcessLease()
         self.error: BaseException | None = None
-        _mailboxes.add(self)
-        _start_deferred_thread()
+        self._process = current_process()
+        _mailboxes().add(self)
+        _deferred_callbacks()  # a finalizer cannot safely start the thread
+
+    @property
+    def is_inherited(self) -> bool:
+        """Whether its tickets belong to an ancestor of this process. If so, it sends nothing."""
+        return not self._process.flag[0]
 
     @classmethod
     def for_handle(cls, handle: Handle, timeout_s: float | None = None) -> Mailbox:
@@ -163,10 +170,12 @@ class Mailbox:
         """
         access = provider_of(check_handle(handle))
         mailbox: Mailbox | None = access.mailbox
-        if mailbox is None:
+        if mailbox is None or mailbox.is_inherited:
             made = cls(handle)
-            with _creation_lock:  # another thread may do the same
-                mailbox = access.mailbox = access.mailbox or made
+            with _creation_lock():  # another thread may do the same
+                if access.mailbox is mailbox:
+                    access.mailbox = made
+                mailbox = access.mailbox or made
         if not mailbox._is_polling:
             mailbox.connect(timeout_of(handle) if timeout_s is None else timeout_s)
         return mailbox
@@ -263,6 +272,8 @@ class Mailbox:
 
     def release_all(self) -> None:
         """Leave every wait queue and release every holding, because the handle is closed."""
+        if self.is_inherited:
+            return
         self._fail(ClientClosed(CLOSED_MESSAGE))
         for ticket in [*self._holdings]:
             self._revoke(ticket)
@@ -312,7 +323,7 @@ class Mailbox:
 
     def _reconnect(self) -> None:
         """Resume polling once the group restarts, because the group still counts this process as a holder."""
-        while self._holdings and not self._is_polling:
+        while self._holdings and not self._is_polling and not self.is_inherited:
             time.sleep(RECONNECT_SECONDS)
             try:
                 self.connect(self._timeout_s)
@@ -382,6 +393,8 @@ class Mailbox:
 
     def post_command(self, method: str, ticket: str, *args: Any) -> None:
         """Send a fire-and-forget command, batched with the next command if one follows immediately."""
+        if self.is_inherited:
+            return
         self.untrack_holding(ticket)
         timeout_s = self._timeout_s if method == "finish" else min(self._timeout_s, MIN_REPLY_TIMEOUT_SECONDS)
         try:
@@ -390,7 +403,7 @@ class Mailbox:
             if self._is_archived and method in _RELEASE_COMMANDS:
                 self._release_during_outage(method, ticket, timeout_s)
         except ClientClosed:
-            _unsent_commands.setdefault(self._group_key, []).append((method, (ticket, *args)))
+            _unsent_commands().setdefault(self._group_key, []).append((method, (ticket, *args)))
         with contextlib.suppress(IndexError):  # another thread may be draining the queue too
             if self._posted_commands[0][2].done():
                 self._resend_failed()
@@ -408,7 +421,8 @@ class Mailbox:
 
     def release_later(self, ticket: str) -> None:
         """Release a lock, job or run in the background. Safe to call from the garbage collector."""
-        run_in_background(partial(self.post_command, "leave", ticket))
+        if not self.is_inherited:
+            run_in_background(partial(self.post_command, "leave", ticket))
 
     def timeout_error(self, seconds: float) -> CommandTimeout:
         """Return the error for a request that got no response in time."""
@@ -419,7 +433,7 @@ class Mailbox:
 
     def _resend_failed(self) -> None:
         """Drop the commands that were acknowledged, and resend those whose outcome is unknown."""
-        to_resend = _unsent_commands.pop(self._group_key, []) if self._is_polling else []
+        to_resend = _unsent_commands().pop(self._group_key, []) if self._is_polling else []
         with self.lock:
             while self._posted_commands and self._posted_commands[0][2].done():
                 method, args, result = self._posted_commands.popleft()
@@ -433,7 +447,7 @@ class Mailbox:
 
         Return whether it was necessary to wait.
         """
-        if all(result.done() for _, _, result in [*self._posted_commands][-1:]):
+        if self.is_inherited or all(result.done() for _, _, result in [*self._posted_commands][-1:]):
             return False
         # A no-op that acts as a barrier, since commands apply in order.
         yield LazyCall(group.withdraw, f"{self._topic[1:]}#0")
@@ -445,27 +459,47 @@ def run_in_background(work: Callable[[], None], delay: float = 0.0) -> None:
 
     Callbacks run in order, so ``delay`` must be short: it holds up all later callbacks.
     """
-    _deferred_callbacks.put((time.monotonic() + delay, work))
+    _deferred_callbacks().put((time.monotonic() + delay, work))
 
 
-@cache
-def _start_deferred_thread() -> None:
+@PerProcess
+def _deferred_callbacks() -> queue.SimpleQueue[tuple[float, Callable[[], None]]]:
+    """Start the background thread, and return its queue of due times and callbacks."""
+    callbacks: queue.SimpleQueue[tuple[float, Callable[[], None]]] = queue.SimpleQueue()
+
     def run() -> None:
         while True:
-            due, work = _deferred_callbacks.get()
+            due, work = callbacks.get()
             time.sleep(max(0.0, due - time.monotonic()))
             # The group or Ray is unavailable, which the application notices anyway.
             with contextlib.suppress(Exception):
                 work()
 
     threading.Thread(target=run, name="rayraft-helper", daemon=True).start()
+    return callbacks
 
 
 def release_all_holdings(applies_to: Callable[[Handle], bool] = lambda coordinator: True) -> None:
     """Leave every wait queue and release every holding, for a process exit that the group cannot detect."""
-    for mailbox in [*_mailboxes]:
-        if applies_to(mailbox.coordinator):
-            mailbox.release_all()
+    mailboxes = [mailbox for mailbox in [*_mailboxes()] if applies_to(mailbox.coordinator)]
+
+    def release() -> None:
+        for mailbox in mailboxes:
+            if not (mailbox._holdings or mailbox.waiters) or mailbox._client.is_responsive():
+                mailbox.release_all()
+
+    if mailboxes:
+        run_with_timeout(release, "releasing this process's locks and jobs")
+
+
+def release_holdings_at_exit() -> None:
+    """Call this in a process outside the cluster, where no machine can confirm that it has exited."""
+
+    def release(event: str) -> None:
+        release_all_holdings()
+        wait_for_pending_commands(event)
+
+    call_at_exit(ExitStage.RELEASE_HOLDINGS, release)
 
 
 def check_handle(handle: Handle) -> Handle:

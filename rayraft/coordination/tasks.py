@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
-import atexit
 import contextlib
 import sys
 import threading
 import traceback
 from collections import deque
 from collections.abc import AsyncIterator, Iterator
-from functools import cache, partial
+from functools import partial
 from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 from rayraft.client.handle import Handle, supports
 from rayraft.client.other_python import COMMAND_RESULT
+from rayraft.client.process_exit import ExitStage, call_at_exit, run_with_timeout
 from rayraft.client.uptime import uptime
 from rayraft.client.waiting import LazyCall, WaitGenerator, sync_and_async, wait, wait_async
 from rayraft.coordination.held import Holding
@@ -22,10 +22,11 @@ from rayraft.coordination.primitive import Primitive, check_ttl, unsupported_err
 from rayraft.errors import BadCall, LockLost, RayraftError, Unreadable
 from rayraft.machine.coordination.retries import MAX_ERROR
 from rayraft.parameters import Duration
+from rayraft.per_process import PerProcess
 
 PREFETCH_SECONDS: Final = 0.02  # a worker that requests its next task within this time counts as busy
 # Sources with a `TaskSource._expire_prefetched` call scheduled.
-_sources_with_prefetched_tasks: set[TaskSource[Any]] = set()
+_sources_with_prefetched_tasks: PerProcess[set[TaskSource[Any]]] = PerProcess(set)
 
 
 class Failure(NamedTuple):
@@ -63,7 +64,7 @@ class Task(Holding):
     @sync_and_async
     def done(self) -> WaitGenerator[bool]:
         """Mark the task as done. Return False if it was already lost, in which case it will be redelivered."""
-        if self.ended:
+        if self.ended or self._mailbox.is_inherited:
             return False
         self.ended = True
         finished: bool = yield from self._source.finish(self.ticket)
@@ -84,7 +85,7 @@ class Task(Holding):
 
     def finish_steps(self) -> WaitGenerator[None]:
         """Mark the task as done and wait until that is committed."""
-        if not self.ended:
+        if not (self.ended or self._mailbox.is_inherited):
             self.ended = True
             yield from self._source.finish_and_go_on(self.ticket, self._worker)
 
@@ -129,7 +130,7 @@ class TaskSource(Primitive, Generic[TaskT]):
 
     def _reset_prefetching(self) -> None:
         self._prefetched: deque[tuple[float, float, TaskT]] = deque()  # arrival time, request time and task
-        self._prefetch_lock = threading.RLock()  # reentrant, because the garbage collector may close a loop
+        self._prefetch_lock = PerProcess(threading.RLock)  # reentrant, because the garbage collector may close a loop
         self._ended_at = 0.0  # when the last task ended
         self._should_prefetch = False  # whether the next task was requested immediately after that
 
@@ -236,36 +237,36 @@ class TaskSource(Primitive, Generic[TaskT]):
     def _claim_prefetched(self) -> tuple[float, float, TaskT] | None:
         """Remove and return the oldest task that was prefetched for this thread."""
         worker = threading.get_ident()
-        with self._prefetch_lock, contextlib.suppress(ValueError):  # the garbage collector has returned the task
+        with self._prefetch_lock(), contextlib.suppress(ValueError):  # the garbage collector has returned the task
             for entry in self._prefetched.copy():
-                if entry[2]._worker == worker:
+                if entry[2]._worker == worker and not entry[2]._mailbox.is_inherited:
                     self._prefetched.remove(entry)
                     return entry
         return None
 
     def _schedule_expiry(self) -> None:
-        if self in _sources_with_prefetched_tasks:
+        if self in _sources_with_prefetched_tasks():
             return
-        _release_prefetched_at_exit()
+        call_at_exit(ExitStage.RETURN_PREFETCHED, _return_prefetched)
         try:
-            _sources_with_prefetched_tasks.add(self)
+            _sources_with_prefetched_tasks().add(self)
             run_in_background(self._expire_prefetched, PREFETCH_SECONDS)
         except BaseException:  # after Ctrl-C, the entry would block all future expiry calls
-            _sources_with_prefetched_tasks.discard(self)
+            _sources_with_prefetched_tasks().discard(self)
             raise
 
     def _expire_prefetched(self) -> None:
         """Release the tasks that were prefetched for workers that are now idle."""
         self.give_back_brought(PREFETCH_SECONDS)
         # Discard first, so that a concurrent prefetch schedules the next call.
-        _sources_with_prefetched_tasks.discard(self)
+        _sources_with_prefetched_tasks().discard(self)
         if self._prefetched:
             self._schedule_expiry()
 
     def give_back_brought(self, but_newest: float = 0.0) -> None:
         """Release prefetched tasks, except those that have waited for less than ``but_newest`` seconds."""
         latest = uptime() - but_newest
-        with self._prefetch_lock, contextlib.suppress(IndexError, RayraftError):
+        with self._prefetch_lock(), contextlib.suppress(IndexError, RayraftError):
             while self._prefetched[0][0] <= latest:
                 *_, task = self._prefetched.popleft()
                 task._end("put_back")
@@ -315,11 +316,6 @@ class TaskSource(Primitive, Generic[TaskT]):
         return (yield LazyCall(self._coordinator.drop, self._place, ids))  # type: ignore[no-any-return]
 
 
-@cache
-def _release_prefetched_at_exit() -> None:
-    """Release prefetched tasks at exit. The hook is registered late so that it runs before the clients close."""
-
-    @atexit.register
-    def give_back() -> None:
-        for tasks in [*_sources_with_prefetched_tasks]:
-            tasks.give_back_brought()
+def _return_prefetched(event: str) -> None:
+    for tasks in [*_sources_with_prefetched_tasks()]:
+        run_with_timeout(tasks.give_back_brought, f"returning prefetched tasks at {event}")

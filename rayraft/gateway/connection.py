@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import logging
-import os
 import random
 import threading
 import time
@@ -26,6 +25,7 @@ from rayraft.gateway.tokens import Credentials
 from rayraft.gateway.url import GatewayAddress
 from rayraft.links.frames import Frame, Kind
 from rayraft.links.link import Link, LinkLost
+from rayraft.per_process import PerProcess, Process, current_process, per_process_lock
 
 log = logging.getLogger("rayraft")
 T = TypeVar("T")
@@ -36,7 +36,7 @@ ROUND_TRIP_SAMPLES = 5
 REQUEST_RETRY_SECONDS = 0.05
 FIRST_CONTACT_SECONDS = 3.0  # an address that has never worked is probably wrong, so it gets only this long
 _PING = protocol.encode_request(protocol.Ping())
-_RNG = random.Random()  # private, because the application may seed the global generator
+_RNG = random.SystemRandom()  # unaffected by the application's seed and by forks
 
 
 class GatewayConnection:
@@ -61,7 +61,7 @@ class GatewayConnection:
 
     def start(self) -> None:
         """Start dialing. Until then, every call fails."""
-        arguments = weakref.ref(self), self._wakeup
+        arguments = weakref.ref(self), self._wakeup, current_process()
         threading.Thread(target=_run, args=arguments, name="rayraft-gateway-client", daemon=True).start()
 
     @property
@@ -178,9 +178,10 @@ class GatewayConnection:
 _REFUSALS = AccessDenied, Untrusted, BadConfiguration
 
 
-def _run(reference: weakref.ref[GatewayConnection], wakeup: threading.Event) -> None:
+def _run(reference: weakref.ref[GatewayConnection], wakeup: threading.Event, process: Process) -> None:
     link = None
-    while (connection := reference()) is not None:
+    # Under gevent, threads survive a fork.
+    while current_process() is process and (connection := reference()) is not None:
         wakeup.clear()
         pause, link = connection._step(), connection.link
         del connection
@@ -205,25 +206,16 @@ def _on_heartbeat(reference: weakref.ref[GatewayConnection], link: Link, frame: 
         connection.last_received = frame.number
 
 
-_connections = weakref.WeakValueDictionary[tuple[GatewayAddress, Credentials], GatewayConnection]()
-_lock = threading.Lock()
+_connections = PerProcess(weakref.WeakValueDictionary[tuple[GatewayAddress, Credentials], GatewayConnection])
+_lock = per_process_lock()
 
 
 def connection_to(address: GatewayAddress, credentials: Credentials) -> GatewayConnection:
     """Return this process's connection, which dials in the background."""
-    with _lock:
+    with _lock():
         with contextlib.suppress(KeyError):
-            return _connections[address, credentials]
+            return _connections()[address, credentials]
         connection = GatewayConnection(address, credentials)
         connection.start()
-        _connections[address, credentials] = connection
+        _connections()[address, credentials] = connection
         return connection
-
-
-def _reset_after_fork() -> None:
-    global _lock
-    _lock = threading.Lock()
-    _connections.clear()
-
-
-os.register_at_fork(after_in_child=_reset_after_fork)

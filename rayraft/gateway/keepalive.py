@@ -6,7 +6,6 @@ declare the process dead, delete its owned keys and call its `rayraft.on_process
 
 from __future__ import annotations
 
-import os
 import threading
 import time
 from collections.abc import Iterable
@@ -20,6 +19,7 @@ from rayraft.gateway.tokens import Credentials
 from rayraft.gateway.url import GatewayAddress
 from rayraft.machine.feed import POLL_FROM_CURRENT_POSITION, Poll, decode_poll_response, encode
 from rayraft.machine.requests import Status
+from rayraft.per_process import PerProcess
 from rayraft.raft.types import NodeId
 
 MAX_INTERVAL_SECONDS, MIN_INTERVAL_SECONDS = 10.0, 0.25
@@ -86,7 +86,7 @@ class Keepalives:
                 self._thread.start()
 
     def _run(self) -> None:
-        while True:
+        while keepalives() is self:  # under gevent, threads survive a fork
             now = time.monotonic()
             with self._lock:
                 groups = [*self._groups.items()]
@@ -98,13 +98,5 @@ class Keepalives:
             time.sleep(MIN_INTERVAL_SECONDS)
 
 
-keepalives = Keepalives()
-
-
-def _reset_after_fork() -> None:
-    global keepalives
-    keepalives = Keepalives()
-
-
-on_process_name_assigned(lambda: keepalives.start())
-os.register_at_fork(after_in_child=_reset_after_fork)
+keepalives = PerProcess(Keepalives)
+on_process_name_assigned(lambda: keepalives().start())

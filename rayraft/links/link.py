@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import itertools
 import logging
-import os
 import socket
 import threading
 import time
@@ -18,6 +17,7 @@ from rayraft.links.frames import Frame, FrameWriter, Kind, new_frame_reader, new
 from rayraft.links.poller import READABLE, WRITABLE, new_poll, new_poller
 from rayraft.links.round_trips import min_round_trip
 from rayraft.links.tls import AnySocket
+from rayraft.per_process import PerProcess, current_process, reset_after_fork
 
 log = logging.getLogger("rayraft")
 ReplyCallback: TypeAlias = Callable[[bytes | BaseException], None]
@@ -185,8 +185,9 @@ class Link:
 
     def close_in_child(self) -> None:
         """Close the inherited socket in a forked child. The parent's connection stays open."""
-        self.lost = True
-        self._sock.close()
+        self.lost, self._write_lock = True, threading.Lock()
+        with contextlib.suppress(OSError):
+            self._sock.close()
 
 
 def _deliver(done: ReplyCallback, reply: bytes | BaseException) -> None:
@@ -216,7 +217,15 @@ class LinkThread:
     def __init__(self) -> None:
         self.links: dict[int, Link] = {}  # by file descriptor
         self._poller = new_poller()
+        self.process = current_process()
+        reset_after_fork(self, LinkThread._close_in_child)
         threading.Thread(target=self._run, name="rayraft-links", daemon=True).start()
+
+    def _close_in_child(self) -> None:
+        while self.links:
+            self.links.popitem()[1].close_in_child()
+        with contextlib.suppress(OSError):
+            self._poller.close()
 
     def add(self, link: Link) -> None:
         self.links[link.fd] = link
@@ -237,10 +246,10 @@ class LinkThread:
             return
 
     def _run(self) -> None:
-        while True:
+        while current_process() is self.process:  # under gevent, threads survive a fork
             for number, events in self._poller.poll():
                 link = self.links.get(number)
-                if link is None:
+                if link is None or not self.process.flag[0]:
                     continue
                 if events & WRITABLE:
                     link.flush()
@@ -248,23 +257,4 @@ class LinkThread:
                     link.read()
 
 
-_thread: LinkThread | None = None
-_start_lock = threading.Lock()
-
-
-def _link_thread() -> LinkThread:
-    global _thread
-    with _start_lock:
-        _thread = _thread or LinkThread()
-        return _thread
-
-
-def _close_links_in_child() -> None:
-    """Close the links in a forked child, which has no link thread and may have inherited held locks."""
-    global _thread, _start_lock
-    for link in _thread.links.values() if _thread else ():
-        link.close_in_child()
-    _thread, _start_lock = None, threading.Lock()
-
-
-os.register_at_fork(after_in_child=_close_links_in_child)
+_link_thread = PerProcess(LinkThread)

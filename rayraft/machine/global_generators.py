@@ -74,4 +74,9 @@ def _current_states() -> dict[str, Any]:
 
 
 _in_use: WeakSet[GlobalGenerators] = WeakSet()
-os.register_at_fork(before=lambda: [generators.saved() for generators in list(_in_use)])
+
+
+def save_global_generators() -> None:
+    """Call this before forking a child that saves the state."""
+    for generators in list(_in_use):
+        generators.saved()

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import gc
 import io
-import os
 import pickle
 import sys
 import threading
@@ -24,6 +23,7 @@ from rayraft.machine.fidelity.losses import Losses
 from rayraft.machine.fidelity.reducer import Reduce, code_reducer, state_reducer
 from rayraft.machine.memo import CompactMemo
 from rayraft.machine.state import object_state
+from rayraft.per_process import per_process_lock
 from rayraft.portability import IS_WINDOWS
 
 Result = TypeVar("Result")
@@ -39,16 +39,8 @@ PICKLE_PROTOCOL = cloudpickle.DEFAULT_PROTOCOL
 _MAX_MEMO_REFERENCE_BYTES = 17  # a whole pickle that only refers to an earlier object; any bytearray takes more
 _BUILTIN_DATA_TYPES = {bool, bytes, dict, float, int, list, set, str, tuple, type(None)}
 _CODE_TYPES = (type, FunctionType, BuiltinFunctionType, ModuleType)
-_deep_stack_lock = threading.Lock()
+_deep_stack_lock = per_process_lock()
 _thread_state = threading.local()
-
-
-def _reset_lock_after_fork() -> None:
-    global _deep_stack_lock
-    _deep_stack_lock = threading.Lock()  # the holder may be a thread that does not exist in the forked child
-
-
-os.register_at_fork(after_in_child=_reset_lock_after_fork)
 
 
 def is_recursion_error(error: BaseException) -> bool:
@@ -66,7 +58,7 @@ def with_deep_stack(work: Callable[[], Result]) -> Result:
     except Exception as error:
         if not is_recursion_error(error) or has_deep_stack():
             raise
-    with _deep_stack_lock:
+    with _deep_stack_lock():
         limit = sys.getrecursionlimit()
         try:
             for size in STACK_SIZES:
@@ -229,5 +221,5 @@ def set_recursion_headroom() -> None:
     if has_deep_stack():
         sys.setrecursionlimit(limit)
         return
-    with _deep_stack_lock:  # lowering the limit under a deep traversal in another thread can abort the process
+    with _deep_stack_lock():  # lowering the limit under a deep traversal in another thread can abort the process
         sys.setrecursionlimit(limit)

@@ -2,27 +2,25 @@
 
 from __future__ import annotations
 
-import os
 import socket
 
 import ray
 
 from rayraft.client.client import FORKED_MESSAGE
 from rayraft.errors import BadCall, ClientClosed
-from rayraft.lazy import was_forked_from_ray
+from rayraft.per_process import current_process
 from rayraft.ray.client.auto_init import guard_auto_init, is_direct_call_from_rayraft
 from rayraft.ray.client.connection import current_connection, disconnected_error, has_used_ray_client
-from rayraft.ray.private import is_ray_client, uses_default_connection
+from rayraft.ray.private import uses_default_connection
 
 REACHABILITY_TIMEOUT_SECONDS = 5.0
 
-_forked = was_forked_from_ray()  # the fork may precede this import
 _shutting_down = _was_connected = False
 
 
 def check_not_forked() -> None:
     """Raise ClientClosed in a forked child of a process that used Ray, since the connections are the parent's."""
-    if _forked:
+    if current_process().is_forked_from_ray:
         raise ClientClosed(FORKED_MESSAGE)
 
 
@@ -65,7 +63,7 @@ def _allows_auto_init() -> bool | None:
 
 def was_connected() -> bool:
     """Return whether this process has shut Ray down, or was forked from one that uses it."""
-    return _was_connected or _forked
+    return _was_connected or current_process().is_forked_from_ray
 
 
 def ray_shutdown_error() -> ClientClosed:
@@ -94,11 +92,3 @@ def check_reachable(address: str) -> None:
     host, _, port = address.rpartition(":")
     if host and port.isdigit() and "/" not in host:
         socket.create_connection((host.strip("[]"), int(port)), REACHABILITY_TIMEOUT_SECONDS).close()
-
-
-def _after_fork() -> None:
-    global _forked
-    _forked = is_ray_client() or ray.is_initialized()
-
-
-os.register_at_fork(after_in_child=_after_fork)

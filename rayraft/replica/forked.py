@@ -28,6 +28,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Final
 
+from rayraft.machine.global_generators import save_global_generators
 from rayraft.machine.user_code import is_user_code_running
 from rayraft.replica.headroom import headroom
 
@@ -147,6 +148,7 @@ def fork(work: Callable[[], bytes], *, keep: int | None = None, background: bool
     """
     global _fork_count
     _raise_if_user_code_is_running()
+    save_global_generators()
     node = os.getpid()
     pipe, pipe_end = os.pipe()
     try:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import sys
-import threading
 import time
 import weakref
 from asyncio import _get_running_loop as running_loop
@@ -35,6 +34,7 @@ from rayraft.machine.routes import Route, hash_tag, lookup_by_key_slot, slot_for
 from rayraft.machine.routing_table import SLOT_IN_TRANSIT, Table, decode_table, encode_table
 from rayraft.machine.shards import Elsewhere, encode_broadcast
 from rayraft.parameters import Duration, normalize_arguments
+from rayraft.per_process import per_process_lock
 from rayraft.spread.router import Router, Routing, SplittableCall
 from rayraft.versions import pickled_as, stored_with
 
@@ -185,8 +185,8 @@ def _cluster_id_of(handle: Handle) -> str:
     return getattr(group_of(handle), "_cluster_id", "")
 
 
-_routers: weakref.WeakValueDictionary[tuple[str, str, ClientConfig], Router] = weakref.WeakValueDictionary()
-_routers_lock = threading.Lock()
+_routers: weakref.WeakValueDictionary[tuple[object, ...], Router] = weakref.WeakValueDictionary()
+_routers_lock = per_process_lock()
 
 
 @pickled_as("rayraft.client.sharded")
@@ -198,8 +198,13 @@ def _rebuild(
     table: bytes,
 ) -> ShardedHandle:
     """Unpickle a handle from another process. All such handles share their connections and their router."""
-    key = spread.name, _cluster_id_of(handles[0]), provider_of(handles[0]).config
-    with _routers_lock:
+    key = (
+        spread.name,
+        _cluster_id_of(handles[0]),
+        provider_of(handles[0]).config,
+        getattr(handles[0]._group, "gateway_key", None),
+    )
+    with _routers_lock():
         router = _routers.get(key)
         if router is None:
             known = decode_table(table) if table else None

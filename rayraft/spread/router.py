@@ -25,6 +25,7 @@ from rayraft.machine.routes import Route, slot_for_key
 from rayraft.machine.routing_table import SLOT_IN_TRANSIT, Table
 from rayraft.machine.shard_commands import ROUTING_TABLE
 from rayraft.machine.shards import BROADCAST_CALL, Elsewhere
+from rayraft.per_process import PerProcess, current_process, reset_after_fork
 from rayraft.spread.resharding import decode_stored_table
 
 log = logging.getLogger("rayraft")
@@ -103,18 +104,28 @@ class Router:
         self.routing = Routing(owners, tuple(handles))
         self._routes, self._connect = routes, connect
         self._on_keys_moved = partial(_wake_router, weakref.ref(self), name, routes, connect)
+        self._reset()
+        reset_after_fork(self, Router._reset)
+        _routers.add(self)
+
+    @property
+    def _routing_changed(self) -> threading.Condition:
+        current_process()  # may replace the attribute
+        return self._condition()
+
+    def _reset(self) -> None:
+        """Start without a thread or calls. A forked child must not resend its parent's calls."""
         self._table_client: tuple[Client, KeepAlive] | None = None
         # Only the router thread uses these.
         self._calls_awaiting_move: list[RejectedCalls] = []  # calls whose keys are moving
         self._packet_sequence = itertools.count(1)
         # Protects the fields below. Never block while holding it: clients call `wake` with their own lock held.
-        self._routing_changed = threading.Condition()
+        self._condition = PerProcess(threading.Condition)
         self._halted_clients: list[Client] = []  # clients whose shards have rejected keys
         self._unsent_packets: list[tuple[Reads | None, Packet, str]] = []  # packets that no client has accepted
         self._wakeups = self._wakeups_handled = 0  # wakeups requested and handled
         self._waiters = 0  # callers waiting for the router thread
         self._is_thread_running = False
-        _routers.add(self)
 
     def client(self, handle: Handle) -> Client:
         """Return a shard's client, set up to notify this router when keys have moved."""
@@ -171,7 +182,7 @@ class Router:
     def fetch_table(self) -> Table:
         """Fetch the routing table from the first shard."""
         asker = self._table_client
-        if asker is None or asker[0].closed:
+        if asker is None or asker[0].closed or not asker[0].process.is_current:
             client = client_of(self.routing.handles[0], TABLE_TIMEOUT_SECONDS).successor(keeps_links=True)
             asker = self._table_client = client, client.hold()
         data = asker[0].query(encode_call(ROUTING_TABLE, (), {}), TABLE_TIMEOUT_SECONDS, waits=True).result()

@@ -9,15 +9,12 @@ import contextlib
 import errno
 import fcntl
 import os
-import threading
-import weakref
 from pathlib import Path
 
 from rayraft.errors import DirectoryInUse
+from rayraft.per_process import current_process, reset_after_fork
 
 _FLOCK_UNSUPPORTED_ERRNOS = {errno.EBADF, errno.EINVAL, errno.ENOLCK, errno.ENOSYS, errno.ENOTSUP, errno.EOPNOTSUPP}
-_open_locks: weakref.WeakSet[DirectoryLock] = weakref.WeakSet()
-_fork_lock = threading.RLock()  # a child must not inherit a descriptor that `_open_locks` does not list
 
 
 class DirectoryLock:
@@ -32,9 +29,9 @@ class DirectoryLock:
 
     def __init__(self, directory: Path) -> None:
         """Raises DirectoryInUse, OSError."""
-        with _fork_lock:
-            self._fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
-            _open_locks.add(self)
+        reset_after_fork(self, DirectoryLock._close)  # unlocking would unlock it for the parent too
+        self._process = current_process()
+        self._fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
         try:
             fcntl.flock(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError as error:
@@ -51,16 +48,14 @@ class DirectoryLock:
 
     def release(self) -> None:
         """Release the lock. Releasing it again, or in a forked child, does nothing."""
-        if self._fd >= 0:
+        if self._fd >= 0 and self._process.is_current:
             with contextlib.suppress(OSError):
                 fcntl.flock(self._fd, fcntl.LOCK_UN)  # a child that was just forked may still have the descriptor
             self._close()
 
     def _close(self) -> None:
-        with _fork_lock:
-            fd, self._fd = self._fd, -1
-            if fd >= 0:
-                os.close(fd)
+        if (fd := vars(self).pop("_fd", -1)) >= 0:  # atomic, so only one thread closes it
+            os.close(fd)
 
     def __del__(self) -> None:
         self._close()
@@ -71,13 +66,3 @@ def directory_in_use_error(directory: Path, detail: str = "") -> DirectoryInUse:
         f"{directory} is in use by another process, or already open in this one. Give each node its own directory, "
         f"or stop that process first{detail}"
     )
-
-
-def _close_in_child() -> None:
-    """Drop the inherited descriptors without unlocking, which would unlock them for the parent too."""
-    _fork_lock.release()
-    for lock in list(_open_locks):
-        lock._close()
-
-
-os.register_at_fork(before=_fork_lock.acquire, after_in_parent=_fork_lock.release, after_in_child=_close_in_child)

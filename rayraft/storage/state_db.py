@@ -13,7 +13,6 @@ import shutil
 import tempfile
 import threading
 import time
-import weakref
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -31,6 +30,7 @@ from rocksdict import (
 )
 
 from rayraft.errors import DamagedLog, DiskFailed, DiskFull, StorageError
+from rayraft.per_process import reset_after_fork
 from rayraft.storage.empty_ranges import EmptyRanges
 from rayraft.storage.files import make_directory, remove_in_background
 from rayraft.storage.large_rows import INDEX_END, INDEX_START, Page, index_changes, scan_around_large_rows
@@ -53,7 +53,6 @@ _VERIFY_PAGE_ROWS = 10_000
 _NO_LIMIT = 1 << 30
 _END_OF_KEYS = b"\xff"  # every key starts with a table number
 _NOTES_KEY = _END_OF_KEYS + b"notes"  # see `StateDatabase._write_notes`
-_databases: weakref.WeakSet[RowReader] = weakref.WeakSet()
 
 
 def _options() -> Options:
@@ -104,7 +103,12 @@ class RowReader:
         self._cursor = cursor  # as old as the snapshot, because rocksdict's iterators ignore snapshots
         self._is_forked = False
         self._empty_ranges = EmptyRanges()
-        _databases.add(self)
+        reset_after_fork(self, RowReader._disable)
+
+    def _disable(self) -> None:
+        self._is_forked = True
+        if self._source is not None:
+            self._source = _ForkedSource(self._source)
 
     def _error(self, error: Exception) -> StorageError:
         if self._is_forked:
@@ -486,13 +490,3 @@ class _ForkedSource:
 
     def __getattr__(self, name: str) -> Any:
         raise OSError(name)
-
-
-def _disable_after_fork() -> None:
-    for reader in list(_databases):
-        reader._is_forked = True
-        if reader._source is not None:
-            reader._source = _ForkedSource(reader._source)
-
-
-os.register_at_fork(after_in_child=_disable_after_fork)

@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from rayraft.client.shared import shared_clients
 from rayraft.connecting import remote
 from rayraft.gateway import connection, keepalive
 from rayraft.testing import Sandbox
@@ -17,12 +18,13 @@ def new_client_process(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     for name in ("RAYRAFT_TOKEN", "RAYRAFT_CA_FILE"):
         monkeypatch.delenv(name, raising=False)
     yield
-    for client in remote._shared_clients.values():
-        client.close()
-    for registry in (remote._known_credentials, remote._shared_clients, keepalive.keepalives._groups):
+    for key in [key for key in shared_clients() if key.gateway]:
+        if client := shared_clients().pop(key).client:
+            client.close()
+    for registry in (remote._known_credentials, keepalive.keepalives()._groups):
         registry.clear()
-    for key in [*connection._connections]:
-        if (left_open := connection._connections.pop(key, None)) is not None:
+    for key in [*connection._connections()]:
+        if (left_open := connection._connections().pop(key, None)) is not None:
             left_open._step = lambda: 3600.0  # it must not dial a port that another test has by then
 
 

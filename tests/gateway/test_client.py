@@ -113,18 +113,6 @@ def test_ray_shutdown_does_not_release_locks_held_through_a_gateway(served: Serv
     assert run_client(served, program) == "False\n"
 
 
-def test_forked_child_must_open_its_own_connection(served: Served) -> None:
-    program = (
-        "import os\nkv.increment('n')\n"
-        "if not os.fork():\n"
-        "    try: kv.increment('n')\n"
-        "    except rayraft.ClientClosed as error: assert 'inherited through fork' in str(error)\n"
-        f"    rayraft.connect({served.url()!r}).increment('n'); os._exit(0)\n"
-        "os.wait(); print(kv.increment('n'))"
-    )
-    assert run_client(served, program) == "3\n"
-
-
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(3))
 def test_commands_apply_once_while_connections_and_gateways_fail(served: Served, seed: int) -> None:
@@ -227,7 +215,6 @@ def test_pickled_gateway_handle_does_not_contain_the_auth_token(
     assert pickle.loads(data).increment("n") == 1
 
     remote._known_credentials.clear()
-    remote._shared_clients.popitem()[1].close()
     monkeypatch.setattr(remote, "_local_cluster", lambda: None)
     with pytest.raises(rayraft.BadConfiguration, match="Set RAYRAFT_TOKEN"):
         pickle.loads(data).increment("n")

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
-import os
 import threading
 from collections.abc import Callable, Coroutine, Generator
 from concurrent.futures import Future
@@ -16,6 +15,7 @@ from rayraft.client.handle import Handle, group_of
 from rayraft.coordination.replay.backend import WorkflowBackend
 from rayraft.coordination.replay.progress import ProgressReporter
 from rayraft.lazy import load_if_ray_is_imported
+from rayraft.per_process import PerProcess, per_process_lock, reset_after_fork
 
 if TYPE_CHECKING:
     from rayraft.coordination.replay.execution import RunExecution
@@ -29,11 +29,13 @@ class WorkflowRuntime:
     def __init__(self) -> None:
         self.runs: set[RunExecution] = set()
         self._backend = WorkflowBackend()
-        self._lock = threading.Lock()
-        self._loop: asyncio.AbstractEventLoop | None = None
-        self._pid = 0
+        self._lock = per_process_lock()
         self._is_reporting = False
         self._reporters = WeakKeyDictionary[Any, ProgressReporter]()  # by run, from its first report
+        reset_after_fork(self, WorkflowRuntime._forget_runs)
+
+    def _forget_runs(self) -> None:
+        self._inherited_runs, self.runs, self._is_reporting = self.runs, set(), False  # kept from being finalized
 
     @property
     def backend(self) -> WorkflowBackend:
@@ -48,7 +50,7 @@ class WorkflowRuntime:
     @contextmanager
     def register_run(self, run: RunExecution) -> Generator[None]:
         """Register a run while its function executes."""
-        with self._lock:
+        with self._lock():
             self.runs.add(run)
             begins, self._is_reporting = not self._is_reporting, True
         if begins:
@@ -61,7 +63,7 @@ class WorkflowRuntime:
     async def _report_periodically(self) -> None:
         while True:
             await asyncio.sleep(LONG_STEP_SECONDS)
-            with self._lock:
+            with self._lock():
                 self._is_reporting = bool(self.runs)
                 runs = [*self.runs]
             if not runs:
@@ -84,23 +86,23 @@ class WorkflowRuntime:
                 reply.result()
 
     def _reporter_of(self, run: RunExecution) -> ProgressReporter:
-        with self._lock:
+        with self._lock():
             return self._reporters.get(run) or self._reporters.setdefault(run, ProgressReporter())
 
     def call_soon(self, callback: Callable[[], Any]) -> None:
         """Call a function in the background loop, outside the scope of any run."""
-        self._background_loop().call_soon_threadsafe(callback, context=contextvars.Context())
+        _background_loop().call_soon_threadsafe(callback, context=contextvars.Context())
 
     def submit(self, work: Coroutine[Any, Any, Any]) -> Future[Any]:
         """Run a coroutine in the background loop, outside the scope of any run."""
-        return contextvars.Context().run(asyncio.run_coroutine_threadsafe, work, self._background_loop())
+        return contextvars.Context().run(asyncio.run_coroutine_threadsafe, work, _background_loop())
 
-    def _background_loop(self) -> asyncio.AbstractEventLoop:
-        with self._lock:
-            if self._loop is None or self._pid != os.getpid():
-                self._loop, self._pid = asyncio.SelectorEventLoop(), os.getpid()
-                threading.Thread(target=self._loop.run_forever, name="rayraft-steps", daemon=True).start()
-            return self._loop
+
+@PerProcess
+def _background_loop() -> asyncio.AbstractEventLoop:
+    loop = asyncio.SelectorEventLoop()
+    threading.Thread(target=loop.run_forever, name="rayraft-steps", daemon=True).start()
+    return loop
 
 
 workflow_runtime = WorkflowRuntime()

@@ -57,7 +57,7 @@ class RayEndpoints:
         self._pending_leader_watches: dict[ReplyCallback, tuple[NodeId, bytes]] = {}
         self._refreshing = threading.Lock()
         self._refresh_now = threading.Event()
-        lifelines.lifelines.add_nodes(group, handles)
+        lifelines.lifelines().add_nodes(group, handles)
         install_drain_hooks()
 
     def _call(self, kind: Kind, node: NodeId, data: bytes, done: ReplyCallback) -> PendingReply | None:
@@ -136,7 +136,7 @@ class RayEndpoints:
                 if known is not None:  # the node has moved; closing the old link resends its calls at once
                     known.close()
             self.nodes, self.shutdown_error = tuple(sorted(handles)), None
-            lifelines.lifelines.add_nodes(self._group, handles)
+            lifelines.lifelines().add_nodes(self._group, handles)
             install_drain_hooks()  # Ray may have a new session
         except Exception as error:  # the next failed call triggers another lookup
             log.debug("could not look up the nodes of %r: %s", self._group, error)

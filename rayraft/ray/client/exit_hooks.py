@@ -5,11 +5,9 @@ After either event, the process may be killed at any time without Python being n
 
 from __future__ import annotations
 
-import atexit
 import contextlib
 import functools
 import logging
-import os
 import signal
 import threading
 import time
@@ -20,7 +18,9 @@ import ray
 
 from rayraft.client.client import wait_for_pending_commands
 from rayraft.client.handle import Handle, provider_of
-from rayraft.coordination.mailbox import release_all_holdings
+from rayraft.client.process_exit import ExitStage, call_at_exit, run_with_timeout
+from rayraft.coordination.mailbox import release_all_holdings, release_holdings_at_exit
+from rayraft.per_process import PerProcess, current_process
 from rayraft.ray import private
 from rayraft.ray.client.cancellation import install_cancellation_check
 from rayraft.ray.client.connection import RayClientConnection, connection_of, current_connection
@@ -30,14 +30,14 @@ log = logging.getLogger("rayraft")
 RAY_POLL_SECONDS = 0.2
 EXIT_WITHOUT_RAY_SECONDS = 3
 UNREACHABLE_SECONDS = 3.0  # how long a hook waits for a Ray Client server that does not respond
-_is_outside_cluster = False  # whether this process may be outside the Ray cluster, where its exit cannot be detected
-_disconnect_hooks: dict[tuple[str, RayClientConnection | None], Callable[[], None]] = {}
+HOOK_TIMEOUT_SECONDS = 90.0  # hooks have shorter deadlines, but a lookup on the Ray head ignores them
+_disconnect_hooks = PerProcess(dict[tuple[str, RayClientConnection | None], Callable[[], None]])
 
 
 def call_before_disconnect(key: str, hook: Callable[[], None]) -> None:
     """Call ``hook`` once after the last commands are drained, before this driver exits or shuts Ray down."""
-    _disconnect_hooks.pop((key, current_connection()), None)  # the latest registration runs first
-    _disconnect_hooks[key, current_connection()] = hook
+    _disconnect_hooks().pop((key, current_connection()), None)  # the latest registration runs first
+    _disconnect_hooks()[key, current_connection()] = hook
     _replace_sigterm_handler()
 
 
@@ -62,7 +62,7 @@ def _replace_sigterm_handler() -> None:
 
 def _exit_if_ray_stops(processes: list[Any]) -> None:
     """A signal to the process group also stops a Ray that this process started, and calls to it then block."""
-    while processes and _disconnect_hooks:
+    while processes and _disconnect_hooks():
         if any(process.poll() is not None for process in processes):
             log.error("Ray stopped before this process, so the last commands may exist only on the nodes' disks")
             signal.alarm(EXIT_WITHOUT_RAY_SECONDS)
@@ -72,21 +72,18 @@ def _exit_if_ray_stops(processes: list[Any]) -> None:
 
 def _run_disconnect_hooks(only: RayClientConnection | None = None) -> None:
     """Run the hooks of the connection ``only``, or else all hooks, in reverse order."""
-    for (key, connection), hook in reversed([*_disconnect_hooks.items()]):
+    for (key, connection), hook in reversed([*_disconnect_hooks().items()]):
         if only not in (None, connection):
             continue
         try:
             if connection is None:
-                hook()
+                run_with_timeout(hook, f"the final work for {key!r}", HOOK_TIMEOUT_SECONDS)
             elif connection.is_open:
                 connection.run(hook, UNREACHABLE_SECONDS)
         except Exception as error:  # Ray must shut down regardless
             log.error("the final work for %r failed: %s", key, error)
         finally:
-            _disconnect_hooks.pop((key, connection), None)
-
-
-os.register_at_fork(after_in_child=_disconnect_hooks.clear)
+            _disconnect_hooks().pop((key, connection), None)
 
 
 def install_drain_hooks() -> None:
@@ -94,15 +91,15 @@ def install_drain_hooks() -> None:
 
     Call this every time a client connects, because Ray may have registered new exit handlers since the last call.
     """
+    current_process().uses_ray = True
     if private.is_ray_worker():  # a worker is killed before `atexit` handlers run
         if not private.call_after_tasks(_at_task_end):
             _warn_no_task_hook()
         install_cancellation_check()
         return
-    global _is_outside_cluster
-    _is_outside_cluster |= private.is_ray_client()
-    atexit.unregister(_at_exit)
-    atexit.register(_at_exit)  # handlers run in reverse order, so this one runs before Ray's
+    if private.is_ray_client():
+        release_holdings_at_exit()
+    call_at_exit(ExitStage.LEAVE_RAY, _leave_ray)
     for module, name in ((ray, "shutdown"), (private.client_disconnect_module(), "disconnect")):
         shutdown = getattr(module, name, None)
         if shutdown is not None and not hasattr(shutdown, "waits"):
@@ -138,14 +135,11 @@ def _uses_ray(handle: Handle) -> bool:
     return client is None or client.gateway is None
 
 
-def _at_exit() -> None:
-    with contextlib.suppress(KeyboardInterrupt):
-        wait_for_pending_commands("the end of this process")
-        if _is_outside_cluster:
-            release_all_holdings()
-            wait_for_pending_commands("the end of this process")
+def _leave_ray(event: str) -> None:
+    try:
         _run_disconnect_hooks()
-    record_ray_shutdown()
+    finally:
+        record_ray_shutdown()
 
 
 def _at_task_end() -> None:

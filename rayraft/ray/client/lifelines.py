@@ -8,7 +8,6 @@ to exit.
 from __future__ import annotations
 
 import logging
-import os
 import threading
 import time
 from collections.abc import Callable, Mapping
@@ -18,6 +17,7 @@ from rayraft.client.identity import has_process_name, on_process_name_assigned, 
 from rayraft.links.frames import Kind
 from rayraft.links.link import Link
 from rayraft.machine.feed import POLL_FROM_CURRENT_POSITION, Poll, encode
+from rayraft.per_process import PerProcess
 from rayraft.raft.types import NodeId
 from rayraft.ray.client.callers import NodeCaller, RayClientCaller
 from rayraft.ray.client.connection import RayClientConnection, current_connection, inherit_connection
@@ -156,14 +156,5 @@ class Lifelines:
                     log.debug("no lifeline to %s: %s", key, error)
 
 
-lifelines = Lifelines()
-
-
-def _reset_after_fork() -> None:
-    """Discard the node connections that a forked child inherited from its parent."""
-    global lifelines
-    lifelines = Lifelines()
-
-
-on_process_name_assigned(lambda: lifelines.start_reconnect_thread())
-os.register_at_fork(after_in_child=_reset_after_fork)
+lifelines = PerProcess(Lifelines)
+on_process_name_assigned(lambda: lifelines().start_reconnect_thread())

@@ -351,7 +351,7 @@ def test_shared_client_of_a_shut_down_group_is_evicted(start_group: Start) -> No
         group = start_group(Box, name, nodes=1)
         assert pickle.loads(pickle.dumps(group)).add(1) > 0
         group.cluster.shutdown()
-    assert "one" not in {name for name, _ in sharing._shared_clients}
+    assert "one" not in {key.group for key in sharing.shared_clients()}
 
 
 def test_unpickled_handle_works_again_after_its_group_restarts(start_group: Start) -> None:

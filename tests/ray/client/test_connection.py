@@ -17,6 +17,7 @@ from ray.util import client as ray_client
 
 import rayraft
 from rayraft.parameters import normalize_arguments
+from rayraft.per_process import PerProcess
 from rayraft.ray import context, names, session
 from rayraft.ray.client import connection, exit_hooks
 from rayraft.ray.client.connection import RayClientConnection, current_connection, inherit_connection
@@ -152,7 +153,7 @@ def test_function_bound_to_a_ray_client_connection_keeps_it_after_another_one_op
 def test_closing_one_ray_client_connection_runs_only_its_own_disconnect_hooks(
     connect: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(exit_hooks, "_disconnect_hooks", {})
+    monkeypatch.setattr(exit_hooks, "_disconnect_hooks", PerProcess(dict))
     monkeypatch.setattr(exit_hooks, "_replace_sigterm_handler", lambda: None)
     ran, connections = [], []
     for _ in range(2):

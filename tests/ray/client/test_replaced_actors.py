@@ -92,7 +92,7 @@ def test_shard_fails_over_before_the_election_timeout_even_without_direct_tcp_li
 def test_keepalive_connection_reconnects_to_a_replaced_actor(start_group: Any) -> None:
     rayraft.this_process()
     kv = start_group(rayraft.KeyValue, "moved-lifeline", nodes=1)
-    line = lifelines.lifelines._lifeline_by_node[("moved-lifeline", 1), None]
+    line = lifelines.lifelines()._lifeline_by_node[("moved-lifeline", 1), None]
     until(lambda: line.is_open, what="the lifeline")
     old = line._link
     recreate([kv.name], 1)

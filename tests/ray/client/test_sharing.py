@@ -10,7 +10,9 @@ from typing import Any
 import pytest
 
 from rayraft.client.config import ClientConfig
+from rayraft.client.shared import ClientKey, shared_clients
 from rayraft.errors import ClientClosed, NoQuorum, NoSuchGroup
+from rayraft.per_process import current_process
 from rayraft.ray import context as process
 from rayraft.ray.client import sharing
 from tests.client.support import Scripted
@@ -27,7 +29,7 @@ def asked(monkeypatch: pytest.MonkeyPatch) -> Iterator[dict[str, Callable[[], An
     def find_nodes(group: str) -> Any:
         return answers[group]()
 
-    monkeypatch.setattr(sharing, "_shared_clients", {})
+    monkeypatch.setattr(shared_clients, "_values", {})
     monkeypatch.setattr(sharing, "find_nodes", find_nodes)
     monkeypatch.setattr(sharing, "require_ray", lambda: None)
     monkeypatch.setattr(sharing, "connect_to_ray_for_handle", lambda group: None)
@@ -85,7 +87,7 @@ def test_closed_client_in_the_shared_client_cache_is_replaced_with_a_new_one(
     new, _ = sharing._acquire_client("here", CONFIG, WAIT_TIMEOUT)
     assert new is not old
     assert not new.closed
-    assert list(sharing._shared_clients) == [("here", ("", CONFIG))]
+    assert list(shared_clients()) == [ClientKey("here", "", CONFIG)]
 
 
 @pytest.mark.parametrize(("forked", "initialized", "says"), [(True, True, "forked"), (False, False, "ray.init")])
@@ -93,7 +95,7 @@ def test_require_ray_raises_after_a_fork_or_without_ray_init(
     monkeypatch: pytest.MonkeyPatch, forked: bool, initialized: bool, says: str
 ) -> None:
     """Asking would wait for ever in a forked child, and start another Ray cluster where there is none."""
-    monkeypatch.setattr(process, "_forked", forked)
+    monkeypatch.setattr(current_process(), "is_forked_from_ray", forked)
     monkeypatch.setattr(process.ray, "is_initialized", lambda: initialized)
     with pytest.raises(ClientClosed, match=says):
         process.require_ray()
