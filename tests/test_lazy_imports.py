@@ -42,6 +42,14 @@ def test_the_client_api_and_reply_types_import_neither_ray_nor_rocksdb() -> None
 
 
 @pytest.mark.long
+def test_the_gateway_client_does_not_load_the_build_configuration() -> None:
+    run("""
+        before = {*sys.modules}
+        import rayraft.connecting.remote
+        assert not [name for name in sys.modules.keys() - before if name.startswith("_sysconfigdata")]
+    """)
+
+
 def test_submodules_are_accessible_as_package_attributes_without_an_explicit_import() -> None:
     run("""
         import rayraft

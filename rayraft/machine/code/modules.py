@@ -19,6 +19,7 @@ import sys
 import sysconfig
 import zlib
 from collections.abc import Collection, Iterable, Iterator, Mapping
+from functools import cache
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from importlib.util import decode_source, spec_from_file_location
 from pathlib import Path
@@ -44,7 +45,6 @@ BUILTIN_CLASSES = {
 MAX_MODULE_CHARS = 1 << 20  # only a hash is stored for a larger module
 MAX_TOTAL_SOURCE_CHARS = 8 << 20  # beyond this, the modules farthest from the class are loaded from files
 SITE_DIRECTORIES = {"site-packages", "dist-packages"}
-_STDLIB_PATHS = {sysconfig.get_path("stdlib"), sysconfig.get_path("platstdlib")}
 _LOGICAL_LINE_PATTERN = r"(?:[^\n\\;]|\\\n|\\)*"  # a line, including backslash continuations
 _IMPORT_STATEMENT_PATTERN = re.compile(
     rf"(?:^|[:;])[ \t]*(?:from[ \t]+([.\w]+)[ \t]+import[ \t]*(\([^)]*\)|{_LOGICAL_LINE_PATTERN})"
@@ -169,9 +169,13 @@ def _is_user_module(name: str, file: str, packages: Collection[str]) -> bool:
     if not file:
         paths = list(getattr(sys.modules.get(name), "__path__", ()))
         return bool(paths) and all(_is_user_module(name, f"{path}/", packages) for path in paths)
-    return SITE_DIRECTORIES.isdisjoint(Path(file).parts) and not any(
-        file.startswith(path + os.sep) for path in _STDLIB_PATHS
-    )
+    return SITE_DIRECTORIES.isdisjoint(Path(file).parts) and not file.startswith(_stdlib_prefixes())
+
+
+@cache
+def _stdlib_prefixes() -> tuple[str, ...]:
+    """Computed on first use, because it loads Python's build configuration, which most clients do not need."""
+    return tuple(sysconfig.get_path(name) + os.sep for name in ("stdlib", "platstdlib"))
 
 
 def modules_imported_by(text: str, name: str, *, package: bool) -> list[str]:

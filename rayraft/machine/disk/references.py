@@ -14,10 +14,10 @@ from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable
 from decimal import Decimal
 from enum import Enum, IntEnum
+from functools import cache
 from types import BuiltinFunctionType, FunctionType
 from typing import Any
 from uuid import UUID
-from zoneinfo import ZoneInfo
 
 from rayraft.machine.disk.values import MAX_VALUE_BYTES, record_hash
 
@@ -27,7 +27,7 @@ NEW_WATCHED_VALUES, NEW_WATCHED_BYTES = 128, 4 << 20
 MAX_WATCHED_VALUES, MAX_WATCHED_BYTES = 1024, MAX_VALUE_BYTES + (1 << 20)
 _CONSTANT_TYPES = frozenset(
     {bool, bytes, complex, float, int, str, type(None), BuiltinFunctionType, FunctionType, Decimal, UUID}
-    | {datetime.date, datetime.datetime, datetime.time, datetime.timedelta, datetime.timezone, ZoneInfo}
+    | {datetime.date, datetime.datetime, datetime.time, datetime.timedelta, datetime.timezone}
     | {range, re.Pattern, weakref.ref}
 )
 # The garbage collector sees all parts of these, and whatever shares their memory refers to them.
@@ -77,12 +77,13 @@ def _mutable_parts(holder: tuple[Any, ...]) -> tuple[list[Any], Counter[int], bo
     """Return the parts, the number of references to each from inside the value, and whether any is opaque."""
     parts: list[Any] = []
     references = Counter[int]()
+    constants = _constant_types()
     level, has_opaque_part = [holder[0]], False
     while level:
         transparent, in_arrays = list[Any](), list[Any]()
         for part in level:
             cls = type(part)
-            if cls in _CONSTANT_TYPES or (cls is tuple and _CONSTANT_TYPES.issuperset(map(type, part))):
+            if cls in constants or (cls is tuple and constants.issuperset(map(type, part))):
                 continue
             kind = _Kind.TRANSPARENT if cls in _TRANSPARENT_TYPES else _kind_of(cls)
             if kind is _Kind.CONSTANT:
@@ -107,6 +108,13 @@ def _array_parts(part: Any) -> list[Any]:
     return list(ndarray.flat.__get__(part)) if part.dtype.hasobject else []
 
 
+@cache
+def _constant_types() -> frozenset[type]:
+    from zoneinfo import ZoneInfo  # loads Python's build configuration, which most clients do not need
+
+    return _CONSTANT_TYPES | {ZoneInfo}
+
+
 def _kind_of(cls: type) -> _Kind:
     return _KINDS.get(cls) or _KINDS.setdefault(cls, _classify(cls))
 
@@ -117,7 +125,7 @@ def _classify(cls: type) -> _Kind:
         return _Kind.CONSTANT
     for base, name in names.items():
         is_known = base in _TRANSPARENT_TYPES or name == _ARRAY or name[0].startswith(_TRANSPARENT_MODULES)
-        if not (is_known or base in _CONSTANT_TYPES or _is_written_in_python(base)):
+        if not (is_known or base in _constant_types() or _is_written_in_python(base)):
             return _Kind.OPAQUE
     return _Kind.ARRAY if _ARRAY in names.values() else _Kind.TRANSPARENT
 
