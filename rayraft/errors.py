@@ -38,7 +38,7 @@ class SessionExpired(RayraftError):
 
 
 class CommandFailed(RayraftError):
-    """The method raised an exception that cannot be sent to the caller, or the command was skipped."""
+    """The method raised an exception that the caller cannot receive or unpickle, or the command was skipped."""
 
 
 class QueryAborted(RayraftError):

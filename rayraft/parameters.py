@@ -1,4 +1,4 @@
-"""Normalize the arguments of public functions: options with two names, and durations given as a `timedelta`.
+"""Normalize and validate the arguments of public functions: options with two names, and durations.
 
 Arguments are normalized on entry, so the code below the public API sees one name and plain seconds. Logs, workflow
 histories, pickles and messages therefore keep the form that earlier versions read.
@@ -11,9 +11,9 @@ import inspect
 from collections.abc import Callable
 from datetime import datetime, timedelta
 from numbers import Real
-from typing import Any, Final, TypeAlias, TypeVar, cast, overload
+from typing import Any, Final, NamedTuple, TypeAlias, TypeVar, cast, overload
 
-from rayraft.errors import BadCall
+from rayraft.errors import BadCall, BadConfiguration
 
 Duration: TypeAlias = float | timedelta  # a number is in seconds
 Function = TypeVar("Function", bound=Callable[..., Any])
@@ -36,10 +36,81 @@ def to_seconds(duration: Any) -> Any:
     return duration.total_seconds() if isinstance(duration, timedelta) else duration
 
 
-def fields_to_seconds(settings: object, *names: str) -> None:
-    """Convert these fields of a frozen dataclass to seconds. Call this from ``__post_init__``."""
+class BadDuration(BadCall, BadConfiguration):
+    """An invalid duration. Callers catch it as either base class, since durations are both arguments and settings."""
+
+
+class DurationRule(NamedTuple):
+    """The range of one kind of duration. No rule accepts NaN or a value that is not a number."""
+
+    allowed: str  # completes "... must be"
+    accepts: Callable[[Any], bool] = lambda seconds: True
+
+    def check(self, name: str, duration: Any) -> float:
+        """Return the duration in seconds, or raise BadDuration. An int stays an int, because histories hash it."""
+        seconds: float = to_seconds(duration)
+        if not (hasattr(seconds, "__float__") and seconds == seconds and self.accepts(seconds)):
+            raise self.error(name, seconds)
+        return seconds
+
+    def error(self, name: str, given: object) -> BadDuration:
+        return BadDuration(f"{name} must be {self.allowed}, not {given!r:.100}")
+
+
+def _is_builtin_number(seconds: object) -> bool:
+    return isinstance(seconds, int | float) and not isinstance(seconds, bool)
+
+
+def logged_duration(lowest: float, highest: float = 9e8) -> DurationRule:
+    """Return the rule for a duration that is stored in the log, where only an int or a float may go."""
+    return DurationRule(
+        f"a number of seconds or a timedelta, from {lowest:g} to {highest:g} s",
+        lambda seconds: type(seconds) in (int, float) and lowest <= seconds <= highest,
+    )
+
+
+ANY_DURATION: Final = DurationRule("a number of seconds or a timedelta")  # a negative timeout has already expired
+NOT_NEGATIVE: Final = DurationRule("0 or more seconds", lambda seconds: seconds >= 0)
+POSITIVE: Final = DurationRule(
+    "a number of seconds above 0", lambda seconds: isinstance(seconds, Real) and float(seconds) > 0
+)
+POSITIVE_OR_NEVER: Final = DurationRule("a positive number of seconds, or None for never", lambda seconds: seconds > 0)
+WAIT_LIMIT: Final = DurationRule("a number of seconds, or None for no limit", _is_builtin_number)
+DELAY: Final = DurationRule(
+    "a non-negative number of seconds", lambda seconds: _is_builtin_number(seconds) and 0 <= seconds < 1e9
+)
+PAUSE: Final = DurationRule(
+    "a non-negative duration", lambda seconds: isinstance(seconds, int | float) and 0 <= seconds < 9e8
+)
+CLOCK_ADVANCE: Final = DurationRule(
+    "a non-negative number or a timedelta (the clock cannot go back)",
+    lambda seconds: _is_builtin_number(seconds) and seconds >= 0,
+)
+RUN_TIMEOUT: Final = DurationRule(
+    "a positive number of seconds or a timedelta", lambda seconds: type(seconds) in (int, float) and 0 < seconds < 9e8
+)
+LEASE_TTL: Final = DurationRule(
+    "a positive number of seconds, or None for no limit",
+    lambda seconds: isinstance(seconds, int | float) and 0 < seconds < 1e9,
+)
+KEY_TTL: Final = DurationRule(  # the limit is that of `rayraft.after`
+    "None, a timedelta or seconds from 0 to under 1,000,000,000",
+    lambda seconds: 0 <= seconds < 10**9 and isinstance(seconds, Real),
+)
+OPTION_VALUE: Final = DurationRule("a number")  # on the command line, in the option's own unit
+
+
+def fields_to_seconds(settings: Any, *names: str) -> None:
+    """Validate these fields of a frozen dataclass and convert them to seconds. Call this from ``__post_init__``."""
     for name in names:
-        object.__setattr__(settings, name, to_seconds(getattr(settings, name)))
+        if (value := getattr(settings, name)) is not None or "None" not in str(
+            settings.__dataclass_fields__[name].type
+        ):
+            object.__setattr__(settings, name, ANY_DURATION.check(name, value))
+
+
+def _argument_to_seconds(name: str, value: Any) -> Any:
+    return value if value is None or isinstance(value, datetime) else ANY_DURATION.check(name, value)
 
 
 def merge_synonyms(name: str, value: Any, synonym: str, other: Any) -> Any:
@@ -79,20 +150,22 @@ def normalize_arguments(function: Function) -> Function:
         seconds = {}
         for name in durations:
             if name in kwargs:
-                seconds[name] = kwargs[name] = to_seconds(kwargs[name])
+                seconds[name] = kwargs[name] = _argument_to_seconds(name, kwargs[name])
             elif (at := positions.get(name, len(args))) < len(args):
-                seconds[name] = args[at] = to_seconds(args[at])
+                seconds[name] = args[at] = _argument_to_seconds(name, args[at])
         try:
             return function(*args, **kwargs)
         except TypeError as error:
-            # Not checked in advance, because functions that validate a duration raise their own error types.
+            # Not checked in advance, because some functions work with None or a Decimal without declaring it.
             invalid = [
                 name
                 for name, value in seconds.items()
-                if not isinstance(value, Real | datetime) and not (value is None and name in optional)
+                if not isinstance(value, Real)
+                and not (value is None and name in optional)
+                and not (isinstance(value, datetime) and "datetime" in str(parameters[name].annotation))
             ]
             if not invalid or isinstance(error, BadCall):
                 raise
-            raise BadCall(f"{invalid[0]} must be seconds or a timedelta, not {seconds[invalid[0]]!r:.100}") from error
+            raise ANY_DURATION.error(invalid[0], seconds[invalid[0]]) from error
 
     return cast("Function", normalized)

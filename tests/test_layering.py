@@ -49,7 +49,7 @@ MAY_IMPORT = {
     "lab": set[str](),
     "chaos": {"lab"},  # an old place, for the tests of users
 }
-MAY_IMPORT["ray"] |= {"gateway", "procfs"}
+MAY_IMPORT["ray"] |= {"console", "gateway", "procfs"}
 MAY_IMPORT["connecting"] = MAY_IMPORT["ray"] | {"ray"}  # only if it is given a name, or runs in a Ray cluster
 MAY_IMPORT["testing"] = MAY_IMPORT["ray"] | {"ray"}  # for the checks of `start`, which call nothing of Ray
 MAY_IMPORT["lab"] = MAY_IMPORT["ray"] | {"ray", "console", "rayraft"}

@@ -10,19 +10,25 @@ import re
 import textwrap
 from collections.abc import Callable, Iterator
 from datetime import timedelta
+from decimal import Decimal
+from fractions import Fraction
+from functools import partial
 from typing import Any
 
 import pytest
+from typer.testing import CliRunner
 
 import rayraft
 import rayraft.testing
+from rayraft.cli import app
+from rayraft.client.results import Packet
 from rayraft.client.transactions import TransactionView
 from rayraft.connecting.remote import RemoteCluster
 from rayraft.coordination.held import OwnershipLostEvent
 from rayraft.coordination.replay.results import RecordedResult, StepResult
 from rayraft.coordination.steps import StepFunction
 from rayraft.errors import BadCall, BadConfiguration
-from rayraft.parameters import SYNONYMS, Duration, normalize_arguments
+from rayraft.parameters import SYNONYMS, BadDuration, Duration, normalize_arguments
 from rayraft.ray.spread.cluster import ShardedCluster
 from rayraft.spread.handle import AllShardsResult, MergedResult, ShardedHandle
 from rayraft.testing.group import LocalCluster
@@ -133,6 +139,60 @@ def test_every_public_callable_accepts_option_aliases_such_as_timeout_and_timeou
 
 def test_every_public_duration_is_converted_to_seconds() -> None:
     assert not [problem for each in public_callables() for problem in duration_problems(*each)]
+
+
+@pytest.mark.parametrize("wrong", [float("nan"), "5", [5]])
+def test_every_normalized_duration_is_validated_before_the_function_runs(wrong: Any) -> None:
+    code, checked = normalize_arguments(example).__code__, 0
+    for _, item in public_callables():
+        for function in (each for each in wrappers(item) if each.__code__ is code):
+            for parameter in parameters_of(item).values():
+                if is_duration(parameter.name, parameter.annotation):
+                    with pytest.raises(BadDuration, match="must be a number of seconds or a timedelta, not"):
+                        function(**{parameter.name: wrong})
+                    checked += 1
+    assert checked > 100
+
+
+@pytest.mark.parametrize("wrong", [float("nan"), "5", [5]])
+def test_every_other_duration_is_validated(wrong: Any) -> None:
+    pending = Packet().add(b"call", 1)
+    with rayraft.testing.Sandbox() as sandbox:
+        group: Any = sandbox.start(rayraft.Coordinator)
+        calls: dict[str, Callable[[], Any]] = {
+            "Result.result": lambda: pending.result(wrong),
+            "MergedResult.result": lambda: MergedResult([pending], sum).result(wrong),
+            "TransactionView.put": lambda: TransactionView(group).put("key", 1, ttl=wrong),
+            "sleep": lambda: rayraft.sleep(wrong),
+            "Progress.__init__": lambda: rayraft.Progress(group, "name", 1, ttl=wrong),
+            "Flow.start": lambda: rayraft.Flow(group, "name", example).start(wrong),
+            "Flows.forget": lambda: rayraft.Flows(group).forget(older_than=wrong),
+            "Flows.set_retention": lambda: rayraft.Flows(group).set_retention(wrong),
+            "Sandbox.advance": lambda: sandbox.advance(wrong),
+        }
+        for name in ("Lock", "Semaphore", "Election", "Queue"):
+            calls[f"{name}.__init__"] = partial(getattr(rayraft, name), group, "name", ttl=wrong)
+        assert SELF_NORMALIZING - calls.keys() == {"AllShardsResult.result", *SECONDS_ONLY}  # it calls `MergedResult`
+        for call in calls.values():
+            with pytest.raises(BadDuration):
+                call()
+    for cls in SETTINGS:
+        required: Any = {"url": "s3://bucket/prefix"} if cls is rayraft.Archive else {}
+        for name in (each.name for each in dataclasses.fields(cls) if is_duration(each.name, each.type)):
+            with pytest.raises(BadConfiguration, match=name):
+                cls(**required, **{name: wrong})
+
+
+@pytest.mark.parametrize("value", [0, -1, True, None, float("inf"), Fraction(1, 2), Decimal(2)])
+def test_validation_passes_any_other_number_on_unchanged(value: Any) -> None:
+    assert normalize_arguments(example)(timeout=value)[0] is value
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("line", ["top kv --interval", "backup kv file --timeout", "put kv key value --ttl"])
+def test_command_line_rejects_nan_as_a_usage_error(line: str) -> None:
+    result = CliRunner().invoke(app, [*line.split(), "nan"])
+    assert (result.exit_code, f"{line.split()[-1]} must be a number, not nan" in result.output) == (2, True)
 
 
 def test_public_api_scan_finds_functions_methods_and_async_methods() -> None:

@@ -11,10 +11,10 @@ from typer.testing import CliRunner
 
 import rayraft
 from rayraft.cli import app
-from rayraft.cli.groups import GroupStatus
 from rayraft.cli.top import render_group, render_shards
 from rayraft.cli.ui.polling import _latency_breakdown_rows
 from rayraft.machine.steps import FollowerSteps, LeaderSteps
+from rayraft.ray.group_status import GroupStatus
 from rayraft.ray.spec import NodeReport, NodeState
 from rayraft.replica import Replica
 from rayraft.replica.durations import BUCKET_BOUNDS_SECONDS, quantile

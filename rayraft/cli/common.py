@@ -26,6 +26,7 @@ import rayraft
 from rayraft.console import make_console, make_table
 from rayraft.errors import BadConfiguration, RayraftError
 from rayraft.machine.user_class import unwrap_user_class
+from rayraft.parameters import OPTION_VALUE
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 
@@ -209,6 +210,9 @@ def with_one_line_errors(function: Function) -> Function:
     def run(*args: Any, **options: Any) -> Any:
         try:
             _reject_misplaced_url(options)
+            for name, value in options.items():
+                if isinstance(value, float):  # NaN passes Typer's range checks
+                    OPTION_VALUE.check(f"--{name.replace('_', '-')}", value)
             return function(*args, **options)
         except RayraftError as error:
             fail(_format_error_for_cli(str(error), options), 2 if isinstance(error, BadConfiguration) else 1)

@@ -7,9 +7,9 @@ from collections.abc import Mapping
 import typer
 
 from rayraft.cli.common import HELP_PANEL_ESSENTIALS, JsonFlag, RayAddressOption, command, print_json, print_table
-from rayraft.cli.groups import GroupStatus, ObjectStatus
 from rayraft.errors import BadConfiguration
 from rayraft.ray.cluster import find_cluster
+from rayraft.ray.group_status import GroupStatus, ObjectStatus
 from rayraft.ray.names import list_groups
 from rayraft.ray.placement import MACHINE_LABEL, majority_zone, zones_of
 from rayraft.ray.session import ray_session

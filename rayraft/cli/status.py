@@ -18,18 +18,17 @@ from rayraft.cli.common import (
     stdout_console,
 )
 from rayraft.cli.connection import CaFileOption, NameOrUrlArgument, TokenFileOption, connected, uses_gateway
-from rayraft.cli.groups import (
+from rayraft.client.handle import Handle
+from rayraft.console import make_console
+from rayraft.gateway.url import parse_url
+from rayraft.ray.group_status import (
     LOG_COLUMNS,
     MEMBER_COLUMNS,
     PROCESS_COLUMNS,
     GroupStatus,
     ObjectStatus,
-    add_node_row,
-    column_headers,
+    shard_table,
 )
-from rayraft.client.handle import Handle
-from rayraft.console import make_console, make_table
-from rayraft.gateway.url import parse_url
 from rayraft.ray.supervision import Supervision
 from rayraft.spread.handle import ShardedHandle
 
@@ -101,10 +100,7 @@ def _show_group(
         )
         return
     for title, columns in ((f"group {name}", MEMBER_COLUMNS), ("log", LOG_COLUMNS), ("processes", PROCESS_COLUMNS)):
-        output = make_table(title, *column_headers(columns))
-        for row in group.rows_by_node.values():
-            add_node_row(output, columns, row)
-        make_console().print(output)
+        make_console().print(group.node_table(title, columns))
     for line in (*group.disk_state_lines(), *group.archive_lines(), *group.problem_lines()):
         stdout_console.print(line)
     _print_warnings(warnings)
@@ -134,11 +130,7 @@ def _show_sharded_object(
             }
         )
         return
-    output = make_table(f"{name} ({shards} shards)", "shard", "nodes up", "leader", "machine", "applied index", "disk")
-    for part, group in groups.items():
-        leader = {"machine": "-", "applied": "-"} if group.leader is None else group.rows_by_node[group.leader]
-        group.add_summary_row(output, part, leader["machine"], leader["applied"], group.total_size("disk"))
-    make_console().print(output)
+    make_console().print(shard_table(name, groups, shards))
     for part, group in groups.items():
         prefix = f"{part}: "
         for line in (*group.disk_state_lines(prefix), *group.archive_lines(prefix), *group.problem_lines(prefix)):

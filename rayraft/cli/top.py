@@ -13,12 +13,12 @@ from rich.live import Live
 from rich.text import Text
 
 from rayraft.cli.common import HELP_PANEL_MONITORING, GroupNameArgument, RayAddressOption, command
-from rayraft.cli.groups import GroupStatus, add_node_row, column_headers
 from rayraft.client.trace import SPAN_LABELS
 from rayraft.console import format_duration, format_rate, make_console, make_table
 from rayraft.errors import RayraftError
 from rayraft.machine.steps import LEADER_SPANS
 from rayraft.ray.cluster import find_cluster
+from rayraft.ray.group_status import GroupStatus, add_node_row, column_headers
 from rayraft.ray.names import list_groups
 from rayraft.ray.operate.actors import map_concurrently
 from rayraft.ray.session import ray_session

@@ -7,15 +7,14 @@ from numbers import Real
 from typing import TYPE_CHECKING
 
 from rayraft.errors import BadConfiguration
-from rayraft.parameters import Duration, fields_to_seconds
+from rayraft.parameters import POSITIVE, Duration, fields_to_seconds
 
 _DURATION_FIELDS = ("attempt_timeout", "hedge_after", "backoff", "max_backoff", "session_ttl", "linger")
 
 
 def check_timeout(timeout_s: object) -> None:
     """Raise BadConfiguration unless ``timeout_s`` is a positive number."""
-    if not isinstance(timeout_s, Real) or not float(timeout_s) > 0:
-        raise BadConfiguration(f"timeout_s must be a number of seconds above 0, not {timeout_s!r}")
+    POSITIVE.check("timeout_s", timeout_s)
 
 
 @dataclass(frozen=True, slots=True)

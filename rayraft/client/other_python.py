@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final, NoReturn
 
-from rayraft.errors import BadCall, CommandFailed, Unreadable
+from rayraft.errors import BadCall, Unreadable
 from rayraft.machine.calls import (
     FENCED_CALL_METHOD,
     REJECTED_CALL,
@@ -28,7 +28,6 @@ from rayraft.machine.code.portable import (
     THIS_PYTHON,
     PythonVersion,
     find_code,
-    is_stub,
     load_with_stubs,
     may_depend_on_version,
     pickle_without_stubs,
@@ -38,7 +37,7 @@ from rayraft.machine.code.portable import (
 from rayraft.machine.code.unpickling import LOADS_OVERRIDE, loads_result
 from rayraft.machine.requests import pack_calls, unpack_calls
 from rayraft.machine.routes import Route
-from rayraft.machine.sealed import PickleOutline, Sealed
+from rayraft.machine.sealed import Sealed
 from rayraft.machine.shards import BROADCAST_CALL
 
 COMMAND_RESULT: Final = "the command took effect, but its result"
@@ -103,7 +102,7 @@ class OtherPython:
     def safe_result(self, what: str, result: Any) -> Any:
         """Return an item from `decode_results` that is safe to pass to `unwrap_result`."""
         if type(result) is Raised:
-            result.pickled = Raised.of(_load_exception(result.pickled)).pickled
+            result.pickled = Raised.of(_load_exception(result.pickled, result)).pickled
         elif type(result) is Pickled:
             try:
                 result.data = self.safe_pickle(what, result.data)
@@ -144,22 +143,12 @@ def _pickles_in_call(call: bytes) -> Iterator[tuple[str, bytes]]:
             yield from ((item[0], value.data) for value in values if type(value) is Sealed)
 
 
-def _load_exception(data: bytes) -> Any:
+def _load_exception(data: bytes, raised: Raised | None = None) -> Any:
     """Unpickle an exception without code. CommandFailed replaces one whose class or content is unavailable here."""
-    try:
-        error = load_with_stubs(data)
-        if _is_complete(error):
+    with suppress(Exception):
+        if _is_complete(error := load_with_stubs(data)):
             return error
-        if type(error) is tuple:  # the class, message and attributes of an exception group
-            error = error[0](error[1])
-        name, args = (error.of[1], error.arguments) if is_stub(error) else (type(error).__name__, error.args)
-        return CommandFailed(f"{name}: {', '.join(map(_describe, args))}")
-    except Exception as failure:
-        return CommandFailed(f"an exception was raised that cannot be unpickled here: {find_code(data) or failure}")
-
-
-def _describe(argument: Any) -> str:
-    return f"<{argument.of[1]}>" if isinstance(argument, PickleOutline) else str(argument)
+    return (raised or Raised(data)).substitute()
 
 
 def load_routes(data: bytes, version: PythonVersion) -> dict[str, Route]:

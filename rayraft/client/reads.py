@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from numbers import Real
 
 from rayraft.errors import BadConfiguration
 from rayraft.machine.requests import MONITORING_READ, Consistency
+from rayraft.parameters import POSITIVE
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,8 +28,8 @@ class Reads:
             raise BadConfiguration("read='stale' needs max_staleness_s, the maximum age of the state in seconds")
         if consistency is not Consistency.STALE and max_staleness_s is not None:
             raise BadConfiguration(f"max_staleness_s is only for read='stale', not for read={name!r}")
-        if max_staleness_s is not None and not (isinstance(max_staleness_s, Real) and float(max_staleness_s) > 0):
-            raise BadConfiguration(f"max_staleness_s must be a number of seconds above 0, not {max_staleness_s!r}")
+        if max_staleness_s is not None:
+            POSITIVE.check("max_staleness_s", max_staleness_s)
         return cls(consistency, max_staleness_s or 0.0)
 
     @property

@@ -20,8 +20,8 @@ from rayraft.client.trace import CommandTrace
 from rayraft.errors import BadCall, CommandTimeout
 from rayraft.machine.arguments import PLAIN_TYPES
 from rayraft.machine.calls import decode_results, unwrap_result, warn_once
-from rayraft.parameters import Duration, merge_synonyms, to_seconds
 from rayraft.per_process import current_process
+from rayraft.parameters import ANY_DURATION, Duration, merge_synonyms
 
 if TYPE_CHECKING:
     import typing_extensions
@@ -360,7 +360,7 @@ class Result(Generic[Value], metaclass=UsageHintMeta):
         if not packet.done:
             if packet.collecting:
                 packet.check_sent()
-            timeout_s = self._timeout_s if timeout_s is None else to_seconds(timeout_s)
+            timeout_s = self._timeout_s if timeout_s is None else ANY_DURATION.check("timeout", timeout_s)
             if not packet.wait(timeout_s):
                 packet.time_out((self._position,) if timeout_s >= self._timeout_s else (), timeout_s)
         return packet.outcome(self._position)  # type: ignore[no-any-return]

@@ -41,6 +41,7 @@ from rayraft.parameters import Duration, normalize_arguments, to_seconds
 from rayraft.per_process import PerProcess, current_process, is_ray_initialized
 from rayraft.portability import IS_WINDOWS
 from rayraft.raft.types import NodeId
+from rayraft.ray.status_display import StatusDict
 from rayraft.spread.handle import ShardedHandle, ShardedObject
 from rayraft.versions import between_versions
 
@@ -213,7 +214,7 @@ class RemoteCluster:
         timeout_s = to_seconds(timeout_s)
         request = GetStatus(self._target, timeout_s)
         data = _connection_for(self._address).request(request, bytes, timeout_s + DEFAULT_TIMEOUT_S)
-        return cast("dict[int, Any]", pickle.loads(data))
+        return StatusDict(pickle.loads(data), self.name)
 
     def __getattr__(self, name: str) -> NoReturn:
         if name.startswith("_"):

@@ -85,7 +85,7 @@ from rayraft.machine.coordination.workflows import Submission
 from rayraft.machine.digest import digest_of
 from rayraft.machine.digest_content import content_of
 from rayraft.machine.paused_runs import describe_pause
-from rayraft.parameters import Duration, normalize_arguments, to_seconds
+from rayraft.parameters import RUN_TIMEOUT, Duration, normalize_arguments
 
 log = logging.getLogger("rayraft")
 # How long to wait for Ray's head; the command itself has already taken effect.
@@ -184,11 +184,7 @@ class Flow(Primitive):
         """
         other = copy.copy(self)
         if timeout is not None:
-            limit = to_seconds(timeout)
-            if type(limit) not in (int, float) or not 0 < limit < 9e8:
-                raise BadCall(
-                    f"the timeout of a run must be a positive number of seconds or a timedelta, not {timeout!r}"
-                )
+            limit = RUN_TIMEOUT.check("the timeout of a run", timeout)
             require_lifecycle(self._coordinator, "run timeouts")
             other._timeout = limit
         other._is_detached = self._is_detached if detached is None else bool(detached)

@@ -22,7 +22,7 @@ from rayraft.errors import BadCall
 from rayraft.machine.coordination.runs import CANCELLED, DONE, FAILED, LEFT, RESTING, RUNS, WAITING, WORKING
 from rayraft.machine.coordination.schedules import RUN_PREFIX
 from rayraft.machine.paused_runs import describe_pause
-from rayraft.parameters import Duration, to_seconds
+from rayraft.parameters import Duration, logged_duration
 
 PAGE_SIZE = 1000  # runs per query
 FINISHED_STATES: Final = DONE, FAILED, CANCELLED
@@ -120,7 +120,7 @@ class Flows:
             state: ``"done"``, ``"failed"``, ``"cancelled"``, or several of these.
             older_than: Delete only runs that finished at least this many seconds ago.
         """
-        group, age = self._coordinator, _check_seconds("older_than", older_than, 0)
+        group, age = self._coordinator, logged_duration(0).check("older_than", older_than)
         require_lifecycle(group, "bulk deletion of runs")
         before, count = backend_for(group).now() - age, 0
         states, is_final = _check_states(state, FINISHED_STATES) or FINISHED_STATES, False
@@ -150,7 +150,9 @@ class Flows:
     def set_retention(self, period: Duration | None) -> None:
         """Delete each run automatically ``period`` seconds after it finishes. None, the default, keeps all runs."""
         require_lifecycle(self._coordinator, "run retention")
-        self._coordinator.retain_runs(None if period is None else _check_seconds("the retention period", period, 1))
+        self._coordinator.retain_runs(
+            None if period is None else logged_duration(1).check("the retention period", period)
+        )
 
     def retention(self) -> float | None:
         """Return the retention period in seconds, or None."""
@@ -169,10 +171,3 @@ def _check_states(given: States, allowed: tuple[str, ...]) -> tuple[str, ...]:
     if any(state not in allowed for state in states):
         raise BadCall(f"state must be one or more of {', '.join(map(state_label, allowed))}, not {given!r}")
     return states
-
-
-def _check_seconds(what: str, given: Duration, minimum: float) -> float:
-    value = to_seconds(given)
-    if type(value) not in (int, float) or not minimum <= value < 9e8:
-        raise BadCall(f"{what} must be a timedelta or a number of seconds, from {minimum} s to 28 years, not {given!r}")
-    return value

@@ -22,7 +22,7 @@ from rayraft.coordination.replay.suspension import Suspension
 from rayraft.coordination.steps import current_step_scope
 from rayraft.errors import BadCall
 from rayraft.machine.arguments import pickle_value
-from rayraft.parameters import Duration, normalize_arguments, to_seconds
+from rayraft.parameters import PAUSE, Duration, normalize_arguments, to_seconds
 
 
 class _Function(SyncAndAsyncMethod[..., Any]):
@@ -44,9 +44,7 @@ def seconds_until(when: Duration | datetime, host: WorkflowBackend) -> float:
 
 
 def _check_duration(name: str, span: Any) -> float:
-    if not isinstance(span, (int, float)) or not 0 <= span < 9e8:
-        raise BadCall(f"rayraft.{name} takes a non-negative duration, not {span!r}")
-    return span
+    return PAUSE.check(f"the argument of rayraft.{name}", span)
 
 
 def _recorded_deadline(scope: Branch, name: str, span: float, *shown: float) -> tuple[Branch, float]:

@@ -7,7 +7,7 @@ from typing import Any, ClassVar
 from rayraft.client.handle import Handle, provider_of, timeout_of
 from rayraft.client.waiting import LazyCall, Timeouts, WaitGenerator
 from rayraft.errors import BadCall, BadConfiguration
-from rayraft.parameters import Duration, to_seconds
+from rayraft.parameters import DELAY, LEASE_TTL, WAIT_LIMIT, Duration
 
 
 class Primitive:
@@ -50,21 +50,13 @@ def unsupported_error(coordinator: Handle, feature: str) -> BadConfiguration:
 
 def check_timeout(timeout: Duration | None) -> float | None:
     """Validate and normalize a timeout. As in `threading`, -1 also means no limit."""
-    timeout = to_seconds(timeout)
-    if timeout is not None and (
-        isinstance(timeout, bool) or not isinstance(timeout, (int, float)) or timeout != timeout
-    ):
-        raise BadCall(f"timeout must be a number of seconds, or None for no limit, not {timeout!r}")
-    return None if timeout is None or timeout == -1 else max(0.0, timeout)
+    seconds = -1 if timeout is None else WAIT_LIMIT.check("timeout", timeout)
+    return None if seconds == -1 else max(0.0, seconds)
 
 
 def check_ttl(ttl: Duration | None) -> float | None:
-    ttl = to_seconds(ttl)
-    if ttl is not None and not (isinstance(ttl, (int, float)) and 0 < ttl < 1e9):
-        raise BadCall(f"ttl must be a positive number of seconds, or None for no limit, not {ttl!r}")
-    return ttl
+    return None if ttl is None else LEASE_TTL.check("ttl", ttl)
 
 
 def check_delay(delay: float) -> None:
-    if isinstance(delay, bool) or not isinstance(delay, (int, float)) or not 0 <= delay < 1e9:
-        raise BadCall(f"delay must be a non-negative number of seconds, not {delay!r}")
+    DELAY.check("delay", delay)

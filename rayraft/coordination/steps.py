@@ -23,7 +23,7 @@ from rayraft.coordination.replay.remote import call_here
 from rayraft.coordination.replay.results import StepResult, completion_order
 from rayraft.coordination.replay.runtime import workflow_runtime
 from rayraft.errors import BadCall, BadConfiguration
-from rayraft.parameters import Duration, merge_synonyms, normalize_arguments, to_seconds
+from rayraft.parameters import Duration, logged_duration, merge_synonyms, normalize_arguments
 from rayraft.portability import IS_WINDOWS
 
 Arguments = ParamSpec("Arguments")
@@ -256,12 +256,11 @@ def _check_options(given: dict[str, Any]) -> dict[str, Any]:
         if "retries" in options:
             raise BadCall("a step takes retries= or max_attempts=, not both: max_attempts is retries + 1")
         options["retries"] = options.pop("max_attempts") - 1
-    for name in options.keys() & {"timeout", "interval_seconds"}:
-        options[name] = to_seconds(options[name])
-    for name, lowest, highest in (("timeout", 0.001, 1e9), ("interval_seconds", 0, 1e9), ("backoff_rate", 1, 1000)):
-        value = options.get(name)
-        if value is not None and (type(value) not in (int, float) or not lowest <= value <= highest):
-            raise BadCall(f"{name}= must be a number from {lowest} to {highest:g}, not {value!r}")
+    for name, lowest in (("timeout", 0.001), ("interval_seconds", 0)):
+        if options.get(name) is not None:
+            options[name] = logged_duration(lowest, 1e9).check(f"{name}=", options[name])
+    if (rate := options.get("backoff_rate")) is not None and (type(rate) not in (int, float) or not 1 <= rate <= 1000):
+        raise BadCall(f"backoff_rate= must be a number from 1 to 1000, not {rate!r}")
     if "backoff_rate" in options:
         options.setdefault("interval_seconds", 1.0)
     if "non_retryable" in options:

@@ -13,7 +13,6 @@ import pickle
 from collections import ChainMap, deque
 from collections.abc import Callable, Iterable, Mapping
 from functools import lru_cache
-from numbers import Real
 from types import FunctionType
 from typing import Any, ClassVar, NamedTuple
 
@@ -21,7 +20,7 @@ import cloudpickle
 import msgspec
 
 from rayraft import errors
-from rayraft.errors import BadCall, CommandFailed, RayraftError
+from rayraft.errors import BadCall, CommandFailed, RayraftError, Unreadable
 from rayraft.machine.arguments import (
     PICKLE_PROTOCOL,
     PLAIN_TYPES,
@@ -33,16 +32,17 @@ from rayraft.machine.arguments import (
 from rayraft.machine.code.by_value import reduce_with_slots
 from rayraft.machine.code.former_names import ModuleAndName
 from rayraft.machine.code.unpickling import loads_call, loads_result
+from rayraft.machine.error_text import describe_pickled_error
 from rayraft.machine.sealed import Sealed
 from rayraft.machine.yielding import gil_yielding_stream
-from rayraft.parameters import to_seconds
+from rayraft.parameters import KEY_TTL
 
-MAX_TTL_SECONDS = 10**9  # the limit of `rayraft.after`
 _INLINE_TYPES = PLAIN_TYPES | {Sealed}
 FENCED_CALL_METHOD = "__rayraft_fenced__"  # user commands cannot start with an underscore
 REJECTED_CALL = "__rayraft_refused__"  # replaces a call whose arguments the leader could not unpickle
 _MAX_TRACEBACK_FRAMES = 20
 _MAX_TRACEBACK_CHARS = 4096
+_SUMMARY_SEPARATOR = "\n\n"  # between the frames of a traceback and the exception's type and text
 _PICKLE_FIRST_BYTE = 0x80
 PICKLE_PREFIX = b"\x80\x05\x95"  # the prefix of every pickle that is sent
 _SEALED_EXT_CODE = 1  # the MessagePack extension code for `Sealed`
@@ -97,11 +97,40 @@ class Raised:
     def __reduce__(self) -> tuple[type[Raised], tuple[bytes]]:
         return Raised, (self.pickled,)
 
+    @property
+    def frames(self) -> str:
+        return self.where.partition(_SUMMARY_SEPARATOR)[0]
+
+    def substitute(self) -> CommandFailed:
+        """Return an error with the type name and text of an exception that cannot be unpickled here."""
+        return CommandFailed(self.where.partition(_SUMMARY_SEPARATOR)[2] or describe_pickled_error(self.pickled))
+
     def error(self) -> BaseException:
-        error: BaseException = loads_result(self.pickled)
+        error: BaseException
+        try:
+            error = loads_result(self.pickled)
+        except Unreadable as cause:
+            error = self.substitute()
+            error.__cause__ = cause
         if self.where and hasattr(error, "add_note"):  # Python 3.11 and later
-            error.add_note(f"Raised on a node of the group (most recent call last):\n{self.where}")
+            error.add_note(f"Raised on a node of the group (most recent call last):\n{self.frames}")
         return error
+
+
+def format_summary(error: BaseException, raised: Raised) -> str:
+    """Return the type and text to append to a traceback, unless the pickled arguments already spell them out.
+
+    They cannot go into the `Raised`, because sessions store it and all versions must store the same bytes.
+    """
+    kind: Any = type(error)
+    try:
+        is_ordinary = kind.__str__ is BaseException.__str__ and kind.__reduce__ is BaseException.__reduce__
+        if (is_ordinary or kind.__module__ == "builtins") and all(type(each) in PLAIN_TYPES for each in error.args):
+            return ""
+        duplicate = pickle.loads(raised.pickled)  # so that ``__str__`` cannot reach the replicated state
+        return f"{_SUMMARY_SEPARATOR}{type(duplicate).__name__}: {duplicate!s:.{_MAX_TRACEBACK_CHARS}}"
+    except BaseException:  # the exception's own methods may raise anything
+        return ""
 
 
 def _safe_str(error: BaseException) -> str:
@@ -143,10 +172,7 @@ def _fits_msgpack(argument: Any) -> bool:
 
 def ttl_seconds(ttl: Any) -> Any:
     """Validate a key's TTL here, because older stored versions of `KeyValue` write the value before they check it."""
-    seconds = to_seconds(ttl)
-    if not (isinstance(seconds, Real) and seconds < MAX_TTL_SECONDS and not seconds < 0):
-        raise BadCall(f"ttl must be None, a timedelta or seconds from 0 to under {MAX_TTL_SECONDS:,}, not {ttl!r:.100}")
-    return seconds
+    return KEY_TTL.check("ttl", ttl)
 
 
 def encode_call(

@@ -29,6 +29,7 @@ from rayraft.machine.calls import (
     encode_results,
     encode_tracebacks,
     encode_warnings,
+    format_summary,
     format_traceback,
     freeze_result,
     load_call,
@@ -402,11 +403,12 @@ class ObjectMachine:
             except BaseException as error:  # a user's method may raise anything, and the caller receives it
                 if isinstance(error, ClassNotLoadable) and methods is self._commands:
                     raise
-                if len(tracebacks) < MAX_TRACEBACKS and (where := format_traceback(error)):
-                    tracebacks[len(results)] = where
+                where = format_traceback(error) if len(tracebacks) < MAX_TRACEBACKS else ""
                 if self.recorder is not None and methods is self._commands:
                     self.recorder.errors.append((self.recorder.commands + len(results), error))
                 results.append(Raised.of(error))
+                if where:
+                    tracebacks[len(results) - 1] = where + format_summary(error, results[-1])
             if open_values:
                 self._store_open_values(results)
         return results

@@ -18,6 +18,7 @@ them.
 # - `client/`: client connections to the nodes
 # - `binding`: the check that the actors under a name belong to a handle's group
 # - `node`, `founding`, `leases`, `process/`: the node process
+# - `status_display`, `group_status`: node reports as tables
 # - `spec`, `reports`, `offers`, `placement`, `settings`, `names`, `wire`: inter-process records and user settings
 # - `session`, `context`, `pending`: this process's connection to Ray, and its in-flight calls
 # - `private`: every use of Ray's private API, each with a fallback

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, get_args
 
 from rayraft.client.config import ClientConfig
 from rayraft.errors import BadConfiguration
-from rayraft.parameters import Duration, fields_to_seconds
+from rayraft.parameters import POSITIVE_OR_NEVER, Duration, fields_to_seconds
 from rayraft.raft.ready import RaftConfig
 from rayraft.raft.types import NodeId
 from rayraft.ray.process.priority import NICENESS
@@ -136,9 +136,8 @@ class Settings:
     def __post_init__(self) -> None:
         fields_to_seconds(self, *_DURATION_FIELDS)
         for name in ("replace_after", "rebuild_after", "restart_after", "max_replay_time"):
-            seconds = getattr(self, name)
-            if seconds is not None and not seconds > 0:
-                raise BadConfiguration(f"{name} must be a positive number of seconds, or None for never, not {seconds}")
+            if (seconds := getattr(self, name)) is not None:
+                POSITIVE_OR_NEVER.check(name, seconds)
         if not isinstance(self.follow_workload, bool):  # "False" would count as true
             raise BadConfiguration(f"follow_workload must be True or False, not {self.follow_workload!r}")
         if self.replay_check not in get_args(ReplayCheckLevel):

@@ -14,7 +14,7 @@ from rayraft.client.handle import DEFAULT_TIMEOUT_S, Handle, check_handle_class
 from rayraft.errors import BadCall, BadConfiguration, ClientClosed, GroupExists, NoSuchGroup
 from rayraft.machine.marks import marked_methods
 from rayraft.machine.user_class import unwrap_user_class
-from rayraft.parameters import Duration, normalize_arguments, to_seconds
+from rayraft.parameters import CLOCK_ADVANCE, Duration, normalize_arguments, to_seconds
 from rayraft.ray.names import check_group_name
 from rayraft.ray.starting import start as start_on_ray
 from rayraft.testing.blueprint import Blueprint
@@ -173,12 +173,7 @@ class Sandbox:
             return self.now() + min(waits, default=inf)
 
     def _total_seconds(self, seconds: Duration, minutes: float, hours: float, days: float) -> float:
-        parts = to_seconds(seconds), minutes, hours, days
-        for part in parts:
-            if isinstance(part, bool) or not isinstance(part, (int, float)) or not part >= 0:
-                raise BadCall(
-                    f"advance takes a non-negative number or a timedelta, not {part!r}: the clock cannot go back"
-                )
+        parts = [CLOCK_ADVANCE.check("the argument of advance", part) for part in (seconds, minutes, hours, days)]
         span = parts[0] + 60 * (minutes + 60 * (hours + 24 * days))
         if self._clock.skipped_seconds + span > MAX_CLOCK_ADVANCE_YEARS * 365.25 * 86400:
             raise BadCall(

@@ -14,9 +14,9 @@ import pytest
 
 import rayraft
 from rayraft.archive.source import ArchiveStatus
-from rayraft.cli.groups import GroupStatus
 from rayraft.cli.top import render_group, render_shards
 from rayraft.console import make_console
+from rayraft.ray.group_status import GroupStatus
 from rayraft.ray.names import list_groups
 from rayraft.ray.process.metrics import ARCHIVE_GAUGES
 from rayraft.ray.process.observer import describe_archive_changes, vitals_of

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from rayraft.cli.groups import GroupStatus
 from rayraft.cli.top import render_group, render_shards
 from rayraft.console import make_console
+from rayraft.ray.group_status import GroupStatus
 from rayraft.ray.process import oom
 from rayraft.ray.process.oom import MemoryPressureMonitor, object_bytes_on_machine
 from rayraft.ray.spec import NodeReport, NodeState

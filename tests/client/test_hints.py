@@ -138,7 +138,7 @@ def test_oversized_call_error_suggests_a_sufficient_max_call_bytes() -> None:
         ({"read": 5}, "read must be one of 'linearizable', .*, not 5"),
         ({"read": "stale"}, "needs max_staleness_s"),
         ({"read": "lease", "max_staleness_s": 1}, "only for read='stale', not for read='lease'"),
-        ({"max_staleness_s": "1"}, "a number of seconds above 0, not '1'"),
+        ({"max_staleness_s": "1"}, "a number of seconds or a timedelta, not '1'"),
     ],
 )
 def test_invalid_read_option_error_explains_the_valid_values(handle: Handle, wrong: dict[str, Any], says: str) -> None:

@@ -372,14 +372,15 @@ def test_subclass_that_inherits_put_accepts_a_timedelta_as_ttl(sandbox: Sandbox)
 @pytest.mark.parametrize("cls", [rayraft.Cluster, ShardedCluster])
 @pytest.mark.parametrize("timeout", [-1, float("nan"), -HOUR])
 def test_shutdown_rejects_a_negative_timeout_before_it_stops_anything(cls: Any, timeout: Any) -> None:
-    with pytest.raises(BadConfiguration, match="timeout_s must be 0 or more seconds"):
+    allowed = "0 or more seconds" if timeout == timeout else "a number of seconds or a timedelta, not nan"
+    with pytest.raises(BadConfiguration, match=f"timeout_s must be {allowed}"):
         cls.shutdown(cluster := Mock(), timeout)
     assert not cluster.mock_calls
 
 
 @pytest.mark.parametrize("timeout", ["5", None])
 def test_timeout_of_the_wrong_type_is_named_in_the_error(timeout: Any) -> None:
-    with pytest.raises(BadCall, match=f"timeout_s must be seconds or a timedelta, not {timeout!r}"):
+    with pytest.raises(BadCall, match=f"timeout_s must be a number of seconds or a timedelta, not {timeout!r}"):
         rayraft.Cluster.retry_command(Mock(), timeout_s=timeout)
 
 

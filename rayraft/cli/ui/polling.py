@@ -12,7 +12,6 @@ from functools import partial
 from typing import Any
 
 from rayraft.cli.flows import describe_omitted_runs, recent_runs
-from rayraft.cli.groups import GroupStatus, NodeTraffic
 from rayraft.cli.jobs import format_job_id, list_failed_jobs, retry_or_drop
 from rayraft.cli.run_report import with_state_labels
 from rayraft.cli.ui.runs import cancel_run, find_runs, run_row, run_steps
@@ -27,6 +26,7 @@ from rayraft.coordination.flows import Flows
 from rayraft.errors import BadConfiguration, NoSuchGroup
 from rayraft.machine.steps import FOLLOWER_SPANS, LEADER_SPANS, LeaderSteps
 from rayraft.ray.cluster import Cluster
+from rayraft.ray.group_status import GroupStatus, NodeTraffic
 from rayraft.ray.names import find_nodes, list_groups
 from rayraft.ray.operate.actors import call_all
 from rayraft.ray.operate.events import fetch_events

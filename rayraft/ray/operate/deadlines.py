@@ -14,7 +14,7 @@ from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
 from typing import ParamSpec, TypeVar
 
-from rayraft.errors import BadConfiguration
+from rayraft.parameters import NOT_NEGATIVE
 
 Arguments = ParamSpec("Arguments")
 Value = TypeVar("Value")
@@ -27,8 +27,7 @@ _deadline: ContextVar[float] = ContextVar("end", default=FOREVER)  # on the mono
 
 def check_not_negative(timeout_s: float) -> None:
     """Reject a negative or NaN timeout. Call this before an operation that must not stop halfway."""
-    if not timeout_s >= 0:
-        raise BadConfiguration(f"timeout_s must be 0 or more seconds, not {timeout_s!r}. Nothing was changed")
+    NOT_NEGATIVE.check("timeout_s", timeout_s)
 
 
 def deadline(timeout_s: float) -> AbstractContextManager[None]:

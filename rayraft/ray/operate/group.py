@@ -24,6 +24,7 @@ from rayraft.ray.operate.actors import call_all, error_message, errors_by_node, 
 from rayraft.ray.operate.deadlines import deadline, deadline_from_timeout_argument, poll, seconds_left
 from rayraft.ray.reports import Reports, received_reports, running_replicas
 from rayraft.ray.spec import NodeReport
+from rayraft.ray.status_display import StatusDict
 from rayraft.ray.wire import check_version
 from rayraft.replica import ReplicaStatus
 from rayraft.replica.divergence import Divergence
@@ -131,7 +132,7 @@ class GroupActors:
     @normalize_arguments
     def status(self, timeout_s: Duration = 5.0, *, timeout: Duration = 5.0) -> dict[NodeId, NodeReport | Exception]:
         """Return each node's report by node ID, or the error if it did not respond within ``timeout_s`` seconds."""
-        return self.reports(timeout_s)
+        return StatusDict(self.reports(timeout_s), self._name)
 
     @normalize_arguments
     @deadline_from_timeout_argument

@@ -41,6 +41,7 @@ from rayraft.ray.session import is_connected
 from rayraft.ray.spec import NodeReport, NodeSpec
 from rayraft.ray.spread.backups import replacing_backup
 from rayraft.ray.spread.resharding import reshard
+from rayraft.ray.status_display import StatusDict
 from rayraft.ray.survey import alive_machines
 from rayraft.ray.survey_tasks import survey
 from rayraft.spread.handle import ShardedHandle, ShardedObject
@@ -280,7 +281,7 @@ class ShardedCluster:
         self, timeout_s: Duration = 5.0, *, timeout: Duration = 5.0
     ) -> dict[int, dict[NodeId, NodeReport | Exception]]:
         """Return each node's report by shard, or the error if it did not respond within ``timeout_s`` seconds."""
-        return self._map_shards(lambda group: group.status(timeout_s))
+        return StatusDict(self._map_shards(lambda group: group.status(timeout_s)), self.name)
 
     @normalize_arguments
     def leader(self, timeout_s: Duration = 30.0, *, timeout: Duration = 30.0) -> dict[int, NodeId]:

@@ -306,7 +306,7 @@ def test_supervisor_delay_settings_must_be_positive_or_none(name: str) -> None:
         (Ledger, {"name": "a/b"}, "name"),
         (Ledger, {"name": ""}, "name"),
         (Ledger, {"timeout_s": 0}, "timeout_s"),
-        (Ledger, {"timeout_s": "3"}, "timeout_s must be a number of seconds above 0, not '3'"),
+        (Ledger, {"timeout_s": "3"}, "timeout_s must be a number of seconds or a timedelta, not '3'"),
         (Ledger, {"settings": rayraft.Settings(heartbeat_interval=2.0)}, "heartbeat_interval"),
         (Ledger, {"settings": rayraft.Settings(snapshot_entries=0)}, "snapshot_entries"),
         (Ledger, {"args": 3}, r"args must be a list or tuple .*args=\(value,\)"),

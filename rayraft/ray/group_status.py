@@ -1,4 +1,4 @@
-"""Combines node reports into the group status shown by `status`, `top` and `ui`."""
+"""Combines node reports into the group status shown by `status`, `top`, `ui` and ``cluster.status()``."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from rich.text import Text
 
 from rayraft.archive.inspection import gaps_after
 from rayraft.archive.restoring import format_time
-from rayraft.console import format_duration, format_size
+from rayraft.console import format_duration, format_size, make_table
 from rayraft.errors import StateDiverged
 from rayraft.machine.steps import LeaderSteps
 from rayraft.raft.types import Configuration
@@ -178,6 +178,18 @@ class GroupStatus:
 
     # --- terminal output ----------------------------------------------------------------------------------------------
 
+    def node_table(self, title: str, columns: Sequence[str]) -> Table:
+        """Return a table with one row per node."""
+        table = make_table(escape(title), *column_headers(columns))
+        for row in self.rows_by_node.values():
+            add_node_row(table, columns, row)
+        return table
+
+    def notes(self) -> list[str]:
+        """Return the state of the archive, the problems and the warnings as plain text."""
+        problems = [Text.from_markup(line, emoji=False) for line in self.problem_lines()]
+        return [*(line.plain for line in (*self.archive_lines(), *problems)), *self.memory_warnings()]
+
     def problem_lines(self, prefix: str = "") -> list[str]:
         """Return one line of Rich markup per problem."""
         return [
@@ -214,6 +226,17 @@ class ObjectStatus(NamedTuple):
     shards: int  # the target number of shards
     supervision: Supervision | Exception | str | None  # a string says why it was not asked; None if it is not running
     warnings: list[str]
+
+
+def shard_table(name: str, groups: Mapping[str, GroupStatus], shards: int) -> Table:
+    """Return a table with one row per shard. ``shards`` is the target number of shards."""
+    table = make_table(
+        f"{escape(name)} ({shards} shards)", "shard", "nodes up", "leader", "machine", "applied index", "disk"
+    )
+    for part, group in groups.items():
+        leader = {"machine": "-", "applied": "-"} if group.leader is None else group.rows_by_node[group.leader]
+        group.add_summary_row(table, part, leader["machine"], leader["applied"], group.total_size("disk"))
+    return table
 
 
 def column_headers(columns: Sequence[str]) -> list[str]:
