@@ -28,6 +28,7 @@ CONVENTIONS = """## Conventions
 - **Timeouts.** `timeout` and `timeout_s` are interchangeable: wherever one is shown, the other works too. The same
   goes for `start_timeout` and `start_timeout_s`.
 - **Durations** are in seconds unless their name says otherwise, and also accept a `datetime.timedelta`.
+  NaN is rejected.
 - **Awaitable** methods block when called directly. In a coroutine, use `await obj.method.remote(...)`.
 - **Node IDs** and shard numbers are integers.
 - [Settings](settings.md) and [errors](errors.md) have their own pages.
@@ -45,6 +46,7 @@ ESSENTIALS = {
     "NodeReport": "The status of one node, from `Cluster.status`",
 }
 FEATURES = {  # section: (guide, names)
+    "Waiting for several calls": ("call-reference.md", "get wait_ready"),
     "Batches and tracing": ("calls.md", "Batch Trace FollowerSteps"),
     "Replicated classes": (
         "classes.md",

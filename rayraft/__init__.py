@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from rayraft.connecting import connect
     from rayraft.coordination.flow import Flow, continue_as_new
     from rayraft.coordination.flows import Flows
+    from rayraft.coordination.gathering import get, wait_ready
     from rayraft.coordination.ledger import Part, Progress
     from rayraft.coordination.locks import Election, Held, Leader, Lock, Semaphore
     from rayraft.coordination.meetings import Barrier, Latch
@@ -116,6 +117,8 @@ _MODULE_BY_NAME = {
     "Flow": "rayraft.coordination.flow",
     "continue_as_new": "rayraft.coordination.flow",
     "Flows": "rayraft.coordination.flows",
+    "get": "rayraft.coordination.gathering",
+    "wait_ready": "rayraft.coordination.gathering",
     "Part": "rayraft.coordination.ledger",
     "Progress": "rayraft.coordination.ledger",
     "Election": "rayraft.coordination.locks",
@@ -308,6 +311,7 @@ __all__ = [
     "emit",
     "forget",
     "formerly",
+    "get",
     "iterate",
     "new_token",
     "now",
@@ -325,6 +329,7 @@ __all__ = [
     "transaction",
     "wait",
     "wait_first",
+    "wait_ready",
     "watch",
 ]
 

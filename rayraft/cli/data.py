@@ -27,6 +27,7 @@ from rayraft.cli.connection import CaFileOption, NameOrUrlArgument, TokenFileOpt
 from rayraft.cli.values import format_cell, format_json, format_raw, parse_argument, parse_json
 from rayraft.client.config import check_timeout
 from rayraft.client.handle import DEFAULT_TIMEOUT_S, Handle, group_of
+from rayraft.client.results import unlogged
 from rayraft.errors import BadConfiguration, RayraftError
 from rayraft.spread.handle import ShardedHandle
 
@@ -183,7 +184,7 @@ def delete(
 def _delete_prefix(handle: Handle, prefix: str) -> int:
     deleted = 0
     for page in _scan_pages(handle, prefix, None, SCAN_PAGE_SIZE, None):
-        in_flight = [handle.delete.remote(key) for key, _ in page]
+        in_flight = [unlogged(handle.delete.remote(key)) for key, _ in page]
         deleted += sum(result.result() for result in in_flight)
     return deleted
 

@@ -130,6 +130,7 @@ class Client(Pipeline):
                 packet = self._commands.current_packet
                 packet.must_deliver = True
                 result = packet.add(call, timeout_s)
+                packet.mark_retrieved((len(packet.calls) - 1,))  # the call is not the user's
                 self._wake_thread()
             except BaseException:
                 self._repair_after_interrupt()

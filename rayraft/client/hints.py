@@ -15,8 +15,9 @@ CACHE_OPCODE = 0  # the opcode of the inline cache entries after an instruction,
 GET_AWAITABLE = dis.opmap["GET_AWAITABLE"]
 WAIT_HINT = "use result.result(timeout_s=...) to wait for the value, or `await result` in a coroutine"
 WAIT_FOR_MANY_HINT = (
-    "use [result.result() for result in results] to wait for several, or `await asyncio.gather(*results)`"
+    "use rayraft.get(results) or rayraft.wait_ready(results) to wait for several, or `await asyncio.gather(*results)`"
 )
+RAY_HINT = "rayraft.get and rayraft.wait_ready replace ray.get and ray.wait"
 FUTURE_ATTRIBUTES = frozenset({"_condition", "_state", "add_done_callback", "_asyncio_future_blocking"})
 
 
@@ -24,7 +25,7 @@ class UsageHintMeta(type):
     """A metaclass that adds a usage hint to a class's repr, which is all that ``ray.get(result)`` reports."""
 
     def __repr__(cls) -> str:
-        return f"<class '{cls.__module__}.{cls.__qualname__}'> (not an ObjectRef: {WAIT_HINT})"
+        return f"<class '{cls.__module__}.{cls.__qualname__}'> (not an ObjectRef: {WAIT_HINT}. {RAY_HINT})"
 
 
 def missing_attribute_error(name: str) -> AttributeError:

@@ -404,6 +404,7 @@ class Pipeline(ABC):
             try:
                 self.check_calls(packet.calls)
             except BadCall as error:
+                packet.mark_retrieved()
                 packet.fail(error)
                 raise
         with self._lock:

@@ -6,8 +6,9 @@ import asyncio
 import contextlib
 import threading
 import time
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Callable, Generator, Iterable, Sequence
 from math import inf
+from queue import SimpleQueue
 from typing import TYPE_CHECKING, Any, Generic, NoReturn, TypeVar
 
 from msgspec import Struct, field
@@ -17,10 +18,12 @@ from rayraft.client.hints import WAIT_HINT, UsageHintMeta, missing_attribute_err
 from rayraft.client.interrupts import wait_for
 from rayraft.client.node_errors import NodeErrors, copy_error
 from rayraft.client.trace import CommandTrace
+from rayraft.client.unretrieved import ErrorTracker
 from rayraft.errors import BadCall, CommandTimeout
 from rayraft.machine.arguments import PLAIN_TYPES
 from rayraft.machine.calls import decode_results, unwrap_result, warn_once
 from rayraft.per_process import current_process
+from rayraft.machine.calls import Raised, decode_results, unwrap_result, warn_once
 from rayraft.parameters import ANY_DURATION, Duration, merge_synonyms
 
 if TYPE_CHECKING:
@@ -31,6 +34,7 @@ else:
     Value = TypeVar("Value", covariant=True)  # `TypeVar` accepts a default only since Python 3.13
 
 WITHDRAWN_CALL = b""  # placeholder for a call withdrawn before sending; an encoded call is never empty
+MAX_SCANNED_BYTES = 4096  # searching a larger reply for errors costs more than an `ErrorTracker`
 TIMER_SLACK_SECONDS = 0.005  # seconds that a timeout may fire late, so that coroutines can share a timer
 
 
@@ -41,6 +45,11 @@ class Reply(Struct, eq=False):
     decoded: list[Any] | None = None
     _lock: threading.Lock = field(default_factory=threading.Lock)
     make_safe: Callable[[Any], Any] | None = None  # applied to each result from a cluster with another Python
+
+    def may_have_errors(self) -> bool:
+        """Return False if it is clear without decoding that no call raised. Only a pickled reply can hold errors."""
+        data = self._encoded
+        return not data or (data[0] == 0x80 and (len(data) > MAX_SCANNED_BYTES or b"Raised" in data))
 
     def results(self) -> list[Any]:
         if self.decoded is None:
@@ -115,6 +124,9 @@ class Packet(Struct, eq=False):
     _reply: Reply | None = None
     _first_result_index: int = 0
     _decoded: list[Any] | None = None
+    _tracker: ErrorTracker | None = None  # only if a call may have failed
+    _retrieved: set[int] | None = None  # the calls whose errors are not logged
+    _subscribers: tuple[SimpleQueue[Packet], ...] = ()
     # Callers in the same event loop are woken together, because each wakeup costs a system call.
     _futures: dict[asyncio.AbstractEventLoop, list[asyncio.Future[bool]]] = {}
 
@@ -157,6 +169,7 @@ class Packet(Struct, eq=False):
 
         With empty ``positions``, the caller only stops waiting and the calls continue.
         """
+        self.mark_retrieved(positions)
         if positions and self.withdraw(positions):
             raise self.withdrawn_error()
         if not self.done:
@@ -189,15 +202,55 @@ class Packet(Struct, eq=False):
         with self._lock:
             if not self.done:
                 self._reply, self._first_result_index, self.error = reply, start, error
+                if error is not None or (reply is not None and reply.may_have_errors()):
+                    self._track_errors()
                 self.done = True
             # Wake a waiter even if already done, because Ctrl-C may have interrupted an earlier attempt here.
             if self._waiters and self._waiters[0].locked():
                 self._waiters[0].release()
+        if self._subscribers:
+            for subscriber in self._subscribers:
+                subscriber.put(self)
+            self._subscribers = ()
         if self._futures:
             self._wake_coroutines(answered=True)
         if self.on_complete is not None:
             then, self.on_complete = self.on_complete, None
             then()
+
+    def _track_errors(self) -> None:
+        # A twin decodes the reply, because a reference to this packet would keep the tracker alive.
+        twin = Packet(calls=self.calls, sent_call_count=self.sent_call_count, error=self.error)
+        twin._reply, twin._first_result_index = self._reply, self._first_result_index
+        if self._retrieved is None:
+            self._retrieved = set()
+        self._tracker = self._tracker or ErrorTracker(range(len(self.calls)), self._retrieved, twin._call_and_outcome)
+
+    def _call_and_outcome(self, position: int) -> tuple[bytes, object]:
+        call = self.calls[position]
+        return call, None if call is WITHDRAWN_CALL else self.error or self.results()[position]
+
+    def mark_retrieved(self, positions: Iterable[int] | None = None) -> None:
+        """Keep the errors of these calls, by default all, from being logged as unretrieved."""
+        if self._retrieved is None:
+            if self.done and self._tracker is None:
+                return
+            with self._lock:
+                if self._retrieved is None:
+                    self._retrieved = set()
+        self._retrieved.update(range(len(self.calls)) if positions is None else positions)
+
+    def subscribe(self, completed: SimpleQueue[Packet]) -> None:
+        """Put this packet in the queue, at least once, as soon as it is complete."""
+        with self._lock:
+            if not self.done:
+                self._subscribers += (completed,)
+                return
+        completed.put(self)
+
+    def unsubscribe(self, completed: SimpleQueue[Packet]) -> None:
+        with self._lock:
+            self._subscribers = tuple(each for each in self._subscribers if each is not completed)
 
     def release_waiters(self) -> None:
         """Release all waiters because no reply is expected. One may still arrive later."""
@@ -285,6 +338,8 @@ class Packet(Struct, eq=False):
 
     def outcome(self, position: int) -> Any:
         """Return the result of one call, or raise its exception."""
+        if self._retrieved is not None:
+            self._retrieved.add(position)
         if self.calls[position] is WITHDRAWN_CALL:
             raise self.withdrawn_error()
         result = (self._decoded or self.results())[position]
@@ -292,6 +347,7 @@ class Packet(Struct, eq=False):
 
     def outcomes(self) -> list[Any]:
         """Return the results of all calls in order, or raise the first exception among them."""
+        self.mark_retrieved()
         if self.sent_call_count < len(self.calls):
             raise self.withdrawn_error()
         return [result if type(result) in PLAIN_TYPES else unwrap_result(result) for result in self.results()]
@@ -309,6 +365,8 @@ class Packet(Struct, eq=False):
             elif self._first_result_index or len(results) > len(self.calls):
                 results = results[self._first_result_index : self._first_result_index + len(self.calls)]
             self._decoded, self._reply = results, None
+            if (tracker := self._tracker) is not None and Raised not in map(type, results):
+                tracker.positions, self._tracker = (), None
         return self._decoded
 
 
@@ -317,7 +375,7 @@ class Result(Generic[Value], metaclass=UsageHintMeta):
 
     Use ``result.result()`` to wait for the value, ``await result`` in a coroutine, and ``result.done()`` to check
     whether it is ready. A Result works only in the process that made the call; send its value to other processes
-    instead.
+    instead. `rayraft.get` and `rayraft.wait_ready` wait for several. An error that is never retrieved is logged.
     """
 
     __slots__ = ("_packet", "_position", "_timeout_s")
@@ -331,6 +389,10 @@ class Result(Generic[Value], metaclass=UsageHintMeta):
         """Return True if the call has completed, so that `result` returns or raises immediately."""
         current_process()
         return self._packet.done
+
+    def _parts(self) -> Sequence[Result]:
+        """Return one result for each shard that the call went to."""
+        return (self,)
 
     @property
     def failed(self) -> bool:
@@ -361,7 +423,12 @@ class Result(Generic[Value], metaclass=UsageHintMeta):
             if packet.collecting:
                 packet.check_sent()
             timeout_s = self._timeout_s if timeout_s is None else ANY_DURATION.check("timeout", timeout_s)
-            if not packet.wait(timeout_s):
+            try:
+                arrived = packet.wait(timeout_s)
+            except BaseException:  # Ctrl-C: the caller has given up on this call
+                packet.mark_retrieved((self._position,))
+                raise
+            if not arrived:
                 packet.time_out((self._position,) if timeout_s >= self._timeout_s else (), timeout_s)
         return packet.outcome(self._position)  # type: ignore[no-any-return]
 
@@ -377,6 +444,9 @@ class Result(Generic[Value], metaclass=UsageHintMeta):
                 timer = packet.timer = SharedTimer(loop, future, deadline)
             try:
                 arrived = yield from future
+            except BaseException:
+                packet.mark_retrieved((self._position,))
+                raise
             finally:
                 timer.discard(future)
                 if not packet.done:
@@ -403,6 +473,17 @@ class Result(Generic[Value], metaclass=UsageHintMeta):
     def __repr__(self) -> str:
         state = "answered" if self.done() else "not answered yet"
         return f"<rayraft Result, {state}: {WAIT_HINT}>"
+
+
+def unlogged(result: Result[Value]) -> Result[Value]:
+    """Keep a call's error from being logged, because the caller handles or ignores it. Return the same result."""
+    for part in result._parts():
+        part._packet.mark_retrieved((part._position,))
+    return result
+
+
+def is_retrieved(result: Result) -> bool:
+    return result._position in (result._packet._retrieved or ())
 
 
 def _resolve_futures(futures: Sequence[asyncio.Future[bool]], answered: bool) -> None:

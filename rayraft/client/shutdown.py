@@ -49,6 +49,8 @@ def report_unanswered(packets: Collection[Packet], event: str) -> None:
         )
     for packet in packets:
         packet.deadline = ALREADY_REPORTED_DEADLINE
+        if not packet.done:
+            packet.mark_retrieved()
 
 
 def _describe_pending(packets: Collection[Packet]) -> str:

@@ -11,6 +11,7 @@ from typing import Any, Concatenate, Generic, ParamSpec, TypeVar, cast
 from rayraft.backoff import Backoff
 from rayraft.client.handle import Handle, supports, timeout_of
 from rayraft.client.identity import this_process
+from rayraft.client.waiting import lazy_remote
 from rayraft.errors import BadCall, CommandTimeout
 from rayraft.machine.calls import ttl_seconds
 from rayraft.parameters import Duration
@@ -80,7 +81,7 @@ class transaction(Generic[Arguments, Value]):
 
     def remote(self, kv: Handle, /, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Coroutine[Any, Any, Value]:
         """Return a coroutine that runs the function in a thread."""
-        return asyncio.to_thread(self, kv, *args, **kwargs)
+        return lazy_remote(asyncio.to_thread(self, kv, *args, **kwargs), getattr(self, "__name__", "transaction"))
 
     __name__: str
 

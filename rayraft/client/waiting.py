@@ -25,6 +25,7 @@ Value = TypeVar("Value")
 # group's reply, because a missing reply would say nothing about the outcome.
 FOREVER_SECONDS = 1e9  # `threading.TIMEOUT_MAX` is only 49 days on Windows
 MIN_REPLY_TIMEOUT_SECONDS = 2.0
+LAZY_CALL_SUFFIX = ".remote(), which does nothing without await or rayraft.get,"
 TIMEOUT_MESSAGE = "nothing arrived before the timeout"
 
 
@@ -212,7 +213,13 @@ class SyncAndAsyncMethod(Generic[Arguments, Value]):
 
     def remote(self, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Coroutine[Any, Any, Value]:
         """Return a coroutine that runs the method without blocking the event loop."""
-        return wait_async(self.generator(*args, **kwargs))
+        return lazy_remote(wait_async(self.generator(*args, **kwargs)), self._name)
+
+
+def lazy_remote(coroutine: Coroutine[Any, Any, Value], method: str) -> Coroutine[Any, Any, Value]:
+    """Name a ``.remote`` coroutine, so that Python's warning about a dropped coroutine tells which call was lost."""
+    coroutine.__qualname__ = method + LAZY_CALL_SUFFIX  # type: ignore[attr-defined,unused-ignore]
+    return coroutine
 
 
 def wait(generator: WaitGenerator[Value]) -> Value:

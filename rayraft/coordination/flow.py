@@ -18,12 +18,14 @@ from typing import Any, Final, NoReturn
 
 from rayraft.client.handle import Handle, is_same_group, supports, timeout_of, waits_for_archive
 from rayraft.client.hints import reject_await
+from rayraft.client.results import unlogged
 from rayraft.client.waiting import (
     LazyCall,
     SyncAndAsyncMethod,
     SyncOrAsync,
     Timeouts,
     WaitGenerator,
+    lazy_remote,
     run_in_thread,
     sync_and_async,
     wait_async,
@@ -106,7 +108,10 @@ class _BoundResultMethod(SyncAndAsyncMethod[..., Any]):
             reject_await(sys._getframe(1), self._name)
         return take_steps(self.generator(*args, **kwargs)).get()
 
-    async def remote(self, *args: Any, **kwargs: Any) -> Any:
+    def remote(self, *args: Any, **kwargs: Any) -> Any:
+        return lazy_remote(self._result(*args, **kwargs), self._name)
+
+    async def _result(self, *args: Any, **kwargs: Any) -> Any:
         return (await wait_async(self.generator(*args, **kwargs))).get()
 
 
@@ -236,7 +241,7 @@ class Flow(Primitive):
         window = MIN_READ_AHEAD
         while ahead := runs[len(results) : len(results) + window]:
             window = min(2 * window, MAX_READ_AHEAD)
-            replies = [run._coordinator.run_outcome.remote(run.name) for run in ahead]
+            replies = [unlogged(run._coordinator.run_outcome.remote(run.name)) for run in ahead]
             for at, (run, reply) in enumerate(zip(ahead, replies, strict=True)):
                 if (outcome := run._decode_outcome(reply.result())) is None:
                     results.append(run._future().result())

@@ -12,6 +12,7 @@ from itertools import islice
 from typing import Any, Final, NamedTuple
 
 from rayraft.client.handle import Handle
+from rayraft.client.results import unlogged
 from rayraft.coordination.flow import hash_run_arguments
 from rayraft.coordination.outcomes import check_size
 from rayraft.coordination.replay.code import PackedCode, flag_as_archived, is_flagged_as_archived, pack_code
@@ -60,7 +61,7 @@ class RunUpgrade:
 
     def _prepare_all(self, names: list[str]) -> Iterator[_Replacement]:
         group = self._group
-        replies = [(name, group.run.remote(name, sys.maxsize)) for name in names]
+        replies = [(name, unlogged(group.run.remote(name, sys.maxsize))) for name in names]
         found = []
         for name, reply in replies:
             if (stored := reply.result()) is None:
@@ -68,7 +69,7 @@ class RunUpgrade:
             code, _, _, entries, _ = stored
             try:
                 if (rebound := self._function.rebind(code)) is not None:
-                    found.append((name, code, rebound, entries, group.runs.remote(name, exact=True)))
+                    found.append((name, code, rebound, entries, unlogged(group.runs.remote(name, exact=True))))
             except Exception as error:
                 self._skip(name, error)
         for name, code, rebound, entries, statuses in found:
@@ -127,7 +128,7 @@ class RunUpgrade:
             self._pools[modules] = backend_for(group).ensure_workers(group, modules)
         pool = self._pools[modules] if each.is_started else SHARED_POOL
         submission = run_calls(group).submission_arguments(Submission(each.signature, modules=modules, sources=sources))
-        return group.replace_run_code.remote(each.name, each.expected, each.code.data, pool, *submission)
+        return unlogged(group.replace_run_code.remote(each.name, each.expected, each.code.data, pool, *submission))
 
     def _is_started(self, name: str) -> bool:
         return bool(self._group.runs(name, exact=True).get(name, {}).get("kept"))

@@ -303,7 +303,7 @@ def _as_futures(function: str, given: list[Any]) -> list[StepResult]:
             advice = (
                 ". To race a message or a sleep, write a coroutine and use asyncio.wait"
                 if inspect.iscoroutine(each)
-                else ""
+                else ". For the calls of a handle, use rayraft.get or rayraft.wait_ready"
             )
             raise BadCall(f"rayraft.{function} takes futures from step.remote(...) or runs, not {each!r:.100}{advice}")
     futures = [each if isinstance(each, StepResult) else each._future() for each in given]

@@ -26,7 +26,7 @@ from rayraft.client.handle import (
     timeout_of,
 )
 from rayraft.client.hints import reject_await
-from rayraft.client.results import Packet, Result
+from rayraft.client.results import Packet, Result, is_retrieved, unlogged
 from rayraft.errors import BadCall, ClientClosed, CommandFailed, CommandTimeout
 from rayraft.machine.arguments import SealedArguments
 from rayraft.machine.calls import encode_call
@@ -336,6 +336,15 @@ class MergedResult:
     def __init__(self, results: Sequence[Result], join: Callable[[list[Any]], Any]) -> None:
         self._results, self._merge = results, join
 
+    def _parts(self) -> Sequence[Result]:
+        return self._results
+
+    def _give_up_after(self, raising: Result) -> None:
+        """Let one shard's error stand for those of the others, unless the caller has only polled."""
+        if is_retrieved(raising):
+            for result in self._results:
+                unlogged(result)
+
     def done(self) -> bool:
         """Return True if every shard has replied."""
         return all(result.done() for result in self._results)
@@ -348,6 +357,9 @@ class MergedResult:
                 answers.append(result.result(timeout_s, timeout=timeout))
             except self._mergeable_errors as error:
                 answers.append(error)
+            except BaseException:
+                self._give_up_after(result)
+                raise
         return self._merge(answers)
 
     def __await__(self) -> Generator[Any, None, Any]:
@@ -357,6 +369,9 @@ class MergedResult:
                 answers.append((yield from result.__await__()))
             except self._mergeable_errors as error:
                 answers.append(error)
+            except BaseException:
+                self._give_up_after(result)
+                raise
         return self._merge(answers)
 
 
@@ -501,4 +516,6 @@ class ShardedBatch:
     @property
     def results(self) -> list[Any]:
         """The commands' return values, in order."""
+        for batch in self._batches.values():
+            batch._packet.mark_retrieved()
         return [result.result() for result in self._calls]

@@ -401,6 +401,7 @@ def split_packet(
     for position, call in calls.items():
         packets[position] = Packet(sort_key=(*whole.sort_key, position), deadline=whole.deadline, on_complete=on_end)
         packets[position].add(call, whole.max_timeout)
+        packets[position].mark_retrieved()  # ``whole`` gets its error
     return packets
 
 

@@ -36,8 +36,8 @@ def handle() -> Iterator[Handle]:
         (lambda result: result.exception(), r"has no attribute 'exception': use result\.result\("),
         (lambda result: result(timeout=5), r"result\.result\(timeout_s=\.\.\.\)"),
         (lambda result: result.result(5, timeout=5), "two names for the same option"),
-        (lambda result: futures.wait([result]), r"\[result\.result\(\) for result in results\]"),
-        (lambda result: list(futures.as_completed([result])), r"\[result\.result\(\) for result in results\]"),
+        (lambda result: futures.wait([result]), r"rayraft\.get\(results\)"),
+        (lambda result: list(futures.as_completed([result])), r"rayraft\.get\(results\)"),
         pytest.param(
             lambda result: asyncio.run(asyncio.wait([result])),
             r"await asyncio\.gather\(\*results\)",

@@ -450,5 +450,5 @@ def call_unrecorded(step: StepFunction[Any, Any], this: ThisStep, args: Any, kwa
         except Exception as error:
             return Outcome(error=error)
 
-    workflow_runtime.submit(work()).add_done_callback(lambda done: result.arrival.compute(done.result))
+    result.run_in_background(work())
     return result

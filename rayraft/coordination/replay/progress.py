@@ -6,6 +6,7 @@ import threading
 import time
 from typing import TYPE_CHECKING, Any, Final
 
+from rayraft.client.results import unlogged
 from rayraft.client.uptime import uptime
 
 if TYPE_CHECKING:
@@ -43,7 +44,7 @@ class ProgressReporter:
                 reply: Result = run.coordinator.note_progress.remote(run.ticket, doing, attempts, waits)
             else:
                 reply = run.coordinator.note_steps.remote(run.ticket, doing)
-            return reply
+            return unlogged(reply)
 
     def resend(self) -> None:
         """Make the next report complete, because the previous one may be lost."""

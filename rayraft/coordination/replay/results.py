@@ -6,10 +6,11 @@ import asyncio
 import heapq
 import time
 from asyncio import _get_running_loop as running_loop
-from collections.abc import Callable, Generator, Iterator, Sequence
+from collections.abc import Callable, Coroutine, Generator, Iterator, Sequence
 from concurrent import futures
 from typing import TYPE_CHECKING, Any
 
+from rayraft.client.unretrieved import ErrorTracker
 from rayraft.client.waiting import WaitableFuture
 from rayraft.coordination.journal import CURRENT_WORKFLOW_SCOPE, Branch
 from rayraft.coordination.outcomes import Outcome, read_spilled
@@ -33,6 +34,19 @@ class StepResult:
     def __init__(self, call: str) -> None:
         self.call = call
         self.arrival = WaitableFuture()  # resolves to an `Outcome`
+        self._retrieved: set[int] = set()
+        self._tracker: ErrorTracker | None = None
+
+    def run_in_background(self, work: Coroutine[Any, Any, Outcome]) -> None:
+        """Resolve to the outcome of ``work``, and log its error unless somebody retrieves it."""
+
+        def finish(done: futures.Future[Outcome]) -> None:
+            if not done.cancelled() and done.exception() is None and (error := done.result().error) is not None:
+                name = self.call.partition("(")[0]
+                self._tracker = ErrorTracker((0,), self._retrieved, lambda _: (name, error))
+            self.arrival.compute(done.result)
+
+        workflow_runtime.submit(work).add_done_callback(finish)
 
     @normalize_arguments
     def result(self, timeout: Duration | None = None, *, timeout_s: Duration | None = None) -> Any:
@@ -41,9 +55,11 @@ class StepResult:
             self.arrival.wait_done, FOREVER if (limit := check_timeout(timeout)) is None else limit
         ):
             raise self._timeout(to_seconds(timeout))
+        self.mark_awaited()
         return self.arrival.result().get()
 
     def __await__(self) -> Generator[Any, None, Any]:
+        self.mark_awaited()
         return (yield from self.arrival.__await__()).get()
 
     def done(self) -> bool:
@@ -52,11 +68,13 @@ class StepResult:
 
     async def stored(self) -> Outcome:
         """Wait for the step in the background loop, and return its outcome with the serialized data."""
+        self.mark_awaited()
         outcome: Outcome = await self.arrival
         return outcome
 
     def mark_awaited(self) -> None:
         """Record that the workflow uses the outcome. An error that is never retrieved fails the run."""
+        self._retrieved.add(0)
 
     def _timeout(self, timeout: float | None) -> TimeoutError:
         return TimeoutError(f"{self.call} did not finish within {timeout:g} s")
