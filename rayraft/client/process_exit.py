@@ -25,7 +25,9 @@ class ExitStage(IntEnum):
 
     RETURN_PREFETCHED = auto()
     DRAIN = auto()
+    LOG_DROPPED_ERRORS = auto()
     RELEASE_HOLDINGS = auto()
+    LOG_KEPT_ERRORS = auto()
     LEAVE_RAY = auto()
 
 
@@ -46,9 +48,9 @@ def call_at_exit(stage: ExitStage, hook: Callable[[str], object]) -> None:
 
 
 def run_exit_hooks(event: str = "the end of this process", last: ExitStage = ExitStage.LEAVE_RAY) -> None:
-    for stage, hook in sorted(_hooks().items()):
+    for stage in ExitStage:
         try:
-            if stage <= last:
+            if stage <= last and (hook := _hooks().get(stage)):  # an earlier stage may have set it
                 hook(event)
         except KeyboardInterrupt:
             return
@@ -116,7 +118,7 @@ def _drain_after_pool_tasks() -> None:
         @classmethod
         def dumps(cls, obj: Any, protocol: int | None = None) -> Any:
             if _calling_module(2) == "multiprocessing.pool" and threading.current_thread() is threading.main_thread():
-                run_exit_hooks("the end of this task", ExitStage.DRAIN)
+                run_exit_hooks("the end of this task", ExitStage.LOG_DROPPED_ERRORS)
             return original.dumps(obj, protocol)
 
     original = vars(queues).get("_ForkingPickler", reduction.ForkingPickler)
@@ -124,4 +126,4 @@ def _drain_after_pool_tasks() -> None:
 
 
 # The application's handlers may run after the hook, and send commands.
-atexit.register(lambda: run_exit_hooks(last=ExitStage.DRAIN))
+atexit.register(lambda: run_exit_hooks(last=ExitStage.LOG_DROPPED_ERRORS))

@@ -21,10 +21,9 @@ from rayraft.client.trace import CommandTrace
 from rayraft.client.unretrieved import ErrorTracker
 from rayraft.errors import BadCall, CommandTimeout
 from rayraft.machine.arguments import PLAIN_TYPES
-from rayraft.machine.calls import decode_results, unwrap_result, warn_once
-from rayraft.per_process import current_process
 from rayraft.machine.calls import Raised, decode_results, unwrap_result, warn_once
 from rayraft.parameters import ANY_DURATION, Duration, merge_synonyms
+from rayraft.per_process import current_process
 
 if TYPE_CHECKING:
     import typing_extensions

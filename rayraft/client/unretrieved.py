@@ -12,9 +12,11 @@ from collections.abc import Callable, Collection
 from contextlib import suppress
 from typing import TypeAlias
 
+from rayraft.client.process_exit import ExitStage, call_at_exit
 from rayraft.machine.calls import FENCED_CALL_METHOD, Raised, decode_msgpack_call
 from rayraft.machine.code.portable import first_string
 from rayraft.machine.shards import BROADCAST_CALL, Elsewhere
+from rayraft.per_process import PerProcess, current_process
 
 log = logging.getLogger("rayraft")
 WINDOW_SECONDS = 10.0
@@ -44,7 +46,7 @@ class ErrorTracker:
 
     def __del__(self) -> None:
         try:
-            if self.hand_over() and self._log is _error_log():  # a forked child leaves inherited calls to its parent
+            if self.hand_over() and self._log.process.is_current:  # inherited calls are the parent's
                 self._log.wake()
         except Exception:  # the interpreter is shutting down
             pass
@@ -59,6 +61,9 @@ class ErrorLog:
         self._counts = Counter[str]()  # errors by method in the current window
         self._writing = threading.Lock()
         self._running = threading.Lock()  # held while the thread exists
+        self.process = current_process()
+        call_at_exit(ExitStage.LOG_DROPPED_ERRORS, lambda _: self._write(ends_window=False))
+        call_at_exit(ExitStage.LOG_KEPT_ERRORS, lambda _: report_unretrieved())
 
     def wake(self) -> None:
         if self._running.acquire(blocking=False):
@@ -112,13 +117,7 @@ class ErrorLog:
             log.error("the error of %s() was never retrieved: %s%s", method, text, frames and f"\n{frames}")
 
 
-_logs: dict[int, ErrorLog] = {}
-
-
-def _error_log() -> ErrorLog:
-    import os
-
-    return _logs.get(os.getpid()) or _logs.setdefault(os.getpid(), ErrorLog())
+_error_log = PerProcess(ErrorLog)
 
 
 def report_unretrieved() -> None:
