@@ -189,7 +189,7 @@ def test_validation_passes_any_other_number_on_unchanged(value: Any) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("line", ["top kv --interval", "backup kv file --timeout", "put kv key value --ttl"])
+@pytest.mark.parametrize("line", ["get kv key --timeout", "scale kv 3 --timeout", "put kv key value --ttl"])
 def test_command_line_rejects_nan_as_a_usage_error(line: str) -> None:
     result = CliRunner().invoke(app, [*line.split(), "nan"])
     assert (result.exit_code, f"{line.split()[-1]} must be a number, not nan" in result.output) == (2, True)

@@ -211,7 +211,7 @@ def with_one_line_errors(function: Function) -> Function:
         try:
             _reject_misplaced_url(options)
             for name, value in options.items():
-                if isinstance(value, float):  # NaN passes Typer's range checks
+                if isinstance(value, float):  # "nan" parses as a float
                     OPTION_VALUE.check(f"--{name.replace('_', '-')}", value)
             return function(*args, **options)
         except RayraftError as error:
