@@ -50,6 +50,7 @@ def test_the_gateway_client_does_not_load_the_build_configuration() -> None:
     """)
 
 
+@pytest.mark.long
 def test_submodules_are_accessible_as_package_attributes_without_an_explicit_import() -> None:
     run("""
         import rayraft
