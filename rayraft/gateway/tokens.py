@@ -47,7 +47,7 @@ def _decode_tokens(data: bytes) -> list[str]:
     mixed = (_APPENDED_ASCII if data.startswith((b"\xff\xfe", b"\xfe\xff")) else _APPENDED_UTF16).fullmatch(data)
     parts = mixed.groups() if mixed else [data]
     tokens = parse_tokens("".join(part.decode(json.detect_encoding(part), "replace") for part in parts))
-    if any("\0" in token or "\ufffd" in token for token in tokens):  # a gateway must not accept debris as a token
+    if re.search("[\0\x1b\ufffd]", "".join(tokens)):  # a gateway must not accept debris as a token
         raise UnicodeError
     return tokens
 

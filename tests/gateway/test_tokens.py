@@ -95,7 +95,9 @@ def test_token_files_from_windows(tmp_path: Path, data: bytes) -> None:
     assert read_tokens(tmp_path / "token") == ["one", "two"]
 
 
-@pytest.mark.parametrize("data", [b"first\n\0", b"first\n\xe4", b"first" + "two\r\n".encode("utf-16-le")])
+@pytest.mark.parametrize(
+    "data", [b"first\n\0", b"\x1b[32m# comment", b"first\n\xe4", b"first" + "two\r\n".encode("utf-16-le")]
+)
 def test_undecodable_lines_never_become_tokens(tmp_path: Path, data: bytes) -> None:
     (tmp_path / "token").write_bytes(data)
     with pytest.raises(rayraft.BadConfiguration, match="is not text"):
@@ -115,3 +117,12 @@ def test_misplaced_tokens_are_explained_and_not_echoed(served: Served, options: 
     with pytest.raises(rayraft.BadConfiguration, match=message) as raised:
         rayraft.connect(served.url(), **options)
     assert TOKEN not in str(raised.value)
+
+
+@pytest.mark.parametrize("uses_file", [False, True])
+def test_a_handle_pickled_after_a_rotation_avoids_the_revoked_connection(served: Served, uses_file: bool) -> None:
+    old = pickle.loads(pickle.dumps(served.connect()))
+    assert old.increment("n") == 1
+    rotate(served)
+    new = served.connect(token=None, token_file=served.token_file) if uses_file else served.connect(token=NEW)
+    assert pickle.loads(pickle.dumps(new)).increment("n") == 2
