@@ -194,7 +194,7 @@ class RemoteGroup:
     def gateway_key(self) -> tuple[GatewayAddress, Credentials | None]:
         """Identifies the connection that a handle gets if it is passed to this process now."""
         try:
-            return self.address, _known_credentials.get(self.address) or Credentials.of()
+            return self.address, Credentials.for_passed_handle(self.address, _known_credentials.get(self.address))
         except BadConfiguration:
             return self.address, None
 

@@ -104,18 +104,20 @@ class Credentials:
     @classmethod
     def for_passed_handle(cls, address: GatewayAddress, known: Credentials | None) -> Credentials:
         """Add the handle's files, if they exist here, to ``known`` or else the environment. Raise BadConfiguration."""
+        if known is not None and (known.token_file or not address.token_file):
+            return known
         token_file, ca_file = (path if os.path.isfile(path) else "" for path in (address.token_file, address.ca_file))
         own = known or cls(
             _keys_of(parse_tokens(os.environ.get(TOKEN_VARIABLE, ""))),
             _absolute_path("ca_file", os.environ.get(CA_FILE_VARIABLE) or ca_file),
         )
-        if not (own.keys or own.token_file or token_file):
+        if not (own.keys or token_file):
             missing = f", and its token file {address.token_file!r} does not exist here" if address.token_file else ""
             raise BadConfiguration(
                 f"this handle uses the gateway at {address}, but its token is not passed along with it{missing}. Set "
                 f"{TOKEN_VARIABLE} in this process, or first call rayraft.connect({address.url('NAME')!r}, token=...)"
             )
-        return replace(own, token_file=own.token_file or token_file)
+        return replace(own, token_file=token_file)
 
     def attach_paths(self, address: GatewayAddress) -> GatewayAddress:
         """Return the address to pickle with a handle."""

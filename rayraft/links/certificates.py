@@ -32,7 +32,7 @@ class CertificateLoader(Generic[T]):
         """The first file is the certificate chain. ``explain`` turns an error of ``build`` into a warning."""
         self._files, self._build, self._explain = files, build, explain
         self.value: T | None = None
-        self._periods = (Validity(),)  # of the chain in use, leaf first
+        self._periods: tuple[Validity, ...] = (Validity(),)  # of the chain in use, leaf first
         self._is_renewed = False
         self._last_attempt: tuple[object, float] = None, 0.0  # the files' versions, and when to load them regardless
 

@@ -126,3 +126,11 @@ def test_a_handle_pickled_after_a_rotation_avoids_the_revoked_connection(served:
     rotate(served)
     new = served.connect(token=None, token_file=served.token_file) if uses_file else served.connect(token=NEW)
     assert pickle.loads(pickle.dumps(new)).increment("n") == 2
+
+
+def test_a_passed_token_file_is_used_although_the_process_knows_only_a_revoked_token(served: Served) -> None:
+    data = pickle.dumps(served.connect(token=None, token_file=served.token_file))
+    old = pickle.loads(pickle.dumps(served.connect()))
+    assert old.increment("n") == 1
+    rotate(served)
+    assert pickle.loads(data).increment("n") == 2
