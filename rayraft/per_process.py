@@ -10,6 +10,7 @@ import mmap
 import os
 import sys
 import threading
+import time
 import weakref
 from collections.abc import Callable
 from typing import Any, Generic, TypeVar
@@ -60,6 +61,14 @@ class Process:
     def is_current(self) -> bool:
         """False in every descendant of the process."""
         return bool(self.flag[0])
+
+    def park_if_inherited(self) -> None:
+        """Suspend a background thread of an ancestor forever.
+
+        Under gevent, threads survive a fork. `threading` forgets them, and prints an error if one of them returns.
+        """
+        while not self.flag[0]:
+            time.sleep(3600)
 
 
 def is_ray_initialized() -> bool:

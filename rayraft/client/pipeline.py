@@ -495,6 +495,7 @@ class Pipeline(ABC):
                 self._wakeups.get(timeout=None if due == inf else max(0.0, due - time.monotonic()))
                 while True:
                     self._wakeups.get_nowait()
+        self.process.park_if_inherited()
 
     def _send_due_requests(self, now: float, latest: float) -> float:
         """Send everything that is due and return when to run again, no later than ``latest``."""

@@ -11,6 +11,7 @@ from rayraft.client.results import Packet
 
 log = logging.getLogger("rayraft")
 WARN_AFTER_SECONDS = 2.0  # how long to wait before logging a warning
+WAIT_WITHOUT_TIMEOUT_SECONDS = 30.0  # for commands with an infinite timeout, because the process must exit
 ALREADY_REPORTED_DEADLINE = -inf  # the deadline of a packet that has been logged and need not be waited for again
 
 
@@ -24,16 +25,17 @@ def wait_for_replies(packets: Collection[Packet], event: str) -> None:
         return
     try:
         _wait(packets, time.monotonic() + WARN_AFTER_SECONDS)
-        left = max(packet.deadline for packet in packets) - time.monotonic()
+        now = time.monotonic()
+        left = max(WAIT_WITHOUT_TIMEOUT_SECONDS if each.deadline == inf else each.deadline - now for each in packets)
         if left > 0 and (commands := _describe_pending(packets)):
             text = "%s still pending: %s will wait up to %.0f s (press Ctrl-C to stop waiting)%s"
             log.warning(text, commands, event, left, _missing_reply_reasons(packets))
-            _wait(packets)
+            _wait(packets, now + left)
     finally:
         report_unanswered(packets, event)
 
 
-def _wait(packets: list[Packet], until: float = inf) -> None:
+def _wait(packets: list[Packet], until: float) -> None:
     for packet in packets:
         packet.wait(max(0.0, min(packet.deadline, until) - time.monotonic()))
 

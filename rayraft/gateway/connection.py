@@ -145,6 +145,7 @@ class GatewayConnection:
         return protocol.HEARTBEAT_SECONDS
 
     def _dial(self) -> bool:
+        process = current_process()
         link, reference = None, weakref.ref(self)  # the link must not keep this object alive
         try:
             sock, self.python = dial(self.address, self.credentials)
@@ -154,6 +155,7 @@ class GatewayConnection:
             self.error = copy_error(error)
             self.error.__context__ = None
         else:
+            process.park_if_inherited()
             self.error = _lost_error(self.address, LinkLost("closed"))
             self.last_received = self._silent_checks = 0
             self._round_trips.clear()
@@ -180,13 +182,13 @@ _REFUSALS = AccessDenied, Untrusted, BadConfiguration
 
 def _run(reference: weakref.ref[GatewayConnection], wakeup: threading.Event, process: Process) -> None:
     link = None
-    # Under gevent, threads survive a fork.
-    while current_process() is process and (connection := reference()) is not None:
+    while process.is_current and (connection := reference()) is not None:
         wakeup.clear()
         pause, link = connection._step(), connection.link
         del connection
         if wakeup.wait(pause):
             time.sleep(_RNG.uniform(0, INITIAL_BACKOFF))  # a restarted gateway's clients must not arrive at once
+    process.park_if_inherited()
     if link is not None:
         link.close(LinkLost("the client was closed"))
 

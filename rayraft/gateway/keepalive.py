@@ -19,7 +19,7 @@ from rayraft.gateway.tokens import Credentials
 from rayraft.gateway.url import GatewayAddress
 from rayraft.machine.feed import POLL_FROM_CURRENT_POSITION, Poll, decode_poll_response, encode
 from rayraft.machine.requests import Status
-from rayraft.per_process import PerProcess
+from rayraft.per_process import PerProcess, current_process
 from rayraft.raft.types import NodeId
 
 MAX_INTERVAL_SECONDS, MIN_INTERVAL_SECONDS = 10.0, 0.25
@@ -68,7 +68,7 @@ class Keepalives:
 
     def __init__(self) -> None:
         self._groups: dict[tuple[GatewayAddress, Credentials, Target], GroupKeepalive] = {}
-        self._lock = threading.Lock()
+        self._lock, self._process = threading.Lock(), current_process()
         self._thread: threading.Thread | None = None
 
     def add(self, endpoints: GatewayEndpoints) -> None:
@@ -81,12 +81,14 @@ class Keepalives:
 
     def start(self) -> None:
         with self._lock:
-            if self._thread is None and self._groups:
-                self._thread = threading.Thread(target=self._run, name="rayraft-keepalives", daemon=True)
-                self._thread.start()
+            if self._thread is not None or not self._groups:
+                return
+            self._thread = threading.Thread(target=self._run, name="rayraft-keepalives", daemon=True)
+        self._thread.start()  # under gevent this yields, and the lock may be a native one
 
     def _run(self) -> None:
-        while keepalives() is self:  # under gevent, threads survive a fork
+        while True:
+            self._process.park_if_inherited()
             now = time.monotonic()
             with self._lock:
                 groups = [*self._groups.items()]

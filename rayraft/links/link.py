@@ -246,7 +246,7 @@ class LinkThread:
             return
 
     def _run(self) -> None:
-        while current_process() is self.process:  # under gevent, threads survive a fork
+        while self.process.flag[0]:
             for number, events in self._poller.poll():
                 link = self.links.get(number)
                 if link is None or not self.process.flag[0]:
@@ -255,6 +255,7 @@ class LinkThread:
                     link.flush()
                 if events & ~WRITABLE:
                     link.read()
+        self.process.park_if_inherited()
 
 
 _link_thread = PerProcess(LinkThread)

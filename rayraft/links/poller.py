@@ -88,7 +88,7 @@ class PortablePoller:
         self._polling = False
         if ready.pop(self._wakeups.fileno(), 0):
             self._wakeups.recv(4096)
-        return [(each, events) for each, events in ready.items() if self._masks.get(each) is masks[each]]
+        return [(each, events) for each, events in ready.items() if self._masks.get(each) is masks.get(each, ())]
 
     def close(self) -> None:
         self._wake.close()

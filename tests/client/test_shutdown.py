@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import threading
 import weakref
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -13,8 +14,10 @@ import pytest
 from rayraft.client import client as client_module
 from rayraft.client import shutdown
 from rayraft.client.client import Client, wait_for_pending_commands
+from rayraft.client.process_exit import run_with_timeout
 from rayraft.client.results import Packet
 from rayraft.errors import ClientClosed
+from rayraft.machine.calls import encode_call
 from tests.client.support import WAIT_TIMEOUT, Call, Scenario, Scripted, scenario_in_session
 
 
@@ -106,6 +109,22 @@ def test_exit_does_not_wait_in_a_forked_child_or_for_a_closed_client(
     made.client.close()
     wait_for_pending_commands("the end")
     assert not caplog.records
+
+
+def test_exit_gives_up_on_a_command_with_an_infinite_timeout(
+    made: Scenario, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(shutdown, "WAIT_WITHOUT_TIMEOUT_SECONDS", 0.01)
+    made.client.send(encode_call("note", ("x",), {}), float("inf"))
+    wait_for_pending_commands("the end")
+    assert "1 command received no reply" in caplog.text
+
+
+def test_exit_gives_up_on_work_that_blocks(caplog: pytest.LogCaptureFixture) -> None:
+    unblocked = threading.Event()
+    run_with_timeout(unblocked.wait, "the flush", 0.01)
+    unblocked.set()
+    assert "the flush did not finish" in caplog.text
 
 
 def test_new_client_is_added_to_the_process_wide_registry_of_clients() -> None:

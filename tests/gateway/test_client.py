@@ -221,6 +221,15 @@ def test_pickled_gateway_handle_does_not_contain_the_auth_token(
     assert run_client(served, f"import pickle; print(pickle.loads({data!r}).increment('n'))") == "2\n"
 
 
+def test_handle_that_is_passed_after_a_token_rotation_uses_the_new_token(served: Served) -> None:
+    old = pickle.loads(pickle.dumps(served.connect()))
+    old.increment("n")
+    served.token_file.write_text(token := "n" * 32)
+    served.restart()
+    new = rayraft.connect(served.url(), token=token, ca_file=served.files.ca)
+    assert pickle.loads(pickle.dumps(new)).increment("n") == 2
+
+
 def test_gateway_handle_and_local_handle_are_not_treated_as_the_same_group(served: Served) -> None:
     assert is_same_group(served.connect("coord"), served.connect("coord"))
     assert not is_same_group(served.connect("coord"), served.coord)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import multiprocessing
 import os
 import pickle
 import re
@@ -68,7 +69,19 @@ def test_a_sharded_handle_follows_resharding(start_group: Any, connect: Any) -> 
             passed = pickle.loads(pickle.dumps(kv))
             assert {kv.increment(key) for key in keys} == {1}
             assert {passed.increment(key) for key in keys} == {2}
+            context, cached = multiprocessing.get_context("fork"), (kv.get, passed.get)
+            resharded = context.Event()
+
+            def read_in_child() -> None:
+                resharded.wait()
+                assert all(get(key) == 2 for get in cached for key in keys)
+
+            assert all(get(key) == 2 for get in cached for key in keys)
+            (child := context.Process(target=read_in_child, daemon=True)).start()
             cluster.reshard(3)
+            resharded.set()
+            child.join(60)
+            assert child.exitcode == 0
             assert {kv.increment(key) for key in keys} == {3}
             assert {passed.increment(key) for key in keys} == {4}
             assert dict(connect("gateway-shards").scan("key")) == dict.fromkeys(keys, 4)

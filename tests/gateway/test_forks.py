@@ -50,7 +50,7 @@ def run(served: Served, *parts: str) -> None:
     program = served.token_file.with_name("program.py")
     program.write_text(PRELUDE + "".join(map(textwrap.dedent, parts)))
     environment = os.environ | {"RAYRAFT_TOKEN": TOKEN, "RAYRAFT_CA_FILE": str(served.files.ca)}
-    command = [sys.executable, "-W", "ignore", str(program), served.url(), served.url("coord")]
+    command = [sys.executable, "-Wignore", "-Xfaulthandler", str(program), served.url(), served.url("coord")]
     ended = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=WAIT_TIMEOUT)
     assert (ended.returncode, ended.stderr) == (0, ""), ended.stderr
 
@@ -134,6 +134,22 @@ def test_workers_drain_their_commands(served: Served, method: str) -> None:
 def test_commands_of_a_later_exit_handler_are_drained(served: Served) -> None:
     run(served, "import atexit; atexit.register(send)\n", CONNECT)
     assert served.kv.get("n") == 100
+
+
+def test_process_exits_and_reports_its_commands_if_a_thread_is_stuck_in_the_client(served: Served) -> None:
+    program = """
+        import logging, threading
+        rayraft.client.client.LOCK_TIMEOUT_SECONDS = 0.01
+        logging.basicConfig(filename=__file__ + ".log")
+        held, stuck = rayraft.Lock(coord, "lock").acquire(), threading.Event()
+        def block():
+            with kv._access.current_client._lock, coord._access.current_client._lock:
+                send(), stuck.set(), threading.Event().wait()
+        threading.Thread(target=block, daemon=True).start()
+        stuck.wait()
+        """
+    run(served, CONNECT, program)
+    assert served.token_file.with_name("program.py.log").read_text().count("100 commands received no reply") == 1
 
 
 @pytest.mark.parametrize(
