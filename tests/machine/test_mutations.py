@@ -8,7 +8,6 @@ from typing import Any
 
 import pytest
 
-from rayraft.errors import Unreadable
 from rayraft.machine import calls, digest, objects, sessions
 from rayraft.machine.requests import RequestHeader
 from rayraft.machine.sessions import SessionTable
@@ -208,5 +207,5 @@ def test_unpicklable_exception_test_detects_a_planted_bug_that_skips_the_unpickl
         return calls.Raised(pickle.dumps(error))
 
     monkeypatch.setattr(calls.Raised, "of", untried)
-    with pytest.raises(Unreadable):
+    with pytest.raises(AssertionError, match="the node wraps it"):
         test_objects.test_unpicklable_exception_is_wrapped_and_does_not_affect_other_calls("NeedsTwo")

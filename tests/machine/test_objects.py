@@ -294,8 +294,9 @@ def test_unpicklable_exception_is_wrapped_and_does_not_affect_other_calls(kind: 
     results = decode_results(
         machine.apply(pack_calls([encode_call("fail", (name,), {}) for name in (kind, "KeyError")]))
     )
-    with pytest.raises(CommandFailed, match=kind):
+    with pytest.raises(CommandFailed, match=kind) as caught:
         unwrap_result(results[0])
+    assert caught.value.__cause__ is None, "the node wraps it, because older clients do not"
     with pytest.raises(KeyError):
         unwrap_result(results[1])
     assert ask(machine, "count") == 2
