@@ -11,6 +11,7 @@ from typing import Any
 
 from rayraft.client.config import ClientConfig
 from rayraft.client.endpoints import Endpoints
+from rayraft.client.hints import is_in_finalizer
 from rayraft.client.lane import CallLane, SentRequest
 from rayraft.client.node_errors import copy_error
 from rayraft.client.pipeline import OPEN_SESSION_REQUEST_NUMBER, Pipeline
@@ -62,7 +63,7 @@ class Client(Pipeline):
        it stays open until the group is known to be shut down.
     2. When the group rejects a request because another shard owns its keys, it has applied all earlier requests and no
        later ones. The unapplied requests wait, in order, for `drain`.
-    3. Clients that share endpoints share one lock. A call that fails at once runs the callbacks of all of them, so
+    3. Clients that share endpoints share one lock. A call that fails at once fails the watches of all of them, so
        separate locks would be acquired in both orders.
     """
 
@@ -77,13 +78,20 @@ class Client(Pipeline):
     ) -> None:
         """``linger_s`` is how many seconds an unheld client stays open for the next `hold`."""
         super().__init__(endpoints, config or ClientConfig(), clock, lock or threading.RLock())
-        self.on_keys_moved: Callable[[Client], None] | None = None  # called under the lock when a shard rejects keys
+        self.on_keys_moved: Callable[[Client], None] | None = None  # called when a shard rejects keys
         self._polls = ChangeFeedPolls(
-            endpoints, self._leader_tracker, self.node_errors, self.config, self._lock, self._wake_thread
+            endpoints,
+            self._leader_tracker,
+            self.node_errors,
+            self.config,
+            self._lock,
+            self._wake_thread,
+            self._call_unlocked,
         )
         self._successor_clients: list[Client] = []  # clients that share these connections
         self.archived_sibling: Client | None = None  # set by `rayraft.client.durability.archived_client`
         self._keeps_links_open = False
+        self._expects_final_calls = False  # keeps the client open during `retire`
         self._drained: list[Packet] = []  # commands handed to other clients by `drain`
         self._keep_alive: weakref.ref[KeepAlive] | None = None
         self._linger_s = linger_s
@@ -178,7 +186,7 @@ class Client(Pipeline):
 
     def _on_wrong_shard(self, lane: CallLane, refused: SentRequest) -> None:
         if self.on_keys_moved is not None:
-            self.on_keys_moved(self)
+            self._call_unlocked(self.on_keys_moved, self)
             self._halt_for_key_move()
             # Queries can be resent to any shard, in any order.
             lane.sent_requests, lane.queued_packets = lane.requeued_from(refused.number if lane.reads is None else 0)
@@ -210,7 +218,7 @@ class Client(Pipeline):
             self._end_session()
             self._close_reason = self._new_call_error = Elsewhere()
         for poll in polls:
-            poll.on_response(Elsewhere())
+            self._call_unlocked(poll.on_response, Elsewhere())
         self._wake_thread()
         return drained
 
@@ -245,10 +253,12 @@ class Client(Pipeline):
         with self._lock:
             if self._close_reason is None:
                 self._start_thread()
+                if reads is None:
+                    self._rerouted_commands.append(packet)
                 self._send_packet(self._lane(reads), packet)
                 self._wake_thread()
                 return
-        packet.fail(self._close_reason)
+        self._call_unlocked(packet.fail, self._close_reason)
 
     # --- the client thread --------------------------------------------------------------------------------------------
 
@@ -257,7 +267,7 @@ class Client(Pipeline):
             if self._close_reason is not None:
                 return None
             now = time.monotonic()
-            self._wake_on_every_reply = retired = self._retired
+            self._wake_on_every_reply = retired = self._retired and not self._expects_final_calls
             ends = self._idle_close_time(now) if retired else inf
             if ends <= now:
                 self.end_session_and_close(
@@ -272,7 +282,9 @@ class Client(Pipeline):
                 self.close(error)
                 return None
         for poll in expired:
-            poll.on_response(self._endpoints.shutdown_error or ClientClosed("the group was shut down"))
+            self._call_unlocked(
+                poll.on_response, self._endpoints.shutdown_error or ClientClosed("the group was shut down")
+            )
         return due
 
     def _idle_close_time(self, now: float) -> float:
@@ -301,8 +313,8 @@ class Client(Pipeline):
                 packet.stop_waiting_at = now + max(
                     MIN_RESTART_GRACE_SECONDS, packet.max_timeout * RESTART_GRACE_FRACTION
                 )
-            elif packet.stop_waiting_at <= now:
-                packet.release_waiters()
+            elif packet.stop_waiting_at <= now and packet.waiter_count:
+                self._call_unlocked(packet.release_waiters)
 
     # --- closing ------------------------------------------------------------------------------------------------------
 
@@ -335,6 +347,9 @@ class Client(Pipeline):
 
     def end_session_and_close(self, error: BaseException | None = None) -> None:
         """Notify the group that this client's session has ended, then `close`."""
+        if self._lock._is_owned() and is_in_finalizer():  # type: ignore[attr-defined]
+            self._call_unlocked(self.end_session_and_close, error)
+            return
         if self.archived_sibling is not None:
             self.archived_sibling.end_session_and_close(error)
         with self._lock:
@@ -346,6 +361,9 @@ class Client(Pipeline):
         """End the session and close once the group has received all calls, including those from
         ``send_final_calls``. The archived sibling is retired too.
         """
+        if self._lock._is_owned() and is_in_finalizer():  # type: ignore[attr-defined]
+            self._call_unlocked(self.retire, send_final_calls)
+            return
         with self._lock:
             if self._close_reason is not None:
                 return
@@ -355,14 +373,20 @@ class Client(Pipeline):
                 client._capacity_freed.notify_all()
             packets = [packet for client in clients for packet in client._close_packets()]
             polls = [poll for client in clients for poll in client._polls.take_all()]
+            for client in clients:
+                client._expects_final_calls = True
+        try:
             send_final_calls()
+        finally:
+            for client in clients:
+                client._expects_final_calls = False
         for packet in packets:
             if packet.must_deliver:  # an exiting process waits for this packet
-                packet.release_waiters()
+                self._call_unlocked(packet.release_waiters)
             else:
-                packet.fail(error)
+                self._call_unlocked(packet.fail, error)
         for poll in polls:
-            poll.on_response(error)
+            self._call_unlocked(poll.on_response, error)
         for client in clients:
             client._wake_thread()
 
@@ -376,7 +400,7 @@ class Client(Pipeline):
                 if self.archived_sibling is not None:  # it may still be draining
                     self.archived_sibling.close(error)
                 if self.is_drained and not self._successor_clients:
-                    self._endpoints.close()
+                    self._call_unlocked(self._endpoints.close)
                 return
             self._close_reason = self._new_call_error = error
             packets, polls = [packet for lane in self._lanes() for packet in lane.clear()], self._polls.take_all()
@@ -384,17 +408,17 @@ class Client(Pipeline):
         if self.archived_sibling is not None:
             self.archived_sibling.close(error)
         for packet in packets:
-            packet.fail(error)
+            self._call_unlocked(packet.fail, error)
         for poll in polls:
-            poll.on_response(error)
+            self._call_unlocked(poll.on_response, error)
         self._wake_thread()
         if not self._keeps_links_open:
-            self._endpoints.close()
+            self._call_unlocked(self._endpoints.close)
 
     def _on_ray_shutdown(self, error: BaseException) -> None:
         """Close because Ray was shut down in this process, and log the commands that may have been lost."""
         packets = [packet for packet in self.pending_commands() if not packet.waiter_count]
-        report_unanswered(packets, "the shutdown of Ray in this process")
+        self._call_unlocked(report_unanswered, packets, "the shutdown of Ray in this process")
         self.close(error)
 
     def abandon(self) -> None:

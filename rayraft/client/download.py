@@ -6,13 +6,15 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from rayraft.client.endpoints import Endpoints
 from rayraft.client.results import Reply
-from rayraft.machine.pieces import FETCH_LONG_POLL_SECONDS, decode_reply_chunk, encode_chunk_request
+from rayraft.machine.pieces import FETCH_LONG_POLL_SECONDS, decode_reply_chunk, encode_chunk_request, renewal_ticket
 from rayraft.raft.types import NodeId
 
 MAX_UNANSWERED_FETCHES = 2  # consecutive fetches before the node counts as lost and the query goes to another node
 # Extra time allowed for a fetch, compared with other requests.
 FETCH_TIMEOUT_MARGIN_SECONDS = FETCH_LONG_POLL_SECONDS + 1.0
+RENEW_EVERY_SECONDS = 2.0  # well below `rayraft.replica.querying.FETCH_TIMEOUT_SECONDS`
 
 
 @dataclass(slots=True)
@@ -22,6 +24,7 @@ class Download:
     node: NodeId
     ticket: int
     chunks: list[bytes] = field(default_factory=list)
+    _renew_at: float = 0.0
     _size: int = 0
     _unanswered_fetches: int = 0
 
@@ -33,6 +36,14 @@ class Download:
         """Return the request for the next chunk."""
         self._unanswered_fetches += 1
         return encode_chunk_request(self.ticket, self._size)
+
+    def renew(self, endpoints: Endpoints, now: float) -> None:
+        """Keep the node from dropping the rest of the reply while a chunk crosses a slow network."""
+        if now >= self._renew_at:
+            self._renew_at = now + RENEW_EVERY_SECONDS
+            request = encode_chunk_request(renewal_ticket(self.ticket), 0)
+            if (call := endpoints.query(self.node, request, lambda _: None)) is not None:
+                call.detach()
 
     def add(self, answer: bytes) -> bool:
         """Add a chunk, unless it is a duplicate or belongs to another reply. Return whether the reply is complete."""

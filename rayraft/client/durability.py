@@ -65,8 +65,8 @@ class ArchivedEndpoints:
     def watch(self, node: NodeId, term: int, leader: NodeId, done: ReplyCallback) -> None:
         self._inner.watch(node, term, leader, done)
 
-    def poll(self, node: NodeId, poll: bytes, done: ReplyCallback) -> None:
-        self._inner.poll(node, envelop(ArchivedCall.POLL, poll), done)
+    def poll(self, node: NodeId, poll: bytes, done: ReplyCallback) -> PendingReply | None:
+        return self._inner.poll(node, envelop(ArchivedCall.POLL, poll), done)
 
     def close(self) -> None:
         """Leave the links open, because they belong to the parent client."""
@@ -77,6 +77,7 @@ class ArchivedClient(Client):
 
     1. It closes with its parent, which stays open while this client has pending calls.
     2. It shares its parent's lock, so either client may call the other.
+    3. Its queries also wait for their callers' commands in the parent.
     """
 
     def __init__(self, parent: Client) -> None:
@@ -84,6 +85,8 @@ class ArchivedClient(Client):
         config = replace(config, window=max(config.window, min(MIN_WINDOW, config.max_window)))
         super().__init__(ArchivedEndpoints(parent._endpoints), config, parent._clock, lock=parent._lock)
         self._parent = parent
+        self._query_scopes += parent._query_scopes
+        self._query_wakeups = parent._query_wakeups
         self._close_reason, self._new_call_error = parent._close_reason, parent._new_call_error
 
     def _replacement(self, timeout_s: float) -> Client:

@@ -38,6 +38,15 @@ class GatewayRoute(Protocol):
         ...
 
 
+@runtime_checkable
+class Transfer(Protocol):
+    """A `PendingReply` on a connection that can tell a slow network from an unresponsive node."""
+
+    def is_in_transit(self, timeout_s: float) -> bool:
+        """Return whether the network may explain why the reply is late. ``timeout_s`` is the node's time to reply."""
+        ...
+
+
 class Endpoints(Protocol):
     """The nodes of a group. All methods return immediately.
 
@@ -81,8 +90,11 @@ class Endpoints(Protocol):
         """Long-poll for an encoded `View`, sent when the leader, term or members change, or on a timeout."""
         ...
 
-    def poll(self, node: NodeId, poll: bytes, done: ReplyCallback) -> None:
-        """Long-poll the change feed (`rayraft.machine.feed`). The reply comes with new events or on a timeout."""
+    def poll(self, node: NodeId, poll: bytes, done: ReplyCallback) -> PendingReply | None:
+        """Long-poll the change feed (`rayraft.machine.feed`). The reply comes with new events or on a timeout.
+
+        The returned call is already detached.
+        """
         ...
 
     def close(self) -> None:

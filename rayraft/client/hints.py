@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import dis
 import signal
+import sys
 import threading
 import traceback
+import weakref
 from collections.abc import Collection
 from types import FrameType
 
@@ -61,6 +63,12 @@ def reject_in_signal_handler() -> None:
             "a signal handler interrupted a call on this handle and cannot make another call; nothing was sent. Set "
             "a flag in the handler, and make the call from the main loop or from a thread"
         )
+
+
+def is_in_finalizer() -> bool:
+    """Return whether this thread is running a finalizer, which the garbage collector may start at any point."""
+    codes = (frame.f_code for frame, _ in traceback.walk_stack(sys._getframe()))
+    return any(code.co_name == "__del__" or code is weakref.finalize.__call__.__code__ for code in codes)
 
 
 def not_a_container_error(group: str, queries: Collection[str]) -> BadCall:

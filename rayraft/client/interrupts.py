@@ -9,6 +9,8 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable
+from operator import attrgetter
+from typing import TYPE_CHECKING
 
 CANCEL_CHECK_SECONDS = 0.1  # how often a waiting thread checks for cancellation
 
@@ -28,3 +30,27 @@ def wait_for(wait: Callable[[float], bool], timeout_s: float) -> bool:
             return False
         may_be_cancelled = check_cancelled() or threading.get_ident() == threading.main_thread().ident
         longest = CANCEL_CHECK_SECONDS if may_be_cancelled else threading.TIMEOUT_MAX
+
+
+class SafeCondition(threading.Condition):
+    """A condition whose lock Ctrl-C cannot leave held. The base class acquires and releases it in Python code."""
+
+    if not TYPE_CHECKING:
+        __enter__ = property(attrgetter("_lock.__enter__"))
+        __exit__ = property(attrgetter("_lock.__exit__"))
+
+    def wait(self, timeout: float | None = None) -> bool:
+        try:
+            return super().wait(timeout)
+        except BaseException:
+            if not self._is_owned():  # type: ignore[attr-defined]
+                self.acquire()
+            raise
+
+
+class SafeEvent(threading.Event):
+    """An event whose lock Ctrl-C cannot leave held."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._cond = SafeCondition()

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import time
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from math import inf
+from typing import NamedTuple
 
 from rayraft.client.coalescing import Coalescer
 from rayraft.client.config import ClientConfig
@@ -63,6 +64,13 @@ class SentRequest(RetryState):
                 packet.fail(outcome)
 
 
+class HeldQueries(NamedTuple):
+    """Queries that are sent once their callers' earlier commands have completed."""
+
+    packet: Packet
+    commands: list[Packet]
+
+
 @dataclass(slots=True)
 class CallLane:
     """The calls of one kind: a packet being filled, the queued packets, and the requests in flight by number.
@@ -79,6 +87,7 @@ class CallLane:
     current_packet: Packet = field(init=False)
     queued_packets: deque[Packet] = field(default_factory=deque)
     sent_requests: dict[int, SentRequest] = field(default_factory=dict)
+    held_queries: list[HeldQueries] = field(default_factory=list)
     last_request_number: int = 0
     coalescer: Coalescer = field(default_factory=Coalescer)
     pacer: Pacer = field(default_factory=Pacer)
@@ -96,6 +105,28 @@ class CallLane:
             self.current_packet.close()
             self.queued_packets.append(self.current_packet)
             self.current_packet = Packet(self.node_errors)
+
+    def packet_behind(self, commands: list[Packet], config: ClientConfig) -> Packet:
+        """Return a packet with room for a query that must wait for ``commands``."""
+        if self.held_queries and self.held_queries[-1].commands == commands:
+            last = self.held_queries[-1].packet
+            is_small = last.size * self.round_trip_size_ratio < config.packet_bytes
+            if is_small and len(last.calls) < config.packet_calls and not last.sealed:
+                return last
+        self.held_queries.append(held := HeldQueries(Packet(self.node_errors), commands))
+        return held.packet
+
+    def release_queries(self, now: float) -> None:
+        """Queue the held queries whose commands have completed, and those that have all been withdrawn."""
+        held, self.held_queries = self.held_queries, []
+        for each in held:
+            packet = each.packet
+            if now > packet.deadline and not packet.waiter_count:
+                packet.withdraw(range(len(packet.calls)))
+            if packet.sent_call_count and not all(command.done for command in each.commands):
+                self.held_queries.append(each)
+            else:
+                self.queued_packets.append(packet)
 
     def has_free_slot(self, config: ClientConfig) -> bool:
         """Return whether a request may be sent now, however few calls it has."""
@@ -166,7 +197,10 @@ class CallLane:
 
     def packets(self) -> list[Packet]:
         """Return all nonempty packets, in order."""
-        return [packet for packet in (*self.in_flight(), *self.queued_packets, self.current_packet) if packet.calls]
+        held = (each.packet for each in self.held_queries)
+        return [
+            packet for packet in (*self.in_flight(), *self.queued_packets, self.current_packet, *held) if packet.calls
+        ]
 
     def requeued_from(self, first: float) -> tuple[dict[int, SentRequest], deque[Packet]]:
         """Return the in-flight requests and queued packets after requeuing the requests from number ``first`` on."""
@@ -177,13 +211,14 @@ class CallLane:
         """Remove and return all packets."""
         self.close_current_packet()
         packets = self.packets()
-        self.sent_requests, self.queued_packets = {}, deque()
+        self.sent_requests, self.queued_packets, self.held_queries = {}, deque(), []
         return packets
 
-    def repair_after_interrupt(self) -> None:
+    def repair_after_interrupt(self, defer: Callable[[Callable[[], None]], None]) -> None:
         """Rebuild the queues after Ctrl-C interrupted an update, so that no call is lost or sent twice."""
         for sent in self.sent_requests.values():
-            sent.deliver()
+            if sent.outcome is not None:
+                defer(sent.deliver)
             sent.running_attempts = ()  # the last attempt may not have been sent, or its reply may be lost
         in_flight = self.in_flight()
         self.sent_requests = {number: sent for number, sent in self.sent_requests.items() if sent.outcome is None}

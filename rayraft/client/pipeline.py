@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 import queue
 import random
 import threading
 import time
 from abc import ABC, abstractmethod
+from collections import deque
 from collections.abc import Callable
 from functools import partial
 from math import inf
@@ -15,21 +17,23 @@ from math import inf
 from rayraft.client.config import ClientConfig
 from rayraft.client.download import FETCH_TIMEOUT_MARGIN_SECONDS, ChunkedReply
 from rayraft.client.endpoints import Endpoints, MeasuredEndpoints
-from rayraft.client.hints import call_too_large_error, reject_in_signal_handler
-from rayraft.client.interrupts import wait_for
-from rayraft.client.lane import CallLane, SentRequest
+from rayraft.client.hints import call_too_large_error, is_in_finalizer, reject_in_signal_handler
+from rayraft.client.interrupts import SafeCondition, wait_for
+from rayraft.client.lane import CallLane, HeldQueries, SentRequest
 from rayraft.client.leader import LeaderTracker
 from rayraft.client.node_errors import NodeErrors, copy_error, refusal_error
+from rayraft.client.ordering import earlier_commands, track_command, tracked_commands
 from rayraft.client.other_python import COMMAND_RESULT, QUERY_RESULT, OtherPython, other_python
 from rayraft.client.pacing import MEASURE_EVERY_SECONDS, network_delay
 from rayraft.client.reads import LINEARIZABLE, Reads
 from rayraft.client.results import Packet, Reply, Result
 from rayraft.client.trace import CommandTrace
-from rayraft.errors import BadCall, ClientClosed, Overloaded, SessionExpired, TooStale
+from rayraft.errors import BadCall, ClientClosed, CommandTimeout, Overloaded, SessionExpired, TooStale
 from rayraft.machine.code.portable import THIS_PYTHON, may_depend_on_version
 from rayraft.machine.pieces import chunk_has_data, with_chunked_reply_flags
 from rayraft.machine.requests import (
     NEW_SESSION,
+    Consistency,
     Status,
     encode_close_session,
     encode_open_session,
@@ -43,6 +47,7 @@ from rayraft.machine.requests import (
 from rayraft.per_process import current_process
 from rayraft.raft.types import NO_NODE, NodeId
 
+log = logging.getLogger("rayraft")
 MAX_LANES = 16  # query lanes; beyond this, idle ones are dropped
 QUERY_TIMEOUT_MESSAGE = "no node replied to this query before its deadline"
 QUERY_TIMEOUT_ADVICE = "It will not be retried. Is the query slow, or is a majority of the group's nodes down?"
@@ -73,6 +78,9 @@ class Pipeline(ABC):
        definitely not applied are sent in the new session.
     4. `ClientConfig.max_open_bytes` and `max_open_calls` limit the pending calls.
     5. If the cluster runs another Python version, no bytecode is sent to it or loaded from its replies.
+    6. No callback runs under the lock. Whatever completes a packet or a poll, or notifies another object, goes through
+       `_call_unlocked`.
+    7. A query, unless stale, is sent only after its caller's earlier commands (`rayraft.client.ordering`) complete.
     """
 
     def __init__(
@@ -91,7 +99,7 @@ class Pipeline(ABC):
         self._queries: dict[Reads, CallLane] = {}
         self._new_call_error: BaseException | None = None  # why new calls are rejected
         self._pending_calls = self._pending_bytes = 0  # calls without a reply
-        self._capacity_freed = threading.Condition(self._lock)  # notified when pending calls complete
+        self._capacity_freed = SafeCondition(self._lock)  # notified when pending calls complete
         self._blocked_callers = 0  # callers waiting for capacity
         self._session = NEW_SESSION
         self._session_used_at = clock()
@@ -101,6 +109,11 @@ class Pipeline(ABC):
         self._wakeups: queue.SimpleQueue[None] = queue.SimpleQueue()  # gevent may replace the class
         # Makes the thread call `_run_due_work`.
         self._wake_thread: Callable[[], None] = partial(self._wakeups.put, None)
+        self._callbacks: deque[Callable[[], object]] = deque()  # for the thread to run without the lock
+        self._has_thread_exited = False
+        self._query_scopes: tuple[object, ...] = (object(),)  # clients whose commands precede queries, this one first
+        self._query_wakeups: set[Callable[[], None]] = set()  # `_wake_thread` of each of these that holds queries
+        self._rerouted_commands: list[Packet] = []  # from other shards; all queries wait for them
         self._wake_on_every_reply = False  # whether every reply wakes the thread
         self._round_trips = endpoints.round_trips if isinstance(endpoints, MeasuredEndpoints) else dict
         self._next_measurement_at = 0.0
@@ -123,6 +136,10 @@ class Pipeline(ABC):
     @abstractmethod
     def _on_wrong_shard(self, lane: CallLane, refused: SentRequest) -> None:
         """Handle a request whose keys belong to another shard."""
+
+    @abstractmethod
+    def resend(self, packet: Packet, reads: Reads | None) -> None:
+        """Send a packet, ignoring the limits on pending calls."""
 
     @property
     def other_python(self) -> OtherPython | None:
@@ -154,6 +171,8 @@ class Pipeline(ABC):
             self.check_calls([call])
         if self._lock._is_owned():  # type: ignore[attr-defined]
             reject_in_signal_handler()
+            if is_in_finalizer():
+                return self._send_from_finalizer(call, timeout_s, reads, waits=waits)
         with self._lock:  # this runs for every call, so per-packet work is done elsewhere
             is_full = self._pending_bytes + size > config.max_open_bytes or self._pending_calls >= config.max_open_calls
             if is_full or self._new_call_error is not None or self._thread is None:
@@ -163,6 +182,11 @@ class Pipeline(ABC):
                 self._pending_bytes += size
                 self._pending_calls += 1
                 packet, coalescer = lane.current_packet, lane.coalescer
+                if reads is None:
+                    if not waits:
+                        track_command(packet, self._query_scopes[0], timeout_s)
+                elif (tracked_commands() or self._rerouted_commands) and (commands := self._commands_before(reads)):
+                    return self._hold_query(lane.packet_behind(commands, config), call, timeout_s)
                 result = packet.add(call, timeout_s)
                 if tracing is not None:
                     packet.traces += (tracing,)
@@ -224,7 +248,7 @@ class Pipeline(ABC):
         if not calls:  # all were withdrawn
             for packet in packets:
                 lane.queued_packets.popleft()
-                packet.fail(packet.withdrawn_error())
+                self._call_unlocked(packet.fail, packet.withdrawn_error())
             self._release_capacity(packets)
             return
         if lane.reads is not None:
@@ -258,7 +282,7 @@ class Pipeline(ABC):
         sent.attempt += 1
         sent.last_sent_at, lane.pacer.next_send_at = now, now + lane.pacer.interval
         # If Ctrl-C interrupts the rest of this function, the client thread resends the request.
-        attempt, sent.next_attempt_at = sent.attempt, 0.0
+        attempt, sent.next_attempt_at, sent.call = sent.attempt, 0.0, None
         send = self._endpoints.submit if lane.reads is None else self._endpoints.query
         if sent.traces:
             send = partial(self._endpoints.submit_traced, on_steps=sent.on_latency_spans)
@@ -271,7 +295,9 @@ class Pipeline(ABC):
             else:
                 call.detach()
         if sent.attempt == attempt and sent.node != NO_NODE:  # otherwise a reply has already arrived
-            sent.next_attempt_at = now + timeout
+            sent.next_attempt_at, sent.call = now + timeout, call
+            if sent.download is not None:
+                sent.record_fetch(call, now)
         if sent.next_attempt_at < self._next_wakeup_at:  # the client thread must wake up in time to retry
             self._next_wakeup_at = sent.next_attempt_at
             self._wake_thread()
@@ -309,7 +335,7 @@ class Pipeline(ABC):
             with self._lock:
                 if lane.sent_requests.get(sent.number) is not sent:
                     return
-                sent.outcome = reply
+                sent.outcome, sent.call = reply, None
                 self._record_success(lane, sent, answer)
                 has_more = bool(
                     lane.queued_packets
@@ -317,12 +343,17 @@ class Pipeline(ABC):
                     or lane.coalescer.expected_callers
                     or self._wake_on_every_reply
                 )
-            sent.deliver()
+            if self._lock._is_owned():  # type: ignore[attr-defined]
+                self._call_unlocked(sent.deliver)
+            else:  # the same, without the cost of a call
+                sent.deliver()
+            if self._query_wakeups:
+                self._wake_held_queries()
             if has_more:
                 self._wake_thread()  # leave sending to the client thread, because this thread may belong to Ray
             for tracing in sent.traces:
                 if not tracing.caller_waits:
-                    tracing.end()
+                    self._call_unlocked(tracing.end)
         except BaseException:  # Ctrl-C in a thread waiting for the reply
             self._repair_after_interrupt(sent)
             raise
@@ -367,6 +398,69 @@ class Pipeline(ABC):
         if self._blocked_callers:
             self._capacity_freed.notify_all()
         return calls
+
+    # --- queries behind commands --------------------------------------------------------------------------------------
+
+    def _commands_before(self, reads: Reads) -> list[Packet]:
+        """Return the commands that the caller's next query must see (invariant 7)."""
+        if reads.consistency is Consistency.STALE:
+            return []
+        self._rerouted_commands = [packet for packet in self._rerouted_commands if not packet.done]
+        return earlier_commands(self._query_scopes) + self._rerouted_commands
+
+    def _hold_query(self, packet: Packet, call: bytes, timeout_s: float) -> Result:
+        result = packet.add(call, timeout_s)
+        packet.deadline = time.monotonic() + packet.max_timeout
+        if len(packet.calls) == 1:
+            self._wake_thread()
+        return result
+
+    def _release_queries(self, now: float) -> None:
+        if self._rerouted_commands and all(packet.done for packet in reversed(self._rerouted_commands)):
+            self._rerouted_commands = []
+        if lanes := [lane for lane in self._queries.values() if lane.held_queries]:
+            self._query_wakeups.add(self._wake_thread)  # first, because commands complete without the lock
+        else:
+            self._query_wakeups.discard(self._wake_thread)
+        for lane in lanes:
+            lane.release_queries(now)
+
+    def _wake_held_queries(self) -> None:
+        for wake in self._query_wakeups.copy():
+            wake()
+
+    # --- callbacks ----------------------------------------------------------------------------------------------------
+
+    def _call_unlocked(self, callback: Callable[..., object], *args: object) -> None:
+        """Call ``callback`` now or, if this thread holds the lock, soon on the client thread (invariant 6)."""
+        if not self._lock._is_owned():  # type: ignore[attr-defined]
+            callback(*args)
+            return
+        self._callbacks.append(partial(callback, *args))
+        self._wake_thread()
+        with contextlib.suppress(RuntimeError):  # the interpreter is exiting
+            self._start_thread()
+
+    def _run_callbacks(self) -> None:
+        while self._callbacks:
+            try:
+                self._callbacks.popleft()()
+            except Exception:  # other calls depend on this thread
+                log.exception("a callback of the client failed")
+            self._wake_held_queries()
+
+    def _send_from_finalizer(self, call: bytes, timeout_s: float, reads: Reads | None, *, waits: bool) -> Result:
+        """Send a call later, because the garbage collector has interrupted an update of this client's state."""
+        packet = Packet(self.node_errors)
+        result = packet.add(call, timeout_s)
+        self._call_unlocked(self.resend, packet, reads)
+        if waits:
+            raise CommandTimeout(
+                "a finalizer interrupted a call on this handle and cannot wait for a reply, so its call is sent in the "
+                "background. Use .remote(...) in finalizers",
+                outcome_known=False,
+            )
+        return result
 
     # --- a cluster with another Python version ------------------------------------------------------------------------
 
@@ -420,7 +514,10 @@ class Pipeline(ABC):
             self._pending_calls += len(packet.calls)
             packet.node_errors = self.node_errors
             packet.close()
-            lane.queued_packets.append(packet)
+            if lane.reads is not None and (commands := self._commands_before(lane.reads)):
+                lane.held_queries.append(HeldQueries(packet, commands))
+            else:
+                lane.queued_packets.append(packet)
             self._send_queued(lane, awaited)
         except BaseException:
             self._repair_after_interrupt()
@@ -481,10 +578,10 @@ class Pipeline(ABC):
 
     def _start_thread(self) -> None:
         """Start the thread if it is not running. This can be retried after a RuntimeError or Ctrl-C."""
-        if self._thread is None:
+        if self._thread is None or self._has_thread_exited:
             thread = threading.Thread(target=self._run, name="rayraft-client", daemon=True)
             thread.start()
-            self._thread = thread
+            self._thread, self._has_thread_exited = thread, False
 
     def _run(self) -> None:
         with self._lock:
@@ -495,11 +592,19 @@ class Pipeline(ABC):
                 self._wakeups.get(timeout=None if due == inf else max(0.0, due - time.monotonic()))
                 while True:
                     self._wakeups.get_nowait()
+            self._run_callbacks()
         self.process.park_if_inherited()
+        while True:
+            self._run_callbacks()
+            with self._lock:
+                if not self._callbacks:
+                    self._has_thread_exited = True
+                    return
 
     def _send_due_requests(self, now: float, latest: float) -> float:
         """Send everything that is due and return when to run again, no later than ``latest``."""
         due = latest
+        self._release_queries(now)
         for lane in self._lanes():
             for number, sent in sorted(lane.sent_requests.items()):
                 # It may have completed during this loop.
@@ -512,6 +617,10 @@ class Pipeline(ABC):
                                 QUERY_TIMEOUT_MESSAGE, QUERY_TIMEOUT_ADVICE, outcome_known=True
                             ),
                         )
+                        continue
+                    is_hedged = lane.from_any_node and sent.download is None
+                    timeout = self.config.hedge_after if is_hedged else self.config.attempt_timeout
+                    if sent.postpone_if_in_transit(self._endpoints, now, timeout):
                         continue
                     if sent.node != NO_NODE:  # the node timed out, so the leader may have changed
                         self.node_errors.record_unreachable(sent.node)
@@ -543,7 +652,7 @@ class Pipeline(ABC):
         for lane in self._lanes():
             for sent in lane.sent_requests.values():
                 if sent.node != self._leader_tracker.leader and not lane.from_any_node and sent.download is None:
-                    sent.next_attempt_at = now
+                    sent.next_attempt_at, sent.call = now, None
         self._wake_thread()
 
     # --- rejections ---------------------------------------------------------------------------------------------------
@@ -604,7 +713,7 @@ class Pipeline(ABC):
         if (pieces := sent.on_chunk(node, answer)) is not None:
             sent.outcome = self._guard_reply(lane, ChunkedReply(chunks=pieces))
             self._record_success(lane, sent, answer)
-            sent.deliver()
+            self._call_unlocked(sent.deliver)
         self._wake_thread()
 
     def _back_off(self, sent: SentRequest) -> None:
@@ -637,13 +746,13 @@ class Pipeline(ABC):
         self._session, lane.last_request_number = NEW_SESSION, 0
         self._recount_pending_calls()
         for packet in packets:
-            packet.fail(error)
+            self._call_unlocked(packet.fail, error)
 
     def _fail(self, lane: CallLane, sent: SentRequest, error: BaseException) -> None:
         sent.outcome = error
         del lane.sent_requests[sent.number]
         self._release_capacity(sent.packets)
-        sent.deliver()
+        self._call_unlocked(sent.deliver)
 
     # --- sessions -----------------------------------------------------------------------------------------------------
 
@@ -702,8 +811,8 @@ class Pipeline(ABC):
         """
         with self._lock:
             for lane in self._lanes():
-                lane.repair_after_interrupt()
+                lane.repair_after_interrupt(self._call_unlocked)
             if ended is not None:
-                ended.deliver()
+                self._call_unlocked(ended.deliver)
             self._recount_pending_calls()
         self._wake_thread()

@@ -61,6 +61,7 @@ class ChangeFeedPolls:
     _config: ClientConfig
     _lock: threading.RLock
     _wake: Callable[[], None]
+    _call_unlocked: Callable[..., None]
     _pending: dict[PendingPoll, None] = field(default_factory=dict)
     _by_request: WeakValueDictionary[bytes, PendingPoll] = field(default_factory=WeakValueDictionary)
     _shut_down_since: float = inf
@@ -95,10 +96,13 @@ class ChangeFeedPolls:
 
     def send_due(self, now: float) -> float:
         """Send the polls that are due and return when to run again."""
-        leader = self._leader_tracker.leader
+        leader, timeout = self._leader_tracker.leader, self._config.attempt_timeout
         for poll in list(self._pending):
             has_moved = poll.node not in (NO_NODE, leader) and self._leader_tracker.target_node(now) == leader
-            if poll in self._pending and (poll.next_attempt_at <= now or (has_moved and poll.download is None)):
+            if poll in self._pending and (
+                (has_moved and poll.download is None)
+                or (poll.next_attempt_at <= now and not poll.postpone_if_in_transit(self._endpoints, now, timeout))
+            ):
                 self._send(poll)
         return min((poll.next_attempt_at for poll in self._pending), default=inf)
 
@@ -116,8 +120,9 @@ class ChangeFeedPolls:
                 poll.download.node,
                 now + self._config.attempt_timeout + FETCH_TIMEOUT_MARGIN_SECONDS,
             )
-            if (call := self._endpoints.query(poll.node, poll.download.next_request(), done)) is not None:
-                call.detach()
+            poll.record_fetch(self._endpoints.query(poll.node, poll.download.next_request(), done), now)
+            if poll.call is not None:
+                poll.call.detach()
             return
         poll.download, poll.node, poll.next_attempt_at = (
             None,
@@ -125,7 +130,7 @@ class ChangeFeedPolls:
             now + POLL_TIMEOUT_SECONDS,
         )
         poll.sent_at = uptime()
-        self._endpoints.poll(poll.node, poll.request, done)
+        poll.call = self._endpoints.poll(poll.node, poll.request, done)
 
     def _on_response(self, poll: PendingPoll, attempt: int, answer: bytes | BaseException) -> None:
         with self._lock:
@@ -146,15 +151,17 @@ class ChangeFeedPolls:
                 self._wake()
                 return
             del self._pending[poll]
+            poll.call = None
             self._leader_tracker.record_success(poll.node)
             self._node_errors.reasons.pop(poll.node, None)
         if answer[0] == Status.WRONG_SHARD:
-            poll.on_response(Elsewhere())
+            self._call_unlocked(poll.on_response, Elsewhere())
         elif answer[0] == Status.REFUSED:
-            poll.on_response(refusal_error(answer))
+            self._call_unlocked(poll.on_response, refusal_error(answer))
         else:
-            poll.on_response(
-                _decode_response(answer[1:] if pieces is None else b"".join(pieces), uptime() - poll.sent_at)
+            self._call_unlocked(
+                poll.on_response,
+                _decode_response(answer[1:] if pieces is None else b"".join(pieces), uptime() - poll.sent_at),
             )
 
 

@@ -88,7 +88,7 @@ class SharedTimer:
             self._handle.cancel()
 
 
-class Packet(Struct, eq=False):
+class Packet(Struct, eq=False, weakref=True):
     """Calls that are sent together. Their callers wait for the packet to complete.
 
     1. Calls are added or withdrawn only until `seal`; afterwards their number and order are fixed.

@@ -16,7 +16,7 @@ from contextvars import copy_context
 from typing import Any, Concatenate, Generic, ParamSpec, Protocol, TypeVar, cast, overload
 
 from rayraft.client.hints import reject_await
-from rayraft.client.interrupts import wait_for
+from rayraft.client.interrupts import SafeCondition, wait_for
 
 Owner = TypeVar("Owner")
 Arguments = ParamSpec("Arguments")
@@ -39,6 +39,10 @@ class Waitable(Protocol):
 
 class WaitableFuture(Future[Any]):
     """A future that threads and coroutines can wait for with a timeout. A timeout does not cancel it."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._condition = SafeCondition()
 
     def resolve(self, outcome: Any) -> None:
         """Set the result, or the exception if ``outcome`` is one. Later calls are ignored."""

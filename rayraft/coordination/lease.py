@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import threading
-
+from rayraft.client.interrupts import SafeCondition
 from rayraft.client.uptime import uptime
 
 RENEWAL_GRACE_SECONDS = 1.0  # time for a stalled process to read the poll responses waiting in its sockets
@@ -21,7 +20,7 @@ class ProcessLease:
     def __init__(self) -> None:
         self.expires_at = float("inf")
         self._next_expiry = self.expires_at
-        self._renewed = threading.Condition()
+        self._renewed = SafeCondition()
 
     def renew(self, seconds: float | None) -> bool:
         """Extend the lease to ``seconds`` from now, or indefinitely if ``seconds`` is None.

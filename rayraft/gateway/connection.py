@@ -14,7 +14,7 @@ from typing import TypeVar
 
 from rayraft.backoff import Backoff
 from rayraft.client.endpoints import PendingReply, ReplyCallback
-from rayraft.client.interrupts import wait_for
+from rayraft.client.interrupts import SafeCondition, SafeEvent, wait_for
 from rayraft.client.node_errors import copy_error
 from rayraft.client.waiting import WaitableFuture
 from rayraft.errors import AccessDenied, BadConfiguration, GatewayError, RayraftError
@@ -23,7 +23,7 @@ from rayraft.gateway.dialing import HandshakeTimeout, dial
 from rayraft.gateway.handshake import Untrusted
 from rayraft.gateway.tokens import Credentials
 from rayraft.gateway.url import GatewayAddress
-from rayraft.links.frames import Frame, Kind
+from rayraft.links.frames import Kind
 from rayraft.links.link import Link, LinkLost
 from rayraft.per_process import PerProcess, Process, current_process, per_process_lock
 
@@ -51,12 +51,11 @@ class GatewayConnection:
         self.link: Link | None = None
         self.python = (0, 0)  # the gateway's version, known after the first handshake
         self.error: BaseException = GatewayError(f"the gateway at {address} has not responded")  # why there is no link
-        self.last_received = 0  # the number of the last call that the gateway has received over the link
         self._round_trips: deque[float] = deque(maxlen=ROUND_TRIP_SAMPLES)
         self._silent_checks = self._checks = 0
         self._backoff = Backoff(INITIAL_BACKOFF, MAX_BACKOFF)
-        self._wakeup = threading.Event()
-        self._changed = threading.Condition()  # notified after each attempt to connect
+        self._wakeup = SafeEvent()
+        self._changed = SafeCondition()  # notified after each attempt to connect
         self._attempts = 0
 
     def start(self) -> None:
@@ -157,10 +156,10 @@ class GatewayConnection:
         else:
             process.park_if_inherited()
             self.error = _lost_error(self.address, LinkLost("closed"))
-            self.last_received = self._silent_checks = 0
+            self._silent_checks = 0
             self._round_trips.clear()
             on_end = partial(_on_link_closed, reference)
-            link = Link(sock, on_end, partial(_lost_error, self.address), partial(_on_heartbeat, reference))
+            link = Link(sock, on_end, partial(_lost_error, self.address), ping=_PING)
             self._ping(link)
         with self._changed:
             self.link, self._attempts = link, self._attempts + 1
@@ -201,11 +200,6 @@ def _on_link_closed(reference: weakref.ref[GatewayConnection], error: LinkLost) 
     if (connection := reference()) is not None:
         connection.error = _lost_error(connection.address, error)
         connection._wakeup.set()
-
-
-def _on_heartbeat(reference: weakref.ref[GatewayConnection], link: Link, frame: Frame) -> None:
-    if frame.kind == Kind.HEARTBEAT and (connection := reference()) is not None:
-        connection.last_received = frame.number
 
 
 _connections = PerProcess(weakref.WeakValueDictionary[tuple[GatewayAddress, Credentials], GatewayConnection])

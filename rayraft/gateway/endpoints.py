@@ -10,18 +10,15 @@ from operator import attrgetter
 
 from rayraft.client.endpoints import PendingReply, ReplyCallback
 from rayraft.client.leader import View
-from rayraft.errors import GatewayError, NoSuchGroup, RayraftError
+from rayraft.errors import NoSuchGroup, RayraftError
 from rayraft.gateway.connection import GatewayConnection
 from rayraft.gateway.protocol import NO_SPANS, ListNodes, NodeList, Target, call_prefix, decode_reply, encode_request
 from rayraft.links.frames import Kind
-from rayraft.links.link import LinkCall
 from rayraft.machine.steps import LeaderSteps, split_spans
 from rayraft.raft.types import NodeId
 
 MIN_REFRESH_INTERVAL_SECONDS = 0.25
 ROUND_TRIP_REFRESH_SECONDS = 10.0
-LARGE_REQUEST_BYTES = 64 << 10
-REQUEST_ID_BYTES = 64  # this many bytes at the start of a request include its session and number
 
 
 class NodeUnreachable(ConnectionError):
@@ -29,21 +26,16 @@ class NodeUnreachable(ConnectionError):
 
 
 class GatewayEndpoints:
-    """Implements `rayraft.client.endpoints.Endpoints`.
-
-    1. A large request is not resent while it is still on its way to the gateway. On a slow network, the copies would
-       delay later requests until these time out and are resent, too.
-    """
+    """Implements `rayraft.client.endpoints.Endpoints`."""
 
     def __init__(self, connection: GatewayConnection, target: Target, nodes: Iterable[NodeId]) -> None:
         self.connection, self.target = connection, target
         self.nodes: Sequence[NodeId] = tuple(sorted(nodes))
-        self.query = partial(self._call, Kind.QUERY)
+        self.submit, self.query = partial(self._call, Kind.SUBMIT), partial(self._call, Kind.QUERY)
         self._prefix = cache(partial(call_prefix, target))
         self._gone: NoSuchGroup | None = None
         self._gateway_round_trips: dict[NodeId, float] = {}
         self._refreshed_at = self._measured_at = -inf
-        self._uploads: dict[bytes, LinkCall] = {}  # large requests in flight
 
     python = property(attrgetter("connection.python"))  # the cluster's version; every call reads it
 
@@ -68,28 +60,6 @@ class GatewayEndpoints:
             self._gone = None
         done(answer or NodeUnreachable())
 
-    def submit(self, node: NodeId, request: bytes, done: ReplyCallback) -> PendingReply | None:
-        if len(request) < LARGE_REQUEST_BYTES:
-            return self._call(Kind.SUBMIT, node, request, done)
-        key, connection = request[:REQUEST_ID_BYTES], self.connection
-        earlier = self._uploads.get(key)
-        if earlier is not None and not earlier.link.lost and earlier.number > connection.last_received:
-            done(GatewayError(f"the request is still being sent to the gateway at {connection.address}"))
-            return None
-        replies: list[None] = []
-
-        def on_reply(answer: bytes | BaseException) -> None:
-            replies.append(None)
-            self._uploads.pop(key, None)
-            done(answer)
-
-        call = self._call(Kind.SUBMIT, node, request, on_reply)
-        if isinstance(call, LinkCall):
-            self._uploads[key] = call
-        if replies:  # it arrived on another thread
-            self._uploads.pop(key, None)
-        return call
-
     def submit_traced(
         self, node: NodeId, request: bytes, done: ReplyCallback, on_steps: Callable[[LeaderSteps], None]
     ) -> PendingReply | None:
@@ -106,8 +76,8 @@ class GatewayEndpoints:
     def watch(self, node: NodeId, term: int, leader: NodeId, done: ReplyCallback) -> None:
         self._call(Kind.WATCH, node, View(term, leader).encode(), done)
 
-    def poll(self, node: NodeId, poll: bytes, done: ReplyCallback) -> None:
-        self._call(Kind.POLL, node, poll, done)
+    def poll(self, node: NodeId, poll: bytes, done: ReplyCallback) -> PendingReply | None:
+        return self._call(Kind.POLL, node, poll, done)
 
     def round_trips(self) -> dict[NodeId, float]:
         """Each node gets half of the way to the gateway, because `network_delay` adds the round trips to two nodes."""

@@ -11,6 +11,7 @@ import time
 from collections.abc import Iterable
 from math import inf
 
+from rayraft.client.endpoints import PendingReply, Transfer
 from rayraft.client.identity import has_process_name, on_process_name_assigned, this_process
 from rayraft.gateway.connection import GatewayConnection, connection_to
 from rayraft.gateway.endpoints import GatewayEndpoints
@@ -37,10 +38,17 @@ class GroupKeepalive:
         self._endpoints: GatewayEndpoints | None = None  # keeps the connection open, so it is created when needed
         self._sent_at, self._interval = -inf, RETRY_SECONDS
         self._was_answered = True
+        self._calls: list[PendingReply | None] = []  # the latest keepalive to each node
+        self._lease_interval = RETRY_SECONDS
         self.seen_at = time.monotonic()  # when the group was last not known to be shut down
 
     def send_if_due(self, now: float) -> None:
         if now < self._sent_at + self._interval:
+            return
+        # A slow reply causes no retry. Regular keepalives continue, because the lease would expire without them.
+        if now < self._sent_at + self._lease_interval and any(
+            isinstance(call, Transfer) and call.is_in_transit(0.0) for call in self._calls
+        ):
             return
         if self._endpoints is None:
             self._endpoints = GatewayEndpoints(
@@ -53,14 +61,13 @@ class GroupKeepalive:
             endpoints.refresh()
         self._sent_at, self._interval, self._was_answered = now, min(self._interval, RETRY_SECONDS), False
         poll = encode(Poll("", POLL_FROM_CURRENT_POSITION, f"@{this_process()}", exact=True, state=False))
-        for node in endpoints.nodes:
-            endpoints.poll(node, poll, self._on_reply)
+        self._calls = [endpoints.poll(node, poll, self._on_reply) for node in endpoints.nodes]
 
     def _on_reply(self, answer: bytes | BaseException) -> None:
         if isinstance(answer, bytes) and answer[0] == Status.OK:
             lease = decode_poll_response(answer[1:]).trust or inf
             self._interval = max(MIN_INTERVAL_SECONDS, min(MAX_INTERVAL_SECONDS, lease / KEEPALIVES_PER_LEASE))
-            self._was_answered = True
+            self._lease_interval, self._was_answered = self._interval, True
 
 
 class Keepalives:

@@ -75,6 +75,10 @@ class FrameReader:
         """Whether a large frame is partially received."""
         return self._large_frame is not None
 
+    def is_receiving(self, kind: int, number: int) -> bool:
+        """Return whether the partially received large frame is this one."""
+        return self._large_frame == (kind, number)
+
     def read(self, sock: AnySocket, scratch: memoryview) -> list[Frame]:
         """Read from the socket once and return the frames that are now complete.
 

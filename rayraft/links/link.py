@@ -9,13 +9,14 @@ import socket
 import threading
 import time
 from collections.abc import Callable
-from typing import TypeAlias
+from math import inf
+from typing import Any, TypeAlias
 
 from msgspec import Struct
 
 from rayraft.links.frames import Frame, FrameWriter, Kind, new_frame_reader, new_read_buffer
 from rayraft.links.poller import READABLE, WRITABLE, new_poll, new_poller
-from rayraft.links.round_trips import min_round_trip
+from rayraft.links.round_trips import is_kernel_sending, min_round_trip
 from rayraft.links.tls import AnySocket
 from rayraft.per_process import PerProcess, current_process, reset_after_fork
 
@@ -40,7 +41,10 @@ class Link:
     1. Each call completes exactly once: with a reply, or with LinkLost when the connection closes.
     2. Only the thread that holds ``_read_lock`` reads: either a caller waiting for a reply or the `LinkThread`. A
        waiting caller therefore gets its reply without a thread switch.
-    3. If Ctrl-C interrupts a write or a read, the link closes, so no frame is sent or received partially or twice.
+    3. If Ctrl-C interrupts a write or a read, the link closes, so no frame is sent or received partially or twice. A
+       callback that it interrupts is called again with LinkLost.
+    4. `call` runs no callback, because its caller may hold a lock. After a failed write, the `LinkThread` closes the
+       link.
     """
 
     def __init__(
@@ -49,19 +53,25 @@ class Link:
         on_end: Callable[[LinkLost], None] = lambda _: None,
         explain: Callable[[LinkLost], BaseException] = lambda error: error,
         on_frame: Callable[[Link, Frame], None] = lambda link, frame: None,
+        ping: bytes | None = None,
     ) -> None:
         """``explain`` returns the exception for the calls in flight when the connection closes.
 
-        ``on_frame`` receives the frames that are not replies, and must not raise.
+        ``on_frame`` receives the frames that are not replies, and must not raise. ``ping`` is a control request that
+        the remote process answers at once. The owner of such a link must close it when it falls silent.
         """
         self._sock, self._on_close, self._make_close_error = sock, on_end, explain
         self._on_frame = on_frame
         self.was_active = False  # set whenever bytes arrive
+        self._ping = ping
+        self._progress_at = -inf  # when part of a reply last arrived, or part of a buffered request left
+        self._last_reply_number = 0
+        self._write_error: LinkLost | None = None
         self.fd = sock.fileno()
         self._reader, self._writer = new_frame_reader(sock), FrameWriter(sock)
         self._read_buffer = new_read_buffer()
         self._write_lock = threading.Lock()
-        self._read_lock = threading.Lock()
+        self._read_lock: Any = threading.RLock()  # never reentered, but it knows its owner after Ctrl-C
         self._call_numbers = itertools.count(1)
         self._calls: dict[int, ReplyCallback] = {}  # in flight, by number
         self._readable = new_poll()
@@ -78,24 +88,22 @@ class Link:
         Return None if nothing was sent because the connection has closed or the remote process is stalled.
         """
         call = LinkCall(self, next(self._call_numbers))
-        failure: BaseException | None = None
         with self._write_lock:
-            if self.lost or self._writer.buffered_bytes > MAX_BUFFERED_BYTES:
+            if self.lost or self._write_error is not None or self._writer.buffered_bytes > MAX_BUFFERED_BYTES:
                 return None
-            self._calls[call.number] = done
             try:
+                self._calls[call.number] = done
                 self._writer.put(kind, call.number, data)
                 if self._writer.buffered_bytes:
                     self._thread.watch(self, READ_WRITE)
             except BaseException as error:
-                failure = error
-        if failure is None:
-            return call
-        answered = self._calls.pop(call.number, None) is None  # by `close` in another thread
-        self.close(LinkLost(f"a call could not be sent: {failure!r}"))
-        if not isinstance(failure, OSError):
-            raise failure
-        return call if answered else None
+                self._write_error = LinkLost(f"a call could not be sent: {error!r}")
+                with contextlib.suppress(OSError):
+                    self._sock.shutdown(socket.SHUT_RDWR)
+                self._thread.watch(self, READ_WRITE)
+                if not isinstance(error, OSError):
+                    raise
+        return call
 
     def send(self, kind: Kind, number: int, body: bytes) -> None:
         """Send a frame that expects no reply, or drop it if the connection has closed."""
@@ -116,6 +124,9 @@ class Link:
         """Send more of the buffered bytes."""
         try:
             with self._write_lock:
+                if self._write_error is not None:
+                    raise self._write_error
+                self._progress_at = time.monotonic()
                 if self.lost or self._writer.flush():
                     self._thread.watch(self, READ)
         except OSError as error:
@@ -124,20 +135,55 @@ class Link:
     def round_trip(self) -> float | None:
         return min_round_trip(self._sock)
 
+    # --- late replies -------------------------------------------------------------------------------------------------
+
+    def is_in_transit(self, call: LinkCall, timeout_s: float) -> bool:
+        """Return whether a late call's request, its reply or a reply ahead of it may still be on the network."""
+        if call.number not in self._calls:
+            return False
+        is_arriving, now = self._reader.is_receiving(_REPLY, call.number), time.monotonic()
+        if self._ping is not None:
+            return is_arriving or self._is_ping_pending(call, self._ping, now - timeout_s)
+        if is_kernel_sending(self._sock, timeout_s):
+            self._progress_at = now
+        # A reply to a later call proves that the link is not the cause, however busy it is.
+        call.first_later_number = call.first_later_number or next(self._call_numbers)
+        is_overtaken = self._last_reply_number > call.first_later_number and not is_arriving
+        return not is_overtaken and now - self._progress_at < timeout_s
+
+    def _is_ping_pending(self, call: LinkCall, ping: bytes, timed_out_before: float) -> bool:
+        """Probe with two pings, because tunnels and proxies hide what they have buffered.
+
+        Frames stay in order. So the first ping returns once the request has arrived, which starts the node's timeout.
+        The second is sent after that timeout, and returns after any reply that was sent in time.
+        """
+        if len(call.pongs_at) == 2:
+            return False
+        if call.pings == len(call.pongs_at) and all(at <= timed_out_before for at in call.pongs_at):
+            call.pings += self.call(Kind.CONTROL, ping, call.record_pong) is not None
+        return True
+
     # --- replies ------------------------------------------------------------------------------------------------------
 
     def read_until_reply(self, number: int, deadline: float) -> None:
         """Read replies on this thread until call ``number`` completes, unless another thread is reading."""
-        if not self._read_lock.acquire(blocking=False):
+        lock = self._read_lock
+        if lock._is_owned():  # a reply's callback is making a call
             return
         try:
+            if not lock.acquire(False):
+                return
             self._thread.watch(self, NO_EVENTS)
             while number in self._calls and not self.lost and (seconds := deadline - time.monotonic()) > 0:
                 if self._readable.poll(seconds * 1000):
                     self._read()
-        finally:
             self._thread.watch(self, READ_WRITE if self._writer.buffered_bytes else READ)
-            self._read_lock.release()
+            lock.release()
+        except BaseException:  # unlike ``finally``, this also covers Ctrl-C during the cleanup above
+            if lock._is_owned():
+                lock.release()
+                self._thread.watch(self, READ_WRITE)
+            raise
 
     def read(self) -> None:
         """Read the replies that have arrived, unless a caller is reading."""
@@ -148,13 +194,20 @@ class Link:
                 self._read_lock.release()
 
     def _read(self) -> None:
-        self.was_active = True
+        self.was_active, done = True, None
         try:
-            for frame in self._reader.read(self._sock, self._read_buffer):
+            frames = self._reader.read(self._sock, self._read_buffer)
+            if not frames or frames[0].kind == _REPLY:
+                self._progress_at = time.monotonic()
+            for frame in frames:
                 if frame.kind != _REPLY:
                     self._on_frame(self, frame)
-                elif (done := self._calls.pop(frame.number, None)) is not None:
+                    continue
+                number = self._last_reply_number = frame.number
+                done = self._calls.get(number)  # Ctrl-C could discard the result of ``pop``
+                if done is not None and self._calls.pop(number, None) is not None:
                     _deliver(done, frame.body)
+                done = None
         except BlockingIOError:
             return
         except EOFError:
@@ -162,6 +215,8 @@ class Link:
         except OSError as error:
             self.close(LinkLost(str(error)))
         except BaseException:  # Ctrl-C: replies that were read but not delivered are lost
+            if done is not None:
+                self._calls[self._last_reply_number] = done
             self.close(LinkLost("interrupted while reading a reply"))
             raise
 
@@ -198,10 +253,20 @@ def _deliver(done: ReplyCallback, reply: bytes | BaseException) -> None:
 
 
 class LinkCall(Struct):
-    """A call in flight. Implements `rayraft.client.endpoints.PendingReply`."""
+    """A call in flight. Implements `rayraft.client.endpoints.PendingReply` and `Transfer`."""
 
     link: Link
     number: int
+    # The state of `Link.is_in_transit`.
+    first_later_number: int = 0
+    pings: int = 0
+    pongs_at: tuple[float, ...] = ()
+
+    def is_in_transit(self, timeout_s: float) -> bool:
+        return self.link.is_in_transit(self, timeout_s)
+
+    def record_pong(self, _: bytes | BaseException) -> None:
+        self.pongs_at += (time.monotonic(),)
 
     def wait(self, timeout_s: float = INLINE_READ_SECONDS) -> None:
         """Receive the reply on this thread if it arrives within both ``timeout_s`` and `INLINE_READ_SECONDS`."""

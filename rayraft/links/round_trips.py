@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from rayraft.links.tls import AnySocket
 
 TCP_INFO_MIN_RTT = struct.Struct("=148xI")  # `tcpi_min_rtt` in Linux's `struct tcp_info`, in microseconds
+TCP_INFO_SENDING = struct.Struct("=2xB41xI96xI")  # `tcpi_retransmits`, `tcpi_last_data_sent`, `tcpi_notsent_bytes`
 NO_RTT_SAMPLE = 0xFFFFFFFF
 _ROUND_TRIP = struct.Struct("<QI")  # a node and its round trip in microseconds
 
@@ -19,14 +20,23 @@ def min_round_trip(sock: AnySocket) -> float | None:
 
     Unlike a timed request, it does not depend on how busy the two processes are.
     """
+    (microseconds,) = _tcp_info(sock, TCP_INFO_MIN_RTT) or (NO_RTT_SAMPLE,)
+    return None if microseconds == NO_RTT_SAMPLE else microseconds / 1e6
+
+
+def is_kernel_sending(sock: AnySocket, within_s: float) -> bool:
+    """Return whether the kernel is known to have unsent bytes, and to have made progress within ``within_s``."""
+    retransmits, idle_ms, unsent = _tcp_info(sock, TCP_INFO_SENDING) or (0, 0, 0)
+    return unsent > 0 and not retransmits and idle_ms < within_s * 1000
+
+
+def _tcp_info(sock: AnySocket, fields: struct.Struct) -> tuple[int, ...] | None:
     if sys.platform != "linux" or not hasattr(socket, "TCP_INFO"):
         return None
     try:
-        info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, TCP_INFO_MIN_RTT.size)
-        (microseconds,) = TCP_INFO_MIN_RTT.unpack(info)
-    except (OSError, struct.error):  # closed, not TCP, or a kernel without this field
+        return fields.unpack(sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, fields.size))
+    except (OSError, struct.error):  # closed, not TCP, or a kernel without these fields
         return None
-    return None if microseconds == NO_RTT_SAMPLE else microseconds / 1e6
 
 
 def encode_round_trips(by_node: Mapping[int, float]) -> bytes:

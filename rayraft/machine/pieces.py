@@ -47,6 +47,11 @@ def encode_chunk_request(ticket: int, offset: int) -> bytes:
     return _FETCH_REQUEST_FORMAT.pack(_FETCH_PREFIX, ticket, offset)
 
 
+def renewal_ticket(ticket: int) -> int:
+    """Convert a ticket to or from the one whose fetch only postpones its expiry. Any release replies with BUSY."""
+    return ticket ^ 0xFFFF_FFFF_FFFF_FFFF
+
+
 def is_chunk_request(data: bytes) -> bool:
     return len(data) == _FETCH_REQUEST_FORMAT.size and data.startswith(_FETCH_PREFIX)
 

@@ -29,7 +29,13 @@ from rayraft.machine.oversized import (
     ResultsTooLarge,
     write_results,
 )
-from rayraft.machine.pieces import FETCH_LONG_POLL_SECONDS, REPLY_CHUNK_BYTES, decode_chunk_request, encode_reply_chunk
+from rayraft.machine.pieces import (
+    FETCH_LONG_POLL_SECONDS,
+    REPLY_CHUNK_BYTES,
+    decode_chunk_request,
+    encode_reply_chunk,
+    renewal_ticket,
+)
 from rayraft.machine.protocol import StateMachine
 from rayraft.machine.requests import Status, pack_calls, reply, unpack_calls
 from rayraft.machine.shards import BROADCAST_CALL, Elsewhere
@@ -380,6 +386,8 @@ class QueryRunner:
         ticket, offset = decode_chunk_request(request)
         job = self.deferred_queries.get(ticket)
         if job is None:
+            if (renewed := self.deferred_queries.get(renewal_ticket(ticket))) is not None:
+                renewed.last_request_at = self._clock.read()
             answer(reply(Status.BUSY))
         elif offset < job.earlier_bytes:  # a late duplicate
             answer(encode_reply_chunk(ticket))

@@ -404,6 +404,8 @@ class AllShardsResult(MergedResult):
         for number, joined in enumerate(table.joined):
             wrap = partial(encode_broadcast, last=0 if method._route.any_time else joined)
             try:
+                if router.has_calls_to_resend and not self._is_command:  # the query would overtake them
+                    raise Elsewhere
                 results.append(method._method(routing, number).marked(wrap, self._args, self._kwargs))
             except Elsewhere as error:
                 results.append(Packet(done=True, error=error).add(b"refused", 0.0))

@@ -16,7 +16,7 @@ from rayraft.backoff import Backoff
 from rayraft.client.client import Client, KeepAlive
 from rayraft.client.durability import ARCHIVE, QUORUM, archived_client
 from rayraft.client.handle import Handle, client_of, provider_of, with_new_client
-from rayraft.client.interrupts import wait_for
+from rayraft.client.interrupts import SafeCondition, wait_for
 from rayraft.client.reads import Reads
 from rayraft.client.results import Packet, Reply, Result
 from rayraft.errors import BadCall, ClientClosed, CommandTimeout
@@ -109,7 +109,7 @@ class Router:
         _routers.add(self)
 
     @property
-    def _routing_changed(self) -> threading.Condition:
+    def _routing_changed(self) -> SafeCondition:
         current_process()  # may replace the attribute
         return self._condition()
 
@@ -119,8 +119,8 @@ class Router:
         # Only the router thread uses these.
         self._calls_awaiting_move: list[RejectedCalls] = []  # calls whose keys are moving
         self._packet_sequence = itertools.count(1)
-        # Protects the fields below. Never block while holding it: clients call `wake` with their own lock held.
-        self._condition = PerProcess(threading.Condition)
+        # Protects the fields below. Never block while holding it: client threads call `wake`.
+        self._condition = PerProcess(SafeCondition)
         self._halted_clients: list[Client] = []  # clients whose shards have rejected keys
         self._unsent_packets: list[tuple[Reads | None, Packet, str]] = []  # packets that no client has accepted
         self._wakeups = self._wakeups_handled = 0  # wakeups requested and handled
@@ -132,6 +132,11 @@ class Router:
         client = client_of(handle)
         client.on_keys_moved = self._on_keys_moved
         return client
+
+    @property
+    def has_calls_to_resend(self) -> bool:
+        """Whether calls still wait here for a move that has finished."""
+        return bool(self._calls_awaiting_move) and self.table.move is None
 
     def wake(self, *refusing: Client) -> None:
         """Make the router thread refresh the routing table and resend rejected calls."""
@@ -418,5 +423,5 @@ def _wake_router(
 
     if (alive := router()) is not None:
         alive.wake(refusing)
-    else:  # use another thread, because the client is locked and connecting is slow
+    else:  # use another thread, because connecting would stall the client thread
         threading.Thread(target=replace, name="rayraft-router", daemon=True).start()

@@ -19,7 +19,6 @@ import rayraft
 from rayraft.client.handle import is_same_group
 from rayraft.connecting import remote
 from rayraft.gateway import connection, protocol
-from rayraft.gateway.endpoints import LARGE_REQUEST_BYTES
 from rayraft.testing import Sandbox
 from tests.gateway.support import TOKEN, WAIT_TIMEOUT, SandboxDirectory, Served
 from tests.support import until
@@ -177,17 +176,6 @@ def test_handle_refuses_a_different_group_that_reuses_the_name_of_its_group(
         assert isinstance(raised.value.__cause__, rayraft.WrongGroup)
         assert stranger.get("a") is None
         served.gateway.close()
-
-
-def test_a_large_request_is_not_resent_while_it_is_in_transit(served: Served) -> None:
-    endpoints, replies = served.connect()._access.client(1)[0]._endpoints, []
-    served.proxy.drops_requests = True
-    assert endpoints.submit(1, request := bytes(LARGE_REQUEST_BYTES), replies.append) is not None
-    assert endpoints.submit(1, request, replies.append) is None
-    assert "still being sent" in str(*replies)
-    served.proxy.drops_requests = False
-    served.proxy.reset()
-    until(lambda: not endpoints._uploads)
 
 
 def test_handles_share_one_connection_until_the_last_handle_closes(

@@ -21,6 +21,7 @@ from rayraft.machine.pieces import (
     decode_reply_chunk,
     encode_chunk_request,
     is_chunk_request,
+    renewal_ticket,
     with_chunked_reply_flags,
 )
 from rayraft.machine.requests import Status, encode_queries, pack_calls
@@ -341,6 +342,16 @@ def test_chunked_reply_can_be_fetched_after_the_leader_steps_down() -> None:
     group.until(lambda: not leader.raft.is_leader)
     assert chunk_has_data(fetch(group, leader, ticket)[0])
     assert status_of(fetch(group, leader, ticket ^ 1)) is Status.BUSY
+
+
+def test_renewals_keep_a_chunked_reply_while_a_chunk_is_in_transit() -> None:
+    group, leader = filled()
+    ticket = scan_in_pieces(group, leader)
+    assert chunk_has_data(fetch(group, leader, ticket)[0])
+    for _ in range(3):
+        group.rest(querying.FETCH_TIMEOUT_SECONDS / 2)
+        assert status_of(fetch(group, leader, renewal_ticket(ticket))) is Status.BUSY
+    assert chunk_has_data(fetch(group, leader, ticket)[0])
 
 
 def test_deferred_queries_over_the_concurrency_limit_are_queued(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -11,6 +11,7 @@ from functools import partial
 from typing import Any
 
 from rayraft.client.endpoints import PendingReply, ReplyCallback
+from rayraft.client.interrupts import SafeEvent
 from rayraft.client.leader import REFRESH_DELAY_SECONDS, View
 from rayraft.errors import NoSuchGroup, WrongGroup
 from rayraft.links.frames import Frame, Kind
@@ -56,7 +57,7 @@ class RayEndpoints:
         # Pending watches: the node and the request.
         self._pending_leader_watches: dict[ReplyCallback, tuple[NodeId, bytes]] = {}
         self._refreshing = threading.Lock()
-        self._refresh_now = threading.Event()
+        self._refresh_now = SafeEvent()
         lifelines.lifelines().add_nodes(group, handles)
         install_drain_hooks()
 
@@ -89,9 +90,10 @@ class RayEndpoints:
         links = ((node, self._callers[node].link) for node in self.nodes)
         return {node: seconds for node, link in links if link and (seconds := link.round_trip()) is not None}
 
-    def poll(self, node: NodeId, poll: bytes, done: ReplyCallback) -> None:
+    def poll(self, node: NodeId, poll: bytes, done: ReplyCallback) -> PendingReply | None:
         if call := self._call(Kind.POLL, node, poll, done):
             call.detach()
+        return call
 
     def watch(self, node: NodeId, term: int, leader: NodeId, done: ReplyCallback) -> None:
         def end(answer: bytes | BaseException) -> None:
