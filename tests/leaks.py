@@ -30,6 +30,7 @@ BACKGROUND_THREADS = (
     "pytest_timeout",
     "rayraft-deadman",
     "rayraft-descriptors",
+    "rayraft-errors",
     "rayraft-helper",
     "rayraft-keepalives",
     "rayraft-lifelines",

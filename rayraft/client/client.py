@@ -12,6 +12,7 @@ from typing import Any
 from rayraft.client.config import ClientConfig
 from rayraft.client.endpoints import Endpoints
 from rayraft.client.hints import is_in_finalizer
+from rayraft.client.interrupts import try_acquire
 from rayraft.client.lane import CallLane, SentRequest
 from rayraft.client.node_errors import copy_error
 from rayraft.client.pipeline import OPEN_SESSION_REQUEST_NUMBER, Pipeline
@@ -116,10 +117,12 @@ class Client(Pipeline):
 
     def is_responsive(self) -> bool:
         """Return whether an exit hook may use this client: it belongs to this process, and its lock is not stuck."""
-        if not (self.process.is_current and self._lock.acquire(timeout=LOCK_TIMEOUT_SECONDS)):
-            return False
-        self._lock.release()
-        return True
+        acquired: list[bool] = []
+        try:
+            return self.process.is_current and try_acquire(self._lock, LOCK_TIMEOUT_SECONDS, acquired)
+        finally:
+            if acquired:
+                self._lock.release()
 
     def command_soon(self, call: bytes, timeout_s: float) -> Result:
         """Send one encoded command in the background, sharing a packet with the next call if one follows at once.
@@ -160,16 +163,16 @@ class Client(Pipeline):
         """Return the batches of commands that await a reply, in order. Later calls go into new batches."""
         if not self.process.is_current or not (self._pending_calls or self._drained):
             return []
-        is_locked = self._lock.acquire(timeout=LOCK_TIMEOUT_SECONDS)
+        acquired: list[bool] = []
         try:
-            if is_locked:
+            if try_acquire(self._lock, LOCK_TIMEOUT_SECONDS, acquired):
                 self._commands.close_current_packet()
             returned = [packet for packet in self._drained if not packet.done]
             packets = [packet for packet in self._commands.packets() + returned if packet.sent_call_count]
         finally:
-            if is_locked:
+            if acquired:
                 self._lock.release()
-        if not is_locked:
+        if not acquired:
             report_unanswered(packets, "a thread blocked the client")
             return []
         if packets:

@@ -272,8 +272,8 @@ class Handle:
         - ``"quorum"`` (the default): once a majority of the nodes has the command on disk.
         - ``"archive"``: once the group's archive also contains everything that the reply reflects, so the effect
           survives the loss of the whole cluster. This also applies to queries and watches, and to the locks, queues
-          and workflows that use the handle. Calls raise BadConfiguration if the group has no archive. They are not
-          ordered with calls at the other level.
+          and workflows that use the handle. Calls raise BadConfiguration if the group has no archive. Commands are
+          not ordered across levels, and a ``"quorum"`` query does not wait for ``"archive"`` commands.
 
         Args:
             timeout_s: The timeout for each call, in seconds.

@@ -10,7 +10,7 @@ import threading
 import time
 from collections.abc import Callable
 from operator import attrgetter
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 CANCEL_CHECK_SECONDS = 0.1  # how often a waiting thread checks for cancellation
 
@@ -30,6 +30,12 @@ def wait_for(wait: Callable[[float], bool], timeout_s: float) -> bool:
             return False
         may_be_cancelled = check_cancelled() or threading.get_ident() == threading.main_thread().ident
         longest = CANCEL_CHECK_SECONDS if may_be_cancelled else threading.TIMEOUT_MAX
+
+
+def try_acquire(lock: Any, timeout_s: float, acquired: list[bool]) -> bool:
+    """Try to acquire a lock. On success, also make ``acquired`` nonempty, because Ctrl-C can discard a return value."""
+    acquired.extend(filter(None, map(lock.acquire, [True], [timeout_s])))  # C code, which no signal handler splits
+    return bool(acquired)
 
 
 class SafeCondition(threading.Condition):

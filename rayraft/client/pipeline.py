@@ -442,7 +442,7 @@ class Pipeline(ABC):
             self._start_thread()
 
     def _run_callbacks(self) -> None:
-        while self._callbacks:
+        while self._callbacks and self.process.flag[0]:
             try:
                 self._callbacks.popleft()()
             except Exception:  # other calls depend on this thread

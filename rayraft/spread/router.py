@@ -125,7 +125,7 @@ class Router:
         self._unsent_packets: list[tuple[Reads | None, Packet, str]] = []  # packets that no client has accepted
         self._wakeups = self._wakeups_handled = 0  # wakeups requested and handled
         self._waiters = 0  # callers waiting for the router thread
-        self._is_thread_running = False
+        self._thread: threading.Thread | None = None
 
     def client(self, handle: Handle) -> Client:
         """Return a shard's client, set up to notify this router when keys have moved."""
@@ -143,9 +143,10 @@ class Router:
         with self._routing_changed:
             self._halted_clients += refusing
             self._wakeups += 1
-            if not self._is_thread_running:
-                self._is_thread_running = True
-                threading.Thread(target=self._run, name="rayraft-router", daemon=True).start()
+            if self._thread is None:
+                thread = threading.Thread(target=self._run, name="rayraft-router", daemon=True)
+                thread.start()
+                self._thread = thread
 
     def _wait(self, condition: Callable[[], bool], timeout_s: float) -> bool:
         """Call `wake` and wait until ``condition`` is met."""
@@ -216,8 +217,10 @@ class Router:
         settled, seen, backoff = False, 0, Backoff(INITIAL_BACKOFF, MAX_BACKOFF)
         while True:
             with self._routing_changed:
+                if self._thread is not threading.current_thread():  # Ctrl-C interrupted `wake`
+                    return
                 if settled and seen == self._wakeups:
-                    self._is_thread_running = False
+                    self._thread = None
                     return
                 seen = self._wakeups
             version = self.table.version

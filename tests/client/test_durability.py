@@ -6,6 +6,7 @@ import asyncio
 import gc
 import pickle
 from collections.abc import Iterator
+from contextvars import Context
 from typing import Any
 
 import pytest
@@ -100,7 +101,7 @@ def test_stalled_archive_upload_delays_only_calls_with_archive_durability(sandbo
     kv.put("n", 0)
     archive.pause()
     results = [kv.increment.remote("n") for _ in range(1000)]
-    read = kv.get.remote("n")
+    read = Context().run(kv.get.remote, "n")  # as another caller
     archive.wait_until_holding(ArchivedCall.COMMAND)
     archive.wait_until_holding(ArchivedCall.QUERY)
     assert ordinary.increment("other") == 1

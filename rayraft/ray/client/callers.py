@@ -14,6 +14,7 @@ from ray.actor import ActorHandle
 
 from rayraft.backoff import Backoff
 from rayraft.client.endpoints import PendingReply, ReplyCallback
+from rayraft.client.interrupts import try_acquire
 from rayraft.client.leader import View
 from rayraft.errors import CommandFailed
 from rayraft.links.frames import Frame, Kind
@@ -84,13 +85,15 @@ class NodeCaller:
         now, actor = time.monotonic(), getattr(self.handle, "host", self.handle)
         if self._closed or not ray_is_up() or now < self._backoff.retry_at or not isinstance(actor, ActorHandle):
             return
-        if self._link_opening_lock.acquire(blocking=False):
-            try:
+        acquired: list[bool] = []
+        try:
+            if try_acquire(self._link_opening_lock, 0.0, acquired):
                 self._backoff.postpone(now)
                 PendingCall(self.handle.offer_link.remote(), self._on_link_endpoint).detach()
-            except BaseException:
+        except BaseException:
+            if acquired:
                 self._link_opening_lock.release()
-                raise
+            raise
 
     def _on_link_endpoint(self, offer: Any) -> None:
         if not isinstance(offer, Offer):  # the node has links disabled or is unreachable

@@ -11,7 +11,7 @@ from functools import partial
 from typing import Any
 
 from rayraft.client.endpoints import PendingReply, ReplyCallback
-from rayraft.client.interrupts import SafeEvent
+from rayraft.client.interrupts import SafeEvent, try_acquire
 from rayraft.client.leader import REFRESH_DELAY_SECONDS, View
 from rayraft.errors import NoSuchGroup, WrongGroup
 from rayraft.links.frames import Frame, Kind
@@ -109,17 +109,19 @@ class RayEndpoints:
         """Look up the group's nodes again in the background, because the Ray head may be slow or down."""
         if not delay_s:
             self._refresh_now.set()
-        if self._refreshing.acquire(blocking=False):
-            try:
+        acquired: list[bool] = []
+        try:
+            if try_acquire(self._refreshing, 0.0, acquired):
                 look_up = self._refresh_nodes
                 if self.ray_client is not None:
                     look_up = self.ray_client.bind(look_up, may_block=True)
                 name = f"rayraft-lookup-{self._group}"
                 threading.Thread(target=look_up, args=(delay_s,), name=name, daemon=True).start()
-            except BaseException as error:
+        except BaseException as error:
+            if acquired:
                 self._refreshing.release()
-                if not isinstance(error, RuntimeError):  # cannot start a thread, as at exit; retried later
-                    raise
+            if not isinstance(error, RuntimeError):  # cannot start a thread, as at exit; retried later
+                raise
 
     def _refresh_nodes(self, delay_s: float) -> None:
         try:
