@@ -1,0 +1,118 @@
+"""Workers of real servers use a gateway handle that was made before the fork. `Deployment.check` lists the checks."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import shutil
+import socket
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from http.client import HTTPConnection
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.servers.support import PROGRAMS, Deployment
+from tests.support import HANG_TIMEOUT
+
+pytestmark = pytest.mark.long
+GRACEFUL = "--hook-master-start 'unix_signal:15 gracefully_kill_them_all'"
+
+
+def cases(in_ci: set[str], options: dict[str, str]) -> list[Any]:
+    return [
+        pytest.param(shlex.split(text), id=name, marks=() if name in in_ci else pytest.mark.slow)
+        for name, text in options.items()
+    ]
+
+
+def check_web_server(deployment: Deployment, *command: str) -> None:
+    """``command`` ends with the option that takes the listening socket."""
+    with socket.create_server(("127.0.0.1", 0)) as listener, ThreadPoolExecutor(4) as pool:
+        address, descriptor = listener.getsockname(), listener.fileno()
+
+        def request(job: str) -> None:
+            with closing(HTTPConnection(*address, timeout=HANG_TIMEOUT)) as connection:
+                connection.request("GET", f"/{job}")
+                assert connection.getresponse().status == 200
+
+        with deployment.running(*command, f"fd://{descriptor}", pass_fds=[descriptor]) as server:
+            listener.close()  # so that requests fail at once if the server does
+            deployment.check(lambda jobs: [*pool.map(request, jobs)], server.terminate)
+
+
+def find_uwsgi() -> str:
+    """Return pip's build or else Debian's. It must embed this version of Python."""
+    program = os.environ.get("RAYRAFT_UWSGI") or shutil.which("uwsgi", path=Path(sys.executable).parent)
+    program = program or shutil.which(f"uwsgi_python3{sys.version_info.minor}")
+    return program or pytest.skip("uWSGI is missing: pip install uwsgi, or install Debian's uwsgi-plugin-python3")
+
+
+UWSGI = {
+    "prefork": "",
+    "threads": "--threads 2",
+    "fork-hooks": "--enable-threads --py-call-osafterfork",
+    "lazy-apps": "--enable-threads --lazy-apps",
+}
+
+
+@pytest.mark.parametrize("options", cases({"prefork", "threads"}, UWSGI))
+def test_uwsgi_workers_lose_no_write_and_get_their_own_replies(deployment: Deployment, options: list[str]) -> None:
+    common = shlex.split(f"--master --processes 2 --need-app --module application:wsgi {GRACEFUL}")
+    check_web_server(deployment, find_uwsgi(), *common, *options, "--http-socket")
+
+
+GUNICORN = {
+    "sync": "",
+    "preload": "--preload",
+    "threads-preload": "--threads 2 --preload",
+    "gevent": "--worker-class gevent",
+    "gevent-preload": "--worker-class gevent --preload",
+}
+
+
+@pytest.mark.parametrize("options", cases({"gevent-preload"}, GUNICORN))
+def test_gunicorn_workers_lose_no_write_and_get_their_own_replies(deployment: Deployment, options: list[str]) -> None:
+    pytest.importorskip("gunicorn")
+    if "gevent" in options:
+        pytest.importorskip("gevent")
+    check_web_server(deployment, sys.executable, "-m", "gunicorn", "application:wsgi", "-w2", *options, "--bind")
+
+
+@pytest.mark.parametrize("options", cases({"recycling"}, {"prefork": "", "recycling": "--max-tasks-per-child 1"}))
+def test_celery_workers_lose_no_write_and_get_their_own_replies(
+    deployment: Deployment, tmp_path: Path, options: list[str]
+) -> None:
+    celery = pytest.importorskip("celery")
+    outbox, queue = tmp_path / "outbox", tmp_path / "queue"
+    outbox.mkdir()
+    queue.mkdir()
+    folders = {"data_folder_in": outbox, "data_folder_out": outbox, "control_folder": tmp_path / "control"}
+    command = "-m celery -A tasks worker --pool prefork --concurrency 2 --without-gossip --without-mingle"
+
+    with celery.Celery(broker="filesystem://", broker_transport_options=folders, set_as_current=False) as producer:
+
+        def submit(jobs: list[str]) -> None:
+            for job in jobs:
+                producer.send_task("run", [job])
+            for message in [*outbox.iterdir()]:  # the worker must not see a file that is still being written
+                message.rename(queue / message.name)
+
+        with deployment.running(sys.executable, *command.split(), *options) as worker:
+            deployment.check(submit, worker.terminate)
+
+
+CHILDREN = {
+    f"{runner}-{method}": f"{runner} {method}"
+    for runner in ("process", "pool", "recycling-pool", "executor")
+    for method in ("fork", "forkserver", "spawn")
+}
+
+
+@pytest.mark.parametrize("options", cases({"pool-fork", "executor-forkserver"}, CHILDREN))
+def test_child_processes_lose_no_write_and_get_their_own_replies(deployment: Deployment, options: list[str]) -> None:
+    with deployment.running(sys.executable, PROGRAMS / "parent.py", *options, bufsize=0) as parent:
+        deployment.check(lambda jobs: parent.stdin.write("\n".join([*jobs, ""]).encode()), parent.stdin.close)
