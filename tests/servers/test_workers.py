@@ -54,6 +54,7 @@ def find_uwsgi() -> str:
 UWSGI = {
     "prefork": "",
     "threads": "--threads 2",
+    "recycling": "--enable-threads --max-requests 1 --min-worker-lifetime 0",
     "fork-hooks": "--enable-threads --py-call-osafterfork",
     "lazy-apps": "--enable-threads --lazy-apps",
 }
@@ -68,6 +69,7 @@ def test_uwsgi_workers_lose_no_write_and_get_their_own_replies(deployment: Deplo
 GUNICORN = {
     "sync": "",
     "preload": "--preload",
+    "recycling-preload": "--max-requests 1 --preload",
     "threads-preload": "--threads 2 --preload",
     "gevent": "--worker-class gevent",
     "gevent-preload": "--worker-class gevent --preload",
@@ -107,12 +109,12 @@ def test_celery_workers_lose_no_write_and_get_their_own_replies(
 
 CHILDREN = {
     f"{runner}-{method}": f"{runner} {method}"
-    for runner in ("process", "pool", "recycling-pool", "executor")
+    for runner in ("process", "pool", "with-pool", "recycling-pool", "executor")
     for method in ("fork", "forkserver", "spawn")
 }
 
 
-@pytest.mark.parametrize("options", cases({"pool-fork", "executor-forkserver"}, CHILDREN))
+@pytest.mark.parametrize("options", cases({"with-pool-fork", "executor-forkserver"}, CHILDREN))
 def test_child_processes_lose_no_write_and_get_their_own_replies(deployment: Deployment, options: list[str]) -> None:
     with deployment.running(sys.executable, PROGRAMS / "parent.py", *options, bufsize=0) as parent:
         deployment.check(lambda jobs: parent.stdin.write("\n".join([*jobs, ""]).encode()), parent.stdin.close)

@@ -37,8 +37,14 @@ def in_pool(**options: Any) -> None:
     pool = multiprocessing.Pool(2, **options)
     for arguments in jobs():
         pool.apply_async(run, arguments)
-    pool.close()  # the end of a ``with`` block would terminate the workers, which is not a normal exit
+    pool.close()
     pool.join()
+
+
+def in_pool_block() -> None:
+    with multiprocessing.Pool(2) as pool:  # ends by sending SIGTERM to the workers
+        for result in [pool.apply_async(run, arguments) for arguments in jobs()]:
+            result.get()
 
 
 def in_executor() -> None:
@@ -50,6 +56,7 @@ def in_executor() -> None:
 RUNNERS = {
     "process": in_processes,
     "pool": in_pool,
+    "with-pool": in_pool_block,
     "recycling-pool": partial(in_pool, maxtasksperchild=1),
     "executor": in_executor,
 }
