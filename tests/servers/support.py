@@ -90,9 +90,12 @@ class Deployment:
         self._run(submit, "pending", 2)
         stop()
         assert self.process.wait(HANG_TIMEOUT) == 0
-        until(lambda: not any(map(_exists, self._workers)), "the workers to exit")
+        until(self.workers_have_exited, "the workers to exit")
         assert self._kv.get_many([*self._written]) == self._written, "pending commands are lost"
         assert not re.findall(TROUBLE, self._log.read_text())
+
+    def workers_have_exited(self) -> bool:
+        return not any(map(_exists, self._workers))
 
     def _run(self, submit: Submit, kind: str, count: int) -> None:
         jobs = [f"{kind}-{next(_job_numbers)}" for _ in range(count)]

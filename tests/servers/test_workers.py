@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import json
 import os
 import shlex
 import shutil
 import socket
 import sys
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from http.client import HTTPConnection
@@ -16,7 +18,7 @@ from typing import Any
 import pytest
 
 from tests.servers.support import PROGRAMS, Deployment
-from tests.support import HANG_TIMEOUT
+from tests.support import HANG_TIMEOUT, run, until
 
 pytestmark = pytest.mark.long
 GRACEFUL = "--hook-master-start 'unix_signal:15 gracefully_kill_them_all'"
@@ -29,7 +31,7 @@ def cases(in_ci: set[str], options: dict[str, str]) -> list[Any]:
     ]
 
 
-def check_web_server(deployment: Deployment, *command: str) -> None:
+def check_web_server(deployment: Deployment, *command: str, may_stop: Callable[[], bool] = lambda: True) -> None:
     """``command`` ends with the option that takes the listening socket."""
     with socket.create_server(("127.0.0.1", 0)) as listener, ThreadPoolExecutor(4) as pool:
         address, descriptor = listener.getsockname(), listener.fileno()
@@ -39,9 +41,13 @@ def check_web_server(deployment: Deployment, *command: str) -> None:
                 connection.request("GET", f"/{job}")
                 assert connection.getresponse().status == 200
 
+        def stop() -> None:
+            until(may_stop, "the workers to become idle")
+            server.terminate()
+
         with deployment.running(*command, f"fd://{descriptor}", pass_fds=[descriptor]) as server:
             listener.close()  # so that requests fail at once if the server does
-            deployment.check(lambda jobs: [*pool.map(request, jobs)], server.terminate)
+            deployment.check(lambda jobs: [*pool.map(request, jobs)], stop)
 
 
 def find_uwsgi() -> str:
@@ -55,15 +61,40 @@ UWSGI = {
     "prefork": "",
     "threads": "--threads 2",
     "recycling": "--enable-threads --max-requests 1 --min-worker-lifetime 0",
+    "die-on-term": "--enable-threads --die-on-term",
     "fork-hooks": "--enable-threads --py-call-osafterfork",
     "lazy-apps": "--enable-threads --lazy-apps",
 }
 
 
 @pytest.mark.parametrize("options", cases({"prefork", "threads"}, UWSGI))
-def test_uwsgi_workers_lose_no_write_and_get_their_own_replies(deployment: Deployment, options: list[str]) -> None:
-    common = shlex.split(f"--master --processes 2 --need-app --module application:wsgi {GRACEFUL}")
-    check_web_server(deployment, find_uwsgi(), *common, *options, "--http-socket")
+def test_uwsgi_workers_lose_no_write_and_get_their_own_replies(
+    deployment: Deployment, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, options: list[str]
+) -> None:
+    monkeypatch.chdir(tmp_path)  # the absolute path may be too long for a Unix socket
+    common = shlex.split("--master --processes 2 --need-app --module application:wsgi --stats stats.sock")
+    common += [] if "--die-on-term" in options else shlex.split(GRACEFUL)
+
+    def is_idle() -> bool:
+        """uWSGI skips the exit handlers of a worker that it stops during a request."""
+        if "--max-requests" in options and not deployment.workers_have_exited():
+            return False
+        with socket.socket(socket.AF_UNIX) as connection, connection.makefile() as reply:
+            connection.connect("stats.sock")
+            return all(worker["status"] == "idle" and worker["accepting"] for worker in json.load(reply)["workers"])
+
+    check_web_server(deployment, find_uwsgi(), *common, *options, "--http-socket", may_stop=is_idle)
+
+
+def test_graceful_stop_does_not_abort_the_drain_of_a_uwsgi_worker_that_is_already_exiting() -> None:
+    run("""
+        import signal, sys, types
+        from rayraft.client.process_exit import ExitStage, call_at_exit
+
+        signal.signal(signal.SIGHUP, signal.SIG_DFL)
+        sys.modules["uwsgi"] = types.SimpleNamespace(worker_id=lambda: 1)
+        call_at_exit(ExitStage.DRAIN, lambda _: signal.raise_signal(signal.SIGHUP))
+    """)
 
 
 GUNICORN = {
