@@ -24,7 +24,7 @@ from rayraft.gateway.handshake import Untrusted
 from rayraft.gateway.tokens import Credentials
 from rayraft.gateway.url import GatewayAddress
 from rayraft.links.frames import Kind
-from rayraft.links.link import Link, LinkLost
+from rayraft.links.link import Link, LinkLost, link_thread
 from rayraft.per_process import PerProcess, Process, current_process, per_process_lock
 
 log = logging.getLogger("rayraft")
@@ -60,6 +60,7 @@ class GatewayConnection:
 
     def start(self) -> None:
         """Start dialing. Until then, every call fails."""
+        link_thread()  # the dial may end during the exit drain, when Python 3.12 starts no thread
         arguments = weakref.ref(self), self._wakeup, current_process()
         threading.Thread(target=_run, args=arguments, name="rayraft-gateway-client", daemon=True).start()
 

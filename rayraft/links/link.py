@@ -76,7 +76,7 @@ class Link:
         self._calls: dict[int, ReplyCallback] = {}  # in flight, by number
         self._readable = new_poll()
         self._readable.register(self.fd, READABLE)
-        self._thread = _link_thread()
+        self._thread = link_thread()
         self.lost = False
         self._thread.add(self)
 
@@ -323,4 +323,4 @@ class LinkThread:
         self.process.park_if_inherited()
 
 
-_link_thread = PerProcess(LinkThread)
+link_thread = PerProcess(LinkThread)

@@ -173,3 +173,21 @@ def test_gevent_may_patch_at_any_time(served: Served, steps: str) -> None:
     }
     run(served, *(code[step] for step in steps.split()))
     assert served.kv.get("n") == 101 * steps.count("use")
+
+
+def test_child_that_exits_while_it_dials_drains_without_starting_a_thread(served: Served) -> None:
+    program = """
+        import threading
+        from rayraft.gateway import connection
+        def refuse(_):
+            raise RuntimeError("can't create new thread at interpreter shutdown")  # as in Python 3.12
+        def work():
+            exiting, dial = threading.Event(), connection.dial
+            connection.dial = lambda *args, **kwargs: exiting.wait() and dial(*args, **kwargs)
+            send()
+            threading.Thread.start = refuse
+            exiting.set()
+        in_child(work)
+        assert kv.get("n") == 100
+    """
+    run(served, CONNECT, program)

@@ -34,7 +34,7 @@ def inspect():
 def is_linked():
     kv.count()
     reports = [report for group in groups for report in group.reports().values()]
-    return all(report.callers >= 2 for report in reports) and link._link_thread().links
+    return all(report.callers >= 2 for report in reports) and link.link_thread().links
 
 ray.init(address="local", num_cpus=1, include_dashboard=False, log_to_driver=False)
 threading.Thread(target=inspect, daemon=True).start()
@@ -45,7 +45,7 @@ try:
     until(is_linked, what="links")
     for key in range(8):
         kv.put(str(key), SECRET * 10**(key % 6))
-    assert {type(each._sock) for each in link._link_thread().links.copy().values()} == {TlsSocket}
+    assert {type(each._sock) for each in link.link_thread().links.copy().values()} == {TlsSocket}
     os.kill(groups[0].reports()[groups[0].leader()].pid, signal.SIGKILL)
     for key in range(8):
         assert kv.get(str(key)) == SECRET * 10**(key % 6)
