@@ -148,6 +148,8 @@ class CallLane:
         With a free slot, anything queued is sent. Otherwise there must be enough to justify another request. Nothing
         is sent while the window is full.
         """
+        if has_slot and not self.sent_requests and len(self.queued_packets) == 1:  # a lone caller
+            return [self.queued_packets[0]]
         if not self.queued_packets or self._is_window_full(config):
             return []
         if not has_slot and not self._has_enough_queued(config):

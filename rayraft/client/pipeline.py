@@ -48,6 +48,7 @@ from rayraft.per_process import current_process
 from rayraft.raft.types import NO_NODE, NodeId
 
 log = logging.getLogger("rayraft")
+_OK = int(Status.OK)
 MAX_LANES = 16  # query lanes; beyond this, idle ones are dropped
 QUERY_TIMEOUT_MESSAGE = "no node replied to this query before its deadline"
 QUERY_TIMEOUT_ADVICE = "It will not be retried. Is the query slow, or is a majority of the group's nodes down?"
@@ -254,7 +255,7 @@ class Pipeline(ABC):
         if lane.reads is not None:
             data = encode_queries(pack_calls(calls), lane.reads.consistency, lane.reads.max_age)
         else:
-            answered = min(lane.sent_requests, default=number) - 1
+            answered = (min(lane.sent_requests) if lane.sent_requests else number) - 1
             data = encode_request(self._session, number, answered, calls)
         # The request is in flight from this line on. After Ctrl-C, `_repair_after_interrupt` derives the remaining
         # state from it.
@@ -324,7 +325,7 @@ class Pipeline(ABC):
 
     def _on_reply(self, lane: CallLane, sent: SentRequest, attempt: int, answer: bytes | BaseException) -> None:
         try:
-            if not isinstance(answer, bytes) or answer[0] != Status.OK:
+            if not isinstance(answer, bytes) or answer[0] != _OK:
                 self._on_rejection(lane, sent, attempt, answer)
                 return
             for tracing in sent.traces:

@@ -306,3 +306,29 @@ def test_pending_calls_are_rerouted_after_their_handle_is_dropped() -> None:
         del kv
         other: Any = diary.handle()
         until(lambda: other.read_all(PEOPLE) == {who: [0, 1] for who in PEOPLE}, what="all notes")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(3))
+def test_queries_see_their_callers_pending_commands_during_a_reshard(seed: int) -> None:
+    with spread(seed, 2) as diary:
+        kv, resharded = diary.handle(), threading.Event()
+
+        def write_and_read() -> None:
+            people: list[str] = []
+            while not resharded.is_set():
+                people += (new := [f"person-{len(people) + each}" for each in range(8)])
+                for who in new:
+                    kv.note.remote(who, 0)
+                one, several, everyone = kv.read.remote(new[-1]), kv.read_all.remote(new), kv.count.remote()
+                assert everyone.result() == len(people)
+                assert (one.result(), several.result()) == ([0], {who: [0] for who in new})
+
+        def move() -> None:
+            try:
+                diary.reshard(4)
+                diary.reshard(3)
+            finally:
+                resharded.set()
+
+        side_by_side(move, write_and_read)
