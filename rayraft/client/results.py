@@ -241,6 +241,7 @@ class Packet(Struct, eq=False, weakref=True):
 
     def subscribe(self, completed: SimpleQueue[Packet]) -> None:
         """Put this packet in the queue, at least once, as soon as it is complete."""
+        current_process()
         with self._lock:
             if not self.done:
                 self._subscribers += (completed,)

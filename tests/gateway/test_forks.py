@@ -102,14 +102,16 @@ def test_inherited_pending_result_fails_in_the_child_only(served: Served, setup:
     program = """
         def work():
             try:
-                pending.result()
+                rayraft.get([pending]) if as_list else pending.result()
             except rayraft.ClientClosed as error:
                 assert "only the parent" in str(error)
                 kv.increment("n")
         with kv._access.current_client._lock:
             pending = kv.increment.remote("n")
-            in_child(work), in_child(lambda: globals().pop("pending"))
-        assert pending.result() == 2
+            for as_list in (False, True):
+                in_child(work)
+            in_child(lambda: globals().pop("pending"))
+        assert pending.result() == 3
         """
     run(served, setup, CONNECT, program)
 
