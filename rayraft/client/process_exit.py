@@ -6,7 +6,6 @@ import atexit
 import contextlib
 import logging
 import os
-import signal
 import sys
 import threading
 from collections.abc import Callable
@@ -14,6 +13,7 @@ from enum import IntEnum, auto
 from functools import cache
 from typing import Any, NoReturn
 
+from rayraft.client.uwsgi_host import adapt_to_uwsgi
 from rayraft.per_process import PerProcess, current_process
 
 log = logging.getLogger("rayraft")
@@ -43,8 +43,7 @@ def call_at_exit(stage: ExitStage, hook: Callable[[str], object]) -> None:
     if is_first or stage is ExitStage.LEAVE_RAY:
         atexit.unregister(run_exit_hooks)
         atexit.register(run_exit_hooks)  # handlers run in reverse order, so this one runs before Ray's
-        if getattr(sys.modules.get("uwsgi"), "worker_id", int)():
-            atexit.register(_ignore_graceful_stop)
+        adapt_to_uwsgi()
     if is_first and (current_process().is_forked or any(map(_is_worker_of, _WORKER_LIBRARIES))):
         _wrap_os_exit()
         _drain_after_pool_tasks()
@@ -80,13 +79,6 @@ def run_with_timeout(work: Callable[[], object], what: str, timeout_s: float | N
     thread.join(timeout_s)
     if thread.is_alive():
         log.error("%s did not finish within %g s", what, timeout_s)
-
-
-def _ignore_graceful_stop() -> None:
-    """Ignore SIGHUP in a uWSGI worker that is already exiting. Its handler would exit again, and abort the drain."""
-    import ctypes  # `signal.signal` needs the main thread, but any thread may end the worker
-
-    ctypes.CDLL(None).signal(signal.SIGHUP, ctypes.c_void_p(signal.SIG_IGN))
 
 
 def _is_worker_of(library: str) -> bool:

@@ -16,6 +16,8 @@ kv = rayraft.connect(os.environ["KV_URL"])
 increment = kv.increment  # a method that is bound before the fork
 kv.put("imported", increment("imports"))
 kv.get("imported")
+for _ in range(50):
+    increment.remote("warm-up")  # keeps the client's threads busy during the fork
 
 
 def write_and_read(job: str, handle: Any) -> dict[str, Any]:
