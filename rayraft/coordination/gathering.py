@@ -48,10 +48,9 @@ def get(results: Any, *, timeout: Duration | None = None, timeout_s: Duration | 
         return get([results], timeout=timeout)[0]
     limit = _check_limit(timeout)
     futures = [*map(_start, _check_results("get", results))]
-    if limit is not None and (left := len(futures) - len(_ready_positions(futures, len(futures), limit))):
-        raise _timeout_error(left, limit)
+    pending = set() if limit is None else {*range(len(futures))} - {*_ready_positions(futures, len(futures), limit)}
     try:
-        return [each.result() for each in futures]
+        values = [each.result() for each in futures[: min(pending, default=None)]]  # a timeout must not hide an error
     except Exception:
         for each in futures:  # the first error stands for the others
             if not isinstance(each, StepResult):
@@ -59,6 +58,9 @@ def get(results: Any, *, timeout: Duration | None = None, timeout_s: Duration | 
             else:
                 each.mark_awaited()
         raise
+    if limit is not None and pending:
+        raise _timeout_error(len(pending), limit)
+    return values
 
 
 @normalize_arguments

@@ -68,3 +68,10 @@ def test_coroutines_of_primitives_start_once_and_steps_mix_with_them() -> None:
         assert [rayraft.get(taking), rayraft.get(taking), jobs.get()] == [0, 0, 1]
         assert rayraft.get(lock.acquire.remote())
         assert rayraft.get(rayraft.Flow(group, "run", squares).result.remote()) == [2, 0, 1, 4]
+
+
+def test_a_timeout_does_not_hide_an_earlier_error() -> None:
+    failed, pending = (Packet().add(b"call", 1) for _ in range(2))
+    failed._packet.fail(rayraft.BadCall("refused"))
+    with pytest.raises(rayraft.BadCall, match="refused"):
+        rayraft.get([failed, pending], timeout=0)
