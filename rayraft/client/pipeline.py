@@ -354,7 +354,7 @@ class Pipeline(ABC):
                 self._wake_thread()  # leave sending to the client thread, because this thread may belong to Ray
             for tracing in sent.traces:
                 if not tracing.caller_waits:
-                    self._call_unlocked(tracing.end)
+                    self._call_unlocked(tracing.end_in_background)
         except BaseException:  # Ctrl-C in a thread waiting for the reply
             self._repair_after_interrupt(sent)
             raise

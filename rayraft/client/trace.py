@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -10,6 +11,7 @@ from typing import Any, Final, TypeAlias
 from rayraft.errors import BadConfiguration
 from rayraft.machine.steps import FollowerSteps, LeaderSteps
 
+log = logging.getLogger("rayraft")
 STEPS: Final = {
     "encoding": "the client encodes the arguments",
     "queue": "the client queues the command, because others are in flight or expected shortly",
@@ -125,6 +127,13 @@ class CommandTrace:
     def record_reply(self) -> None:
         """Record that the reply has arrived in this process."""
         self._replied_at = time.perf_counter()
+
+    def end_in_background(self) -> None:
+        """Like `end`, but log the callback's error, because the same reply may end other traces."""
+        try:
+            self.end()
+        except Exception:
+            log.exception("the trace function of %s() failed", self._method)
 
     def end(self) -> None:
         if not self._replied_at:

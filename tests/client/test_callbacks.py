@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from rayraft.client.results import Packet
+from rayraft.client.trace import CommandTrace
 from rayraft.errors import ClientClosed, CommandTimeout
 from rayraft.machine.calls import encode_call
 from rayraft.machine.feed import Poll
@@ -71,3 +72,16 @@ def test_calls_of_a_finalizer_that_interrupts_the_client_are_sent_afterwards() -
             Cleanup()
             assert s.endpoints.calls.empty()
         assert s.next().contents + s.next().contents == ["remote", "blocking"]
+
+
+def test_a_trace_function_that_raises_does_not_drop_other_traces(caplog: pytest.LogCaptureFixture) -> None:
+    with scenario_in_session() as s:
+        vars(s.endpoints).update(submit_traced=lambda *args, on_steps: s.endpoints.submit(*args))
+        packet, probe = Packet(), Probe(s)
+        for on_trace in (lambda _: 1 / 0, probe):
+            packet.add(encode_call("note", (1,), {}), WAIT_TIMEOUT)
+            packet.traces += (CommandTrace("note", on_trace, waits=False),)
+        s.client.resend(packet, None)
+        s.next().ok()
+        assert probe.ran_unlocked()
+    assert "the trace function of note() failed" in caplog.text
