@@ -385,6 +385,9 @@ class Result(Generic[Value], metaclass=UsageHintMeta):
         self._position = position
         self._timeout_s = timeout_s
 
+    def _longest_wait(self) -> float:
+        return 0.0 if self.done() else self._timeout_s
+
     def done(self) -> bool:
         """Return True if the call has completed, so that `result` returns or raises immediately."""
         current_process()

@@ -172,7 +172,7 @@ def _wait_for_packets(futures: list[Any], count: int, limit: float | None) -> li
             part._packet.check_sent()
             positions.setdefault(part._packet, []).append(at)
             missing[at] += 1
-            patience = max(patience, 0.0 if part.done() else part._timeout_s)
+            patience = max(patience, part._longest_wait())
     completed: queue.SimpleQueue[Packet] = queue.SimpleQueue()
 
     def take(seconds: float) -> bool:

@@ -202,7 +202,7 @@ def _rebuild(
         spread.name,
         _cluster_id_of(handles[0]),
         provider_of(handles[0]).config,
-        getattr(handles[0]._group, "gateway_key", None),
+        getattr(group_of(handles[0]), "gateway_key", None),
     )
     with _routers_lock():
         router = _routers.get(key)
