@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from rayraft.client.client import Client, KeepAlive
 from rayraft.client.config import ClientConfig
-from rayraft.client.interrupts import wait_for
+from rayraft.client.interrupts import try_acquire, wait_for
 from rayraft.errors import ClientClosed
 from rayraft.per_process import PerProcess
 
@@ -37,9 +37,10 @@ def hold_shared_client(
 ) -> tuple[Client, KeepAlive] | None:
     """Return the client, connecting if needed, or None if another thread is still connecting after ``timeout_s``."""
     shared = shared_clients().setdefault(key, SharedClient())
-    if not wait_for(lambda seconds: shared.lock.acquire(timeout=seconds), timeout_s):
-        return None
+    acquired: list[bool] = []
     try:
+        if not wait_for(lambda seconds: try_acquire(shared.lock, seconds, acquired), timeout_s):
+            return None
         if shared.client is not None:
             if shared.client.is_drained:
                 shared.client = shared.client.successor()
@@ -51,7 +52,8 @@ def hold_shared_client(
                 shared_clients().pop(other_key, None)
         return client, client.hold()
     finally:
-        shared.lock.release()
+        if acquired:
+            shared.lock.release()
 
 
 def has_shared_client(key: ClientKey) -> bool:

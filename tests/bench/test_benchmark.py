@@ -54,7 +54,7 @@ def test_importing_rayraft_does_not_load_the_benchmark_modules() -> None:
             "unknown option threads: choose from archive, archive_gb, archive_records, batch, caller_processes",
         ),
         (["peers"], {"callers": 0}, "callers must be a number, 1 or more, not 0"),
-        (["peers"], {"seconds": "3"}, "seconds must be a number, 0.1 or more, not '3'"),
+        (["peers"], {"seconds": "3"}, "seconds must be a number of seconds or a timedelta, not '3'"),
         (["peers"], {"repeats": 0}, "repeats must be 1 or more"),
         (["single"], {"nodes": 4}, "an even number adds no fault tolerance"),
         (["sizes"], {"value_sizes": (16, "many")}, "value_sizes must be numbers"),
