@@ -29,6 +29,7 @@ LATEST_RULES = TIMER_RULES
 RequestKey: TypeAlias = tuple[int, int]  # (session, number)
 
 _REQUEST_HEADER = struct.Struct("<QQQ")
+SESSION_ID_BYTES = 8  # a request starts with its session
 _QUERY_HEADER = struct.Struct("<Bd")
 _LEADER_HINT_FORMAT = struct.Struct("<QQ")
 _MSGPACK_LIST_HEADER = struct.Struct(">BI")  # a MessagePack list header

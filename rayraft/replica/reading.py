@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from dataclasses import dataclass
 from functools import partial
 
@@ -21,10 +21,13 @@ from rayraft.raft.raft import Raft
 from rayraft.raft.reads import ReadState
 from rayraft.raft.ready import NotLeader
 from rayraft.replica.admission import ReplyCallback
+from rayraft.replica.group_commit import MAX_HELD_BYTES, Collector
 from rayraft.replica.health import StateHealth
 from rayraft.replica.pausing import ApplyPause
 from rayraft.replica.querying import PreparedQuery, QueryRunner
 from rayraft.replica.status import Counters
+
+_LINEARIZABLE_PREFIX = bytes([Consistency.LINEARIZABLE])
 
 
 @dataclass(slots=True, eq=False)
@@ -44,47 +47,58 @@ class ReadHandler:
     """
 
     def __init__(
-        self, raft: Raft, querying: QueryRunner, health: StateHealth, pause: ApplyPause, counters: Counters
+        self,
+        raft: Raft,
+        querying: QueryRunner,
+        health: StateHealth,
+        pause: ApplyPause,
+        counters: Counters,
+        clock: Callable[[], float],
     ) -> None:
         self._raft, self._query_runner, self._health = raft, querying, health
-        self._apply_pause, self._counters = pause, counters
+        self._apply_pause, self._counters, self._clock = pause, counters, clock
         self.new_reads: list[PendingRead] = []  # not yet passed to the core
+        self.collector = Collector()
         self.confirmed_reads: list[ReadState] = []  # confirmed at an index that may not be applied yet
         self._pending: dict[PendingRead, None] = {}  # all pending reads, here or in the core, in arrival order
 
     def can_serve_now(self, queries: bytes, now: float) -> bool:
         """Return whether the queries can be served now. If so, `run` them; otherwise `submit` them."""
-        if self._health.halted is not None or self._apply_pause.readers:
+        if queries[:1] == _LINEARIZABLE_PREFIX or self._health.halted is not None or self._apply_pause.readers:
             return False
         kind = consistency_of(queries)
         if kind == Consistency.LEASE:
             return self._raft.can_serve_lease_read(now)
         return kind == Consistency.STALE and now - self._raft.fresh_as_of <= query_header(queries).max_age
 
-    def submit(self, queries: bytes, answer: ReplyCallback) -> None:
+    def submit(self, queries: bytes, answer: ReplyCallback, link: Hashable = None) -> None:
         pending = PendingRead(queries, answer)
         self._pending[pending] = None
         self.new_reads.append(pending)
+        self.collector.callers.add(link)
+        # Other reads may need no round, so they fill the batch instead of waiting for it.
+        self.collector.size += len(queries) if queries[:1] == _LINEARIZABLE_PREFIX else MAX_HELD_BYTES
 
     def start_new_reads(self) -> None:
-        """Pass newly arrived reads to the core. Stale reads get their reply immediately."""
+        """Pass the new reads to the core, unless they wait for more. Stale reads get their reply immediately."""
+        raft = self._raft
         if self._health.halted is not None:
             self.reject_all(self._health.rejection_reply())
+        if self.collector.holds(self._clock(), len(self._pending) > len(self.new_reads)):
+            return
         arrived, self.new_reads = self.new_reads, []
-        handlers: dict[Consistency, Callable[[PendingRead], None]] = {
-            Consistency.LINEARIZABLE: self._raft.read_index,
-            Consistency.LEASE: self._raft.lease_read,
-            Consistency.FOLLOWER: self._raft.follower_read,
-        }
         for pending in arrived:
             try:
-                header = query_header(pending.queries)
-                if header.consistency is Consistency.STALE:
-                    self._serve_stale_read(pending)
+                if consistency_of(pending.queries) == _LINEARIZABLE_PREFIX[0]:
+                    raft.read_index(pending)
+                elif (consistency := query_header(pending.queries).consistency) is Consistency.LEASE:
+                    raft.lease_read(pending)
+                elif consistency is Consistency.FOLLOWER:
+                    raft.follower_read(pending)
                 else:
-                    handlers[header.consistency](pending)
+                    self._serve_stale_read(pending)
             except NotLeader as error:
-                self._reply(pending, not_leader_reply(error.leader, self._raft.term))
+                self._reply(pending, not_leader_reply(error.leader, raft.term))
             except ValueError as error:
                 self._reply(pending, reply(Status.FAILED, f"malformed queries: {error}".encode()))
 
@@ -140,5 +154,6 @@ class ReadHandler:
 
     def reject_all(self, data: bytes) -> None:
         self.new_reads, self.confirmed_reads = [], []
+        self.collector.clear()
         for pending in list(self._pending):
             self._reply(pending, data)

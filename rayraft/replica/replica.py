@@ -7,7 +7,7 @@ calls `turn` to run one event-loop iteration. The same code runs in a Ray actor 
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Hashable
 from typing import Any, Protocol
 
 from rayraft.machine.archived_calls import ENVELOPE_PREFIX, ArchivedCall
@@ -16,7 +16,7 @@ from rayraft.machine.determinism import Evidence
 from rayraft.machine.disk.rows import MAX_BUFFER_BYTES
 from rayraft.machine.pieces import is_chunk_request
 from rayraft.machine.protocol import StateMachine
-from rayraft.machine.requests import Status, encode_batch, not_leader_reply, reply
+from rayraft.machine.requests import SESSION_ID_BYTES, Status, encode_batch, not_leader_reply, reply
 from rayraft.raft.quorum import UNBOUNDED_INDEX
 from rayraft.raft.raft import Raft
 from rayraft.raft.reads import FOREVER
@@ -45,6 +45,7 @@ from rayraft.replica.disk_state import DiskState
 from rayraft.replica.divergence_check import DivergenceCheck
 from rayraft.replica.due_timers import ScheduledCallProposer
 from rayraft.replica.durations import ReplicaLatencies
+from rayraft.replica.group_commit import Collector
 from rayraft.replica.halting import HaltedNodeRecovery
 from rayraft.replica.health import Halt, HaltReason, StateHealth
 from rayraft.replica.liveness import Liveness
@@ -191,7 +192,8 @@ class Replica:
         self.query_runner = QueryRunner(
             raft, machine, turn_clock, health, pause, self._query_stalls, forks=fork_queries
         )
-        self._read_handler = ReadHandler(raft, self.query_runner, health, pause, counters)
+        self._read_handler = ReadHandler(raft, self.query_runner, health, pause, counters, clock)
+        self.command_collector, self.read_collector = Collector(), self._read_handler.collector
         self._watch_handler = WatchHandler(
             raft, machine, turn_clock, self.query_runner, self._scheduled_call_proposer, self.liveness, cluster_id
         )
@@ -223,6 +225,8 @@ class Replica:
             self._scheduled_call_proposer.next_proposal_at,
             self._watch_handler.next_expiry,
             self.planned_snapshots.next_deadline,
+            self.command_collector.due_at,
+            self.read_collector.due_at,
         )
         compares = self.divergence_check.digester.busy or raft.apply_limit < UNBOUNDED_INDEX
         if compares or (compaction.has_work and compaction.busy) or self.snapshot_sender.transfers_by_follower:
@@ -293,6 +297,10 @@ class Replica:
         """Trace one request every ``every_s`` seconds while leading, for the latency spans in the status."""
         self._tracing.sample_interval, self._tracing.next_sample_at = every_s, 0.0
 
+    def set_group_commit(self, is_enabled: bool) -> None:
+        """Set whether the leader holds requests for those of other callers (`rayraft.replica.group_commit`)."""
+        self.command_collector.is_enabled = self.read_collector.is_enabled = is_enabled
+
     @property
     def recorded_snapshot(self) -> SnapshotMeta:
         """Return the snapshot that a restart would begin from. Its index is 0 if there is none yet."""
@@ -303,12 +311,16 @@ class Replica:
         if self._turn_clock.turn_start >= self._tracing.next_sample_at and self.may_propose:
             answer = self._tracing.trace(answer, sample=True)
         self._queued_requests.append((request, answer))
+        self.command_collector.callers.add(request[:SESSION_ID_BYTES])
+        self.command_collector.size += len(request)
 
     def submit_traced(self, request: bytes, answer: ReplyCallback) -> None:
         """Queue a request like `submit`, and prefix the reply with its latency spans (`rayraft.machine.steps`)."""
         self._queued_requests.append((request, self._tracing.trace(answer)))
+        self.command_collector.callers.add(request[:SESSION_ID_BYTES])
+        self.command_collector.size += len(request)
 
-    def query(self, queries: bytes, answer: ReplyCallback) -> None:
+    def query(self, queries: bytes, answer: ReplyCallback, link: Hashable = None) -> None:
         """Accept encoded queries, which specify their consistency. The reply may come before this returns."""
         if is_chunk_request(queries):
             self.query_runner.fetch(queries, answer)
@@ -317,7 +329,7 @@ class Replica:
         elif queries[:1] == ENVELOPE_PREFIX:
             self._accept_archived_call(queries, answer)
         else:
-            self._read_handler.submit(queries, answer)
+            self._read_handler.submit(queries, answer, link)
 
     def _accept_archived_call(self, envelope: bytes, answer: ReplyCallback, link: object = None) -> None:
         """Accept a call whose reply waits for the archive (`rayraft.machine.archived_calls`)."""
@@ -432,7 +444,9 @@ class Replica:
         """Process all pending requests, queries and messages."""
         reading, more = self._read_handler, True
         while more or self._queued_requests or reading.new_reads:
-            if self._queued_requests:
+            if self._queued_requests and not self.command_collector.holds(
+                self.clock(), bool(self.admission.reply_callbacks)
+            ):
                 self._propose_requests()
             if reading.new_reads:
                 reading.start_new_reads()
@@ -591,6 +605,7 @@ class Replica:
 
     def _reject_requests(self, data: bytes) -> None:
         requests, self._queued_requests = self._queued_requests, []
+        self.command_collector.clear()
         for _, answer in requests:
             answer(data)
 
@@ -707,6 +722,8 @@ class Replica:
         self.machine.sessions.check()
         self.archiving.check()
         self.query_runner.check()
+        self.command_collector.check()
+        self.read_collector.check()
         self._replay_check.check()
         assert self._health.halted is None or not (self.pending_requests or self.pending_polls), (
             "5: a caller is waiting at a halted node"

@@ -49,6 +49,7 @@ from rayraft.replica.checkpointer import Checkpointer
 from rayraft.replica.disk_guard import DiskGuard, HostMemory
 from rayraft.replica.disk_state import DiskState
 from rayraft.replica.durations import ReplicaLatencies
+from rayraft.replica.group_commit import MIN_STEP_SECONDS, is_quorum_near
 from rayraft.replica.locality import LeaderLocality
 from rayraft.replica.state_reader import StateReader
 from rayraft.replica.status import Stuck
@@ -128,6 +129,7 @@ class RaftLoop:
         self._transport = RayTransport(spec.group, spec.node_id, self.offer, runtime, self)
         self._watched_leader: NodeId = NO_NODE  # the leader with a pending presence call
         self._liveness_poll_epoch = 0
+        self._next_network_check = 0.0
         directory = Path(spec.directory)
         self.recovery_seconds: float | None = None  # seconds taken to reapply the committed entries on disk
         self._opened_at = time.monotonic()
@@ -369,14 +371,21 @@ class RaftLoop:
             request_short_time_slices()
             replica, transport, hub, raft = self._replica, self._transport, self._hub, self._replica.raft
             fence, guard = self._fence, self.guard
+            commands, reads = replica.command_collector, replica.read_collector
             while not self._stopping:
                 if query is not None and query.has_ended():
                     return
                 due = min(replica.next_deadline, transport.next_reconnect, guard.next_tick)
                 if self._failure_detector.suspects:
                     due = min(due, self._failure_detector.next_probe)
-                # A follower that has just stored an entry yields the CPU to the leader and its client.
-                hub.poll(due - raft_time(), raft.leading is not None or raft.log.commit == raft.log.last)
+                if (
+                    raft.now < commands.shared_until or raft.now < reads.shared_until
+                ):  # spinning would take the CPU from the other callers
+                    if commands.awaits_crowd or reads.awaits_crowd:
+                        time.sleep(min(max(due - raft_time(), 0), MIN_STEP_SECONDS))
+                    hub.poll(due - raft_time(), False)
+                else:  # a follower that has just stored an entry yields the CPU to the leader and its client
+                    hub.poll(due - raft_time(), raft.leading is not None or raft.log.commit == raft.log.last)
                 while self._inbox and not self._stopping:
                     if fence is not None:
                         fence()
@@ -421,7 +430,7 @@ class RaftLoop:
                     replica.submit_traced(body, partial(link.send, Kind.REPLY, number))
                 elif kind == Kind.QUERY:
                     self._locality.requests[link] += 1
-                    replica.query(body, partial(link.send, Kind.REPLY, number))
+                    replica.query(body, partial(link.send, Kind.REPLY, number), link)
                 elif kind == Kind.WATCH:
                     known = View.decode(body)
                     answer = partial(link.send, Kind.REPLY, number)
@@ -491,6 +500,9 @@ class RaftLoop:
         if raft.leading is not None:
             if raft.now >= self._failure_detector.next_probe:
                 self._failure_detector.probe_disconnected_processes(raft.now)
+            if raft.now >= self._next_network_check:
+                self._next_network_check = raft.now + raft.config.heartbeat_interval
+                self._replica.set_group_commit(is_quorum_near(raft, self._locality.round_trips()))
             return  # a removed leader transfers leadership first
         if self._failure_detector.suspects:
             self._failure_detector.suspects.clear()

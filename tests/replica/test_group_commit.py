@@ -1,0 +1,151 @@
+"""Concurrent callers share log entries and ReadIndex rounds, and nobody waits for a caller that is not coming."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+
+import pytest
+
+from rayraft.machine.calls import encode_call
+from rayraft.machine.requests import Consistency, Status, encode_queries, pack_calls
+from rayraft.raft.reads import FOREVER
+from rayraft.replica import Replica
+from rayraft.replica.group_commit import MAX_HELD_BYTES, MAX_HOLD_SECONDS, MAX_STEP_SECONDS, is_quorum_near
+from tests.replica.support import Caller, Group, ask, result_of, status_of
+
+Send = Callable[[int], list[bytes]]
+
+
+class Load:
+    """Callers with one request in flight each, which arrive 0.1 ms apart."""
+
+    def __init__(self, callers: int = 12) -> None:
+        self.group = Group()
+        self.leader: Replica = self.group.elect()
+        self.callers = [Caller(self.group, self.leader) for _ in range(callers)]
+        self.leader.set_group_commit(True)
+
+    def put(self, caller: int, value: object = 1) -> list[bytes]:
+        return self.callers[caller].submit(self.leader, "put", "key", value)
+
+    def get(self, caller: int) -> list[bytes]:
+        replies: list[bytes] = []
+        self.leader.query(encode_queries(pack_calls([encode_call("get", ("key",), {})])), replies.append, caller)
+        return replies
+
+    def arrive(self, send: Send, callers: Iterable[int]) -> list[list[bytes]]:
+        replies = []
+        for caller in callers:
+            replies.append(send(caller))
+            self.group.step(0.0001)
+            self.leader.check()
+        return replies
+
+    def overlap(self, send: Send) -> None:
+        """Make all callers known as concurrent."""
+        for _ in range(2):
+            replies = [send(caller) for caller in range(len(self.callers))]
+            self.group.step(0.0001)
+            assert all(replies)
+
+
+@pytest.fixture
+def load() -> Load:
+    return Load()
+
+
+@pytest.fixture(params=["put", "get"])
+def send(load: Load, request: pytest.FixtureRequest) -> Send:
+    return getattr(load, request.param)
+
+
+def test_lone_caller_and_callers_that_take_turns_never_wait(load: Load, send: Send) -> None:
+    for caller in [0, 0, 0, 1, 2, 1, 2, 1, 2]:
+        assert all(load.arrive(send, [caller]))
+
+
+def test_lone_caller_keeps_its_pipeline(load: Load) -> None:
+    load.group.isolate_leader()
+    last = load.leader.raft.log.last
+    load.arrive(load.put, [0] * 5)
+    assert load.leader.raft.log.last == last + 5
+
+
+def test_batch_starts_when_the_last_caller_returns(load: Load, send: Send) -> None:
+    load.overlap(send)
+    syncs = load.leader.counters.syncs
+    for _ in range(5):
+        early = load.arrive(send, range(11))
+        assert not any(early)
+        assert {*map(status_of, [*early, *load.arrive(send, [11])])} == {Status.OK}
+    assert load.leader.counters.syncs - syncs == (5 if send == load.put else 0)
+
+
+def test_caller_that_left_costs_one_step(load: Load, send: Send) -> None:
+    load.overlap(send)
+    replies = load.arrive(send, range(11))
+    assert load.leader.next_deadline <= load.group.now + MAX_STEP_SECONDS
+    load.group.step(MAX_STEP_SECONDS)
+    assert all(replies)
+    assert all(load.arrive(send, range(11)))
+
+
+def test_callers_that_do_not_return_at_once_are_rarely_awaited(load: Load, send: Send) -> None:
+    waits = 0
+    for _ in range(100):
+        load.overlap(send)
+        waits += not all(load.arrive(send, [0]))
+        load.group.step(MAX_STEP_SECONDS)
+    assert waits < 15
+
+
+def test_requests_wait_for_the_entry_in_flight_but_not_forever(load: Load) -> None:
+    load.group.isolate_leader()
+    last = load.leader.raft.log.last
+    load.arrive(load.put, range(12))
+    assert load.leader.raft.log.last == last + 1
+    load.group.step(MAX_HOLD_SECONDS)
+    assert load.leader.raft.log.last == last + 2
+
+
+def test_large_request_is_not_held(load: Load) -> None:
+    load.overlap(load.put)
+    assert all(load.arrive(lambda caller: load.put(caller, bytes(MAX_HELD_BYTES)), [0]))
+
+
+def test_other_read_modes_are_not_held(load: Load) -> None:
+    load.overlap(load.get)
+    assert all(load.arrive(lambda _: ask(load.leader, "get", "key", reads=Consistency.LEASE), [0]))
+
+
+def test_held_read_sees_a_write_that_was_acknowledged_meanwhile(load: Load) -> None:
+    load.overlap(load.get)
+    [held] = load.arrive(load.get, [0])
+    assert all(load.arrive(lambda caller: load.put(caller, "new"), [1]))
+    load.group.step(MAX_STEP_SECONDS)
+    assert result_of(held) == "new"
+
+
+def test_deposed_leader_rejects_held_requests_once(load: Load, send: Send) -> None:
+    load.overlap(send)
+    replies = load.arrive(send, range(3))
+    load.leader.raft.become_follower(load.leader.raft.term + 1, 0)
+    load.group.step(0)
+    assert {*map(status_of, replies)} == {Status.NOT_LEADER}
+    assert load.leader.command_collector.due_at == load.leader.read_collector.due_at == FOREVER
+
+
+def test_slow_network_keeps_its_pipeline(load: Load) -> None:
+    raft = load.leader.raft
+    near, far = raft.progress
+    assert is_quorum_near(raft, {near: 0.0001, far: 0.005})
+    assert not is_quorum_near(raft, {near: 0.005, far: 0.005})
+    load.group.cut = {near}
+    load.group.rest(1.5)
+    assert not is_quorum_near(raft, {near: 0.0001, far: 0.005})
+
+    load.leader.set_group_commit(False)
+    load.group.isolate_leader()
+    last = raft.log.last
+    load.arrive(load.put, range(12))
+    assert raft.log.last == last + 12
