@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 PACKAGE = Path(__file__).parents[1] / "rayraft"
-ALWAYS = {"backoff", "errors", "lazy", "parameters", "per_process", "portability", "versions"}
+ALWAYS = {"buffers", "backoff", "errors", "lazy", "parameters", "per_process", "portability", "versions"}
 OLD_PLACES = {  # for stored pickles
     "client/sharded.py",
     "machine/attributes.py",
@@ -27,6 +27,7 @@ OLD_PLACES = {  # for stored pickles
 }
 MAY_IMPORT = {
     "backoff": set[str](),
+    "buffers": set[str](),
     "portability": set[str](),
     "procfs": set[str](),
     "errors": set[str](),

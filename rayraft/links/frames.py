@@ -3,19 +3,23 @@
 from __future__ import annotations
 
 import enum
+import io
 import mmap
 import struct
 from collections import deque
 from collections.abc import Iterable
 from functools import partial
+from itertools import islice
 from typing import Any, NamedTuple
 
+from rayraft.buffers import allocate
 from rayraft.links.tls import AnySocket, TlsSocket
 
 _HEADER = struct.Struct("<IBQ")  # body size in bytes, kind, call number
-MAX_BODY_BYTES = 1 << 30  # bytes: four times a node's largest reply
+MAX_BODY_BYTES = 1 << 30  # more than a node's largest reply
 READ_BUFFER_BYTES = 256 << 10  # size of a reading thread's buffer, shared by its connections
 LARGE_FRAME_BYTES = 32 << 10  # a larger incomplete body gets its own buffer, to avoid copying it on every read
+MAX_BURST_BYTES = 4 << 20  # per read or send, because a fast peer never makes the socket block
 MAX_SEND_BUFFERS = 512  # the number of buffers that one system call accepts
 MAX_JOINED_BYTES = 256 << 10  # without ``sendmsg``, the most that is copied for one system call
 
@@ -62,18 +66,20 @@ class FrameReader:
     1. Between reads it holds less than one frame: the start of a small frame, or a large one in its own buffer.
     """
 
-    __slots__ = ("_large_body", "_large_frame", "_partial_frame", "_unfilled_body")
+    __slots__ = ("_large_body", "_large_frame", "_partial_frame")
 
     def __init__(self) -> None:
         self._partial_frame = b""
         self._large_frame: tuple[int, int] | None = None  # kind and number of the frame in ``_large_body``
-        self._large_body = bytearray()
-        self._unfilled_body = memoryview(b"")  # the part of ``_large_body`` not received yet
+        self._large_body = io.BytesIO()  # positioned after the bytes received so far
 
-    @property
-    def has_partial_large_frame(self) -> bool:
-        """Whether a large frame is partially received."""
-        return self._large_frame is not None
+    def read_burst(self, sock: AnySocket, scratch: memoryview) -> list[Frame]:
+        """Continue a partially received large frame, if any, for about `MAX_BURST_BYTES`. Raise like `read`."""
+        frames: list[Frame] = []
+        stop = self._large_body.tell() + MAX_BURST_BYTES
+        while not frames and self._large_frame is not None and self._large_body.tell() < stop:
+            frames = self.read(sock, scratch)
+        return frames
 
     def is_receiving(self, kind: int, number: int) -> bool:
         """Return whether the partially received large frame is this one."""
@@ -112,19 +118,19 @@ class FrameReader:
         return frames
 
     def _begin_large_frame(self, kind: int, number: int, size: int, begun: memoryview) -> None:
-        self._large_frame, self._large_body = (kind, number), bytearray(size)
-        self._large_body[: len(begun)] = begun
-        self._unfilled_body = memoryview(self._large_body)[len(begun) :]
+        self._large_frame, self._large_body = (kind, number), allocate(size)
+        self._large_body.write(begun)
 
     def _read_large_frame(self, sock: AnySocket, large: tuple[int, int]) -> list[Frame]:
-        received = sock.recv_into(self._unfilled_body)
+        filled = self._large_body.tell()
+        with self._large_body.getbuffer() as whole, whole[filled : filled + MAX_BURST_BYTES] as unfilled:
+            size, received = len(whole), sock.recv_into(unfilled)
         if not received:
             raise EOFError
-        self._unfilled_body = self._unfilled_body[received:]
-        if self._unfilled_body:
+        if self._large_body.seek(filled + received) < size:
             return []
-        body = bytes(self._large_body)
-        self._large_frame, self._large_body, self._unfilled_body = None, bytearray(), memoryview(b"")
+        body = self._large_body.getvalue()
+        self._large_frame, self._large_body = None, io.BytesIO()
         return [Frame(*large, body)]
 
 
@@ -176,7 +182,7 @@ class FrameWriter:
             self._buffer(body, 0)
             return
         try:
-            sent = self._send((header, body))
+            sent = self._send((header, body if len(body) <= MAX_BURST_BYTES else memoryview(body)[:MAX_BURST_BYTES]))
         except BlockingIOError:
             sent = 0
         if sent < len(header) + len(body):
@@ -190,9 +196,13 @@ class FrameWriter:
 
     def flush(self) -> bool:
         """Send more buffered bytes and return whether the buffer is now empty. Raise OSError."""
-        buffers = self._buffers
-        while buffers:
-            parts = [buffers[position] for position in range(min(len(buffers), MAX_SEND_BUFFERS))]
+        buffers, stop = self._buffers, self.buffered_bytes - MAX_BURST_BYTES
+        while buffers and self.buffered_bytes > stop:
+            parts, room = [], MAX_BURST_BYTES
+            for buffer in islice(buffers, MAX_SEND_BUFFERS):
+                parts.append(buffer[:room])
+                if (room := room - len(buffer)) <= 0:
+                    break
             try:
                 sent = self._send(parts)
             except BlockingIOError:
@@ -205,4 +215,4 @@ class FrameWriter:
                     break
                 sent -= len(first)
                 buffers.popleft()
-        return True
+        return not buffers

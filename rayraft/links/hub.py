@@ -220,9 +220,7 @@ class Hub:
             frames: list[Frame] = []
             if events & ~WRITABLE:
                 reader, sock = connection.reader, connection.sock
-                frames = reader.read(sock, self._read_buffer)
-                while not frames and reader.has_partial_large_frame:  # read as much of a large frame as has arrived
-                    frames = reader.read(sock, self._read_buffer)
+                frames = reader.read(sock, self._read_buffer) or reader.read_burst(sock, self._read_buffer)
         except BlockingIOError:
             return
         except (EOFError, OSError) as error:

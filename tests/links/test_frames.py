@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 import socket
 import struct
+import tracemalloc
 from collections.abc import Iterator
 
 import pytest
@@ -86,6 +87,32 @@ def test_large_backlog_of_small_frames_is_flushed_in_order(ends: Ends) -> None:
         found += take(reader, ends[1])
     found += take(reader, ends[1])
     assert [frame.number for frame in found] == list(range(count))
+
+
+def test_large_frame_is_received_without_a_second_copy(ends: Ends) -> None:
+    writer, reader, body = FrameWriter(ends[0]), FrameReader(), random.randbytes(5 << 20)
+    found: list[Frame] = []
+    tracemalloc.start()
+    try:
+        writer.put(Kind.REPLY, 1, body)
+        while not found:
+            writer.flush()
+            found = take(reader, ends[1])
+        assert tracemalloc.get_traced_memory()[1] < 1.5 * len(body)
+    finally:
+        tracemalloc.stop()
+    assert type(found[0].body) is bytes
+    assert found[0].body == body
+
+
+def test_large_frame_moves_in_bursts_even_if_the_socket_is_ready(ends: Ends, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("rayraft.links.frames.MAX_BURST_BYTES", 1_000)
+    writer, reader, body = FrameWriter(ends[0]), FrameReader(), random.randbytes(40_000)
+    writer.put(Kind.REPLY, 1, body)
+    assert take(reader, ends[1]) == []
+    assert [writer.flush() for _ in range(39)] == [False] * 38 + [True]
+    bursts = [reader.read_burst(ends[1], new_read_buffer()) for _ in range(39)]
+    assert bursts == [[]] * 38 + [[Frame(Kind.REPLY, 1, body)]]
 
 
 def test_reading_a_closed_stream_raises_eof_error(ends: Ends) -> None:

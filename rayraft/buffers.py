@@ -1,0 +1,51 @@
+"""Allocate and copy large byte strings cheaply, without holding the GIL for long.
+
+Page faults make a copy into new memory several times as slow as the copy itself. Huge pages avoid most of them.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import io
+import mmap
+from collections.abc import Sequence
+from functools import cache
+from typing import Any
+
+LARGE_BYTES = 4 << 20  # the smallest size that always spans a huge page, and the most that one native call copies
+
+
+@cache
+def _madvise() -> Any:
+    return ctypes.PyDLL(None).madvise  # too brief to be worth releasing the GIL
+
+
+def prefer_huge_pages(view: memoryview) -> None:
+    """Ask for huge pages for a large buffer that is about to be filled, if the system has them."""
+    if len(view) >= LARGE_BYTES and hasattr(mmap, "MADV_HUGEPAGE"):
+        address = ctypes.addressof(ctypes.c_char.from_buffer(view))
+        slack = address % mmap.PAGESIZE
+        _madvise()(ctypes.c_void_p(address - slack), ctypes.c_size_t(len(view) + slack), mmap.MADV_HUGEPAGE)
+
+
+def allocate(size: int) -> io.BytesIO:
+    """Return a stream of ``size`` bytes to overwrite. New pages stay untouched until then.
+
+    Its ``getvalue`` makes no copy, provided that every view from ``getbuffer`` has been released.
+    """
+    stream = io.BytesIO(bytes(size))
+    with stream.getbuffer() as view:
+        prefer_huge_pages(view)
+    return stream
+
+
+def join(parts: Sequence[bytes | memoryview]) -> bytes:
+    """Like ``b"".join``, but faster for a large result, and other threads run meanwhile."""
+    size = sum(map(len, parts))
+    if size <= LARGE_BYTES:
+        return b"".join(parts)
+    stream = allocate(size)
+    for part in map(memoryview, parts):
+        for start in range(0, len(part), LARGE_BYTES):
+            stream.write(part[start : start + LARGE_BYTES])
+    return stream.getvalue()
