@@ -41,6 +41,8 @@ def allocate(size: int) -> io.BytesIO:
 
 def join(parts: Sequence[bytes | memoryview]) -> bytes:
     """Like ``b"".join``, but faster for a large result, and other threads run meanwhile."""
+    if len(parts) == 1 and type(parts[0]) is bytes:
+        return parts[0]
     size = sum(map(len, parts))
     if size <= LARGE_BYTES:
         return b"".join(parts)

@@ -6,8 +6,11 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from rayraft.buffers import join
 from rayraft.client.endpoints import Endpoints
 from rayraft.client.results import Reply
+from rayraft.machine.calls import warn_once
+from rayraft.machine.oversized import read_results
 from rayraft.machine.pieces import FETCH_LONG_POLL_SECONDS, decode_reply_chunk, encode_chunk_request, renewal_ticket
 from rayraft.raft.types import NodeId
 
@@ -23,7 +26,7 @@ class Download:
 
     node: NodeId
     ticket: int
-    chunks: list[bytes] = field(default_factory=list)
+    chunks: list[memoryview] = field(default_factory=list)
     _renew_at: float = 0.0
     _size: int = 0
     _unanswered_fetches: int = 0
@@ -57,12 +60,14 @@ class Download:
 
 
 class ChunkedReply(Reply, eq=False):
-    """A chunked reply. The first caller to read the results joins the chunks, which spares the link thread."""
+    """A large reply. The first caller to read the results decodes the chunks, which spares the link thread."""
 
-    chunks: Sequence[bytes] = ()
+    chunks: Sequence[memoryview] = ()
 
     def results(self) -> list[Any]:
         with self._lock:
-            if self.chunks:
-                self._encoded, self.chunks = b"".join(self.chunks), ()
+            if self.chunks and self.make_safe is None:
+                self.decoded, self.chunks = read_results(self.chunks, warn_once), ()
+            elif self.chunks:  # ``make_safe`` needs whole pickles
+                self._encoded, self.chunks = join(self.chunks), ()
         return super().results()

@@ -14,6 +14,7 @@ from collections.abc import Callable
 from functools import partial
 from math import inf
 
+from rayraft.buffers import LARGE_BYTES, join
 from rayraft.client.config import ClientConfig
 from rayraft.client.download import FETCH_TIMEOUT_MARGIN_SECONDS, ChunkedReply
 from rayraft.client.endpoints import Endpoints, MeasuredEndpoints
@@ -330,7 +331,7 @@ class Pipeline(ABC):
                 return
             for tracing in sent.traces:
                 tracing.record_reply()
-            reply = Reply(answer[1:])
+            reply = Reply(answer[1:] if len(answer) <= LARGE_BYTES else join([memoryview(answer)[1:]]))
             if self.gateway is not None and self.gateway.python != THIS_PYTHON:
                 self._guard_reply(lane, reply)
             with self._lock:

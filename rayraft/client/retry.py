@@ -42,7 +42,7 @@ class RetryState(Struct, eq=False, kw_only=True):
             self.download.renew(endpoints, now)
         return True
 
-    def on_chunk(self, node: NodeId, reply: bytes) -> list[bytes] | None:
+    def on_chunk(self, node: NodeId, reply: bytes) -> list[memoryview] | None:
         """Add a chunk of the reply. Return all chunks if it was the last; otherwise schedule the next fetch."""
         download = self.download = self.download or Download(node, decode_reply_chunk(reply).ticket)
         if download.add(reply):

@@ -7,7 +7,6 @@ usually without pickle.
 
 from __future__ import annotations
 
-import io
 import logging
 import pickle
 from collections import ChainMap, deque
@@ -20,6 +19,7 @@ import cloudpickle
 import msgspec
 
 from rayraft import errors
+from rayraft.buffers import LARGE_BYTES, join
 from rayraft.errors import BadCall, CommandFailed, RayraftError, Unreadable
 from rayraft.machine.arguments import (
     PICKLE_PROTOCOL,
@@ -33,6 +33,7 @@ from rayraft.machine.code.by_value import reduce_with_slots
 from rayraft.machine.code.former_names import ModuleAndName
 from rayraft.machine.code.unpickling import loads_call, loads_result
 from rayraft.machine.error_text import describe_pickled_error
+from rayraft.machine.parts import Part, PartList
 from rayraft.machine.sealed import Sealed
 from rayraft.machine.yielding import gil_yielding_stream
 from rayraft.parameters import KEY_TTL
@@ -166,6 +167,15 @@ class Pickled:
         return Pickled, (self.data,)
 
 
+class PickledParts:
+    """A large `Pickled` whose immutable parts have not been joined. It is sent as a `Pickled`."""
+
+    __slots__ = ("parts",)
+
+    def __init__(self, parts: list[Part]) -> None:
+        self.parts = parts
+
+
 def _fits_msgpack(argument: Any) -> bool:
     return type(argument) in _INLINE_TYPES or is_flat_container(argument, _INLINE_TYPES)
 
@@ -237,9 +247,12 @@ def freeze_result(result: Any) -> Any:
         return result.copy()
     if type(result) is Sealed:
         return Pickled(result.data)
-    stream = io.BytesIO()
-    ResultPickler(stream, PICKLE_PROTOCOL).dump(result)
-    return Pickled(stream.getvalue())
+    parts = PartList()
+    try:
+        ResultPickler(parts, PICKLE_PROTOCOL).dump(result)
+        return Pickled(join(parts))
+    finally:
+        parts.clear()  # a view that outlives this call would keep commands from resizing its buffer
 
 
 class ResultPickler(cloudpickle.Pickler):  # type: ignore[misc]
@@ -265,7 +278,10 @@ def encode_results(results: list[Any]) -> bytes:
     try:
         return _encode_msgpack(results)
     except (TypeError, OverflowError, UnicodeEncodeError, msgspec.EncodeError):  # `Pickled`, `Raised`, or over 4 GiB
-        return pickle.dumps(results, PICKLE_PROTOCOL)
+        if type(last := results[-1]) is not Pickled or len(last.data) <= LARGE_BYTES:
+            return pickle.dumps(results, PICKLE_PROTOCOL)
+        pickle.dump(results, parts := PartList(), PICKLE_PROTOCOL)  # the same bytes, copied more cheaply
+        return join(parts)
 
 
 def encode_tracebacks(tracebacks: Mapping[int, str]) -> bytes:
@@ -308,6 +324,8 @@ def unwrap_result(result: Any) -> Any:
         return loads_result(result.data)
     if type(result) is Raised:
         raise result.error()
+    if type(result) is PickledParts:
+        return loads_result(result.parts)
     return result.copy() if type(result) in (dict, list) else result
 
 

@@ -2,24 +2,30 @@
 
 from __future__ import annotations
 
-import io
 import pickle
 import struct
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import chain
 from operator import length_hint
 from typing import Any, BinaryIO, NamedTuple
 
+from rayraft.buffers import LARGE_BYTES, join
 from rayraft.errors import QueryAborted
-from rayraft.machine.arguments import PICKLE_PROTOCOL, is_flat_container
-from rayraft.machine.calls import Pickled, Raised, ResultPickler
+from rayraft.machine.arguments import PICKLE_PROTOCOL, PLAIN_TYPES, is_flat_container
+from rayraft.machine.calls import Pickled, PickledParts, Raised, ResultPickler, decode_results
+from rayraft.machine.parts import Part, PartList, PartStream
 from rayraft.machine.sealed import Sealed
 
-# The most that a node encodes inline for one query packet. The largest value that a call can store fits.
+# The most that a node sends in one reply to a query packet. The client fetches a larger reply in chunks.
 MAX_INLINE_RESULT_BYTES = 32 << 20
+MAX_COPIED_RESULT_BYTES = 128 << 20  # the most that it copies between two commands; a forked child writes more
+MAX_REFERENCED_ITEMS = 1_000  # the most results and items in them for which it writes a chunked reply inline
 MAX_INLINE_RESULT_ITEMS = 500_000
 MAX_INLINE_PICKLING_SECONDS = 0.05  # of pickling, which is far slower for many small objects than for one large value
+# Large buffers earn more time, because tensors copy themselves when pickled and a child would have to start again.
+MAX_EXTRA_PICKLING_SECONDS, EXTRA_SECONDS_PER_BYTE = 0.1, 4e-9
+LARGE_BUFFER_BYTES = 128 << 10  # larger than any pickle frame, and passed to the file uncopied
 TIME_LIMIT_EXEMPT_BYTES = 1 << 20  # exempt from the time limit, so a busy machine never defers a small result
 CALLS_PER_SIZE_CHECK = 16  # a packet's results exceed the budget by at most this many
 SMALL_CALLS_PER_SIZE_CHECK, SMALL_RESULT_BYTES = 128, 512  # the same after small results, which are cheap to compute
@@ -30,6 +36,10 @@ PAGINATION_ADVICE = (
 )
 RESULTS_START = pickle.PROTO + bytes((PICKLE_PROTOCOL,)) + pickle.EMPTY_LIST
 RESULTS_END = pickle.STOP
+_PICKLED_START, _RAISED_START = (
+    pickle.GLOBAL + f"{kind.__module__}\n{kind.__name__}\n".encode() + pickle.BINBYTES8 for kind in (Pickled, Raised)
+)
+_PICKLED_END = pickle.TUPLE1 + pickle.REDUCE + pickle.APPEND
 _LENGTH_PREFIX = struct.Struct("<Q")
 
 
@@ -51,7 +61,7 @@ class ResultsTooLarge(Exception):
 
 
 class _LimitReached(Exception):
-    """A `_CappedStream` reached its size limit or deadline."""
+    """A pickle reached its size limit or deadline."""
 
 
 class ResultSizeBudget:
@@ -77,16 +87,18 @@ class ResultSizeBudget:
                 self._bytes_used += sum(map(length_hint, result.values())) if kind is dict else 0
                 return result.copy()
             self._deadline = self._deadline or time.monotonic() + MAX_INLINE_PICKLING_SECONDS
-            stream = io.BytesIO()
+            stream = _CappedParts(MAX_COPIED_RESULT_BYTES - self._bytes_used, self._deadline)
             try:
-                ResultPickler(
-                    _CappedStream(stream, MAX_INLINE_RESULT_BYTES - self._bytes_used, self._deadline), PICKLE_PROTOCOL
-                ).dump(result)
+                ResultPickler(stream, PICKLE_PROTOCOL).dump(result)
             except _LimitReached:
                 pass
             else:
-                self._bytes_used += stream.tell()
-                return Pickled(stream.getvalue())
+                self._bytes_used += stream.size
+                if self._bytes_used > MAX_INLINE_RESULT_BYTES:
+                    return PickledParts(stream.parts.frozen())
+                return Pickled(join(stream.parts))
+            finally:
+                stream.parts.clear()  # as in `freeze_result`
         self._bytes_used = MAX_INLINE_RESULT_BYTES + 1
         return UncopiedResult(result)
 
@@ -114,21 +126,54 @@ class ResultSizeBudget:
             raise ResultsTooLarge(results)
 
 
+class _CappedParts:
+    """Collects a pickle until it exceeds ``limit`` bytes or the ``deadline`` passes."""
+
+    __slots__ = ("_deadline", "_extra_seconds", "_limit", "parts", "size")
+
+    def __init__(self, limit: int, deadline: float) -> None:
+        self._limit, self._deadline, self._extra_seconds = limit, deadline, 0.0
+        self.parts, self.size = PartList(), 0
+
+    def write(self, data: Any) -> None:
+        self.parts.write(data)
+        if (size := len(self.parts[-1])) >= LARGE_BUFFER_BYTES:
+            self._extra_seconds = min(self._extra_seconds + size * EXTRA_SECONDS_PER_BYTE, MAX_EXTRA_PICKLING_SECONDS)
+        if self.size > TIME_LIMIT_EXEMPT_BYTES and time.monotonic() > self._deadline + self._extra_seconds:
+            raise _LimitReached
+        self.size += size
+        if self.size > self._limit:
+            raise _LimitReached
+
+
 class _CappedStream:
-    """Forwards writes until the stream holds ``size`` bytes or the ``deadline`` passes."""
+    """Forwards writes until the stream holds ``size`` bytes."""
 
-    __slots__ = ("_deadline", "_size", "_stream")
+    __slots__ = ("_size", "_stream")
 
-    def __init__(self, stream: BinaryIO, size: int, deadline: float = float("inf")) -> None:
-        self._stream, self._size, self._deadline = stream, size, deadline
+    def __init__(self, stream: BinaryIO, size: int) -> None:
+        self._stream, self._size = stream, size
 
     def write(self, data: Any) -> int:
-        written = self._stream.tell()
-        if written + memoryview(data).nbytes > self._size:
-            raise _LimitReached
-        if written > TIME_LIMIT_EXEMPT_BYTES and time.monotonic() > self._deadline:
+        if self._stream.tell() + memoryview(data).nbytes > self._size:
             raise _LimitReached
         return self._stream.write(data)
+
+
+def can_write_by_reference(results: list[Any]) -> bool:
+    """Return whether the results are immutable, and `write_results` would copy little of them into a `PartStream`."""
+    items = copied_bytes = 0
+    for result in results:
+        kind = type(result)
+        items += 1 + len(result) if kind in (list, dict) else 1
+        if items > MAX_REFERENCED_ITEMS:
+            return False
+        for item in chain(result, result.values()) if kind is dict else result if kind is list else (result,):
+            if type(item) not in PLAIN_TYPES and type(item) not in (Pickled, PickledParts, Raised):
+                return False
+            if type(item) is not bytes or len(item) < LARGE_BUFFER_BYTES:
+                copied_bytes += length_hint(item)
+    return copied_bytes <= LARGE_BYTES
 
 
 def write_results(results: list[Any], tracebacks: Mapping[int, str], stream: BinaryIO, *, may_stop: bool) -> int:
@@ -159,15 +204,15 @@ def write_results(results: list[Any], tracebacks: Mapping[int, str], stream: Bin
 
 def _write_result(result: Any, traceback: str, stream: BinaryIO) -> None:
     """Append the opcodes that add a `Pickled` or a `Raised` to the list. Its size is filled in afterwards."""
-    kind = Raised if type(result) is Raised else Pickled
-    stream.write(
-        pickle.GLOBAL + f"{kind.__module__}\n{kind.__name__}\n".encode() + pickle.BINBYTES8 + _LENGTH_PREFIX.pack(0)
-    )
+    stream.write((_RAISED_START if type(result) is Raised else _PICKLED_START) + _LENGTH_PREFIX.pack(0))
     start, capped = stream.tell(), _CappedStream(stream, MAX_REPLY_BYTES)
     if type(result) is Raised:
         stream.write(result.pickled)
     elif type(result) is Pickled:
         capped.write(result.data)
+    elif type(result) is PickledParts:
+        for part in result.parts:
+            capped.write(part)
     else:
         ResultPickler(capped, PICKLE_PROTOCOL).dump(result.value if type(result) is UncopiedResult else result)
     end = stream.tell()
@@ -178,3 +223,19 @@ def _write_result(result: Any, traceback: str, stream: BinaryIO) -> None:
     if traceback:  # the state of an object with slots, without the header and the final opcode
         stream.write(pickle.dumps((None, {"where": traceback}), 2)[2:-1] + pickle.BUILD)
     stream.write(pickle.APPEND)
+
+
+def read_results(chunks: Iterable[Part], warn: Callable[[str], None]) -> list[Any]:
+    """Like `decode_results` of the joined chunks, but leave the leading large results in them, as `PickledParts`."""
+    stream, start = PartStream(chunks), RESULTS_START + _PICKLED_START
+    outline: list[Part] = []  # the reply with those results emptied
+    large: list[PickledParts] = []
+    while True:
+        position, head = stream.tell(), stream.read(len(start) + _LENGTH_PREFIX.size)
+        if not head.startswith(start) or (size := _LENGTH_PREFIX.unpack_from(head, len(start))[0]) < LARGE_BUFFER_BYTES:
+            break
+        outline.append(start + _LENGTH_PREFIX.pack(0))
+        large.append(PickledParts(stream.take(size)))
+        start = _PICKLED_END + _PICKLED_START
+    stream.seek(position)
+    return large + decode_results(join(outline + stream.take(stream.size)), warn)[len(large) :]

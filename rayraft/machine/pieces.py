@@ -27,11 +27,11 @@ class ReplyChunk(NamedTuple):
     ticket: int
     total_bytes: int  # bytes in the whole body; 0 until the node has written all of it
     offset: int
-    data: bytes
+    data: memoryview
 
 
-def encode_reply_chunk(ticket: int, total: int = 0, offset: int = 0, data: bytes = b"") -> bytes:
-    return _CHUNK_HEADER.pack(Status.PIECE, ticket, total, offset) + data
+def encode_reply_chunk(ticket: int, total: int = 0, offset: int = 0, *data: bytes | memoryview) -> bytes:
+    return b"".join((_CHUNK_HEADER.pack(Status.PIECE, ticket, total, offset), *data))
 
 
 def chunk_has_data(piece: bytes) -> bool:
@@ -40,7 +40,7 @@ def chunk_has_data(piece: bytes) -> bool:
 
 def decode_reply_chunk(answer: bytes) -> ReplyChunk:
     _, ticket, total, offset = _CHUNK_HEADER.unpack_from(answer)
-    return ReplyChunk(ticket, total, offset, answer[_CHUNK_HEADER.size :])
+    return ReplyChunk(ticket, total, offset, memoryview(answer)[_CHUNK_HEADER.size :])
 
 
 def encode_chunk_request(ticket: int, offset: int) -> bytes:

@@ -10,6 +10,7 @@ from typing import BinaryIO
 
 import msgspec
 
+from rayraft.buffers import LARGE_BYTES, join
 from rayraft.machine.archive_state import ArchiveState, Attach, decode_control
 from rayraft.machine.calls import encode_call, encode_tracebacks
 from rayraft.machine.code.modules import DISK_KEYVALUE_MODULE, KEYVALUE_MODULE
@@ -168,7 +169,8 @@ class ReplicatedMachine:
             return header[:2], self._control_archive(request) if header.session == ARCHIVE_SESSION else answer
         tracebacks: dict[int, str] = {}
         try:
-            answer = _OK_REPLY + self._commands.apply(request_packet(request))
+            results = self._commands.apply(request_packet(request))
+            answer = _OK_REPLY + results if len(results) <= LARGE_BYTES else join((_OK_REPLY, results))
             tracebacks = self._commands.tracebacks
         except Elsewhere:
             return header[:2], self.sessions.reject_wrong_shard(header.session)

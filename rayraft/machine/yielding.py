@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import io
-import pickle
 from typing import Any
+
+from rayraft.buffers import prefer_huge_pages
 
 CHUNK_BYTES = 4 << 20  # bytes per native call
 
@@ -17,6 +18,7 @@ class _YieldingStream(io.BytesIO):
 
     def readinto(self, buffer: Any, /) -> int:
         view, filled = memoryview(buffer), 0
+        prefer_huge_pages(view)
         while count := super().readinto(view[filled : filled + CHUNK_BYTES]):
             filled += count
         return filled
@@ -24,10 +26,6 @@ class _YieldingStream(io.BytesIO):
 
 def gil_yielding_stream(data: bytes) -> io.BytesIO:
     return _YieldingStream(data) if len(data) > CHUNK_BYTES else io.BytesIO(data)
-
-
-def unpickle(data: bytes) -> Any:
-    return pickle.load(_YieldingStream(data)) if len(data) > CHUNK_BYTES else pickle.loads(data)
 
 
 def contains_bytes(data: bytes, part: bytes) -> bool:

@@ -18,6 +18,7 @@ from typing import Any, BinaryIO, NamedTuple, TypeAlias
 
 import msgspec
 
+from rayraft.buffers import LARGE_BYTES, join
 from rayraft.errors import QueryAborted
 from rayraft.machine.calls import Raised, decode_msgpack_call, encode_results, encode_warnings
 from rayraft.machine.generators import reseed_global_generators
@@ -27,6 +28,7 @@ from rayraft.machine.oversized import (
     RESULTS_START,
     ResultSizeBudget,
     ResultsTooLarge,
+    can_write_by_reference,
     write_results,
 )
 from rayraft.machine.pieces import (
@@ -44,10 +46,10 @@ from rayraft.raft.raft import Raft
 from rayraft.replica.admission import ReplyCallback
 from rayraft.replica.clock import TurnClock
 from rayraft.replica.forked import ChildFailed
-from rayraft.replica.headroom import has_memory_to_fork
+from rayraft.replica.headroom import has_memory_to_fork, headroom
 from rayraft.replica.health import StateHealth
 from rayraft.replica.pausing import MAX_QUERY_PAUSE_SECONDS, ApplyPause, endless_query_error
-from rayraft.replica.spool import Spool
+from rayraft.replica.spool import MemorySpool, Spool
 from rayraft.replica.stalls import QueryStalls
 from rayraft.replica.standby import Standby, TakeOver
 
@@ -73,7 +75,7 @@ class PreparedQuery(msgspec.Struct):
 
     def reply(self, results: bytes) -> bytes:
         if self.reply_prefix_and_suffix is None:
-            return _OK_REPLY + results
+            return _OK_REPLY + results if len(results) <= LARGE_BYTES else join((_OK_REPLY, results))
         return b"".join(
             (
                 _OK_REPLY,
@@ -110,7 +112,7 @@ class DeferredQuery:
     fork_failed: bool = False
     method_names: frozenset[str] = frozenset()
     query: PreparedQuery | None = None  # set when the query starts beside the event loop
-    reply_spool: Spool | None = None  # holds the current segment
+    reply_spool: Spool | MemorySpool | None = None  # holds the current segment
     segment: SegmentReport | None = None  # set once that is written
     earlier_calls: int = 0  # the calls in earlier segments
     earlier_bytes: int = 0
@@ -138,7 +140,8 @@ class QueryRunner:
        user class that another node failed to answer. A method that has stalled another node runs only in a child.
     4. A reply that exceeds the `ResultSizeBudget` is written in segments. The calls of the next segment run only after
        the client has fetched the previous one, so a packet needs bounded memory and no result limits another.
-    5. Each result comes from one state, because a forked child has its own copy and a thread pauses the node.
+    5. Each result comes from one state, because it is copied at once, a forked child has its own copy, or a thread
+       pauses the node.
     6. A query that has started survives a leader change. It is dropped when its client stops fetching.
     """
 
@@ -275,6 +278,10 @@ class QueryRunner:
         if not self._has_free_background_slot():
             return
         write = partial(self._write_segment, job, question, results)
+        if job.fetched_in_chunks and results is not None and can_write_by_reference(results) and headroom() >= 0:
+            job.query, job.reply_spool = question, MemorySpool(partial(write, None))
+            job.segment = msgspec.msgpack.decode(job.reply_spool.report, type=SegmentReport)
+            return
         if self._can_fork(job, runs_queries=results is None):
             if is_user_code_running():
                 return
@@ -305,7 +312,7 @@ class QueryRunner:
         call: UserCall | None,
         stream: BinaryIO,
     ) -> bytes:
-        """Write the next segment of the reply body, and return a `SegmentReport`. This runs off the node thread."""
+        """Write the next segment of the reply body, and return a `SegmentReport`. Any thread or child may run it."""
         queries, seconds = self._machine.queries, None
         with UserCall():  # pickling a result calls its own methods
             with call or nullcontext():
@@ -411,9 +418,9 @@ class QueryRunner:
                     self._record_method_speed(job.method_names, inf)
                 self._drop_deferred_query(job, reply(Status.BUSY))
                 continue
-            if job.reply_spool is not None:
+            if isinstance(job.reply_spool, Spool):
                 self._poll_deferred_query(job, job.reply_spool)
-            elif job.reply is None and self._may_start(job):
+            elif job.reply_spool is None and job.reply is None and self._may_start(job):
                 halted = self._health.halted is not None
                 response = (
                     self._health.rejection_reply() if halted else self._try_inline_if_time_left(job, may_pause=True)
@@ -465,15 +472,15 @@ class QueryRunner:
         elif job.fetched_in_chunks and job.reply_spool is not None and job.segment is not None:
             self._deliver_chunk(job, job.reply_spool, job.segment)
 
-    def _deliver_chunk(self, job: DeferredQuery, spool: Spool, segment: SegmentReport) -> None:
+    def _deliver_chunk(self, job: DeferredQuery, spool: Spool | MemorySpool, segment: SegmentReport) -> None:
         offset, end = job.fetch_offset, job.earlier_bytes + spool.size
         if offset >= end and not segment.is_last:  # `advance` starts the next segment
             job.earlier_calls, job.earlier_bytes, job.segment = job.earlier_calls + segment.calls, end, None
             self._close_spool(job)
             return
         data = spool.read(offset - job.earlier_bytes, REPLY_CHUNK_BYTES)
-        piece = encode_reply_chunk(job.ticket, end if segment.is_last else 0, offset, data)
-        if segment.is_last and offset + len(data) >= end:
+        piece = encode_reply_chunk(job.ticket, end if segment.is_last else 0, offset, *data)
+        if segment.is_last and offset + REPLY_CHUNK_BYTES >= end:
             self._drop_deferred_query(job, piece)
         else:
             self._reply_to_waiting_call(job, piece)
@@ -486,7 +493,7 @@ class QueryRunner:
 
     def _close_spool(self, job: DeferredQuery) -> None:
         spool, job.reply_spool = job.reply_spool, None
-        if spool is not None:
+        if isinstance(spool, Spool):
             spool.close()
 
     def _drop_deferred_query(self, job: DeferredQuery, data: bytes) -> None:

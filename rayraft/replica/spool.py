@@ -1,4 +1,4 @@
-"""The reply to a deferred query, written to an anonymous file in the background and read in pieces."""
+"""The reply to a deferred query, held in memory or in an anonymous file while it is read in pieces."""
 
 from __future__ import annotations
 
@@ -8,14 +8,28 @@ import tempfile
 import threading
 from collections.abc import Callable
 from math import inf
-from typing import BinaryIO
+from typing import BinaryIO, cast
 
 from rayraft.machine.oversized import MAX_REPLY_BYTES
+from rayraft.machine.parts import Part, PartStream
 from rayraft.replica.headroom import has_memory_to_fork
 from rayraft.replica.pausing import Pause
 from rayraft.replica.state_reader import StateReader
 
 WriteReplyCallback = Callable[[BinaryIO], bytes]  # writes a reply and returns a short report
+
+
+class MemorySpool:
+    """A reply that refers to immutable results, so it is complete at once."""
+
+    def __init__(self, write: WriteReplyCallback) -> None:
+        self._stream = PartStream()
+        self.report = write(cast(BinaryIO, self._stream))
+        self.size = self._stream.size
+
+    def read(self, offset: int, size: int) -> list[Part]:
+        self._stream.seek(offset)
+        return self._stream.take(size)
 
 
 class Spool:
@@ -52,8 +66,8 @@ class Spool:
             self.size = os.fstat(self._fd).st_size
         return result
 
-    def read(self, offset: int, size: int) -> bytes:
-        return os.pread(self._fd, size, min(offset, self.size))
+    def read(self, offset: int, size: int) -> list[Part]:
+        return [os.pread(self._fd, size, min(offset, self.size))]
 
     def close(self) -> None:
         """Stop the work and free the file in a thread, because the kernel takes 0.1 s to free a large one."""

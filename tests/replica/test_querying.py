@@ -27,6 +27,7 @@ from rayraft.machine.pieces import (
 from rayraft.machine.requests import Status, encode_queries, pack_calls
 from rayraft.raft.types import NodeId
 from rayraft.replica import Replica, querying
+from rayraft.replica.spool import Spool
 from tests.coordination.support import WAIT_TIMEOUT, Solo, solo
 from tests.replica.support import Caller, Group, ask, result_of, status_of
 from tests.support import until
@@ -34,8 +35,11 @@ from tests.support import until
 ITEMS = {f"key{number:03}": bytes([number]) * 100 for number in range(200)}
 
 
-@pytest.fixture(autouse=True)
-def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.fixture(autouse=True, params=["memory", "file"])
+def small_limits(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    if request.param == "file":
+        monkeypatch.setattr(oversized, "MAX_COPIED_RESULT_BYTES", 5_000)
+        monkeypatch.setattr(oversized, "MAX_REFERENCED_ITEMS", 0)
     monkeypatch.setattr(oversized, "MAX_INLINE_RESULT_BYTES", 5_000)
     monkeypatch.setattr(querying, "REPLY_CHUNK_BYTES", 3_000)
     monkeypatch.setattr(querying, "FORK_UNSAFE_MODULES", ())
@@ -129,6 +133,16 @@ def test_large_mutable_result_is_unaffected_by_concurrent_changes(monkeypatch: p
         reports.add(2_000)
         assert change_between_pieces(group, monkeypatch, lambda held: held.add(1)) == []
         assert reports.all() == [[number] for number in range(2_000)]
+
+
+@pytest.mark.parametrize("small_limits", ["memory"], indirect=True)
+def test_large_buffers_need_neither_a_file_nor_a_fork(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Spool, "__init__", None)
+    with forking(Reports) as (group, reports):
+        group.do(lambda: group.object.rows.extend([bytearray(140_000), b"x" * 140_000]))
+        sizes = change_between_pieces(group, monkeypatch, lambda held: held.rows[0].insert(0, 1))
+        assert reports.all() == [bytearray(140_000), b"x" * 140_000]
+        assert sizes
 
 
 def test_small_results_are_chunked_when_their_total_exceeds_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -258,7 +272,7 @@ def test_forked_query_is_killed_when_its_client_stops_fetching(tmp_path: Path) -
             )
         )
         [job] = group.replica.query_runner.deferred_queries.values()
-        assert job.reply_spool is not None
+        assert isinstance(job.reply_spool, Spool)
         copy = job.reply_spool.reader.worker
         assert copy is not None
         reports.close()

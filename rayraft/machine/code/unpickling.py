@@ -14,11 +14,12 @@ import re
 import sys
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextvars import ContextVar
-from typing import Any, BinaryIO
+from typing import Any, BinaryIO, cast
 from weakref import WeakSet, WeakValueDictionary
 
 import cloudpickle
 
+from rayraft.buffers import LARGE_BYTES, join
 from rayraft.errors import RayraftError, Unreadable
 from rayraft.machine.code.by_value import original_class
 from rayraft.machine.code.fingerprint import code_digest
@@ -27,7 +28,7 @@ from rayraft.machine.code.modules import MAIN_MODULE, Overlay
 from rayraft.machine.fidelity.constants import pinned_classes
 from rayraft.machine.fidelity.identity import Owner
 from rayraft.machine.foreign import legacy_builtin_type, open_if_possible
-from rayraft.machine.yielding import contains_bytes, unpickle
+from rayraft.machine.parts import Part, PartStream
 
 _BY_VALUE_MARKER = b"_make_skeleton_"  # appears in every pickle that contains a class by value
 _CLASS_ID_PATTERN = re.compile(rb"(?s)\x8c.[0-9a-f]{32}")  # cloudpickle's ID of such a class, as a pickled string
@@ -122,20 +123,26 @@ def loads_call(data: bytes, names: Mapping[ModuleAndName, type]) -> Any:
     return pickle.loads(data)
 
 
-def loads_result(data: bytes) -> Any:
+def loads_result(data: bytes | list[Part]) -> Any:
     """Unpickle a result on the client, using the client's own classes for objects and exceptions.
 
     Raise Unreadable if a module or class is missing.
     """
     own = LOADS_OVERRIDE.get()
-    return loads_with_unpickler(data, ResultUnpickler) if own is None else own(data)
+    if own is None:
+        return loads_with_unpickler(data, ResultUnpickler)
+    return own(join(data) if isinstance(data, list) else data)
 
 
-def loads_with_unpickler(data: bytes, make: Callable[[bytes], ResultUnpickler], *, is_plain: bool = True) -> Any:
+def loads_with_unpickler(
+    data: bytes | list[Part], make: Callable[[Any], ResultUnpickler], *, is_plain: bool = True
+) -> Any:
     """Unpickle a result with the unpickler that ``make`` creates. If ``is_plain``, try the fast path first."""
-    if is_plain and not contains_bytes(data, _BY_VALUE_MARKER) and not contains_bytes(data, _FOREIGN_MARKER):
+    if isinstance(data, list) or len(data) > LARGE_BYTES:  # searching it would take longer than loading it
+        data = data if isinstance(data, list) else [data]
+    elif is_plain and _BY_VALUE_MARKER not in data and _FOREIGN_MARKER not in data:
         try:
-            return unpickle(data)
+            return pickle.loads(data)
         except Exception:  # the slow path resolves former names and reports what is missing
             pass
     unpickler = make(data)
@@ -275,8 +282,9 @@ class ResultUnpickler(ClassMappingUnpickler):
 
     _local_classes: dict[str, tuple[Any, type | None]] = {}  # noqa: RUF012
 
-    def __init__(self, data: bytes) -> None:
-        super().__init__(io.BytesIO(data), _imported_class)
+    def __init__(self, data: bytes | list[Part]) -> None:
+        stream = cast(BinaryIO, PartStream(data)) if isinstance(data, list) else io.BytesIO(data)
+        super().__init__(stream, _imported_class)
         self._new_classes_by_id: dict[str, type] = {}
         self.last_class_looked_up: ModuleAndName = ("", "")  # the last class that was looked up
 
