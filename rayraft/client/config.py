@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 from rayraft.errors import BadConfiguration
 from rayraft.parameters import POSITIVE, Duration, fields_to_seconds
 
+DEFAULT_MAX_CALL_BYTES = 257 << 20  # 256 MiB of data, and room for its encoding
 _DURATION_FIELDS = ("attempt_timeout", "hedge_after", "backoff", "max_backoff", "session_ttl", "linger")
 
 
@@ -34,7 +35,7 @@ class ClientConfig:
     # Limits on a client's pending calls. Beyond them, callers block, and raise Overloaded after their timeout.
     max_open_bytes: int = 64 << 20
     max_open_calls: int = 200_000
-    max_call_bytes: int = 16 << 20  # writing a much larger call can make followers time out on the leader
+    max_call_bytes: int = DEFAULT_MAX_CALL_BYTES  # the calls in a batch are exempt
     # A request is retried after this long without a reply.
     attempt_timeout: float = 5.0
     # The retry delay for a query that any node can serve. It doubles with each attempt.

@@ -91,8 +91,8 @@ def call_too_large_error(size: int, limit: int) -> BadCall:
     enough = 1 << size.bit_length()
     return BadCall(
         f"the arguments of this call take {size} bytes, which is above the limit of {limit} "
-        "(ClientConfig.max_call_bytes), so nothing was sent. Split them across several calls: while the group "
-        "writes a very large call, it serves no other clients and may lose its leader. Alternatively, raise the "
+        "(ClientConfig.max_call_bytes), so nothing was sent. Split them across several calls: every node holds a "
+        "call in memory several times, and serves no other clients while it runs. Alternatively, raise the "
         f"limit with rayraft.connect(name, config=rayraft.ClientConfig(max_call_bytes={enough})), or pass "
         f"settings=rayraft.Settings(client=rayraft.ClientConfig(max_call_bytes={enough})) to rayraft.start"
     )

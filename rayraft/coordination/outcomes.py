@@ -16,6 +16,7 @@ from pathlib import Path
 from types import MemberDescriptorType
 from typing import Any, Final, NamedTuple, NoReturn, TypeAlias
 
+from rayraft.client.config import DEFAULT_MAX_CALL_BYTES
 from rayraft.client.handle import Handle, provider_of
 from rayraft.coordination.spill_storage import delete_results, read_result, write_result
 from rayraft.errors import BadCall, CommandFailed, FlowStopped, Unreadable
@@ -24,6 +25,7 @@ from rayraft.machine.code.unpickling import loads_result
 from rayraft.machine.coordination.retries import MAX_ERROR
 
 Serializer: TypeAlias = Callable[[Any], bytes]
+DEFAULT_MAX_PAYLOAD_BYTES = 16 << 20  # less than for other calls, because a history stays in every node's memory
 COMMAND_OVERHEAD_BYTES: Final = 4096  # bytes that a command needs in addition to the step's result
 SPILL_THRESHOLD_BYTES: Final = 100 << 10  # results of at least this size go to a file if the step has a spill_dir
 LOST_TYPE_ATTRIBUTE: Final = "rayraft_lost_type"  # set on the substitute for an error that cannot be recreated
@@ -100,9 +102,14 @@ def remove_files(paths: Iterable[bytes]) -> None:
     delete_results(map(os.fsdecode, paths))
 
 
+def _size_limit(coordinator: Handle) -> int:
+    limit = provider_of(coordinator).config.max_call_bytes
+    return DEFAULT_MAX_PAYLOAD_BYTES if limit == DEFAULT_MAX_CALL_BYTES else limit
+
+
 def check_size(coordinator: Handle, what: str, data: bytes) -> bytes:
     """Return the data. Raise BadCall if it is too large for one command."""
-    limit = provider_of(coordinator).config.max_call_bytes
+    limit = _size_limit(coordinator)
     if len(data) + COMMAND_OVERHEAD_BYTES > limit:
         raise BadCall(
             f"{what} takes {len(data)} bytes, but the limit is {limit} (ClientConfig.max_call_bytes): write it to a "
@@ -171,7 +178,7 @@ def pack_run_error(
     Also return whether the data is the error itself. FlowStopped replaces an error that is too large.
     """
     data, lost = _pack_chain(error, dumps, outer)
-    limit = provider_of(coordinator).config.max_call_bytes
+    limit = _size_limit(coordinator)
     if len(data) + len(pickle_value(others)) + COMMAND_OVERHEAD_BYTES <= limit:
         return data, not lost
     why = (

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import logging
 import pickle
+import struct
 from collections import ChainMap, deque
 from collections.abc import Callable, Iterable, Mapping
 from functools import lru_cache
@@ -24,8 +25,8 @@ from rayraft.errors import BadCall, CommandFailed, RayraftError, Unreadable
 from rayraft.machine.arguments import (
     PICKLE_PROTOCOL,
     PLAIN_TYPES,
+    ValuePickler,
     is_flat_container,
-    pickle_value,
     seal_argument,
     serialization_error,
 )
@@ -46,6 +47,9 @@ _MAX_TRACEBACK_CHARS = 4096
 _SUMMARY_SEPARATOR = "\n\n"  # between the frames of a traceback and the exception's type and text
 _PICKLE_FIRST_BYTE = 0x80
 PICKLE_PREFIX = b"\x80\x05\x95"  # the prefix of every pickle that is sent
+LARGE_CALL_BYTES = 1 << 20  # a larger pickled call is not copied into or out of its MessagePack value
+_BINARY_HEADER = struct.Struct(">BI")  # of MessagePack bytes, from 64 KiB on
+_BINARY_TAG = 0xC6
 _SEALED_EXT_CODE = 1  # the MessagePack extension code for `Sealed`
 
 
@@ -206,16 +210,32 @@ def encode_call(
             raise BadCall(
                 f"an argument of {method}() is too large to send ({error}). Split it across several calls"
             ) from error
+    parts = PartList()
     try:
-        data = pickle_value((method, args, kwargs))
+        ValuePickler(parts, PICKLE_PROTOCOL).dump((method, args, kwargs))
+        if (size := sum(map(len, parts))) > LARGE_CALL_BYTES:
+            return join([_BINARY_HEADER.pack(_BINARY_TAG, size), *parts])
     except Exception as error:
         raise serialization_error(method, [*enumerate(args, 1), *kwargs.items()], error) from error
-    return _encode_msgpack(data)
+    return _encode_msgpack(b"".join(parts))
 
 
 def encode_fenced(fence: str, token: int, call: bytes) -> bytes:
     """Encode a call that runs only if the group has not seen a newer fencing token for the lock ``fence``."""
     return _encode_msgpack((FENCED_CALL_METHOD, fence, token, call))
+
+
+def decode_call_view(call: memoryview) -> Any:
+    """Like `decode_msgpack_call`, but return a large pickle as a view."""
+    is_large_pickle = len(call) > LARGE_CALL_BYTES and call[0] == _BINARY_TAG
+    return call[_BINARY_HEADER.size :] if is_large_pickle else decode_msgpack_call(call)
+
+
+def may_need_unpickling(call: memoryview) -> bool:
+    """Return whether a node may have to unpickle something to run an encoded call."""
+    if len(call) <= LARGE_CALL_BYTES:
+        return PICKLE_PREFIX in bytes(call)
+    return call[0] == _BINARY_TAG or FENCED_CALL_METHOD.encode() in bytes(call[: 2 * len(FENCED_CALL_METHOD)])
 
 
 def load_call(item: Any, names: Mapping[ModuleAndName, type] = {}) -> Call:
@@ -226,7 +246,7 @@ def load_call(item: Any, names: Mapping[ModuleAndName, type] = {}) -> Call:
     """
     if type(item) is Call:
         return item
-    if type(item) is bytes:
+    if type(item) is bytes or type(item) is memoryview:
         return Call._make(loads_call(item, names))
     if type(item) is list and item and type(item[0]) is str:
         return Call(item[0], tuple(item[1:]), {})

@@ -122,8 +122,10 @@ def _count_commands(entry: Entry) -> int:
     """Return the number of commands in an entry, including duplicates."""
     if entry.kind is not EntryKind.COMMAND or not entry.data:
         return 0
+    if not isinstance(requests := decode_batch(entry.data).requests, list):
+        return requests.calls
     count = 0
-    for request in decode_batch(entry.data).requests:
+    for request in requests:
         with suppress(msgspec.DecodeError):  # the request was rejected as malformed
             count += len(request_commands(request)) if request_header(request).session != NEW_SESSION else 0
     return count

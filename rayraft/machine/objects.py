@@ -19,10 +19,10 @@ from rayraft.machine import shard_commands
 from rayraft.machine.arguments import PICKLE_PROTOCOL, PLAIN_TYPES, SealedArguments, sealed_arguments
 from rayraft.machine.calls import (
     FENCED_CALL_METHOD,
-    PICKLE_PREFIX,
     REJECTED_CALL,
     Call,
     Raised,
+    decode_call_view,
     decode_calls,
     decode_msgpack_call,
     encode_call,
@@ -33,6 +33,7 @@ from rayraft.machine.calls import (
     format_traceback,
     freeze_result,
     load_call,
+    may_need_unpickling,
 )
 from rayraft.machine.code.class_state import ClassState, WithClassState
 from rayraft.machine.code.classes import (
@@ -74,7 +75,7 @@ from rayraft.machine.oversized import CALLS_PER_SIZE_CHECK, ResultSizeBudget, Un
 from rayraft.machine.paused_runs import COUNT_PAUSED_RUNS, bind_pause_commands, count_paused_runs
 from rayraft.machine.query_guard import QueryGuard, attribute_digests
 from rayraft.machine.recursion import dump, dump_object, dumps, has_deep_stack, is_recursion_error, with_deep_stack
-from rayraft.machine.requests import pack_calls, unpack_calls
+from rayraft.machine.requests import pack_calls, view_calls
 from rayraft.machine.services import Services, WithServices
 from rayraft.machine.shards import BROADCAST_CALL, STALE_BROADCAST_CALL, raise_wrong_shard
 from rayraft.machine.state import object_state
@@ -327,7 +328,8 @@ class ObjectMachine:
     def decode_packet_calls(self, packet: bytes) -> list[Any]:
         """Return the calls in a packet. Raise `Elsewhere` if another shard owns any of their keys."""
         try:
-            calls = decode_calls(packet)
+            # A reassembled request arrives as a view.
+            calls = decode_calls(packet) if type(packet) is bytes else [*map(decode_call_view, view_calls(packet))]
         except (UnicodeDecodeError, RecursionError) as error:
             raise msgspec.DecodeError(str(error)) from error
         if self.services.shard.owned_slots is not None:
@@ -356,14 +358,14 @@ class ObjectMachine:
     def reject_unloadable_calls(self, packet: bytes) -> bytes:
         """Return the encoded calls to log, replacing each call that this node cannot unpickle with a rejection."""
         try:
-            calls = unpack_calls(packet)
+            calls: list[Any] = [*view_calls(packet)]
         except msgspec.DecodeError:  # `apply` reports this to the caller
             return packet
         refused = False
         for number, call in enumerate(calls):
             try:
-                if PICKLE_PREFIX in call:
-                    name, args, _ = load_call(decode_msgpack_call(call), self._loaded_class.names)
+                if may_need_unpickling(call):
+                    name, args, _ = load_call(decode_call_view(call), self._loaded_class.names)
                     if name == FENCED_CALL_METHOD:
                         load_call(decode_msgpack_call(args[2]), self._loaded_class.names)
             except BaseException as error:  # unpickling may raise anything

@@ -7,6 +7,7 @@ from typing import Any, BinaryIO, NamedTuple, Protocol
 
 from rayraft.machine.archive_state import ArchiveState
 from rayraft.machine.code.packages import InstalledPackages
+from rayraft.machine.fragments import Reassembly
 from rayraft.machine.outcomes import OutcomeRecorder
 from rayraft.machine.oversized import ResultSizeBudget
 from rayraft.machine.query_guard import QueryGuard
@@ -61,6 +62,7 @@ class StateMachine(Protocol):
     sessions: SessionTable
     services: Services
     archive: ArchiveState
+    fragments: Reassembly
     queries: QueryTarget
     upgrade_proposed: bool  # set by `reject_unloadable_calls` when it sees a class upgrade
     # Both are None unless a node process runs a user's class.

@@ -6,16 +6,17 @@ import hashlib
 import struct
 from collections.abc import Callable
 from itertools import count, repeat
-from typing import BinaryIO
+from typing import Any, BinaryIO, cast
 
 import msgspec
 
 from rayraft.buffers import LARGE_BYTES, join
 from rayraft.machine.archive_state import ArchiveState, Attach, decode_control
-from rayraft.machine.calls import encode_call, encode_tracebacks
+from rayraft.machine.calls import LARGE_CALL_BYTES, encode_call, encode_tracebacks
 from rayraft.machine.code.modules import DISK_KEYVALUE_MODULE, KEYVALUE_MODULE
 from rayraft.machine.code.packages import InstalledPackages, UsedPackages
 from rayraft.machine.digest_tags import FOREIGN_ROWS, TaggedContent, tag_of
+from rayraft.machine.fragments import Reassembly
 from rayraft.machine.moment import APPLY_CONTEXT
 from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
 from rayraft.machine.outcomes import OutcomeRecorder
@@ -38,11 +39,22 @@ from rayraft.machine.requests import (
 )
 from rayraft.machine.sessions import SessionTable
 from rayraft.machine.shards import Elsewhere, encode_broadcast
+from rayraft.machine.yielding import contains_bytes
 from rayraft.raft.types import Entry, EntryKind
 
 _OK_REPLY = reply(Status.OK)
 _COMMAND_ENTRY_KIND = EntryKind.COMMAND  # an enum member lookup costs a call in Python 3.11
 _LENGTH_PREFIX = struct.Struct("<Q")
+_FRAGMENTS_FOLLOW = _LENGTH_PREFIX.pack(0)  # older versions fail on it, as an empty session table
+
+
+def _read_preamble(stream: BinaryIO) -> tuple[Reassembly, bytes]:
+    """Read what precedes the object in a snapshot: any incomplete request, and the encoded session table."""
+    fragments = Reassembly()
+    if (prefix := stream.read(_LENGTH_PREFIX.size)) == _FRAGMENTS_FOLLOW:
+        fragments.load(stream)
+        prefix = stream.read(_LENGTH_PREFIX.size)
+    return fragments, stream.read(*_LENGTH_PREFIX.unpack(prefix))
 
 
 class ReplicatedMachine:
@@ -57,6 +69,7 @@ class ReplicatedMachine:
         "_used_packages",
         "archive",
         "environment",
+        "fragments",
         "machine",
         "queries",
         "recorder",
@@ -70,6 +83,7 @@ class ReplicatedMachine:
         self.machine, self.services, self.rows = machine, machine.services, machine.rows
         self.sessions = SessionTable() if sessions is None else sessions
         self.archive = ArchiveState()
+        self.fragments = Reassembly()
         self.queries: QueryTarget = machine
         self._commands: CommandTarget = machine
         self.upgrade_proposed = False  # a class upgrade has been proposed
@@ -121,6 +135,7 @@ class ReplicatedMachine:
             if entry.index == 1:  # only in a log that does not start from a stored state
                 self.machine.construct()
             self.archive.record_raft_entry(entry)
+            self.fragments.release_unused(entry.term)
             return []
         batch = decode_batch(entry.data)
         self.sessions.advance_time(batch.time)
@@ -137,8 +152,11 @@ class ReplicatedMachine:
             self.recorder.record = record
             if record.versions is not None:
                 self._leader_versions, self._changes = (entry.term, record.versions), None
+        requests: Any = batch.requests
+        if type(requests) is not list:
+            requests = [] if (whole := self.fragments.add(entry.term, requests)) is None else [whole]
         set_recursion_headroom()
-        replies = list(map(self._apply_request, repeat(entry.index), count(), batch.requests))
+        replies = list(map(self._apply_request, repeat(entry.index), count(), requests))
         if self._read_environment is not None and self.machine.guard is not None:  # upgraded to a user's class
             self._start_recording()
         return replies
@@ -197,8 +215,10 @@ class ReplicatedMachine:
 
         Only requests that contain `PICKLE_PREFIX` need this.
         """
-        self.upgrade_proposed = self.upgrade_proposed or UPGRADE_COMMAND.encode() in request
-        return replace_request_commands(request, self.machine.reject_unloadable_calls(request_packet(request)))
+        self.upgrade_proposed = self.upgrade_proposed or contains_bytes(request, UPGRADE_COMMAND.encode())
+        packet = request_packet(cast(bytes, memoryview(request)) if len(request) > LARGE_CALL_BYTES else request)
+        checked = self.machine.reject_unloadable_calls(packet)
+        return request if checked is packet else replace_request_commands(request, checked)
 
     def encode_timer_call(self, number: int) -> bytes:
         return self.machine.encode_timer_call(number)
@@ -207,6 +227,9 @@ class ReplicatedMachine:
         self.rows.drop_unused_tables()
 
     def save(self, stream: BinaryIO) -> None:
+        if self.fragments.received:
+            stream.write(_FRAGMENTS_FOLLOW)
+            self.fragments.save(stream)
         sessions = self.sessions.dump(self.archive.dump(), self._leader_versions, self.digest_tag)
         stream.write(_LENGTH_PREFIX.pack(len(sessions)))
         stream.write(sessions)
@@ -224,8 +247,8 @@ class ReplicatedMachine:
         self.machine.discard_state()
 
     def restore(self, stream: BinaryIO) -> None:
-        (length,) = _LENGTH_PREFIX.unpack(stream.read(_LENGTH_PREFIX.size))
-        saved = self.sessions.load(stream.read(length))
+        self.fragments, sessions = _read_preamble(stream)
+        saved = self.sessions.load(sessions)
         self.archive, self._leader_versions, self._changes = ArchiveState.load(saved.archive), saved.environment, None
         APPLY_CONTEXT.time = self.sessions.time
         self.machine.restore(stream)
@@ -234,7 +257,7 @@ class ReplicatedMachine:
         self.machine.reject_calls(self.archive.fenced)
 
     def trial_load(self, stream: BinaryIO) -> None:
-        stream.read(*_LENGTH_PREFIX.unpack(stream.read(_LENGTH_PREFIX.size)))
+        _read_preamble(stream)
         self.machine.trial_load(stream)
 
     def encode_scan_query(self, prefix: str, *, exact: bool) -> bytes:

@@ -7,12 +7,13 @@ from __future__ import annotations
 
 import enum
 import struct
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from operator import itemgetter
 from typing import Any, Final, NamedTuple, TypeAlias
 
 import msgspec
 
+from rayraft.buffers import LARGE_BYTES, join
 from rayraft.machine.outcomes import ExecutionRecord
 
 NEW_SESSION = 0
@@ -25,7 +26,8 @@ _UNIQUE_SESSION_ID_BIT = 1 << 63  # set in the nonce of a request that opens a s
 _BATCH_POSITION_BITS = 20
 # A change to what a command does needs a new version of the rules, because logged entries must replay unchanged.
 TIMER_RULES = 1  # `rayraft.after` accepts a timedelta, and rejects the methods of other objects
-LATEST_RULES = TIMER_RULES
+FRAGMENT_RULES = 2  # an entry may hold a `Fragment`
+LATEST_RULES = FRAGMENT_RULES
 RequestKey: TypeAlias = tuple[int, int]  # (session, number)
 
 _REQUEST_HEADER = struct.Struct("<QQQ")
@@ -67,9 +69,21 @@ def unpack_calls(packet: bytes) -> list[bytes]:
     return [bytes(call) for call in _packet_decoder.decode(packet)]
 
 
+def view_calls(packet: bytes | memoryview) -> Iterator[memoryview]:
+    """Like `unpack_calls`, but without copying."""
+    return map(memoryview, _packet_decoder.decode(packet))
+
+
+def count_calls(request: bytes) -> int:
+    """Return the number of calls that a request from `encode_request` announces."""
+    return int.from_bytes(request[_REQUEST_HEADER.size + 1 : _REQUEST_HEADER.size + _MSGPACK_LIST_HEADER.size], "big")
+
+
 def encode_request(session: int, number: int, answered: int, commands: Sequence[bytes]) -> bytes:
     header = _REQUEST_HEADER.pack(session, number, answered)
     packet = _MSGPACK_LIST_HEADER.pack(_MSGPACK_ARRAY32_TAG, len(commands))
+    if commands and len(commands[-1]) > LARGE_BYTES:
+        return join((header, packet, *commands))
     return b"".join((header, packet, *commands))
 
 
@@ -168,6 +182,22 @@ def is_monitoring_read(data: bytes) -> bool:
     return data.startswith(_MONITORING_HEADER)
 
 
+class Fragment(msgspec.Struct, frozen=True):
+    """The bytes at ``offset`` of a request of ``total`` bytes (`rayraft.machine.fragments`).
+
+    It is a map where older versions expect a list, so they fail instead of skipping the request.
+    """
+
+    offset: int
+    total: int
+    data: bytes
+    calls: int = 0  # in the request; set in its last fragment
+
+    @property
+    def is_last(self) -> bool:
+        return self.offset + len(self.data) == self.total
+
+
 class CommandBatch(msgspec.Struct, frozen=True, array_like=True):
     """The data of one COMMAND entry: the log time in milliseconds, and the requests in order.
 
@@ -180,13 +210,17 @@ class CommandBatch(msgspec.Struct, frozen=True, array_like=True):
     """
 
     time: int
-    requests: list[bytes]
+    requests: list[bytes] | Fragment
     founded: int = 0
     opened: bool = False
     limits_iteration: bool = False
     wall_time: int = 0
     rules: int = 0
     execution: ExecutionRecord | None = None
+
+    @property
+    def whole_requests(self) -> list[bytes]:
+        return [] if isinstance(self.requests, Fragment) else self.requests
 
 
 def with_execution_record(fields: tuple[object, ...], record: ExecutionRecord) -> tuple[object, ...]:

@@ -178,6 +178,13 @@ class Raft:
         elif self.now >= self.elections.election_deadline:
             self.elections.campaign()
 
+    def report_busy(self, seconds: float, now: float) -> None:
+        """Record that this node has read no messages for ``seconds``, so the silence says nothing about its peers."""
+        self.now = max(self.now, now)  # the waiting messages are stepped before the next tick
+        self.elections.election_deadline += seconds
+        if self.leading is not None:
+            self.leading.quorum_checked_at = self.now
+
     @property
     def quiesced(self) -> bool:
         """Return whether the group is idle and its leader sends heartbeats at the longer interval."""

@@ -30,6 +30,7 @@ from collections.abc import Callable, Sequence
 
 import msgspec
 
+from rayraft import buffers
 from rayraft.errors import WrongVersion
 from rayraft.raft.types import AnyMessage
 
@@ -80,4 +81,4 @@ def split(data: bytes) -> list[bytes]:
 
 
 def join(parts: Sequence[bytes]) -> bytes:
-    return parts[0] if len(parts) == 1 else b"".join(parts)
+    return parts[0] if len(parts) == 1 else buffers.join(parts)

@@ -13,6 +13,7 @@ from rayraft.raft.types import Entry, EntryKind
 from rayraft.replica.call_by_call import apply_call_by_call, encoded_call_at, format_call, upgrade_class
 from rayraft.replica.divergence_check import DivergenceCheck
 from rayraft.replica.health import HaltReason, StateHealth
+from rayraft.replica.keepalive import Keepalive
 from rayraft.replica.replay_check import ReplayCheck
 from rayraft.replica.status import RepairKey, Stuck, repair_key
 from rayraft.storage.crash_marker import CrashMarker
@@ -44,7 +45,9 @@ class EntryApplier:
         state_check: DivergenceCheck,
         replay_check: ReplayCheck,
         halt: Callable[[HaltReason, int], None],
+        keepalive: Keepalive,
     ) -> None:
+        self._keepalive = keepalive
         self._log, self._machine, self._health = log, machine, health
         self._divergence_check, self._halt = state_check, halt
         self._crash_marker, self._replay_check = crash_marker, replay_check
@@ -74,7 +77,8 @@ class EntryApplier:
         notes.applying = index
         try:
             usual = index != notes.suspect and index < self._log.repairs.lowest_target_index
-            outcome = self._machine.apply(entry) if usual else self._apply_crashed_or_repaired_entry(entry)
+            apply = self._machine.apply if usual else self._apply_crashed_or_repaired_entry
+            outcome = self._keepalive.run(apply, entry) if self._machine.fragments.received else apply(entry)
         except Exception:  # the process survived, so this does not count as a crash
             self._crash_marker.record_handled_error()
             raise
@@ -146,6 +150,7 @@ class EntryApplier:
         marker = self._crash_marker
         is_suspect = entry.index == marker.crashed_entry_index  # otherwise it is only held
         position, crashes = (marker.crashed_call_position, marker.crash_count) if is_suspect else (None, 0)
+        entry = self._machine.fragments.whole_entry(entry)
         command = "an unidentified command" if position is None else format_call(encoded_call_at(entry, position))
         return Stuck(entry.index, position, command, crashes, marker.highest_applied)
 

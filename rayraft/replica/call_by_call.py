@@ -37,7 +37,7 @@ class CallByCallMachine:
         self, machine: StateMachine, entry: Entry, skipped: Collection[CallPosition], begin: Callable[[int, int], None]
     ) -> None:
         self._machine = machine
-        self._packets = [request_packet(request) for request in decode_batch(entry.data).requests]
+        self._packets = [request_packet(request) for request in decode_batch(entry.data).whole_requests]
         # A lower bound for the next request, since some requests never reach the object.
         self._next_request_position = 0
         self._skipped_positions = skipped
@@ -45,7 +45,7 @@ class CallByCallMachine:
         self.tracebacks: dict[int, str] = {}
 
     def apply(self, packet: bytes) -> bytes:
-        request = self._packets.index(packet, self._next_request_position)
+        request = self._packets.index(bytes(packet), self._next_request_position)
         self._next_request_position = request + 1
         self._machine.queries.decode_packet_calls(packet)  # raises if `apply` would
         results: list[Any] = []
@@ -67,7 +67,9 @@ def apply_call_by_call(
     machine: StateMachine, entry: Entry, skipped: Collection[CallPosition], begin: Callable[[int, int], None]
 ) -> list[tuple[RequestKey, bytes]]:
     """Apply ``entry`` as ``machine.apply`` would, but through `CallByCallMachine`."""
-    return machine.apply_through(CallByCallMachine(machine, entry, skipped, begin), entry)
+    return machine.apply_through(
+        CallByCallMachine(machine, machine.fragments.whole_entry(entry), skipped, begin), entry
+    )
 
 
 def upgrade_class(machine: StateMachine, packed: bytes) -> None:
@@ -78,7 +80,7 @@ def upgrade_class(machine: StateMachine, packed: bytes) -> None:
 def encoded_call_at(entry: Entry, position: CallPosition) -> bytes:
     """Return the encoded call at ``position``."""
     request, number = position
-    return request_commands(decode_batch(entry.data).requests[request])[number]
+    return request_commands(decode_batch(entry.data).whole_requests[request])[number]
 
 
 def format_call(call: bytes) -> str:

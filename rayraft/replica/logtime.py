@@ -42,6 +42,7 @@ class LogTime:
         self._base_log_time = 0
         self._base_local_time = 0.0  # the local clock reading that corresponds to ``_base_log_time``
         self.last_query_time = 0
+        self._recheck_rules_at = 0.0
         self.has_work = False  # `ScheduledCallProposer.propose` must run even without timers
         machine.queries.query_clock = self._read_for_query
 
@@ -70,8 +71,10 @@ class LogTime:
 
     def batch_fields(self, now: float) -> tuple[int, ...]:
         """Return the fields that follow the requests in a `CommandBatch` for local time ``now``, without defaults."""
-        # Built-in classes behave the same under all rules.
-        rules = self._shared_rules() if self._machine.queries.guard is not None else 0
+        # Built-in classes behave the same under all rules, which are logged only to inform the next leader.
+        rules = self._machine.sessions.rules
+        if rules != self._raft.rules or now >= self._recheck_rules_at or self._machine.queries.guard is not None:
+            rules, self._recheck_rules_at = self.shared_rules(), now + self._raft.config.heartbeat_interval
         if self._machine.archive.attachment is not None:
             wall_time = self._wall_clock() - (self._clock() - now)
             fields = self.bootstrap_time, True, not self._machine.is_in_memory, int(wall_time * 1000)
@@ -80,7 +83,7 @@ class LogTime:
             return self.bootstrap_time, True, not self._machine.is_in_memory, 0, rules
         return (self.bootstrap_time, True) if self._machine.is_in_memory else (self.bootstrap_time, True, True)
 
-    def _shared_rules(self) -> int:
+    def shared_rules(self) -> int:
         """Return the newest rules that every member supports. One that has not answered supports those in the log."""
         rules, logged = self._raft.rules, self._machine.sessions.rules
         for node, progress in self._raft.progress.items():

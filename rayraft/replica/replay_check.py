@@ -193,7 +193,7 @@ class ReplayCheck:
     def _command_at(self, index: int, position: int) -> str:
         command = "a timer's call" if position == TIMER_POSITION else "a command"
         if index >= self._raft.log.first_index():
-            requests = decode_batch(self._raft.log.entries(index, 0, index + 1)[0].data).requests
+            requests = decode_batch(self._raft.log.entries(index, 0, index + 1)[0].data).whole_requests
             calls = [call for request in requests if request_packet(request) for call in request_commands(request)]
             command = format_call(calls[position]) if position < len(calls) else command
         return f"{command} (entry {index})"

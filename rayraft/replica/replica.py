@@ -16,7 +16,7 @@ from rayraft.machine.determinism import Evidence
 from rayraft.machine.disk.rows import MAX_BUFFER_BYTES
 from rayraft.machine.pieces import is_chunk_request
 from rayraft.machine.protocol import StateMachine
-from rayraft.machine.requests import SESSION_ID_BYTES, Status, encode_batch, not_leader_reply, reply
+from rayraft.machine.requests import SESSION_ID_BYTES, Fragment, Status, encode_batch, not_leader_reply, reply
 from rayraft.raft.quorum import UNBOUNDED_INDEX
 from rayraft.raft.raft import Raft
 from rayraft.raft.reads import FOREVER
@@ -45,9 +45,11 @@ from rayraft.replica.disk_state import DiskState
 from rayraft.replica.divergence_check import DivergenceCheck
 from rayraft.replica.due_timers import ScheduledCallProposer
 from rayraft.replica.durations import ReplicaLatencies
+from rayraft.replica.fragmenting import Fragmenter
 from rayraft.replica.group_commit import Collector
 from rayraft.replica.halting import HaltedNodeRecovery
 from rayraft.replica.health import Halt, HaltReason, StateHealth
+from rayraft.replica.keepalive import Keepalive
 from rayraft.replica.liveness import Liveness
 from rayraft.replica.logtime import LogTime
 from rayraft.replica.pausing import ApplyPause
@@ -143,7 +145,10 @@ class Replica:
         )
         marker = deaths or CrashMarker()
         self._replay_check = replay_check = ReplayCheck(config.replay_check, raft, machine, marker)
-        self.applier = applying = EntryApplier(raft.log, machine, marker, health, check, replay_check, self.halt)
+        self._keepalive = keepalive = Keepalive(raft, clock, send, has_thread=fork_queries)
+        self.applier = applying = EntryApplier(
+            raft.log, machine, marker, health, check, replay_check, self.halt, keepalive
+        )
         self.compaction = Compaction(
             config,
             raft,
@@ -170,6 +175,7 @@ class Replica:
         self.log_time = raft.log_time = LogTime(
             raft, machine, health, clock, wall_clock, cluster_creation_time(cluster_id)
         )
+        self.fragmenter = Fragmenter(raft, machine, self.log_time, keepalive)
         self.archiving = Archiving(
             raft,
             machine,
@@ -233,6 +239,8 @@ class Replica:
             deadline = min(deadline, self._turn_clock.turn_start + 0.02, self.snapshot_sender.next_chunk_due_at)
         if self.query_runner.deferred_queries:
             deadline = min(deadline, self.query_runner.next_due)
+        if self.fragmenter.queue and self.fragmenter.is_ready and self.may_propose:
+            return self._turn_clock.turn_start
         halt = self._health.halted
         behind = halt is not None and halt.reason is HaltReason.BEHIND and not self.apply_pause.readers
         return self._turn_clock.turn_start if behind else deadline
@@ -289,7 +297,9 @@ class Replica:
     @property
     def is_settled(self) -> bool:
         """Whether this node is healthy and has no work that a leadership transfer would interrupt or wait for."""
-        is_busy = self.snapshot_sender.transfers_by_follower or self._admin_handler.pending_requests
+        is_busy = (
+            self.snapshot_sender.transfers_by_follower or self._admin_handler.pending_requests or self.fragmenter.queue
+        )
         is_stopping = self.archiving.is_draining or self.planned_snapshots.holds_commands
         return self._health.halted is None and not (is_busy or self.apply_pause.readers or is_stopping)
 
@@ -437,8 +447,12 @@ class Replica:
             due_calls.propose()
         if self._replay_check.report_due_at <= now and self.may_propose and self._replay_check.take_due_report():
             raft.propose(self._batch_requests([]))
+        if self.fragmenter.queue:
+            self._propose_fragments()
         self._process_pending_work()
         self._housekeeping()
+        if self._keepalive.seconds:
+            self._keepalive.end_turn()
 
     def _process_pending_work(self) -> None:
         """Process all pending requests, queries and messages."""
@@ -464,8 +478,14 @@ class Replica:
             return
         requests, self._queued_requests = self._queued_requests, []
         admitted: list[bytes] = []
+        large = self.fragmenter
         for taken, (request, answer) in enumerate(requests, 1):
+            if large.queue and not large.has_room_for(request):
+                answer(reply(Status.BUSY))
+                continue
             for entering in self.admission.admit(request, answer):
+                if (large.queue or len(entering) > large.max_whole_bytes) and large.take(entering):
+                    continue
                 admitted.append(
                     self.machine.reject_unloadable_calls(entering) if PICKLE_PREFIX in entering else entering
                 )
@@ -478,13 +498,25 @@ class Replica:
             if self.machine.upgrade_proposed:
                 self.machine.upgrade_proposed, self._last_class_upgrade_index = False, self.raft.log.last
 
-    def _batch_requests(self, requests: list[bytes]) -> list[bytes]:
+    def _propose_fragments(self) -> None:
+        """Propose as much of the large requests as flow control allows."""
+        while self.fragmenter.is_ready and self.may_propose:
+            requests = self.fragmenter.next_requests()
+            index = self.raft.propose(self._batch_requests(requests))
+            if isinstance(requests, list) or requests.is_last:
+                self.latencies.in_flight_proposals.append((index, self.clock(), 1))
+                if self.machine.upgrade_proposed:
+                    self.machine.upgrade_proposed, self._last_class_upgrade_index = False, index
+
+    def _batch_requests(self, requests: list[bytes] | Fragment) -> list[bytes]:
         """Pack the requests into as few entries as the size limit allows."""
         now = self.clock()
         time = self.log_time.read(now)
         fields: tuple[object, ...] = self.log_time.batch_fields(now)
         if self.machine.recorder is not None:
             fields = self._replay_check.with_record(fields)
+        if not isinstance(requests, list):
+            return [encode_batch((time, requests, *fields))]
         batches: list[bytes] = []
         batch: list[bytes] = []
         size = 0
@@ -694,7 +726,7 @@ class Replica:
     def _run_watchdog(self) -> None:
         """Transfer leadership if this leader's disk or machine is too slow."""
         now = self.clock()
-        took = now - self._turn_clock.turn_start
+        took = now - self._turn_clock.turn_start - self._keepalive.seconds
         # All nodes flush and compact the same rows, so another leader would be just as slow.
         if took > self._watchdog.slow_turn_seconds and not (
             self.disk and self.disk.database.has_worked_in_background()
@@ -708,6 +740,7 @@ class Replica:
 
     def reject_all(self, data: bytes) -> None:
         """Reply with ``data`` to every waiting caller."""
+        self.fragmenter.clear()
         self.admission.reject_all(data)
         self._admin_handler.reject_all(data)
         self._read_handler.reject_all(data)
@@ -720,6 +753,8 @@ class Replica:
         """Raise AssertionError if a component's invariants are violated. Call this between turns."""
         self.raft.check()
         self.machine.sessions.check()
+        self.machine.fragments.check()
+        self.fragmenter.check()
         self.archiving.check()
         self.query_runner.check()
         self.command_collector.check()

@@ -125,7 +125,7 @@ def test_calling_options_on_a_method_raises_with_a_hint_to_call_it_on_the_handle
 
 
 def test_oversized_call_error_suggests_a_sufficient_max_call_bytes() -> None:
-    client = Client(Scripted())
+    client = Client(Scripted(), ClientConfig(max_call_bytes=16 << 20))
     large = Handle(ClientProvider(lambda _: (client, client.hold()), client.config), Store())
     with pytest.raises(BadCall, match=r"take 17825\d+ bytes.*ClientConfig\(max_call_bytes=33554432\)"):
         large.put("k", bytes(17 << 20))

@@ -14,13 +14,12 @@ from typing import Any
 import pytest
 
 from rayraft import Flow, FlowStopped, step
-from rayraft.client.config import ClientConfig
 from rayraft.client.handle import Handle
-from rayraft.coordination.outcomes import COMMAND_OVERHEAD_BYTES, pack_error, unpack
+from rayraft.coordination.outcomes import COMMAND_OVERHEAD_BYTES, DEFAULT_MAX_PAYLOAD_BYTES, pack_error, unpack
 from tests.coordination.support import Processes
 from tests.coordination.workflow_support import anew, crash, do, kept, log, serve  # noqa: F401
 
-LIMIT = ClientConfig().max_call_bytes
+LIMIT = DEFAULT_MAX_PAYLOAD_BYTES
 GROUP: Any = getattr(builtins, "ExceptionGroup", None)
 needs_groups = pytest.mark.skipif(GROUP is None, reason="exception groups need Python 3.11")
 STEP_KINDS = ["local", "async", "remote", "mutating"]

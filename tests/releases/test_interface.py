@@ -15,6 +15,8 @@ from tests.releases.interface import FILE, INTERNAL, describe
 
 RELEASES = sorted(path.parent.name for path in HERE.glob(f"*/{FILE}"))
 Interface = dict[str, Any]
+# Parameter, old default and new default. Every call that the old limit accepted still works.
+RAISED_LIMITS = [("max_call_bytes", 16 << 20, 257 << 20)]
 
 
 def of_release(name: str) -> Interface:
@@ -96,7 +98,10 @@ def call_differences(what: str, old_call: str, new_call: str | None) -> Iterator
             continue
         if name not in new:
             yield f"{what}() does not take {name} any longer"
-        elif was.default not in (was.empty, new[name].default):
+        elif (
+            was.default not in (was.empty, new[name].default)
+            and (name, was.default, new[name].default) not in RAISED_LIMITS
+        ):
             yield f"{what}(): the default of {name} is {new[name].default!r}, and was {was.default!r}"
     if new_places[: len(old_places)] != old_places:
         yield f"{what}() takes ({', '.join(new_places)}) without names, and took ({', '.join(old_places)})"

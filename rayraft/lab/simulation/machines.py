@@ -100,7 +100,7 @@ class FragileMachine(ObjectMachine):
         self._hazards = hazards
 
     def apply(self, packet: bytes) -> bytes:
-        if POISON.encode() in packet:
+        if POISON.encode() in bytes(packet):
             self.decode_packet_calls(packet)  # a call for another shard is rejected before it can do harm
             if self._hazards.crashes_on_poison():
                 raise Crash

@@ -6,6 +6,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
+from msgspec.structs import replace
+
 from rayraft.errors import UpgradeFailed
 from rayraft.lab.simulation.images import History, Replies, State
 from rayraft.lab.simulation.machines import comparable_state, initial_machine
@@ -64,6 +66,7 @@ class ReferenceModel:
         self._has_shards = plan.has(Feature.SHARDS)
         self.pending_timers: dict[int, tuple[int, int]] = {}  # (due time, argument) by timer number
         self._timers_scheduled = 0
+        self._fragments = b""
         self._data: dict[str, Any] = {}
         self.version = 0  # the number of upgrades
         self.archive = ArchiveState()
@@ -85,10 +88,14 @@ class ReferenceModel:
         """Apply the next entry and check a node's replies. Return the mismatch, or an empty string."""
         if entry.kind is not EntryKind.COMMAND:
             return "got a reply to an entry without commands" if replies else ""
-        return self._apply_batch(entry.index, decode_batch(entry.data), replies)
+        batch = decode_batch(entry.data)
+        if not isinstance(fragment := batch.requests, list):
+            self._fragments = (self._fragments if fragment.offset else b"") + fragment.data
+            batch = replace(batch, requests=[self._fragments] if len(self._fragments) == fragment.total else [])
+        return self._apply_batch(entry.index, batch, replies)
 
     def _apply_batch(self, index: int, batch: CommandBatch, replies: Replies) -> str:
-        requests = batch.requests
+        requests = batch.whole_requests
         self.time = max(self.time, batch.time)
         # Sessions expire by log time (thesis §6.3).
         self.sessions = {

@@ -30,7 +30,7 @@ from rayraft.lab.simulation.quorums import is_admin_request_survivable
 from rayraft.lab.simulation.wrong_disks import Batch, GuardedDisk
 from rayraft.machine.archived_calls import ENVELOPE_PREFIX
 from rayraft.machine.replicated import ReplicatedMachine
-from rayraft.machine.requests import Status, reply
+from rayraft.machine.requests import LATEST_RULES, Status, reply
 from rayraft.raft.raft import Raft
 from rayraft.raft.types import AnyMessage, Configuration, Entry, Heartbeat, NodeId
 from rayraft.replica import Replica
@@ -216,6 +216,9 @@ class Node:
                 deaths=CrashMarker(self.poison_command_record) if world.plan.poison_share else None,
                 cluster_id=world.cluster_id,
             )
+            if size := world.plan.fragment_bytes:
+                replica.raft.rules = LATEST_RULES
+                replica.fragmenter.max_whole_bytes, replica.fragmenter.fragment_bytes = 2 * size, size
             if self.guarded is not None:
                 self.guarded.open(replica.raft, partial(self._receive, replica))
             self.replica = replica

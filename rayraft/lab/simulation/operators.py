@@ -11,10 +11,11 @@ from rayraft.lab.simulation.machines import POISON
 from rayraft.lab.simulation.node import ClientCall, RequestKind
 from rayraft.lab.simulation.plan import AdminOperation, Feature, random_stream
 from rayraft.lab.simulation.quorums import MAX_VOTERS
-from rayraft.machine.requests import Status
+from rayraft.machine.fragments import Reassembly
+from rayraft.machine.requests import Fragment, Status, decode_batch
 from rayraft.raft.membership import ChangeKind, MembershipChange
 from rayraft.raft.repairs import Repair
-from rayraft.raft.types import Configuration, NodeId
+from rayraft.raft.types import Configuration, Entry, EntryKind, NodeId
 from rayraft.replica.administration import (
     AdminRequest,
     ChangeMembers,
@@ -231,7 +232,7 @@ class RepairOperator:
         stuck = furthest_stuck(self._statuses.values())
         if stuck is None:
             return None
-        entry = self._world.history.entries[stuck.index - 1]
+        entry = _last_entry_whole(self._world.history.entries[: stuck.index])
         if stuck.place is None or POISON.encode() not in encoded_call_at(entry, stuck.place):
             return Goal()
         return Goal(Repair(stuck.index, skipped=stuck.place))
@@ -258,3 +259,11 @@ class RepairOperator:
         self._world.trace.event_counts[f"{type(request).__name__}: {status.name.lower()}"] += 1
         if isinstance(request, CommitRepair) and status is Status.OK:
             self._goal = None
+
+
+def _last_entry_whole(entries: list[Entry]) -> Entry:
+    fragments = Reassembly()
+    for entry in entries[:-1]:
+        if entry.kind is EntryKind.COMMAND and isinstance(fragment := decode_batch(entry.data).requests, Fragment):
+            fragments.add(entry.term, fragment)
+    return fragments.whole_entry(entries[-1])

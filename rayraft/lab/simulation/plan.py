@@ -130,6 +130,7 @@ class AdminOperation(enum.Enum):
     PREFER = "prefer a leader"
 
 
+FIRST_SEED_WITH_FRAGMENTS = 20_000  # tests pin the runs of lower seeds
 DISK_LOSS_FAULTS = {Fault.DAMAGE, Fault.LOST_DISK}
 WRONG_DISK_FAULTS = (Fault.ROLLED_BACK_DISK, Fault.CLONED_DISK, Fault.FOREIGN_DISK)
 HARMLESS_DISASTERS = (Disaster.FOREIGN_DISKS, Disaster.THROTTLING, Disaster.SLOW_PARTS, Disaster.CLOCK_JUMP)
@@ -197,6 +198,7 @@ class Plan:
     poison: Poison = Poison.ALL
     poison_share: float = 0.0  # of the commands
     missing_module_share: float = 0.0  # of the time
+    fragment_bytes: int = 0  # requests of more than twice this size are split; 0 splits none
     shard: int = 0  # this group's shard number
 
     def has(self, feature: Feature) -> bool:
@@ -311,6 +313,8 @@ def random_plan(seed: int, nodes: int | None, seconds: float) -> Plan:
         idle_after=random_stream(seed, "idle").choice((None, 0.0, timeout / 2)),
     )
     plan = _with_optional_raft_features(plan, random_stream(seed, "features"))
+    if seed >= FIRST_SEED_WITH_FRAGMENTS and seed % 4 == 0:
+        plan = replace(plan, fragment_bytes=random_stream(seed, "fragments").choice((20, 30, 40)))
     theme = rng.random()
     if theme < 0.25:
         plan = _with_stale_leaders(plan, rng) if theme < 0.15 else _with_stale_leases(plan, rng)

@@ -112,14 +112,15 @@ def loads(data: bytes, names: Mapping[ModuleAndName, type]) -> Any:
     return load_with_class_mapping(io.BytesIO(data), names)
 
 
-def loads_call(data: bytes, names: Mapping[ModuleAndName, type]) -> Any:
+def loads_call(data: bytes | memoryview, names: Mapping[ModuleAndName, type]) -> Any:
     """Unpickle a call, using the classes in ``names`` or else those shipped by value in the call."""
-    if pickle.STACK_GLOBAL in data or names:  # otherwise it refers to no class or function
-        unpickler = CallUnpickler(io.BytesIO(data), names.get)
+    stream: Any = io.BytesIO if type(data) is bytes else lambda view: PartStream([view])
+    if type(data) is not bytes or pickle.STACK_GLOBAL in data or names:  # otherwise it refers to no class or function
+        unpickler = CallUnpickler(stream(data), names.get)
         call = unpickler.load()
         # If any were already known, reload with those.
         replaced = sum(map(canonicalize_class, unpickler.created_classes.values()))
-        return CallUnpickler(io.BytesIO(data), names.get).load() if replaced else call
+        return CallUnpickler(stream(data), names.get).load() if replaced else call
     return pickle.loads(data)
 
 

@@ -15,7 +15,7 @@ from rayraft.backoff import Backoff
 from rayraft.links.deadman import DeadManSwitch
 from rayraft.links.frames import FrameWriter, Kind
 from rayraft.links.hub import Connection
-from rayraft.raft.types import AnyMessage, Extension, NodeId
+from rayraft.raft.types import AnyMessage, AppendEntries, Extension, NodeId, total_entry_size
 from rayraft.ray.offers import Offer
 from rayraft.ray.process.runtime import Runtime
 from rayraft.ray.resolver import ActorResolver
@@ -29,6 +29,7 @@ MAX_CALLS_IN_FLIGHT = 32  # in-flight calls per peer; Ray's own queue to a hung 
 MAX_PROBE_INTERVAL_SECONDS = 60.0  # the longest interval between calls to an unresponsive peer
 CALL_OVERDUE_SECONDS = 5.0  # seconds after which a pending call may never complete
 MAX_BUFFERED_BYTES = 32 << 20  # send buffer per link; messages beyond this are dropped
+FULL_BATCH_BYTES = 256 << 10
 INITIAL_BACKOFF, MAX_BACKOFF = 0.05, 5.0  # seconds between attempts to reach a peer
 # Seconds without a response from a peer before new connections are tried. After a partition heals, an old TCP
 # connection is still in exponential backoff, so a new one works sooner.
@@ -135,14 +136,16 @@ class RayTransport:
 
     def send(self, messages: list[AnyMessage]) -> None:
         by_peer: dict[NodeId, list[AnyMessage]] = {}
+        batches: list[tuple[NodeId, list[AnyMessage]]] = []
         for message in messages:
             if type(message) is Extension and not self.supports(message.dst, EXTENSION_PROTOCOL):
                 continue  # an older peer would fail to decode the whole batch
-            if message.dst in by_peer:
+            if message.dst in by_peer and not self._ends_batch(by_peer[message.dst][-1]):
                 by_peer[message.dst].append(message)
             else:
-                by_peer[message.dst] = [message]
-        for node, unstamped in by_peer.items():
+                by_peer[message.dst] = batch = [message]
+                batches.append((message.dst, batch))
+        for node, unstamped in batches:
             peer = self._peers.get(node) or self._find_peer(node)
             if not (theirs := self.stamp(node, unstamped)):
                 continue
@@ -156,6 +159,11 @@ class RayTransport:
                 slots.pop().put(encode_messages(theirs))
             else:
                 self._call(node, peer, theirs)
+
+    def _ends_batch(self, message: AnyMessage) -> bool:
+        """A peer hears nothing until a whole frame has arrived. Remote calls are not split, as Ray may reorder them."""
+        is_large = type(message) is AppendEntries and total_entry_size(message.entries) >= FULL_BATCH_BYTES
+        return is_large and self.is_linked(message.dst)
 
     # --- links --------------------------------------------------------------------------------------------------------
 

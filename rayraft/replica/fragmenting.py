@@ -1,0 +1,91 @@
+"""Splitting a large request into small entries, so that no write, message or turn grows with its size."""
+
+from __future__ import annotations
+
+from collections import deque
+from typing import cast
+
+from rayraft.machine.calls import PICKLE_PREFIX
+from rayraft.machine.objects import UPGRADE_COMMAND
+from rayraft.machine.protocol import StateMachine
+from rayraft.machine.requests import FRAGMENT_RULES, Fragment, count_calls, request_header
+from rayraft.machine.yielding import contains_bytes
+from rayraft.raft.raft import Raft
+from rayraft.replica.keepalive import Keepalive
+from rayraft.replica.logtime import LogTime
+
+MAX_WHOLE_BYTES = 2 << 20  # a request up to this size is not split
+FRAGMENT_BYTES = 512 << 10
+MAX_FRAGMENTS_IN_FLIGHT = 8  # a small command waits behind at most this many
+MAX_QUEUED_BYTES = 1 << 30  # beyond this, callers of large requests are told to retry
+
+
+class Fragmenter:
+    """The leader's admitted requests that are large, or must follow a large one. Other requests overtake them.
+
+    1. A session's requests take effect in the order in which they were admitted.
+    2. No class upgrade is logged between the validation of a request and its last fragment.
+    3. A request's fragments are logged in order and in one term, and only if every member can reassemble them.
+    4. At most `MAX_FRAGMENTS_IN_FLIGHT` fragments are proposed but not applied.
+    """
+
+    def __init__(self, raft: Raft, machine: StateMachine, log_time: LogTime, keepalive: Keepalive) -> None:
+        self._raft, self._machine, self._log_time, self._keepalive = raft, machine, log_time, keepalive
+        self.max_whole_bytes, self.fragment_bytes = MAX_WHOLE_BYTES, FRAGMENT_BYTES
+        self.queue: deque[bytes] = deque()
+        self._offset = 0  # how much of the first request has been proposed
+        self._term = 0  # in which that was
+        self._is_upgrade = False
+        self._recent_indexes: deque[int] = deque(maxlen=MAX_FRAGMENTS_IN_FLIGHT)
+
+    def has_room_for(self, request: bytes) -> bool:
+        return len(request) <= self.max_whole_bytes or sum(map(len, self.queue)) < MAX_QUEUED_BYTES
+
+    def take(self, request: bytes) -> bool:
+        """Queue an admitted request unless it can be proposed at once. Return whether it was queued."""
+        session = request_header(request).session
+        must_wait = (
+            len(request) > self.max_whole_bytes
+            or UPGRADE_COMMAND.encode() in request
+            or any(request_header(earlier).session == session for earlier in self.queue)
+        )
+        if must_wait:
+            self.queue.append(request)
+        return must_wait
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether flow control allows `next_requests`."""
+        recent = self._recent_indexes
+        return bool(self.queue) and (len(recent) < MAX_FRAGMENTS_IN_FLIGHT or recent[0] <= self._raft.log.applied)
+
+    def next_requests(self) -> list[bytes] | Fragment:
+        """Return the `CommandBatch.requests` of an entry that the caller must propose now."""
+        machine = self._machine
+        self._recent_indexes.append(self._raft.log.last + 1)
+        if not self._offset or self._term != self._raft.term:
+            self._offset, self._term = 0, self._raft.term
+            self.queue[0] = self._keepalive.run(self._validate, self.queue[0])
+            if len(self.queue[0]) <= self.max_whole_bytes or self._log_time.shared_rules() < FRAGMENT_RULES:
+                return [self.queue.popleft()]
+            self._is_upgrade, machine.upgrade_proposed = machine.upgrade_proposed, False
+        request, start = self.queue[0], self._offset
+        self._offset += self.fragment_bytes
+        data = cast(bytes, memoryview(request)[start : self._offset])  # encoded like bytes
+        if self._offset < len(request):
+            return Fragment(start, len(request), data)
+        self._offset, machine.upgrade_proposed = 0, self._is_upgrade
+        return Fragment(start, len(request), data, count_calls(self.queue.popleft()))
+
+    def _validate(self, request: bytes) -> bytes:
+        return self._machine.reject_unloadable_calls(request) if contains_bytes(request, PICKLE_PREFIX) else request
+
+    def clear(self) -> None:
+        """Abandon all requests, whose callers have been told to retry."""
+        self.queue.clear()
+        self._recent_indexes.clear()
+        self._offset = 0
+
+    def check(self) -> None:
+        assert not self.queue or self._raft.is_leader, "3: only a leader has requests to split"
+        assert not self._offset or self._offset < len(self.queue[0]), "3: the next fragment is within the request"

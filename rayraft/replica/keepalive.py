@@ -1,0 +1,55 @@
+"""Keeping the leader in place while a node unpickles or runs a large command, which cannot be split into turns."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+from rayraft.machine.user_code import UserCall
+from rayraft.raft.raft import Raft
+from rayraft.raft.types import NO_NODE, AnyMessage, Heartbeat, HeartbeatResponse
+from rayraft.replica.standby import Standby
+
+Value = TypeVar("Value")
+MAX_ELECTION_TIMEOUTS = 30  # work that takes longer counts as hung
+
+
+class Keepalive:
+    """Sends heartbeats, or a follower's responses, from a standby thread while the node thread is in `run`.
+
+    1. The messages commit nothing, confirm no read and extend no lease. They only postpone elections.
+    2. The work touches only the state machine, so the standby thread has the transport to itself.
+    3. The time in `run` counts neither as silence of the other nodes nor as a slow turn.
+    """
+
+    def __init__(
+        self, raft: Raft, clock: Callable[[], float], send: Callable[[list[AnyMessage]], None], *, has_thread: bool
+    ) -> None:
+        self._raft, self._clock, self._send = raft, clock, send
+        self._standby = Standby(raft.config.heartbeat_interval) if has_thread else None
+        self.seconds = 0.0  # spent in `run` during this turn
+
+    def run(self, work: Callable[..., Value], *args: Any) -> Value:
+        begin = self._clock()
+        value = work(*args) if self._standby is None else self._standby.run(self._send_until_done, work, *args)
+        self.seconds += self._clock() - begin
+        return value
+
+    def _send_until_done(self, call: UserCall) -> None:
+        config = self._raft.config
+        deadline = self._clock() + MAX_ELECTION_TIMEOUTS * config.election_timeout
+        while not call.has_ended() and self._clock() < deadline:
+            self._send(self._messages())
+            call.join(config.heartbeat_interval)
+        call.join()
+
+    def _messages(self) -> list[AnyMessage]:
+        raft = self._raft
+        if raft.is_leader:
+            return [Heartbeat(raft.term, raft.id, node, commit=0) for node in raft.progress if node != raft.id]
+        return [] if raft.leader == NO_NODE else [HeartbeatResponse(raft.term, raft.id, raft.leader, rules=raft.rules)]
+
+    def end_turn(self) -> None:
+        seconds, self.seconds = self.seconds, 0.0
+        if seconds > self._raft.config.heartbeat_interval:
+            self._raft.report_busy(seconds, self._clock())

@@ -1,0 +1,192 @@
+"""A large request is logged in fragments, and takes effect once, whole and in its session's order."""
+
+from __future__ import annotations
+
+import io
+import threading
+from typing import Any
+
+import msgspec
+import pytest
+
+from rayraft import BadCall, KeyValue
+from rayraft.errors import StorageError
+from rayraft.machine.fragments import Reassembly
+from rayraft.machine.objects import UPGRADE_COMMAND
+from rayraft.machine.requests import Fragment, Status, encode_batch
+from rayraft.raft.types import AnyMessage, AppendEntries, Heartbeat, HeartbeatResponse
+from rayraft.replica import Replica, fragmenting
+from rayraft.replica.keepalive import Keepalive
+from tests.machine.support import replicated, saved
+from tests.replica.support import Caller, Group, result_of, status_of
+
+LARGE = bytes(range(256)) * 40
+
+
+@pytest.fixture(autouse=True)
+def small_fragments(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(fragmenting, "MAX_WHOLE_BYTES", 200)
+    monkeypatch.setattr(fragmenting, "FRAGMENT_BYTES", 100)
+
+
+def started(old_nodes: int = 0, **settings: Any) -> tuple[Group, Replica, Caller]:
+    group = Group(**settings)
+    leader = group.elect()
+    for replica in [*group.followers()[old_nodes:], leader]:
+        replica.log_time.start()
+    group.rest()
+    return group, leader, Caller(group, leader)
+
+
+def largest_entry(replica: Replica) -> int:
+    log = replica.raft.log
+    return max(entry.size for entry in log.entries(log.first_index(), 1 << 30, log.last + 1))
+
+
+def stop_halfway(group: Group, leader: Replica, caller: Caller) -> list[bytes]:
+    halfway = leader.raft.log.last + 50
+    group.lose = lambda message: type(message) is AppendEntries and message.prev_index > halfway
+    answers = caller.submit(leader, "put", "k", LARGE)
+    group.rest()
+    assert leader.machine.fragments.received
+    assert leader.raft.log.last - leader.raft.log.applied == fragmenting.MAX_FRAGMENTS_IN_FLIGHT
+    group.lose = lambda message: False
+    return answers
+
+
+def values(group: Group) -> list[Any]:
+    group.until(group.all_equal)
+    for replica in group.replicas.values():
+        replica.check()
+    return [replica.machine.services.owner.get("k") for replica in group.replicas.values()]
+
+
+@pytest.mark.parametrize("old_nodes", [0, 1])
+def test_request_is_split_only_if_every_member_can_reassemble_it(old_nodes: int) -> None:
+    group, leader, caller = started(old_nodes)
+    caller.run(leader, "put", "k", LARGE)
+    assert values(group) == [LARGE] * 3
+    assert (largest_entry(leader) > 200) == bool(old_nodes)
+
+
+def test_only_other_sessions_overtake_a_large_request() -> None:
+    group, leader, caller = started()
+    other = Caller(group, leader)
+    caller.submit(leader, "put", "k", LARGE)
+    later = caller.submit(leader, "put", "k", "last")
+    other.submit(leader, "put", "k", "first")
+    group.until(lambda: later)
+    assert values(group) == ["last"] * 3
+
+
+def test_new_leader_abandons_the_fragments_and_splits_the_retry_while_a_member_is_down() -> None:
+    group, leader, caller = started()
+    stop_halfway(group, leader, caller)
+    group.kill(leader.raft.id)
+    leader = group.elect()
+    assert values(group) == [None] * 2
+    assert not leader.machine.fragments.received
+    answers = caller.repeat(leader, caller.number)
+    group.until(lambda: answers)
+    assert values(group) == [LARGE] * 2
+    assert largest_entry(leader) <= 200
+
+
+def test_node_restarts_from_a_snapshot_between_two_fragments() -> None:
+    group, leader, caller = started(snapshot_entries=10, snapshot_trailing=0)
+    answers = stop_halfway(group, leader, caller)
+    group.kill(node := group.followers()[0].raft.id)
+    group.start(node)
+    assert group[node].machine.fragments.received
+    group.until(lambda: answers)
+    assert values(group) == [LARGE] * 3
+
+
+def test_full_queue_refuses_only_large_requests(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(fragmenting, "MAX_QUEUED_BYTES", len(LARGE))
+    group, leader, _ = started()
+    calls = [(Caller(group, leader), value) for value in (LARGE, LARGE, 1)]
+    answers = [caller.submit(leader, "put", "k", value) for caller, value in calls]
+    group.until(lambda: all(answers))
+    assert [*map(status_of, answers)] == [Status.OK, Status.BUSY, Status.OK]
+
+
+def test_class_upgrade_waits_for_a_request_that_is_already_validated() -> None:
+    group, leader, caller = started()
+    other = Caller(group, leader)
+    answers = stop_halfway(group, leader, caller)
+    upgrade = other.submit(leader, UPGRADE_COMMAND, 0, b"")
+    group.until(lambda: upgrade)
+    assert status_of(answers) is Status.OK
+
+
+class Unloadable:
+    def __reduce__(self) -> Any:
+        return int, ("no number",)
+
+
+def test_large_pickle_is_validated_frozen_and_independent_of_the_reused_buffer() -> None:
+    group, leader, caller = started(voters=(1,))
+    leader.fragmenter.fragment_bytes = 1 << 19
+    argument = bytearray(2 << 20)
+    with pytest.raises(BadCall, match="no number"):
+        caller.run(leader, "put", "k", [argument, Unloadable()])
+    answers = caller.submit(leader, "put", "k", argument)
+    argument[-1] = 1
+    caller.run(leader, "put", "j", argument)
+    result_of(answers)
+    assert values(group) == [bytearray(2 << 20)]
+
+
+def test_gap_between_fragments_stops_the_node() -> None:
+    with pytest.raises(StorageError, match="at byte 1 of 2"):
+        Reassembly().add(1, Fragment(1, 2, b"b"))
+
+
+def test_older_versions_cannot_decode_a_fragment() -> None:
+    with pytest.raises(msgspec.ValidationError):
+        msgspec.msgpack.decode(encode_batch((0, Fragment(0, 2, b"a"))), type=tuple[int, list[bytes]])
+
+
+def test_restore_replaces_the_incomplete_request() -> None:
+    machine = replicated(KeyValue)
+    snapshot = saved(machine)
+    machine.fragments.add(1, Fragment(0, 2, b"a"))
+    machine.restore(io.BytesIO(snapshot))
+    assert not machine.fragments.received
+
+
+@pytest.mark.parametrize("kind", [Heartbeat, HeartbeatResponse])
+def test_busy_node_keeps_in_contact_without_extending_the_lease(kind: type) -> None:
+    group, leader, _ = started()
+    busy, sent, leading = leader if kind is Heartbeat else group.followers()[0], threading.Event(), leader.raft.leading
+    assert leading is not None
+    lease = leading.lease_start()
+
+    def send(messages: list[AnyMessage]) -> None:
+        group.send(messages)
+        sent.set()
+
+    assert Keepalive(busy.raft, lambda: group.now, send, has_thread=True).run(sent.wait, 60)
+    assert {*map(type, group.wire)} == {kind}
+    group.settle()
+    assert leading.lease_start() == lease
+
+
+def test_commands_that_outlast_the_election_timeout_keep_the_leader(monkeypatch: pytest.MonkeyPatch) -> None:
+    group, leader, caller = started()
+    term, add, busy = leader.raft.term, Reassembly.add, leader.machine.fragments
+
+    def slow_add(self: Reassembly, term: int, fragment: Fragment) -> memoryview | None:
+        for _ in range(30 if fragment.is_last and self is busy else 0):
+            group.now += 0.1
+            for message in leader._keepalive._messages():
+                group[message.dst].receive(message)
+                group[message.dst].turn(group.now)
+        return add(self, term, fragment)
+
+    monkeypatch.setattr(Reassembly, "add", slow_add)
+    for _ in range(4):
+        caller.run(leader, "put", "k", LARGE)
+    group.rest()
+    assert group.elect().raft.term == term
