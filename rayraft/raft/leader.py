@@ -140,6 +140,9 @@ class LeaderRole:
         if newest <= before and len(configuration.voters) > 1:  # every quorum includes a follower
             return
         index = committed_index(configuration, match)
+        if index > log.durable_index and self._raft.has_deferred_syncs:
+            # Reads at a higher index would wait for this disk, and peers assume that a leader has what it committed.
+            index = log.durable_index
         if index <= before or index < self.noop_index:
             return
         log.commit_to(index)
@@ -425,7 +428,8 @@ class LeaderRole:
             if sent_at >= progress.next_round_trip_sample_at:  # reads make heartbeats far more frequent than needed
                 progress.next_round_trip_sample_at = sent_at + self._raft.config.heartbeat_interval / 2
                 self._answered_heartbeats[progress] = sent_at
-        progress.on_heartbeat_response(now, self._raft.config.heartbeat_interval)
+        if not message.syncing:  # otherwise the response has overtaken an acknowledgment, and proves no loss
+            progress.on_heartbeat_response(now, self._raft.config.heartbeat_interval)
         if progress.state is PROBE and progress.match == self._raft.log.last_index():
             self._send_append(progress)  # the follower is caught up, so only an empty append can end probing
         if message.silence:

@@ -11,6 +11,8 @@ import random
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
+from msgspec.structs import replace
+
 from rayraft.raft.elections import Elections
 from rayraft.raft.leader import LeaderRole
 from rayraft.raft.lease import NEVER, StalenessBound
@@ -66,6 +68,8 @@ class Raft:
     3. ``leading`` is set exactly while the role is LEADER.
     4. A message that depends on a term, vote or entry is sent only in ``Ready.messages_after``, once that is persisted.
     5. Only the ``become_*`` methods and `grant_vote` change ``role``, ``term`` and ``vote``.
+    6. While ``syncing``, nothing is handed out for writing, and no entry above ``log.durable_index`` is acknowledged or
+       applied. Held acknowledgments are of the current term.
     """
 
     def __init__(self, config: RaftConfig, store: LogReader, rng: random.Random, now: float) -> None:
@@ -89,6 +93,9 @@ class Raft:
         self._written_hard_state = hard_state
         self._outgoing_messages: list[AnyMessage] = []
         self._messages_after_persist: list[AnyMessage] = []
+        self.syncing = False  # true from `defer_sync` until `on_synced`
+        self.has_deferred_syncs = False  # whether followers can get ahead of this node's disk
+        self._held_acknowledgments: list[AppendResponse] = []
         self._confirmed_reads: list[ReadState] = []
         self._rejected_reads: list[Any] = []
         self._snapshot_to_install: SnapshotMeta | None = None
@@ -380,7 +387,12 @@ class Raft:
         elif self._forwarded_reads.unsent_reads or self._forwarded_reads.in_flight:
             self._forward_reads()
         written, snapshot, log = self._written_hard_state, self._snapshot_to_install, self.log
-        entries = log.take_unwritten_entries() if log.write_issued_index < log.last else []
+        if not self.syncing:
+            entries = log.take_unwritten_entries() if log.write_issued_index < log.last else []
+        elif self.is_blocked_by_sync:
+            return None
+        else:
+            entries, self._messages_after_persist = [], self._hold_acknowledgments(self._messages_after_persist)
         committed = self._next_entries_to_apply() if self._last_index_sent_to_apply < log.commit else []
         messages, messages_after = self._outgoing_messages, self._messages_after_persist
         reads, refused_reads = self._confirmed_reads, self._rejected_reads
@@ -388,11 +400,11 @@ class Raft:
         must_write = new_vote or entries or snapshot is not None
         if not (must_write or committed or messages or messages_after or reads or refused_reads):
             return None
-        hard_state = None
+        hard_state, may_defer = None, True
         if must_write:
             hard_state = self._written_hard_state = HardState(self.term, self.vote, log.commit)
         if new_vote or snapshot is not None:  # no message may reveal a term that is not yet persisted
-            messages, messages_after = [], messages + messages_after
+            messages, messages_after, may_defer = [], messages + messages_after, False
         must_sync = new_vote or bool(entries)
         self._outgoing_messages = []
         self._messages_after_persist = []
@@ -400,7 +412,16 @@ class Raft:
         self._rejected_reads = []
         self._snapshot_to_install = None
         return Ready(
-            hard_state, entries, must_sync, snapshot, messages, messages_after, committed, reads, refused_reads
+            hard_state,
+            entries,
+            must_sync,
+            snapshot,
+            messages,
+            messages_after,
+            committed,
+            reads,
+            refused_reads,
+            may_defer,
         )
 
     def advance(self, ready: Ready) -> bool:
@@ -408,7 +429,7 @@ class Raft:
         log, leading, written = self.log, self.leading, self._written_hard_state
         if ready.snapshot is not None:
             log.applied_to(ready.snapshot.index)
-        if ready.entries:
+        if ready.entries and not self.syncing:
             last = ready.entries[-1]
             log.stable_to(last.index, last.term)
             if leading is not None:
@@ -423,7 +444,7 @@ class Raft:
             or self._confirmed_reads
             or self._rejected_reads
             or self._snapshot_to_install is not None
-            or log.write_issued_index < log.last
+            or (log.write_issued_index < log.last and not self.syncing)
             or (
                 self._last_index_sent_to_apply < log.commit
                 and self._last_index_sent_to_apply < self._last_applicable_index()
@@ -438,6 +459,7 @@ class Raft:
         return min(
             commit if commit < log.repairs.lowest_target_index else log.repairs.safe_commit_index(commit, commit),
             self.apply_limit,
+            log.durable_index if self.syncing else commit,
         )
 
     def _next_entries_to_apply(self) -> list[Entry]:
@@ -456,6 +478,45 @@ class Raft:
         self._last_index_sent_to_apply = entries[-1].index
         return entries
 
+    # --- background syncs ---------------------------------------------------------------------------------------------
+
+    def defer_sync(self, ready: Ready) -> None:
+        """Record that the entries of ``ready`` are being synced, and take back the work that depends on them."""
+        self.syncing = self.has_deferred_syncs = True
+        ready.must_sync, ready.messages_after = False, self._hold_acknowledgments(ready.messages_after)
+        while ready.committed and ready.committed[-1].index > self.log.durable_index:
+            self._last_index_sent_to_apply = ready.committed.pop().index - 1
+
+    @property
+    def is_blocked_by_sync(self) -> bool:
+        """Return whether a term, vote or snapshot must be persisted, so that there is no `ready` before `on_synced`."""
+        written = self._written_hard_state
+        return self.term != written.term or self.vote != written.vote or self._snapshot_to_install is not None
+
+    def on_synced(self) -> list[AnyMessage]:
+        """Record that the deferred sync has finished. Return the messages to send now."""
+        log, held = self.log, self._held_acknowledgments
+        # No write was issued during the sync, and a truncation lowers this index, so replaced entries do not count.
+        log.durable_index = log.write_issued_index
+        self.syncing, self._held_acknowledgments = False, []
+        if self.leading is not None:
+            self.leading.maybe_commit()
+        durable = log.durable_index if self._snapshot_to_install is None else 0  # the snapshot is not installed yet
+        self._messages_after_persist[:0] = [message for message in held if message.index > durable]
+        return [message for message in held if message.index <= durable]
+
+    def _hold_acknowledgments(self, messages: list[AnyMessage]) -> list[AnyMessage]:
+        """Hold back the acknowledgments of entries that are not durable, and return the other messages."""
+        others: list[AnyMessage] = []
+        for message in messages:
+            if type(message) is AppendResponse and message.success and message.index > self.log.durable_index:
+                self._held_acknowledgments.append(message)
+            elif type(message) is HeartbeatResponse and self._held_acknowledgments:
+                others.append(replace(message, syncing=True))
+            else:
+                others.append(message)
+        return others
+
     # --- roles --------------------------------------------------------------------------------------------------------
 
     def become_follower(self, term: int, leader: NodeId) -> None:
@@ -467,6 +528,7 @@ class Raft:
             self._messages_after_persist = [
                 m for m in self._messages_after_persist if not isinstance(m, AppendResponse)
             ]
+            self._held_acknowledgments.clear()
         self.role, self.leading = Role.FOLLOWER, None
         self.set_leader(leader)
         self.elections.on_became_follower(leader)
@@ -492,6 +554,7 @@ class Raft:
         self.role = Role.CANDIDATE
         self.set_leader(NO_NODE)
         self.term, self.vote = self.term + 1, self.id
+        self._held_acknowledgments.clear()
 
     def become_leaderless_follower(self) -> None:
         """Abandon this node's campaign. The term, the vote and the election timer are unchanged."""
@@ -699,6 +762,9 @@ class Raft:
         if self.term == self._written_hard_state.term:
             assert self._written_hard_state.vote in (NO_NODE, self.vote), "1: vote changes only with the term"
         assert (self.leading is not None) == (self.role is Role.LEADER), "3: leading is set exactly on a leader"
+        assert not self.syncing or self.log.applied <= self.log.durable_index, "6: only durable entries are applied"
+        for held in self._held_acknowledgments:
+            assert (self.syncing, held.term) == (True, self.term), "6: an acknowledgment outlived its sync or term"
         self.log.check()
         self.elections.check()
         if self.leading is not None:

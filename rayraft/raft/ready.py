@@ -108,7 +108,8 @@ class Ready(msgspec.Struct):
 
     1. Send ``messages`` immediately. They do not depend on anything that is not yet persisted.
     2. Install ``snapshot``, if any. It replaces the state and becomes the start of the log.
-    3. Write ``hard_state`` and ``entries`` atomically, and sync them if ``must_sync`` is set.
+    3. Write ``hard_state`` and ``entries`` atomically, and sync them if ``must_sync`` is set. With
+       ``may_defer_sync``, the caller may instead start the sync, call `Raft.defer_sync` and continue.
     4. Send ``messages_after``, which depend on the term, vote or entries persisted in step 3.
     5. Apply ``committed`` in order, then serve ``reads``. Reject the tokens in ``refused_reads``, which must be retried
        with another leader.
@@ -123,6 +124,7 @@ class Ready(msgspec.Struct):
     committed: list[Entry] = []
     reads: list[ReadState] = []
     refused_reads: list[Any] = []
+    may_defer_sync: bool = False  # false for a new term, a vote or a snapshot
 
 
 class ProposalRefused(Exception):

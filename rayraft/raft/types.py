@@ -185,6 +185,7 @@ class HeartbeatResponse(Message, frozen=True, array_like=True, tag=6):
     echo: float = 0.0
     silence: float = 0.0
     rules: int = 0  # the follower's `Raft.rules`; older versions ignore and omit it
+    syncing: bool = False  # an acknowledgment is waiting for the follower's disk; older versions ignore and omit it
 
 
 class InstallSnapshot(Message, frozen=True, array_like=True, tag=7):

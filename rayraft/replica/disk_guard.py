@@ -469,9 +469,15 @@ class DiskGuard:
         return self._lineages[self._raft.id].advanced(self._durable_position())
 
     def _durable_position(self) -> Position:
-        """Return this disk's position. Between turns, the term, the vote and all entries are durable."""
-        raft = self._raft
-        return Position.of_log(raft.term, raft.vote, raft.log.last, raft.log.last_term())
+        """Return this disk's position. Between turns, the term and the vote are durable."""
+        last_term, last_index = self._durable_tail()
+        return Position.of_log(self._raft.term, self._raft.vote, last_index, last_term)
+
+    def _durable_tail(self) -> tuple[int, int]:
+        """Return the term and index of the last entry, leaving out those that wait for a background sync."""
+        log = self._raft.log
+        index = log.durable_index if self._raft.syncing else log.last
+        return log.term(index) or 0, index
 
     def _report_to(self, node: NodeId, *, wants_answer: bool) -> None:
         self._reports_due[node] = self._reports_due.get(node, False) or wants_answer
@@ -479,7 +485,7 @@ class DiskGuard:
 
     def _report_message(self, node: NodeId, *, wants_answer: bool) -> StateDigest:
         raft = self._raft
-        tail = raft.log.last_term(), raft.log.last
+        tail = self._durable_tail()
         split, heard = self._record.split, self._last_heard.get(node, 0)
         report = Report(self._lineages, self.is_active, raft.term, tail, wants_answer, split, heard)
         return self._stamp_message(node, report)

@@ -51,6 +51,7 @@ from rayraft.replica.halting import HaltedNodeRecovery
 from rayraft.replica.health import Halt, HaltReason, StateHealth
 from rayraft.replica.keepalive import Keepalive
 from rayraft.replica.liveness import Liveness
+from rayraft.replica.log_sync import LARGE_WRITE_BYTES, SLOW_SYNC_SECONDS, BackgroundSync, SyncPolicy
 from rayraft.replica.logtime import LogTime
 from rayraft.replica.pausing import ApplyPause
 from rayraft.replica.planned_snapshots import PlannedSnapshots
@@ -68,7 +69,7 @@ from rayraft.replica.watchdog import SlowLeaderWatchdog
 from rayraft.replica.watching import WatchHandler
 from rayraft.storage.crash_marker import CrashMarker
 from rayraft.storage.identity import cluster_creation_time
-from rayraft.storage.protocol import LogStore, SnapshotStore
+from rayraft.storage.protocol import BackgroundSyncStore, LogStore, SnapshotStore
 
 
 class Transport(Protocol):
@@ -113,6 +114,7 @@ class Replica:
         cluster_id: str = "",
         fork_queries: bool = False,
         disk: DiskState | None = None,
+        background_store: BackgroundSyncStore | None = None,
     ) -> None:
         """Start from the contents of ``store`` and ``snapshots``.
 
@@ -120,7 +122,7 @@ class Replica:
         evidence needed to find a nondeterministic command; report that command with `DivergenceCheck.record_cause`.
         ``deaths`` records the entry at which earlier processes of this node crashed. ``cluster_id`` comes from the
         node's identity. With ``fork_queries``, slow or large queries run in forked children. Without ``disk``, the rows
-        of DiskDicts stay in memory.
+        of DiskDicts stay in memory. ``background_store`` is ``store`` again; without it, every sync is inline.
         """
         self.config = config
         self.raft = raft = Raft(config.raft, store, rng, now)
@@ -204,6 +206,14 @@ class Replica:
             raft, machine, turn_clock, self.query_runner, self._scheduled_call_proposer, self.liveness, cluster_id
         )
         self._tracing = Tracing(raft, store, clock, send)
+        self.sync_policy = SyncPolicy()
+        self._background_sync = (
+            None
+            if background_store is None
+            else BackgroundSync(
+                raft, background_store, clock, self._tracing, self.sync_policy, self.latencies.sync, send
+            )
+        )
         timeout = config.raft.election_timeout
         self._watchdog = SlowLeaderWatchdog(slow=config.slow_turn * timeout, window=10 * timeout)
         self.extension_handlers: dict[str, Callable[[Extension], None]] = {}  # by kind
@@ -440,6 +450,8 @@ class Replica:
         if now > clock.turn_start:
             clock.turn_start = now
         raft.tick(clock.turn_start)
+        if raft.syncing:
+            self._poll_background_sync()
         if now >= self.planned_snapshots.next_tick:
             self.planned_snapshots.tick()
         due_calls.next_proposal_at = FOREVER  # a leader has a turn at every heartbeat anyway
@@ -535,13 +547,22 @@ class Replica:
             self._send(ready.messages)
         if ready.hard_state is not None or ready.entries:
             store.write(ready.hard_state, ready.entries)
+        if ready.must_sync and ready.may_defer_sync and self._background_sync is not None:
+            size = 0
+            for entry in ready.entries:
+                size += len(entry.data)
+            if size >= LARGE_WRITE_BYTES or self.sync_policy.prefers_background:
+                self._background_sync.start(ready)
+                self.counters.syncs += 1
         if ready.must_sync:
             begin = self.clock()
 
             def synced() -> None:
-                self.latencies.sync.add(self.clock() - begin)
+                self.latencies.sync.add(seconds := self.clock() - begin)
                 if ready.messages_after:
                     self._send(ready.messages_after)
+                if seconds > SLOW_SYNC_SECONDS or self.sync_policy.score:
+                    self.sync_policy.record(seconds)
 
             store.sync(synced)
             self.counters.syncs += 1
@@ -579,6 +600,15 @@ class Replica:
         self._throttle(entries[-1].index)
 
     # --- slow paths ---------------------------------------------------------------------------------------------------
+
+    def _poll_background_sync(self) -> None:
+        assert self._background_sync is not None
+        stalled, watchdog = self._background_sync.poll(), self._watchdog
+        # A stall that overlaps a slow turn is counted once, as that turn.
+        if stalled > watchdog.slow_turn_seconds >= self.clock() - self._turn_clock.turn_start and not (
+            watchdog.slow_turns and watchdog.slow_turns[-1] > self.clock() - stalled + watchdog.slow_turn_seconds
+        ):
+            self._record_stall(self.clock(), stalled)
 
     def _process_ready_slow_path(self, ready: Ready) -> bool:
         """Run `_process_ready` when there is a snapshot to install or requests are being traced."""
@@ -723,15 +753,17 @@ class Replica:
             self.reject_all(not_leader_reply(self.raft.leader, self.raft.term))
             self.snapshot_sender.stop_all()
 
-    def _run_watchdog(self) -> None:
-        """Transfer leadership if this leader's disk or machine is too slow."""
-        now = self.clock()
-        took = now - self._turn_clock.turn_start - self._keepalive.seconds
+    def _record_stall(self, now: float, took: float) -> None:
         # All nodes flush and compact the same rows, so another leader would be just as slow.
         if took > self._watchdog.slow_turn_seconds and not (
             self.disk and self.disk.database.has_worked_in_background()
         ):
             self._watchdog.record_turn(now, took)
+
+    def _run_watchdog(self) -> None:
+        """Transfer leadership if this leader's disk or machine is too slow."""
+        now = self.clock()
+        self._record_stall(now, now - self._turn_clock.turn_start - self._keepalive.seconds)
         if self.snapshot_sender.transfers_by_follower and not self.machine.is_in_memory:
             return  # the next leader has other files and would start over, so a long transfer might never finish
         if self._was_leader and self._watchdog.is_unfit_to_lead(now) and self.raft.transfer_to_best_follower():

@@ -10,7 +10,7 @@ from rayraft.machine.steps import FollowerSteps, LeaderSteps, average_spans, pre
 from rayraft.raft.raft import Raft
 from rayraft.raft.reads import FOREVER
 from rayraft.raft.ready import Ready
-from rayraft.raft.types import AnyMessage, Entry, HardState, NodeId, StepsReport, StepsRequest
+from rayraft.raft.types import AnyMessage, AppendEntries, Entry, HardState, NodeId, StepsReport, StepsRequest
 from rayraft.replica.admission import ReplyCallback
 from rayraft.storage.protocol import LogStore
 
@@ -27,6 +27,7 @@ class TracedRequest:
         self.arrived_at = self.send_started_at = self.sent_at = self.written_at = self.synced_at = self.committed_at = (
             now
         )
+        self.has_asked_followers = False
         self.follower_report_count = 0  # reports from followers that have synced the entry
         self.follower_spans: FollowerSteps | None = None
 
@@ -58,6 +59,8 @@ class Tracing:
         self._in_flight: list[TracedRequest] = []  # requests whose entries have been sent
         # Leaders that requested a report on the next entries, and when.
         self._span_report_requests: dict[NodeId, float] = {}
+        self._due_reports: dict[NodeId, float] = {}  # those of them that the current sync answers
+        self._syncing_requests: list[TracedRequest] = []
         self.active = False
         self._write_started = self._write_finished_at = 0.0  # on a follower, the start and end of the current write
 
@@ -77,7 +80,7 @@ class Tracing:
         for requests in (self._unsent_requests, self._in_flight):
             if traced in requests:
                 requests.remove(traced)
-        self.active = bool(self._unsent_requests or self._in_flight or self._span_report_requests)
+        self._update_active()
         steps = traced.latency_spans(self._clock())
         if sample and traced.synced_at > traced.arrived_at:  # otherwise it was rejected
             self._samples.append((traced.committed_at, steps))
@@ -96,14 +99,15 @@ class Tracing:
         """Ask the followers to time the next entries, and return the log store to write those entries to."""
         if not ready.entries:
             self._record_commit_time()
-            return self._store
-        if self._unsent_requests:
+        # During a background sync, entries are sent before they are written.
+        sends_entries = ready.entries or (self._raft.syncing and AppendEntries in map(type, ready.messages))
+        if sends_entries and (new := [traced for traced in self._unsent_requests if not traced.has_asked_followers]):
             raft, now = self._raft, self._clock()
-            for traced in self._unsent_requests:
-                traced.send_started_at = now
+            for traced in new:
+                traced.send_started_at, traced.has_asked_followers = now, True
             followers = [node for node in raft.configuration.voters if node != raft.id]
             self._send([StepsRequest(raft.term, raft.id, node) for node in followers])
-        return self
+        return self if ready.entries else self._store
 
     def write(self, hard_state: HardState | None, entries: Sequence[Entry]) -> None:
         self._write_started = self._clock()
@@ -114,20 +118,32 @@ class Tracing:
             traced.written_at = traced.synced_at = traced.committed_at = self._write_finished_at
 
     def sync(self, then: Callable[[], None]) -> None:
-        self._store.sync(partial(self._on_synced, then))
+        def synced() -> None:
+            self.on_sync_finished()
+            then()
+
+        self.on_sync_started()
+        self._store.sync(synced)
         self._record_commit_time()
 
-    def _on_synced(self, then: Callable[[], None]) -> None:
+    def on_sync_started(self) -> None:
+        """Set aside the requests that this sync covers, because more may arrive while it runs in the background."""
+        self._in_flight += self._unsent_requests
+        self._syncing_requests, self._unsent_requests = self._unsent_requests, []
+        self._due_reports, self._span_report_requests = self._span_report_requests, {}
+
+    def on_sync_finished(self) -> None:
         """After the log is synced, send this follower's timings to the leader, ahead of the acknowledgment."""
         now, raft, begun, written = self._clock(), self._raft, self._write_started, self._write_finished_at
-        for traced in self._unsent_requests:
+        for traced in self._syncing_requests:
             traced.synced_at = traced.committed_at = now
-        self._in_flight += self._unsent_requests
-        asked, self._unsent_requests, self._span_report_requests = self._span_report_requests, [], {}
-        self.active = bool(self._in_flight)
+        asked, self._syncing_requests, self._due_reports = self._due_reports, [], {}
+        self._update_active()
         for node, since in asked.items():
             self._send([StepsReport(raft.term, raft.id, node, begun - since, written - begun, now - written)])
-        then()
+
+    def _update_active(self) -> None:
+        self.active = bool(self._unsent_requests or self._in_flight or self._span_report_requests or self._due_reports)
 
     def _record_commit_time(self) -> None:
         """Record the commit time of traced requests. Each call overwrites it until the request is applied."""
@@ -147,8 +163,8 @@ class Tracing:
         if message.src not in voters:
             return
         now, needed = self._clock(), len(voters) // 2
-        for traced in self._in_flight:
-            traced.follower_report_count += 1
+        for traced in (*self._in_flight, *self._unsent_requests):
+            traced.follower_report_count += traced.has_asked_followers
             if traced.follower_report_count == needed:
                 stay = message.turn + message.write + message.sync
                 link = max(0.0, now - traced.send_started_at - stay)

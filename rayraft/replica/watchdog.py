@@ -11,8 +11,8 @@ class SlowLeaderWatchdog:
     """Counts a replica's slow turns, in which the disk and the object took longer than ``slow`` seconds.
 
     A single slow turn may be a large command or a transient stall. ``strikes`` of them within ``window`` seconds make
-    the node unfit to lead. A stall longer than an election timeout ends its leadership anyway, because no heartbeats
-    are sent.
+    the node unfit to lead. A slow background sync counts like a slow turn. A turn longer than an election timeout ends
+    its leadership anyway, because no heartbeats are sent.
 
     1. Leadership does not bounce around when all nodes are slow, as on a busy machine. After a transfer, neither of the
        two nodes transfers again for `LEADERSHIP_TRANSFER_BACKOFF_WINDOWS` windows.

@@ -1,7 +1,7 @@
 """The replica's storage interface. The RocksDB, in-memory and simulated stores all follow this contract.
 
 1. `write` is atomic: after a crash, either all or none of a call's data is present.
-2. Nothing is durable until `sync` returns. Afterwards, all earlier writes are.
+2. Nothing is durable until `sync` or `finish_sync` returns. Afterwards, all earlier writes are.
 3. After `DiskFailed`, no more writes are allowed: the owner stops and reopens the store to find out what persisted.
 4. Entries between `first_index` and `last_index` are contiguous; `first_index - 1` is at most `snapshot.index`, which
    is at most `last_index`. Entries covered by a snapshot are therefore never rewritten (ValueError).
@@ -38,6 +38,20 @@ class LogStore(LogReader, Protocol):
         """Durably replace the entire log with the already saved ``snapshot``. Raises ValueError if it is older."""
 
     def close(self) -> None: ...
+
+
+class BackgroundSyncStore(Protocol):
+    """A `LogStore` that can sync in the background. Reads continue meanwhile; other calls finish the sync first."""
+
+    def start_sync(self) -> None:
+        """Start making all writes durable. The store wakes its owner when `finish_sync` would no longer wait."""
+
+    @property
+    def is_syncing(self) -> bool:
+        """Whether `finish_sync` would wait."""
+
+    def finish_sync(self) -> float:
+        """Wait for the sync that was started last, and return its duration in seconds. Raises DiskFailed."""
 
 
 class SnapshotStore(Protocol):

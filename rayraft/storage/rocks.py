@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, MutableSequence, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import NoReturn, TypeVar
 
@@ -37,6 +37,7 @@ from rayraft.storage.rocks_open import (
 )
 from rayraft.storage.rules import check_bounds, check_compact, check_install
 from rayraft.storage.space import disk_failed_error, path_exists, translate_disk_errors
+from rayraft.storage.sync_thread import SyncThread
 from rayraft.storage.sync_watermark import SyncPoint, SyncWatermark
 
 T = TypeVar("T")
@@ -61,6 +62,8 @@ class RocksLogStore:
        watermark.
     5. Once ``_failure`` is set, the disk is never written again.
     6. The directory is locked from before the first read until `close`.
+    7. Nothing is written or synced between `start_sync` and `finish_sync`. RocksDB therefore never switches files under
+       that sync, and no second sync can succeed after the first has consumed an I/O error.
 
     Only one thread may write. `sync` may run concurrently in another thread, and covers the writes that returned before
     it began. A forked child must exit with ``os._exit`` and never touch the store.
@@ -75,6 +78,7 @@ class RocksLogStore:
         create: bool = True,
         fsync: bool = True,
         fence: Callable[[], None] | None = None,
+        wake: Callable[[], None] = lambda: None,
     ) -> None:
         """Open the log in the directory ``path`` and read all of it. Everything read is durable afterwards.
 
@@ -82,7 +86,7 @@ class RocksLogStore:
         for another disk is rejected. With ``create=False`` the log must exist, as it must for a sealed identity.
         ``fsync=False`` skips all syncs so that benchmarks can measure their cost; a power loss then loses data.
         ``fence`` is called before each write and after each sync, and raises if another process may have taken over the
-        directory.
+        directory. ``wake`` is called from another thread when a background sync is done.
 
         Raises DamagedLog, LostDisk (no log, ``create=False``), WrongDirectory (``owner``), DirectoryInUse or
         DiskFailed.
@@ -100,6 +104,10 @@ class RocksLogStore:
         # RocksDB's latest sequence number; may exceed ``_last_written_point`` after a power loss.
         self._rocksdb_sequence = 0
         self._write_count = 0
+        self._wake = wake
+        self._sync_thread: SyncThread | None = None
+        self._has_unfinished_sync = False
+        self._background_sync_seconds = 0.0
         # Its first item gets `sequence_number` after each sync, before anything is acknowledged (`host_watermark`).
         self.host_watermark: MutableSequence[int] = [0]
         watermark_path, database = self._path / "acknowledged", self._path / "rocksdb"
@@ -236,7 +244,10 @@ class RocksLogStore:
             self._raise_failure()
         written = self._last_written_point
         try:
-            if self._fsync:
+            if self._has_unfinished_sync and self._sync_thread is not None:  # it covers all writes (7)
+                self._has_unfinished_sync = False
+                self._background_sync_seconds = self._sync_thread.wait()
+            elif self._fsync:
                 self._db.flush_wal(True)  # unlike a synced write, this releases the GIL
         except Exception as error:
             raise self._record_disk_failure("sync", error) from error
@@ -250,6 +261,25 @@ class RocksLogStore:
         except OSError as error:
             raise self._record_disk_failure("sync", error) from error
         self._last_synced_point = written
+
+    def start_sync(self) -> None:
+        """See `BackgroundSyncStore`. The thread only syncs; the fence and the watermarks wait for `finish_sync`."""
+        self.finish_sync()
+        if self._sync_thread is None:
+            self._sync_thread = SyncThread(lambda: self._db.flush_wal(self._fsync), self._wake)
+        self._sync_thread.start()
+        self._has_unfinished_sync = True
+
+    @property
+    def is_syncing(self) -> bool:
+        return self._has_unfinished_sync and self._sync_thread is not None and not self._sync_thread.is_done
+
+    def finish_sync(self) -> float:
+        if self._failure is not None:
+            self._raise_failure()
+        if self._has_unfinished_sync:
+            self.sync()
+        return self._background_sync_seconds
 
     def compact(self, snapshot: SnapshotMeta, first_index: int) -> None:
         """See `LogStore`. Raises DiskFailed, or ValueError if this would leave a gap or move backward."""
@@ -281,6 +311,10 @@ class RocksLogStore:
         """Release the directory. This is idempotent. Raises DiskFailed if RocksDB cannot flush pending data."""
         if self._failure == _STORE_CLOSED_MESSAGE:
             return
+        if self._sync_thread is not None:
+            with suppress(Exception):  # nothing that this sync covers has been acknowledged
+                self.finish_sync()
+            self._sync_thread.close()
         failed, self._failure = self._failure, _STORE_CLOSED_MESSAGE
         self._sync_watermark.close()
         try:
@@ -422,6 +456,8 @@ class RocksLogStore:
 
     def _put(self, batch: WriteBatch, state: HardState, low: int, last: int) -> None:
         """Write ``batch`` with the hard state as its last record, which crash recovery (`tail`) searches for."""
+        if self._has_unfinished_sync:
+            self.finish_sync()
         if self._failure is not None:
             self._raise_failure()
         if self._check_directory_ownership is not None:

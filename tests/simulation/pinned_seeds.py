@@ -9,12 +9,15 @@ from rayraft.lab.simulation import Simulation, simulate
 from rayraft.lab.simulation.archive import ArchivedDeployment
 from rayraft.lab.simulation.archive_damage import Damage
 from rayraft.lab.simulation.campaign import Setting
+from rayraft.lab.simulation.features import INGREDIENTS
 from rayraft.lab.simulation.world import World
 from rayraft.raft.raft import Raft
 from rayraft.replica.archiving import Archiving
 from rayraft.replica.disk_guard import DiskGuard
 from tests.simulation import wrong_disks
 from tests.simulation.support import Patch, Plant, edit_method
+
+INLINE_SYNCS = tuple(name for name in INGREDIENTS if name != "background-sync")
 
 
 class PinnedSeed(NamedTuple):
@@ -25,11 +28,11 @@ class PinnedSeed(NamedTuple):
 
 
 def mixed_run(seed: int) -> None:
-    Simulation(Setting().plan(seed)).run()
+    Simulation(Setting(only=INLINE_SYNCS).plan(seed)).run()
 
 
 def run_with_a_store_rollback(seed: int) -> None:
-    assert Simulation(Setting(seconds=10.0).plan(seed)).run().faults[Damage.ROLLBACK.value]
+    assert Simulation(Setting(seconds=10.0, only=INLINE_SYNCS).plan(seed)).run().faults[Damage.ROLLBACK.value]
 
 
 def run_with_lost_disks(seed: int) -> None:

@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 
 MAX_INDEX = 1 << 62
 MAX_SYNC_WATERMARK_LAG_WRITES = 30  # how many writes the sync watermark can lag behind
+SYNC_STALL_PROBABILITY = 0.02  # the share of background syncs that last long enough to overlap an election
 
 
 class Drive:
@@ -37,10 +38,13 @@ class Drive:
         self.fail_next_sync = False
         self.full_until = self.slow_until = 0.0
         self._scheduler, self._rng = scheduler, rng
+        self.on_synced: Callable[[], None] = lambda: None  # wakes the node after a background sync
+        self._stall_probability = SYNC_STALL_PROBABILITY
 
     def heal(self) -> None:
         self.fail_next_sync = False
         self.full_until = self.slow_until = 0.0
+        self._stall_probability = 0.0
         self.latency = min(self.latency, 0.01)
 
     def write(self) -> None:
@@ -50,12 +54,24 @@ class Drive:
         if self._scheduler.now < self.full_until:
             raise DiskFailed("the simulated disk is full")
 
-    def sync(self) -> None:
-        """Simulate the latency of one sync, or raise DiskFailed."""
+    @property
+    def now(self) -> float:
+        return self._scheduler.now + self.effects.iteration_seconds
+
+    def _draw_sync_seconds(self) -> float:
         slow = self._scheduler.now < self.slow_until
-        self.effects.iteration_seconds += (
-            self._rng.uniform(0.1, 1.0) if slow else self.latency * self._rng.uniform(0.5, 2.0)
-        )
+        return self._rng.uniform(0.1, 1.0) if slow else self.latency * self._rng.uniform(0.5, 2.0)
+
+    def start_sync(self) -> float:
+        """Start a sync in the background, and return how long it will take."""
+        stalls = self._rng.random() < self._stall_probability
+        seconds = self._rng.uniform(0.1, 1.5) if stalls else self._draw_sync_seconds()
+        self._scheduler.at(self.now + seconds, self.on_synced)
+        return seconds
+
+    def sync(self, done_at: float | None = None) -> None:
+        """Simulate the latency of one sync, or of the rest of one that ends at ``done_at``. May raise DiskFailed."""
+        self.effects.iteration_seconds += self._draw_sync_seconds() if done_at is None else max(done_at - self.now, 0.0)
         if self.fail_next_sync:
             self.fail_next_sync = False
             raise DiskFailed("the simulated disk failed a sync")
@@ -78,6 +94,8 @@ class SimulatedLog(MemoryLogStore):
         self.truncated_entry_count = 0  # entries overwritten since the node's last iteration
         self.synced_writes = 0  # total number of synced writes
         self._synced_undo_records: list[UndoRecord] = []  # undo records for the most recent synced writes
+        self._sync_done_at: float | None = None  # when the unfinished background sync ends
+        self._background_sync_seconds = 0.0
         self._corrupt_record: tuple[bytes, bytes] | None = None
         self._drive = drive
         self._effects = drive.effects
@@ -89,6 +107,7 @@ class SimulatedLog(MemoryLogStore):
         self._mark_durable()
 
     def write(self, hard_state: HardState | None, entries: Sequence[Entry]) -> None:
+        self.finish_sync()
         cut = max(0, self.last_index() + 1 - entries[0].index) if entries else 0
         effect = effects.LOG_TRUNCATE if cut else effects.LOG_WRITE
         self._effects.fault_point(effect)
@@ -102,7 +121,8 @@ class SimulatedLog(MemoryLogStore):
 
     def sync(self, then: Callable[[], None] | None = None) -> None:
         self._effects.fault_point(effects.LOG_SYNC)
-        self._drive.sync()
+        self._drive.sync(self._sync_done_at)
+        self._sync_done_at = None
         self.synced_writes += self.unsynced_write_count
         self._synced_undo_records = [*self._synced_undo_records, *self._undo_records][-MAX_SYNC_WATERMARK_LAG_WRITES:]
         super().sync()
@@ -110,6 +130,21 @@ class SimulatedLog(MemoryLogStore):
         self._effects.fault_point(effects.LOG_SYNC)
         if then is not None:
             then()
+
+    def start_sync(self) -> None:
+        self._effects.fault_point(effects.LOG_SYNC)
+        self._invariants.on_background_sync()
+        self._background_sync_seconds = self._drive.start_sync()
+        self._sync_done_at = self._drive.now + self._background_sync_seconds
+
+    @property
+    def is_syncing(self) -> bool:
+        return self._sync_done_at is not None and self._drive.now < self._sync_done_at
+
+    def finish_sync(self) -> float:
+        if self._sync_done_at is not None:
+            self.sync()
+        return self._background_sync_seconds
 
     def compact(self, snapshot: SnapshotMeta, first_index: int) -> None:
         self._effects.fault_point(effects.LOG_COMPACT)
@@ -130,6 +165,7 @@ class SimulatedLog(MemoryLogStore):
 
     def crash(self, keep: int = 0, rng: random.Random | None = None) -> None:
         """Simulate a power loss. The first lost write may be torn, which its checksum must detect."""
+        self._sync_done_at = None
         if rng is not None and self._entries and keep < self.unsynced_write_count:
             key = entry_key(self.last_index())
             whole = pack(key, self._entries[-1])

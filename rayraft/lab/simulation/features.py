@@ -32,6 +32,7 @@ PROBABILITIES = {
     Feature.WRONG_DISKS: 0.3,
     Feature.POISON_COMMANDS: 0.2,
     Feature.MISSING_MODULES: 0.2,
+    Feature.BACKGROUND_SYNC: 0.4,
 }
 # A Coordinator is one group in memory with timers of its own, and timers of a user's class do not move between shards.
 UNSUPPORTED_PAIRS = [
@@ -127,6 +128,11 @@ def _with_missing_modules(plan: Plan) -> Plan:
     return replace(plan, missing_module_share=random_stream(plan.seed, "modules").choice((0.1, 0.2, 0.4)))
 
 
+def _with_slow_disks(plan: Plan) -> Plan:
+    # At the lowest latency, nodes keep switching between inline and background syncs.
+    return replace(plan, sync_latency=random_stream(plan.seed, "syncs").choice((0.0014, 0.004, 0.01, 0.02)))
+
+
 def _with_poison_commands(plan: Plan) -> Plan:
     rng = random_stream(plan.seed, "poison")
     plan = replace(plan, poison_share=rng.choice((0.005, 0.02, 0.1)))
@@ -166,4 +172,5 @@ _ADJUSTMENTS = {
     Feature.UPGRADES: _with_large_snapshots,
     Feature.WRONG_DISKS: _with_wrong_disks,
     Feature.MISSING_MODULES: _with_missing_modules,
+    Feature.BACKGROUND_SYNC: _with_slow_disks,
 }

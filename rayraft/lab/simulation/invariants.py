@@ -43,6 +43,7 @@ Numbers in parentheses refer to the invariants in the design.
 
 from __future__ import annotations
 
+import sys
 from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -184,7 +185,11 @@ class Invariants:
             for entry in entries:
                 self._check_witness_entry(log.node, entry)
             return
-        before = log.term(first - 1)
+        self._check_new_entries(node, entries, log.term(first - 1))
+
+    def _check_new_entries(self, node: Node, entries: Sequence[Entry], before: int) -> None:
+        """Check the entries that a node has appended after an entry of term ``before``."""
+        raft = node.raft
         for entry in entries:
             if entry.kind is EntryKind.CONFIGURATION and raft is not None and raft.is_leader:
                 self._check_configuration_change(raft, entry)
@@ -192,7 +197,7 @@ class Invariants:
                 self.log_time_checker.before_write(node, entry, before)
             known = self._entries.setdefault((entry.index, entry.term), (entry, before))
             if known[1] != before or (known[0] is not entry and known[0] != entry):
-                raise self.fail("log matching", f"node {log.node} wrote {entry} after term {before}; expected {known}")
+                raise self.fail("log matching", f"node {node.id} wrote {entry} after term {before}; expected {known}")
             before = entry.term
 
     def _check_witness_entry(self, node: NodeId, entry: Entry) -> None:
@@ -239,6 +244,9 @@ class Invariants:
         expected = next(one for index, one in reversed(self.configurations) if index <= snapshot.index)
         if snapshot.configuration != expected:
             raise self.fail("configurations", f"node {log.node} stored {snapshot}, but the configuration is {expected}")
+
+    def on_background_sync(self) -> None:
+        self._use(Feature.BACKGROUND_SYNC)
 
     def after_sync(self, log: SimulatedLog) -> None:
         state, memory = log.durable_hard_state, self._observed_node_states[log.node]
@@ -329,10 +337,13 @@ class Invariants:
             self._check_new_term(raft, memory)
             memory.match_indexes.clear()
         memory.term = term
-        if raft.configuration is not memory.configuration and completed:
+        if raft.configuration is not memory.configuration and completed and log.write_issued_index == log.last:
             self._check_active_configuration(raft, memory)
         newly_elected = leads and memory.last_leader_term != term
         if leads:
+            if raft.syncing:  # the entries that were proposed meanwhile are not written yet
+                unwritten = log.entries(log.write_issued_index + 1, sys.maxsize)
+                self._check_new_entries(self._nodes[node], unwritten, log.term(log.write_issued_index) or 0)
             self._check_match_monotonic(raft, memory)
             if newly_elected:
                 memory.last_leader_term = term

@@ -134,6 +134,7 @@ class Node:
         self.effects = SideEffectTracker()
         self.rng = random_stream(plan.seed, f"node {node}")
         self.drive = Drive(world.scheduler, self.effects, self.rng, plan.sync_latency)
+        self.drive.on_synced = partial(self.deliver, None)
         self.clock = Clock(self.rng.uniform(0, 1000), plan.draw_clock_rate(self.rng))
         self.wall_clock_skew = self.rng.uniform(-0.5, 0.5)
         self._create_empty_disk(initial_configuration)
@@ -144,7 +145,7 @@ class Node:
         self.incarnation = 0
         self.snapshots_installed = 0  # snapshots received from a leader
         self.restart_after = 0.0
-        self._inbox: list[AnyMessage | Batch | ClientCall] = []
+        self._inbox: list[AnyMessage | Batch | ClientCall | None] = []
         self._busy_until = 0.0
         self._wake_at = math.inf
         self._iteration_count = 0
@@ -215,6 +216,7 @@ class Node:
                 clock=lambda: self.clock.read(world.scheduler.now + self.effects.iteration_seconds),
                 deaths=CrashMarker(self.poison_command_record) if world.plan.poison_share else None,
                 cluster_id=world.cluster_id,
+                background_store=self.store if world.plan.has(Feature.BACKGROUND_SYNC) else None,
             )
             if size := world.plan.fragment_bytes:
                 replica.raft.rules = LATEST_RULES
@@ -280,7 +282,7 @@ class Node:
             self.store.flip_bit(self.rng)
 
     def kill(self, kind: str) -> None:
-        """Kill the process as soon as its in-flight disk I/O completes."""
+        """Kill the process as soon as its iteration ends. A background sync may still be in flight."""
         if self.replica is None:
             return
         if self._busy_until > self.world.now:
@@ -351,8 +353,8 @@ class Node:
 
     # --- event loop ---------------------------------------------------------------------------------------------------
 
-    def deliver(self, item: AnyMessage | Batch | ClientCall) -> None:
-        """Receive a message or a request. It is dropped if the process is down."""
+    def deliver(self, item: AnyMessage | Batch | ClientCall | None) -> None:
+        """Receive a message, a request, or None as a wake-up. It is dropped if the process is down."""
         if self.replica is None:
             return
         self._inbox.append(item)
@@ -436,7 +438,7 @@ class Node:
 
     def _drain_inbox(self, replica: Replica) -> None:
         inbox, self._inbox = self._inbox, []
-        for item in inbox:
+        for item in filter(None, inbox):
             if isinstance(item, Batch):
                 assert self.guarded is not None
                 self.guarded.guard.receive(item.messages)

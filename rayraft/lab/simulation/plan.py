@@ -35,6 +35,7 @@ class Feature(enum.Enum):
     TIMERS = "timers"  # each append schedules a timer
     POISON_COMMANDS = "poison-commands"
     MISSING_MODULES = "missing-modules"  # some nodes cannot unpickle some arguments for a while
+    BACKGROUND_SYNC = "background-sync"  # disks are slow, and nodes keep running during a sync
 
 
 class Poison(enum.Enum):

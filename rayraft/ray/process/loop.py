@@ -91,7 +91,8 @@ class RaftLoop:
 
     1. Only the node thread touches the replica, the transport and the hub. Other threads `post` work to it.
        While a slow query occupies it, the standby thread takes its place (`rayraft.replica.standby`).
-    2. Each iteration handles all pending input with one write and one sync.
+    2. Each iteration handles all pending input with one write and one sync. A slow sync runs on another thread,
+       and the next write waits for it (`rayraft.replica.log_sync`).
     3. Posted work is either run or rejected, exactly once.
     4. After an exception in an iteration, the replica is not used again and the process exits.
     5. Each term's leader is announced at most once. A term already on disk is not announced after a restart.
@@ -140,6 +141,7 @@ class RaftLoop:
             create=create,
             fsync=spec.fsync,
             fence=fence,
+            wake=self._hub.wake,
         )
         try:
             if not store.snapshot().index and (identity.voters or store.last_index()):
@@ -167,6 +169,7 @@ class RaftLoop:
                 cluster_id=identity.cluster_id,
                 fork_queries=True,
                 disk=DiskState(machine.rows, database, snapshots),
+                background_store=store,
             )
             self._replica.enable_latency_sampling(LATENCY_SAMPLE_INTERVAL_SECONDS)
             self._host_watermark = HostWatermark(host_watermark_path(spec.directory, identity))
@@ -383,6 +386,8 @@ class RaftLoop:
                 ):  # spinning would take the CPU from the other callers
                     if commands.awaits_crowd or reads.awaits_crowd:
                         time.sleep(min(max(due - raft_time(), 0), MIN_STEP_SECONDS))
+                    hub.poll(due - raft_time(), False)
+                elif raft.syncing:  # spinning would keep the GIL from the sync thread
                     hub.poll(due - raft_time(), False)
                 else:  # a follower that has just stored an entry yields the CPU to the leader and its client
                     hub.poll(due - raft_time(), raft.leading is not None or raft.log.commit == raft.log.last)
