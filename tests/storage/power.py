@@ -10,6 +10,7 @@ from __future__ import annotations
 import os
 import random
 import shutil
+import threading
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -70,8 +71,9 @@ class Watched:
 class History:
     """A log in use, and everything that its disk has held since it was opened."""
 
-    def __init__(self, path: Path, rng: random.Random) -> None:
+    def __init__(self, path: Path, rng: random.Random, *, in_background: bool = False) -> None:
         self.path = path
+        self.in_background = in_background
         self.rng = rng
         self.log = RocksLogStore(path, THREE)
         vars(self.log)["_db"] = Watched(self.log._db, self._has_synced)
@@ -80,19 +82,22 @@ class History:
         self.moments: list[Moment] = []
         self._synced = self._sizes()
         self._durable = 0
+        self._lock = threading.Lock()  # a background sync ends on another thread
         self._note()
 
     def _sizes(self) -> dict[str, int]:
         return {path.name: path.stat().st_size for path in (self.path / "rocksdb").glob("*.log")}
 
     def _has_synced(self) -> None:
-        self._synced, self._durable = self._sizes(), len(self.states) - 1
+        with self._lock:
+            self._synced, self._durable = self._sizes(), len(self.states) - 1
 
     def _note(self) -> None:
         guard = (self.path / "acknowledged").read_bytes()
         if guard != self.guards[-1]:
             self.guards.append(guard)
-        self.moments.append(Moment(self._sizes(), self._synced, len(self.states), self._durable, len(self.guards)))
+        with self._lock:
+            self.moments.append(Moment(self._sizes(), self._synced, len(self.states), self._durable, len(self.guards)))
 
     def go_on(self, steps: int) -> None:
         """Write and sync at random, as a member does: it appends, replaces what is not committed, and votes."""
@@ -100,7 +105,10 @@ class History:
         for _ in range(steps):
             last, state = log.last_index(), log.hard_state()
             if rng.random() < 0.4:
-                log.sync()
+                if self.in_background:
+                    log.start_sync()  # the next write or sync finishes it
+                else:
+                    log.sync()
                 self._note()
                 continue
             term = max(1, state.term) + (rng.random() < 0.2)
@@ -116,6 +124,7 @@ class History:
 
     def close(self) -> None:
         """Close the log. Its disk stays as it was before."""
+        self.log.finish_sync()
         copy = self.path.with_name(self.path.name + ".copy")
         shutil.copytree(self.path, copy)
         self.log.close()

@@ -32,8 +32,8 @@ def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
-def recorded(path: Path, seed: int, steps: int = 80) -> History:
-    history = History(path, random.Random(seed))
+def recorded(path: Path, seed: int, steps: int = 80, *, in_background: bool = False) -> History:
+    history = History(path, random.Random(seed), in_background=in_background)
     history.go_on(steps)
     history.close()
     return history
@@ -48,8 +48,9 @@ def assert_kept(history: History, moment: Moment, log: RocksLogStore) -> None:
 
 @pytest.mark.long
 @pytest.mark.parametrize("seed", range(6))
-def test_log_keeps_all_synced_writes_after_a_power_loss(directory: Path, seed: int) -> None:
-    history = recorded(directory / "log", seed)
+@pytest.mark.parametrize("in_background", [False, True])
+def test_log_keeps_all_synced_writes_after_a_power_loss(directory: Path, seed: int, in_background: bool) -> None:
+    history = recorded(directory / "log", seed, in_background=in_background)
     for number in range(40):
         image = directory / str(number)
         moment = history.lose_power(image)
@@ -122,7 +123,7 @@ def test_synced_writes_survive_repeated_power_losses(directory: Path, seed: int)
         guards = history.guards[: moment.guards]
         with opened(image, create=False) as log:
             assert_kept(history, moment, log)
-        history = recorded(image, 100 * seed + number, steps=30)
+        history = recorded(image, 100 * seed + number, steps=30, in_background=number % 2 == 0)
         history.moments = [moment._replace(guards=len(guards) + moment.guards) for moment in history.moments]
         history.guards = [*guards, *history.guards]
 
@@ -233,7 +234,7 @@ def test_planted_bug_treating_wal_zero_padding_as_a_lost_write_is_caught(
     """A planted bug: the unused end of a file is taken for a write that was lost."""
     monkeypatch.setattr(tail, "_truncate_zeros", lambda wal: None)
     with pytest.raises((AssertionError, DamagedLog)):
-        test_log_keeps_all_synced_writes_after_a_power_loss(directory, 0)
+        test_log_keeps_all_synced_writes_after_a_power_loss(directory, 0, in_background=False)
 
 
 @pytest.mark.long

@@ -174,6 +174,8 @@ class Invariants:
         raft = node.raft
         if raft is not None and raft.is_leader and first <= log.last_index():
             raise self.fail("leader append-only", f"leader {log.node} overwrote its own entry at index {first}")
+        if raft is not None and first <= raft.log.durable_index:
+            raise self.fail("durable before ack", f"node {log.node} counted entry {first} before writing it")
         if (
             first <= min(self.highest_commit_index, log.last_index())
             and log.term(first) == self._committed_entry_terms[first - 1]
@@ -273,6 +275,8 @@ class Invariants:
         elif isinstance(message, AppendResponse):
             if message.success and message.index >= (dirty := min(log.first_unsynced_index, log.last_index() + 1)):
                 raise self.fail("durable before ack", f"{message} was sent with only entries below {dirty} synced")
+            if message.success and term < durable.term and durable.vote != src:
+                raise self.fail("durable before ack", f"{message} was sent after term {durable.term} was synced")
         elif isinstance(message, (RequestVote, VoteResponse)):
             if message.pre_vote:
                 return
@@ -432,6 +436,8 @@ class Invariants:
         if raft.is_leader and term not in (raft.term, memory.current_leader_term):
             raise self.fail("commit rule", f"leader {node} of term {raft.term} committed entry {index} of term {term}")
         configuration = self._check_synced_by_quorum(index, term, raft)
+        if raft.is_leader and not memory.original_disk.has_synced(index, term):
+            raise self.fail("commit rule", f"leader {node} committed entry {index} before it had synced it")
         for i in range(known + 1, index + 1):
             of_entry = raft.log.term(i)
             if of_entry is None:
