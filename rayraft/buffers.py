@@ -47,7 +47,7 @@ def join(parts: Sequence[bytes | memoryview]) -> bytes:
     if size <= LARGE_BYTES:
         return b"".join(parts)
     stream = allocate(size)
-    for part in map(memoryview, parts):
+    for part in parts:
         for start in range(0, len(part), LARGE_BYTES):
-            stream.write(part[start : start + LARGE_BYTES])
+            stream.write(memoryview(part)[start : start + LARGE_BYTES])
     return stream.getvalue()
