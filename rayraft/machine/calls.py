@@ -14,7 +14,7 @@ from collections import ChainMap, deque
 from collections.abc import Callable, Iterable, Mapping
 from functools import lru_cache
 from types import FunctionType
-from typing import Any, ClassVar, NamedTuple
+from typing import Any, ClassVar, NamedTuple, cast
 
 import cloudpickle
 import msgspec
@@ -223,6 +223,11 @@ def encode_call(
 def encode_fenced(fence: str, token: int, call: bytes) -> bytes:
     """Encode a call that runs only if the group has not seen a newer fencing token for the lock ``fence``."""
     return _encode_msgpack((FENCED_CALL_METHOD, fence, token, call))
+
+
+def view_if_large(data: bytes) -> bytes:
+    """Return a large request as a view, which slicing does not copy. Packet decoders accept it, but ``in`` does not."""
+    return cast(bytes, memoryview(data)) if len(data) > LARGE_BYTES else data
 
 
 def decode_call_view(call: memoryview) -> Any:

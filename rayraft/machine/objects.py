@@ -14,6 +14,7 @@ from typing import Any, BinaryIO
 import cloudpickle
 import msgspec
 
+from rayraft.buffers import LARGE_BYTES
 from rayraft.errors import ArchiveFenced, BadCall, BadConfiguration, ClassNotLoadable, RayraftError, UpgradeFailed
 from rayraft.machine import shard_commands
 from rayraft.machine.arguments import PICKLE_PROTOCOL, PLAIN_TYPES, SealedArguments, sealed_arguments
@@ -328,8 +329,7 @@ class ObjectMachine:
     def decode_packet_calls(self, packet: bytes) -> list[Any]:
         """Return the calls in a packet. Raise `Elsewhere` if another shard owns any of their keys."""
         try:
-            # A reassembled request arrives as a view.
-            calls = decode_calls(packet) if type(packet) is bytes else [*map(decode_call_view, view_calls(packet))]
+            calls = decode_calls(packet) if len(packet) <= LARGE_BYTES else [*map(decode_call_view, view_calls(packet))]
         except (UnicodeDecodeError, RecursionError) as error:
             raise msgspec.DecodeError(str(error)) from error
         if self.services.shard.owned_slots is not None:

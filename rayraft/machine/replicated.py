@@ -6,13 +6,13 @@ import hashlib
 import struct
 from collections.abc import Callable
 from itertools import count, repeat
-from typing import Any, BinaryIO, cast
+from typing import Any, BinaryIO
 
 import msgspec
 
 from rayraft.buffers import LARGE_BYTES, join
 from rayraft.machine.archive_state import ArchiveState, Attach, decode_control
-from rayraft.machine.calls import LARGE_CALL_BYTES, encode_call, encode_tracebacks
+from rayraft.machine.calls import encode_call, encode_tracebacks, view_if_large
 from rayraft.machine.code.modules import DISK_KEYVALUE_MODULE, KEYVALUE_MODULE
 from rayraft.machine.code.packages import InstalledPackages, UsedPackages
 from rayraft.machine.digest_tags import FOREIGN_ROWS, TaggedContent, tag_of
@@ -216,7 +216,7 @@ class ReplicatedMachine:
         Only requests that contain `PICKLE_PREFIX` need this.
         """
         self.upgrade_proposed = self.upgrade_proposed or contains_bytes(request, UPGRADE_COMMAND.encode())
-        packet = request_packet(cast(bytes, memoryview(request)) if len(request) > LARGE_CALL_BYTES else request)
+        packet = request_packet(view_if_large(request))
         checked = self.machine.reject_unloadable_calls(packet)
         return request if checked is packet else replace_request_commands(request, checked)
 

@@ -19,7 +19,7 @@ class Keepalive:
 
     1. The messages commit nothing, confirm no read and extend no lease. They only postpone elections.
     2. The work touches only the state machine, so the standby thread has the transport to itself.
-    3. The time in `run` counts neither as silence of the other nodes nor as a slow turn.
+    3. A turn that calls `run` counts neither as silence of the other nodes nor as a sign of a slow leader.
     """
 
     def __init__(
@@ -27,13 +27,11 @@ class Keepalive:
     ) -> None:
         self._raft, self._clock, self._send = raft, clock, send
         self._standby = Standby(raft.config.heartbeat_interval) if has_thread else None
-        self.seconds = 0.0  # spent in `run` during this turn
+        self.has_run = False  # in this turn
 
     def run(self, work: Callable[..., Value], *args: Any) -> Value:
-        begin = self._clock()
-        value = work(*args) if self._standby is None else self._standby.run(self._send_until_done, work, *args)
-        self.seconds += self._clock() - begin
-        return value
+        self.has_run = True
+        return work(*args) if self._standby is None else self._standby.run(self._send_until_done, work, *args)
 
     def _send_until_done(self, call: UserCall) -> None:
         config = self._raft.config
@@ -47,9 +45,11 @@ class Keepalive:
         raft = self._raft
         if raft.is_leader:
             return [Heartbeat(raft.term, raft.id, node, commit=0) for node in raft.progress if node != raft.id]
-        return [] if raft.leader == NO_NODE else [HeartbeatResponse(raft.term, raft.id, raft.leader, rules=raft.rules)]
+        # ``syncing`` keeps the leader from resending the entries that this node has yet to read.
+        response = HeartbeatResponse(raft.term, raft.id, raft.leader, rules=raft.rules, syncing=True)
+        return [] if raft.leader == NO_NODE else [response]
 
-    def end_turn(self) -> None:
-        seconds, self.seconds = self.seconds, 0.0
+    def end_turn(self, turn_start: float) -> None:
+        seconds, self.has_run = self._clock() - turn_start, False
         if seconds > self._raft.config.heartbeat_interval:
             self._raft.report_busy(seconds, self._clock())

@@ -20,7 +20,7 @@ import msgspec
 
 from rayraft.buffers import LARGE_BYTES, join
 from rayraft.errors import QueryAborted
-from rayraft.machine.calls import Raised, decode_msgpack_call, encode_results, encode_warnings
+from rayraft.machine.calls import Raised, decode_call_view, decode_msgpack_call, encode_results, encode_warnings
 from rayraft.machine.generators import reseed_global_generators
 from rayraft.machine.oversized import (
     PAGINATION_ADVICE,
@@ -39,7 +39,7 @@ from rayraft.machine.pieces import (
     renewal_ticket,
 )
 from rayraft.machine.protocol import StateMachine
-from rayraft.machine.requests import Status, pack_calls, reply, unpack_calls
+from rayraft.machine.requests import Status, pack_calls, reply, unpack_calls, view_calls
 from rayraft.machine.shards import BROADCAST_CALL, Elsewhere
 from rayraft.machine.user_code import UserCall, is_user_code_running
 from rayraft.raft.raft import Raft
@@ -223,7 +223,7 @@ class QueryRunner:
             if (
                 job.resent_by_client
                 or self._stalls.reports
-                or (self._slow_methods and any(name.encode() in question.packet for name in self._slow_methods))
+                or (self._slow_methods and _may_call(question.packet, self._slow_methods))
             ):
                 job.method_names = job.method_names or _method_names_in_packet(question.packet)
             if job.earlier_calls or (job.method_names and self._may_be_slow(job)):
@@ -534,13 +534,20 @@ def _function_names_on_stack(thread: int) -> set[str]:
     return {frame.f_code.co_name for frame, _ in traceback.walk_stack(sys._current_frames()[thread])}
 
 
+def _may_call(packet: bytes, methods: set[str]) -> bool:
+    if type(packet) is bytes:
+        return any(name.encode() in packet for name in methods)
+    return not methods.isdisjoint(_method_names_in_packet(packet))
+
+
 def _method_names_in_packet(packet: bytes) -> frozenset[str]:
     """Return the names of the methods that a packet calls, without unpickling any argument."""
     names = set()
-    for call in unpack_calls(packet):
+    for call in view_calls(packet):
         name = ""
         with suppress(Exception):  # a malformed call is reported when it runs
-            item = decode_msgpack_call(call)
+            item = decode_call_view(call)
+            item = bytes(item[:1024]) if type(item) is memoryview else item  # the name comes first
             item = decode_msgpack_call(item[2]) if type(item) is list and item[0] == BROADCAST_CALL else item
             strings = (value for _, value, _ in pickletools.genops(item)) if type(item) is bytes else item
             name = next(value for value in strings if type(value) is str)

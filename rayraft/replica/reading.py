@@ -6,6 +6,7 @@ from collections.abc import Callable, Hashable
 from dataclasses import dataclass
 from functools import partial
 
+from rayraft.machine.calls import view_if_large
 from rayraft.machine.pieces import accepts_chunked_reply, is_resent_query
 from rayraft.machine.requests import (
     Consistency,
@@ -145,7 +146,7 @@ class ReadHandler:
             return reply(Status.FAILED, b"this node stores no data. Query another node")
         # A follower with a stale state may not have received the keys yet.
         is_old = queries[0] == Consistency.STALE and not raft.is_leader
-        return PreparedQuery(query_packet(queries), Status.TOO_STALE if is_old else Status.WRONG_SHARD)
+        return PreparedQuery(query_packet(view_if_large(queries)), Status.TOO_STALE if is_old else Status.WRONG_SHARD)
 
     def _reply(self, pending: PendingRead, data: bytes) -> None:
         if pending in self._pending:  # otherwise it was rejected while the core was confirming it

@@ -463,8 +463,8 @@ class Replica:
             self._propose_fragments()
         self._process_pending_work()
         self._housekeeping()
-        if self._keepalive.seconds:
-            self._keepalive.end_turn()
+        if self._keepalive.has_run:
+            self._keepalive.end_turn(clock.turn_start)
 
     def _process_pending_work(self) -> None:
         """Process all pending requests, queries and messages."""
@@ -754,6 +754,8 @@ class Replica:
             self.snapshot_sender.stop_all()
 
     def _record_stall(self, now: float, took: float) -> None:
+        if self.fragmenter.queue or self._keepalive.has_run or self.machine.fragments.received:
+            return  # a large request slows every node, and the next leader would start it over
         # All nodes flush and compact the same rows, so another leader would be just as slow.
         if took > self._watchdog.slow_turn_seconds and not (
             self.disk and self.disk.database.has_worked_in_background()
@@ -763,7 +765,7 @@ class Replica:
     def _run_watchdog(self) -> None:
         """Transfer leadership if this leader's disk or machine is too slow."""
         now = self.clock()
-        self._record_stall(now, now - self._turn_clock.turn_start - self._keepalive.seconds)
+        self._record_stall(now, now - self._turn_clock.turn_start)
         if self.snapshot_sender.transfers_by_follower and not self.machine.is_in_memory:
             return  # the next leader has other files and would start over, so a long transfer might never finish
         if self._was_leader and self._watchdog.is_unfit_to_lead(now) and self.raft.transfer_to_best_follower():

@@ -18,7 +18,7 @@ from rayraft.raft.types import AnyMessage, AppendEntries, Heartbeat, HeartbeatRe
 from rayraft.replica import Replica, fragmenting
 from rayraft.replica.keepalive import Keepalive
 from tests.machine.support import replicated, saved
-from tests.replica.support import Caller, Group, result_of, status_of
+from tests.replica.support import Caller, Group, ask, result_of, status_of
 
 LARGE = bytes(range(256)) * 40
 
@@ -128,14 +128,23 @@ class Unloadable:
 def test_large_pickle_is_validated_frozen_and_independent_of_the_reused_buffer() -> None:
     group, leader, caller = started(voters=(1,))
     leader.fragmenter.fragment_bytes = 1 << 19
-    argument = bytearray(2 << 20)
+    argument = bytearray(5 << 20)
     with pytest.raises(BadCall, match="no number"):
         caller.run(leader, "put", "k", [argument, Unloadable()])
     answers = caller.submit(leader, "put", "k", argument)
     argument[-1] = 1
     caller.run(leader, "put", "j", argument)
     result_of(answers)
-    assert values(group) == [bytearray(2 << 20)]
+    assert values(group) == [bytearray(5 << 20)]
+
+
+def test_query_with_a_large_argument_is_served() -> None:
+    group, leader, caller = started(voters=(1,))
+    leader.query_runner._slow_methods.add("scan")
+    caller.run(leader, "put", "k", 1)
+    answers = ask(leader, "get", "k", bytearray(5 << 20))
+    group.until(lambda: answers)
+    assert result_of(answers) == 1
 
 
 def test_gap_between_fragments_stops_the_node() -> None:

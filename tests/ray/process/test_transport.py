@@ -10,7 +10,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from rayraft.raft.types import Extension, Heartbeat
+from rayraft.raft.types import AppendEntries, Entry, EntryKind, Extension, Heartbeat
 from rayraft.ray.process import transport
 from rayraft.ray.process.runtime import RayRuntime
 from rayraft.ray.process.transport import (
@@ -243,3 +243,11 @@ def test_extension_is_sent_only_to_a_peer_that_can_decode_it(version: int, count
     messages: list[Any] = [BEAT, Extension(1, 1, 2, "kind", b"payload")]
     sender.send(messages)
     assert decode_messages(link.send.call_args.args[2]) == messages[:count]
+
+
+def test_large_append_ends_its_frame() -> None:
+    sender, link = transport_of_first_node(), Mock(writer=Mock(buffered_bytes=0))
+    sender._peer(2).links.append(link)
+    large = AppendEntries(1, 1, 2, 0, 0, 0, (Entry(1, 1, EntryKind.COMMAND, bytes(transport.FULL_BATCH_BYTES)),))
+    sender.send([BEAT, large, large, BEAT, BEAT])
+    assert [decode_messages(call.args[2]) for call in link.send.call_args_list] == [[BEAT, large], [large], [BEAT] * 2]
