@@ -80,3 +80,35 @@ disk:
 locality:
   table: "Leader locality"
   command: rayraft bench --only locality --machines 3 --delay-ms 5 --seconds 5
+
+workers:
+  table: "Loads of Ray programs: 32 processes"
+  command: rayraft bench --only workers --seconds 5
+
+workers-no-links:
+  table: "Loads of Ray programs: 32 processes without links"
+  command: rayraft bench --only workers --seconds 5 --no-links
+
+handles:
+  table: "Loads of Ray programs: 64 handles in one process"
+  command: rayraft bench --only handles --seconds 5
+
+slow-disk:
+  table: "Loads of Ray programs: a slow disk"
+  command: rayraft bench --only slow-disk --seconds 5
+
+large-calls:
+  table: "Loads of Ray programs: a 44 MB array"
+  command: rayraft bench --only large-calls
+
+large-calls-256:
+  table: "Loads of Ray programs: a 256 MiB array"
+  command: rayraft bench --only large-calls --array-mb 268.43 --pushes 3
+
+growth:
+  table: "Loads of Ray programs: growth to 2 million records"
+  command: rayraft bench --only growth
+
+growth-10m:
+  table: "Loads of Ray programs: growth to 10 million records"
+  command: rayraft bench --only growth --growth-records 10000000

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import math
 import os
 import sys
+import time
 from pathlib import Path
 from typing import NamedTuple
 
@@ -32,3 +34,11 @@ def cpu_ticks() -> CpuTicks:
     names = {f"cpu{number}" for number in os.sched_getaffinity(0)}
     rows = [list(map(int, ticks[:8])) for name, *ticks in lines if name in names]
     return CpuTicks(sum(row[3] + row[4] for row in rows), sum(row[7] for row in rows), sum(map(sum, rows)))
+
+
+def process_cpu_seconds(pid: int) -> float:
+    """Return the CPU time of all threads of a process, or NaN where the system does not show it."""
+    try:
+        return time.clock_gettime(~pid << 3 | 2)  # Linux's clock_getcpuclockid; /proc rounds to 10 ms
+    except OSError:
+        return math.nan

@@ -19,7 +19,7 @@ from rayraft.lab.bench.load.verifier import Verification
 from rayraft.lab.bench.peers.systems import LoadShape
 from rayraft.lab.bench.plan import Plan
 from rayraft.lab.bench.progress import ProgressDisplay
-from rayraft.lab.bench.report.metrics import Latency, Metric, Unit
+from rayraft.lab.bench.report.metrics import Latency, Metric, Unit, rate_metric
 from rayraft.lab.bench.report.results import Results, Row
 from rayraft.lab.bench.sections.archive.restore import RestoreTimes
 from rayraft.lab.bench.sections.archive.section import HistoryCost, RoundSamples, WriteCost, archive_results
@@ -35,6 +35,9 @@ from rayraft.lab.bench.sections.latency import ReadModeResult, open_loop_results
 from rayraft.lab.bench.sections.memory import ResourceUsageSample, memory_results
 from rayraft.lab.bench.sections.peer_comparison import SystemResult, results_by_system, scenarios
 from rayraft.lab.bench.sections.processes import CombinedResult, process_results
+from rayraft.lab.bench.sections.programs.growth import growth_results
+from rayraft.lab.bench.sections.programs.large_calls import large_call_results
+from rayraft.lab.bench.sections.programs.paired import paired_results
 from rayraft.lab.bench.sections.sharding import ScalingPoint, resharding_results, scaling_results
 from rayraft.lab.bench.sections.throughput import ThroughputResult, group_size_results
 from rayraft.lab.bench.sections.tls import tls_results
@@ -161,10 +164,14 @@ def everything(speed: float) -> dict[str, Results]:
     locks = coordination_results(
         one, one, latency(0.004), "ZooKeeper 3", one, [0.02] * 2, 0.003, 0.004, 6_000, 7_000, (0.2, 0.3), (0.1, 0.1)
     )
+    paired = {system: [{"puts": rate_metric("put.rate", 2000 * speed)}] for system in ("rayraft", "etcd")}
     grown = [ScalingPoint(count, count // 3, speed * 5e3 * count, 1e4 * count, one, good) for count in (3, 12)]
     return {
         "sequential": sequential_results(256, [latency(0.0012 / speed), *[one] * 5]),
         "anatomy": breakdown_results(256, 64, {"alone": around, "busy": around}, one, latency(0.003)),
+        **dict.fromkeys(("workers", "handles", "slow_disk"), paired_results("Paired", paired, [], True)),
+        "large_calls": large_call_results(Plan(), {name: [0.1, 0.2] for name in ("push", "disk", "pull", "actor")}, 0),
+        "growth": growth_results(1000, 1.0, [0.001, 0.2], 0),
         "links": plain("links.one.p50", 0.002 / speed),
         "packed": throughput(90_000 * speed).results(),
         "single": throughput(60_000 * speed).results(),

@@ -364,8 +364,8 @@ def test_load_generator_stops_at_once_without_sending_its_remaining_prepared_put
     store: Store, witness: WriteVerifier, end: str
 ) -> None:
     witness.preload_records(store, RECORDS)
-    run = LoadRun(store, Load(PUT_ONLY_WORKLOAD, RECORDS, ClientStyle.CLOSED, 1, seconds=60), witness)
-    writer, count = Writer(run, 0), 0
+    run = LoadRun(Load(PUT_ONLY_WORKLOAD, RECORDS, ClientStyle.CLOSED, 1, seconds=60), witness)
+    writer, count = Writer(run, 0, store), 0
 
     def put(key: str, value: bytes) -> None:
         nonlocal count

@@ -25,6 +25,7 @@ def measure(tmp_path: Path, *sections: str, file: io.StringIO | None = None) -> 
     )
     plan = replace(plan, value_sizes=(1 << 10,), group_sizes=(1, 3), offered=(0.5, 1.1), runs=5)
     plan = replace(plan, archive_gb=0.001, archive_records=100, disk_gb=(0.002,), caller_processes=2)
+    plan = replace(plan, array_mb=0.1, pushes=2, growth_records=1200)
     console = Console(file=file or io.StringIO(), width=120)
     report = run_sections(plan, sections, console)
     console.print(targets_table(report))

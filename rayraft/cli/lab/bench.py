@@ -53,6 +53,8 @@ METAVARS: Final = {
     "nodes": "LIST",
     "delay_ms": "MS",
     "jitter_ms": "MS",
+    "sync_delay_ms": "MS",
+    "array_mb": "MB",
     "etcd": "PATH",
     "archive": "URL",
     "archive_gb": "GB",

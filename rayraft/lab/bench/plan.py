@@ -29,6 +29,7 @@ from rayraft.ray.settings import GROUP_SIZES, Settings, invalid_group_size_error
 DEFAULT_PUT_VALUE_BYTES: Final = 256
 NO_AUTO_SNAPSHOT_SETTINGS: Final = {"snapshot_entries": 1 << 62, "snapshot_bytes": 1 << 62}
 DISK_REFERENCES: Final = ("etcd", "memory")
+SLOW_DISK_WRITERS: Final = 8
 MAX_STORED_BYTES: Final = 64 << 20  # cap on the total size of all records, so large values mean fewer records
 
 
@@ -134,9 +135,11 @@ class Plan:
         name="commands",
         section="sequential, reads, workflows, disk, tls",
     )
-    callers: int = option(64, "number of threads or coroutines.", least=1, section="links, threads, coroutines, peers")
+    callers: int = option(
+        64, "number of threads or coroutines.", least=1, section="links, threads, coroutines, peers, handles"
+    )
     caller_processes: int = option(
-        32, "number of callers in separate processes, or 0 to skip that load.", least=0, section="peers"
+        32, "number of callers in separate processes, or 0 to skip that load.", least=0, section="peers, workers"
     )
     offered: tuple[float, ...] = option(
         (0.05, 0.1, 0.2, 0.35, 0.5, 0.65, 0.8, 0.9, 1.0, 1.1),
@@ -192,6 +195,10 @@ class Plan:
     disk_minutes: float = option(
         60, "cut the comparisons short once the section has run this long. They run last.", least=0, section="disk"
     )
+    sync_delay_ms: float = option(3, "time added to each sync.", least=0, section="slow-disk")
+    array_mb: float = option(44, "size of the array, in megabytes.", least=0.001, section="large-calls")
+    pushes: int = option(10, "number of pushes and of pulls.", least=2, section="large-calls")
+    growth_records: int = option(2_000_000, "number of records to add.", least=1, section="growth")
     archive_label: str = ""  # describes `archive` if the benchmark has started its server
     node_counts: tuple[int, ...] = ()  # the group sizes if `nodes` was given as a list; `nodes` is then the first
     group_pipes: bool = True  # whether the `nodes` section also measures the pipe baseline
@@ -241,7 +248,8 @@ class Plan:
 
     def validate(self, sections: Iterable[str]) -> None:
         """Raise BadConfiguration if a section cannot run here, or would have more writers than records."""
-        writers = dict.fromkeys(("callers", "coroutines", "anatomy"), self.callers)
+        writers = dict.fromkeys(("callers", "coroutines", "anatomy", "handles"), self.callers)
+        writers |= {"workers": self.caller_processes, "slow_disk": SLOW_DISK_WRITERS}
         writers["peers"] = max(self.callers, self.in_flight)
         for section in sections:
             if section in ("disk", "idle", "memory", "writes") and sys.platform != "linux":

@@ -33,7 +33,18 @@ ALL_SECTIONS_KEYWORD: Final = "all"
 OPEN_LOOP_SECTIONS: Final = ("offered", "curve", "workload")  # the sections that `Plan.rate` applies to
 # These run once for a list of group sizes: they compare the sizes themselves, or always use three nodes.
 RUN_ONCE_SECTIONS: Final = ("curve", "nodes", "peers", "gateway", "imports", "network", "locality", "workflows")
-ETCD_SECTIONS: Final = ("anatomy", "curve", "disk", "gateway", "locality", "network", "peers")
+ETCD_SECTIONS: Final = (
+    "anatomy",
+    "curve",
+    "disk",
+    "gateway",
+    "handles",
+    "locality",
+    "network",
+    "peers",
+    "slow_disk",
+    "workers",
+)
 
 
 def run_sections(

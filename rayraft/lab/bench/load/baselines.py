@@ -38,7 +38,7 @@ PIPE_BASELINE_FOOTNOTE = (
 
 
 @contextlib.contextmanager
-def _start_baseline_actor(cls: type, *arguments: Any, threads: int = 1) -> Iterator[Any]:
+def start_baseline_actor(cls: type, *arguments: Any, threads: int = 1) -> Iterator[Any]:
     """Start an actor. Ray spreads these actors across machines, like the nodes of a group."""
     actor = ray.remote(num_cpus=0, scheduling_strategy="SPREAD", max_concurrency=threads)(cls).remote(*arguments)
     try:
@@ -67,20 +67,20 @@ class EchoActor:
 @contextlib.contextmanager
 def relay_baseline() -> Iterator[Callable[[bytes], Any]]:
     """Yield a function that sends a payload through one actor to a second and waits for the reply."""
-    with _start_baseline_actor(EchoActor) as follower, _start_baseline_actor(EchoActor, follower) as leader:
+    with start_baseline_actor(EchoActor) as follower, start_baseline_actor(EchoActor, follower) as leader:
         yield lambda payload: ray.get(leader.forward.remote(payload))
 
 
 @contextlib.contextmanager
 def actor_call_baseline() -> Iterator[Callable[[bytes], Any]]:
     """Yield a function that sends a payload to an actor and waits for the reply."""
-    with _start_baseline_actor(EchoActor) as actor:
+    with start_baseline_actor(EchoActor) as actor:
         yield lambda payload: ray.get(actor.echo.remote(payload))
 
 
 def large_reply_throughput(size: int, in_flight: int, seconds: float) -> float:
     """Return the calls per second of an actor that replies with ``size`` bytes: the baseline for large queries."""
-    with _start_baseline_actor(EchoActor, threads=in_flight) as actor:
+    with start_baseline_actor(EchoActor, threads=in_flight) as actor:
         ray.get(actor.echo.remote(b""))  # wait for the actor to start
         return pipelined_throughput(lambda: actor.answer.remote(size), ray.get, in_flight, seconds)
 
@@ -159,7 +159,7 @@ def replicated_write_baseline(
 
         def start(node: int, *followers: Any) -> Any:
             arguments = (str(directory / f"pipe-{node}"), fsync, threads, followers)
-            return stack.enter_context(_start_baseline_actor(DurableWriteActor, *arguments, threads=threads))
+            return stack.enter_context(start_baseline_actor(DurableWriteActor, *arguments, threads=threads))
 
         followers = [start(node) for node in range(2, nodes + 1)]
         leader = start(1, *followers)

@@ -1,9 +1,10 @@
-"""Blocking puts from separate processes, each with its own handle, which is how Ray tasks and actors call."""
+"""Blocking calls from separate processes, each with its own handle, which is how Ray tasks and actors call."""
 
 from __future__ import annotations
 
 import contextlib
 import random
+import time
 from array import array
 from collections import Counter
 from collections.abc import Iterator, Sequence
@@ -16,7 +17,7 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 from rayraft.client.handle import Handle
 from rayraft.errors import RayraftError
 from rayraft.lab.bench.load.loops import WARM_UP_CALLS, CallStats
-from rayraft.lab.bench.load.verifier import HISTORY_SAMPLE_INTERVAL, Verification, WriteVerifier
+from rayraft.lab.bench.load.verifier import HISTORY_SAMPLE_INTERVAL, Verification, WriteVerifier, version_in_value
 from rayraft.lab.bench.load.ycsb import key_name
 from rayraft.lab.bench.report.stats import clock
 
@@ -27,25 +28,46 @@ class Caller:
     def __init__(self, handle: Handle, keys: range, value_size: int, seed: int) -> None:
         self._handle, self._keys, self._random = handle, keys, random.Random(seed + keys.start)
         self._verifier = WriteVerifier(value_size, seed, HISTORY_SAMPLE_INTERVAL)
+        self._cpu_seconds, self._stale_reads = 0.0, 0
+
+    def preload(self) -> None:
+        self._verifier.preload_records(self._handle, self._keys)
 
     def warm_up(self) -> None:
         """Make the first calls, which find the leader and open the session and the links."""
         for _ in range(WARM_UP_CALLS):
             self._put()
 
-    def run(self, seconds: float) -> tuple[array[float], Counter[str]]:
-        """Put for ``seconds``, and at least once. Return the latencies, and the number of errors by type."""
+    def run(self, seconds: float, reads: bool = False) -> tuple[array[float], Counter[str]]:
+        """Put or get for ``seconds``, and at least once. Return the latencies, and the number of errors by type."""
         latencies, errors, end = array("d"), Counter[str](), clock() + seconds
+        call, began = self._get if reads else self._put, time.process_time()
         while True:
             try:
-                latencies.append(self._put())
+                latencies.append(call())
             except RayraftError as error:
                 errors[type(error).__name__] += 1
             if clock() >= end:
+                self._cpu_seconds = time.process_time() - began
                 return latencies, errors
 
+    def cpu_seconds(self) -> float:
+        """Return the CPU time of all threads of this process during the last run."""
+        return self._cpu_seconds
+
     def verify(self) -> Verification:
-        return self._verifier.verify(self._handle)
+        verification = self._verifier.verify(self._handle)
+        verification.lost += self._stale_reads
+        return verification
+
+    def _get(self) -> float:
+        """Read a random key and return the latency."""
+        key = self._random.choice(self._keys)
+        begin = clock()
+        value = self._handle.get(key_name(key))
+        latency = clock() - begin
+        self._stale_reads += version_in_value(value) < self._verifier.last_acknowledged_version(key)
+        return latency
 
     def _put(self) -> float:
         """Write a random key and return the latency."""
@@ -68,10 +90,18 @@ class CallerProcesses:
 
     actors: Sequence[Any]
 
-    def run(self, seconds: float) -> CallStats:
+    def preload(self) -> None:
+        """Write every key, so that reads find values."""
+        ray.get([actor.preload.remote() for actor in self.actors])
+
+    def cpu_seconds(self) -> float:
+        """Return the total CPU time of the callers in the last round."""
+        return float(sum(ray.get([actor.cpu_seconds.remote() for actor in self.actors])))
+
+    def run(self, seconds: float, reads: bool = False) -> CallStats:
         """Run one round, timed from the release of the first caller until the last one has returned."""
         begin = clock()
-        parts = ray.get([actor.run.remote(seconds) for actor in self.actors])
+        parts = ray.get([actor.run.remote(seconds, reads) for actor in self.actors])
         elapsed = clock() - begin
         latencies = [latency for own, _ in parts for latency in own]
         return CallStats.from_latencies(latencies, elapsed, sum((errors for _, errors in parts), Counter[str]()))

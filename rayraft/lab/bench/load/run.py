@@ -50,14 +50,15 @@ def run_load(
     verifier: WriteVerifier,
     on_tick: Callable[[float, int], None] = lambda elapsed, done: None,
     until: Callable[[], bool] = lambda: False,
+    writer_handles: Sequence[Any] = (),
 ) -> LoadResult:
     """Run a load until it ends or ``until()`` returns True.
 
     ``on_tick(elapsed seconds, completed operations)`` is called ten times per second. A command that times out counts
-    as an error: it is unacknowledged and its outcome is unknown.
+    as an error: it is unacknowledged and its outcome is unknown. ``writer_handles`` gives each writer its own handle.
     """
-    run = LoadRun(handle, load, verifier)
-    writers = [Writer(run, index) for index in range(load.writer_count)]
+    run = LoadRun(load, verifier)
+    writers = [Writer(run, index, own) for index, own in enumerate(writer_handles or [handle] * load.writer_count)]
     works = (
         [lambda: asyncio.run(_run_async_writers(writers))]
         if load.style is ClientStyle.AWAITED
@@ -120,8 +121,8 @@ def run_with_action(
 class LoadRun:
     """State shared by all writers of a load."""
 
-    def __init__(self, handle: Any, load: Load, verifier: WriteVerifier) -> None:
-        self.handle, self.load, self.verifier = handle, load, verifier
+    def __init__(self, load: Load, verifier: WriteVerifier) -> None:
+        self.load, self.verifier = load, verifier
         self.started_at, self.deadline, self.stopped = 0.0, float("inf"), False
         self.error: BaseException | None = None
 
@@ -150,13 +151,13 @@ class Writer:
     For a put-only load, its requests are prepared before timing starts.
     """
 
-    def __init__(self, run: LoadRun, index: int) -> None:
+    def __init__(self, run: LoadRun, index: int, handle: Any) -> None:
         load = run.load
         self.recorder = LatencyRecorder()
         self._finished_puts: list[PreparedPuts] = []
         self._successful_put_count = 0  # successful puts so far
         self._load_run, self._load, self._verifier = run, load, run.verifier
-        self._get, self._put = run.handle.get, run.handle.put
+        self._handle, self._get, self._put = handle, handle.get, handle.put
         self._writer_index, self._total_writer_count = load.first + index, load.total_writer_count
         self._scan_lengths = generate_scan_lengths(load.workload, load.seed, self._writer_index)
         total = load.operations
@@ -259,7 +260,7 @@ class Writer:
                 newest = verifier.last_acknowledged_version(key)
                 name = key_name(key)
                 if operation is Operation.SCAN:  # its first record is verified like a read
-                    rows, error = yield self._load_run.handle.scan_range, (name, None, next(self._scan_lengths))
+                    rows, error = yield self._handle.scan_range, (name, None, next(self._scan_lengths))
                     read = rows[0][1] if rows and rows[0][0] == name else None
                 else:
                     read, error = yield self._get, (name,)
@@ -402,7 +403,7 @@ class Writer:
     # --- batches ------------------------------------------------------------------------------------------------------
 
     def _put_batches(self) -> None:
-        handle, is_one_command = self._load_run.handle, self._load.style is ClientStyle.MANY
+        handle, is_one_command = self._handle, self._load.style is ClientStyle.MANY
         for puts in self._prepared_put_sets:
             count, begin = len(puts.key_names), clock()
             try:

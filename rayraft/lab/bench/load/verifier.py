@@ -133,10 +133,11 @@ class WriteVerifier:
         return wait
 
     def preload_records(
-        self, handle: Any, records: int, on_progress: Callable[[int], None] = lambda keys: None
+        self, handle: Any, records: int | range, on_progress: Callable[[int], None] = lambda keys: None
     ) -> None:
         """Write the first version of every record in batches (YCSB's load phase)."""
-        sent = (self.put_many(handle, keys) for keys in self._key_chunks(range(records), on_progress))
+        chunks = self._key_chunks(range(records) if isinstance(records, int) else records, on_progress)
+        sent = (self.put_many(handle, keys) for keys in chunks)
         for wait in pipelined(sent, CHUNKS_IN_FLIGHT):
             wait()
 

@@ -22,6 +22,8 @@ import ray
 
 from rayraft.errors import RayraftError
 from rayraft.lab.bench.report.metrics import node_niceness
+from rayraft.lab.bench.sync_delay import command_prefix
+from rayraft.lab.cpu import process_cpu_seconds
 from rayraft.ray.placement import MACHINE_LABEL, machines_of
 
 PEER_CLUSTER_SIZE: Final = 3
@@ -60,13 +62,21 @@ class PeerProcess:
             return [f"{address}:{each.getsockname()[1]}" for each in sockets]
 
     def start(
-        self, command: list[str], log: Path, *, as_client: bool = False, env: dict[str, str] | None = None
+        self,
+        command: list[str],
+        log: Path,
+        *,
+        as_client: bool = False,
+        env: dict[str, str] | None = None,
+        sync_delay: float = 0.0,
     ) -> str:
         """Start the member and return its command line. Its stderr goes to ``log``.
 
         The member runs at node priority, or at this process's priority if ``as_client`` is set.
         """
         log.parent.mkdir(parents=True, exist_ok=True)
+        if sync_delay:
+            command = [*command_prefix(sync_delay), *command]
         words = command if as_client else ["nice", "-n", str(node_niceness() - os.nice(0)), *command]
         with open(log, "w") as file:
             pipe = subprocess.PIPE
@@ -80,6 +90,9 @@ class PeerProcess:
 
     def pid(self) -> int:
         return int(self._process.pid)
+
+    def cpu_seconds(self) -> float:
+        return process_cpu_seconds(self.pid())
 
     def send_stop_signal(self, *, gracefully: bool) -> None:
         if self._process is not None:
@@ -130,11 +143,13 @@ class PeerCluster:
         }
         return [[free[at].pop() for _ in range(count)] for at in self._addresses]
 
-    def start(self, commands: Sequence[list[str]]) -> list[str]:
-        """Start each member with its command; return the command lines."""
+    def start(self, commands: Sequence[list[str]], sync_delay: float = 0.0) -> list[str]:
+        """Start each member with its command, adding ``sync_delay`` seconds to its syncs; return the command lines."""
         logs = [self._directory / f"member-{number}.log" for number in range(len(self.actors))]
         asked = zip(self.actors, commands, logs, strict=True)
-        lines: list[str] = ray.get([actor.start.remote(command, log) for actor, command, log in asked])
+        lines: list[str] = ray.get(
+            [actor.start.remote(command, log, sync_delay=sync_delay) for actor, command, log in asked]
+        )
         return lines
 
     def close(self) -> None:

@@ -13,6 +13,7 @@ import contextlib
 import importlib.util
 import json
 import logging
+import math
 import os
 import shlex
 import shutil
@@ -59,6 +60,7 @@ class LoadShape:
     rate: float = 0.0  # puts per second in an open loop over ``clients`` connections; 0 means a closed loop
     use_threads: bool = False  # use one thread per client; only affects rayraft
     own_connections: bool = False  # each client has its own connection and, for rayraft, its own process
+    fill: bool = False  # put each record once and then stop; only affects etcd
 
     def __str__(self) -> str:
         return f"{self.clients:,} x {self.puts_per_call:,}"
@@ -71,6 +73,7 @@ class PeerSystem(NamedTuple):
     version: str
     command_lines: list[str]  # command lines of all started processes
     run_load: Callable[[LoadShape, int, int, float], CallStats]  # takes shape, value size, record count and seconds
+    leader_cpu_seconds: Callable[[], float] = lambda: math.nan
 
 
 def parse_stats(printed: dict[str, Any], shape: LoadShape) -> CallStats:
@@ -85,16 +88,23 @@ def parse_stats(printed: dict[str, Any], shape: LoadShape) -> CallStats:
 
 @contextlib.contextmanager
 def start_peers(
-    handle: Handle, plan: Plan, stage: ProgressDisplay, *names: str, size: int = PEER_CLUSTER_SIZE
+    handle: Handle,
+    plan: Plan,
+    stage: ProgressDisplay,
+    *names: str,
+    size: int = PEER_CLUSTER_SIZE,
+    sync_delay: float = 0.0,
 ) -> Iterator[tuple[list[PeerSystem], dict[str, str]]]:
-    """Start the systems to compare with on the same machines as rayraft's nodes. ``size`` applies to etcd.
+    """Start the systems to compare with on the same machines as rayraft's nodes. The keywords apply to etcd.
 
     Yield the systems that started, and the reason why each of the others was skipped.
     """
     hosts, peers, left_out = sorted({report.host for report in node_reports(handle)}), [], {}
     with plan.disks.directory() as directory, contextlib.ExitStack() as stack:
         for name in names:
-            start = partial(start_etcd, plan.etcd, size=size) if name == "etcd" else start_pysyncobj
+            start = (
+                partial(start_etcd, plan.etcd, size=size, sync_delay=sync_delay) if name == "etcd" else start_pysyncobj
+            )
             try:
                 peers.append(
                     stack.enter_context(stage.enter_with_progress(f"Starting {name}", start(directory / name, hosts)))
@@ -151,6 +161,7 @@ def run_etcd_load(
         str(build_etcd_client()),
         *(f"-{name}={value}" for name, value in options.items()),
         *["-reads"] * shape.reads,
+        *["-fill"] * shape.fill,
         *flags,
     ]
     if (line := shlex.join(command)) not in commands:
@@ -170,6 +181,7 @@ def start_etcd(
     hosts: Sequence[str],
     size: int = PEER_CLUSTER_SIZE,
     certificate: Path | None = None,
+    sync_delay: float = 0.0,
 ) -> Iterator[PeerSystem]:
     """Start an etcd cluster on ``hosts``, or locally if there are too few. Raises NotInstalled.
 
@@ -182,10 +194,19 @@ def start_etcd(
         urls = [(f"http://{peer}", f"{scheme}://{client}") for peer, client in members.addresses(2)]
         peers, clients = [list(each) for each in zip(*urls, strict=True)]
         tls = [f"--cert-file={certificate}", f"--key-file={certificate}"] if certificate else []
-        commands = members.start([command + tls for command in etcd_commands(binary, directory, peers, clients)])
+        commands = members.start(
+            [command + tls for command in etcd_commands(binary, directory, peers, clients)], sync_delay
+        )
         run_load = partial(run_etcd_load, clients, ca_file=certificate)
         wait_until_up("etcd", lambda: run_load([], LoadShape(1), 16, 1, 0.01).rate)
-        yield PeerSystem("etcd", f"etcd {etcd_version(binary)}", commands, partial(run_load, commands))
+
+        def leader_cpu_seconds() -> float:
+            leader = members.actors[clients.index(etcd_leader(clients, certificate))]
+            return float(ray.get(leader.cpu_seconds.remote()))
+
+        yield PeerSystem(
+            "etcd", f"etcd {etcd_version(binary)}", commands, partial(run_load, commands), leader_cpu_seconds
+        )
 
 
 def etcd_commands(

@@ -22,6 +22,11 @@ from rayraft.lab.bench.sections.memory import idle, memory, writes
 from rayraft.lab.bench.sections.network import network
 from rayraft.lab.bench.sections.peer_comparison import peers
 from rayraft.lab.bench.sections.processes import processes
+from rayraft.lab.bench.sections.programs.growth import growth
+from rayraft.lab.bench.sections.programs.handles import handles
+from rayraft.lab.bench.sections.programs.large_calls import large_calls
+from rayraft.lab.bench.sections.programs.slow_disk import slow_disk
+from rayraft.lab.bench.sections.programs.workers import workers
 from rayraft.lab.bench.sections.sharding import reshard, shards
 from rayraft.lab.bench.sections.throughput import callers, coroutines, links, nodes, packed, single, sizes
 from rayraft.lab.bench.sections.tls import tls
@@ -35,6 +40,7 @@ SECTIONS_BY_TOPIC: Final[dict[str, tuple[SectionFunction, ...]]] = {
     "Throughput": (single, packed, callers, coroutines, processes, sizes, workload),
     "Scaling": (curve, nodes, shards, reshard),
     "Comparisons with etcd": (peers, network, locality, gateway, disk),
+    "Loads of Ray programs": (workers, handles, slow_disk, large_calls, growth),
     "Failures and recovery": (kills, recovery, snapshots, archive),
     "Coordination": (coordination, workflows),
     "Overhead": (links, tls, memory, writes, idle, imports),

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import os
 import secrets
 import time
 from contextlib import suppress
@@ -17,7 +16,7 @@ from rayraft.lab.bench.report.metrics import count_metric, duration_metric, late
 from rayraft.lab.bench.report.results import Row
 from rayraft.lab.bench.report.stats import clock
 from rayraft.lab.bench.session import call_on_node_host, node_reports
-from rayraft.procfs import read_stat
+from rayraft.lab.cpu import process_cpu_seconds
 
 GROWTH: Final = 10  # the ratio between the two sizes of each measurement
 AGENT_ROUNDS: Final = 3
@@ -58,13 +57,6 @@ def waiting_child() -> None:
 
 def waiting_parent(coord: Handle, name: str, count: int) -> None:
     wait([Flow(coord, f"{name}/{number}", waiting_child).start() for number in range(count)])
-
-
-def process_cpu_seconds(pid: int) -> float:
-    try:
-        return read_stat(pid).cpu_ticks / os.sysconf("SC_CLK_TCK")
-    except OSError:
-        return math.nan
 
 
 def _time_cancellation(coord: Handle, count: int) -> tuple[float, int]:

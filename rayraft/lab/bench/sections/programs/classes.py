@@ -1,0 +1,51 @@
+"""The classes that the sections replicate. They have their own module, so that nodes import no benchmark code."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any
+
+import rayraft
+
+
+class ParameterServer:
+    """The sum of the arrays pushed to it."""
+
+    def __init__(self) -> None:
+        self.total: Any = 0
+
+    @rayraft.command
+    def push(self, update: Any) -> None:
+        self.total += update
+
+    @rayraft.query
+    def pull(self) -> Any:
+        return self.total
+
+
+@dataclass
+class Job:
+    """A small record that consists of objects that the garbage collector tracks."""
+
+    state: str
+    errors: list[str]
+
+
+class JobTable:
+    """An ordinary class with many small records."""
+
+    def __init__(self) -> None:
+        self.jobs: dict[str, Job] = {}
+        self.heartbeats = 0
+
+    @rayraft.command
+    def submit(self, paths: list[str]) -> None:
+        self.jobs.update((path, Job("pending", [])) for path in paths)
+
+    @rayraft.command
+    def heartbeat(self) -> None:
+        self.heartbeats += 1
+
+    @rayraft.query
+    def counts(self) -> tuple[int, int]:
+        return len(self.jobs), self.heartbeats

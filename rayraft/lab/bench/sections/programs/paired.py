@@ -1,0 +1,97 @@
+"""Measure rayraft and etcd in alternating rounds, and tabulate each figure with its ratio."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from statistics import median
+from typing import Final, TypeAlias
+
+from rayraft.client.handle import Handle
+from rayraft.lab.bench.load.caller_processes import CallerProcesses, start_callers
+from rayraft.lab.bench.load.loops import CallStats
+from rayraft.lab.bench.load.rounds import alternate, median_ratio
+from rayraft.lab.bench.peers.systems import LoadShape, PeerSystem, start_peers
+from rayraft.lab.bench.plan import Plan
+from rayraft.lab.bench.progress import ProgressDisplay
+from rayraft.lab.bench.report.metrics import Latency, Metric, Unit, count_metric, percentile_metric
+from rayraft.lab.bench.report.results import Results, Row
+
+Round: TypeAlias = dict[str, Metric]  # one system's figures, by row
+ROUND_SECONDS: Final = 1.0
+MIN_WARM_UP_SECONDS: Final = 0.2
+FILL_TIMEOUT_SECONDS: Final = 600.0
+
+
+@contextlib.contextmanager
+def preloaded_etcd(
+    handle: Handle, plan: Plan, stage: ProgressDisplay, sync_delay: float = 0.0
+) -> Iterator[tuple[PeerSystem | None, list[str]]]:
+    """Yield an etcd cluster with the plan's size and records, or None if it is missing, and notes for the table."""
+    with start_peers(handle, plan, stage, "etcd", size=plan.nodes, sync_delay=sync_delay) as (started, left_out):
+        if not started:
+            yield None, [f"etcd was not measured: {left_out['etcd']}"]
+            return
+        batch = max(1, min(plan.peer_batch, plan.record_count, (1 << 20) // plan.put_value_bytes))  # etcd's limits
+        shape = LoadShape(plan.in_flight, batch, fill=True)
+        started[0].run_load(shape, plan.put_value_bytes, plan.record_count, FILL_TIMEOUT_SECONDS)
+        yield started[0], [] if plan.settings.fsync else ["etcd syncs, but rayraft does not"]
+
+
+@contextlib.contextmanager
+def preloaded_callers(handle: Handle, plan: Plan, stage: ProgressDisplay, count: int) -> Iterator[CallerProcesses]:
+    """Start caller processes that have divided the plan's records among them and written each one."""
+    start = start_callers(handle, count, range(plan.record_count), plan.put_value_bytes, plan.seed)
+    with stage.enter_with_progress(f"Starting {count} caller processes", start) as callers:
+        callers.preload()
+        yield callers
+
+
+def etcd_calls(etcd: PeerSystem, plan: Plan, callers: int, seconds: float, reads: bool = False) -> CallStats:
+    """Run closed-loop callers, each with its own connection."""
+    shape = LoadShape(callers, reads=reads, own_connections=True)
+    return etcd.run_load(shape, plan.put_value_bytes, plan.record_count, seconds)
+
+
+def run_rounds(
+    plan: Plan, stage: ProgressDisplay, systems: Mapping[str, Callable[[float], Round]]
+) -> dict[str, list[Round]]:
+    """Call each system's function with the length of a round, until they add up to the plan's seconds."""
+    for measure in stage.track("Warming up", [*systems.values()]):
+        measure(max(plan.warmup, MIN_WARM_UP_SECONDS))
+    count = max(plan.turns, round(plan.seconds / ROUND_SECONDS))
+    return alternate(stage, "Measuring", systems, count, lambda name, _: systems[name](plan.seconds / count), swap=True)
+
+
+def p50_metric(name: str, calls: CallStats) -> Metric:
+    return percentile_metric(f"{name}.p50", calls.latency.p50, 50, calls.latency.count, calls.latency)
+
+
+def failed_calls(*loads: CallStats) -> Round:
+    return {"failed calls": count_metric(sum(load.error_count for load in loads), "errors")}
+
+
+def paired_results(title: str, rounds: Mapping[str, Sequence[Round]], notes: Sequence[str], intact: bool) -> Results:
+    """Return a row for each of rayraft's figures, with etcd's and the ratio where etcd has the same figure."""
+    rows, values = [], {}
+    for label, first in rounds["rayraft"][0].items():
+        series = {system: [one[label] for one in own] for system, own in rounds.items() if label in own[0]}
+        cells = {system: _combine_rounds(system, metrics) for system, metrics in series.items()}
+        numbers = values[first.name] = {system: [one.value for one in metrics] for system, metrics in series.items()}
+        if "etcd" in series and first.unit in (Unit.SECONDS, Unit.PER_SECOND):
+            ratio = median_ratio(numbers["rayraft"], numbers["etcd"])
+            cells["rayraft / etcd"] = Metric(f"of_etcd.{first.name}", ratio, Unit.RATIO, first.more_is_better)
+        rows.append(Row(label, cells))
+    notes = [f"medians of {len(rounds['rayraft'])} rounds; each ratio is the median of the per-round ratios", *notes]
+    return Results(title, rows, notes, details={"rounds": values}, intact=intact)
+
+
+def _combine_rounds(system: str, metrics: Sequence[Metric]) -> Metric:
+    """Return the total of a count, or the median of any other figure."""
+    first, values = metrics[0], [one.value for one in metrics if not math.isnan(one.value)]
+    name, value = f"{system}.{first.name}", sum(values) if first.unit is Unit.COUNT else median(values or [math.nan])
+    if latencies := [one.source for one in metrics if one.source]:
+        pooled = Latency.pooled(latencies)
+        return Metric(name, value, first.unit, first.more_is_better, pooled.count, pooled)
+    return Metric(name, value, first.unit, first.more_is_better)
