@@ -16,6 +16,7 @@ from rayraft.ray.process import lifecycle
 from rayraft.ray.process.runtime import Runtime
 from rayraft.ray.process.service import NodeService
 from rayraft.ray.spec import ArchiveSeed, NodeReport, NodeSpec
+from rayraft.replica.heap import start_freezing
 from rayraft.storage.backup import BackupHeader
 
 Method = TypeVar("Method", bound=Callable[..., Any])
@@ -40,6 +41,7 @@ class Node:
     """
 
     def __init__(self, spec: NodeSpec, runtime: Runtime | None = None, *machine: bytes) -> None:
+        start_freezing()
         self.service = NodeService(spec, runtime, *machine)
 
     @in_concurrency_group("peer")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 import logging
 from collections import deque
 from collections.abc import Sequence
@@ -18,6 +17,7 @@ from rayraft.replica.config import ReplicaConfig
 from rayraft.replica.disk_state import DiskState
 from rayraft.replica.divergence_check import DivergenceCheck
 from rayraft.replica.health import StateHealth
+from rayraft.replica.heap import collect_all
 from rayraft.replica.pausing import ApplyPause
 from rayraft.replica.snapshotter import RetryWithoutFork, SnapshotNotSaved, Snapshotter
 from rayraft.replica.status import Counters
@@ -114,7 +114,7 @@ class Compaction:
             self._apply_pause.wait()
             if self._snapshots.size(snapshot) >= LARGE_SNAPSHOT_BYTES:
                 self._machine.discard_state()
-                gc.collect()
+                collect_all()
             if self._disk is not None:
                 self._snapshotter.close()  # a snapshot of the old state must not be committed after the cleanup below
                 self._disk.load(snapshot)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import gc
 import os
 import shutil
 import sys
@@ -88,7 +87,6 @@ from rayraft.storage.seeding import finish_seeding, seed_chunk, seed_disk
 from rayraft.storage.snapshots import FileSnapshotStore, NoSnapshot
 from rayraft.storage.space import check_free_space
 
-GC_THRESHOLD = 10_000  # allocations; exceeds those of in-flight calls, which reference counting frees
 PRIVATE_UMASK = 0o077  # RocksDB's files inherit this, and they contain user data
 MAX_DISK_REOPEN_DELAY_SECONDS = 60.0  # between attempts to reopen a failed disk; free space is checked more often
 
@@ -116,7 +114,6 @@ class NodeLifecycle:
         self._disk_monitor: DiskMonitor | None = None
         self._event_log: EventLog | None = None
         self._transition_lock = threading.Lock()  # held while joining, reopening the disk, stopping or retiring
-        _tune_gc()
         os.umask(PRIVATE_UMASK)
         limit_malloc_arenas()
         lower_oom_score()
@@ -585,18 +582,6 @@ def _declared_methods(founding: bytes) -> dict[str, bool]:
     except ClassNotLoadable:  # reported by `format`, or when the disk is opened
         return {}
     return command_flags(marked_methods(cls))
-
-
-def _tune_gc() -> None:
-    """Make garbage collections rare.
-
-    A full collection pauses a node for 0.1 s, and all nodes pause at about the same command because they do the same
-    work. The objects that Python and Ray have loaded are therefore frozen. Collections pay off only if the user's
-    object holds many other objects.
-    """
-    gc.freeze()
-    _, *older = gc.get_threshold()
-    gc.set_threshold(GC_THRESHOLD, *older)
 
 
 def _divergence_error(node: NodeId, replica: ReplicaStatus | None) -> StateDiverged | None:

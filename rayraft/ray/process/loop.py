@@ -37,6 +37,7 @@ from rayraft.ray.names import is_shard
 from rayraft.ray.offers import Offer, listen_for_links, local_link_party, ray_credentials
 from rayraft.ray.process.divergence_search import search_for_cause
 from rayraft.ray.process.failure_detector import FailureDetector
+from rayraft.ray.process.garbage import TICK_SECONDS, CycleCollector
 from rayraft.ray.process.host_memory import host_watermark_path
 from rayraft.ray.process.leader_watch import LeaderWatchers
 from rayraft.ray.process.priority import request_short_time_slices
@@ -50,6 +51,7 @@ from rayraft.replica.disk_guard import DiskGuard, HostMemory
 from rayraft.replica.disk_state import DiskState
 from rayraft.replica.durations import ReplicaLatencies
 from rayraft.replica.group_commit import MIN_STEP_SECONDS, is_quorum_near
+from rayraft.replica.heap import is_freezing
 from rayraft.replica.locality import LeaderLocality
 from rayraft.replica.state_reader import StateReader
 from rayraft.replica.status import Stuck
@@ -190,6 +192,7 @@ class RaftLoop:
             is_enabled=spec.config.follow_workload and not is_shard(spec.group),  # shards balance their leaders
         )
         self.events: deque[tuple[float, str]] = deque(maxlen=1000)  # wall-clock time and text, for the `Observer`
+        self._cycle_collector = CycleCollector(self._replica, lambda text: self.events.append((time.time(), text)))
         self.leader_changes = 0  # the number of leader changes that this process has seen
         self.new_leaders: deque[LeaderChange] = deque(maxlen=1000)  # queued for the `Observer`
         self._announced_term = self._replica.raft.term  # the latest term whose leader needs no announcement
@@ -230,6 +233,8 @@ class RaftLoop:
 
     def start(self) -> None:
         self._thread.start()
+        if is_freezing():
+            threading.Thread(target=self._tick_cycle_collector, name="rayraft-cycles", daemon=True).start()
 
     @property
     def link_count(self) -> int:
@@ -480,6 +485,7 @@ class RaftLoop:
         with contextlib.suppress(StorageError):  # the positions that were saved before are still true
             self.guard.close()
         self._host_watermark.discard()
+        self._cycle_collector.close()
         self._replica.close()
         self._transport.close()
         self._leader_watchers.reply_to_all(self.view)
@@ -533,6 +539,14 @@ class RaftLoop:
         self._transport.set_members(set(members) - {raft.id}, raft.now)
 
     # --- slow work on background threads ------------------------------------------------------------------------------
+
+    def _tick_cycle_collector(self) -> None:
+        idle_state = None
+        while not self.wait(TICK_SECONDS):
+            previous, idle_state = idle_state, self.idle_state
+            if idle_state is None or idle_state != previous or self._cycle_collector.has_work:
+                with contextlib.suppress(RayraftError):  # the node has stopped or its disk hangs
+                    self.run(lambda _: self._cycle_collector.tick())
 
     def _query_machines(self, processes: Collection[str]) -> None:
         others = [node for node in self._replica.raft.configuration.members() if node != self._node]

@@ -9,7 +9,6 @@ import cloudpickle
 import pytest
 
 from rayraft.raft.ready import RaftConfig
-from rayraft.ray.process import lifecycle
 from rayraft.ray.process.service import NodeService
 from rayraft.ray.spec import NodeReport, NodeSpec, NodeState
 from rayraft.replica import ReplicaConfig
@@ -18,12 +17,11 @@ from tests.ray.support import Ledger
 
 
 @pytest.fixture
-def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> NodeService:
-    return new_node(tmp_path, monkeypatch)
+def node(tmp_path: Path) -> NodeService:
+    return new_node(tmp_path)
 
 
-def new_node(directory: Path, monkeypatch: pytest.MonkeyPatch) -> NodeService:
-    monkeypatch.setattr(lifecycle, "_tune_gc", lambda: None)  # it changes the whole process
+def new_node(directory: Path) -> NodeService:
     config = ReplicaConfig(RaftConfig(4))
     return NodeService(NodeSpec("g", 4, str(directory), cloudpickle.dumps((Ledger, (), {})), config, niceness=None))
 
@@ -72,10 +70,10 @@ def test_join_cancelled_in_progress_marks_the_disk_as_removed(
 
 @pytest.mark.parametrize(("number", "cluster"), [(3, "c"), (4, "older")])
 def test_cancelled_join_does_not_retire_the_directory_of_another_node(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, number: int, cluster: str
+    tmp_path: Path, number: int, cluster: str
 ) -> None:
     create_identity(tmp_path, group="g", cluster_id=cluster, node_id=number, voters=(1, 2, 3))
-    other = new_node(tmp_path, monkeypatch)
+    other = new_node(tmp_path)
     assert other.join("c").state is NodeState.FAILED
     other.retire("c")
     assert not is_marked(tmp_path)

@@ -108,9 +108,8 @@ Start = Callable[[type], Alone]
 
 
 @pytest.fixture
-def start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Start]:
+def start(tmp_path: Path) -> Iterator[Start]:
     """Ends the node that runs, and starts it anew on its disk."""
-    monkeypatch.setattr(lifecycle, "_tune_gc", lambda: None)  # it changes the whole process
     running: list[Alone] = []
 
     def end() -> None:

@@ -23,6 +23,7 @@ from rayraft.ray.process.runtime import PEER_HANDSHAKE_TIMEOUT_SECONDS
 from rayraft.ray.process.runtime import Instrument as Make
 from rayraft.ray.process.service import NodeService, concurrency_groups
 from rayraft.ray.spec import NodeSpec, Vitals
+from rayraft.replica.heap import start_freezing
 
 _SET_PARENT_DEATH_SIGNAL = 1
 HEALTH_REPORT_INTERVAL_SECONDS = 10.0  # unchanged vitals are resent at this interval
@@ -87,6 +88,7 @@ def be_node(pipe: Connection, spec: NodeSpec, address: str) -> None:
     """Run the node for ``spec`` until the host kills this process or exits. Ray restarts an exited host."""
     if sys.platform == "linux":
         ctypes.CDLL(None).prctl(_SET_PARENT_DEATH_SIGNAL, signal.SIGKILL)
+    start_freezing()
     node: Future[NodeService] = Future()
     pools = {
         kind: ThreadPoolExecutor(threads, f"rayraft-{kind}")  # threads start on demand
