@@ -137,6 +137,7 @@ class Replica:
         self._queued_requests: list[tuple[bytes, ReplyCallback]] = []  # queued for the next turn
         self._last_class_upgrade_index = 0  # index of the last class upgrade that this leader proposed
         self._was_leader = False
+        self._slow_turn_index = 0  # the applied index when a slow turn last postponed the quorum check
 
         self.apply_pause = pause = ApplyPause(raft)
         self.admission = admission = Admission(machine.sessions)
@@ -765,7 +766,13 @@ class Replica:
     def _run_watchdog(self) -> None:
         """Transfer leadership if this leader's disk or machine is too slow."""
         now = self.clock()
-        self._record_stall(now, now - self._turn_clock.turn_start)
+        took = now - self._turn_clock.turn_start
+        leading, applied = self.raft.leading, self.raft.log.applied
+        if leading is not None and took > self._watchdog.slow_turn_seconds and applied > self._slow_turn_index:
+            # A slow command, such as one that resizes a large dict, also silences the followers.
+            leading.quorum_checked_at = now + min(took, self.config.raft.election_timeout)
+            self._slow_turn_index = applied
+        self._record_stall(now, took)
         if self.snapshot_sender.transfers_by_follower and not self.machine.is_in_memory:
             return  # the next leader has other files and would start over, so a long transfer might never finish
         if self._was_leader and self._watchdog.is_unfit_to_lead(now) and self.raft.transfer_to_best_follower():
