@@ -218,6 +218,7 @@ class Node:
                 cluster_id=world.cluster_id,
                 background_store=self.store if world.plan.has(Feature.BACKGROUND_SYNC) else None,
             )
+            replica.set_group_commit(world.plan.group_commit)
             if size := world.plan.fragment_bytes:
                 replica.raft.rules = LATEST_RULES
                 replica.fragmenter.max_whole_bytes, replica.fragmenter.fragment_bytes = 2 * size, size
@@ -447,7 +448,9 @@ class Node:
             elif self.guarded is not None and self.guarded.guard.error is not None:
                 self._reply_callback(item)(reply(Status.FAILED))
             elif item.kind is RequestKind.READ:
-                replica.query(item.data, self._reply_callback(item))
+                replica.query(
+                    item.data, self._reply_callback(item), link=item.data
+                )  # as if each key had its own caller
             elif item.kind is RequestKind.COMMAND:
                 replica.submit(item.data, self._reply_callback(item))
             elif item.kind is RequestKind.POLL:

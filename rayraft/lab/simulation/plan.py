@@ -200,6 +200,7 @@ class Plan:
     poison_share: float = 0.0  # of the commands
     missing_module_share: float = 0.0  # of the time
     fragment_bytes: int = 0  # requests of more than twice this size are split; 0 splits none
+    group_commit: bool = False
     shard: int = 0  # this group's shard number
 
     def has(self, feature: Feature) -> bool:
@@ -316,6 +317,7 @@ def random_plan(seed: int, nodes: int | None, seconds: float) -> Plan:
     plan = _with_optional_raft_features(plan, random_stream(seed, "features"))
     if seed >= FIRST_SEED_WITH_FRAGMENTS and seed % 4 == 0:
         plan = replace(plan, fragment_bytes=random_stream(seed, "fragments").choice((20, 30, 40)))
+    plan = replace(plan, group_commit=seed >= FIRST_SEED_WITH_FRAGMENTS and seed % 3 == 0)
     theme = rng.random()
     if theme < 0.25:
         plan = _with_stale_leaders(plan, rng) if theme < 0.15 else _with_stale_leases(plan, rng)
