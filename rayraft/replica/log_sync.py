@@ -19,19 +19,25 @@ BACKGROUND_SCORE, FAST_SYNC_WEIGHT = 8, 3
 MAX_GIL_WAIT_SECONDS, PROBE_INTERVAL_SYNCS = 0.02, 256
 LARGE_WRITE_BYTES = 1 << 20  # a write of this size is slow on any disk
 MIN_DISK_BYTES_PER_SECOND = 10 << 20  # the time that a write takes at this rate does not count as a stall
+FORCE_BACKGROUND_ENV_VAR = "RAYRAFT_TEST_BACKGROUND_SYNC"  # lets chaos runs reach the thread on a fast disk
 
 
 class SyncPolicy:
     """Decides from the durations of recent syncs whether the next one runs in the background."""
 
-    __slots__ = ("_is_disk_slow", "_syncs_since_probe", "prefers_background", "score")
+    __slots__ = ("_is_disk_slow", "_is_forced", "_syncs_since_probe", "prefers_background", "score")
 
     def __init__(self) -> None:
-        self.prefers_background = self._is_disk_slow = False
+        self.prefers_background = self._is_disk_slow = self._is_forced = False
         self.score = self._syncs_since_probe = 0
+
+    def force_background(self) -> None:
+        self.prefers_background = self._is_forced = True
 
     def record(self, seconds: float) -> None:
         """Record a sync. While ``score`` is 0, only slow ones need to be recorded."""
+        if self._is_forced:
+            return
         if seconds < FAST_SYNC_SECONDS:
             self.score = max(self.score - FAST_SYNC_WEIGHT, 0)
         else:
@@ -73,6 +79,10 @@ class BackgroundSync:
         self._raft.defer_sync(ready)
         if self._tracing.active:
             self._tracing.on_sync_started()
+
+    def restart_timer(self) -> None:
+        """Do not blame the disk for the time so far, because a long turn may have kept the GIL from the sync thread."""
+        self._due_at = max(self._due_at, self._clock())
 
     def poll(self) -> float:
         """Finish the sync if it is done or must be waited for. Raise DiskFailed.

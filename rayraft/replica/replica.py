@@ -604,11 +604,8 @@ class Replica:
 
     def _poll_background_sync(self) -> None:
         assert self._background_sync is not None
-        stalled, watchdog = self._background_sync.poll(), self._watchdog
-        # A stall that overlaps a slow turn is counted once, as that turn.
-        if stalled > watchdog.slow_turn_seconds >= self.clock() - self._turn_clock.turn_start and not (
-            watchdog.slow_turns and watchdog.slow_turns[-1] > self.clock() - stalled + watchdog.slow_turn_seconds
-        ):
+        stalled, slow = self._background_sync.poll(), self._watchdog.slow_turn_seconds
+        if stalled > slow >= self.clock() - self._turn_clock.turn_start:  # a long wait counts as a slow turn instead
             self._record_stall(self.clock(), stalled)
 
     def _process_ready_slow_path(self, ready: Ready) -> bool:
@@ -773,6 +770,8 @@ class Replica:
             leading.quorum_checked_at = now + min(took, self.config.raft.election_timeout)
             self._slow_turn_index = applied
         self._record_stall(now, took)
+        if self._background_sync is not None and took > self._watchdog.slow_turn_seconds:
+            self._background_sync.restart_timer()
         if self.snapshot_sender.transfers_by_follower and not self.machine.is_in_memory:
             return  # the next leader has other files and would start over, so a long transfer might never finish
         if self._was_leader and self._watchdog.is_unfit_to_lead(now) and self.raft.transfer_to_best_follower():

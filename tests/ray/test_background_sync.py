@@ -1,4 +1,4 @@
-"""Real event loops with slow disks move their syncs to a thread."""
+"""Real event loops commit with their syncs on a thread."""
 
 from __future__ import annotations
 
@@ -6,16 +6,14 @@ from pathlib import Path
 
 import pytest
 
-from rayraft.replica import log_sync, replica
+from rayraft.replica.log_sync import FORCE_BACKGROUND_ENV_VAR
 from tests.ray.loops import Caller, Loops
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("nodes", [1, 3])
 def test_commands_commit_with_background_syncs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, nodes: int) -> None:
-    monkeypatch.setattr(log_sync, "FAST_SYNC_SECONDS", -1)
-    for module in (log_sync, replica):
-        monkeypatch.setattr(module, "SLOW_SYNC_SECONDS", -1)
+    monkeypatch.setenv(FORCE_BACKGROUND_ENV_VAR, "1")
     loops = Loops(tmp_path, monkeypatch, nodes=nodes)
     try:
         leader = loops.put("key", "value")

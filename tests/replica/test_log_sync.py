@@ -18,6 +18,7 @@ from rayraft.raft.types import (
     SnapshotMeta,
 )
 from rayraft.replica import Replica
+from rayraft.replica.disk_guard import DiskGuard
 from rayraft.replica.log_sync import BACKGROUND_SCORE, LARGE_WRITE_BYTES, PROBE_INTERVAL_SYNCS, SyncPolicy
 from tests.replica.support import Caller, Group, ask, result_of
 
@@ -153,6 +154,25 @@ def test_leader_transfers_leadership_after_three_slow_syncs() -> None:
         group.rest(0.4)
         group.end_syncs()
     group.until(lambda: not group.leader.raft.is_leader, seconds=0.5)
+
+
+def test_long_turn_during_a_sync_is_not_blamed_on_the_disk() -> None:
+    group = SyncingGroup()
+    group.put(group.leader)
+    group.now += 0.5
+    group.leader.turn(group.now - 0.5)
+    group.end_syncs()
+    assert len(group.leader._watchdog.slow_turns) == 1
+
+
+def test_disk_position_excludes_entries_that_are_being_synced() -> None:
+    group, guard = SyncingGroup(), object.__new__(DiskGuard)
+    guard._raft = group.leader.raft
+    before = guard._durable_position()
+    group.put(group.leader)
+    assert guard._durable_position() == before
+    group.end_syncs()
+    assert guard._durable_position() > before
 
 
 def test_latency_spans_include_background_syncs() -> None:

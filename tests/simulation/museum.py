@@ -20,7 +20,7 @@ import pytest
 
 from rayraft.lab.simulation import SimulationFailed
 from tests.raft.test_mutations import BUGS as CORE_TEST_BUGS
-from tests.simulation import archive_mutations, feature_mutations, mixed_mutations, mutations  # noqa: F401
+from tests.simulation import archive_mutations, feature_mutations, mixed_mutations, mutations, sync_mutations  # noqa: F401
 from tests.simulation.named_tests import NAMED_TESTS, name_of
 from tests.simulation.pinned_seeds import PINNED_SEEDS
 from tests.simulation.support import PLANTED_BUGS

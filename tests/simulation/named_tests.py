@@ -16,6 +16,7 @@ from tests.raft import test_members as members
 from tests.raft import test_paper as paper
 from tests.raft import test_progress as progress
 from tests.raft import test_transfer as transfer
+from tests.replica import test_log_sync as log_sync
 from tests.replica import test_logtime as logtime
 from tests.simulation import test_scenarios as scenarios
 
@@ -31,6 +32,9 @@ NAMED_TESTS: dict[str, NamedTest] = {
     "a_write_of_replaced_entries_counts": (
         paper.test_slow_disk_write_of_truncated_entries_does_not_mark_their_replacements_durable
     ),
+    "a_sync_of_replaced_entries_counts": partial(log_sync.test_sync_of_replaced_entries_counts_for_nothing, False),
+    "held_acknowledgments_survive_a_new_term": partial(log_sync.test_sync_of_replaced_entries_counts_for_nothing, True),
+    "an_unsynced_position_is_announced": log_sync.test_disk_position_excludes_entries_that_are_being_synced,
     "a_late_answer_serves_a_newer_read": follower_reads.test_duplicate_read_index_response_confirms_no_newer_read,
     "a_lease_without_the_drift_bound": partial(
         lease.test_lease_reads_are_never_stale_while_clock_drift_is_within_the_configured_bound, 1.05, 0.96

@@ -41,6 +41,7 @@ from rayraft.lab.chaos.station import BULK_CLIENT_SUFFIX, ClientPlan, start_daem
 from rayraft.lab.chaos.work import count_worker_actions
 from rayraft.ray.operate.deadlines import FOREVER, deadline
 from rayraft.ray.settings import Settings
+from rayraft.replica.log_sync import FORCE_BACKGROUND_ENV_VAR
 
 SMALL_DISK_BYTES: Final = 256 << 20
 SMALL_DISK_BYTES_FOR_BULK_DATA: Final = 1 << 30
@@ -164,9 +165,10 @@ class ChaosPlan:
         small = {self.machines: small_bytes} if FaultKind.DISK_FULL in self.kinds else {}
         others = [i for i in range(1, self.machines + 1) if i != HEAD and i not in small]
         loops = any(kind in self.kinds and kind not in self.unavailable_faults() for kind in POWER_FAULTS)
+        syncs = {FORCE_BACKGROUND_ENV_VAR: "1"} if self.seed % 2 and self.repeats is None else {}
         return Machines(
             self.machines,
-            ray=RayOptions(environment=RAY_ENVIRONMENT, tls=self.tls, minimal=True),
+            ray=RayOptions(environment=RAY_ENVIRONMENT | syncs, tls=self.tls, minimal=True),
             disk_bytes=small,
             loop_disks=others if loops else (),
             delay=self.delay,

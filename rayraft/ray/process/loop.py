@@ -53,6 +53,7 @@ from rayraft.replica.durations import ReplicaLatencies
 from rayraft.replica.group_commit import MIN_STEP_SECONDS, is_quorum_near
 from rayraft.replica.heap import is_freezing
 from rayraft.replica.locality import LeaderLocality
+from rayraft.replica.log_sync import FORCE_BACKGROUND_ENV_VAR
 from rayraft.replica.state_reader import StateReader
 from rayraft.replica.status import Stuck
 from rayraft.storage.crash_marker import CrashMarker
@@ -173,6 +174,8 @@ class RaftLoop:
                 disk=DiskState(machine.rows, database, snapshots),
                 background_store=store,
             )
+            if os.environ.get(FORCE_BACKGROUND_ENV_VAR):
+                self._replica.sync_policy.force_background()
             self._replica.enable_latency_sampling(LATENCY_SAMPLE_INTERVAL_SECONDS)
             self._host_watermark = HostWatermark(host_watermark_path(spec.directory, identity))
             self.guard = self._guard_disk(identity, store, is_new_disk=create)
