@@ -6,16 +6,19 @@ import threading
 import time
 import weakref
 from collections.abc import Callable
+from functools import partial
 from math import inf
 from typing import Any
 
 from rayraft.client.config import ClientConfig
+from rayraft.client.direct import DirectPipeline
 from rayraft.client.endpoints import Endpoints
 from rayraft.client.hints import is_in_finalizer
 from rayraft.client.interrupts import try_acquire
 from rayraft.client.lane import CallLane, SentRequest
 from rayraft.client.node_errors import copy_error
-from rayraft.client.pipeline import OPEN_SESSION_REQUEST_NUMBER, Pipeline
+from rayraft.client.owner import Owner
+from rayraft.client.pipeline import OPEN_SESSION_REQUEST_NUMBER
 from rayraft.client.polls import ChangeFeedPolls, PollCallback
 from rayraft.client.process_exit import LOCK_TIMEOUT_SECONDS, ExitStage, call_at_exit
 from rayraft.client.reads import Reads
@@ -56,7 +59,7 @@ class KeepAlive:
     __slots__ = ("__weakref__",)
 
 
-class Client(Pipeline):
+class Client(DirectPipeline):
     """An application's connection to one group.
 
     1. The client closes itself once nothing holds it and every call has a reply. Because the group may be permanently
@@ -99,6 +102,8 @@ class Client(Pipeline):
         self._unused_since = inf
         self._close_reason: BaseException | None = None  # why the client is closed
         self.provider: Callable[[], Any] = lambda: None  # a weak reference to the `ClientProvider` that owns it
+        self.owners = weakref.WeakSet[Owner]()  # the open handles that share it (`rayraft.client.pool`)
+        self.has_had_several_owners = False
         live_clients.add(self)
         reset_after_fork(self, Client.abandon)
         call_at_exit(ExitStage.DRAIN, wait_for_pending_commands)
@@ -108,9 +113,9 @@ class Client(Pipeline):
         with self._lock:
             self._start_thread()
 
-    def _replacement(self, timeout_s: float) -> Client:
+    def _replacement(self, timeout_s: float, owner: Owner | None) -> Client:
         current_process()
-        if (provider := self.provider()) is None:
+        if (provider := (owner or self).provider()) is None:
             raise ClientClosed(FORKED_MESSAGE)
         client: Client = provider.client(timeout_s)[0]
         return client
@@ -148,16 +153,16 @@ class Client(Pipeline):
                 raise
         return result
 
-    def poll(self, poll: Poll, on_response: PollCallback) -> Callable[[], None]:
+    def poll(self, poll: Poll, on_response: PollCallback, owner: Owner | None = None) -> Callable[[], None]:
         """Send a long poll for events. ``on_response`` receives the response, on any thread.
 
         Return a function that cancels the poll. Raise ClientClosed or Elsewhere.
         """
         with self._lock:
-            if self._new_call_error is not None:
-                raise copy_error(self._new_call_error)
+            if (error := self._new_call_error or (owner.error if owner else None)) is not None:
+                raise copy_error(error)
             self._start_thread()
-            return self._polls.add(poll, on_response)
+            return self._polls.add(poll, on_response, owner)
 
     def pending_commands(self) -> list[Packet]:
         """Return the batches of commands that await a reply, in order. Later calls go into new batches."""
@@ -347,6 +352,17 @@ class Client(Pipeline):
     @property
     def closed(self) -> bool:
         return self._close_reason is not None
+
+    def take_calls_of(self, owner: Owner) -> list[Callable[[BaseException], None]]:
+        """Return functions that fail the owner's pending calls and polls. Hold the lock, but call them without it."""
+        failures: list[Callable[[BaseException], None]] = [*self._polls.take_callbacks_of(owner)]
+        for packet in self._close_packets():
+            if positions := [at for at in range(len(packet.calls)) if packet.owners.get(at) is owner]:
+                failures.append(partial(packet.abort, positions))
+        for lane in self._queries.values():
+            lane.may_extend_held_packet = False
+        self._capacity_freed.notify_all()
+        return [*failures, lambda _: self._wake_thread()]
 
     def end_session_and_close(self, error: BaseException | None = None) -> None:
         """Notify the group that this client's session has ended, then `close`."""

@@ -13,7 +13,10 @@ ReplyCallback: TypeAlias = Callable[[bytes | BaseException], None]
 
 
 class PendingReply(Protocol):
-    """A call in flight. Its reply is delivered only after `wait` or `detach` is called."""
+    """A call in flight. Its reply is delivered only after `wait` or `detach` is called.
+
+    If it has a method ``interrupt``, that is called to end `wait` when the call completes in another way.
+    """
 
     def wait(self, timeout_s: float) -> None:
         """Receive the reply on this thread if it arrives soon and within ``timeout_s``; otherwise `detach`."""

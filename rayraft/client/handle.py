@@ -16,6 +16,7 @@ from rayraft.client.config import ClientConfig, check_timeout
 from rayraft.client.durability import ARCHIVE, QUORUM, archived_client, check_durability
 from rayraft.client.hints import cannot_set_attribute_error, not_a_container_error, reject_await
 from rayraft.client.identity import this_process
+from rayraft.client.owner import Owner
 from rayraft.client.reads import LINEARIZABLE, Reads
 from rayraft.client.results import Packet, Result
 from rayraft.client.trace import CommandTrace, Trace, TraceCallback, trace_callback
@@ -81,6 +82,7 @@ class ClientProvider:
         "archived_mailbox",
         "config",
         "mailbox",
+        "owner",
     )
     durability = QUORUM
 
@@ -90,6 +92,7 @@ class ClientProvider:
         ``shared`` means that other handles also use the client, so `close` leaves it open.
         """
         self.config = config
+        self.owner: Owner | None = None  # set if the client is pooled (`rayraft.client.pool`)
         self._factory = hold
         self._is_client_shared = shared
         self._client_and_keep_alive: tuple[Client, KeepAlive] | None = None
@@ -133,6 +136,16 @@ class ClientProvider:
             return bound
         return lambda *args, **kwargs: getattr(self.client(timeout_s)[0], method)(*args, **kwargs)
 
+    def bind_call(self, timeout_s: float) -> Callable[..., Any]:
+        """Do the same as `bind_client_method` for `Client.call`, at less cost per call."""
+        return self._call_shared_client if self._is_client_shared else self.client(timeout_s)[0].call
+
+    def _call_shared_client(self, call: bytes, timeout_s: float, reads: Reads | None, owner: None) -> Any:
+        held = self._client_and_keep_alive
+        if held is None or held[0]._close_reason is not None or not held[0].process.flag[0]:
+            held = self.client(timeout_s)
+        return held[0].call(call, timeout_s, reads)
+
     @property
     def current_client(self) -> Client | None:
         """The client, or None if it has not been needed yet."""
@@ -161,10 +174,14 @@ class ClientProvider:
 
         if held is None or self._is_client_shared or not held[0].process.is_current:
             release_all()
-        elif mailboxes:
-            held[0].retire(release_all)
         else:
-            held[0].end_session_and_close()
+            self._disconnect(held[0], release_all if mailboxes else None)
+
+    def _disconnect(self, client: Client, release_all: Callable[[], None] | None) -> None:
+        if release_all is None:
+            client.end_session_and_close()
+        else:
+            client.retire(release_all)
 
 
 class ArchivedClientProvider(ClientProvider):
@@ -175,6 +192,7 @@ class ArchivedClientProvider(ClientProvider):
 
     def __init__(self, parent: ClientProvider) -> None:
         self._parent, self.config, self._is_client_shared = parent, parent.config, parent._is_client_shared
+        self.owner, self._client_and_keep_alive = parent.owner, None
 
     @property
     def mailbox(self) -> Any:
@@ -499,7 +517,7 @@ def _is_command(group: Group, name: str) -> bool:
 class Method:
     """One command or query of a handle. Call it to wait for the result, or use `remote` to return immediately."""
 
-    __slots__ = ("_access", "_name", "_send_parameters")
+    __slots__ = ("_access", "_call_parameters", "_name", "_send_parameters")
 
     def __init__(self, handle: Handle, name: str, *, is_command: bool) -> None:
         self._access = handle._access  # keeps the client open
@@ -510,7 +528,9 @@ class Method:
         else:
             encode, reads = _encode_single_shard if handle._single_shard else encode_call, handle._reads
         # Packed into one attribute, because lookups are several times slower on a class with ``__getattr__``.
-        self._send_parameters = send, encode, name, handle._group.sealed.get(name, {}), handle._timeout_s, reads
+        shared = encode, name, handle._group.sealed.get(name, {}), handle._timeout_s, reads, handle._access.owner
+        self._send_parameters = send, *shared
+        self._call_parameters = handle._access.bind_call(handle._timeout_s), *shared
 
     def remote(self, *args: Any, **kwargs: Any) -> Result:
         """Send the call and return its `Result` without waiting for the reply.
@@ -521,8 +541,8 @@ class Method:
         A process or Ray task does not exit until its commands have completed or timed out. Methods of an asyncio actor
         run concurrently and do not wait for this, so await the results there.
         """
-        send, encode, name, sealed, timeout_s, reads = self._send_parameters
-        return send(encode(name, args, kwargs and _resolve_owned_argument(kwargs), sealed), timeout_s, reads)
+        send, encode, name, sealed, timeout_s, reads, owner = self._send_parameters
+        return send(encode(name, args, kwargs and _resolve_owned_argument(kwargs), sealed), timeout_s, reads, owner)
 
     def marked(
         self, mark: Callable[[bytes], bytes], args: tuple[Any, ...], kwargs: dict[str, Any], *, waits: bool = False
@@ -531,8 +551,10 @@ class Method:
 
         ``waits`` means that the caller will block on the result immediately.
         """
-        send, encode, name, sealed, timeout_s, reads = self._send_parameters
-        return send(mark(encode(name, args, _resolve_owned_argument(kwargs), sealed)), timeout_s, reads, waits=waits)
+        send, encode, name, sealed, timeout_s, reads, owner = self._send_parameters
+        return send(
+            mark(encode(name, args, _resolve_owned_argument(kwargs), sealed)), timeout_s, reads, owner, waits=waits
+        )
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         """Send the call, wait for the reply, and return the method's return value.
@@ -541,10 +563,8 @@ class Method:
         """
         if running_loop() is not None:
             reject_await(sys._getframe(1), self._name)
-        send, encode, name, sealed, timeout_s, reads = self._send_parameters
-        return send(
-            encode(name, args, kwargs and _resolve_owned_argument(kwargs), sealed), timeout_s, reads, waits=True
-        ).result()
+        call, encode, name, sealed, timeout_s, reads, owner = self._call_parameters
+        return call(encode(name, args, kwargs and _resolve_owned_argument(kwargs), sealed), timeout_s, reads, owner)
 
     def __getattr__(self, name: str) -> NoReturn:
         if name.startswith("_"):
@@ -581,10 +601,10 @@ class TracedCommand(Method):
             tracing.end()
 
     def _send_traced(self, tracing: CommandTrace, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Result:
-        send, encode, name, sealed, timeout_s, reads = self._send_parameters
+        send, encode, name, sealed, timeout_s, reads, owner = self._send_parameters
         call = encode(name, args, _resolve_owned_argument(kwargs), sealed)
         tracing.record_encoded()
-        return send(call, timeout_s, reads, waits=tracing.caller_waits, tracing=tracing)
+        return send(call, timeout_s, reads, owner, waits=tracing.caller_waits, tracing=tracing)
 
 
 class Batch:
@@ -631,7 +651,7 @@ class Batch:
         self._packet.collecting = False
         if not len(self):
             return
-        self._send(self._packet, self._timeout_s)
+        self._send(self._packet, self._timeout_s, self._access.owner)
         self._wait()
 
     def _wait(self) -> None:
@@ -645,12 +665,12 @@ class Batch:
             raise BadCall(f"{name} is a query, but a batch takes only commands: call it on the handle after the block")
 
         packet, timeout_s, encode = self._packet, self._timeout_s, _call_encoder(self._fence)
-        sealed = self._group.sealed.get(name, {})
+        sealed, owner = self._group.sealed.get(name, {}), self._access.owner
 
         def add(*args: Any, **kwargs: Any) -> Result:
             if packet.sealed:
                 raise BadCall("this batch was already sent: start another with `with handle.batch() as batch:`")
-            return packet.add(encode(name, args, kwargs and _resolve_owned_argument(kwargs), sealed), timeout_s)
+            return packet.add(encode(name, args, kwargs and _resolve_owned_argument(kwargs), sealed), timeout_s, owner)
 
         self.__dict__[name] = add
         return add
@@ -668,7 +688,7 @@ class Batch:
         """
         if not len(self):
             return []
-        if not self._packet.sealed:
+        if not self._packet.sealed and not self._packet.aborted:
             raise BadCall("a batch is sent when its with block ends: read the results after it")
         self._wait()
         return self._packet.outcomes()

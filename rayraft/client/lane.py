@@ -17,7 +17,8 @@ from rayraft.client.reads import Reads
 from rayraft.client.results import Packet, Reply
 from rayraft.client.retry import RetryState
 from rayraft.client.trace import CommandTrace
-from rayraft.machine.requests import MAX_REQUESTS_IN_FLIGHT
+from rayraft.machine.pieces import with_chunked_reply_flags
+from rayraft.machine.requests import MAX_REQUESTS_IN_FLIGHT, encode_queries, pack_calls
 from rayraft.machine.steps import LeaderSteps
 from rayraft.raft.types import NO_NODE, NodeId
 
@@ -88,16 +89,20 @@ class CallLane:
     queued_packets: deque[Packet] = field(default_factory=deque)
     sent_requests: dict[int, SentRequest] = field(default_factory=dict)
     held_queries: list[HeldQueries] = field(default_factory=list)
+    may_extend_held_packet: bool = False
     last_request_number: int = 0
     coalescer: Coalescer = field(default_factory=Coalescer)
     pacer: Pacer = field(default_factory=Pacer)
     from_any_node: bool = False
+    direct_prefix: bytes = b""  # what precedes a lone query in a request, if the direct path may send it
     deferred_request_count: int = 0  # requests in ``sent`` that a node has deferred; they do not hold up other queries
     round_trip_size_ratio: float = 1.0  # request plus reply bytes per request byte, since query replies can be large
 
     def __post_init__(self) -> None:
         self.current_packet = Packet(self.node_errors)
         self.from_any_node = self.reads is not None and self.reads.from_any_node
+        if self.reads is not None and not self.from_any_node and not self.reads.max_age:
+            self.direct_prefix = with_chunked_reply_flags(encode_queries(pack_calls([b""]), self.reads.consistency))
 
     def close_current_packet(self) -> None:
         """Queue the packet being filled and start a new one."""
@@ -111,9 +116,10 @@ class CallLane:
         if self.held_queries and self.held_queries[-1].commands == commands:
             last = self.held_queries[-1].packet
             is_small = last.size * self.round_trip_size_ratio < config.packet_bytes
-            if is_small and len(last.calls) < config.packet_calls and not last.sealed:
+            if is_small and len(last.calls) < config.packet_calls and self.may_extend_held_packet and not last.sealed:
                 return last
         self.held_queries.append(held := HeldQueries(Packet(self.node_errors), commands))
+        self.may_extend_held_packet = True
         return held.packet
 
     def release_queries(self, now: float) -> None:

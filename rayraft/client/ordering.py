@@ -17,7 +17,7 @@ from msgspec import Struct
 from rayraft.client.results import Packet
 
 
-class OwnCommands(Struct):
+class OwnCommands(Struct, gc=False):
     """One caller's commands in one packet."""
 
     scope: object  # identifies the client
@@ -31,12 +31,14 @@ tracked_commands = _pending.get
 
 def track_command(packet: Packet, scope: object, timeout_s: float) -> None:
     """Record that the caller has added a command to ``packet`` and does not wait for it."""
-    pending, key, timeout_at = _pending.get(), ref(packet), monotonic() + timeout_s
-    if (own := pending.get(key)) is None:
-        updated = _without_completed(pending)
-        updated[key] = OwnCommands(scope, timeout_at)
+    pending, key, timeout_at = tracked_commands(), ref(packet), monotonic() + timeout_s
+    if key not in pending:
+        updated = {key: OwnCommands(scope, timeout_at)}
+        for other in pending:  # `_without_completed`, inlined because a coroutine gets here on every call
+            if (earlier := other()) is not None and not earlier.done:
+                updated[other] = pending[other]
         _pending.set(updated)
-    elif timeout_at > own.timeout_at:
+    elif timeout_at > (own := pending[key]).timeout_at:
         own.timeout_at = timeout_at
 
 

@@ -25,6 +25,7 @@ from rayraft.client.leader import LeaderTracker
 from rayraft.client.node_errors import NodeErrors, copy_error, refusal_error
 from rayraft.client.ordering import earlier_commands, track_command, tracked_commands
 from rayraft.client.other_python import COMMAND_RESULT, QUERY_RESULT, OtherPython, other_python
+from rayraft.client.owner import Owner
 from rayraft.client.pacing import MEASURE_EVERY_SECONDS, network_delay
 from rayraft.client.reads import LINEARIZABLE, Reads
 from rayraft.client.results import Packet, Reply, Result
@@ -128,7 +129,7 @@ class Pipeline(ABC):
         """
 
     @abstractmethod
-    def _replacement(self, timeout_s: float) -> Pipeline:
+    def _replacement(self, timeout_s: float, owner: Owner | None) -> Pipeline:
         """Return the client that takes this one's calls in a forked child, or raise ClientClosed."""
 
     @abstractmethod
@@ -155,6 +156,7 @@ class Pipeline(ABC):
         call: bytes,
         timeout_s: float,
         reads: Reads | None = None,
+        owner: Owner | None = None,
         *,
         waits: bool = False,
         tracing: CommandTrace | None = None,
@@ -165,7 +167,7 @@ class Pipeline(ABC):
         itself. Raise BadCall if the call is too large or has code for another Python, Overloaded or ClientClosed.
         """
         if not self.process.flag[0]:
-            return self._replacement(timeout_s).send(call, timeout_s, reads, waits=waits, tracing=tracing)
+            return self._replacement(timeout_s, owner).send(call, timeout_s, reads, owner, waits=waits, tracing=tracing)
         size, config = len(call), self.config
         if size > config.max_call_bytes:
             raise call_too_large_error(size, config.max_call_bytes)
@@ -177,8 +179,8 @@ class Pipeline(ABC):
                 return self._send_from_finalizer(call, timeout_s, reads, waits=waits)
         with self._lock:  # this runs for every call, so per-packet work is done elsewhere
             is_full = self._pending_bytes + size > config.max_open_bytes or self._pending_calls >= config.max_open_calls
-            if is_full or self._new_call_error is not None or self._thread is None:
-                self._admit(size, timeout_s)
+            if is_full or self._new_call_error is not None or self._thread is None or (owner and owner.error):
+                self._admit(size, timeout_s, owner)
             lane = self._commands if reads is None else self._queries.get(reads) or self._lane(reads)
             try:
                 self._pending_bytes += size
@@ -188,8 +190,8 @@ class Pipeline(ABC):
                     if not waits:
                         track_command(packet, self._query_scopes[0], timeout_s)
                 elif (tracked_commands() or self._rerouted_commands) and (commands := self._commands_before(reads)):
-                    return self._hold_query(lane.packet_behind(commands, config), call, timeout_s)
-                result = packet.add(call, timeout_s)
+                    return self._hold_query(lane.packet_behind(commands, config), call, timeout_s, owner)
+                result = packet.add(call, timeout_s, owner)
                 if tracing is not None:
                     packet.traces += (tracing,)
                 at_once = coalescer.count_call() if coalescer.expected_callers else not coalescer.pipelined
@@ -410,8 +412,8 @@ class Pipeline(ABC):
         self._rerouted_commands = [packet for packet in self._rerouted_commands if not packet.done]
         return earlier_commands(self._query_scopes) + self._rerouted_commands
 
-    def _hold_query(self, packet: Packet, call: bytes, timeout_s: float) -> Result:
-        result = packet.add(call, timeout_s)
+    def _hold_query(self, packet: Packet, call: bytes, timeout_s: float, owner: Owner | None) -> Result:
+        result = packet.add(call, timeout_s, owner)
         packet.deadline = time.monotonic() + packet.max_timeout
         if len(packet.calls) == 1:
             self._wake_thread()
@@ -491,10 +493,10 @@ class Pipeline(ABC):
         """Send a query with `send`."""
         return self.send(call, timeout_s, reads, waits=waits)
 
-    def batch(self, packet: Packet, timeout_s: float) -> None:
+    def batch(self, packet: Packet, timeout_s: float, owner: Owner | None = None) -> None:
         """Send a packet of commands as one request. The caller must block on it immediately."""
         if not self.process.flag[0]:
-            self._replacement(timeout_s).batch(packet, timeout_s)
+            self._replacement(timeout_s, owner).batch(packet, timeout_s, owner)
             return
         if self.gateway is not None and self.gateway.python != THIS_PYTHON:
             try:
@@ -504,7 +506,7 @@ class Pipeline(ABC):
                 packet.fail(error)
                 raise
         with self._lock:
-            self._admit(packet.size, timeout_s)
+            self._admit(packet.size, timeout_s, owner)
             if self._commands.coalescer.expected_callers:
                 self._commands.coalescer.count_call()
             self._send_packet(self._commands, packet, awaited=packet)
@@ -525,10 +527,11 @@ class Pipeline(ABC):
             self._repair_after_interrupt()
             raise
 
-    def _admit(self, size: int, timeout_s: float) -> None:
+    def _admit(self, size: int, timeout_s: float, owner: Owner | None = None) -> None:
         """Wait for ``size`` bytes of capacity and start the thread. Raise Overloaded or the rejection error."""
         config, deadline = self.config, time.monotonic() + timeout_s
-        while self._new_call_error is None and self._pending_calls:  # a call above the limit is sent alone
+        # A call above the limit is sent alone.
+        while (error := self._new_call_error or (owner.error if owner else None)) is None and self._pending_calls:
             if self._pending_bytes + size <= config.max_open_bytes and self._pending_calls < config.max_open_calls:
                 break
             if not self._wait_for_capacity(deadline - time.monotonic()):
@@ -539,8 +542,8 @@ class Pipeline(ABC):
                     f"{self._pending_calls} calls ({self._pending_bytes} bytes) are pending and no capacity became "
                     f"available within {timeout_s} s, so this call was not sent: {why}"
                 ) from self.node_errors.cause
-        if self._new_call_error is not None:
-            raise copy_error(self._new_call_error)
+        if error is not None:
+            raise copy_error(error)
         if self._thread is None:
             self._start_thread()
 

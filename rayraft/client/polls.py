@@ -19,6 +19,7 @@ from rayraft.client.download import FETCH_TIMEOUT_MARGIN_SECONDS
 from rayraft.client.endpoints import Endpoints
 from rayraft.client.leader import LeaderTracker
 from rayraft.client.node_errors import NodeErrors, refusal_error
+from rayraft.client.owner import Owner
 from rayraft.client.retry import RetryState
 from rayraft.client.uptime import uptime
 from rayraft.machine.feed import Poll, PollResponse, decode_poll_response, encode
@@ -36,7 +37,7 @@ class PendingPoll(RetryState, weakref=True):
     """A poll awaiting its response."""
 
     request: bytes
-    callbacks: dict[object, PollCallback]  # by subscriber
+    callbacks: dict[tuple[Owner | None, object], PollCallback]  # by owner and subscriber
     sent_at: float = 0.0  # `uptime` when it was last sent
 
     def on_response(self, response: PollResponse | BaseException) -> None:
@@ -66,12 +67,12 @@ class ChangeFeedPolls:
     _by_request: WeakValueDictionary[bytes, PendingPoll] = field(default_factory=WeakValueDictionary)
     _shut_down_since: float = inf
 
-    def add(self, poll: Poll, on_response: PollCallback) -> Callable[[], None]:
+    def add(self, poll: Poll, on_response: PollCallback, owner: Owner | None = None) -> Callable[[], None]:
         """Send a poll and return a function that cancels it.
 
         ``on_response`` receives the response or an error, on any thread and without the lock held.
         """
-        request, subscriber = encode(msgspec.structs.replace(poll, pieces=True)), object()
+        request, subscriber = encode(msgspec.structs.replace(poll, pieces=True)), (owner, object())
         # A poll without a position asks for the current one, which an earlier request may not return.
         shared = self._by_request.get(request) if poll.home else None
         opened = shared if shared is not None and shared in self._pending else PendingPoll(request, {})
@@ -88,6 +89,12 @@ class ChangeFeedPolls:
                     self._pending.pop(opened, None)
 
         return withdraw
+
+    def take_callbacks_of(self, owner: Owner) -> list[PollCallback]:
+        """Cancel the owner's polls and return their callbacks."""
+        taken = [poll.callbacks.pop(key) for poll in self._pending for key in [*poll.callbacks] if key[0] is owner]
+        self._pending = {poll: None for poll in self._pending if poll.callbacks}
+        return taken
 
     def take_all(self) -> list[PendingPoll]:
         """Remove and return the pending polls, which will get no response."""

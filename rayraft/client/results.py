@@ -6,17 +6,20 @@ import asyncio
 import contextlib
 import threading
 import time
-from collections.abc import Callable, Generator, Iterable, Sequence
+from collections.abc import Callable, Container, Generator, Iterable, Mapping, Sequence
 from math import inf
 from queue import SimpleQueue
+from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Generic, NoReturn, TypeVar
 
 from msgspec import Struct, field
 
+from rayraft.client.awaiting import Awaiters
 from rayraft.client.endpoints import PendingReply
 from rayraft.client.hints import WAIT_HINT, UsageHintMeta, missing_attribute_error
 from rayraft.client.interrupts import wait_for
 from rayraft.client.node_errors import NodeErrors, copy_error
+from rayraft.client.owner import Owner
 from rayraft.client.trace import CommandTrace
 from rayraft.client.unretrieved import ErrorTracker
 from rayraft.errors import BadCall, CommandTimeout
@@ -34,7 +37,6 @@ else:
 
 WITHDRAWN_CALL = b""  # placeholder for a call withdrawn before sending; an encoded call is never empty
 MAX_SCANNED_BYTES = 4096  # searching a larger reply for errors costs more than an `ErrorTracker`
-TIMER_SLACK_SECONDS = 0.005  # seconds that a timeout may fire late, so that coroutines can share a timer
 
 
 class Reply(Struct, eq=False):
@@ -60,34 +62,6 @@ class Reply(Struct, eq=False):
         return self.decoded
 
 
-class SharedTimer:
-    """One timeout for coroutines that started waiting together. Separate timers would slow calls by 20%."""
-
-    __slots__ = ("_futures", "_handle", "_loop", "_when")
-
-    def __init__(self, loop: asyncio.AbstractEventLoop, future: asyncio.Future[bool], deadline: float) -> None:
-        self._loop, self._when, self._futures = loop, deadline + TIMER_SLACK_SECONDS, {future}
-        self._handle = loop.call_at(self._when, self._fire)
-
-    def join(self, loop: asyncio.AbstractEventLoop, future: asyncio.Future[bool], deadline: float) -> bool:
-        """Add a future if its deadline matches this timer's, and return whether it was added."""
-        fits = (
-            loop is self._loop and len(self._futures) > 0 and deadline <= self._when <= deadline + TIMER_SLACK_SECONDS
-        )
-        if fits:
-            self._futures.add(future)
-        return fits
-
-    def _fire(self) -> None:
-        _resolve_futures([*self._futures], False)
-        self._futures.clear()
-
-    def discard(self, future: asyncio.Future[bool]) -> None:
-        self._futures.discard(future)
-        if not self._futures:
-            self._handle.cancel()
-
-
 class Packet(Struct, eq=False, weakref=True):
     """Calls that are sent together. Their callers wait for the packet to complete.
 
@@ -98,6 +72,7 @@ class Packet(Struct, eq=False, weakref=True):
        each would have to be woken twice. The first of ``_waiters`` is therefore woken on completion and whenever a
        waiter leaves.
     5. ``deadline`` is set by `close`. Every call in the packet has timed out by that deadline.
+    6. A call in ``aborted`` has failed ahead of the packet, and nobody waits for it.
     """
 
     node_errors: NodeErrors | None = None  # explains why there is no reply
@@ -107,6 +82,9 @@ class Packet(Struct, eq=False, weakref=True):
     sealed: bool = False
     max_timeout: float = 0.0  # the longest timeout of its calls, in seconds
     deadline: float = inf
+    owners: dict[int, Owner | None] = {}  # by position
+    _retrieved: set[int] | None = None  # the calls whose errors are not logged
+    aborted: Mapping[int, tuple[bytes, BaseException]] = MappingProxyType({})  # by position: the call and its error
     stop_waiting_at: float = inf  # when to stop waiting for a group that was shut down
     collecting: bool = False  # True for a batch until its block exits cleanly; nothing is sent until then
     done: bool = False
@@ -116,7 +94,8 @@ class Packet(Struct, eq=False, weakref=True):
     whole: bool = False  # all of its calls take effect together, or none does
     must_deliver: bool = False  # the client stays open for it, regardless of the deadline
     on_complete: Callable[[], None] | None = None  # called on completion
-    timer: SharedTimer | None = None  # the timer of the most recent awaiting coroutines
+    awaiters: tuple[Awaiters, ...] = ()  # the most recent first
+    reader: PendingReply | None = None  # the call in flight, while a waiter receives the reply itself
     pending_reply: PendingReply | None = None  # the call in flight, if the first waiter is to receive the reply itself
     _lock: threading.Lock = field(default_factory=threading.Lock)
     _waiters: list[threading.Lock] = []  # one per waiting thread, released to wake it
@@ -124,19 +103,19 @@ class Packet(Struct, eq=False, weakref=True):
     _first_result_index: int = 0
     _decoded: list[Any] | None = None
     _tracker: ErrorTracker | None = None  # only if a call may have failed
-    _retrieved: set[int] | None = None  # the calls whose errors are not logged
     _subscribers: tuple[SimpleQueue[Packet], ...] = ()
-    # Callers in the same event loop are woken together, because each wakeup costs a system call.
-    _futures: dict[asyncio.AbstractEventLoop, list[asyncio.Future[bool]]] = {}
+    _waiter_positions: dict[threading.Lock, int] = {}
 
-    def add(self, call: bytes, timeout_s: float) -> Result:
+    def add(self, call: bytes, timeout_s: float, owner: Owner | None = None) -> Result:
         calls = self.calls
+        position = len(calls)
+        self.owners[position] = owner
         calls.append(call)
         self.sent_call_count += 1
         self.size += len(call)
         if timeout_s > self.max_timeout:
             self.max_timeout = timeout_s
-        return Result(self, len(calls) - 1, timeout_s)
+        return Result(self, position, timeout_s)
 
     def close(self) -> None:
         """Set the deadline by which all calls in the packet time out. No calls are added afterwards."""
@@ -201,31 +180,69 @@ class Packet(Struct, eq=False, weakref=True):
         with self._lock:
             if not self.done:
                 self._reply, self._first_result_index, self.error = reply, start, error
-                if error is not None or (reply is not None and reply.may_have_errors()):
+                if error is not None or self.aborted or (reply is not None and reply.may_have_errors()):
                     self._track_errors()
                 self.done = True
             # Wake a waiter even if already done, because Ctrl-C may have interrupted an earlier attempt here.
             if self._waiters and self._waiters[0].locked():
                 self._waiters[0].release()
+        if self.reader is not None:
+            self._interrupt_reader()
         if self._subscribers:
             for subscriber in self._subscribers:
                 subscriber.put(self)
             self._subscribers = ()
-        if self._futures:
+        if self.awaiters:
             self._wake_coroutines(answered=True)
         if self.on_complete is not None:
             then, self.on_complete = self.on_complete, None
             then()
 
+    def complete_plain(self, results: list[Any]) -> None:
+        """Do the same as `complete` for a packet that has no `Result`, and whose `reader` has delivered no error."""
+        with self._lock:
+            if not self.done:
+                self._decoded, self.done = results, True
+            if self._waiters and self._waiters[0].locked():
+                self._waiters[0].release()
+
+    def abort(self, positions: Sequence[int], error: BaseException) -> None:
+        """Fail these calls of a closed packet, and withdraw them if they are unsent. The other calls continue."""
+        with self._lock:
+            if self.done:
+                return
+            self.aborted = {**self.aborted, **{position: (self.calls[position], error) for position in positions}}
+        self.withdraw(positions)
+        if len(self.aborted) == len(self.calls):
+            self.fail(error)
+            return
+        with self._lock:
+            for waiter in self._waiters:
+                if self._waiter_positions[waiter] in self.aborted and waiter.locked():
+                    waiter.release()
+            unread, self.pending_reply = self.pending_reply, None
+        if unread is not None:  # the caller that was to receive the reply may not wait now
+            unread.detach()
+        self._interrupt_reader()
+        for subscriber in self._subscribers:
+            subscriber.put(self)
+        self._wake_coroutines(answered=True, positions=self.aborted)
+
+    def _interrupt_reader(self) -> None:
+        if (interrupt := getattr(self.reader, "interrupt", None)) is not None:
+            interrupt()
+
     def _track_errors(self) -> None:
         # A twin decodes the reply, because a reference to this packet would keep the tracker alive.
-        twin = Packet(calls=self.calls, sent_call_count=self.sent_call_count, error=self.error)
+        twin = Packet(calls=self.calls, sent_call_count=self.sent_call_count, error=self.error, aborted=self.aborted)
         twin._reply, twin._first_result_index = self._reply, self._first_result_index
         if self._retrieved is None:
             self._retrieved = set()
         self._tracker = self._tracker or ErrorTracker(range(len(self.calls)), self._retrieved, twin._call_and_outcome)
 
     def _call_and_outcome(self, position: int) -> tuple[bytes, object]:
+        if position in self.aborted:
+            return self.aborted[position]
         call = self.calls[position]
         return call, None if call is WITHDRAWN_CALL else self.error or self.results()[position]
 
@@ -240,12 +257,13 @@ class Packet(Struct, eq=False, weakref=True):
         self._retrieved.update(range(len(self.calls)) if positions is None else positions)
 
     def subscribe(self, completed: SimpleQueue[Packet]) -> None:
-        """Put this packet in the queue, at least once, as soon as it is complete."""
+        """Put this packet in the queue, at least once, as soon as it is complete, and whenever calls are aborted."""
         current_process()
         with self._lock:
             if not self.done:
                 self._subscribers += (completed,)
-                return
+                if not self.aborted:
+                    return
         completed.put(self)
 
     def unsubscribe(self, completed: SimpleQueue[Packet]) -> None:
@@ -261,17 +279,15 @@ class Packet(Struct, eq=False, weakref=True):
                     waiter.release()
         self._wake_coroutines(answered=False)
 
-    def _wake_coroutines(self, *, answered: bool) -> None:
-        with self._lock:
-            awaiting, self._futures = self._futures, {}
-        for loop, futures in awaiting.items():
+    def _wake_coroutines(self, *, answered: bool, positions: Container[int] | None = None) -> None:
+        for each in self.awaiters:
             with contextlib.suppress(RuntimeError):  # the loop was closed, so it has no waiters
-                loop.call_soon_threadsafe(_resolve_futures, futures, answered)
+                each.loop.call_soon_threadsafe(each.resolve, answered, positions)
 
     def abandon(self, error: BaseException) -> None:
         """Fail in a forked child, which lacks the waiting threads and may have inherited a held lock."""
         self._lock = threading.Lock()
-        self._waiters, self._futures, self.pending_reply = [], {}, None
+        self._waiters, self.awaiters, self.pending_reply, self.reader = [], (), None, None
         self.error, self.done = error, True
 
     @property
@@ -280,11 +296,11 @@ class Packet(Struct, eq=False, weakref=True):
         with self._lock:
             if self.done:
                 return 0
-            threads = len(self._waiters)
-            return threads + sum(map(len, self._futures.values())) if self._futures else threads
+            threads = len(self._waiters) or int(self.reader is not None)
+            return threads + sum(len(each.futures) for each in self.awaiters) if self.awaiters else threads
 
-    def wait(self, timeout_s: float) -> bool:
-        """Wait up to ``timeout_s`` seconds for completion, and return whether the packet completed."""
+    def wait(self, timeout_s: float, position: int = -1) -> bool:
+        """Return whether the packet completes, or the call at ``position`` is aborted, within ``timeout_s`` seconds."""
         current_process()  # fails the packet if it was inherited through a fork
         deadline = time.monotonic() + timeout_s
         waiter = threading.Lock()
@@ -292,54 +308,54 @@ class Packet(Struct, eq=False, weakref=True):
         call: PendingReply | None = None
         try:
             with self._lock:
-                if self.done:
+                if self.done or position in self.aborted:
                     return True
+                self._waiter_positions[waiter] = position
                 self._waiters.append(waiter)
                 call, self.pending_reply = self.pending_reply, None
+                if call is not None:
+                    self.reader = call
             if call is not None:
                 call.wait(max(0.0, deadline - time.monotonic()))
+                self.reader = None
             if not waiter.acquire(False):
                 wait_for(lambda seconds: waiter.acquire(timeout=seconds), deadline - time.monotonic())
             self._stop_waiting(waiter)
         except BaseException:  # Ctrl-C
             self._stop_waiting(waiter)
             if call is not None:
+                self.reader = None
                 call.detach()
             raise
-        return self.done
+        return self.done or position in self.aborted
 
     def _stop_waiting(self, waiter: threading.Lock) -> None:
         """Remove a thread's waiter and, if the packet is complete, wake the next one. This is idempotent."""
         with self._lock:
             if waiter in self._waiters:
                 self._waiters.remove(waiter)
+                del self._waiter_positions[waiter]
             if self._waiters and self.done and self._waiters[0].locked():
                 self._waiters[0].release()
 
-    def completion_future(self, loop: asyncio.AbstractEventLoop) -> asyncio.Future[bool] | None:
-        """Return a future on ``loop`` that resolves to True on completion, or None if already complete.
-
-        The future resolves to False if the caller should stop waiting.
-        """
+    def add_awaiters(self, future: asyncio.Future[bool], position: int, deadline: float) -> Awaiters:
+        """Resolve ``future`` to True once the call is complete, or to False if its caller should stop waiting."""
+        self.check_sent()
         current_process()
-        if self.done:
-            return None
-        future = loop.create_future()
+        added = Awaiters(future, position, deadline)
         with self._lock:
-            if self.done:
-                return None
-            self._futures.setdefault(loop, []).append(future)
-        return future
-
-    def stop_awaiting(self, loop: asyncio.AbstractEventLoop, future: asyncio.Future[bool]) -> None:
-        """Unregister a future from `completion_future` that is no longer awaited."""
-        with self._lock, contextlib.suppress(KeyError, ValueError):
-            self._futures[loop].remove(future)
+            self.awaiters = (added, *[each for each in self.awaiters if each.futures])
+        if self.done or position in self.aborted:
+            added.resolve(True)
+        return added
 
     def outcome(self, position: int) -> Any:
         """Return the result of one call, or raise its exception."""
         if self._retrieved is not None:
             self._retrieved.add(position)
+        if self.aborted and position in self.aborted:
+            self.mark_retrieved((position,))
+            raise copy_error(self.aborted[position][1])
         if self.calls[position] is WITHDRAWN_CALL:
             raise self.withdrawn_error()
         result = (self._decoded or self.results())[position]
@@ -348,7 +364,7 @@ class Packet(Struct, eq=False, weakref=True):
     def outcomes(self) -> list[Any]:
         """Return the results of all calls in order, or raise the first exception among them."""
         self.mark_retrieved()
-        if self.sent_call_count < len(self.calls):
+        if self.sent_call_count < len(self.calls) and not self.aborted:
             raise self.withdrawn_error()
         return [result if type(result) in PLAIN_TYPES else unwrap_result(result) for result in self.results()]
 
@@ -365,7 +381,7 @@ class Packet(Struct, eq=False, weakref=True):
             elif self._first_result_index or len(results) > len(self.calls):
                 results = results[self._first_result_index : self._first_result_index + len(self.calls)]
             self._decoded, self._reply = results, None
-            if (tracker := self._tracker) is not None and Raised not in map(type, results):
+            if (tracker := self._tracker) is not None and not self.aborted and Raised not in map(type, results):
                 tracker.positions, self._tracker = (), None
         return self._decoded
 
@@ -391,7 +407,7 @@ class Result(Generic[Value], metaclass=UsageHintMeta):
     def done(self) -> bool:
         """Return True if the call has completed, so that `result` returns or raises immediately."""
         current_process()
-        return self._packet.done
+        return self._packet.done or self._position in self._packet.aborted
 
     def _parts(self) -> Sequence[Result]:
         """Return one result for each shard that the call went to."""
@@ -400,7 +416,7 @@ class Result(Generic[Value], metaclass=UsageHintMeta):
     @property
     def failed(self) -> bool:
         """Whether the call has failed without a reply."""
-        return self._packet.error is not None
+        return self._packet.error is not None or self._position in self._packet.aborted
 
     def result(self, timeout_s: Duration | None = None, *, timeout: Duration | None = None) -> Value:
         """Wait for the call to complete and return the method's return value, or raise its exception.
@@ -427,7 +443,7 @@ class Result(Generic[Value], metaclass=UsageHintMeta):
                 packet.check_sent()
             timeout_s = self._timeout_s if timeout_s is None else ANY_DURATION.check("timeout", timeout_s)
             try:
-                arrived = packet.wait(timeout_s)
+                arrived = packet.wait(timeout_s, self._position)
             except BaseException:  # Ctrl-C: the caller has given up on this call
                 packet.mark_retrieved((self._position,))
                 raise
@@ -437,26 +453,29 @@ class Result(Generic[Value], metaclass=UsageHintMeta):
 
     def __await__(self) -> Generator[Any, None, Value]:
         """Return or raise the same as `result`, without blocking the event loop."""
-        packet, timeout_s = self._packet, self._timeout_s
-        packet.check_sent()
-        loop = asyncio.get_running_loop()
-        future = packet.completion_future(loop)
-        if future is not None:
-            timer, deadline = packet.timer, loop.time() + timeout_s
-            if timer is None or not timer.join(loop, future, deadline):
-                timer = packet.timer = SharedTimer(loop, future, deadline)
+        packet, position = self._packet, self._position
+        if not packet.done:
+            loop, deadline = asyncio.get_running_loop(), time.monotonic() + self._timeout_s
+            future = loop.create_future()
+            if (
+                packet.awaiters
+                and (group := packet.awaiters[0]).loop is loop
+                and group.futures
+                and group.earliest <= deadline <= group.latest
+                and not packet.aborted
+            ):
+                group.futures[future] = position
+            else:
+                group = packet.add_awaiters(future, position, deadline)
             try:
                 arrived = yield from future
             except BaseException:
-                packet.mark_retrieved((self._position,))
+                group.discard(future)
+                packet.mark_retrieved((position,))
                 raise
-            finally:
-                timer.discard(future)
-                if not packet.done:
-                    packet.stop_awaiting(loop, future)
             if not arrived:
-                packet.time_out((self._position,), timeout_s)
-        return packet.outcome(self._position)  # type: ignore[no-any-return]
+                packet.time_out((position,), self._timeout_s)
+        return packet.outcome(position)  # type: ignore[no-any-return]
 
     # --- helpful errors for common mistakes ---------------------------------------------------------------------------
 
@@ -487,9 +506,3 @@ def unlogged(result: Result[Value]) -> Result[Value]:
 
 def is_retrieved(result: Result) -> bool:
     return result._position in (result._packet._retrieved or ())
-
-
-def _resolve_futures(futures: Sequence[asyncio.Future[bool]], answered: bool) -> None:
-    for future in futures:
-        if not future.done():  # a future is already done if its caller was cancelled or timed out
-            future.set_result(answered)

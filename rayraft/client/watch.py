@@ -105,6 +105,7 @@ class Watch:
 
     def _connect(self, poll: Poll, *, again: bool = False) -> None:
         handle = self._handle._handle_for_topic(poll.topic, exact=poll.exact, again=again)
+        self._owner = provider_of(handle).owner
         self._client, self._keep_alive = provider_of(handle).client(
             timeout_of(handle)
         )  # the token keeps the client open
@@ -113,7 +114,7 @@ class Watch:
         self._response = future = WaitableFuture()
         while True:
             try:
-                self._cancel_poll = self._client.poll(self._poll_request, future.resolve)
+                self._cancel_poll = self._client.poll(self._poll_request, future.resolve, self._owner)
                 return
             except Elsewhere:
                 self._connect(self._poll_request, again=True)

@@ -23,6 +23,7 @@ from rayraft.client.handle import (
     timeout_of,
 )
 from rayraft.client.other_python import load_routes
+from rayraft.client.pool import PooledClientProvider, can_pool
 from rayraft.client.shared import ClientKey, has_shared_client, hold_shared_client
 from rayraft.client.waiting import MIN_REPLY_TIMEOUT_SECONDS
 from rayraft.coordination.mailbox import release_holdings_at_exit
@@ -70,16 +71,19 @@ def connect_to_url(
 
 
 def _new_handle(connection: GatewayConnection, group: RemoteGroup, nodes: Iterable[NodeId], timeout_s: float) -> Handle:
-    """Return a handle with its own client in each process that inherits it."""
+    """Return a handle that gets a new client in each process that inherits it."""
     address, credentials, python, nodes = connection.address, connection.credentials, connection.python, tuple(nodes)
 
-    @PerProcess
-    def client() -> Client:
+    def create() -> Client:
         own = connection_to(address, credentials)
         if own.python == (0, 0):  # calls are checked against it before the handshake ends
             own.python = python
         return _new_client(own, group, nodes)
 
+    if can_pool(group.name, group.config):
+        key = address, credentials, group.name, group._cluster_id
+        return Handle(PooledClientProvider(key, create, group.config), group, timeout_s)
+    client = PerProcess(create)
     provider = ClientProvider(lambda _: (client(), client().hold()), group.config)
     provider.client(timeout_s)
     return Handle(provider, group, timeout_s)

@@ -166,11 +166,11 @@ def _ready_positions(futures: list[Any], count: int, limit: float | None) -> lis
 
 def _wait_for_packets(futures: list[Any], count: int, limit: float | None) -> list[int]:
     ready, missing, patience = list[int](), [0] * len(futures), 0.0
-    positions: dict[Packet, list[int]] = {}
+    positions: dict[Packet, list[tuple[int, int]]] = {}
     for at, future in enumerate(futures):
         for part in _parts_of(future):
             part._packet.check_sent()
-            positions.setdefault(part._packet, []).append(at)
+            positions.setdefault(part._packet, []).append((at, part._position))
             missing[at] += 1
             patience = max(patience, part._longest_wait())
     completed: queue.SimpleQueue[Packet] = queue.SimpleQueue()
@@ -180,7 +180,10 @@ def _wait_for_packets(futures: list[Any], count: int, limit: float | None) -> li
             packet = completed.get(timeout=seconds)
         except queue.Empty:
             return False
-        for at in positions.pop(packet, ()):
+        for at, position in positions.pop(packet, ()):
+            if not packet.done and position not in packet.aborted:
+                positions.setdefault(packet, []).append((at, position))
+                continue
             missing[at] -= 1
             if not missing[at]:
                 ready.append(at)

@@ -203,7 +203,7 @@ class Mailbox:
             if (mailbox := mailbox_ref()) is not None:
                 mailbox._on_poll_response(news)
 
-        self._client.poll(poll, deliver)
+        self._client.poll(poll, deliver, provider_of(self.coordinator).owner)
 
     def expect_grant(self, waiter: Waiter) -> None:
         """Send a spare poll if several requests wait, so that one grant does not delay the next by a round trip."""
@@ -219,7 +219,7 @@ class Mailbox:
                 mailbox._on_spare_poll_response(response)
 
         try:
-            self._client.poll(spare_poll(self._topic), deliver)
+            self._client.poll(spare_poll(self._topic), deliver, provider_of(self.coordinator).owner)
         except RayraftError as error:  # the regular poll reports it
             deliver(error)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import logging
+import select
 import socket
 import threading
 import time
@@ -14,8 +15,9 @@ from typing import Any, TypeAlias
 
 from msgspec import Struct
 
+from rayraft.links.exclusive import EXCLUSIVE, ExclusiveWait
 from rayraft.links.frames import Frame, FrameWriter, Kind, new_frame_reader, new_read_buffer
-from rayraft.links.poller import READABLE, WRITABLE, new_poll, new_poller
+from rayraft.links.poller import READABLE, WRITABLE, PortablePoller, new_poll, new_poller
 from rayraft.links.round_trips import is_kernel_sending, min_round_trip
 from rayraft.links.tls import AnySocket
 from rayraft.per_process import PerProcess, current_process, reset_after_fork
@@ -26,6 +28,9 @@ ReplyCallback: TypeAlias = Callable[[bytes | BaseException], None]
 # How long a caller reads its own reply from the socket. Meanwhile it misses a reply that arrives by another route, as
 # after a leader change: a killed leader's connection may stay open until after its successor is elected.
 INLINE_READ_SECONDS = 0.005
+# The same with an `ExclusiveWait`, which such a reply interrupts. Afterwards the caller must check for cancellation.
+EXCLUSIVE_READ_SECONDS = 0.1
+SMALL_REPLY_BYTES = 4096  # a read that returns only such a reply has not filled any buffer, so it emptied the socket
 MAX_BUFFERED_BYTES = 64 << 20  # above this, the remote process is stalled and gets no more calls
 _REPLY = int(Kind.REPLY)
 NO_EVENTS, READ, READ_WRITE = 0, READABLE, READABLE | WRITABLE  # the events that the `LinkThread` handles for a link
@@ -45,6 +50,8 @@ class Link:
        callback that it interrupts is called again with LinkLost.
     4. `call` runs no callback, because its caller may hold a lock. After a failed write, the `LinkThread` closes the
        link.
+    5. The `LinkThread` is not told about bytes that wake a caller's `ExclusiveWait`. A caller that may have left some
+       unread registers the socket again.
     """
 
     def __init__(
@@ -77,6 +84,10 @@ class Link:
         self._readable = new_poll()
         self._readable.register(self.fd, READABLE)
         self._thread = link_thread()
+        self._exclusive_wait: ExclusiveWait | None = None  # created on first use, because it takes two descriptors
+        self._wait_lock: Any = threading.RLock()  # held by the caller that uses it
+        self._awaited_number = 0  # that caller's call
+        self.is_exclusive = False  # whether the `LinkThread` registers the socket with ``EPOLLEXCLUSIVE``
         self.lost = False
         self._thread.add(self)
 
@@ -165,10 +176,69 @@ class Link:
 
     # --- replies ------------------------------------------------------------------------------------------------------
 
-    def read_until_reply(self, number: int, deadline: float) -> None:
-        """Read replies on this thread until call ``number`` completes, unless another thread is reading."""
+    def read_until_reply(self, call: LinkCall, timeout_s: float) -> None:
+        """Read replies on this thread until the call completes, unless another thread does or it takes too long."""
+        lock, number, is_drained = self._wait_lock, call.number, True
+        if lock._is_owned() or self._read_lock._is_owned():  # a callback or a signal handler is making a call
+            return
+        # gevent removes epoll, possibly after this link was opened.
+        if not hasattr(select, "epoll") or (wait := self._exclusive_wait or self._open_exclusive_wait()) is None:
+            self._read_instead_of_thread(number, time.monotonic() + min(timeout_s, INLINE_READ_SECONDS))
+            return
+        seconds = timeout_s if timeout_s < EXCLUSIVE_READ_SECONDS else EXCLUSIVE_READ_SECONDS
+        deadline = time.monotonic() + seconds
+        try:
+            if not lock.acquire(False):
+                return
+            self._awaited_number = number
+            while number in self._calls and not call.is_interrupted and seconds > 0:
+                is_drained = False
+                if not wait.poll(seconds, 2) or not self._read_lock.acquire(False):
+                    break
+                is_drained = self._read()
+                self._read_lock.release()
+                seconds = deadline - time.monotonic()
+            self._awaited_number = 0
+            if not is_drained:
+                self._register_again()
+            lock.release()
+        except BaseException:  # unlike ``finally``, this also covers Ctrl-C during the cleanup above
+            if self._read_lock._is_owned():
+                self._read_lock.release()
+            if lock._is_owned():
+                self._awaited_number = 0
+                lock.release()
+                self._register_again()
+            raise
+
+    def _open_exclusive_wait(self) -> ExclusiveWait | None:
+        if not self._thread.supports_exclusive:
+            return None
+        try:
+            with self._write_lock:
+                if self._exclusive_wait is None and not self.lost:
+                    self._exclusive_wait, self.is_exclusive = ExclusiveWait(self.fd), True
+            self._register_again()  # behind the caller's registration
+        except OSError:
+            return None
+        except BaseException:
+            self._register_again()
+            raise
+        return self._exclusive_wait
+
+    def _register_again(self) -> None:
+        with self._write_lock:
+            self._thread.watch(self, READ_WRITE if self._writer.buffered_bytes or self._write_error else READ)
+
+    def wake_caller(self, number: int) -> None:
+        """Wake the other thread, if any, that is in `read_until_reply` for this call."""
+        if self._awaited_number == number and not self._wait_lock._is_owned() and (wait := self._exclusive_wait):
+            wait.wake()
+
+    def _read_instead_of_thread(self, number: int, deadline: float) -> None:
+        """The portable form of `read_until_reply`: the `LinkThread` ignores the socket meanwhile."""
         lock = self._read_lock
-        if lock._is_owned():  # a reply's callback is making a call
+        if self.is_exclusive:  # its registration changes only under the write lock
             return
         try:
             if not lock.acquire(False):
@@ -192,8 +262,11 @@ class Link:
                 self._read()
             finally:
                 self._read_lock.release()
+            if (number := self._awaited_number) and number not in self._calls:
+                self.wake_caller(number)
 
-    def _read(self) -> None:
+    def _read(self) -> bool:
+        """Read once and deliver the replies. Return True only if that has certainly emptied the socket."""
         self.was_active, done = True, None
         try:
             frames = self._reader.read(self._sock, self._read_buffer)
@@ -208,8 +281,10 @@ class Link:
                 if done is not None and self._calls.pop(number, None) is not None:
                     _deliver(done, frame.body)
                 done = None
+            is_small = len(frames) == 1 and len(frames[0].body) <= SMALL_REPLY_BYTES
+            return is_small and not self._reader.has_partial_large_frame
         except BlockingIOError:
-            return
+            pass
         except EOFError:
             self.close(LinkLost("the remote process has exited or closed the connection"))
         except OSError as error:
@@ -219,6 +294,7 @@ class Link:
                 self._calls[self._last_reply_number] = done
             self.close(LinkLost("interrupted while reading a reply"))
             raise
+        return False
 
     def close(self, error: LinkLost) -> None:
         """Close the connection and fail the calls in flight with ``error``.
@@ -234,13 +310,15 @@ class Link:
             with contextlib.suppress(OSError):
                 self._sock.shutdown(socket.SHUT_RDWR)  # wakes a thread that is reading
             self._sock.close()
+            self.wake_caller(self._awaited_number)
+            self._exclusive_wait = None
         for done in calls.values():
             _deliver(done, self._make_close_error(error))
         self._on_close(error)
 
     def close_in_child(self) -> None:
         """Close the inherited socket in a forked child. The parent's connection stays open."""
-        self.lost, self._write_lock = True, threading.Lock()
+        self.lost, self._write_lock, self._exclusive_wait = True, threading.Lock(), None
         with contextlib.suppress(OSError):
             self._sock.close()
 
@@ -257,6 +335,7 @@ class LinkCall(Struct):
 
     link: Link
     number: int
+    is_interrupted: bool = False
     # The state of `Link.is_in_transit`.
     first_later_number: int = 0
     pings: int = 0
@@ -269,8 +348,13 @@ class LinkCall(Struct):
         self.pongs_at += (time.monotonic(),)
 
     def wait(self, timeout_s: float = INLINE_READ_SECONDS) -> None:
-        """Receive the reply on this thread if it arrives within both ``timeout_s`` and `INLINE_READ_SECONDS`."""
-        self.link.read_until_reply(self.number, time.monotonic() + min(timeout_s, INLINE_READ_SECONDS))
+        """Receive the reply on this thread if it arrives soon, and within ``timeout_s``."""
+        self.link.read_until_reply(self, timeout_s)
+
+    def interrupt(self) -> None:
+        """End `wait` early, from any thread."""
+        self.is_interrupted = True
+        self.link.wake_caller(self.number)
 
     def detach(self) -> None:
         """Do nothing: the `LinkThread` receives every reply that no caller reads."""
@@ -282,6 +366,7 @@ class LinkThread:
     def __init__(self) -> None:
         self.links: dict[int, Link] = {}  # by file descriptor
         self._poller = new_poller()
+        self.supports_exclusive = bool(EXCLUSIVE) and not isinstance(self._poller, PortablePoller)
         self.process = current_process()
         reset_after_fork(self, LinkThread._close_in_child)
         threading.Thread(target=self._run, name="rayraft-links", daemon=True).start()
@@ -299,14 +384,20 @@ class LinkThread:
     def remove(self, link: Link) -> None:
         """Unregister a link. Call this before closing its socket, because the descriptor may be reused."""
         self.links.pop(link.fd, None)
-        self._poller.unregister(link.fd)
+        with contextlib.suppress(FileNotFoundError):  # Ctrl-C has interrupted `watch`
+            self._poller.unregister(link.fd)
 
     def watch(self, link: Link, events: int) -> None:
         """Set the events to handle for a link: reads, reads and buffered writes, or none while a caller reads."""
         if link.lost:
             return
         try:  # `contextlib.suppress` would cost more than the call
-            self._poller.modify(link.fd, events)
+            if link.is_exclusive:  # such a registration cannot be modified
+                with contextlib.suppress(FileNotFoundError):
+                    self._poller.unregister(link.fd)
+                self._poller.register(link.fd, events | EXCLUSIVE)
+            else:
+                self._poller.modify(link.fd, events)
         except OSError:  # the link has just closed
             return
 

@@ -7,7 +7,7 @@ import enum
 import itertools
 import logging
 import pickle
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from multiprocessing.reduction import ForkingPickler
 from pathlib import Path
@@ -20,6 +20,7 @@ from rayraft.archive.source import ArchiveStatus
 from rayraft.client.client import Client
 from rayraft.client.config import ClientConfig
 from rayraft.client.handle import DEFAULT_TIMEOUT_S, ClientProvider, Handle, PartHandle, provider_of
+from rayraft.client.pool import PooledClientProvider, can_pool
 from rayraft.client.waiting import MIN_REPLY_TIMEOUT_SECONDS
 from rayraft.errors import (
     ArchiveFenced,
@@ -39,7 +40,7 @@ from rayraft.raft.types import Configuration, NodeId
 from rayraft.ray.binding import Binding
 from rayraft.ray.client import values
 from rayraft.ray.client.sharing import close_shared_clients, shared_client_provider
-from rayraft.ray.context import ray_is_up
+from rayraft.ray.context import check_not_forked, ray_is_up, ray_session
 from rayraft.ray.names import (
     NAMESPACE,
     Groups,
@@ -140,7 +141,7 @@ class Cluster(GroupActors):
         self.protocol = 0  # the newest node's protocol version; set when a handle is created
         self.commands = self.queries = frozenset[str]()
         self.sealed: SealedArguments = {}
-        self._clients: list[Client] = []
+        self._client_closers: list[Callable[[], None]] = []
 
     def __repr__(self) -> str:
         return f"<rayraft cluster of {self._name!r}>"
@@ -469,8 +470,8 @@ class Cluster(GroupActors):
     @independent_deadline()  # also cleans up after a start that has timed out
     def _terminate(self, timeout_s: float = 30.0, *, release: bool = False) -> RayraftError | None:
         """Stop the group's actors. With ``release``, return the result of `_release_archive`."""
-        for client in self._clients:
-            client.close()
+        for close in self._client_closers:
+            close()
         close_shared_clients(self._name, self._cluster_id)
         stop_supervisor(self._name, self._binding)  # first, or it would restart the nodes
         failure = self._stop_nodes(timeout_s, release=release)
@@ -514,6 +515,10 @@ class Cluster(GroupActors):
         )
         return failure
 
+    def _new_pooled_client(self, config: ClientConfig) -> Client:
+        check_not_forked()
+        return new_client(self, config)
+
     def handle(self, config: ClientConfig, timeout_s: float) -> Handle:
         newest = newest_class_report(self.quick_reports())
         self._binding.bind_to_running()
@@ -521,8 +526,13 @@ class Cluster(GroupActors):
         self.protocol = newest.protocol
         if is_ray_client():
             values.register_ray_client_types()
+        if can_pool(self._name, config):
+            key = self._name, self._cluster_id, ray_session(), frozenset(self._handles.items())
+            provider = PooledClientProvider(key, lambda: self._new_pooled_client(config), config)
+            self._client_closers.append(provider.closer())
+            return Handle(provider, self, timeout_s)
         client = new_client(self, config)
-        self._clients.append(client)
+        self._client_closers.append(client.close)
         return Handle(ClientProvider(lambda _: (client, client.hold()), config), self, timeout_s)
 
 

@@ -35,6 +35,11 @@ def ray_is_up() -> bool:
     return ray.is_initialized() and not _shutting_down
 
 
+def ray_session() -> object:
+    """Return a hashable value that identifies this thread's connection to Ray, which must be up."""
+    return current_connection() or ray.get_runtime_context().get_job_id()
+
+
 def can_launch_steps() -> bool:
     """Return whether remote steps can run as Ray tasks. Raises BadCall if they would reach the wrong cluster."""
     if not uses_default_connection():  # the thread that launches them uses the default connection

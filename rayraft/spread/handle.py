@@ -251,7 +251,7 @@ class ShardedMethod:
                 method = known[1] if known and known[0] is routing else self._method(routing, owner)
                 if kwargs or type(method) is not Method:
                     return method.remote(*args, **kwargs)
-                send, encode, name, sealed, timeout_s, reads = method._send_parameters  # `Method.remote`, inlined
+                send, encode, name, sealed, timeout_s, reads, _ = method._send_parameters  # `Method.remote`, inlined
                 return send(encode(name, args, kwargs, sealed), timeout_s, reads)
             except Elsewhere:
                 self._router.wait_for_new_routing(routing, timeout_of(self._handle))
@@ -303,7 +303,7 @@ class ShardedMethod:
         try:
             return method.marked(SplittableCall, args, kwargs)
         except Elsewhere:  # other parts were already sent and must not be resent
-            _, encode, name, sealed, timeout_s, reads = method._send_parameters
+            _, encode, name, sealed, timeout_s, reads, _ = method._send_parameters
             call = SplittableCall(encode(name, args, kwargs, sealed))
             return self._router.send(call, reads, timeout_s, provider_of(method).durability)
 

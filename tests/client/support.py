@@ -187,7 +187,7 @@ class Scenario:
         return self.client.command(encode_call("note", (what,), {}), WAIT_TIMEOUT if timeout_s is None else timeout_s)
 
     def note_and_wait(self, what: Any, timeout_s: float = WAIT_TIMEOUT) -> Any:
-        return self.client.command(encode_call("note", (what,), {}), timeout_s, waits=True).result()
+        return self.client.call(encode_call("note", (what,), {}), timeout_s)
 
     def look(self, what: Any, timeout_s: float | None = None) -> Result:
         return self.client.query(encode_call("look", (what,), {}), WAIT_TIMEOUT if timeout_s is None else timeout_s)

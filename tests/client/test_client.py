@@ -642,18 +642,14 @@ def threads_in_turns() -> Iterator[None]:
 
 def test_waiter_count_is_thread_safe_while_event_loops_are_added_and_removed() -> None:
     """Waiting callers are counted as the answer arrives. An error there would lose the answer."""
-
-    class Loop:
-        create_future = object
-
+    loop = asyncio.new_event_loop()
     packet, _ = packet_of("a")
     ended = threading.Event()
 
     def come_and_go() -> None:
         while not ended.is_set():
-            packet.completion_future(Loop())  # type: ignore[arg-type]
-            with packet._lock:
-                packet._futures.clear()
+            future = loop.create_future()
+            packet.add_awaiters(future, 0, 0.0).discard(future)
 
     with threads_in_turns():
         thread = threading.Thread(target=come_and_go)
@@ -663,6 +659,7 @@ def test_waiter_count_is_thread_safe_while_event_loops_are_added_and_removed() -
         finally:
             ended.set()
             thread.join()
+            loop.close()
     assert counts <= {0, 1}
 
 

@@ -18,7 +18,7 @@ def in_round(s: Scenario, others: str = "") -> Call:
     made = [s.note(name) for name in "abc" + others]
     loop = asyncio.new_event_loop()
     for result in made[:3]:
-        result._packet.completion_future(loop)
+        result._packet.add_awaiters(loop.create_future(), 0, float("inf"))
     loop.close()
     first.ok()
     request = s.next()

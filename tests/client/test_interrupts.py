@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from rayraft.client import client, coalescing, lane, pipeline, results
+from rayraft.client import client, coalescing, direct, lane, pipeline, results
 from rayraft.client.results import Packet, Result
 from rayraft.errors import CommandTimeout, SessionExpired
 from rayraft.machine.requests import Status, reply
@@ -24,7 +24,7 @@ from tests.support import until
 
 # Python checks for signals after calls and at the ends of loops, not at these lines or when it leaves their blocks.
 BLOCKS = ("try:", "with ")
-FILES = tuple(module.__file__ for module in (client, lane, pipeline, results, coalescing))
+FILES = tuple(module.__file__ for module in (client, direct, lane, pipeline, results, coalescing))
 Trace = Callable[[FrameType, str, Any], Any]
 
 

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from rayraft.client import pipeline as module
+from rayraft.client.awaiting import Awaiters
 from rayraft.client.client import Client, KeepAlive
 from rayraft.client.lane import CallLane, SentRequest
 from rayraft.client.pipeline import Pipeline
@@ -206,7 +207,7 @@ def test_planted_bug_closing_an_unreferenced_client_while_a_caller_waits_is_caug
 
 def test_cancelled_coroutine_that_stays_registered_as_a_waiter_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(test_handle, "WAIT_TIMEOUT", WAIT_TIMEOUT)
-    monkeypatch.setattr(Packet, "stop_awaiting", lambda self, loop, arrival: None)
+    monkeypatch.setattr(Awaiters, "discard", lambda self, future: None)
     caught_by(test_handle.check_a_coroutine_that_gave_up_is_not_waited_for)
 
 
@@ -214,7 +215,7 @@ def test_waiting_thread_that_never_reads_its_reply_is_caught(monkeypatch: pytest
     monkeypatch.setattr(test_client, "WAIT_TIMEOUT", WAIT_TIMEOUT)
     wait = Packet.wait
 
-    def forgetful(self: Packet, timeout_s: float | None) -> bool:
+    def forgetful(self: Packet, timeout_s: float | None, position: int = -1) -> bool:
         self.pending_reply = None
         return wait(self, WAIT_TIMEOUT)
 

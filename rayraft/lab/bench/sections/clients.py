@@ -16,6 +16,7 @@ from rayraft.links.descriptors import raise_open_files_limit
 
 MAX_CONCURRENT_CLIENTS: Final = 2_000
 CONNECTING_AT_ONCE: Final = 50  # each needs several Ray calls, and thousands of those can outlast a call's timeout
+UNPOOLED: Final = rayraft.ClientConfig(max_open_calls=1)  # a handle with its own limits has its own client
 
 
 class Clients:
@@ -26,7 +27,7 @@ class Clients:
         self.verifier = verifier
         self._handles: dict[int, rayraft.Handle] = {}
         for first in range(0, len(keys), CONNECTING_AT_ONCE):
-            handles = {key: rayraft.connect(group) for key in keys[first : first + CONNECTING_AT_ONCE]}
+            handles = {key: rayraft.connect(group, config=UNPOOLED) for key in keys[first : first + CONNECTING_AT_ONCE]}
             self._write(handles, 0.0)  # the first call opens the session and the links
             self._handles |= handles
 
