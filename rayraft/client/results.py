@@ -199,7 +199,7 @@ class Packet(Struct, eq=False, weakref=True):
             then()
 
     def complete_plain(self, results: list[Any]) -> None:
-        """Do the same as `complete` for a packet that has no `Result`, and whose `reader` has delivered no error."""
+        """Do the same as `complete` for a direct call, which only threads wait for, with results that are no errors."""
         with self._lock:
             if not self.done:
                 self._decoded, self.done = results, True
@@ -334,7 +334,7 @@ class Packet(Struct, eq=False, weakref=True):
         with self._lock:
             if waiter in self._waiters:
                 self._waiters.remove(waiter)
-                del self._waiter_positions[waiter]
+            self._waiter_positions.pop(waiter, None)
             if self._waiters and self.done and self._waiters[0].locked():
                 self._waiters[0].release()
 

@@ -81,6 +81,10 @@ class FrameReader:
             frames = self.read(sock, scratch)
         return frames
 
+    @property
+    def has_partial_large_frame(self) -> bool:
+        return self._large_frame is not None
+
     def is_receiving(self, kind: int, number: int) -> bool:
         """Return whether the partially received large frame is this one."""
         return self._large_frame == (kind, number)
