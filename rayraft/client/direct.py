@@ -22,6 +22,7 @@ from rayraft.raft.types import NO_NODE
 
 MAX_DIRECT_BYTES = 32 << 10  # for a call or a reply; the cost of a larger one is in its bytes
 _PLAIN_REPLY = bytes([Status.OK, 0x91])  # success, and a MessagePack list of one result
+_UNUSED_LOCK: Any = None  # a decoded `Reply` needs none
 
 
 class DirectPipeline(Pipeline):
@@ -103,16 +104,17 @@ class DirectPipeline(Pipeline):
         return sent
 
     def _on_direct_reply(self, lane: CallLane, sent: SentRequest, answer: bytes | BaseException) -> None:
-        is_handled = False
         try:
             if type(answer) is bytes and answer[:2] == _PLAIN_REPLY and len(answer) <= MAX_DIRECT_BYTES:
+                results = decode_calls(answer[1:])
                 with self._lock:
                     if (
                         self._pending_calls == 1
+                        and sent.attempt == 1
                         and lane.sent_requests.get(sent.number) is sent
                         and not (self._blocked_callers or self._wake_on_every_reply or self.node_errors.reasons)
                     ):
-                        sent.outcome, sent.call = Reply(answer[1:]), None
+                        sent.outcome, sent.call = Reply(b"", results, _UNUSED_LOCK), None
                         del lane.sent_requests[sent.number]
                         self._pending_calls = self._pending_bytes = 0
                         self._leader_tracker.record_success(sent.node)
@@ -120,11 +122,9 @@ class DirectPipeline(Pipeline):
                             self._session_used_at, self._session_renewed = sent.first_sent_at, False
                         else:
                             lane.record_reply_size(len(sent.data), len(answer))
-                        is_handled = True
-            if is_handled:
-                sent.packets[0].complete_plain(decode_calls(answer[1:]))  # type: ignore[index]
-            else:
-                self._on_reply(lane, sent, 1, answer)
+                        sent.packets[0].complete_plain(results)  # it runs no callback
+                        return
+            self._on_reply(lane, sent, 1, answer)
         except BaseException:
             self._repair_after_interrupt(sent)
             raise

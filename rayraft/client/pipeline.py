@@ -194,6 +194,13 @@ class Pipeline(ABC):
                 result = packet.add(call, timeout_s, owner)
                 if tracing is not None:
                     packet.traces += (tracing,)
+                if (
+                    coalescer.expected_callers > 1
+                    and packet.size * lane.round_trip_size_ratio < config.packet_bytes
+                    and packet.sent_call_count < config.packet_calls
+                ):  # the last expected caller sends the packet
+                    coalescer.expected_callers -= 1
+                    return result
                 at_once = coalescer.count_call() if coalescer.expected_callers else not coalescer.pipelined
                 if (
                     packet.size * lane.round_trip_size_ratio >= config.packet_bytes

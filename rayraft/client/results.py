@@ -37,6 +37,7 @@ else:
 
 WITHDRAWN_CALL = b""  # placeholder for a call withdrawn before sending; an encoded call is never empty
 MAX_SCANNED_BYTES = 4096  # searching a larger reply for errors costs more than an `ErrorTracker`
+_allocate = object.__new__
 
 
 class Reply(Struct, eq=False):
@@ -102,6 +103,7 @@ class Packet(Struct, eq=False, weakref=True):
     _reply: Reply | None = None
     _first_result_index: int = 0
     _decoded: list[Any] | None = None
+    plain_results: list[Any] | None = None  # set with ``_decoded`` if `outcome` would return each one unchanged
     _tracker: ErrorTracker | None = None  # only if a call may have failed
     _subscribers: tuple[SimpleQueue[Packet], ...] = ()
     _waiter_positions: dict[threading.Lock, int] = {}
@@ -115,7 +117,9 @@ class Packet(Struct, eq=False, weakref=True):
         self.size += len(call)
         if timeout_s > self.max_timeout:
             self.max_timeout = timeout_s
-        return Result(self, position, timeout_s)
+        result = _allocate(Result)  # calling the class would enter the interpreter again, on every call
+        result._packet, result._position, result._call_timeout_s = self, position, timeout_s
+        return result
 
     def close(self) -> None:
         """Set the deadline by which all calls in the packet time out. No calls are added afterwards."""
@@ -344,7 +348,8 @@ class Packet(Struct, eq=False, weakref=True):
         current_process()
         added = Awaiters(future, position, deadline)
         with self._lock:
-            self.awaiters = (added, *[each for each in self.awaiters if each.futures])
+            earlier = self.awaiters
+            self.awaiters = (added, *(earlier[1:] if earlier and not earlier[0].futures else earlier))
         if self.done or position in self.aborted:
             added.resolve(True)
         return added
@@ -381,6 +386,9 @@ class Packet(Struct, eq=False, weakref=True):
             elif self._first_result_index or len(results) > len(self.calls):
                 results = results[self._first_result_index : self._first_result_index + len(self.calls)]
             self._decoded, self._reply = results, None
+            is_complete = self.sent_call_count == len(results) and not self.aborted and self._retrieved is None
+            if self.awaiters and is_complete and PLAIN_TYPES.issuperset(map(type, results)):
+                self.plain_results = results
             if (tracker := self._tracker) is not None and not self.aborted and Raised not in map(type, results):
                 tracker.positions, self._tracker = (), None
         return self._decoded
@@ -394,15 +402,15 @@ class Result(Generic[Value], metaclass=UsageHintMeta):
     instead. `rayraft.get` and `rayraft.wait_ready` wait for several. An error that is never retrieved is logged.
     """
 
-    __slots__ = ("_packet", "_position", "_timeout_s")
+    __slots__ = ("_call_timeout_s", "_packet", "_position")
 
     def __init__(self, packet: Packet, position: int, timeout_s: float) -> None:
         self._packet = packet
         self._position = position
-        self._timeout_s = timeout_s
+        self._call_timeout_s = timeout_s
 
     def _longest_wait(self) -> float:
-        return 0.0 if self.done() else self._timeout_s
+        return 0.0 if self.done() else self._call_timeout_s
 
     def done(self) -> bool:
         """Return True if the call has completed, so that `result` returns or raises immediately."""
@@ -441,22 +449,22 @@ class Result(Generic[Value], metaclass=UsageHintMeta):
         if not packet.done:
             if packet.collecting:
                 packet.check_sent()
-            timeout_s = self._timeout_s if timeout_s is None else ANY_DURATION.check("timeout", timeout_s)
+            timeout_s = self._call_timeout_s if timeout_s is None else ANY_DURATION.check("timeout", timeout_s)
             try:
                 arrived = packet.wait(timeout_s, self._position)
             except BaseException:  # Ctrl-C: the caller has given up on this call
                 packet.mark_retrieved((self._position,))
                 raise
             if not arrived:
-                packet.time_out((self._position,) if timeout_s >= self._timeout_s else (), timeout_s)
+                packet.time_out((self._position,) if timeout_s >= self._call_timeout_s else (), timeout_s)
         return packet.outcome(self._position)  # type: ignore[no-any-return]
 
     def __await__(self) -> Generator[Any, None, Value]:
         """Return or raise the same as `result`, without blocking the event loop."""
         packet, position = self._packet, self._position
         if not packet.done:
-            loop, deadline = asyncio.get_running_loop(), time.monotonic() + self._timeout_s
-            future = loop.create_future()
+            loop, deadline = asyncio.get_running_loop(), time.monotonic() + self._call_timeout_s
+            future: asyncio.Future[bool] = asyncio.Future(loop=loop)
             if (
                 packet.awaiters
                 and (group := packet.awaiters[0]).loop is loop
@@ -474,7 +482,9 @@ class Result(Generic[Value], metaclass=UsageHintMeta):
                 packet.mark_retrieved((position,))
                 raise
             if not arrived:
-                packet.time_out((position,), self._timeout_s)
+                packet.time_out((position,), self._call_timeout_s)
+        if (plain := packet.plain_results) is not None:
+            return plain[position]  # type: ignore[no-any-return]
         return packet.outcome(position)  # type: ignore[no-any-return]
 
     # --- helpful errors for common mistakes ---------------------------------------------------------------------------

@@ -16,6 +16,7 @@ from rayraft.buffers import allocate
 from rayraft.links.tls import AnySocket, TlsSocket
 
 _HEADER = struct.Struct("<IBQ")  # body size in bytes, kind, call number
+_HEADER_BYTES = _HEADER.size
 MAX_BODY_BYTES = 1 << 30  # more than a node's largest reply
 READ_BUFFER_BYTES = 256 << 10  # size of a reading thread's buffer, shared by its connections
 LARGE_FRAME_BYTES = 32 << 10  # a larger incomplete body gets its own buffer, to avoid copying it on every read
@@ -99,7 +100,11 @@ class FrameReader:
         buffered = len(self._partial_frame)
         if buffered:
             scratch[:buffered] = self._partial_frame
-        received = sock.recv_into(scratch[buffered:])
+        received = sock.recv_into(scratch[buffered:] if buffered else scratch)
+        if received >= _HEADER_BYTES and not buffered:  # usually exactly one frame
+            size, kind, number = _HEADER.unpack_from(scratch)
+            if size + _HEADER_BYTES == received:
+                return [_new_tuple(Frame, (kind, number, scratch[_HEADER_BYTES:received].tobytes()))]
         if not received:
             raise EOFError
         frames: list[Frame] = []

@@ -754,11 +754,12 @@ def scenario_with_deferred_answers() -> Iterator[tuple[Scenario, list[Deferred]]
 
 def check_a_caller_who_waits_takes_its_answer() -> None:
     with scenario_with_deferred_answers() as (s, deferred), ThreadPoolExecutor(1, "caller") as pool:
-        waiting = pool.submit(s.note_and_wait, "a")
-        s.next().ok()
-        assert waiting.result(WAIT_TIMEOUT) == "a"
-        (call,) = deferred
-        assert [taker.name for taker in call.takers] == ["caller_0"]
+        note = encode_call("note", ("a",), {})
+        for ask in (lambda: s.note_and_wait("a"), lambda: s.client.send(note, WAIT_TIMEOUT, waits=True).result()):
+            waiting = pool.submit(ask)
+            s.next().ok()
+            assert waiting.result(WAIT_TIMEOUT) == "a"
+        assert [[taker.name for taker in call.takers] for call in deferred] == [["caller_0"]] * 2
 
 
 def test_waiting_thread_reads_its_own_reply() -> None:

@@ -287,10 +287,12 @@ def test_tasks_in_one_worker_process_share_one_session(box: rayraft.Handle) -> N
 def test_garbage_collected_handle_closes_its_session(unshared_box: rayraft.Handle) -> None:
     box = unshared_box
     before = sessions_of(box)
-    handle = rayraft.connect("unshared")
+    config = rayraft.ClientConfig(window=2)  # so that they do not share the session of ``box``
+    handle, other = (rayraft.connect("unshared", config=config) for _ in range(2))
     handle.add("brief")
+    other.add("brief")
     assert sessions_of(box) == before + 1
-    del handle
+    del handle, other
     gc.collect()
     until(lambda: sessions_of(box) == before)
 
