@@ -5,10 +5,12 @@ Such a caller sleeps between calls, so its code runs with cold CPU caches and ev
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 from time import monotonic
 from typing import Any
 
+from rayraft.client.endpoints import PendingReply
 from rayraft.client.lane import CallLane, SentRequest
 from rayraft.client.ordering import tracked_commands
 from rayraft.client.owner import Owner
@@ -76,6 +78,7 @@ class DirectPipeline(Pipeline):
         ):
             return None
         number, node = lane.last_request_number + 1, self._leader_tracker.target_node(now)
+        send: Callable[..., PendingReply | None]
         if reads is None:
             sent_at = self._clock()
             if self._session == NEW_SESSION or sent_at - self._session_used_at > config.session_ttl / 2:
