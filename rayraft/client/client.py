@@ -17,7 +17,7 @@ from rayraft.client.hints import is_in_finalizer
 from rayraft.client.interrupts import try_acquire
 from rayraft.client.lane import CallLane, SentRequest
 from rayraft.client.node_errors import copy_error
-from rayraft.client.owner import Owner
+from rayraft.client.owner import CallOwner
 from rayraft.client.pipeline import OPEN_SESSION_REQUEST_NUMBER
 from rayraft.client.polls import ChangeFeedPolls, PollCallback
 from rayraft.client.process_exit import LOCK_TIMEOUT_SECONDS, ExitStage, call_at_exit
@@ -102,7 +102,7 @@ class Client(DirectPipeline):
         self._unused_since = inf
         self._close_reason: BaseException | None = None  # why the client is closed
         self.provider: Callable[[], Any] = lambda: None  # a weak reference to the `ClientProvider` that owns it
-        self.owners = weakref.WeakSet[Owner]()  # the open handles that share it (`rayraft.client.pool`)
+        self.owners = weakref.WeakSet[CallOwner]()  # the open handles that share it (`rayraft.client.pool`)
         self.has_had_several_owners = False
         live_clients.add(self)
         reset_after_fork(self, Client.abandon)
@@ -113,7 +113,7 @@ class Client(DirectPipeline):
         with self._lock:
             self._start_thread()
 
-    def _replacement(self, timeout_s: float, owner: Owner | None) -> Client:
+    def _replacement(self, timeout_s: float, owner: CallOwner | None) -> Client:
         current_process()
         if (provider := (owner or self).provider()) is None:
             raise ClientClosed(FORKED_MESSAGE)
@@ -153,7 +153,7 @@ class Client(DirectPipeline):
                 raise
         return result
 
-    def poll(self, poll: Poll, on_response: PollCallback, owner: Owner | None = None) -> Callable[[], None]:
+    def poll(self, poll: Poll, on_response: PollCallback, owner: CallOwner | None = None) -> Callable[[], None]:
         """Send a long poll for events. ``on_response`` receives the response, on any thread.
 
         Return a function that cancels the poll. Raise ClientClosed or Elsewhere.
@@ -353,7 +353,7 @@ class Client(DirectPipeline):
     def closed(self) -> bool:
         return self._close_reason is not None
 
-    def take_calls_of(self, owner: Owner) -> list[Callable[[BaseException], None]]:
+    def take_calls_of(self, owner: CallOwner) -> list[Callable[[BaseException], None]]:
         """Return functions that fail the owner's pending calls and polls. Hold the lock, but call them without it."""
         failures: list[Callable[[BaseException], None]] = [*self._polls.take_callbacks_of(owner)]
         for packet in self._close_packets():

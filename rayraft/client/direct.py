@@ -13,7 +13,7 @@ from typing import Any
 from rayraft.client.endpoints import PendingReply
 from rayraft.client.lane import CallLane, SentRequest
 from rayraft.client.ordering import tracked_commands
-from rayraft.client.owner import Owner
+from rayraft.client.owner import CallOwner
 from rayraft.client.pipeline import Pipeline
 from rayraft.client.reads import Reads
 from rayraft.client.results import Packet, Reply
@@ -35,7 +35,7 @@ class DirectPipeline(Pipeline):
     2. Only a plain, successful reply that leaves the client idle is handled here.
     """
 
-    def call(self, call: bytes, timeout_s: float, reads: Reads | None = None, owner: Owner | None = None) -> Any:
+    def call(self, call: bytes, timeout_s: float, reads: Reads | None = None, owner: CallOwner | None = None) -> Any:
         """Do the same as ``send(..., waits=True).result()``."""
         if self._pending_calls or not self.process.flag[0] or self._lock._is_owned():  # type: ignore[attr-defined]
             return self.send(call, timeout_s, reads, owner, waits=True).result()

@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from rayraft.client.client import Client, KeepAlive
 from rayraft.client.endpoints import Endpoints, GatewayRoute, PendingReply, ReplyCallback
 from rayraft.client.lane import CallLane, SentRequest
-from rayraft.client.owner import Owner
+from rayraft.client.owner import CallOwner
 from rayraft.client.reads import Reads
 from rayraft.errors import BadConfiguration, RayraftError
 from rayraft.machine.archived_calls import ArchivedCall, envelop
@@ -90,7 +90,7 @@ class ArchivedClient(Client):
         self._query_wakeups = parent._query_wakeups
         self._close_reason, self._new_call_error = parent._close_reason, parent._new_call_error
 
-    def _replacement(self, timeout_s: float, owner: Owner | None) -> Client:
+    def _replacement(self, timeout_s: float, owner: CallOwner | None) -> Client:
         return archived_client(self._parent._replacement(timeout_s, owner))
 
     def hold(self) -> KeepAlive:

@@ -42,7 +42,7 @@ class GatewayRoute(Protocol):
 
 
 @runtime_checkable
-class Transfer(Protocol):
+class NetworkCall(Protocol):
     """A `PendingReply` on a connection that can tell a slow network from an unresponsive node."""
 
     def is_in_transit(self, timeout_s: float) -> bool:

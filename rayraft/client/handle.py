@@ -16,7 +16,7 @@ from rayraft.client.config import ClientConfig, check_timeout
 from rayraft.client.durability import ARCHIVE, QUORUM, archived_client, check_durability
 from rayraft.client.hints import cannot_set_attribute_error, not_a_container_error, reject_await
 from rayraft.client.identity import this_process
-from rayraft.client.owner import Owner
+from rayraft.client.owner import CallOwner
 from rayraft.client.reads import LINEARIZABLE, Reads
 from rayraft.client.results import Packet, Result
 from rayraft.client.trace import CommandTrace, Trace, TraceCallback, trace_callback
@@ -92,7 +92,7 @@ class ClientProvider:
         ``shared`` means that other handles also use the client, so `close` leaves it open.
         """
         self.config = config
-        self.owner: Owner | None = None  # set if the client is pooled (`rayraft.client.pool`)
+        self.owner: CallOwner | None = None  # set if the client is pooled (`rayraft.client.pool`)
         self._factory = hold
         self._is_client_shared = shared
         self._client_and_keep_alive: tuple[Client, KeepAlive] | None = None

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 
-class Owner:
+class CallOwner:
     """Stands for one handle and those derived from it. Pending calls refer to it, so it keeps no handle alive."""
 
     __slots__ = ("__weakref__", "error", "provider")

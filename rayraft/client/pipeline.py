@@ -25,7 +25,7 @@ from rayraft.client.leader import LeaderTracker
 from rayraft.client.node_errors import NodeErrors, copy_error, refusal_error
 from rayraft.client.ordering import earlier_commands, track_command, tracked_commands
 from rayraft.client.other_python import COMMAND_RESULT, QUERY_RESULT, OtherPython, other_python
-from rayraft.client.owner import Owner
+from rayraft.client.owner import CallOwner
 from rayraft.client.pacing import MEASURE_EVERY_SECONDS, network_delay
 from rayraft.client.reads import LINEARIZABLE, Reads
 from rayraft.client.results import Packet, Reply, Result
@@ -129,7 +129,7 @@ class Pipeline(ABC):
         """
 
     @abstractmethod
-    def _replacement(self, timeout_s: float, owner: Owner | None) -> Pipeline:
+    def _replacement(self, timeout_s: float, owner: CallOwner | None) -> Pipeline:
         """Return the client that takes this one's calls in a forked child, or raise ClientClosed."""
 
     @abstractmethod
@@ -156,7 +156,7 @@ class Pipeline(ABC):
         call: bytes,
         timeout_s: float,
         reads: Reads | None = None,
-        owner: Owner | None = None,
+        owner: CallOwner | None = None,
         *,
         waits: bool = False,
         tracing: CommandTrace | None = None,
@@ -419,7 +419,7 @@ class Pipeline(ABC):
         self._rerouted_commands = [packet for packet in self._rerouted_commands if not packet.done]
         return earlier_commands(self._query_scopes) + self._rerouted_commands
 
-    def _hold_query(self, packet: Packet, call: bytes, timeout_s: float, owner: Owner | None) -> Result:
+    def _hold_query(self, packet: Packet, call: bytes, timeout_s: float, owner: CallOwner | None) -> Result:
         result = packet.add(call, timeout_s, owner)
         packet.deadline = time.monotonic() + packet.max_timeout
         if len(packet.calls) == 1:
@@ -500,7 +500,7 @@ class Pipeline(ABC):
         """Send a query with `send`."""
         return self.send(call, timeout_s, reads, waits=waits)
 
-    def batch(self, packet: Packet, timeout_s: float, owner: Owner | None = None) -> None:
+    def batch(self, packet: Packet, timeout_s: float, owner: CallOwner | None = None) -> None:
         """Send a packet of commands as one request. The caller must block on it immediately."""
         if not self.process.flag[0]:
             self._replacement(timeout_s, owner).batch(packet, timeout_s, owner)
@@ -534,7 +534,7 @@ class Pipeline(ABC):
             self._repair_after_interrupt()
             raise
 
-    def _admit(self, size: int, timeout_s: float, owner: Owner | None = None) -> None:
+    def _admit(self, size: int, timeout_s: float, owner: CallOwner | None = None) -> None:
         """Wait for ``size`` bytes of capacity and start the thread. Raise Overloaded or the rejection error."""
         config, deadline = self.config, time.monotonic() + timeout_s
         # A call above the limit is sent alone.

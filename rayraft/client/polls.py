@@ -19,7 +19,7 @@ from rayraft.client.download import FETCH_TIMEOUT_MARGIN_SECONDS
 from rayraft.client.endpoints import Endpoints
 from rayraft.client.leader import LeaderTracker
 from rayraft.client.node_errors import NodeErrors, refusal_error
-from rayraft.client.owner import Owner
+from rayraft.client.owner import CallOwner
 from rayraft.client.retry import RetryState
 from rayraft.client.uptime import uptime
 from rayraft.machine.feed import Poll, PollResponse, decode_poll_response, encode
@@ -37,7 +37,7 @@ class PendingPoll(RetryState, weakref=True):
     """A poll awaiting its response."""
 
     request: bytes
-    callbacks: dict[tuple[Owner | None, object], PollCallback]  # by owner and subscriber
+    callbacks: dict[tuple[CallOwner | None, object], PollCallback]  # by owner and subscriber
     sent_at: float = 0.0  # `uptime` when it was last sent
 
     def on_response(self, response: PollResponse | BaseException) -> None:
@@ -67,7 +67,7 @@ class ChangeFeedPolls:
     _by_request: WeakValueDictionary[bytes, PendingPoll] = field(default_factory=WeakValueDictionary)
     _shut_down_since: float = inf
 
-    def add(self, poll: Poll, on_response: PollCallback, owner: Owner | None = None) -> Callable[[], None]:
+    def add(self, poll: Poll, on_response: PollCallback, owner: CallOwner | None = None) -> Callable[[], None]:
         """Send a poll and return a function that cancels it.
 
         ``on_response`` receives the response or an error, on any thread and without the lock held.
@@ -90,7 +90,7 @@ class ChangeFeedPolls:
 
         return withdraw
 
-    def take_callbacks_of(self, owner: Owner) -> list[PollCallback]:
+    def take_callbacks_of(self, owner: CallOwner) -> list[PollCallback]:
         """Cancel the owner's polls and return their callbacks."""
         taken = [poll.callbacks.pop(key) for poll in self._pending for key in [*poll.callbacks] if key[0] is owner]
         self._pending = {poll: None for poll in self._pending if poll.callbacks}

@@ -15,7 +15,7 @@ from rayraft.client.client import CLOSED_MESSAGE, Client, KeepAlive
 from rayraft.client.config import ClientConfig
 from rayraft.client.handle import ClientProvider
 from rayraft.client.hints import is_in_finalizer
-from rayraft.client.owner import Owner
+from rayraft.client.owner import CallOwner
 from rayraft.errors import ClientClosed
 from rayraft.per_process import PerProcess
 
@@ -34,10 +34,10 @@ class PooledClientProvider(ClientProvider):
     """Provides the client of all handles with an equal ``key`` and ``config``. ``create`` makes it if there is none."""
 
     __slots__ = ()
-    owner: Owner
+    owner: CallOwner
 
     def __init__(self, key: Hashable, create: Callable[[], Client], config: ClientConfig) -> None:
-        owner = Owner(weakref.ref(self))
+        owner = CallOwner(weakref.ref(self))
         super().__init__(partial(_join, (key, config), create, owner), config)
         self.owner = owner
         self.client(0.0)
@@ -51,7 +51,7 @@ class PooledClientProvider(ClientProvider):
         _leave(client, self.owner, partial(super()._disconnect, client, release_all), release_all or (lambda: None))
 
 
-def _join(key: Hashable, create: Callable[[], Client], owner: Owner, timeout_s: float) -> tuple[Client, KeepAlive]:
+def _join(key: Hashable, create: Callable[[], Client], owner: CallOwner, timeout_s: float) -> tuple[Client, KeepAlive]:
     with _lock():
         if (client := _clients().get(key)) is not None:
             with client._lock:
@@ -64,7 +64,7 @@ def _join(key: Hashable, create: Callable[[], Client], owner: Owner, timeout_s: 
         return client, client.hold()
 
 
-def _leave(client: Client, owner: Owner, close: Callable[[], None], release_all: Callable[[], None]) -> None:
+def _leave(client: Client, owner: CallOwner, close: Callable[[], None], release_all: Callable[[], None]) -> None:
     """Call ``close`` if no other handle needs the client. Otherwise fail the owner's calls and ``release_all``."""
     if client._lock._is_owned() and is_in_finalizer():  # type: ignore[attr-defined]
         client._call_unlocked(_leave, client, owner, close, release_all)

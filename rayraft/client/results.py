@@ -19,7 +19,7 @@ from rayraft.client.endpoints import PendingReply
 from rayraft.client.hints import WAIT_HINT, UsageHintMeta, missing_attribute_error
 from rayraft.client.interrupts import wait_for
 from rayraft.client.node_errors import NodeErrors, copy_error
-from rayraft.client.owner import Owner
+from rayraft.client.owner import CallOwner
 from rayraft.client.trace import CommandTrace
 from rayraft.client.unretrieved import ErrorTracker
 from rayraft.errors import BadCall, CommandTimeout
@@ -83,7 +83,7 @@ class Packet(Struct, eq=False, weakref=True):
     sealed: bool = False
     max_timeout: float = 0.0  # the longest timeout of its calls, in seconds
     deadline: float = inf
-    owners: dict[int, Owner | None] = {}  # by position
+    owners: dict[int, CallOwner | None] = {}  # by position
     _retrieved: set[int] | None = None  # the calls whose errors are not logged
     aborted: Mapping[int, tuple[bytes, BaseException]] = MappingProxyType({})  # by position: the call and its error
     stop_waiting_at: float = inf  # when to stop waiting for a group that was shut down
@@ -108,7 +108,7 @@ class Packet(Struct, eq=False, weakref=True):
     _subscribers: tuple[SimpleQueue[Packet], ...] = ()
     _waiter_positions: dict[threading.Lock, int] = {}
 
-    def add(self, call: bytes, timeout_s: float, owner: Owner | None = None) -> Result:
+    def add(self, call: bytes, timeout_s: float, owner: CallOwner | None = None) -> Result:
         calls = self.calls
         position = len(calls)
         self.owners[position] = owner

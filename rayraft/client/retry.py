@@ -9,7 +9,7 @@ from msgspec import Struct
 from rayraft.backoff import Backoff
 from rayraft.client.config import ClientConfig
 from rayraft.client.download import Download
-from rayraft.client.endpoints import Endpoints, PendingReply, Transfer
+from rayraft.client.endpoints import Endpoints, NetworkCall, PendingReply
 from rayraft.machine.pieces import decode_reply_chunk
 from rayraft.raft.types import NO_NODE, NodeId
 
@@ -30,12 +30,12 @@ class RetryState(Struct, eq=False, kw_only=True):
     def record_fetch(self, call: PendingReply | None, now: float) -> None:
         """Record the fetch of a chunk that was just sent."""
         self.call = call
-        if isinstance(call, Transfer):
+        if isinstance(call, NetworkCall):
             self.next_attempt_at = min(self.next_attempt_at, now + MAX_FETCH_SECONDS)
 
     def postpone_if_in_transit(self, endpoints: Endpoints, now: float, timeout_s: float) -> bool:
         """Postpone a retry, and return True, if the attempt is still on the network. A copy would only add delay."""
-        if self.node == NO_NODE or not isinstance(self.call, Transfer) or not self.call.is_in_transit(timeout_s):
+        if self.node == NO_NODE or not isinstance(self.call, NetworkCall) or not self.call.is_in_transit(timeout_s):
             return False
         self.next_attempt_at = now + min(timeout_s, TRANSIT_CHECK_SECONDS)
         if self.download is not None:

@@ -331,7 +331,7 @@ def _deliver(done: ReplyCallback, reply: bytes | BaseException) -> None:
 
 
 class LinkCall(Struct):
-    """A call in flight. Implements `rayraft.client.endpoints.PendingReply` and `Transfer`."""
+    """A call in flight. Implements `rayraft.client.endpoints.PendingReply` and `NetworkCall`."""
 
     link: Link
     number: int
