@@ -18,7 +18,7 @@ from typing import Any, Concatenate, Generic, ParamSpec, Protocol, TypeVar, cast
 from rayraft.client.hints import reject_await
 from rayraft.client.interrupts import SafeCondition, wait_for
 
-CallOwner = TypeVar("CallOwner")
+Owner = TypeVar("Owner")
 Arguments = ParamSpec("Arguments")
 Value = TypeVar("Value")
 # Long enough for a leaderless group to elect a leader. A caller with a shorter timeout still waits this long for the
@@ -179,20 +179,20 @@ def current_task_or_thread() -> object:
 WaitGenerator = Generator[Waitable, Any, Value]
 
 
-class sync_and_async(Generic[CallOwner, Arguments, Value]):
+class sync_and_async(Generic[Owner, Arguments, Value]):
     """Turn a generator method that yields what it waits for into a method for both threads and coroutines.
 
     ``lock.acquire(...)`` blocks its thread, and ``await lock.acquire.remote(...)`` waits in a coroutine.
     """
 
-    def __init__(self, generator: Callable[Concatenate[CallOwner, Arguments], WaitGenerator[Value]]) -> None:
+    def __init__(self, generator: Callable[Concatenate[Owner, Arguments], WaitGenerator[Value]]) -> None:
         self._generator = generator
         functools.update_wrapper(cast(Any, self), generator)
 
     @overload
-    def __get__(self, instance: None, owner: type) -> sync_and_async[CallOwner, Arguments, Value]: ...
+    def __get__(self, instance: None, owner: type) -> sync_and_async[Owner, Arguments, Value]: ...
     @overload
-    def __get__(self, instance: CallOwner, owner: type) -> SyncAndAsyncMethod[Arguments, Value]: ...
+    def __get__(self, instance: Owner, owner: type) -> SyncAndAsyncMethod[Arguments, Value]: ...
     def __get__(self, instance: Any, owner: type) -> Any:
         return (
             self

@@ -11,7 +11,7 @@ import time
 from collections.abc import Iterable
 from math import inf
 
-from rayraft.client.endpoints import PendingReply, Transfer
+from rayraft.client.endpoints import NetworkCall, PendingReply
 from rayraft.client.identity import has_process_name, on_process_name_assigned, this_process
 from rayraft.gateway.connection import GatewayConnection, connection_to
 from rayraft.gateway.endpoints import GatewayEndpoints
@@ -47,7 +47,7 @@ class GroupKeepalive:
             return
         # A slow reply causes no retry. Regular keepalives continue, because the lease would expire without them.
         if now < self._sent_at + self._lease_interval and any(
-            isinstance(call, Transfer) and call.is_in_transit(0.0) for call in self._calls
+            isinstance(call, NetworkCall) and call.is_in_transit(0.0) for call in self._calls
         ):
             return
         if self._endpoints is None:
