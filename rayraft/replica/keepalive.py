@@ -14,6 +14,11 @@ Value = TypeVar("Value")
 MAX_ELECTION_TIMEOUTS = 30  # work that takes longer counts as hung
 
 
+def is_keepalive(message: AnyMessage) -> bool:
+    """Return whether ``message`` comes from `Keepalive`. The core stamps all of its heartbeats and responses."""
+    return isinstance(message, (Heartbeat, HeartbeatResponse)) and not message.stamp
+
+
 class Keepalive:
     """Sends heartbeats, or a follower's responses, from a standby thread while the node thread is in `run`.
 

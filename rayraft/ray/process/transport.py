@@ -21,6 +21,7 @@ from rayraft.ray.process.runtime import Runtime
 from rayraft.ray.resolver import ActorResolver
 from rayraft.ray.wire import EXTENSION_PROTOCOL, decode_messages, encode_messages, split
 from rayraft.replica import Replica
+from rayraft.replica.keepalive import is_keepalive
 
 if TYPE_CHECKING:
     from rayraft.ray.process.loop import RaftLoop
@@ -154,7 +155,11 @@ class RayTransport:
                 if link.writer.buffered_bytes < MAX_BUFFERED_BYTES:
                     link.send(Kind.MESSAGES, 0, encode_messages(theirs))
                 if peer.record_send_and_check_overdue(time.monotonic()):
-                    self._find_peer(node)
+                    if is_keepalive(unstamped[0]):
+                        # This node reads no responses now, and new links would make the peer drop the one in use.
+                        peer.unanswered_since = FOREVER
+                    else:
+                        self._find_peer(node)
             elif slots := self.reply_slots.get(node):
                 slots.pop().put(encode_messages(theirs))
             else:

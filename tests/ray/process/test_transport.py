@@ -251,3 +251,14 @@ def test_large_append_ends_its_frame() -> None:
     large = AppendEntries(1, 1, 2, 0, 0, 0, (Entry(1, 1, EntryKind.COMMAND, bytes(transport.FULL_BATCH_BYTES)),))
     sender.send([BEAT, large, large, BEAT, BEAT])
     assert [decode_messages(call.args[2]) for call in link.send.call_args_list] == [[BEAT, large], [large], [BEAT] * 2]
+
+
+@pytest.mark.parametrize(("stamp", "redials"), [(0.0, False), (1.0, True)])
+def test_only_a_node_that_reads_responses_redials(stamp: float, redials: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    run = Run(monkeypatch)
+    run.peer.links.append(Mock(writer=Mock(buffered_bytes=0)))
+    monkeypatch.setattr(run.transport, "_find_peer", find_peer := Mock())
+    for _ in range(20):
+        run.now += 0.1
+        run.transport.send([Heartbeat(1, 1, 2, 0, stamp=stamp)])
+    assert find_peer.called is redials
