@@ -32,6 +32,7 @@ class Fragmenter:
     def __init__(self, raft: Raft, machine: StateMachine, log_time: LogTime, keepalive: Keepalive) -> None:
         self._raft, self._machine, self._log_time, self._keepalive = raft, machine, log_time, keepalive
         self.max_whole_bytes, self.fragment_bytes = MAX_WHOLE_BYTES, FRAGMENT_BYTES
+        self.max_fragments = MAX_QUEUED_BYTES // FRAGMENT_BYTES  # of one request; a larger one gets larger fragments
         self.queue: deque[bytes] = deque()
         self._offset = 0  # how much of the first request has been proposed
         self._term = 0  # in which that was
@@ -70,7 +71,7 @@ class Fragmenter:
                 return [self.queue.popleft()]
             self._is_upgrade, machine.upgrade_proposed = machine.upgrade_proposed, False
         request, start = self.queue[0], self._offset
-        self._offset += self.fragment_bytes
+        self._offset += max(self.fragment_bytes, -(-len(request) // self.max_fragments))
         data = cast(bytes, memoryview(request)[start : self._offset])  # encoded like bytes
         if self._offset < len(request):
             return Fragment(start, len(request), data)
