@@ -180,6 +180,15 @@ class PickledParts:
         self.parts = parts
 
 
+class _CallPickler(ValuePickler):
+    parts: PartList | None = None  # the output, while it refers to buffers
+
+    def reducer_override(self, obj: Any) -> Any:
+        if self.parts is not None and not self.parts.before_reducing(type(obj)):
+            self.parts = None
+        return super().reducer_override(obj) if issubclass(type(obj), (type, FunctionType)) else NotImplemented
+
+
 def _fits_msgpack(argument: Any) -> bool:
     return type(argument) in _INLINE_TYPES or is_flat_container(argument, _INLINE_TYPES)
 
@@ -212,7 +221,9 @@ def encode_call(
             ) from error
     parts = PartList()
     try:
-        ValuePickler(parts, PICKLE_PROTOCOL).dump((method, args, kwargs))
+        pickler = _CallPickler(parts, PICKLE_PROTOCOL)
+        pickler.parts = parts
+        pickler.dump((method, args, kwargs))
         if (size := sum(map(len, parts))) > LARGE_CALL_BYTES:
             return join([_BINARY_HEADER.pack(_BINARY_TAG, size), *parts])
     except Exception as error:
@@ -274,7 +285,9 @@ def freeze_result(result: Any) -> Any:
         return Pickled(result.data)
     parts = PartList()
     try:
-        ResultPickler(parts, PICKLE_PROTOCOL).dump(result)
+        pickler = ResultPickler(parts, PICKLE_PROTOCOL)
+        pickler.parts = parts
+        pickler.dump(result)
         return Pickled(join(parts))
     finally:
         parts.clear()  # a view that outlives this call would keep commands from resizing its buffer
@@ -286,9 +299,12 @@ class ResultPickler(cloudpickle.Pickler):  # type: ignore[misc]
     dispatch_table: ClassVar = ChainMap[type, Any](
         {Sealed: lambda sealed: (pickle.loads, (sealed.data,))}, *cloudpickle.Pickler.dispatch_table.maps
     )
+    parts: PartList | None = None  # the output, while it refers to buffers
 
     def reducer_override(self, obj: Any) -> Any:
         kind = type(obj)
+        if self.parts is not None and not self.parts.before_reducing(kind):
+            self.parts = None
         if kind.__module__ == "__main__" and hasattr(kind, "__slots__") and kind not in self.dispatch_table:
             return reduce_with_slots(obj)
         return super().reducer_override(obj) if isinstance(obj, (type, FunctionType)) else NotImplemented

@@ -89,7 +89,9 @@ class ResultSizeBudget:
             self._deadline = self._deadline or time.monotonic() + MAX_INLINE_PICKLING_SECONDS
             stream = _CappedParts(MAX_COPIED_RESULT_BYTES - self._bytes_used, self._deadline)
             try:
-                ResultPickler(stream, PICKLE_PROTOCOL).dump(result)
+                pickler = ResultPickler(stream, PICKLE_PROTOCOL)
+                pickler.parts = stream.parts
+                pickler.dump(result)
             except _LimitReached:
                 pass
             else:
@@ -136,14 +138,14 @@ class _CappedParts:
         self.parts, self.size = PartList(), 0
 
     def write(self, data: Any) -> None:
-        self.parts.write(data)
-        if (size := len(self.parts[-1])) >= LARGE_BUFFER_BYTES:
+        if (size := memoryview(data).nbytes) >= LARGE_BUFFER_BYTES:
             self._extra_seconds = min(self._extra_seconds + size * EXTRA_SECONDS_PER_BYTE, MAX_EXTRA_PICKLING_SECONDS)
         if self.size > TIME_LIMIT_EXEMPT_BYTES and time.monotonic() > self._deadline + self._extra_seconds:
             raise _LimitReached
         self.size += size
         if self.size > self._limit:
             raise _LimitReached
+        self.parts.write(data)
 
 
 class _CappedStream:

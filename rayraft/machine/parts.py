@@ -10,15 +10,26 @@ from typing import Any, TypeAlias
 from rayraft.buffers import LARGE_BYTES, join, prefer_huge_pages
 
 Part: TypeAlias = bytes | memoryview
+_PACKAGES_WITH_PURE_REDUCERS = frozenset({"builtins", "collections", "numpy", "pandas", "rayraft", "torch"})
 
 
 class PartList(list[Part]):
     """A file for a pickler. It refers to the large buffers of the pickled value, so it changes when they do."""
 
-    __slots__ = ()
+    _is_copying = False
 
     def write(self, data: Any) -> None:
-        self.append(data if type(data) is bytes else PickleBuffer(data).raw())
+        if type(data) is not bytes:
+            data = PickleBuffer(data).raw()
+        self.append(join([data]) if self._is_copying else data)
+
+    def before_reducing(self, kind: type) -> bool:
+        """Copy all buffers if pickling a ``kind`` may overwrite one. Return whether later objects need this call."""
+        if issubclass(kind, type) or str(kind.__module__).partition(".")[0] in _PACKAGES_WITH_PURE_REDUCERS:
+            return True
+        self._is_copying = True
+        self[:] = [join([part]) for part in self]
+        return False
 
     def frozen(self) -> list[Part]:
         """Return the parts, with copies of those that could change. The copies share one allocation."""

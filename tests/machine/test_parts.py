@@ -13,7 +13,15 @@ import pytest
 
 from rayraft.buffers import LARGE_BYTES
 from rayraft.machine import oversized
-from rayraft.machine.calls import Raised, decode_results, encode_results, freeze_result, unwrap_result
+from rayraft.machine.calls import (
+    Raised,
+    decode_call,
+    decode_results,
+    encode_call,
+    encode_results,
+    freeze_result,
+    unwrap_result,
+)
 from rayraft.machine.oversized import RESULTS_END, RESULTS_START, ResultSizeBudget, read_results, write_results
 from rayraft.machine.parts import PartStream
 
@@ -79,3 +87,20 @@ def test_unpicklable_result_leaves_the_state_resizable(is_query: bool) -> None:
         (ResultSizeBudget().freeze if is_query else freeze_result)((state, threading.Lock()))
     state.clear()
     assert caught.traceback
+
+
+@pytest.mark.parametrize("role", ["argument", "command result", "query result"])
+def test_reducer_may_reuse_its_buffer(role: str) -> None:
+    scratch = bytearray(100_000)
+
+    class Frame:
+        def __reduce__(self) -> Any:
+            scratch[0] += 1
+            return bytes, (pickle.PickleBuffer(scratch),)
+
+    value = [scratch, Frame(), Frame()]
+    if role == "argument":
+        [received] = decode_call(encode_call("put", (value,), {})).args
+    else:
+        received = unwrap_result((freeze_result if role == "command result" else ResultSizeBudget().freeze)(value))
+    assert [each[0] for each in received] == [0, 1, 2]
