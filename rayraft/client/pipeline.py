@@ -537,7 +537,8 @@ class Pipeline(ABC):
     def _admit(self, size: int, timeout_s: float, owner: CallOwner | None = None) -> None:
         """Wait for ``size`` bytes of capacity and start the thread. Raise Overloaded or the rejection error."""
         config, deadline = self.config, time.monotonic() + timeout_s
-        # A call above the limit is sent alone.
+        # A call near or above the limit may join a few small ones, because a busy client never drains completely.
+        size = min(size, config.max_open_bytes - config.max_open_bytes // 64)
         while (error := self._new_call_error or (owner.error if owner else None)) is None and self._pending_calls:
             if self._pending_bytes + size <= config.max_open_bytes and self._pending_calls < config.max_open_calls:
                 break

@@ -88,3 +88,13 @@ def test_shards_and_handles_with_their_own_limits_are_not_pooled() -> None:
     assert can_pool("kv", ClientConfig())
     assert not can_pool("kv#0", ClientConfig())
     assert not can_pool("kv", ClientConfig(max_open_calls=5))
+
+
+def test_small_pending_calls_do_not_starve_a_call_above_max_open_bytes() -> None:
+    with scenario_in_session(max_open_bytes=10_000) as s:
+        busy, pushing = two_handles(s)
+        busy.put.remote("small", 1)
+        small, large = s.next(), pushing.options(timeout_s=WAIT_TIMEOUT).put.remote("large", bytes(20_000))
+        small.ok()
+        s.next().ok()
+        assert large.result() == "large"
