@@ -328,7 +328,9 @@ class Node:
         self.restart_after, self.wrong_disk_identity = 0.0, None
         if self.usable:
             self._deferred_kill_epoch += 1
-            self._busy_until = min(self._busy_until, self.world.now)
+            # A stall cannot be cut short once the core has read the clock at its end.
+            if self.raft is None or self.raft.now <= self.clock_now() + 1e-6:
+                self._busy_until = min(self._busy_until, self.world.now)
             self._schedule_wake()
             self.start()
 
@@ -449,9 +451,7 @@ class Node:
             elif self.guarded is not None and self.guarded.guard.error is not None:
                 self._reply_callback(item)(reply(Status.FAILED))
             elif item.kind is RequestKind.READ:
-                replica.query(
-                    item.data, self._reply_callback(item), link=item.data
-                )  # as if each key had its own caller
+                replica.query(item.data, self._reply_callback(item), link=item.data)  # one caller per key
             elif item.kind is RequestKind.COMMAND:
                 replica.submit(item.data, self._reply_callback(item))
             elif item.kind is RequestKind.POLL:
