@@ -13,7 +13,7 @@ from typing import Final
 
 from rayraft.links.poller import READABLE
 
-EXCLUSIVE: Final = getattr(select, "EPOLLEXCLUSIVE", 0) if hasattr(os, "eventfd") else 0
+EXCLUSIVE: Final = select.EPOLLEXCLUSIVE if hasattr(select, "EPOLLEXCLUSIVE") and hasattr(os, "eventfd") else 0
 
 
 class ExclusiveWait:

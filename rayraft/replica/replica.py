@@ -203,6 +203,7 @@ class Replica:
         )
         self._read_handler = ReadHandler(raft, self.query_runner, health, pause, counters, clock)
         self.command_collector, self.read_collector = Collector(), self._read_handler.collector
+        self.command_collector.sibling, self.read_collector.sibling = self.read_collector, self.command_collector
         self._watch_handler = WatchHandler(
             raft, machine, turn_clock, self.query_runner, self._scheduled_call_proposer, self.liveness, cluster_id
         )

@@ -51,7 +51,7 @@ def test_importing_rayraft_does_not_load_the_benchmark_modules() -> None:
         (
             ["peers"],
             {"threads": 3},
-            "unknown option threads: choose from archive, archive_gb, archive_records, batch, caller_processes",
+            "unknown option threads: choose from archive, archive_gb, archive_records, array_mb, batch",
         ),
         (["peers"], {"callers": 0}, "callers must be a number, 1 or more, not 0"),
         (["peers"], {"seconds": "3"}, "seconds must be a number of seconds or a timedelta, not '3'"),

@@ -10,9 +10,10 @@ from rayraft.machine.calls import encode_call
 from rayraft.machine.requests import Consistency, Status, encode_queries, pack_calls
 from rayraft.raft.reads import FOREVER
 from rayraft.replica import Replica
-from rayraft.replica.group_commit import MAX_HELD_BYTES, MAX_HOLD_SECONDS, MAX_STEP_SECONDS, is_quorum_near
+from rayraft.replica.group_commit import MAX_HELD_BYTES, MAX_HOLD_SECONDS, is_quorum_near
 from tests.replica.support import Caller, Group, ask, result_of, status_of
 
+LONGEST_COLLECTION = 0.007  # for the callers of a `Load`
 Send = Callable[[int], list[bytes]]
 
 
@@ -81,11 +82,17 @@ def test_batch_starts_when_the_last_caller_returns(load: Load, send: Send) -> No
     assert load.leader.counters.syncs - syncs == (5 if send == load.put else 0)
 
 
-def test_caller_that_left_costs_one_step(load: Load, send: Send) -> None:
+def test_callers_that_alternate_commands_and_reads_do_not_wait_for_each_other(load: Load) -> None:
+    load.overlap(load.put)
+    load.overlap(load.get)
+    assert all([*load.arrive(load.put, range(6)), *load.arrive(load.get, range(6, 12))])
+
+
+def test_caller_that_left_is_awaited_only_once(load: Load, send: Send) -> None:
     load.overlap(send)
     replies = load.arrive(send, range(11))
-    assert load.leader.next_deadline <= load.group.now + MAX_STEP_SECONDS
-    load.group.step(MAX_STEP_SECONDS)
+    assert load.leader.next_deadline <= load.group.now + LONGEST_COLLECTION
+    load.group.step(LONGEST_COLLECTION)
     assert all(replies)
     assert all(load.arrive(send, range(11)))
 
@@ -95,8 +102,17 @@ def test_callers_that_do_not_return_at_once_are_rarely_awaited(load: Load, send:
     for _ in range(100):
         load.overlap(send)
         waits += not all(load.arrive(send, [0]))
-        load.group.step(MAX_STEP_SECONDS)
+        load.group.step(LONGEST_COLLECTION)
     assert waits < 15
+
+
+def test_callers_that_trickle_in_do_not_prolong_the_wait(load: Load, send: Send) -> None:
+    load.overlap(send)
+    [first] = load.arrive(send, [0])
+    for caller in (1, 2):
+        load.group.step(0.0008)
+        load.arrive(send, [caller])
+    assert first
 
 
 def test_requests_wait_for_the_entry_in_flight_but_not_forever(load: Load) -> None:
@@ -122,7 +138,7 @@ def test_held_read_sees_a_write_that_was_acknowledged_meanwhile(load: Load) -> N
     load.overlap(load.get)
     [held] = load.arrive(load.get, [0])
     assert all(load.arrive(lambda caller: load.put(caller, "new"), [1]))
-    load.group.step(MAX_STEP_SECONDS)
+    load.group.step(LONGEST_COLLECTION)
     assert result_of(held) == "new"
 
 

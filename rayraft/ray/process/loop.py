@@ -50,7 +50,7 @@ from rayraft.replica.checkpointer import Checkpointer
 from rayraft.replica.disk_guard import DiskGuard, HostMemory
 from rayraft.replica.disk_state import DiskState
 from rayraft.replica.durations import ReplicaLatencies
-from rayraft.replica.group_commit import MIN_STEP_SECONDS, is_quorum_near
+from rayraft.replica.group_commit import RAY_CALL_TIME_SCALE, STEP_SECONDS, is_quorum_near
 from rayraft.replica.heap import is_freezing
 from rayraft.replica.locality import LeaderLocality
 from rayraft.replica.log_sync import FORCE_BACKGROUND_ENV_VAR
@@ -185,6 +185,8 @@ class RaftLoop:
             raise
         self.archiving = self._replica.archiving
         self._replica.log_time.start()
+        if not spec.links:
+            self._replica.command_collector.time_scale = RAY_CALL_TIME_SCALE
         self._replica.query_runner.run_event_loop = self._main
         self._failure_detector = FailureDetector(self._replica, self._query_machines)
         self._locality = LeaderLocality(
@@ -389,14 +391,10 @@ class RaftLoop:
                 due = min(replica.next_deadline, transport.next_reconnect, guard.next_tick)
                 if self._failure_detector.suspects:
                     due = min(due, self._failure_detector.next_probe)
-                if (
-                    raft.now < commands.shared_until or raft.now < reads.shared_until
-                ):  # spinning would take the CPU from the other callers
+                if raft.syncing or raft.now < commands.shared_until or raft.now < reads.shared_until:
                     if commands.awaits_crowd or reads.awaits_crowd:
-                        time.sleep(min(max(due - raft_time(), 0), MIN_STEP_SECONDS))
-                    hub.poll(due - raft_time(), False)
-                elif raft.syncing:  # spinning would keep the GIL from the sync thread
-                    hub.poll(due - raft_time(), False)
+                        time.sleep(min(max(due - raft_time(), 0), STEP_SECONDS))
+                    hub.poll(due - raft_time(), False)  # spinning would hold up the sync thread or the other callers
                 else:  # a follower that has just stored an entry yields the CPU to the leader and its client
                     hub.poll(due - raft_time(), raft.leading is not None or raft.log.commit == raft.log.last)
                 while self._inbox and not self._stopping:
