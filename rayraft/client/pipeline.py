@@ -537,10 +537,13 @@ class Pipeline(ABC):
     def _admit(self, size: int, timeout_s: float, owner: CallOwner | None = None) -> None:
         """Wait for ``size`` bytes of capacity and start the thread. Raise Overloaded or the rejection error."""
         config, deadline = self.config, time.monotonic() + timeout_s
-        # A call near or above the limit may join a few small ones, because a busy client never drains completely.
-        size = min(size, config.max_open_bytes - config.max_open_bytes // 64)
+        # A very large call counts as just under the limit, so that it and small calls do not starve each other.
+        most = config.max_open_bytes - config.max_open_bytes // 64
         while (error := self._new_call_error or (owner.error if owner else None)) is None and self._pending_calls:
-            if self._pending_bytes + size <= config.max_open_bytes and self._pending_calls < config.max_open_calls:
+            pending = self._pending_bytes
+            if pending > config.max_open_bytes:
+                pending = sum(min(packet.size, most) for packet in self._packets())
+            if pending + min(size, most) <= config.max_open_bytes and self._pending_calls < config.max_open_calls:
                 break
             if not self._wait_for_capacity(deadline - time.monotonic()):
                 why = (
