@@ -51,6 +51,12 @@ class Caller:
                 self._cpu_seconds = time.process_time() - began
                 return latencies, errors
 
+    def run_at(self, start: float, seconds: float, reads: bool) -> tuple[array[float], Counter[str], float, float]:
+        """Wait for the Unix time ``start``, and `run`. Also return the Unix times at which that began and ended."""
+        time.sleep(max(start - time.time(), 0))
+        began = time.time()
+        return *self.run(seconds, reads), began, time.time()
+
     def cpu_seconds(self) -> float:
         """Return the CPU time of all threads of this process during the last run."""
         return self._cpu_seconds
@@ -99,12 +105,12 @@ class CallerProcesses:
         return float(sum(ray.get([actor.cpu_seconds.remote() for actor in self.actors])))
 
     def run(self, seconds: float, reads: bool = False) -> CallStats:
-        """Run one round, timed from the release of the first caller until the last one has returned."""
-        begin = clock()
-        parts = ray.get([actor.run.remote(seconds, reads) for actor in self.actors])
-        elapsed = clock() - begin
-        latencies = [latency for own, _ in parts for latency in own]
-        return CallStats.from_latencies(latencies, elapsed, sum((errors for _, errors in parts), Counter[str]()))
+        """Run one round, timed from the first call to the last reply. The callers start together, as etcd's do."""
+        start = time.time() + DISPATCH_SECONDS_PER_CALLER * len(self.actors)
+        parts = ray.get([actor.run_at.remote(start, seconds, reads) for actor in self.actors])
+        samples, errors, began, ended = zip(*parts, strict=True)
+        latencies = [latency for own in samples for latency in own]
+        return CallStats.from_latencies(latencies, max(ended) - min(began), sum(errors, Counter[str]()))
 
     def is_intact(self) -> bool:
         """Read back every caller's keys, and return whether all acknowledged writes are there."""
