@@ -21,6 +21,8 @@ from rayraft.lab.bench.load.verifier import HISTORY_SAMPLE_INTERVAL, Verificatio
 from rayraft.lab.bench.load.ycsb import key_name
 from rayraft.lab.bench.report.stats import clock
 
+DISPATCH_SECONDS_PER_CALLER = 0.005  # time for the Ray call that starts a round
+
 
 class Caller:
     """A closed-loop caller that is the only writer of ``keys``."""
