@@ -222,7 +222,8 @@ class Node:
             if size := world.plan.fragment_bytes:
                 replica.raft.rules = LATEST_RULES
                 replica.fragmenter.max_whole_bytes, replica.fragmenter.fragment_bytes = 2 * size, size
-                replica.fragmenter.max_fragments = 12  # a class upgrade would otherwise take thousands of round trips
+                # More would slow every command so much that an upgrade times out, and resharding throttles itself.
+                replica.fragmenter.max_fragments = 2 if world.plan.has(Feature.SHARDS) else 12
             if self.guarded is not None:
                 self.guarded.open(replica.raft, partial(self._receive, replica))
             self.replica = replica
