@@ -34,6 +34,7 @@ from rayraft.machine.requests import LATEST_RULES, Status, reply
 from rayraft.raft.raft import Raft
 from rayraft.raft.types import AnyMessage, Configuration, Entry, Heartbeat, NodeId
 from rayraft.replica import Replica
+from rayraft.replica.fragmenting import MAX_WHOLE_BYTES
 from rayraft.storage.crash_marker import CrashMarker, CrashRecord
 from rayraft.storage.identity import Identity, check_identity
 
@@ -143,6 +144,7 @@ class Node:
         self.replica: Replica | None = None
         self.machine: CheckedMachine | None = None
         self.incarnation = 0
+        self._is_healed = False
         self.snapshots_installed = 0  # snapshots received from a leader
         self.restart_after = 0.0
         self._inbox: list[AnyMessage | Batch | ClientCall | None] = []
@@ -219,11 +221,7 @@ class Node:
                 background_store=self.store if world.plan.has(Feature.BACKGROUND_SYNC) else None,
             )
             replica.set_group_commit(world.plan.group_commit)
-            if size := world.plan.fragment_bytes:
-                replica.raft.rules = LATEST_RULES
-                replica.fragmenter.max_whole_bytes, replica.fragmenter.fragment_bytes = 2 * size, size
-                # More would slow every command so much that an upgrade times out, and resharding throttles itself.
-                replica.fragmenter.max_fragments = 2 if world.plan.has(Feature.SHARDS) else 12
+            self._configure_fragments(replica)
             if self.guarded is not None:
                 self.guarded.open(replica.raft, partial(self._receive, replica))
             self.replica = replica
@@ -321,17 +319,27 @@ class Node:
         self._busy_until = max(self._busy_until, self.world.now + seconds)
         self._schedule_wake()
 
+    def _configure_fragments(self, replica: Replica) -> None:
+        """Split even tiny requests. This can overload a group, so it counts as a fault and ends with the others."""
+        plan, fragmenter = self.world.plan, replica.fragmenter
+        if size := plan.fragment_bytes:
+            replica.raft.rules, fragmenter.fragment_bytes = LATEST_RULES, size
+            fragmenter.max_whole_bytes = MAX_WHOLE_BYTES if self._is_healed else 2 * size
+            # Resharding throttles itself if its commands are slow, and the archive's own requests pile up.
+            fragmenter.max_fragments = 2 if plan.has(Feature.SHARDS) or plan.has(Feature.ARCHIVE) else 12
+
     def heal(self) -> None:
         """Clear all faults, including a pause and any deferred `kill`, and start the process if it is down."""
         self.effects.cancel_scheduled_faults()
         self.drive.heal()
+        self._is_healed = True
+        if self.replica is not None:
+            self._configure_fragments(self.replica)
         self.clock.set_rate(self.world.now, 1.0)
         self.restart_after, self.wrong_disk_identity = 0.0, None
         if self.usable:
             self._deferred_kill_epoch += 1
-            # A stall cannot be cut short once the core has read the clock at its end.
-            if self.raft is None or self.raft.now <= self.clock_now() + 1e-6:
-                self._busy_until = min(self._busy_until, self.world.now)
+            self._busy_until = min(self._busy_until, self.world.now)
             self._schedule_wake()
             self.start()
 
@@ -406,6 +414,9 @@ class Node:
         replica, world, effects = self.replica, self.world, self.effects
         assert replica is not None
         now = world.scheduler.now
+        if (ahead := replica.raft.now - self.clock_now()) > 1e-6:
+            self.pause(ahead / self.clock.rate)  # healing or a new rate must not turn the core's clock back
+            return
         effects.iteration_seconds = 0.0
         ended = ""
         try:
