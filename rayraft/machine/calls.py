@@ -180,7 +180,7 @@ class PickledParts:
         self.parts = parts
 
 
-class _CallPickler(ValuePickler):
+class _ArgumentPartsPickler(ValuePickler):
     parts: PartList | None = None  # the output, while it refers to buffers
 
     def reducer_override(self, obj: Any) -> Any:
@@ -221,7 +221,7 @@ def encode_call(
             ) from error
     parts = PartList()
     try:
-        pickler = _CallPickler(parts, PICKLE_PROTOCOL)
+        pickler = _ArgumentPartsPickler(parts, PICKLE_PROTOCOL)
         pickler.parts = parts
         pickler.dump((method, args, kwargs))
         if (size := sum(map(len, parts))) > LARGE_CALL_BYTES:

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 import ray
 
-from rayraft.lab.bench.load.baselines import start_baseline_actor
+from rayraft.lab.bench.load.baselines import BASELINE_FOOTNOTE, start_baseline_actor
 from rayraft.lab.bench.load.rounds import alternate, median_ratio
 from rayraft.lab.bench.plan import Plan
 from rayraft.lab.bench.progress import ProgressDisplay
@@ -94,6 +94,7 @@ def large_call_results(plan: Plan, times: Mapping[str, Sequence[float]], new_ter
         rows.append(Row(f"{call} p50", cells))
     rows.append(Row("new terms", {"rayraft": count_metric(new_terms, "new_terms")}))
     notes = [
+        BASELINE_FOOTNOTE,
         f"push baseline: writing{' and syncing' * plan.settings.fsync} the array once per node, on this machine",
         "pull baseline: fetching it from a plain Ray actor and copying it",
     ]
