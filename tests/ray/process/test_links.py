@@ -70,7 +70,7 @@ def test_client_calls_use_direct_tcp_links(ledger: rayraft.Handle) -> None:
 def test_garbage_collected_handle_closes_its_links(ledger: rayraft.Handle) -> None:
     """Its links are looked at one by one: nodes link to each other, too, and when they do is their own affair."""
     wait_for_links(ledger)
-    other = rayraft.connect("linked")
+    other = rayraft.connect("linked", config=rayraft.ClientConfig(linger=31))  # an equal config would share the links
     wait_for_links(other)
     of_other = links(other)
     assert not {id(link) for link in of_other} & {id(link) for link in links(ledger)}
