@@ -148,7 +148,7 @@ class Node:
         self.snapshots_installed = 0  # snapshots received from a leader
         self.restart_after = 0.0
         self._inbox: list[AnyMessage | Batch | ClientCall | None] = []
-        self._busy_until = 0.0
+        self._busy_until = self._iteration_ends_at = 0.0
         self._wake_at = math.inf
         self._iteration_count = 0
         self._last_busy_loop_check_at = 0.0
@@ -339,7 +339,9 @@ class Node:
         self.restart_after, self.wrong_disk_identity = 0.0, None
         if self.usable:
             self._deferred_kill_epoch += 1
-            self._busy_until = min(self._busy_until, self.world.now)
+            # An iteration that waits for a background sync timestamps entries afterward, so it cannot be cut short.
+            ends_at = self._iteration_ends_at if self.world.plan.has(Feature.BACKGROUND_SYNC) else 0.0
+            self._busy_until = min(self._busy_until, max(self.world.now, ends_at))
             self._schedule_wake()
             self.start()
 
@@ -438,7 +440,7 @@ class Node:
         if ended:
             self._terminate(ended)
             return
-        self._busy_until = now + effects.iteration_seconds
+        self._busy_until = self._iteration_ends_at = now + effects.iteration_seconds
         if replica.raft.removed and not replica.raft.is_leader:  # a removed leader transfers leadership first
             self._stop_after_removal()
         self._schedule_wake()
