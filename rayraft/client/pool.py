@@ -30,6 +30,16 @@ def can_pool(group: str, config: ClientConfig) -> bool:
     return "#" not in group and limits == (_DEFAULTS.max_open_calls, _DEFAULTS.max_open_bytes)
 
 
+class OwnerKeepAlive(KeepAlive):
+    """Keeps the client open until its handle is dropped or closed, even if a closed handle is still referenced."""
+
+    __slots__ = ("token",)
+
+    def __init__(self, client: Client, owner: CallOwner) -> None:
+        self.token: KeepAlive | None = client.hold()
+        owner.keep_alives.add(self)
+
+
 class PooledClientProvider(ClientProvider):
     """Provides the client of all handles with an equal ``key`` and ``config``. ``create`` makes it if there is none."""
 
@@ -58,10 +68,10 @@ def _join(key: Hashable, create: Callable[[], Client], owner: CallOwner, timeout
                 if client.owners and client._new_call_error is None and client._endpoints.shutdown_error is None:
                     client.owners.add(owner)
                     client.has_had_several_owners = True
-                    return client, client.hold()
+                    return client, OwnerKeepAlive(client, owner)
         client = _clients()[key] = create()
         client.owners.add(owner)
-        return client, client.hold()
+        return client, OwnerKeepAlive(client, owner)
 
 
 def _leave(client: Client, owner: CallOwner, close: Callable[[], None], release_all: Callable[[], None]) -> None:
@@ -86,3 +96,5 @@ def _leave(client: Client, owner: CallOwner, close: Callable[[], None], release_
     finally:
         for fail in failures:
             client._call_unlocked(fail, error)
+        for keep_alive in list(owner.keep_alives):
+            keep_alive.token = None
