@@ -97,7 +97,7 @@ RETURNED = {
         "saving snapshot_error diverged divergence checked",
     ),
     "Report": ("lab.bench.report.report", "benchmark", "rows save save_csv save_histograms compare"),
-    "ShardedCluster": ("ray.spread.cluster", "Handle.cluster", None),
+    "ShardedCluster": ("ray.sharding.cluster", "Handle.cluster", None),
     "Supervision": ("ray.supervision", "Cluster.supervision", "notes steps error"),
     "Table": ("machine.routing_table", "ShardedCluster.table", "version groups"),
     "ThisStep": ("coordination.journal", "this_step", None),

@@ -23,7 +23,6 @@ OLD_PLACES = {  # for stored pickles
     "ray/connecting.py",
     "ray/hosting/handle.py",
     "ray/hosting/host.py",
-    "ray/sharding.py",
 }
 MAY_IMPORT = {
     "backoff": set[str](),
@@ -43,8 +42,8 @@ MAY_IMPORT = {
     "replica": {"raft", "storage", "machine", "archive"},
     "client": {"raft", "machine", "procfs"},
     "coordination": {"storage", "machine", "archive", "client"},
-    "spread": {"machine", "client"},
-    "ray": {"raft", "links", "storage", "machine", "archive", "replica", "client", "coordination", "spread"},
+    "sharding": {"machine", "client"},
+    "ray": {"raft", "links", "storage", "machine", "archive", "replica", "client", "coordination", "sharding"},
     "gateway": {"raft", "links", "machine", "client"},
     "console": set[str](),
     "lab": set[str](),

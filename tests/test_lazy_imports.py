@@ -38,7 +38,7 @@ def test_importing_rayraft_loads_only_lazy_imports_and_fork_detection() -> None:
 
 def test_the_client_api_and_reply_types_import_neither_ray_nor_rocksdb() -> None:
     names = ", ".join(sorted({*rayraft.__all__} - NEEDS_RAY))
-    run(f"from rayraft import {names}", "import rayraft.spread.handle, rayraft.ray.spec", ASSERT_NO_RAY)
+    run(f"from rayraft import {names}", "import rayraft.sharding.handle, rayraft.ray.spec", ASSERT_NO_RAY)
 
 
 @pytest.mark.long

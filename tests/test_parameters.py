@@ -29,8 +29,8 @@ from rayraft.coordination.replay.results import RecordedResult, StepResult
 from rayraft.coordination.steps import StepFunction
 from rayraft.errors import BadCall, BadConfiguration
 from rayraft.parameters import SYNONYMS, BadDuration, Duration, normalize_arguments
-from rayraft.ray.spread.cluster import ShardedCluster
-from rayraft.spread.handle import AllShardsResult, MergedResult, ShardedHandle
+from rayraft.ray.sharding.cluster import ShardedCluster
+from rayraft.sharding.handle import AllShardsResult, MergedResult, ShardedHandle
 from rayraft.testing.group import LocalCluster
 from tests.releases.interface import INTERNAL
 

@@ -36,7 +36,7 @@ from rayraft.console import format_size
 from rayraft.errors import DamagedArchive
 from rayraft.ray.cluster import find_cluster
 from rayraft.ray.session import ray_session
-from rayraft.ray.spread.cluster import ShardedCluster, groups_of
+from rayraft.ray.sharding.cluster import ShardedCluster, groups_of
 
 archive_app = subcommands("archive", HELP_PANEL_BACKUP, "Inspect, verify and flush a continuous archive.")
 ArchiveUrlArgument = Annotated[

@@ -33,9 +33,9 @@ from rayraft.ray.cluster import Found, find_cluster
 from rayraft.ray.operate.backup import local_backup, take_backup
 from rayraft.ray.restore import restore as restore_group
 from rayraft.ray.session import ray_session
-from rayraft.ray.spread.backups import backup_files, verify_complete
-from rayraft.ray.spread.cluster import ShardedCluster, groups_of
-from rayraft.spread.handle import ShardedHandle
+from rayraft.ray.sharding.backups import backup_files, verify_complete
+from rayraft.ray.sharding.cluster import ShardedCluster, groups_of
+from rayraft.sharding.handle import ShardedHandle
 from rayraft.storage.backup import BackupHeader, verify_backup
 
 BackupFileArgument = Annotated[

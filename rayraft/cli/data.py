@@ -29,7 +29,7 @@ from rayraft.client.config import check_timeout
 from rayraft.client.handle import DEFAULT_TIMEOUT_S, Handle, group_of
 from rayraft.client.results import unlogged
 from rayraft.errors import BadConfiguration, RayraftError
-from rayraft.spread.handle import ShardedHandle
+from rayraft.sharding.handle import ShardedHandle
 
 SCAN_PAGE_SIZE: Final = 256
 

@@ -28,7 +28,7 @@ from rayraft.machine.coordination.runs import FAILED
 from rayraft.ray.cluster import find_cluster
 from rayraft.ray.operate.events import MergedEvent, fetch_events
 from rayraft.ray.session import ray_session
-from rayraft.ray.spread.cluster import groups_of
+from rayraft.ray.sharding.cluster import groups_of
 
 CONNECT_TIMEOUT_SECONDS = 5.0  # short, because `events` must also work on an unavailable group
 

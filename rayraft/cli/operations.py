@@ -34,7 +34,7 @@ from rayraft.ray.names import list_groups
 from rayraft.ray.operate.environments import checked_runtime_env
 from rayraft.ray.operate.rolling import Progress
 from rayraft.ray.session import ray_session
-from rayraft.ray.spread.cluster import ShardedCluster, groups_of
+from rayraft.ray.sharding.cluster import ShardedCluster, groups_of
 
 
 @contextmanager

@@ -13,7 +13,7 @@ from rayraft.ray.group_status import GroupStatus, ObjectStatus
 from rayraft.ray.names import list_groups
 from rayraft.ray.placement import MACHINE_LABEL, majority_zone, zones_of
 from rayraft.ray.session import ray_session
-from rayraft.ray.spread.cluster import ShardedCluster, groups_of
+from rayraft.ray.sharding.cluster import ShardedCluster, groups_of
 from rayraft.ray.survey import alive_machines
 
 

@@ -30,7 +30,7 @@ from rayraft.ray.group_status import (
     shard_table,
 )
 from rayraft.ray.supervision import Supervision
-from rayraft.spread.handle import ShardedHandle
+from rayraft.sharding.handle import ShardedHandle
 
 NO_SUPERVISION_BY_URL = "its state is not available through a gateway"
 

@@ -22,7 +22,7 @@ from rayraft.ray.group_status import GroupStatus, add_node_row, column_headers
 from rayraft.ray.names import list_groups
 from rayraft.ray.operate.actors import map_concurrently
 from rayraft.ray.session import ray_session
-from rayraft.ray.spread.cluster import groups_of
+from rayraft.ray.sharding.cluster import groups_of
 
 NODE_COLUMNS = ("node", "state", "role", "lag", "commands", "reads", "memory", "disk", "machine")
 MIN_COLUMN_WIDTHS = (4, 7, 8, 3, 7, 7, 8, 8, 7)  # of `NODE_COLUMNS`; they must fit in 80 columns

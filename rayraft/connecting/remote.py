@@ -43,7 +43,7 @@ from rayraft.per_process import PerProcess, current_process, is_ray_initialized
 from rayraft.portability import IS_WINDOWS
 from rayraft.raft.types import NodeId
 from rayraft.ray.status_display import StatusDict
-from rayraft.spread.handle import ShardedHandle, ShardedObject
+from rayraft.sharding.handle import ShardedHandle, ShardedObject
 from rayraft.versions import between_versions
 
 _known_credentials: dict[GatewayAddress, Credentials] = {}  # the last ones that each gateway has accepted

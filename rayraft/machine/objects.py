@@ -16,7 +16,6 @@ import msgspec
 
 from rayraft.buffers import LARGE_BYTES
 from rayraft.errors import ArchiveFenced, BadCall, BadConfiguration, ClassNotLoadable, RayraftError, UpgradeFailed
-from rayraft.machine import shard_commands
 from rayraft.machine.arguments import PICKLE_PROTOCOL, PLAIN_TYPES, SealedArguments, sealed_arguments
 from rayraft.machine.calls import (
     FENCED_CALL_METHOD,
@@ -69,8 +68,6 @@ from rayraft.machine.marks import command as command
 from rayraft.machine.marks import command_flags, marked_methods, method_route
 from rayraft.machine.marks import query as query
 from rayraft.machine.moment import APPLY_CONTEXT, QUERY_TIME
-from rayraft.machine.moves.commands import READ_PAGE, Mover
-from rayraft.machine.moves.strays import initial_row_digests
 from rayraft.machine.outcomes import TIMER_POSITION, OutcomeRecorder
 from rayraft.machine.oversized import CALLS_PER_SIZE_CHECK, ResultSizeBudget, UncopiedResult
 from rayraft.machine.paused_runs import COUNT_PAUSED_RUNS, bind_pause_commands, count_paused_runs
@@ -78,6 +75,9 @@ from rayraft.machine.query_guard import QueryGuard, attribute_digests
 from rayraft.machine.recursion import dump, dump_object, dumps, has_deep_stack, is_recursion_error, with_deep_stack
 from rayraft.machine.requests import pack_calls, view_calls
 from rayraft.machine.services import Services, WithServices
+from rayraft.machine.sharding import commands as shard_commands
+from rayraft.machine.sharding.moves.commands import READ_PAGE, Mover
+from rayraft.machine.sharding.moves.strays import initial_row_digests
 from rayraft.machine.shards import BROADCAST_CALL, STALE_BROADCAST_CALL, raise_wrong_shard
 from rayraft.machine.state import object_state
 from rayraft.machine.user_code import UserCall

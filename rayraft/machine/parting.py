@@ -1,4 +1,4 @@
-"""Declare how an object is split by key, and split it as older versions did (`rayraft.machine.shard_commands`)."""
+"""Declare how an object is split by key, and split it as older versions did (`rayraft.machine.sharding.commands`)."""
 
 from __future__ import annotations
 

@@ -12,8 +12,8 @@ from typing import Any
 
 import msgspec
 
-from rayraft.machine.moves.state import ABORTED, MOVED, TARGET_PHASES
 from rayraft.machine.routes import HASH_SLOT_COUNT, initial_shard_for_slot
+from rayraft.machine.sharding.moves.state import ABORTED, MOVED, TARGET_PHASES
 
 SLOT_IN_TRANSIT = -1  # the owner of a slot that is in transit between shards
 

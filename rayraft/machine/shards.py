@@ -12,7 +12,6 @@ from rayraft.errors import BadCall
 from rayraft.machine.calls import FENCED_CALL_METHOD, decode_msgpack_call, load_call
 from rayraft.machine.code.former_names import ModuleAndName
 from rayraft.machine.feed import Poll
-from rayraft.machine.moves.state import MoveState
 from rayraft.machine.routes import (
     HASH_SLOT_COUNT,
     Route,
@@ -21,6 +20,7 @@ from rayraft.machine.routes import (
     lookup_by_key_slot,
     slot_for_key,
 )
+from rayraft.machine.sharding.moves.state import MoveState
 
 BROADCAST_CALL: Final = "__rayraft_every__"  # wraps a call to all shards: [BROADCAST, last move number, call]
 THIS_SHARD_ONLY: Final = -1  # as the move number: run the call on whichever keys this shard owns
@@ -88,7 +88,7 @@ class Shard:
         self.row_index: Any = None  # a `RowIndex`, during a reshard
         # The routing table (`rayraft.machine.routing_table`); first shard only.
         self.table: bytes = stored.get("table", b"")
-        # For the moves of older versions (`rayraft.machine.shard_commands`).
+        # For the moves of older versions (`rayraft.machine.sharding.commands`).
         self.last_export = ExportedSlotData(*stored["left"]) if "left" in stored else None
         self.index: SlotIndex | None = None
 

@@ -10,7 +10,7 @@ them.
 # - `gateway`: the groups behind a gateway, and its detached actor
 # - `supervisor`, `reconcile`, `supervision`: the actor that moves and replaces nodes, and its policy
 # - `flows`, `workflows/`: workflow workers, their dispatcher and their runtime environments
-# - `spread/`: management of sharded objects
+# - `sharding/`: management of sharded objects
 # - `operate/`: bootstrapping, resuming, reconfiguring and repairing a group
 # - `scheduling`, `autoscaler`, `draining`, `registry`: placement of auxiliary actors, and state on the Ray head
 # - `predecessors`: earlier groups whose fencing tokens a restore must exceed

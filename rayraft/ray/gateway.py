@@ -43,8 +43,8 @@ from rayraft.ray.operate.deadlines import deadline
 from rayraft.ray.operate.group import newest_class_report
 from rayraft.ray.placement import Place
 from rayraft.ray.private import is_ray_worker
+from rayraft.ray.sharding.cluster import ShardedCluster
 from rayraft.ray.spec import explain_no_reply
-from rayraft.ray.spread.cluster import ShardedCluster
 from rayraft.ray.workflows.actors import was_restarted
 
 log = logging.getLogger("rayraft")

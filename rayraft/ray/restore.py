@@ -41,14 +41,14 @@ from rayraft.ray.predecessors import newest_predecessor_time, record_restore
 from rayraft.ray.process.backup_source import CHUNK_BYTES
 from rayraft.ray.session import ensure_ray
 from rayraft.ray.settings import Settings
+from rayraft.ray.sharding.backups import backup_files, single_shard_error, verify_complete
+from rayraft.ray.sharding.cluster import check_routes, connect_sharded
 from rayraft.ray.spec import NodeReport
-from rayraft.ray.spread.backups import backup_files, single_shard_error, verify_complete
-from rayraft.ray.spread.cluster import check_routes, connect_sharded
 from rayraft.ray.starting import start_object
 from rayraft.ray.startup.archived import is_sharded_archive
 from rayraft.ray.startup.options import StartOptions, check_arguments
-from rayraft.spread.handle import ShardedHandle
-from rayraft.spread.resharding import decode_stored_table
+from rayraft.sharding.handle import ShardedHandle
+from rayraft.sharding.resharding import decode_stored_table
 from rayraft.storage.backup import BackupHeader, open_backup
 from rayraft.storage.identity import cluster_creation_time, new_cluster_id, successor_time
 

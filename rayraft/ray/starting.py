@@ -17,7 +17,7 @@ from rayraft.machine.calls import encode_call
 from rayraft.machine.code.class_state import class_state_warning
 from rayraft.machine.code.lint import determinism_warning
 from rayraft.machine.routing_table import Table
-from rayraft.machine.shard_commands import ASSIGN_SHARD, ROUTING_TABLE
+from rayraft.machine.sharding.commands import ASSIGN_SHARD, ROUTING_TABLE
 from rayraft.parameters import Duration, normalize_arguments, to_seconds
 from rayraft.ray.binding import Binding
 from rayraft.ray.cluster import Cluster, Origin, stop_supervisor
@@ -30,8 +30,8 @@ from rayraft.ray.placement import PlacementLike, placement_of
 from rayraft.ray.reports import received_reports
 from rayraft.ray.session import ensure_ray, owns_ray_cluster
 from rayraft.ray.settings import Settings
-from rayraft.ray.spread.alignment import check_shards_line_up
-from rayraft.ray.spread.cluster import check_routes, distribute_leaders, make_sharded_handle
+from rayraft.ray.sharding.alignment import check_shards_line_up
+from rayraft.ray.sharding.cluster import check_routes, distribute_leaders, make_sharded_handle
 from rayraft.ray.startup.archive_hooks import start_archiving
 from rayraft.ray.startup.archived import ArchiveClaimLost, is_sharded_archive
 from rayraft.ray.startup.attach import attach, reconcile_code
@@ -40,8 +40,8 @@ from rayraft.ray.startup.launch import Launch, abort_launches, finish_launch, la
 from rayraft.ray.startup.options import StartOptions, check_arguments
 from rayraft.ray.startup.plan import directory_in_use_error, not_sharded_error, survey_when_ready
 from rayraft.ray.supervisor import ensure_supervisor
-from rayraft.spread.handle import ShardedHandle
-from rayraft.spread.resharding import decode_stored_table
+from rayraft.sharding.handle import ShardedHandle
+from rayraft.sharding.resharding import decode_stored_table
 
 if TYPE_CHECKING:
     from rayraft.machine.typed import Instance

@@ -41,7 +41,7 @@ from rayraft.ray.operate.environments import call_in_any_actor, in_group_environ
 from rayraft.ray.operate.group import GroupActors
 from rayraft.ray.reconcile import ReconcilePass, SupervisorCache
 from rayraft.ray.scheduling import is_misplaced, supervisor_options
-from rayraft.ray.spread.balancer import Balancer
+from rayraft.ray.sharding.balancer import Balancer
 from rayraft.ray.supervision import Decision, Rules, Supervision, decide, operations_of
 
 POLL_SECONDS = 2.0  # between passes

@@ -16,9 +16,9 @@ from rayraft.cli import app
 from rayraft.errors import ArchiveUnavailable, BadConfiguration, DamagedBackup
 from rayraft.lab.s3_server import S3Server
 from rayraft.ray.operate.backup import local_backup
-from rayraft.ray.spread.backups import replacing_backup, verify_complete
+from rayraft.ray.sharding.backups import replacing_backup, verify_complete
 from tests.archive.support import names
-from tests.ray.spread.support import write
+from tests.ray.sharding.support import write
 
 pytestmark = pytest.mark.long
 

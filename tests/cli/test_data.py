@@ -18,7 +18,7 @@ import rayraft
 from rayraft.cli import app
 from rayraft.cli.values import format_json, parse_json
 from tests.coordination.support import solo
-from tests.spread.support import Diary, spread
+from tests.sharding.support import Diary, spread
 from tests.support import until
 
 Use = Callable[[Any], Any]

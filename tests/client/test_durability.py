@@ -20,7 +20,7 @@ from rayraft.machine.archived_calls import ArchivedCall
 from rayraft.testing import Sandbox
 from tests.client.fake_archive import FakeArchive
 from tests.client.support import WAIT_TIMEOUT, scenario
-from tests.spread.support import Spread, side_by_side
+from tests.sharding.support import Spread, side_by_side
 from tests.support import until
 
 

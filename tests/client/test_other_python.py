@@ -24,7 +24,7 @@ from rayraft.machine.routes import Route
 from tests.client.other_python import BOTH_VERSIONS, OTHER, gateway_to, no_code_is_built, outside
 from tests.client.support import WAIT_TIMEOUT
 from tests.coordination.support import Solo, Thread, solo
-from tests.spread.support import spread
+from tests.sharding.support import spread
 from tests.support import until
 
 

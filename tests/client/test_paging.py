@@ -11,7 +11,7 @@ import pytest
 import rayraft
 from rayraft.machine import keyvalue_1
 from tests.coordination.support import solo
-from tests.spread.support import spread
+from tests.sharding.support import spread
 
 ITEMS = [(key, key.upper()) for key in ("", "a", "a/1", "a/2", "a/3", "b", "b/1", "c")]
 BOUNDS = [("", None), ("a/1", "b"), ("a/15", "a/3"), ("b", None), ("c", "a"), ("z", None), ("", "")]

@@ -15,7 +15,7 @@ from rayraft.client.results import Packet
 from rayraft.client.unretrieved import report_unretrieved
 from rayraft.machine.calls import encode_call
 from rayraft.testing import Sandbox
-from tests.spread.support import Diary, spread
+from tests.sharding.support import Diary, spread
 from tests.support import until
 
 

@@ -9,7 +9,7 @@ import pytest
 import rayraft
 from rayraft.client.results import Packet, Reply
 from rayraft.testing import Sandbox
-from tests.spread.support import spread
+from tests.sharding.support import spread
 
 
 @rayraft.step

@@ -13,7 +13,7 @@ import pytest
 
 import rayraft.testing
 from rayraft import errors
-from rayraft.ray.spread.cluster import ShardedCluster
+from rayraft.ray.sharding.cluster import ShardedCluster
 from tests.docs.pages import PAGES, ROOT, anchors, links, prose, rows
 
 DOCS = ROOT / "docs"

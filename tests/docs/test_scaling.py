@@ -22,7 +22,7 @@ from typer.testing import CliRunner
 import rayraft
 from rayraft.cli import app
 from rayraft.lab.offline import offline_environment
-from rayraft.spread.handle import ShardedHandle
+from rayraft.sharding.handle import ShardedHandle
 from tests.conftest import LIGHT_RAY
 from tests.docs.pages import ROOT, blocks, commands, prose
 from tests.docs.session import matches

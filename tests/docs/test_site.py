@@ -18,7 +18,7 @@ import rayraft
 from rayraft.cli import all_commands
 from rayraft.cli.common import HELP_PANEL_ESSENTIALS
 from rayraft.cli.index import COMMANDS_BY_PANEL
-from rayraft.spread.handle import ShardedHandle
+from rayraft.sharding.handle import ShardedHandle
 from tests.docs.pages import ROOT, blocks, rows
 from tests.releases.interface import RETURNED
 

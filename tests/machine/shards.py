@@ -11,9 +11,9 @@ from rayraft.errors import RayraftError
 from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.routes import slot_for_key
 from rayraft.machine.routing_table import SLOT_IN_TRANSIT, Table
-from rayraft.machine.shard_commands import ASSIGN_SHARD, ROUTING_TABLE
-from rayraft.spread.operations import Concurrently, Operation, ShardCommand, StartShards, Steps
-from rayraft.spread.resharding import abort_move, decode_stored_table, reshard_concurrently
+from rayraft.machine.sharding.commands import ASSIGN_SHARD, ROUTING_TABLE
+from rayraft.sharding.operations import Concurrently, Operation, ShardCommand, StartShards, Steps
+from rayraft.sharding.resharding import abort_move, decode_stored_table, reshard_concurrently
 from tests.machine.support import ask, restored, run, saved
 
 

@@ -15,14 +15,14 @@ import rayraft
 from rayraft.errors import BadCall, BadConfiguration, UpgradeFailed
 from rayraft.machine.code.classes import pack_class
 from rayraft.machine.moment import APPLY_CONTEXT
-from rayraft.machine.moves import commands, pages
-from rayraft.machine.moves.commands import BEGIN_SENDING, DECIDE_MOVE, END_RECEIVING, READ_PAGE, STORE_PAGE
-from rayraft.machine.moves.index import RowIndex
 from rayraft.machine.objects import FIRE_TIMER_COMMAND, UPGRADE_COMMAND
 from rayraft.machine.routes import HASH_SLOT_COUNT, slot_for_key
 from rayraft.machine.routing_table import encode_table
-from rayraft.machine.shard_commands import EXPORT_SLOTS, ROUTING_TABLE
-from rayraft.spread import transfer
+from rayraft.machine.sharding.commands import EXPORT_SLOTS, ROUTING_TABLE
+from rayraft.machine.sharding.moves import commands, pages
+from rayraft.machine.sharding.moves.commands import BEGIN_SENDING, DECIDE_MOVE, END_RECEIVING, READ_PAGE, STORE_PAGE
+from rayraft.machine.sharding.moves.index import RowIndex
+from rayraft.sharding import transfer
 from tests.machine.shards import Shards
 from tests.machine.support import for_both_stores, run
 

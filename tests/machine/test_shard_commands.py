@@ -17,7 +17,7 @@ from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.requests import pack_calls
 from rayraft.machine.routes import HASH_SLOT_COUNT, initial_shard_for_slot, slot_for_key
 from rayraft.machine.routing_table import SLOT_IN_TRANSIT, Table, decode_table, encode_table
-from rayraft.machine.shard_commands import (
+from rayraft.machine.sharding.commands import (
     ASSIGN_SHARD,
     EXPORT_SLOTS,
     FINISH_MOVES,

@@ -8,8 +8,8 @@ import pytest
 
 from rayraft.machine.code.modules import StoredSourceLoader
 from rayraft.machine.disk import rows
-from rayraft.machine.moves import index, pages
-from rayraft.spread import resharding, transfer
+from rayraft.machine.sharding.moves import index, pages
+from rayraft.sharding import resharding, transfer
 from tests.model.programs import Client, Program
 
 HASH_SLOT_COUNT = 16

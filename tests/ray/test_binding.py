@@ -20,8 +20,8 @@ from rayraft.ray.cluster import Cluster
 from rayraft.ray.operate import group
 from rayraft.ray.registry import GroupRecord
 from rayraft.ray.settings import Settings
+from rayraft.ray.sharding import cluster as sharded
 from rayraft.ray.spec import NodeSpec
-from rayraft.ray.spread import cluster as sharded
 from rayraft.ray.supervision import Rules
 from tests.planted import caught_by
 from tests.support import until

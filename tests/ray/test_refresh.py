@@ -8,7 +8,7 @@ import pytest
 
 from rayraft.errors import NoSuchGroup
 from rayraft.ray.cluster import Cluster
-from rayraft.ray.spread.cluster import ShardedCluster
+from rayraft.ray.sharding.cluster import ShardedCluster
 
 both_names = pytest.mark.parametrize("method", ["refresh", "look_again"])
 
@@ -28,7 +28,7 @@ def test_sharded_cluster_refresh_discards_the_cached_routing_table(
 ) -> None:
     cluster, table = ShardedCluster("bank"), SimpleNamespace()
     vars(cluster)["_parts"] = table, 1, b""
-    monkeypatch.setattr("rayraft.ray.spread.cluster.list_groups", dict)
+    monkeypatch.setattr("rayraft.ray.sharding.cluster.list_groups", dict)
     assert cluster.table() is table
     getattr(cluster, method)()
     with pytest.raises(NoSuchGroup):

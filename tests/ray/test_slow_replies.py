@@ -21,8 +21,8 @@ from rayraft.ray.operate.deadlines import deadline, seconds_left
 from rayraft.ray.placement import Place
 from rayraft.ray.process.hosting import departures
 from rayraft.ray.process.hosting.handle import HostedNode
+from rayraft.ray.sharding import cluster as sharded
 from rayraft.ray.spec import NodeReport
-from rayraft.ray.spread import cluster as sharded
 from rayraft.ray.startup import plan
 from rayraft.ray.startup.attach import reconcile_code
 from rayraft.ray.survey import DiskSurvey

@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 
 from rayraft.machine.calls import encode_call
-from rayraft.machine.moves.commands import END_RECEIVING, STORE_PAGE
+from rayraft.machine.sharding.moves.commands import END_RECEIVING, STORE_PAGE
 from tests.machine.shards import Shards
 from tests.machine.support import run, saved
 from tests.releases.calls import HERE, PROGRAMS, commit

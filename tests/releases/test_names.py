@@ -147,6 +147,7 @@ BETWEEN_VERSIONS = {
     "rayraft.machine.keyvalue_disk": ["DiskKeyValue"],
     "rayraft.machine.moment": ["keep_timers_on_disk"],
     "rayraft.machine.sealed": ["number", "same"],
+    "rayraft.machine.routing_table": ["Move", "Table"],  # cached in a pickled ShardedCluster
     "rayraft.machine.shards": ["Elsewhere"],
     "rayraft.machine.travelling": ["make_cached"],
     "rayraft.ray.ends": ["which_ended"],

@@ -10,7 +10,6 @@ from msgspec import structs
 from rayraft.lab.simulation import backups, operators, wrong_disks
 from rayraft.lab.simulation.plan import Feature, Poison
 from rayraft.lab.simulation.workers import Worker
-from rayraft.machine import shard_commands
 from rayraft.machine.calls import Raised, load_call
 from rayraft.machine.coordination.coordinator import Coordinator
 from rayraft.machine.coordination.flows import Scheduling
@@ -20,12 +19,13 @@ from rayraft.machine.disk.rows import RowStore
 from rayraft.machine.disk.tables import StoredTable
 from rayraft.machine.feed import ChangeFeed
 from rayraft.machine.marks import command
-from rayraft.machine.moves.index import MemoryIndex
 from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.requests import Consistency, Status, encode_queries, pack_calls, reply
 from rayraft.machine.services import Services
 from rayraft.machine.sessions import SessionTable
+from rayraft.machine.sharding import commands as shard_commands
+from rayraft.machine.sharding.moves.index import MemoryIndex
 from rayraft.machine.shards import Shard
 from rayraft.raft.repairs import Repairs
 from rayraft.replica import call_by_call, disk_guard

@@ -23,8 +23,8 @@ from rayraft.machine.moment import APPLY_CONTEXT
 from rayraft.machine.services import Services
 from rayraft.ray.operate import repairing, upgrades
 from rayraft.ray.operate.deadlines import seconds_left
-from rayraft.ray.spread.cluster import ShardedCluster, check_routes
-from rayraft.spread.handle import ShardedHandle, ShardedObject
+from rayraft.ray.sharding.cluster import ShardedCluster, check_routes
+from rayraft.sharding.handle import ShardedHandle, ShardedObject
 from rayraft.testing import Sandbox
 from tests.client.support import Scripted, Store, access_to
 from tests.coordination.support import WAIT_TIMEOUT

@@ -28,9 +28,9 @@ from rayraft.ray.gateway import start_detached
 from rayraft.ray.names import list_groups, shard_number_of, shard_numbers_in
 from rayraft.ray.placement import PlacementLike
 from rayraft.ray.settings import Settings
+from rayraft.ray.sharding.cluster import ShardedCluster, groups_of
 from rayraft.ray.spec import NodeReport
-from rayraft.ray.spread.cluster import ShardedCluster, groups_of
-from rayraft.spread.handle import ShardedHandle
+from rayraft.sharding.handle import ShardedHandle
 
 OBJECT_NAME: Final = "chaos"
 RESTORED_NAME: Final = "restored"

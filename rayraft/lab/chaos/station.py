@@ -27,8 +27,8 @@ from rayraft.lab.chaos.records import Call, Journal, NodeObservation
 from rayraft.lab.history import Kind, Operation
 from rayraft.ray.cluster import find_cluster
 from rayraft.ray.names import shard_number_of
+from rayraft.ray.sharding.cluster import groups_of
 from rayraft.ray.spec import NodeReport
-from rayraft.ray.spread.cluster import groups_of
 
 STOP_SIGNAL_FILE: Final = "stop"  # the clients stop when a file with this name exists
 ACTIVE_KEYS_PER_VALUE_TYPE: Final = 3  # keys of each type in use at a time

@@ -22,8 +22,8 @@ from rayraft.machine.calls import encode_call, unwrap_result
 from rayraft.machine.requests import Consistency, RequestKey
 from rayraft.machine.routes import slot_for_key
 from rayraft.machine.routing_table import Table
-from rayraft.spread.operations import Pause, ShardCommand, StartShards
-from rayraft.spread.resharding import ReshardPlan, decode_stored_table, reshard
+from rayraft.sharding.operations import Pause, ShardCommand, StartShards
+from rayraft.sharding.resharding import ReshardPlan, decode_stored_table, reshard
 
 if TYPE_CHECKING:
     from rayraft.lab.simulation.run import Simulation

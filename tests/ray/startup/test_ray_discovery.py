@@ -12,7 +12,7 @@ import pytest
 import rayraft
 from rayraft.ray import cluster, session
 from rayraft.ray.operate import notices
-from rayraft.ray.spread import cluster as sharded
+from rayraft.ray.sharding import cluster as sharded
 
 
 class StandIn:

@@ -1,0 +1,147 @@
+"""The internal commands that set up shards and hold the routing table. All are idempotent.
+
+Older versions moved keys with `INDEX_KEYS`, `EXPORT_SLOTS` and `IMPORT_SLOTS`. Their logs must replay as they did, and
+a move that they began must finish, so these commands must not change. New moves use `rayraft.machine.sharding.moves`.
+"""
+
+from __future__ import annotations
+
+import pickle
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Any, Final
+from zlib import crc32
+
+import cloudpickle
+
+from rayraft.errors import BadCall
+from rayraft.machine.code.former_names import ModuleAndName
+from rayraft.machine.code.unpickling import loads
+from rayraft.machine.disk.rows import RowStore
+from rayraft.machine.parting import all_object_keys, check_reshardable, existing_keys, extract_keys, insert_keys
+from rayraft.machine.routing_table import decode_table
+from rayraft.machine.services import Services
+from rayraft.machine.shards import ExportedSlotData, Shard, SlotIndex
+
+ASSIGN_SHARD: Final = "__rayraft_shard__"  # assigns a shard number to a group
+ROUTING_TABLE: Final = "__rayraft_table__"  # as a command, replaces the routing table; as a query, returns it
+INDEX_KEYS: Final = "__rayraft_sort__"  # indexes a shard's keys in preparation for moves
+EXPORT_SLOTS: Final = "__rayraft_leave__"  # exports keys from the source shard
+FINISH_MOVES: Final = "__rayraft_forget__"  # discards a shard's data for completed moves
+IMPORT_SLOTS: Final = "__rayraft_join__"  # imports keys into the target shard
+
+
+def bind_shard_commands(
+    services: Services, rows: RowStore, obj: Any, names: Mapping[ModuleAndName, type]
+) -> dict[str, Callable[..., Any]]:
+    """Return the internal resharding commands, bound to an object. ``names`` holds the classes shipped with it."""
+    return {
+        ASSIGN_SHARD: partial(assign_shard, services),
+        ROUTING_TABLE: partial(compare_and_swap_routing_table, services),
+        INDEX_KEYS: partial(index_keys, services, obj),
+        EXPORT_SLOTS: partial(export_slots, services, obj),
+        FINISH_MOVES: partial(discard_finished_move_data, services, rows),
+        IMPORT_SLOTS: partial(import_slots, services, obj, names),
+    }
+
+
+def assign_shard(services: Services, number: int, of: int, empty: bool = False) -> dict[str, Any]:
+    """Make this group shard ``number`` unless it already has a number. Return its assignment."""
+    shard = services.shard
+    shard.assign(number, of, empty=empty)
+    assignment = {"number": shard.number, "of": shard.initial_shard_count, "last": shard.last_move}
+    return {**assignment, "phase": shard.phase} if shard.phase else assignment
+
+
+def compare_and_swap_routing_table(services: Services, version: int, table: bytes) -> bytes:
+    """Compare and swap the routing table by ``version`` (0 if none is stored). Return the stored table."""
+    shard = services.shard
+    if version == (decode_table(shard.table).version if shard.table else 0):
+        shard.table = table
+    return shard.table
+
+
+def index_keys(services: Services, obj: Any, count: int) -> bool:
+    """Index up to ``count`` more keys by slot, for upcoming moves. Return whether any keys remain."""
+    shard = services.shard
+    if shard.index is None:
+        check_reshardable(type(obj))
+        shard.track_ownership()
+        shard.index = SlotIndex(all_object_keys(obj))
+    return shard.index.index_batch(count)
+
+
+def discard_finished_move_data(services: Services, rows: RowStore, move: int) -> None:
+    """Discard the data kept for completed moves, up to and including number ``move``."""
+    shard = services.shard
+    shard.index = None
+    if shard.last_move <= move:  # otherwise another operator is still resharding
+        shard.is_resharding, shard.row_index, rows.on_write = False, None, None
+        shard.fragments.clear()
+    if shard.last_export is not None and shard.last_export.move_number <= move:
+        shard.last_export = None
+
+
+def export_slots(services: Services, obj: Any, move: int, slots: list[int]) -> bytes:
+    """Remove the keys in ``slots`` from the object and return their pickled data (`is_exported_data`).
+
+    If the keys cannot be moved, they stay and the reason is returned as text. The result is stored, so a retry of the
+    move gets the same one.
+    """
+    shard = services.shard
+    if not shard.begin_move(move):
+        if shard.last_export is None or shard.last_export.move_number != move:
+            raise BadCall(f"move {move} has already completed")
+        return shard.last_export.pickled_data
+    if services.timers.pending_calls and not hasattr(obj, "__rayraft_leave__"):
+        reason = "has ordered calls with rayraft.after, which cannot go with its keys: wait until they were made"
+        return _reject_move(shard, move, f"a {type(obj).__name__} {reason}")
+    if shard.index is None:
+        shard.index = SlotIndex(all_object_keys(obj))
+    keys = existing_keys(obj, shard.index.pop_slots(slots))
+    part = extract_keys(obj, keys)
+    try:
+        packed: bytes = cloudpickle.dumps((keys, part, services.fences))
+    except Exception as error:
+        insert_keys(obj, part)
+        shard.index = None
+        return _reject_move(shard, move, f"what a {type(obj).__name__} has of some keys cannot be pickled: {error}")
+    shard.set_ownership(slots, False)
+    shard.last_move, shard.last_export = move, ExportedSlotData(move, packed)
+    return packed
+
+
+def _reject_move(shard: Shard, move: int, reason: str) -> bytes:
+    answer = reason.encode()
+    shard.last_move, shard.last_export = move, ExportedSlotData(move, answer)
+    return answer
+
+
+def is_exported_data(answer: bytes) -> bool:
+    """Return whether `export_slots` returned data rather than an error message."""
+    return answer.startswith(pickle.PROTO)
+
+
+def import_slots(
+    services: Services,
+    obj: Any,
+    names: Mapping[ModuleAndName, type],
+    move: int,
+    slots: list[int],
+    packed: bytes,
+    checksum: int | None = None,
+) -> None:
+    """Add the data from `export_slots` to the object. With a ``checksum``, ``packed`` follows staged fragments."""
+    shard = services.shard
+    if shard.begin_move(move):
+        if checksum is not None and crc32(packed := shard.take_fragments(checksum) + packed) != checksum:
+            raise BadCall(f"another process is also sending move {move}")
+        keys, part, fences = loads(packed, names)
+        insert_keys(obj, part)
+        services.merge_fences(fences)
+        shard.set_ownership(slots, True)
+        shard.last_move = move
+        if shard.row_index is not None:
+            shard.row_index.touch(keys)
+        if shard.index is not None:
+            shard.index.enqueue(keys)

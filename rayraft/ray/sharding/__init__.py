@@ -1,0 +1,14 @@
+"""Sharded objects: start, find and manage all shards as a unit.
+
+Start with `cluster.py`. `resharding.py` changes the number of shards, and `rayraft.sharding` routes the calls.
+"""
+
+from typing import TYPE_CHECKING
+
+from rayraft.lazy import lazy_attributes
+
+# Stored pickles look up these names here (`rayraft.versions.pickled_as`).
+_PICKLED_NAMES = dict.fromkeys(("ShardedCluster", "_connect_group"), f"{__name__}.cluster")
+
+if not TYPE_CHECKING:
+    __getattr__, __dir__ = lazy_attributes(__name__, _PICKLED_NAMES)

@@ -1,0 +1,71 @@
+"""Maintain a sharded object as a whole. Each shard also has its own `GroupSupervisor`."""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+import time
+
+from rayraft.machine.routing_table import Table
+from rayraft.ray.placement import Place
+from rayraft.ray.sharding.cluster import ShardedCluster, shut_down_empty_shards
+from rayraft.ray.supervision import Rules
+
+POLL_SECONDS, IDLE_POLL_SECONDS = 5.0, 20.0  # between passes; the second applies after a pass with nothing to do
+RESHARDING_ABANDONED_AFTER_SECONDS = 15.0  # resharding counts as abandoned after this long without a move
+REBALANCE_DELAY_SECONDS = 60.0  # how long new machines must stay up before nodes move to them
+
+
+class Balancer:
+    """Finishes interrupted resharding, shuts down empty shards, and moves nodes to new machines.
+
+    1. It does one of these at a time. Each is idempotent and safe to run concurrently with an operator.
+    2. Nodes move only after machines are added, because an operator may have chosen the current placement.
+    """
+
+    def __init__(self, name: str, rules: Rules) -> None:
+        """``name`` is the name of the sharded object."""
+        self._cluster, self._rules = ShardedCluster(name), rules
+        self._stopped = threading.Event()
+        self._routing_version_first_seen = (-1, 0.0)  # the routing table's version, and when it was first seen
+        self._balanced_machines: frozenset[Place] = frozenset()  # the machines that the current placement accounts for
+        self._machines_seen: tuple[frozenset[Place], float] = frozenset(), 0.0
+        threading.Thread(target=self._main, name="rayraft-balancer", daemon=True).start()
+
+    def stop(self) -> None:
+        """Start no further work."""
+        self._stopped.set()
+
+    def _main(self) -> None:
+        pause = POLL_SECONDS
+        while not self._stopped.wait(pause):
+            pause = POLL_SECONDS
+            with contextlib.suppress(Exception):  # a shard or the Ray head is unavailable; retry
+                if self.reconcile(time.monotonic()):
+                    pause = IDLE_POLL_SECONDS
+
+    def reconcile(self, now: float) -> bool:
+        """Run one pass. Return True if nothing is left to do, so the next pass can wait."""
+        cluster = self._cluster
+        cluster.refresh()
+        table = cluster.table()
+        if not table.settled:
+            if self._is_resharding_abandoned(table, now):
+                cluster.reshard(table.groups)
+            return False
+        shut_down_empty_shards(cluster)
+        machines = frozenset(cluster.machines())
+        if machines != self._machines_seen[0]:
+            self._machines_seen = machines, now
+        elif not self._balanced_machines or machines <= self._balanced_machines:
+            self._balanced_machines = machines
+        elif self._rules.replace_after is not None and now - self._machines_seen[1] >= REBALANCE_DELAY_SECONDS:
+            cluster.rebalance()
+            self._balanced_machines = machines
+        return machines == self._balanced_machines and len(table.joined) == table.groups
+
+    def _is_resharding_abandoned(self, table: Table, now: float) -> bool:
+        """Return whether an unfinished resharding has stopped making progress."""
+        if table.version != self._routing_version_first_seen[0]:
+            self._routing_version_first_seen = table.version, now
+        return now - self._routing_version_first_seen[1] >= RESHARDING_ABANDONED_AFTER_SECONDS

@@ -1,0 +1,491 @@
+"""Find sharded objects and manage their shards as a unit."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import replace
+from functools import cached_property
+from pathlib import Path
+from typing import Any, TypeVar, cast
+
+import cloudpickle
+
+from rayraft.archive.source import ArchiveStatus
+from rayraft.client.config import ClientConfig
+from rayraft.client.handle import DEFAULT_TIMEOUT_S, Handle, group_of, provider_of
+from rayraft.errors import ArchiveUnavailable, BadConfiguration, NoQuorum, NoSuchGroup, RayraftError, UpgradeFailed
+from rayraft.machine.calls import encode_call
+from rayraft.machine.marks import marked_methods, method_route
+from rayraft.machine.routes import MAX_SHARDS, Route
+from rayraft.machine.routing_table import Table
+from rayraft.machine.sharding.commands import ROUTING_TABLE
+from rayraft.machine.user_class import unwrap_user_class
+from rayraft.parameters import Duration, normalize_arguments, to_seconds
+from rayraft.raft.types import NodeId
+from rayraft.ray.binding import Binding
+from rayraft.ray.client.connection import run_with_timeout
+from rayraft.ray.cluster import Cluster, Found, Passed, connect, find_cluster, stop_supervisor
+from rayraft.ray.names import Groups, find_nodes, list_groups, shard_name, shard_number_of, shard_numbers_in
+from rayraft.ray.operate.actors import gather, map_concurrently
+from rayraft.ray.operate.deadlines import check_not_negative, deadline, deadline_from_timeout_argument, seconds_left
+from rayraft.ray.operate.environments import NewEnvironment
+from rayraft.ray.operate.group import GroupActors, new_client, serving_leader
+from rayraft.ray.operate.members import DISK_SURVEY_TIMEOUT_SECONDS
+from rayraft.ray.operate.repairing import is_stuck
+from rayraft.ray.operate.rolling import Progress, ignore_progress, restart_nodes, restart_supervisor
+from rayraft.ray.operate.upgrades import dry_run_migration, groups_to_upgrade
+from rayraft.ray.placement import Place, choose_leaders, eligible_machines, preferred_machines, rebalancing_moves
+from rayraft.ray.reports import Reports, node_locations, received_reports, running_replicas
+from rayraft.ray.session import is_connected
+from rayraft.ray.sharding.backups import replacing_backup
+from rayraft.ray.sharding.resharding import reshard
+from rayraft.ray.spec import NodeReport, NodeSpec
+from rayraft.ray.status_display import StatusDict
+from rayraft.ray.survey import alive_machines
+from rayraft.ray.survey_tasks import survey
+from rayraft.sharding.handle import ShardedHandle, ShardedObject
+from rayraft.sharding.resharding import ProgressCallback, decode_stored_table
+from rayraft.sharding.router import refresh_routers
+from rayraft.storage.backup import BackupHeader
+from rayraft.versions import pickled_as
+
+T = TypeVar("T")
+
+
+def groups_of(name: str, running: Mapping[str, Any] | None = None) -> list[str]:
+    """Return the names of the groups that make up the object ``name``, one per shard if it is sharded.
+
+    ``running`` is a recent result of `list_groups`.
+    """
+    running = list_groups() if running is None else running
+    return [shard_name(name, number) for number in shard_numbers_in(running, name)] or [name]
+
+
+def find_only_group(name: str) -> Cluster:
+    """Return the only group of the object ``name``. Raises NoSuchGroup if it has none or several."""
+    groups = groups_of(name)
+    return find_cluster(groups[0] if len(groups) == 1 else name)
+
+
+def check_shard_count(shards: object) -> None:
+    if not isinstance(shards, int) or not 1 <= shards <= MAX_SHARDS:
+        raise BadConfiguration(f"shards must be an integer from 1 to {MAX_SHARDS}, not {shards!r}")
+
+
+def shut_down_empty_shards(cluster: ShardedCluster) -> None:
+    """Shut down surplus shards that hold no keys and have no connected clients.
+
+    A connected client may have a command in flight. Its next call tells it that the keys have moved.
+    """
+    cluster.refresh()
+    numbers = shard_numbers_in(list_groups(), cluster.name)
+    if all(number < cluster.table().groups for number in numbers):
+        return
+    table = cluster._newest_table()  # a stale table could shut down a shard that holds keys
+    for number in numbers[::-1]:
+        if table.settled and number >= table.groups:
+            group = cluster._shard(number)
+            if not _may_have_clients(group.reports()):
+                group.shutdown()
+
+
+def _may_have_clients(reports: Reports) -> bool:
+    """Return whether a node reports a session, or the leader may be among the nodes that are slow to respond."""
+    if any(status.sessions for status in running_replicas(reports).values()):
+        return True
+    return any(type(report) is TimeoutError for report in reports.values()) and serving_leader(reports) is None
+
+
+def check_routes(cls: type, shards: int) -> dict[str, Route]:
+    """Return the route of each method. Raises BadConfiguration if the class cannot be sharded."""
+    check_shard_count(shards)
+    marks = marked_methods(cls)
+    routes = {name: method_route(mark) for name, mark in marks.items()}
+    if missing := sorted(name for name, route in routes.items() if route is None):
+        kind = "command" if marks[missing[0]].is_command else "query"
+        raise BadConfiguration(
+            f"{cls.__name__} cannot be sharded: {', '.join(missing)} must declare which shard to call. "
+            f'Use @rayraft.{kind}(key="...") to name the shard key argument, or merge=sum to call every shard'
+        )
+    return {name: route for name, route in routes.items() if route is not None}
+
+
+def distribute_leaders(
+    groups: Mapping[int, Cluster], homes: Mapping[int, Mapping[NodeId, Place]], timeout_s: float = 30.0
+) -> None:
+    """Place the leaders of the shards in ``homes`` on different machines where possible."""
+    leaders = choose_leaders(homes)
+    map_concurrently(lambda number: groups[number].prefer_leader(leaders[number], timeout_s=timeout_s), leaders)
+
+
+def _voter_locations(groups: Mapping[int, Cluster]) -> dict[int, dict[NodeId, Place]]:
+    """Return the machine of each voter in each shard."""
+    homes = {}
+    for number, group in groups.items():
+        group.refresh()
+        places = node_locations(received_reports(group.reports()).values())
+        homes[number] = {node: places[node] for node in group.configuration().voters if node in places}
+    return homes
+
+
+def make_sharded_handle(
+    name: str, handles: Sequence[Handle], routes: Mapping[str, Route], table: Table
+) -> ShardedHandle:
+    """Combine the handles of the shards into a handle to the sharded object."""
+    group = group_of(handles[0])
+    spread = ShardedObject(name, group.commands, group.queries, routes, ShardedCluster, _connect_group, group.sealed)
+    return ShardedHandle((), spread, router=spread.router(handles, table if table.version else None))
+
+
+@pickled_as("rayraft.ray.sharding")
+def _connect_group(spread: ShardedObject, number: int, first: Handle, shared: bool) -> Handle:
+    """Return a handle to a shard that a router has just discovered. ``first`` is the handle to the first shard."""
+    name, config = shard_name(spread.name, number), provider_of(first).config
+    passed = replace(cast("Passed", group_of(first).passed(config)), name=name)
+    if not shared:
+        binding = Binding(name, passed._cluster_id, follows_successors=True)
+        return run_with_timeout(
+            lambda: Cluster(name, binding=binding).handle(config, DEFAULT_TIMEOUT_S), DEFAULT_TIMEOUT_S, first
+        )
+    return Handle(passed.access(), passed)
+
+
+def _fetch_routing_table(first: GroupActors, initial_shards: int, timeout_s: float) -> Table:
+    """Fetch the routing table from the leader of the first shard. Raises NoSuchGroup or NoQuorum."""
+    client = new_client(first)
+    try:
+        return decode_stored_table(client.query(encode_call(ROUTING_TABLE, (), {}), timeout_s).result(), initial_shards)
+    finally:
+        client.end_session_and_close()
+
+
+def connect_by_name(name: str, config: ClientConfig | None, timeout_s: float) -> Handle:
+    """Return a handle to an object of this Ray cluster, sharded or not."""
+    return run_with_timeout(lambda: _connect_by_name(name, config, timeout_s), timeout_s)
+
+
+def _connect_by_name(name: str, config: ClientConfig | None, timeout_s: float) -> Handle:
+    try:
+        return connect(name, timeout_s=timeout_s, config=config)
+    except NoSuchGroup:
+        if not is_connected() or not shard_numbers_in(list_groups(), name):
+            raise
+    return connect_sharded(name, config or ClientConfig(), timeout_s)
+
+
+def connect_sharded(name: str, config: ClientConfig, timeout_s: float) -> ShardedHandle:
+    """Return a handle to a sharded object. Raises NoSuchGroup or NoQuorum."""
+    cluster = ShardedCluster(name)
+    groups, routes = cluster.groups, cluster.routes()
+    handles = map_concurrently(lambda group: group.handle(config, timeout_s), groups.values())
+    return make_sharded_handle(name, handles, routes, cluster.table())
+
+
+@pickled_as("rayraft.ray.sharding")
+class ShardedCluster:
+    """Manages all shards of an object as a unit. This is ``handle.cluster`` for a sharded object."""
+
+    def __init__(self, name: str, cluster_id: str = "") -> None:
+        """``cluster_id`` is the first shard's. Without it, this stands for the object that has the name now."""
+        self.name, self._binding = name, Binding(shard_name(name, 0), cluster_id)
+        self.found: dict[int, Found] | None = None  # each shard's start result; None after `connect`
+
+    @cached_property
+    def _binding(self) -> Binding:
+        """The default for an instance that an older version pickled."""
+        return Binding(shard_name(self.name, 0))
+
+    def _shards(self, numbers: Sequence[int], running: Groups) -> list[Cluster]:
+        """Look up shards. ``running`` is a recent result of `list_groups`. Raises NoSuchGroup or WrongGroup."""
+        found = {name: find_nodes(name, running) for name in (shard_name(self.name, number) for number in numbers)}
+        self._binding.check_groups(found)
+        return [Cluster(name, nodes, self._binding) for name, nodes in found.items()]
+
+    def _shard(self, number: int) -> Cluster:
+        return self._shards([number], list_groups())[0]
+
+    @cached_property
+    def _parts(self) -> tuple[Table, int, bytes]:
+        """The routing table, the initial number of shards, and the pickled method routes."""
+        running = shard_numbers_in(list_groups(), self.name)
+        if not running:
+            raise NoSuchGroup(f"no object {self.name!r} is running in this Ray cluster")
+        self._binding.bind_to_running()
+        for number in running:
+            shard = self._shard(number)
+            answers = gather({node: shard.actor(node).sharding.remote() for node in shard.nodes}, 5.0).values()
+            known = [answer for answer in answers if not isinstance(answer, Exception) and answer[0]]
+            tables = [
+                (decode_stored_table(part.get("table", b""), part["of"]), part["of"], routes) for part, routes in known
+            ]
+            if tables:
+                table, founded, routes = max(tables, key=lambda found: found[0].version)
+                if len(table.joined) != len(running):  # all nodes may be stale, as during log replay
+                    with contextlib.suppress(RayraftError):
+                        table = _fetch_routing_table(self._shard(0), founded, 5.0)
+                return table, founded, routes
+        raise NoQuorum(f"no node of {self.name!r} is responding")
+
+    def table(self) -> Table:
+        """Return the newest routing table known to the responding nodes."""
+        return self._parts[0]
+
+    def routes(self) -> dict[str, Route]:
+        routes: dict[str, Route] = cloudpickle.loads(self._parts[2])
+        return routes
+
+    @property
+    def numbers(self) -> range:
+        return range(len(self.table().joined))
+
+    def refresh(self) -> None:
+        """Discard the cached routing table, because keys or shards may have moved."""
+        vars(self).pop("_parts", None)
+
+    def look_again(self) -> None:
+        """Call `refresh`, which is the preferred name."""
+        self.refresh()
+
+    @property
+    def groups(self) -> dict[int, Cluster]:
+        """Each shard's `Cluster`, by shard number. Raises NoSuchGroup if a shard is not running."""
+        with contextlib.suppress(NoSuchGroup):  # an empty shard may have just shut down
+            return self._find_groups()
+        return self._find_groups()
+
+    def _find_groups(self) -> dict[int, Cluster]:
+        self.refresh()
+        return dict(enumerate(self._shards(self.numbers, list_groups())))
+
+    def __getattr__(self, name: str) -> Any:
+        """Delegate `Cluster` attributes to the shard if there is only one."""
+        if name.startswith("_") or not hasattr(Cluster, name):
+            raise AttributeError(f"ShardedCluster has no attribute {name!r}")
+        if len(groups := self.groups) > 1:
+            raise AttributeError(
+                f"{self.name!r} has {len(groups)} shards, but {name} applies to a single shard. Choose one, as in "
+                f"handle.cluster.groups[0].{name}"
+            )
+        return getattr(groups[0], name)
+
+    def __iter__(self) -> Iterator[Cluster]:
+        return iter(self.groups.values())
+
+    def _map_shards(self, work: Callable[[Cluster], T]) -> dict[int, T]:
+        groups = self.groups
+        return dict(zip(groups, map_concurrently(work, groups.values()), strict=True))
+
+    @normalize_arguments
+    def status(
+        self, timeout_s: Duration = 5.0, *, timeout: Duration = 5.0
+    ) -> dict[int, dict[NodeId, NodeReport | Exception]]:
+        """Return each node's report by shard, or the error if it did not respond within ``timeout_s`` seconds."""
+        return StatusDict(self._map_shards(lambda group: group.status(timeout_s)), self.name)
+
+    @normalize_arguments
+    def leader(self, timeout_s: Duration = 30.0, *, timeout: Duration = 30.0) -> dict[int, NodeId]:
+        """Wait until every shard has a serving leader, and return the leaders. Raises NoQuorum."""
+        return self._map_shards(lambda group: group.leader(timeout_s))
+
+    @normalize_arguments
+    def scale(self, nodes: int, *, timeout_s: Duration = 600.0, timeout: Duration = 600.0) -> None:
+        """Resize every shard to 1, 3, 5, 7 or 9 voters without downtime. Raises the same errors as `Cluster.scale`."""
+        self._map_shards(lambda group: group.scale(nodes, timeout_s=timeout_s))
+
+    @normalize_arguments
+    def reshard(
+        self,
+        shards: int,
+        *,
+        timeout_s: Duration = 3600.0,
+        on_progress: ProgressCallback = lambda table: None,
+        timeout: Duration = 3600.0,
+    ) -> None:
+        """Change the number of shards without downtime. New shards are started, and empty ones are shut down.
+
+        Keys move in batches. Calls for the keys in a batch wait for tens of milliseconds, and clients keep working. If
+        resharding fails or is interrupted, call this again to resume it, or with the old number to go back.
+
+        Raises BadConfiguration if the class does not declare which attributes are partitioned by key
+        (`rayraft.by_key`), BadCall if rows cannot move, NoQuorum, NotEnoughMachines, or WrongVersion if nodes still run
+        an older version of rayraft.
+        """
+        check_shard_count(shards)
+        self.refresh()
+        with deadline(to_seconds(timeout_s)):
+            reshard(self._shard, self._parts[1], shards, on_progress)
+            self.refresh()
+            refresh_routers(self.name)
+            self._distribute_leaders()
+        shut_down_empty_shards(self)
+
+    @normalize_arguments
+    def take_snapshot(self, timeout_s: Duration = 600.0, *, timeout: Duration = 600.0) -> dict[int, dict[NodeId, str]]:
+        """Make every node take a snapshot and compact its log.
+
+        Return, by shard, the nodes that did not finish and why.
+        """
+        return self._map_shards(lambda group: group.take_snapshot(timeout_s))
+
+    @normalize_arguments
+    @deadline_from_timeout_argument
+    def rebalance(self, *, timeout_s: Duration = 3600.0, timeout: Duration = 3600.0) -> int:
+        """Distribute nodes and leaders evenly over the live machines, and return the number of nodes moved.
+
+        Call this after adding machines. Nodes move one at a time, without downtime. Raises the same errors as
+        `Cluster.replace_node`.
+        """
+        groups = self.groups
+        homes, spec = _voter_locations(groups), self._spec()
+        allowed = eligible_machines(up := alive_machines(spec.placement.label), spec.placement)
+        usable = survey(spec.data_dir, allowed, seconds_left(DISK_SURVEY_TIMEOUT_SECONDS)).machines
+        targets = [
+            machine.place for machine in preferred_machines(usable, spec.placement, max(map(len, homes.values())))
+        ]
+        moves = list(rebalancing_moves(homes, targets, {machine.place: machine.zone for machine in up if machine.zone}))
+        for number, node, place in moves:
+            groups[number].replace_node(node, machine=place.value, timeout_s=seconds_left())
+        self._distribute_leaders()
+        return len(moves)
+
+    def _distribute_leaders(self) -> None:
+        groups = self.groups
+        distribute_leaders(groups, _voter_locations(groups), seconds_left())
+
+    def machines(self) -> list[Place]:
+        """Return the live machines that the placement allows. Raises NoQuorum."""
+        rules = self._spec().placement
+        return [machine.place for machine in eligible_machines(alive_machines(rules.label), rules)]
+
+    def _spec(self) -> NodeSpec:
+        """Return the spec of any node, since every spec includes the placement. Raises NoQuorum."""
+        for group in self:
+            for spec in gather({node: group.actor(node).spec.remote() for node in group.nodes}, 5.0).values():
+                if isinstance(spec, NodeSpec):
+                    return spec
+        raise NoQuorum(f"no node of {self.name!r} is responding")
+
+    @normalize_arguments
+    def restart_nodes(
+        self,
+        *,
+        allow_downtime: bool = False,
+        timeout_s: Duration = 600.0,
+        on_progress: Progress = ignore_progress,
+        runtime_env: Mapping[str, Any] | None = None,
+        timeout: Duration = 600.0,
+    ) -> None:
+        """Perform a rolling restart of every node, one shard at a time. See `Cluster.restart_nodes`."""
+        renewed: set[Any] = set()
+        environment = None if runtime_env is None else NewEnvironment(runtime_env)
+        for group in self:
+            with deadline(to_seconds(timeout_s)):
+                group.refresh()  # its hosts may have been replaced
+                restart_nodes(group, allow_downtime, on_progress, renewed, environment)
+        with deadline(to_seconds(timeout_s)):
+            restart_supervisor(self.groups[0], environment)
+
+    @normalize_arguments
+    def upgrade(
+        self,
+        machine: type,
+        *,
+        ignore_unreachable: bool = False,
+        timeout_s: Duration = 120.0,
+        without_absent: bool = False,
+        timeout: Duration = 120.0,
+    ) -> int:
+        """Upgrade the class one shard at a time, and return its version. Reconnect to call new methods.
+
+        Raises the same errors as `Cluster.upgrade`. A migration is first tested on all shards. If a shard still fails,
+        the shards before it already run the new class. Fix the cause and upgrade again. Their migration is not repeated
+        if the class is unchanged, but an edited ``__rayraft_migrate__`` must accept an object that it has migrated.
+        """
+        check_routes(cls := unwrap_user_class(machine), len(self.numbers))
+        with deadline(to_seconds(timeout_s)):
+            groups = groups_to_upgrade(list(self), cls)
+        for group in groups[1:]:
+            with deadline(to_seconds(timeout_s)):
+                if not is_stuck(group.quick_reports()):
+                    dry_run_migration(group, cls, without_absent=ignore_unreachable)
+        versions: dict[str, int] = {}
+        for group in groups:
+            try:
+                versions[group.name] = group.upgrade(
+                    machine, ignore_unreachable=ignore_unreachable, timeout_s=timeout_s
+                )
+            except UpgradeFailed as error:
+                if not versions:
+                    raise
+                raise UpgradeFailed(
+                    f"{', '.join(map(repr, versions))} already run the new class, so an edited migration must accept "
+                    f"objects that it has migrated. {group.name!r} was not upgraded: {error}"
+                ) from None
+        return max(versions.values())
+
+    @normalize_arguments
+    def backup(
+        self, path: str | Path, *, timeout_s: Duration = 3600.0, timeout: Duration = 3600.0
+    ) -> dict[int, BackupHeader]:
+        """Write one backup file per shard to the directory ``path``, creating it if needed. See `rayraft.restore`.
+
+        ``path`` can also be a prefix in object storage, such as ``s3://bucket/monday``.
+
+        The files do not represent a single point in time. Each contains every command that its shard acknowledged
+        before this call. Raises BadConfiguration if keys move between shards during the backup, because some would be
+        missing.
+        """
+        before = self._newest_table()
+        if not before.settled:
+            raise BadConfiguration(
+                f"keys of {self.name!r} are moving between shards. Take the backup after resharding finishes. If it "
+                "was interrupted, call reshard again"
+            )
+        with replacing_backup(path, len(self.numbers)) as files:
+            headers = self._map_shards(
+                lambda group: group.backup(files[shard_number_of(group.name)], timeout_s=timeout_s)
+            )
+            if self._newest_table().version != before.version:
+                raise BadConfiguration(
+                    f"keys of {self.name!r} moved between shards during the backup. Take the backup again"
+                )
+        return headers
+
+    @normalize_arguments
+    def flush_archive(self, timeout_s: Duration = 60.0, *, timeout: Duration = 60.0) -> None:
+        """Wait until every acknowledged command is in the archive. See `Cluster.flush_archive`."""
+        self._map_shards(lambda group: group.flush_archive(timeout_s))
+
+    def archive_status(self) -> dict[int, ArchiveStatus | None]:
+        """Return the status of each shard's archive."""
+        return self._map_shards(Cluster.archive_status)
+
+    def _newest_table(self) -> Table:
+        self.refresh()
+        return _fetch_routing_table(self._shard(0), self._parts[1], DEFAULT_TIMEOUT_S)
+
+    @normalize_arguments
+    def shutdown(self, timeout_s: Duration = 30.0, *, timeout: Duration = 30.0) -> None:
+        """Shut down all shards. Their data is kept, and `rayraft.start` resumes from it.
+
+        Raises ArchiveUnavailable, after all shards have stopped, if any shard's archive may be incomplete.
+        """
+        check_not_negative(to_seconds(timeout_s))
+        stop_supervisor(self.name, self._binding)
+        running = list_groups()
+        shards = self._shards(shard_numbers_in(running, self.name), running)
+
+        def stop_shard(shard: Cluster) -> str:
+            try:
+                shard.shutdown(timeout_s)
+            except ArchiveUnavailable as error:  # raising would cancel the shards that are still queued
+                return str(error)
+            return ""
+
+        results = zip(shards, map_concurrently(stop_shard, shards), strict=True)
+        errors = {shard.name: error for shard, error in results if error}
+        if errors:
+            first, *others = errors
+            also = f". The same applies to {', '.join(map(repr, others))}" if others else ""
+            raise ArchiveUnavailable(f"{errors[first]}{also}")

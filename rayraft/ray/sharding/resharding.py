@@ -1,0 +1,184 @@
+"""Change the number of shards of a running object."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Any, TypeAlias
+
+from msgspec import structs
+
+from rayraft.client.client import Client
+from rayraft.client.durability import archived_client
+from rayraft.errors import CommandTimeout, NoQuorum, NoSuchGroup, RayraftError, WrongVersion
+from rayraft.machine.archive_state import ArchiveSettings
+from rayraft.machine.calls import encode_call
+from rayraft.machine.code.modules import restoring_overlay
+from rayraft.machine.routing_table import Table
+from rayraft.machine.sharding.commands import ROUTING_TABLE
+from rayraft.ray.cluster import Cluster
+from rayraft.ray.founding import describe_class, open_initial_class
+from rayraft.ray.names import list_groups, object_name_of, shard_numbers_in
+from rayraft.ray.operate.actors import create_nodes, gather, map_concurrently
+from rayraft.ray.operate.archive import archive_of_shard, attach_archive, settings_of
+from rayraft.ray.operate.deadlines import deadline_expired, independent_deadline, seconds_left
+from rayraft.ray.operate.environments import in_group_environment
+from rayraft.ray.operate.group import GroupActors, new_client, newest_class_report
+from rayraft.ray.operate.upgrades import upgrade_to
+from rayraft.ray.reports import received_reports
+from rayraft.ray.spec import NodeSpec
+from rayraft.ray.startup.launch import BLANK_STATES, abort_launches, finish_launch, launch
+from rayraft.ray.startup.options import StartOptions
+from rayraft.ray.wire import MOVE_PROTOCOL
+from rayraft.sharding.operations import Concurrently, Operation, Pause, ShardCommand, StartShards, Steps
+from rayraft.sharding.resharding import ProgressCallback, abort_move, decode_stored_table, reshard_concurrently
+from rayraft.storage.identity import successor_cluster_id
+
+REQUEST_TIMEOUT_SECONDS = 60.0  # timeout for one admin request, so that a shard without a quorum is reported
+ABORT_TIMEOUT_SECONDS = 10.0  # for ending the move in progress after a timeout or Ctrl-C
+MAX_START_ATTEMPTS = 5  # attempts to start new shards
+BOOTSTRAP_ABANDONED_AFTER_SECONDS = 30.0  # until then, another client may be bootstrapping a new shard
+FindShard: TypeAlias = Callable[[int], Cluster]  # looks up one of the object's shards by number
+
+
+def reshard(shard: FindShard, initial_shards: int, groups: int, on_progress: ProgressCallback) -> None:
+    """Send the resharding requests (`rayraft.sharding.resharding`) to an object's shards, and start new shards.
+
+    ``initial_shards`` is the number of shards at bootstrap. Several clients may reshard the same object concurrently,
+    and any of them may be interrupted. Raises BadConfiguration, NoQuorum, or any error from `rayraft.start`.
+    """
+    clients: dict[int, Client] = {}
+    archive = _archive_of_object(shard(0))
+
+    def send(command: ShardCommand) -> Callable[[], Any]:
+        """Send a command, and return a function that waits for its result."""
+        if command.group not in clients:
+            clients[command.group] = new_client(shard(command.group))
+        call, timeout_s = encode_call(command.method, command.args, {}), seconds_left(REQUEST_TIMEOUT_SECONDS)
+        if command.is_query:
+            return partial(clients[command.group].query(call, timeout_s).result, timeout_s)
+        # Each shard has its own archive. They restore to a consistent state if no step precedes the last one's upload.
+        client = clients[command.group] if archive is None else archived_client(clients[command.group])
+        return partial(client.command(call, timeout_s).result, timeout_s)
+
+    def execute(operation: Operation) -> Any:
+        if isinstance(operation, Pause):
+            return time.sleep(operation.seconds)
+        if isinstance(operation, StartShards):
+            return _start_shards(shard, operation.groups, archive)
+        if isinstance(operation, Concurrently):
+            return [wait() for wait in [send(command) for command in operation.commands]]
+        return send(operation)()
+
+    def run(plan: Steps[Table]) -> None:
+        with contextlib.suppress(StopIteration):  # the plan is complete
+            operation = next(plan)
+            while True:
+                try:
+                    answer = execute(operation)
+                except RayraftError as error:
+                    operation = plan.throw(error)
+                else:
+                    operation = plan.send(answer)
+
+    def close_clients() -> None:
+        while clients:
+            clients.popitem()[1].end_session_and_close()
+
+    try:
+        table = decode_stored_table(execute(ShardCommand(0, ROUTING_TABLE, (-1, b""))), initial_shards)
+        for number in range(len(table.joined)):
+            _check_versions(shard(number))
+        try:
+            run(reshard_concurrently(initial_shards, groups, time.monotonic, on_progress))
+        except (NoQuorum, CommandTimeout, KeyboardInterrupt):
+            # Otherwise the keys in transit stay unavailable until another process resumes the move.
+            with contextlib.suppress(RayraftError), independent_deadline(ABORT_TIMEOUT_SECONDS):
+                close_clients()
+                run(abort_move(initial_shards))
+            raise
+    finally:
+        close_clients()
+
+
+def _check_versions(group: GroupActors) -> None:
+    """Raise WrongVersion if a node does not know the commands of a move, because it would diverge."""
+    if old := [node for node, each in received_reports(group.reports()).items() if each.protocol < MOVE_PROTOCOL]:
+        raise WrongVersion(
+            f"nodes {old} of {group.name!r} run an older version of rayraft, which cannot take part in this reshard. "
+            "Install this version on every machine, and call handle.cluster.restart_nodes() first"
+        )
+
+
+def _archive_of_object(first: GroupActors) -> ArchiveSettings | None:
+    _, status = first.leader_report(seconds_left(REQUEST_TIMEOUT_SECONDS))
+    if status.archive is None:
+        return None
+    return structs.replace(settings_of(status.archive), url=status.archive.url.rpartition("/")[0])
+
+
+def _start_shards(shard: FindShard, numbers: Sequence[int], archive: ArchiveSettings | None) -> None:
+    """Start the shards that are not running, modeled on the first shard. Retry if a node fails meanwhile."""
+    for attempt in range(1, MAX_START_ATTEMPTS + 1):
+        try:
+            map_concurrently(partial(_stop_if_abandoned, shard), numbers)
+            first, running = shard(0), list_groups()
+            if missing := sorted({*numbers} - {*shard_numbers_in(running, object_name_of(first.name))}):
+                with restoring_overlay():  # otherwise a later upgrade from this process would ship the stored modules
+                    _start_shards_like_first_shard(first, missing, archive)
+            if archive is not None:
+                map_concurrently(partial(_attach_shard, shard, archive), numbers)
+            return
+        except NoQuorum:
+            if attempt == MAX_START_ATTEMPTS or deadline_expired():
+                raise
+
+
+def _stop_if_abandoned(shard: FindShard, number: int) -> None:
+    """Stop a new shard whose nodes run although nobody bootstraps them, so that it is started again."""
+    with contextlib.suppress(NoSuchGroup):
+        group = shard(number)
+        try:
+            group.leader(seconds_left(BOOTSTRAP_ABANDONED_AFTER_SECONDS))
+        except NoQuorum:
+            states = {report.state for report in received_reports(group.reports()).values()}
+            if deadline_expired() or states.isdisjoint(BLANK_STATES):
+                raise
+            group._terminate()
+
+
+def _attach_shard(shard: FindShard, archive: ArchiveSettings, number: int) -> None:
+    attach_archive(shard(number), archive_of_shard(archive, number))
+
+
+def _start_shards_like_first_shard(first: GroupActors, numbers: Iterable[int], archive: ArchiveSettings | None) -> None:
+    name = object_name_of(first.name)
+    report, status = first.leader_report(seconds_left())
+    leader = first.actor(report.node_id)
+    spec, packed = gather({0: leader.spec.remote(), 1: leader.upgraded_class.remote()}).values()
+    if not isinstance(spec, NodeSpec) or not isinstance(packed, bytes):
+        raise NoQuorum(f"the leader of {first.name!r} is not responding")
+    cls, *_ = open_initial_class(spec.machine)
+    nodes, witnesses = len(status.configuration.voters), len(status.configuration.witnesses)
+    whole = StartOptions(spec, cls, describe_class(cls), nodes, witnesses, archive=archive, upgrade=True)
+    whole = whole.with_template(group=name, data_dir=str(Path(spec.data_dir).parent), keep_class=False)
+    if report.identity is not None:  # after a restore, the first shard's fencing tokens may be ahead of the clock
+        whole = replace(whole, cluster_id=successor_cluster_id([report.identity.cluster_id], 0))
+    parts = [whole.for_shard(number) for number in numbers]
+    launches = launch(parts, create=partial(in_group_environment, first, create_nodes))
+    if not launches:
+        raise NoQuorum(f"another client is starting {parts[0].name!r}. Reshard again")
+
+    def bootstrap(part: StartOptions) -> None:
+        group = finish_launch(launches.pop(part.name))
+        if packed and not newest_class_report(group.reports()).version:
+            upgrade_to(group, packed, report.machine, without_absent=False)
+
+    try:
+        map_concurrently(bootstrap, parts)
+    finally:
+        abort_launches(launches.values())

@@ -1,0 +1,523 @@
+"""The handle for a sharded object, which routes each call to the shards that own its keys."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import time
+import weakref
+from asyncio import _get_running_loop as running_loop
+from collections.abc import Callable, Generator, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import cached_property, partial
+from types import TracebackType
+from typing import Any
+
+from rayraft.client.config import ClientConfig
+from rayraft.client.handle import (
+    Batch,
+    ClientProvider,
+    Handle,
+    Method,
+    SerializedGroup,
+    client_of,
+    group_of,
+    provider_of,
+    timeout_of,
+)
+from rayraft.client.hints import reject_await
+from rayraft.client.results import Packet, Result, is_retrieved, unlogged
+from rayraft.errors import BadCall, ClientClosed, CommandFailed, CommandTimeout
+from rayraft.machine.arguments import SealedArguments
+from rayraft.machine.calls import encode_call
+from rayraft.machine.routes import Route, hash_tag, lookup_by_key_slot, slot_for_key
+from rayraft.machine.routing_table import SLOT_IN_TRANSIT, Table, decode_table, encode_table
+from rayraft.machine.shards import Elsewhere, encode_broadcast
+from rayraft.parameters import Duration, normalize_arguments
+from rayraft.per_process import per_process_lock
+from rayraft.sharding.router import Router, Routing, SplittableCall
+from rayraft.versions import pickled_as, stored_with
+
+_COMMON_TAG_HINT = "give them a common {tag}"
+
+
+def not_atomic_error(operation: str, groups: int) -> BadCall:
+    return BadCall(
+        f"{operation}: its keys are in {groups} shards, so it cannot be applied atomically: {_COMMON_TAG_HINT}, or "
+        "allow each shard to apply its part independently with handle.options(chunked=True)"
+    )
+
+
+@pickled_as("rayraft.client.sharded")
+@stored_with(5)
+@dataclass(frozen=True, slots=True)
+class ShardedObject:
+    """The picklable metadata that a handle needs about a sharded object."""
+
+    name: str
+    commands: frozenset[str]
+    queries: frozenset[str]
+    routes: Mapping[str, Route]
+    find: Callable[..., Any]  # returns the cluster object for a name and, optionally, a cluster ID
+    # Connects to one shard, given the first shard's handle. If the last argument is True, it shares the connections of
+    # handles from other processes.
+    connect: Callable[[ShardedObject, int, Handle, bool], Handle] | None = None
+    sealed: SealedArguments = field(default_factory=dict)
+
+    def operator(self) -> Any:
+        return self.find(self.name)
+
+    def passed(self, config: ClientConfig) -> SerializedGroup:
+        raise BadCall(f"{self.name!r} is sharded, so each shard's handle passes its own group")
+
+    def router(self, handles: Sequence[Handle], table: Table | None, *, shared: bool = False) -> Router:
+        return Router(self.name, handles, self.routes, partial(self._connect, handles[0], shared), table)
+
+    def _connect(self, first: Handle, shared: bool, number: int) -> Handle:
+        assert self.connect is not None
+        return self.connect(self, number, first, shared)
+
+
+@pickled_as("rayraft.client.sharded")
+class ShardedHandle(Handle):
+    """The handle for an object sharded with ``rayraft.start(..., shards=N)``.
+
+    Use it like any `Handle`. Each shard orders its own commands, so there is no ordering or atomicity across shards. A
+    command with keys in several shards is rejected unless ``options(chunked=True)`` allows each shard to apply its
+    part independently. In that case, if a shard is unavailable, some parts may take effect while others do not. Keys
+    with the same tag in braces, such as ``{ann}/name`` and ``{ann}/age``, are always in the same shard.
+    """
+
+    def __init__(
+        self,
+        shards: Sequence[Handle],
+        spread: ShardedObject,
+        in_parts: bool = False,
+        router: Router | None = None,
+        settings: tuple[Mapping[str, Any], ...] = (),
+    ) -> None:
+        """``settings`` holds the arguments of each `options` call, in order."""
+        self._router = router or spread.router(shards, None)
+        self._sharded_object = self._group = spread
+        self._in_parts = in_parts
+        self._settings = settings
+        self._timeout_s = timeout_of(self._shard_handle(self._router.routing, 0))
+
+    @cached_property
+    def cluster(self) -> Any:
+        """The object's `ShardedCluster`, for managing its shards with ``status()``, ``shutdown()`` and more."""
+        return self._sharded_object.find(self.name, _cluster_id_of(self._router.routing.handles[0]))
+
+    def _shard_handle(self, routing: Routing, number: int) -> Handle:
+        """Return the handle for one shard, with this handle's settings."""
+        handle = routing.handles[number]
+        for options in self._settings:
+            handle = handle.options(**options)
+        return handle
+
+    @property
+    def _access(self) -> ClientProvider:  # type: ignore[override]
+        raise BadCall(
+            f"{self.name!r} has {len(self._router.table.joined)} shards, but this operation needs a single shard: "
+            f"pass a key, or a prefix that contains a complete {{tag}}. Locks and queues need a separate "
+            "rayraft.Coordinator group"
+        )
+
+    def _handle_for_topic(self, topic: str, *, exact: bool, again: bool = False) -> Handle:
+        router = self._router
+        if not (exact or hash_tag(topic)) and len(router.fetch_table().joined) > 1:
+            return self
+        slot = slot_for_key(topic)
+        if again and router.fetch_table().owner_of_slots()[slot] != router.routing.shard_by_slot[slot]:
+            router.wake()
+        while True:
+            routing = router.routing
+            number = routing.shard_by_slot[slot]
+            if number != SLOT_IN_TRANSIT and not router.client(routing.handles[number]).has_lost_keys:
+                return self._shard_handle(routing, number)
+            router.wait_for_new_routing(routing, self._timeout_s)
+
+    @normalize_arguments
+    def options(
+        self,
+        *,
+        timeout_s: Duration | None = None,
+        max_staleness_s: Duration | None = None,
+        chunked: bool | None = None,
+        in_parts: bool | None = None,
+        timeout: Duration | None = None,
+        **options: Any,
+    ) -> ShardedHandle:
+        """Return a handle with different settings. See `Handle.options`.
+
+        With ``chunked=True``, a command whose keys are in several shards is split among them and is not atomic.
+        """
+        # The settings are pickled with the handle, so they must have the form that earlier versions accept.
+        durations = {"timeout_s": timeout_s, "max_staleness_s": max_staleness_s}
+        options = {name: value for name, value in durations.items() if value is not None} | options
+        chunked = self._in_parts if chunked is None else chunked
+        settings = (*self._settings, options) if options else self._settings
+        return ShardedHandle((), self._sharded_object, chunked, self._router, settings)
+
+    def batch(self) -> ShardedBatch:  # type: ignore[override]
+        """Return a `Batch`. All its keys must be in one shard, unless the handle has ``chunked=True``."""
+        return ShardedBatch(self)
+
+    def close(self) -> None:
+        for handle in self._router.routing.handles:
+            handle.close()
+
+    def _method(self, name: str) -> ShardedMethod:  # type: ignore[override]
+        return ShardedMethod(self, name)
+
+    def __repr__(self) -> str:
+        groups = len(self._router.routing.handles)
+        return f"<rayraft handle of {self.name!r}, {groups} shard{'s' * (groups > 1)}>"
+
+    def __reduce__(self) -> tuple[Callable[..., Handle], tuple[Any, ...]]:
+        settings = tuple({name: value for name, value in each.items() if name != "trace"} for each in self._settings)
+        table = encode_table(self._router.table) if self._router.table.version else b""
+        return _rebuild, (self._router.routing.handles, self._sharded_object, self._in_parts, settings, table)
+
+
+def _cluster_id_of(handle: Handle) -> str:
+    """Return the ID that a shard's handle is bound to, if any."""
+    return getattr(group_of(handle), "_cluster_id", "")
+
+
+_routers: weakref.WeakValueDictionary[tuple[object, ...], Router] = weakref.WeakValueDictionary()
+_routers_lock = per_process_lock()
+
+
+@pickled_as("rayraft.client.sharded")
+def _rebuild(
+    handles: Sequence[Handle],
+    spread: ShardedObject,
+    in_parts: bool,
+    settings: tuple[Mapping[str, Any], ...],
+    table: bytes,
+) -> ShardedHandle:
+    """Unpickle a handle from another process. All such handles share their connections and their router."""
+    key = (
+        spread.name,
+        _cluster_id_of(handles[0]),
+        provider_of(handles[0]).config,
+        getattr(group_of(handles[0]), "gateway_key", None),
+    )
+    with _routers_lock():
+        router = _routers.get(key)
+        if router is None:
+            known = decode_table(table) if table else None
+            router = _routers[key] = spread.router(handles, known, shared=True)
+    return ShardedHandle((), spread, in_parts, router, settings)
+
+
+class ShardedMethod:
+    """One command or query of a `ShardedHandle`."""
+
+    __slots__ = ("_handle", "_in_parts", "_key_position", "_methods", "_name", "_route", "_router")
+
+    def __init__(self, handle: ShardedHandle, name: str) -> None:
+        self._handle, self._name, self._router = handle, name, handle._router
+        getattr(handle._shard_handle(self._router.routing, 0), name)  # raises AttributeError
+        self._route = route = handle._sharded_object.routes[name]
+        self._key_position = route.parameters.index(route.key) if route.key else sys.maxsize  # the position of the key
+        self._in_parts = handle._in_parts or name in handle._sharded_object.queries
+        self._methods: dict[int, tuple[Routing, Method]] = {}  # by shard, with the routing it is valid for
+
+    def _method(self, routing: Routing, number: int) -> Method:
+        """Return the method for one shard. Raise Elsewhere if the keys are being moved."""
+        if number == SLOT_IN_TRANSIT:
+            raise Elsewhere
+        try:
+            self._router.client(routing.handles[number])
+        except ClientClosed:
+            if routing is self._router.routing:
+                raise
+            raise Elsewhere from None  # the shard was shut down and this routing is outdated
+        method: Method = getattr(self._handle._shard_handle(routing, number), self._name)
+        self._methods[number] = routing, method
+        return method
+
+    def remote(self, *args: Any, **kwargs: Any) -> Any:
+        """Send the call and return its `Result` without waiting. A call to several shards returns `MergedResult`."""
+        if self._key_position >= len(args):
+            return self._send_with_retry(args, kwargs)
+        while True:
+            routing = self._router.routing
+            owner = routing.shard_by_slot[slot_for_key(args[self._key_position])]
+            known = self._methods.get(owner)
+            try:
+                method = known[1] if known and known[0] is routing else self._method(routing, owner)
+                if kwargs or type(method) is not Method:
+                    return method.remote(*args, **kwargs)
+                send, encode, name, sealed, timeout_s, reads, _ = method._send_parameters  # `Method.remote`, inlined
+                return send(encode(name, args, kwargs, sealed), timeout_s, reads)
+            except Elsewhere:
+                self._router.wait_for_new_routing(routing, timeout_of(self._handle))
+
+    def _send_with_retry(self, args: tuple[Any, ...], kwargs: dict[str, Any], *, waits: bool = False) -> Any:
+        """Send a call that has no single positional key. ``waits`` means that the caller will block immediately."""
+        while True:
+            routing = self._router.routing
+            try:
+                return self._send(routing, args, kwargs, waits=waits)
+            except Elsewhere:
+                self._router.wait_for_new_routing(routing, timeout_of(self._handle))
+
+    def _send(self, routing: Routing, args: tuple[Any, ...], kwargs: dict[str, Any], *, waits: bool = False) -> Any:
+        route = self._route
+        keys = route.all_keys(args, kwargs)
+        if keys is None:
+            if route.keys and len(routing.handles) > 1:
+                raise BadCall(
+                    f"{self._name}: its keys are in {len(routing.handles)} shards, but it requires a single shard: "
+                    f"{_COMMON_TAG_HINT}"
+                )
+            return AllShardsResult(self, args, kwargs)
+        owners = lookup_by_key_slot(keys, routing.shard_by_slot) or {0}
+        if len(owners) == 1:
+            method = self._method(routing, owners.pop())
+            if self._in_parts:  # resharding may separate its keys before it arrives
+                return method.marked(SplittableCall, args, kwargs, waits=waits)
+            if waits and type(method) is Method:
+                return method.marked(bytes, args, kwargs, waits=True)
+            return method.remote(*args, **kwargs)
+        if SLOT_IN_TRANSIT in owners:
+            raise Elsewhere
+        if not route.split:
+            raise BadCall(
+                f"{self._name}: its keys are in {len(owners)} shards, but it requires a single shard: "
+                f"{_COMMON_TAG_HINT}"
+            )
+        if not self._in_parts:
+            raise not_atomic_error(self._name, len(owners))
+        parts = route.split_by_shard(args, kwargs, routing.shard_by_slot)
+        methods = {number: self._method(routing, number) for number in parts}
+        if (client := self._router.client(routing.handles[min(parts)])).other_python is not None:
+            client.check_calls([encode_call(self._name, args, kwargs)])  # before any part is sent
+        results = [self._send_part(methods[number], *given) for number, given in parts.items()]
+        return MergedResult(results, lambda answers: route.merge_results(self._name, answers, args, kwargs))
+
+    def _send_part(self, method: Method, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Result:
+        try:
+            return method.marked(SplittableCall, args, kwargs)
+        except Elsewhere:  # other parts were already sent and must not be resent
+            _, encode, name, sealed, timeout_s, reads, _ = method._send_parameters
+            call = SplittableCall(encode(name, args, kwargs, sealed))
+            return self._router.send(call, reads, timeout_s, provider_of(method).durability)
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        """Send the call, wait for the reply, and return the result."""
+        if running_loop() is not None:
+            reject_await(sys._getframe(1), self._name)
+        if self._key_position >= len(args):
+            return self._send_with_retry(args, kwargs, waits=True).result()
+        while True:
+            routing = self._router.routing
+            owner = routing.shard_by_slot[slot_for_key(args[self._key_position])]
+            known = self._methods.get(owner)
+            try:
+                method = known[1] if known and known[0] is routing else self._method(routing, owner)
+                return method(*args, **kwargs)
+            except Elsewhere:
+                self._router.wait_for_new_routing(routing, timeout_of(self._handle))
+
+    def __repr__(self) -> str:
+        return f"<rayraft method {self._name}: call it, {self._name}(...), or {self._name}.remote(...)>"
+
+
+class MergedResult:
+    """The merged results of a call sent to several shards. Use it like a `Result`."""
+
+    __slots__ = ("_merge", "_results")
+    _mergeable_errors: tuple[type[Exception], ...] = ()  # exceptions that are passed to the merge as results
+
+    def __init__(self, results: Sequence[Result], join: Callable[[list[Any]], Any]) -> None:
+        self._results, self._merge = results, join
+
+    def _parts(self) -> Sequence[Result]:
+        return self._results
+
+    def _give_up_after(self, raising: Result) -> None:
+        """Let one shard's error stand for those of the others, unless the caller has only polled."""
+        if is_retrieved(raising):
+            for result in self._results:
+                unlogged(result)
+
+    def done(self) -> bool:
+        """Return True if every shard has replied."""
+        return all(result.done() for result in self._results)
+
+    def result(self, timeout_s: Duration | None = None, *, timeout: Duration | None = None) -> Any:
+        """Wait for all shards and return their merged results, or raise the first shard's error."""
+        answers: list[Any] = []
+        for result in self._results:
+            try:
+                answers.append(result.result(timeout_s, timeout=timeout))
+            except self._mergeable_errors as error:
+                answers.append(error)
+            except BaseException:
+                self._give_up_after(result)
+                raise
+        return self._merge(answers)
+
+    def __await__(self) -> Generator[Any, None, Any]:
+        answers: list[Any] = []
+        for result in self._results:
+            try:
+                answers.append((yield from result.__await__()))
+            except self._mergeable_errors as error:
+                answers.append(error)
+            except BaseException:
+                self._give_up_after(result)
+                raise
+        return self._merge(answers)
+
+
+class AllShardsResult(MergedResult):
+    """The result of a call to all shards.
+
+    No key may be missing from the results or appear twice. The call therefore specifies the latest move that each shard
+    must have seen, and is retried if any shard's latest move differs.
+    """
+
+    __slots__ = ("_args", "_kwargs", "_method", "_retries_end")
+    _mergeable_errors = (Elsewhere,)
+
+    def __init__(self, method: ShardedMethod, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+        self._method, self._args, self._kwargs = method, args, kwargs
+        self._retries_end: float | None = None
+        if self._is_command and method._router.table.version:
+            method._router.wait_for_table(lambda table: table.settled, timeout_of(method._handle))
+        super().__init__(self._send(), self._merge_results)
+
+    @property
+    def _is_command(self) -> bool:
+        return self._method._name in self._method._handle._sharded_object.commands
+
+    def _send(self) -> list[Result]:
+        method, router = self._method, self._method._router
+        while len((routing := router.routing).handles) < len((table := router.table).joined):
+            router.wait_for_new_routing(routing, timeout_of(method._handle))
+        results: list[Result] = []
+        for number, joined in enumerate(table.joined):
+            wrap = partial(encode_broadcast, last=0 if method._route.any_time else joined)
+            try:
+                if router.has_calls_to_resend and not self._is_command:  # the query would overtake them
+                    raise Elsewhere
+                results.append(method._method(routing, number).marked(wrap, self._args, self._kwargs))
+            except Elsewhere as error:
+                results.append(Packet(done=True, error=error).add(b"refused", 0.0))
+        return results
+
+    def _merge_results(self, answers: list[Any]) -> Any:
+        """Return the merged results. Raise Elsewhere if the call must be retried."""
+        late = sum(isinstance(answer, Elsewhere) for answer in answers)
+        if len(answers) == 1 and not late:
+            return answers[0]
+        if not late:
+            return self._method._route.merge_results(self._method._name, answers, self._args, self._kwargs)
+        if self._is_command and late < len(answers) and not self._method._route.any_time:
+            raise CommandFailed(
+                f"{self._method._name} took effect in only {len(answers) - late} of {len(answers)} shards, because "
+                "keys started moving between shards during the call"
+            )
+        raise Elsewhere
+
+    def _retry(self) -> None:
+        is_command, timeout_s = self._is_command, timeout_of(self._method._handle)
+        self._retries_end = self._retries_end or time.monotonic() + timeout_s
+        if time.monotonic() > self._retries_end:
+            raise CommandTimeout(
+                f"{self._method._name} was refused for {timeout_s:g} s because the shards disagree about which of them "
+                "holds which keys. If no reshard is running, check whether a shard was started on older disks",
+                outcome_known=not is_command,
+            )
+        self._method._router.wait_for_table(
+            lambda table: table.settled if is_command else table.move is None, timeout_of(self._method._handle)
+        )
+        self._results = self._send()
+
+    def result(self, timeout_s: Duration | None = None, *, timeout: Duration | None = None) -> Any:
+        """Wait for all shards and return their merged results, or raise the first shard's error."""
+        while True:
+            try:
+                return super().result(timeout_s, timeout=timeout)
+            except Elsewhere:
+                self._retry()
+
+    def __await__(self) -> Generator[Any, None, Any]:
+        while True:
+            try:
+                return (yield from super().__await__())
+            except Elsewhere:
+                yield from asyncio.to_thread(self._retry).__await__()
+
+
+class ShardedBatch:
+    """Commands for one shard, or several with ``chunked``, that are sent when a ``with`` block exits."""
+
+    def __init__(self, handle: ShardedHandle) -> None:
+        self._handle = handle
+        self._routing = handle._router.routing
+        self._batches: dict[int, Batch] = {}  # by shard
+        self._calls: list[Result] = []
+
+    def __enter__(self) -> ShardedBatch:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        """Send the commands and wait for all replies, unless the block raised an exception."""
+        if error is not None:
+            return
+        if len(self._batches) > 1 and not self._handle._in_parts:
+            raise not_atomic_error("a batch", len(self._batches))
+        for batch in self._batches.values() if len(self._batches) > 1 else ():  # before any part is sent
+            client_of(batch).check_calls(batch._packet.calls)
+        for number, batch in self._batches.items():
+            batch._packet.whole = not self._handle._in_parts
+            try:
+                if number == SLOT_IN_TRANSIT:
+                    raise Elsewhere
+                batch.__exit__(kind, error, trace)
+            except Elsewhere:
+                batch._packet.collecting = False
+                self._handle._router.reroute(None, batch._packet, provider_of(batch).durability)
+                batch._wait()
+
+    def __getattr__(self, name: str) -> Callable[..., Result]:
+        if name.startswith("_"):
+            raise AttributeError(name)
+        handle, routing = self._handle, self._routing
+        route = handle._sharded_object.routes.get(name)
+
+        def add(*args: Any, **kwargs: Any) -> Result:
+            shards = route.shards(args, kwargs, routing.shard_by_slot) if route is not None else {0}
+            if len(shards) > 1:
+                raise BadCall(
+                    f"{name}: its keys are in {len(shards)} shards, but each command in a batch requires a single "
+                    f"shard: {_COMMON_TAG_HINT}"
+                )
+            shard = next(iter(shards), 0)
+            batch = self._batches.get(shard)
+            if batch is None:
+                handle._router.client(routing.handles[shard])
+                batch = self._batches[shard] = handle._shard_handle(routing, shard).batch().__enter__()
+            result: Result = getattr(batch, name)(*args, **kwargs)
+            self._calls.append(result)
+            return result
+
+        return add
+
+    def __len__(self) -> int:
+        return len(self._calls)
+
+    @property
+    def results(self) -> list[Any]:
+        """The commands' return values, in order."""
+        for batch in self._batches.values():
+            batch._packet.mark_retrieved()
+        return [result.result() for result in self._calls]

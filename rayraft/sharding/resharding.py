@@ -1,0 +1,220 @@
+"""The plan for changing the number of shards while an object keeps serving.
+
+The plan yields actions as data (`rayraft.sharding.operations`). All progress is stored in the shards themselves, so the
+plan can be restarted at any time, even while another process executes it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator
+from typing import Any, Final, TypeAlias
+
+from rayraft.errors import BadCall, BadConfiguration, RayraftError
+from rayraft.machine.routes import HASH_SLOT_COUNT
+from rayraft.machine.routing_table import Table, decode_table, encode_table
+from rayraft.machine.sharding.commands import ASSIGN_SHARD, FINISH_MOVES, ROUTING_TABLE
+from rayraft.machine.sharding.moves.commands import PREPARE_RESHARD, Readiness, decode_readiness
+from rayraft.sharding.operations import CommandTimer, Concurrently, Pause, ShardCommand, StartShards, Steps
+from rayraft.sharding.transfer import INDEX_BATCH_KEYS, Transfer
+
+FIRST_MOVE_HASH_SLOTS: Final = 8
+# The target for the shards' work on one move, unless a command's latency is longer: callers wait that long anyway.
+TARGET_MOVE_SECONDS: Final = 0.03
+INDEX_BATCH_SECONDS: Final = 0.002  # a batch of keys grows by `INDEX_BATCH_KEYS` for each such span of latency
+MAX_INDEX_BATCHES: Final = 25
+# Moves below both of these take a shard a few milliseconds, and smaller ones are no faster.
+SMALL_MOVE_BYTES, SMALL_MOVE_ROWS = 512 << 10, 1_000
+MIN_SHARE_OF_COMPARED_ROWS: Final = 1 / 64  # each move compares a whole dict with its index, so their number is bounded
+MAX_MOVE_BYTES: Final = 8 << 20  # a single slot may exceed it
+MAX_MOVE_ATTEMPTS: Final = 5  # in a row, if rows keep changing during the copy
+
+ReshardPlan: TypeAlias = Generator[ShardCommand | StartShards | Pause, Any, Table]
+ProgressCallback: TypeAlias = Callable[[Table], None]
+
+
+def decode_stored_table(data: bytes, groups: int) -> Table:
+    """Decode the routing table stored by the first shard. ``groups`` is the initial number of shards."""
+    return decode_table(data) if data else Table.first(groups)
+
+
+def reshard(
+    initial_shards: int,
+    groups: int,
+    clock: Callable[[], float],
+    on_progress: ProgressCallback = lambda table: None,
+    first_slots: int = FIRST_MOVE_HASH_SLOTS,
+) -> ReshardPlan:
+    """Like `reshard_concurrently`, for an executor that sends one command at a time."""
+    plan = reshard_concurrently(initial_shards, groups, clock, on_progress, first_slots)
+    try:
+        operation = next(plan)
+        while True:
+            try:
+                if isinstance(operation, Concurrently):
+                    result = []
+                    for command in operation.commands:
+                        result.append((yield command))
+                else:
+                    result = yield operation
+            except RayraftError as error:
+                operation = plan.throw(error)
+            else:
+                operation = plan.send(result)
+    except StopIteration as end:
+        table: Table = end.value
+        return table
+
+
+def reshard_concurrently(
+    initial_shards: int,
+    groups: int,
+    clock: Callable[[], float],
+    on_progress: ProgressCallback = lambda table: None,
+    first_slots: int = FIRST_MOVE_HASH_SLOTS,
+) -> Steps[Table]:
+    """Distribute the keys evenly over ``groups`` shards and return the final routing table.
+
+    ``initial_shards`` is the number of shards at bootstrap. ``on_progress`` is called after each move, and the first
+    move covers ``first_slots`` slots. Raises BadConfiguration if another process requests a different number meanwhile,
+    and BadCall if rows cannot move. Every row is then served by one shard.
+    """
+    timer = CommandTimer(clock)
+    table = decode_stored_table((yield from timer.run(_read_table_command(0))), initial_shards)
+    # First, because this shows whether the class can be split by key.
+    readiness = yield from _prepare(range(len(table.joined)), timer.latency[0])
+    if (obstacle := _obstacle(readiness, groups)) and not (table.settled and table.groups == groups):
+        table = yield from abort_move(initial_shards)
+        yield _finish_moves(table)
+        raise BadCall(obstacle)
+    if table.groups != groups:  # before starting shards: an empty shard that the table does not need is stopped
+        table = yield from _swap_table(table, table.resized(groups), initial_shards)
+    # A stray row stays with its command only if its whole shard moves at once.
+    has_strays = any(each.stray for each in readiness.values())
+    slots, failures, inherited = first_slots, 0, table.move
+    while True:
+        if table.groups != groups:
+            raise BadConfiguration(f"another process is resharding the object to {table.groups} shards, not {groups}")
+        if len(table.joined) < groups:
+            table = yield from _add_shards(table, initial_shards)
+            continue
+        move = table.move or table.next_move(HASH_SLOT_COUNT if has_strays else slots)
+        if move is None:
+            break
+        readiness |= yield from _prepare(range(len(readiness), len(table.joined)), timer.latency[0])
+        for shard in sorted({move.source, move.target} - timer.latency.keys()):
+            yield from timer.run(_read_table_command(shard))
+        begun, timer.work_seconds = clock(), 0.0
+        if table.move is None:
+            table = yield from _swap_table(table, table.begun(move), initial_shards)
+            if table.move != move:
+                continue  # another process is also executing this plan
+        is_whole_shard = has_strays and move.source not in table.owner_of_slots()
+        transfer = Transfer(move, timer, readiness[move.target].expendable, allows_strays=is_whole_shard)
+        table = yield from _run_transfer(transfer, table, initial_shards)
+        failures = 0 if transfer.reason is None else failures + 1
+        if move != inherited and (transfer.reason or failures >= MAX_MOVE_ATTEMPTS):
+            yield _finish_moves(table)
+            raise BadCall(transfer.reason or _unstable_rows_message(move.source))
+        took = clock() - begun
+        slots = max(1, min(HASH_SLOT_COUNT, int(slots * _growth(transfer, timer))))
+        on_progress(table)
+        yield Pause(took)  # includes the latency, because calls that waited for the move need round trips too
+    yield _finish_moves(table)
+    if len(table.joined) > groups:
+        table = yield from _swap_table(table, table.without_the_empty(), initial_shards)
+    return table
+
+
+def abort_move(initial_shards: int) -> Steps[Table]:
+    """End the move in progress, if any, so that its keys are served again. Return the routing table."""
+    table = yield from _read_table(initial_shards)
+    if table.move is not None:
+        table = yield from _run_transfer(Transfer(table.move, CommandTimer(float)), table, initial_shards, abort=True)
+    if table.settled:  # nobody will resume this reshard
+        yield _finish_moves(table)
+    return table
+
+
+def _run_transfer(transfer: Transfer, table: Table, initial_shards: int, *, abort: bool = False) -> Steps[Table]:
+    """Run a move and record its outcome. Return the table that is stored afterwards."""
+    try:
+        ended = yield from transfer.run(table, abort=abort)
+    except BadCall:
+        stored = yield from _read_table(initial_shards)
+        if stored.version == table.version:
+            raise
+        return stored  # another process has finished this move
+    return (yield from _swap_table(table, ended, initial_shards))
+
+
+def _growth(transfer: Transfer, timer: CommandTimer) -> float:
+    """Return the factor by which the next move's number of slots differs from this one's."""
+    size, rows = max(1, transfer.size), max(1, transfer.rows)
+    by_time = max(TARGET_MOVE_SECONDS, min(timer.latency.values())) / max(timer.work_seconds, 1e-6)
+    at_least = max(
+        min(SMALL_MOVE_BYTES / size, SMALL_MOVE_ROWS / rows), MIN_SHARE_OF_COMPARED_ROWS * transfer.compared_rows / rows
+    )
+    return min(2.0, max(by_time, at_least), MAX_MOVE_BYTES / size)
+
+
+def _prepare(shards: range, latency: float) -> Steps[dict[int, Readiness]]:
+    """Index the shards' keys, then make them refuse stray writes, and return what they have found."""
+    keys = INDEX_BATCH_KEYS * max(1, min(MAX_INDEX_BATCHES, int(latency / INDEX_BATCH_SECONDS)))
+    if not (unindexed := list(shards)):
+        return {}
+    while unindexed:
+        results = yield Concurrently([ShardCommand(number, PREPARE_RESHARD, (keys,)) for number in unindexed])
+        unindexed = [
+            number for number, result in zip(unindexed, results, strict=True) if not decode_readiness(result).is_indexed
+        ]
+    results = yield Concurrently([ShardCommand(number, PREPARE_RESHARD, (keys, True)) for number in shards])
+    return {number: decode_readiness(result) for number, result in zip(shards, results, strict=True)}
+
+
+def _obstacle(readiness: dict[int, Readiness], groups: int) -> str:
+    """Return why no rows may move. Gathering all of them in the first shard cannot separate any from its command."""
+    if groups > 1:
+        reasons = [reason for each in readiness.values() for reason in (each.stray, each.misplaced)]
+    else:
+        reasons = [each.misplaced for number, each in readiness.items() if number]
+    return next(filter(None, reasons), "")
+
+
+def _unstable_rows_message(shard: int) -> str:
+    return (
+        f"the rows of shard {shard} changed during each of {MAX_MOVE_ATTEMPTS} attempts to move them, so they stay "
+        "there. Check that no command adds or deletes rows under other keys than its own, then reshard again"
+    )
+
+
+def _finish_moves(table: Table) -> Concurrently:
+    return Concurrently([ShardCommand(number, FINISH_MOVES, (table.last,)) for number in range(len(table.joined))])
+
+
+def _add_shards(table: Table, initial_shards: int) -> Steps[Table]:
+    new = range(len(table.joined), table.groups)
+    yield StartShards(new)
+    assigned = yield Concurrently([ShardCommand(each, ASSIGN_SHARD, (each, initial_shards, True)) for each in new])
+    last_moves = [each["last"] for each in assigned]
+    # Such a shard would ignore the moves whose numbers it has seen. The table is read again, as it may have advanced.
+    if (last := max(last_moves)) and not (yield from _read_table(initial_shards)).includes_move(last):
+        raise BadConfiguration(
+            f"shard {new[last_moves.index(last)]} has data from a reshard that the other shards do not remember, so it "
+            "cannot be added. Attach their current disks, or move its directories and archive away and reshard again"
+        )
+    return (yield from _swap_table(table, table.with_groups(last_moves), initial_shards))
+
+
+def _read_table_command(shard: int) -> ShardCommand:
+    return ShardCommand(shard, ROUTING_TABLE, (-1, b""))  # no table has this version, so nothing is stored
+
+
+def _read_table(initial_shards: int) -> Steps[Table]:
+    data: bytes = yield _read_table_command(0)
+    return decode_stored_table(data, initial_shards)
+
+
+def _swap_table(table: Table, new: Table, initial_shards: int) -> Steps[Table]:
+    """Compare and swap the routing table. Return the table that is stored afterwards."""
+    data: bytes = yield ShardCommand(0, ROUTING_TABLE, (table.version, encode_table(new)))
+    return decode_stored_table(data, initial_shards)

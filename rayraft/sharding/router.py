@@ -1,0 +1,430 @@
+"""Route calls to the shard that owns a key, even while keys move between shards."""
+
+from __future__ import annotations
+
+import itertools
+import logging
+import threading
+import time
+import weakref
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from functools import lru_cache, partial
+from typing import Any, NamedTuple, TypeAlias
+
+from rayraft.backoff import Backoff
+from rayraft.client.client import Client, KeepAlive
+from rayraft.client.durability import ARCHIVE, QUORUM, archived_client
+from rayraft.client.handle import Handle, client_of, provider_of, with_new_client
+from rayraft.client.interrupts import SafeCondition, wait_for
+from rayraft.client.reads import Reads
+from rayraft.client.results import Packet, Reply, Result
+from rayraft.errors import BadCall, ClientClosed, CommandTimeout
+from rayraft.machine.calls import FENCED_CALL_METHOD, Raised, decode_call, encode_call, freeze_result
+from rayraft.machine.routes import Route, slot_for_key
+from rayraft.machine.routing_table import SLOT_IN_TRANSIT, Table
+from rayraft.machine.sharding.commands import ROUTING_TABLE
+from rayraft.machine.shards import BROADCAST_CALL, Elsewhere
+from rayraft.per_process import PerProcess, current_process, reset_after_fork
+from rayraft.sharding.resharding import decode_stored_table
+
+log = logging.getLogger("rayraft")
+INITIAL_BACKOFF, MAX_BACKOFF = 0.002, 0.2  # seconds between polls while keys are moving
+MAX_CONCURRENT_CONNECTS = 8  # new shards that a client connects to concurrently
+TABLE_TIMEOUT_SECONDS = 5.0  # timeout for fetching the routing table from the first shard
+ConnectShard: TypeAlias = Callable[[int], Handle]
+
+
+class SplittableCall(bytes):
+    """An encoded command that may be split among several shards."""
+
+
+class Routing(NamedTuple):
+    """An immutable snapshot of which shard owns each hash slot. The router replaces it atomically."""
+
+    shard_by_slot: Sequence[int]  # the shard of each slot, or `SLOT_IN_TRANSIT`
+    handles: tuple[Handle, ...]  # one per shard
+
+
+class RejectedCalls(NamedTuple):
+    """Calls to resend together, and the slots of their keys (None if they go to every shard)."""
+
+    reads: Reads | None
+    packet: Packet
+    slots: frozenset[int] | None
+    # The client that returned the calls. It is kept alive until they are resent, so that an exiting process waits for
+    # them.
+    client: Client | None
+    durability: str
+
+    def resend(self, packet: Packet, client: Client) -> None:
+        """Send these calls, or a part of them, to the shard of ``client`` with their original options."""
+        (archived_client(client) if self.durability == ARCHIVE else client).resend(packet, self.reads)
+
+
+_routers: weakref.WeakSet[Router] = weakref.WeakSet()
+
+
+def refresh_routers(name: str) -> None:
+    """Make this process's routers for an object refresh their routing tables."""
+    for router in list(_routers):
+        if router.name == name:
+            router.wake()
+
+
+@lru_cache(maxsize=8)
+def _initial_shard_by_slot(groups: int) -> tuple[int, ...]:
+    return tuple(Table.first(groups).owner_of_slots())
+
+
+class Router:
+    """Tracks the shards of one object and the keys that each owns.
+
+    The router detects that keys have moved when a shard rejects them. Then:
+
+    1. That shard's client stops accepting calls and waits for the replies to the calls that were executed.
+    2. The remaining calls are resent in their original order, each to the shard that now owns its keys. Only then do
+       new calls go there. Calls with the same key therefore keep their order, and each is executed once.
+    3. Calls whose keys are moving between two shards wait for the move to finish. Calls with other keys do not.
+    4. One thread at a time does all of this. Other threads only `wake` it and read ``routing`` and ``table``.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        handles: Sequence[Handle],
+        routes: Mapping[str, Route],
+        connect: ConnectShard,
+        table: Table | None = None,
+    ) -> None:
+        """``connect`` connects to a shard that is not in ``handles``. ``table`` is None if no key has ever moved."""
+        self.name = name  # the object's name
+        self.table = table or Table.first(len(handles))
+        owners = _initial_shard_by_slot(len(handles)) if table is None else table.owner_of_slots()
+        self.routing = Routing(owners, tuple(handles))
+        self._routes, self._connect = routes, connect
+        self._on_keys_moved = partial(_wake_router, weakref.ref(self), name, routes, connect)
+        self._reset()
+        reset_after_fork(self, Router._reset)
+        _routers.add(self)
+
+    @property
+    def _routing_changed(self) -> SafeCondition:
+        current_process()  # may replace the attribute
+        return self._condition()
+
+    def _reset(self) -> None:
+        """Start without a thread or calls. A forked child must not resend its parent's calls."""
+        self._table_client: tuple[Client, KeepAlive] | None = None
+        # Only the router thread uses these.
+        self._calls_awaiting_move: list[RejectedCalls] = []  # calls whose keys are moving
+        self._packet_sequence = itertools.count(1)
+        # Protects the fields below. Never block while holding it: client threads call `wake`.
+        self._condition = PerProcess(SafeCondition)
+        self._halted_clients: list[Client] = []  # clients whose shards have rejected keys
+        self._unsent_packets: list[tuple[Reads | None, Packet, str]] = []  # packets that no client has accepted
+        self._wakeups = self._wakeups_handled = 0  # wakeups requested and handled
+        self._waiters = 0  # callers waiting for the router thread
+        self._thread: threading.Thread | None = None
+
+    def client(self, handle: Handle) -> Client:
+        """Return a shard's client, set up to notify this router when keys have moved."""
+        client = client_of(handle)
+        client.on_keys_moved = self._on_keys_moved
+        return client
+
+    @property
+    def has_calls_to_resend(self) -> bool:
+        """Whether calls still wait here for a move that has finished."""
+        return bool(self._calls_awaiting_move) and self.table.move is None
+
+    def wake(self, *refusing: Client) -> None:
+        """Make the router thread refresh the routing table and resend rejected calls."""
+        with self._routing_changed:
+            self._halted_clients += refusing
+            self._wakeups += 1
+            if self._thread is None:
+                thread = threading.Thread(target=self._run, name="rayraft-router", daemon=True)
+                thread.start()
+                self._thread = thread
+
+    def _wait(self, condition: Callable[[], bool], timeout_s: float) -> bool:
+        """Call `wake` and wait until ``condition`` is met."""
+        with self._routing_changed:
+            self._waiters += 1  # increment first: the thread keeps running while there are callers
+            try:
+                self.wake()
+                return wait_for(partial(self._routing_changed.wait_for, condition), timeout_s)
+            finally:
+                self._waiters -= 1
+
+    def wait_for_new_routing(self, routing: Routing, timeout_s: float) -> None:
+        """Wait until ``routing`` is replaced. Raise CommandTimeout."""
+        if not self._wait(lambda: self.routing is not routing, timeout_s):
+            raise CommandTimeout(
+                f"the call was not sent because its keys were still moving between shards after {timeout_s} s. If "
+                "resharding was interrupted, run it again to resume it",
+                outcome_known=True,
+            )
+
+    def reroute(self, reads: Reads | None, packet: Packet, durability: str) -> None:
+        """Send a packet that its shard's client no longer accepts."""
+        packet.close()
+        with self._routing_changed:
+            self._unsent_packets.append((reads, packet, durability))
+            before = self._wakeups
+            # This thread's later calls must not overtake it.
+            self._wait(lambda: self._wakeups_handled > before, packet.max_timeout)
+
+    def send(self, call: bytes, reads: Reads | None, timeout_s: float, durability: str) -> Result:
+        """Send a call as soon as the owner of its keys is known."""
+        packet = Packet()
+        result = packet.add(call, timeout_s)
+        self.reroute(reads, packet, durability)
+        return result
+
+    # --- the routing table --------------------------------------------------------------------------------------------
+
+    def fetch_table(self) -> Table:
+        """Fetch the routing table from the first shard."""
+        asker = self._table_client
+        if asker is None or asker[0].closed or not asker[0].process.is_current:
+            client = client_of(self.routing.handles[0], TABLE_TIMEOUT_SECONDS).successor(keeps_links=True)
+            asker = self._table_client = client, client.hold()
+        data = asker[0].query(encode_call(ROUTING_TABLE, (), {}), TABLE_TIMEOUT_SECONDS, waits=True).result()
+        table = decode_stored_table(data, len(self.routing.handles))
+        with self._routing_changed:
+            if table.version >= self.table.version:
+                self.table = table
+        return table
+
+    def wait_for_table(self, condition: Callable[[Table], bool], timeout_s: float) -> Table:
+        """Poll the routing table until it satisfies ``condition``, and return it. Raise CommandTimeout."""
+        deadline, backoff = time.monotonic() + timeout_s, Backoff(INITIAL_BACKOFF, MAX_BACKOFF)
+        while not condition(table := self.fetch_table()):
+            if time.monotonic() > deadline:
+                raise CommandTimeout(
+                    "a call to all shards was not sent because keys were still moving between shards after "
+                    f"{timeout_s} s",
+                    outcome_known=True,
+                )
+            time.sleep(backoff.next_delay())
+        return table
+
+    # --- the router thread --------------------------------------------------------------------------------------------
+
+    def _run(self) -> None:
+        settled, seen, backoff = False, 0, Backoff(INITIAL_BACKOFF, MAX_BACKOFF)
+        while True:
+            with self._routing_changed:
+                if self._thread is not threading.current_thread():  # Ctrl-C interrupted `wake`
+                    return
+                if settled and seen == self._wakeups:
+                    self._thread = None
+                    return
+                seen = self._wakeups
+            version = self.table.version
+            try:
+                settled = self._apply_table(self.fetch_table())
+            except ClientClosed as error:
+                self._fail_waiting(error)
+                settled = True
+            except Exception as error:  # a shard is unavailable, or the Ray head is down
+                log.debug("could not update the routing for %r: %s", self.name, error)
+                settled = not (
+                    self._calls_awaiting_move or self._halted_clients or self._unsent_packets or self._waiters
+                )
+            if not settled:
+                backoff.attempts = backoff.attempts + 1 if self.table.version == version else 0
+                time.sleep(backoff.delay)
+
+    def _apply_table(self, table: Table) -> bool:
+        """Collect the rejected calls and resend them according to ``table``. Return False if this must be repeated."""
+        routing, owners, groups = self.routing, table.owner_of_slots(), len(table.joined)
+        lost = {
+            was for was, now in zip(routing.shard_by_slot, owners, strict=True) if was not in (now, SLOT_IN_TRANSIT)
+        }
+        losers = [
+            number
+            for number, handle in enumerate(routing.handles)
+            if number in lost
+            or number >= groups
+            or ((held := provider_of(handle).current_client) and held.has_lost_keys)
+        ]
+        handles = list(routing.handles)
+        if groups > len(handles):
+            # Concurrently, because calls are waiting.
+            with ThreadPoolExecutor(MAX_CONCURRENT_CONNECTS, "rayraft-find") as pool:
+                handles += pool.map(self._connect, range(len(handles), groups))
+        clients = [self.client(handles[number]) for number in losers]
+        served = self._collect_rejected(clients)
+        for number in losers:
+            if number < groups:  # the other shards have stopped or will stop
+                handles[number] = with_new_client(handles[number])
+        self._calls_awaiting_move = self._resend(self._calls_awaiting_move, owners, handles)
+        with self._routing_changed:
+            if owners != routing.shard_by_slot or losers or len(handles) != len(routing.handles):
+                self.routing = Routing(owners, tuple(handles[:groups]))
+            self._wakeups_handled = served
+            self._routing_changed.notify_all()
+        for handle in handles[groups:]:  # close last: a caller that finds one closed looks for newer routing
+            handle.close()
+        return table.move is None and not self._calls_awaiting_move
+
+    def _collect_rejected(self, losers: Sequence[Client]) -> int:
+        """Move all unexecuted calls to ``_calls_awaiting_move``, where they stay until they are resent.
+
+        Return the number of `wake` calls handled so far.
+        """
+        with self._routing_changed:
+            refusing, unsent, wakes = self._halted_clients, self._unsent_packets, self._wakeups
+            self._halted_clients, self._unsent_packets = [], []
+        for client in dict.fromkeys([*refusing, *losers]):
+            for reads, packet in client.drain():
+                self._calls_awaiting_move += self._unpack_rejected(reads, packet, QUORUM, client)
+            if (sibling := client.archived_sibling) is not None:  # a drained client gets no new sibling that is open
+                for reads, packet in sibling.drain():
+                    self._calls_awaiting_move += self._unpack_rejected(reads, packet, ARCHIVE, sibling)
+        for reads, packet, durability in unsent:
+            self._calls_awaiting_move += self._unpack_rejected(reads, packet, durability)
+        return wakes
+
+    def _fail_waiting(self, error: ClientClosed) -> None:
+        """Fail all calls waiting in this router."""
+        with self._routing_changed:
+            packets = [one.packet for one in self._calls_awaiting_move] + [one[1] for one in self._unsent_packets]
+            self._calls_awaiting_move, self._unsent_packets, self._wakeups_handled = [], [], self._wakeups
+            self._routing_changed.notify_all()
+        for packet in packets:
+            packet.fail(error)
+
+    def _resend(
+        self, rejected: list[RejectedCalls], owners: list[int], handles: Sequence[Handle]
+    ) -> list[RejectedCalls]:
+        """Send calls to the shards that own their keys, and return the calls that must wait.
+
+        A call also waits if it shares a key with a waiting call. The slots of all waiting calls are set to
+        `SLOT_IN_TRANSIT` in ``owners``. Calls that are rejected again after a resend keep their original order.
+        """
+        rejected.sort(key=lambda one: one.packet.sort_key)
+        held: list[RejectedCalls] = []
+        ready: list[tuple[RejectedCalls, set[int]]] = []
+        blocked = {slot for slot, owner in enumerate(owners) if owner == SLOT_IN_TRANSIT}
+        for one in rejected:
+            slots = one.slots or frozenset()
+            if not blocked.isdisjoint(slots):
+                blocked |= slots
+                held.append(one)
+                continue
+            ready.append((one, {owners[slot] for slot in slots} or {0}))
+        # If this raises, all calls are resent later, so nothing may be sent before this line.
+        clients = {number: self.client(handles[number]) for _, groups in ready for number in groups}
+        for one, groups in ready:
+            if one.slots is None:  # the caller retries a call to all shards
+                one.packet.fail(Elsewhere())
+            elif len(groups) == 1:
+                one.resend(one.packet, clients[groups.pop()])
+            else:
+                self._send_parts(one, owners, clients)
+        for slot in blocked:
+            owners[slot] = SLOT_IN_TRANSIT
+        return held
+
+    def _send_parts(self, rejected: RejectedCalls, owners: list[int], clients: Mapping[int, Client]) -> None:
+        """Send calls whose keys now belong to several shards."""
+        [call, *others] = rejected.packet.seal()
+        name, args, kwargs = decode_call(call)
+        route = self._routes.get(name)
+        if (
+            others
+            or route is None
+            or not route.split
+            or (rejected.reads is None and not isinstance(call, SplittableCall))
+        ):
+            what = "of this batch" if others else f"of this {name}"
+            rejected.packet.fail(BadCall(f"the keys {what} now belong to several shards, so it had no effect"))
+            return
+        parts = route.split_by_shard(args, kwargs, owners)
+        calls = {number: SplittableCall(encode_call(name, *given)) for number, given in parts.items()}
+        packets = split_packet(rejected.packet, calls, lambda answers: route.merge_results(name, answers, args, kwargs))
+        for number, packet in packets.items():
+            rejected.resend(packet, clients[number])
+
+    # --- rejected calls -----------------------------------------------------------------------------------------------
+
+    def _unpack_rejected(
+        self, reads: Reads | None, packet: Packet, durability: str, client: Client | None = None
+    ) -> list[RejectedCalls]:
+        """Split a packet into calls that can be resent separately, unless they must stay together."""
+        packet.sort_key = packet.sort_key or (next(self._packet_sequence),)
+        calls = packet.seal()
+        if not calls or (packet.deadline < time.monotonic() and not packet.waiter_count):
+            packet.fail(packet.withdrawn_error())
+            return []
+        if packet.whole or len(calls) == 1:
+            slots = [self._hash_slots_of_call(call) for call in calls]
+            together = None if None in slots else frozenset[int]().union(*filter(None, slots))
+            return [RejectedCalls(reads, packet, together, client, durability)]
+        packets = split_packet(packet, dict(enumerate(calls)))
+        return [
+            RejectedCalls(reads, packets[position], self._hash_slots_of_call(call), client, durability)
+            for position, call in enumerate(calls)
+        ]
+
+    def _hash_slots_of_call(self, call: bytes) -> frozenset[int] | None:
+        name, args, kwargs = decode_call(call)
+        if name == FENCED_CALL_METHOD:
+            name, args, kwargs = decode_call(args[2])
+        route = self._routes.get(name)
+        if route is None:
+            return None if name == BROADCAST_CALL else frozenset()
+        try:
+            keys = route.all_keys(args, kwargs)
+            return None if keys is None else frozenset(map(slot_for_key, keys))
+        except BadCall:  # let the shard report the error
+            return frozenset()
+
+
+def split_packet(
+    whole: Packet, calls: Mapping[int, bytes], join: Callable[[list[Any]], Any] | None = None
+) -> dict[int, Packet]:
+    """Return one packet per call, by position, with the deadline of ``whole``, which completes when they all do.
+
+    ``calls`` holds either the calls of ``whole`` or the parts of its only call, whose results ``join`` merges.
+    """
+    packets, ended = dict[int, Packet](), itertools.count(1)
+
+    def result(*parts: Packet) -> Any:
+        """Return the result of one call as `rayraft.machine.calls.decode_results` would."""
+        try:
+            return parts[0].results()[0] if join is None else freeze_result(join([part.outcome(0) for part in parts]))
+        except BaseException as error:
+            return Raised.of(error)
+
+    def on_end() -> None:
+        if next(ended) == len(packets):
+            results = [*map(result, packets.values())] if join is None else [result(*packets.values())]
+            whole.complete(Reply(decoded=results))
+
+    for position, call in calls.items():
+        packets[position] = Packet(sort_key=(*whole.sort_key, position), deadline=whole.deadline, on_complete=on_end)
+        packets[position].add(call, whole.max_timeout)
+        packets[position].mark_retrieved()  # ``whole`` gets its error
+    return packets
+
+
+def _wake_router(
+    router: weakref.ref[Router], name: str, routes: Mapping[str, Route], connect: ConnectShard, refusing: Client
+) -> None:
+    """Notify the router that keys have moved to another shard.
+
+    If the application has dropped its handles, create a new router to resend the remaining calls.
+    """
+
+    def replace() -> None:
+        Router(name, [connect(0)], routes, connect).wake(refusing)
+
+    if (alive := router()) is not None:
+        alive.wake(refusing)
+    else:  # use another thread, because connecting would stall the client thread
+        threading.Thread(target=replace, name="rayraft-router", daemon=True).start()

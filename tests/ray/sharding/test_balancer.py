@@ -1,0 +1,94 @@
+"""What the supervisor does for a spread object as a whole."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from rayraft.machine.routing_table import Table
+from rayraft.ray.placement import Place
+from rayraft.ray.sharding import balancer
+from rayraft.ray.sharding.balancer import REBALANCE_DELAY_SECONDS, RESHARDING_ABANDONED_AFTER_SECONDS, Balancer
+from rayraft.ray.supervision import Rules
+
+
+class Whole:
+    """Stands for the object, and notes what is done to it."""
+
+    def __init__(self) -> None:
+        self.now = Table.first(2)
+        self.homes = ["m1", "m2"]
+        self.done: list[str] = []
+
+    def refresh(self) -> None:
+        pass
+
+    def table(self) -> Table:
+        return self.now
+
+    def machines(self) -> list[Place]:
+        return [Place("label", home) for home in self.homes]
+
+    def reshard(self, shards: int) -> None:
+        self.done.append(f"reshard {shards}")
+
+    def rebalance(self) -> None:
+        self.done.append("rebalance")
+
+
+@pytest.fixture
+def whole(monkeypatch: pytest.MonkeyPatch) -> Whole:
+    made = Whole()
+    monkeypatch.setattr(balancer, "ShardedCluster", lambda name: made)
+    monkeypatch.setattr(balancer, "shut_down_empty_shards", lambda cluster: None)
+    monkeypatch.setattr(balancer, "POLL_SECONDS", 1e6)  # the test looks
+    return made
+
+
+def test_balancer_finishes_a_stalled_reshard(whole: Whole, request: pytest.FixtureRequest) -> None:
+    keeper = Balancer("kv", Rules())
+    request.addfinalizer(keeper.stop)
+    whole.now = whole.now.resized(3)
+    keeper.reconcile(0.0)
+    whole.now = whole.now.with_groups([0])  # somebody is at it
+    keeper.reconcile(RESHARDING_ABANDONED_AFTER_SECONDS)
+    assert whole.done == []
+    keeper.reconcile(2 * RESHARDING_ABANDONED_AFTER_SECONDS)
+    assert whole.done == ["reshard 3"]
+
+
+def test_balancer_rebalances_after_a_delay_when_a_machine_joins(whole: Whole, request: pytest.FixtureRequest) -> None:
+    keeper = Balancer("kv", Rules())
+    request.addfinalizer(keeper.stop)
+    at = 0.0
+
+    def look(seconds: float) -> Any:
+        nonlocal at
+        at += seconds
+        keeper.reconcile(at)
+        return whole.done
+
+    look(1.0)
+    assert look(2 * REBALANCE_DELAY_SECONDS) == [], "an operator may have placed the nodes as they are"
+    whole.homes.append("m3")
+    look(1.0)
+    assert look(REBALANCE_DELAY_SECONDS / 2) == [], "the machine may go again"
+    assert look(REBALANCE_DELAY_SECONDS) == ["rebalance"]
+    assert look(REBALANCE_DELAY_SECONDS) == ["rebalance"]
+    whole.homes.remove("m1")
+    look(1.0)
+    assert look(2 * REBALANCE_DELAY_SECONDS) == ["rebalance"], (
+        "lost nodes are replaced by the supervisors of their groups"
+    )
+
+
+def test_balancer_does_not_rebalance_if_replacement_is_disabled(whole: Whole, request: pytest.FixtureRequest) -> None:
+    keeper = Balancer("kv", Rules(replace_after=None))
+    request.addfinalizer(keeper.stop)
+    keeper.reconcile(0.0)
+    keeper.reconcile(1.0)
+    whole.homes.append("m3")
+    keeper.reconcile(2.0)
+    keeper.reconcile(10 * REBALANCE_DELAY_SECONDS)
+    assert whole.done == []

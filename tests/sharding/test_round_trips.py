@@ -1,0 +1,102 @@
+"""The round trips of a resharding plan, counted in virtual time."""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import Any
+
+import pytest
+from msgspec.msgpack import encode
+
+from rayraft.machine.routing_table import decode_table
+from rayraft.machine.sharding.commands import ASSIGN_SHARD, FINISH_MOVES, ROUTING_TABLE
+from rayraft.machine.sharding.moves.commands import (
+    BEGIN_SENDING,
+    PREPARE_RESHARD,
+    READ_PAGE,
+    STORE_PAGE,
+    MoveStatus,
+    Readiness,
+)
+from rayraft.machine.sharding.moves.state import MOVED, RECEIVED, SENDING
+from rayraft.sharding.operations import CommandTimer, Concurrently, Pause, ShardCommand
+from rayraft.sharding.resharding import MAX_MOVE_BYTES, TARGET_MOVE_SECONDS, reshard_concurrently
+from tests.planted import caught_by
+
+KEYS_PER_SHARD, BYTES_PER_SLOT, EXPORT_SECONDS_PER_SLOT = 200_000, 10_000, 0.0005
+
+
+class Shards:
+    """Reshards from four shards to eight, where every command has the same latency."""
+
+    def __init__(self, latency: float, bytes_per_slot: int = BYTES_PER_SLOT) -> None:
+        self.bytes_per_slot, self.slots, self.largest_move = bytes_per_slot, 0, 0
+        self.now, self.longest_export, self.table = 0.0, 0.0, b""
+        self.round_trips: Counter[str] = Counter()
+        self.indexed: Counter[int] = Counter()
+        plan = reshard_concurrently(4, 8, lambda: self.now)
+        result: Any = None
+        while True:
+            try:
+                operation = plan.send(result)
+            except StopIteration:
+                break
+            result = None
+            if isinstance(operation, Pause):
+                self.now += operation.seconds
+            elif isinstance(operation, (ShardCommand, Concurrently)):
+                commands = operation.commands if isinstance(operation, Concurrently) else [operation]
+                self.now += latency
+                self.round_trips[commands[0].method] += 1
+                results: Any = [self.apply(command) for command in commands]
+                result = results if isinstance(operation, Concurrently) else results[0]
+        assert decode_table(self.table).settled
+
+    def apply(self, command: ShardCommand) -> Any:
+        if command.method == ROUTING_TABLE:
+            self.table = command.args[1] or self.table
+            return self.table
+        if command.method == PREPARE_RESHARD:
+            self.indexed[command.group] += command.args[0]
+            return encode(Readiness(self.indexed[command.group] >= KEYS_PER_SHARD or command.group >= 4))
+        if command.method == BEGIN_SENDING:
+            self.slots = len(command.args[1])
+        if command.method == READ_PAGE:
+            seconds = self.slots * EXPORT_SECONDS_PER_SLOT
+            self.now, self.longest_export = self.now + seconds, max(self.longest_export, seconds)
+            self.largest_move = max(self.largest_move, self.slots * self.bytes_per_slot)
+            return {"data": bytes(self.slots * self.bytes_per_slot), "rows": self.slots, "compared": 0}
+        if command.method == ASSIGN_SHARD:
+            return {"last": 0}
+        return encode(MoveStatus({BEGIN_SENDING: SENDING, STORE_PAGE: RECEIVED}.get(command.method, MOVED)))
+
+
+def test_high_latency_does_not_shrink_reshard_batches() -> None:
+    near, far = Shards(0.001), Shards(0.1)
+    assert far.round_trips[READ_PAGE] < near.round_trips[READ_PAGE] / 2
+    assert near.longest_export <= 1.01 * TARGET_MOVE_SECONDS
+    assert far.longest_export <= 1.01 * 0.1
+
+
+def test_reshard_batches_are_limited_by_bytes() -> None:
+    assert MAX_MOVE_BYTES / 2 < Shards(1.0, bytes_per_slot=20_000).largest_move <= MAX_MOVE_BYTES
+
+
+def test_reshard_sends_its_control_commands_to_all_shards_in_parallel() -> None:
+    round_trips = Shards(0.1).round_trips
+    assert (round_trips[PREPARE_RESHARD], round_trips[ASSIGN_SHARD], round_trips[FINISH_MOVES]) == (5 + 2, 1, 1)
+
+
+@pytest.mark.long
+def test_planted_bug_that_counts_network_latency_as_reshard_processing_time_is_caught(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    run = CommandTimer.run
+
+    def count_everything(self: Any, command: ShardCommand) -> Any:
+        result = yield from run(self, command)
+        self.work_seconds += self.latency[command.group] / 2.5
+        return result
+
+    monkeypatch.setattr(CommandTimer, "run", count_everything)
+    caught_by(test_high_latency_does_not_shrink_reshard_batches)
