@@ -202,6 +202,7 @@ class Replica:
             raft, machine, turn_clock, health, pause, self._query_stalls, forks=fork_queries
         )
         self._read_handler = ReadHandler(raft, self.query_runner, health, pause, counters, clock)
+        self._last_batch_index = 0  # of the newest entry that `command_collector` has released
         self.command_collector, self.read_collector = Collector(), self._read_handler.collector
         self.command_collector.sibling, self.read_collector.sibling = self.read_collector, self.command_collector
         self._watch_handler = WatchHandler(
@@ -473,7 +474,7 @@ class Replica:
         reading, more = self._read_handler, True
         while more or self._queued_requests or reading.new_reads:
             if self._queued_requests and not self.command_collector.holds(
-                self.clock(), bool(self.admission.reply_callbacks)
+                self.clock(), self._last_batch_index > self.raft.log.applied
             ):
                 self._propose_requests()
             if reading.new_reads:
@@ -508,7 +509,8 @@ class Replica:
                 break
         if admitted:
             leading.propose(self._batch_requests(admitted))
-            self.latencies.in_flight_proposals.append((self.raft.log.last, self.clock(), len(admitted)))
+            self._last_batch_index = self.raft.log.last
+            self.latencies.in_flight_proposals.append((self._last_batch_index, self.clock(), len(admitted)))
             if self.machine.upgrade_proposed:
                 self.machine.upgrade_proposed, self._last_class_upgrade_index = False, self.raft.log.last
 
@@ -667,6 +669,7 @@ class Replica:
     def _reject_requests(self, data: bytes) -> None:
         requests, self._queued_requests = self._queued_requests, []
         self.command_collector.clear()
+        self._last_batch_index = 0
         for _, answer in requests:
             answer(data)
 

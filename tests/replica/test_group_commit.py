@@ -10,6 +10,7 @@ from rayraft.machine.calls import encode_call
 from rayraft.machine.requests import Consistency, Status, encode_queries, pack_calls
 from rayraft.raft.reads import FOREVER
 from rayraft.replica import Replica
+from rayraft.replica.fragmenting import MAX_WHOLE_BYTES, Fragmenter
 from rayraft.replica.group_commit import MAX_HELD_BYTES, MAX_HOLD_SECONDS, is_quorum_near
 from tests.replica.support import Caller, Group, ask, result_of, status_of
 
@@ -127,6 +128,17 @@ def test_requests_wait_for_the_entry_in_flight_but_not_forever(load: Load) -> No
 def test_large_request_is_not_held(load: Load) -> None:
     load.overlap(load.put)
     assert all(load.arrive(lambda caller: load.put(caller, bytes(MAX_HELD_BYTES)), [0]))
+
+
+def test_requests_do_not_wait_for_a_request_that_is_being_fragmented(
+    load: Load, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Fragmenter, "is_ready", False)
+    [large] = load.arrive(lambda caller: load.put(caller, bytes(MAX_WHOLE_BYTES)), [0])
+    small = load.arrive(load.put, range(1, 12))
+    load.group.step(LONGEST_COLLECTION)
+    assert all(small)
+    assert not large
 
 
 def test_other_read_modes_are_not_held(load: Load) -> None:

@@ -144,7 +144,6 @@ class Node:
         self.replica: Replica | None = None
         self.machine: CheckedMachine | None = None
         self.incarnation = 0
-        self._is_healed = False
         self.snapshots_installed = 0  # snapshots received from a leader
         self.restart_after = 0.0
         self._inbox: list[AnyMessage | Batch | ClientCall | None] = []
@@ -324,7 +323,7 @@ class Node:
         plan, fragmenter = self.world.plan, replica.fragmenter
         if size := plan.fragment_bytes:
             replica.raft.rules, fragmenter.fragment_bytes = LATEST_RULES, size
-            fragmenter.max_whole_bytes = MAX_WHOLE_BYTES if self._is_healed else 2 * size
+            fragmenter.max_whole_bytes = MAX_WHOLE_BYTES if self.world.faults_healed else 2 * size
             # Resharding throttles itself if its commands are slow, and the archive's own requests pile up.
             fragmenter.max_fragments = 2 if plan.has(Feature.SHARDS) or plan.has(Feature.ARCHIVE) else 12
 
@@ -332,7 +331,6 @@ class Node:
         """Clear all faults, including a pause and any deferred `kill`, and start the process if it is down."""
         self.effects.cancel_scheduled_faults()
         self.drive.heal()
-        self._is_healed = True
         if self.replica is not None:
             self._configure_fragments(self.replica)
         self.clock.set_rate(self.world.now, 1.0)
