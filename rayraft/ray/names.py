@@ -17,6 +17,8 @@ from rayraft.raft.types import NodeId
 from rayraft.ray.client.connection import honors_deadline
 from rayraft.ray.process.hosting.departures import departed_nodes
 from rayraft.ray.process.hosting.handle import HostedNode
+from rayraft.sharding.layout import SHARD_DIRECTORY_PREFIX as SHARD_DIRECTORY_PREFIX
+from rayraft.sharding.layout import ShardLayout
 
 if TYPE_CHECKING:
     from rayraft.ray.spec import Vitals
@@ -24,7 +26,6 @@ if TYPE_CHECKING:
 NodeKey: TypeAlias = tuple[str, NodeId]  # a group name and a node ID
 HostAndVitals: TypeAlias = "tuple[ActorHandle, Vitals | None]"  # a node's host, and the vitals it reports
 NAMESPACE = "rayraft"
-SHARD_DIRECTORY_PREFIX = "shard-"  # followed by the shard number, in a sharded object's data_dir
 _SHARD_NAME_PATTERN = re.compile(r"(.+)#(\d+)")
 _GROUP_NAME_PATTERN = re.compile(r"[A-Za-z0-9_.-]{1,100}")
 _HOST_PREFIX = "nodes-"  # starts the second part of a host actor's name
@@ -47,13 +48,28 @@ def shard_name(name: str, number: int) -> str:
 
 
 def shard_numbers_in(groups: Mapping[str, Any], name: str) -> list[int]:
-    """Return the numbers of the shards of the object ``name`` that are among ``groups``."""
+    """Return the numbers of the shards of the object ``name`` that are among ``groups``.
+
+    The group ``name`` itself counts as shard 0 if other shards are running.
+    """
     matches = (_SHARD_NAME_PATTERN.fullmatch(group) for group in groups)
-    return sorted(int(match[2]) for match in matches if match is not None and match[1] == name)
+    numbers = {int(match[2]) for match in matches if match is not None and match[1] == name}
+    return sorted(numbers | {0} if numbers and name in groups else numbers)
+
+
+def layout_in(groups: Mapping[str, Any], name: str) -> ShardLayout:
+    """Return the layout of the object ``name``, according to the name under which its first shard is in ``groups``."""
+    return ShardLayout(name, is_root=name in groups)
+
+
+def resolve_group(groups: Mapping[str, Any], name: str) -> str:
+    """Return the group that a user means by ``name``: ``kv#0`` is the first shard in either layout."""
+    whole = object_name_of(name)
+    return layout_in(groups, whole).group(0) if name == shard_name(whole, 0) else name
 
 
 def is_shard(group: str) -> bool:
-    """Return whether the group is a shard of a sharded object."""
+    """Return whether the name has a shard number. The first shard in the root layout (`ShardLayout`) has none."""
     return "#" in group
 
 

@@ -1,0 +1,40 @@
+"""Where the shards of an object live: their group names, data directories and archive URLs."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+SHARD_DIRECTORY_PREFIX = "shard-"  # followed by the shard number, below an object's data_dir and archive URL
+
+
+@dataclass(frozen=True, slots=True)
+class ShardLayout:
+    """Maps shard numbers to names and locations. Shard n of ``kv`` is the group ``kv#n``, stored in ``shard-n``.
+
+    An object that was started without ``shards`` has the root layout. Its shard 0 is the original group, which keeps
+    the object's own name, ``data_dir`` and archive URL, so sharding it renames and moves nothing.
+    """
+
+    name: str  # the object's
+    is_root: bool = False
+
+    @classmethod
+    def of_first_shard(cls, group: str) -> ShardLayout:
+        """Return the layout of the object whose shard 0, or only group, is named ``group``."""
+        name, separator, _ = group.partition("#")
+        return cls(name, is_root=not separator)
+
+    def group(self, number: int) -> str:
+        """Return the group name of a shard."""
+        return self.name if self._is_at_root(number) else f"{self.name}#{number}"
+
+    def location(self, base: str, number: int) -> str:
+        """Return a shard's data directory or archive URL, given the object's."""
+        return base if self._is_at_root(number) else f"{base}/{SHARD_DIRECTORY_PREFIX}{number}"
+
+    def base(self, location: str, number: int = 0) -> str:
+        """Return the object's data directory or archive URL, given a shard's. The inverse of `location`."""
+        return location if self._is_at_root(number) else location.rpartition("/")[0]
+
+    def _is_at_root(self, number: int) -> bool:
+        return self.is_root and number == 0
