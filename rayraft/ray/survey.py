@@ -76,6 +76,11 @@ class Answer(msgspec.Struct, frozen=True):
     in_whole: bool = False  # ``data_dir`` is a shard directory next to the nodes of an unsharded object
     siblings: list[NodeDirectory] = []  # the group's directories under other values of ``{machine}``
     other_shards: bool = False  # ``data_dir`` is a shard directory with other shards next to it
+    lacks_first_shard: bool = False  # there is no directory for shard 0 among ``shards``
+
+    @property
+    def has_first_shard_directory(self) -> bool:
+        return bool(self.shards) and not self.lacks_first_shard
 
 
 class DiskKind(enum.IntEnum):
@@ -126,6 +131,7 @@ class DiskSurvey:
         self.results_by_machine, self.machines_without_rayraft = answers, unusable
         self.machines = [machine for machine in machines if machine.place in answers]
         self.shard_count = max((answer.shards for answer in answers.values()), default=0)
+        self.has_first_shard_directory = any(answer.has_first_shard_directory for answer in answers.values())
         self.has_unsharded_data = any(answer.in_whole for answer in answers.values())
         self.nonstandard_directories = {
             node: directory for answer in answers.values() for node, directory in answer.aside.items()
@@ -220,7 +226,12 @@ def examine_machine(data_dir: str, machine: str, group: str = "", *, insist: boo
         if not _holds_object(path, object_name_of(group)):
             continue
         other = examine(path)
-        answer = replace(answer, shards=max(answer.shards, other.shards), in_whole=answer.in_whole or other.in_whole)
+        answer = replace(
+            answer,
+            shards=max(answer.shards, other.shards),
+            in_whole=answer.in_whole or other.in_whole,
+            lacks_first_shard=answer.lacks_first_shard and other.lacks_first_shard,
+        )
         for directory in other.directories:
             if directory.identity is not None and directory.identity.group == group and not directory.strange:
                 home = directory.places.get(directory.node)
@@ -275,7 +286,13 @@ def examine(data_dir: str, *, insist: bool = False) -> Answer:
     ground = check_storage(data_dir, used)
     later = any(_SHARD_DIRECTORY_PATTERN.fullmatch(name) and name != Path(data_dir).name for name in beside)
     return Answer(
-        directories, ground, _nonstandard_directories(data_dir), max(shards, default=0), in_whole, other_shards=later
+        directories,
+        ground,
+        _nonstandard_directories(data_dir),
+        max(shards, default=0),
+        in_whole,
+        other_shards=later,
+        lacks_first_shard=1 not in shards,
     )
 
 

@@ -129,8 +129,9 @@ def plan_with_archive(options: StartOptions, disks: DiskSurvey) -> tuple[StartOp
 
 def _check_other_shards(url: str, head: RecordHeader) -> None:
     """Fail before the first shard's archive is taken over, because that would make its disks stale."""
+    root = url.rpartition("/")[0] if is_shard(head.group) else url
     for number in range(1, head.shard_count):
-        if not _has_records(missing := f"{url.rpartition('/')[0]}/{SHARD_DIRECTORY_PREFIX}{number}"):
+        if not _has_records(missing := f"{root}/{SHARD_DIRECTORY_PREFIX}{number}"):
             raise DamagedArchive(
                 f"{head.group!r} has no local data, and the archive of another shard, {missing}, is missing. Recover "
                 "it. If that shard still has its disks, pass takeover=True"
@@ -232,7 +233,7 @@ def _with_archived_class(options: StartOptions, chain: Chain, point: RestorePoin
     """Return options that start from the archived initial class. `start` then upgrades it as after a restart."""
     initial_class = class_to_restore(chain.content(point.base.class_name), options.spec_template.machine)
     options = options.with_template(machine=initial_class, keep_class=point.machine_version > 0)
-    return replace(options, create=True)
+    return replace(options, create=True, is_listed=False)
 
 
 def _plan_clone(options: StartOptions, url: str) -> StartOptions:

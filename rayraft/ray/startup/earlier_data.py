@@ -29,6 +29,8 @@ def _evidence_of_earlier_data(group: str, data_dir: str, survey: DiskSurvey) -> 
     is_first_shard = is_shard(group) and shard_number_of(group) == 0
     if is_first_shard and any(answer.other_shards for answer in survey.results_by_machine.values()):
         yield f"other shards have data next to {data_dir}. Bring back this shard's machines or volumes"
+    if survey.shard_count and not is_shard(group):
+        yield f"other shards have data in {data_dir}. Bring back the first shard's machines or volumes"
     for record in _group_records(group, data_dir):
         if not _was_deleted(record, survey):
             where = ", ".join(

@@ -250,7 +250,11 @@ def _resume(cluster: Cluster, plan: StartPlan, reports: Mapping[NodeId, NodeRepo
     reports = {**reports, **_run_bootstrap_phase(cluster, unsealed, "seal")}
     try:
         return _check_disks(
-            cluster.name, plan.options.nodes, reports, plan.unavailable_nodes, plan.nonstandard_directories
+            cluster.name,
+            None if plan.is_shard else plan.options.nodes,
+            reports,
+            plan.unavailable_nodes,
+            plan.nonstandard_directories,
         )
     except (LostDisk, NoQuorum) as error:
         if plan.options.archive is None:
@@ -283,7 +287,7 @@ def _run_bootstrap_phase(
 
 def _check_disks(
     group: str,
-    nodes: int,
+    nodes: int | None,
     reports: Mapping[NodeId, NodeReport],
     absent: Mapping[NodeId, str],
     aside: Mapping[NodeId, str],
@@ -295,7 +299,7 @@ def _check_disks(
     up, newest, first = running_replicas(reports), status_with_newest_log(reports), initial_voters(reports)
     configuration = newest.configuration if newest is not None else Configuration(voters=tuple(sorted(first)))
     voters = configuration.all_voters()
-    if nodes not in (len(first), len(voters)):
+    if nodes is not None and nodes not in (len(first), len(voters)):
         raise _size_mismatch_error(group, len(voters), nodes)
     lost = {node: absent.get(node) or _node_down_reason(reports.get(node)) for node in sorted(voters - up.keys())}
     blank = any(reports[node].state in BLANK_STATES for node in lost.keys() & reports.keys())

@@ -49,6 +49,7 @@ class StartOptions:
     start_timeout_s: float = 120.0
     upgrade: bool | None = None
     create: bool = True  # whether the group may be bootstrapped
+    is_listed: bool = False  # a complete manifest lists this shard, so it has held data
     # Seeds new nodes with their initial state, and returns the point if that came from an archive.
     seed_disks: Callable[[Cluster], RestorePoint | None] | None = None
     backup_class: bytes = b""  # the initial class of the backup that seeds them, which they run instead of ``cls``

@@ -27,7 +27,7 @@ from rayraft.raft.types import NodeId
 from rayraft.ray.founding import check_initial_class, founding_machine
 from rayraft.ray.ground import is_in_working_dir
 from rayraft.ray.machine_tasks import submit_on_machine
-from rayraft.ray.names import is_shard, object_name_of
+from rayraft.ray.names import is_shard, object_name_of, shard_number_of
 from rayraft.ray.operate.actors import format_node_reasons, spec_from_template
 from rayraft.ray.operate.deadlines import poll, seconds_left
 from rayraft.ray.operate.notices import warn_once
@@ -58,6 +58,7 @@ class StartPlan:
     unavailable_nodes: dict[NodeId, str]  # the nodes that cannot start now, each with the reason
     unfinished_join_directories: dict[NodeId, str]  # directories of nodes that never became members and are not started
     nonstandard_directories: Mapping[NodeId, str]  # see `Answer`
+    is_shard: bool = False  # shards are scaled and recovered one by one, so ``nodes`` need not match their logs
 
     @property
     def cluster_id(self) -> str:
@@ -140,7 +141,7 @@ def _all_disks_located(options: StartOptions, disk_survey: DiskSurvey) -> bool:
 def _machine_shortfall(options: StartOptions, disk_survey: DiskSurvey) -> MachineShortfall:
     """Return the machines that the group still needs in order to bootstrap, or to resume with a majority."""
     rules, record = options.spec_template.placement, find_record(options.name, options.data_dir)
-    if disk_survey.shard_count and not is_shard(options.name):
+    if disk_survey.has_first_shard_directory and not is_shard(options.name):
         return MachineShortfall()  # each shard waits for its own machines
     if not disk_survey.preferred_disks_of_kind(DiskKind.MEMBER):
         lack = MachineShortfall.for_new_nodes(options.nodes, disk_survey.machines, rules)
@@ -154,9 +155,19 @@ def _machine_shortfall(options: StartOptions, disk_survey: DiskSurvey) -> Machin
     places = assign_machines(options.spec_template, nodes, disk_survey, disk_survey.recorded_locations())
     down = _down_machines(places.values(), disk_survey)
     present = len(places) - len(down)
-    size = len(record.places) if record is not None else options.nodes
+    size = len(record.places) if record is not None else _expected_size(options, disk_survey)
     wanted = min(len(nodes) - present, max(0, size - present))
     return MachineShortfall(min(wanted, max(0, majority(size) - present)), wanted, options.data_dir, down[::-1])
+
+
+def _is_shard(options: StartOptions, disk_survey: DiskSurvey) -> bool:
+    return is_shard(options.name) or disk_survey.shard_count > 0
+
+
+def _expected_size(options: StartOptions, disk_survey: DiskSurvey) -> int:
+    """Estimate the size of a group whose logs have not been opened yet."""
+    recorded = disk_survey.recorded_locations()
+    return len(recorded) if recorded and _is_shard(options, disk_survey) else options.nodes
 
 
 def _down_machines(places: Iterable[Place], disk_survey: DiskSurvey) -> list[Place]:
@@ -168,7 +179,7 @@ def plan_start(options: StartOptions, disk_survey: DiskSurvey) -> StartPlan:
 
     Raises WrongDirectory, BadConfiguration, NotEnoughMachines, LostDisk, NoSuchGroup or NoQuorum.
     """
-    if is_shard(options.name) and disk_survey.has_unsharded_data:
+    if is_shard(options.name) and not shard_number_of(options.name) and disk_survey.has_unsharded_data:
         raise not_sharded_error(object_name_of(options.name))
     _check_owner(options, disk_survey)
     with explain_unusable_machines(disk_survey.machines_without_rayraft):
@@ -244,7 +255,7 @@ def _plan_bootstrap(options: StartOptions, disk_survey: DiskSurvey) -> StartPlan
     """Place the nodes of a group to be bootstrapped. An earlier attempt may have been interrupted."""
     if evidence := _earlier_data(options, disk_survey):
         raise LostDisk(f"{options.name!r} existed before, so it will not be started empty: {evidence}")
-    if not options.create:
+    if options.is_listed or not options.create:
         raise NoSuchGroup(
             f"no machine has data for {options.name!r} in {options.data_dir} (checked: "
             f"{', '.join(machine.name for machine in disk_survey.machines) or 'none'}), and create=False forbids a new "
@@ -299,7 +310,7 @@ def _plan_resume(options: StartOptions, disk_survey: DiskSurvey) -> StartPlan:
     homeless = [
         node for node in nodes if node not in present and any(disk.node == node for disk in disk_survey.preferred_disks)
     ]
-    if homeless and len(present) < majority(min(options.nodes, len(nodes))):
+    if homeless and len(present) < majority(min(_expected_size(options, disk_survey), len(nodes))):
         raise _no_machine_error(options, homeless, disk_survey)
     absent = {node: "its disk was not found, and no machine is free" for node in nodes if node not in places}
     absent |= dict.fromkeys(homeless, "no free machine allowed by the placement has its disk")
@@ -313,7 +324,13 @@ def _plan_resume(options: StartOptions, disk_survey: DiskSurvey) -> StartPlan:
             continue
         specs.append(spec)
     return StartPlan(
-        options, False, specs, absent, _unfinished_joins(disk_survey, nodes), disk_survey.nonstandard_directories
+        options,
+        False,
+        specs,
+        absent,
+        _unfinished_joins(disk_survey, nodes),
+        disk_survey.nonstandard_directories,
+        _is_shard(options, disk_survey),
     )
 
 
