@@ -219,7 +219,7 @@ class ObjectMachine:
         self._queries |= {
             STALE_BROADCAST_CALL: raise_wrong_shard,
             BROADCAST_CALL: self._run_broadcast_query,
-            shard_commands.ROUTING_TABLE: lambda: self.services.shard.table,
+            **shard_commands.bind_shard_queries(self.services),
             READ_PAGE: self.mover.read_page,
             COUNT_PAUSED_RUNS: partial(count_paused_runs, self._object),
         }

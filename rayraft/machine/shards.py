@@ -61,11 +61,13 @@ class Shard:
 
     __slots__ = (
         "fragments",
+        "ids",
         "index",
         "initial_shard_count",
         "is_resharding",
         "last_export",
         "last_move",
+        "manifest",
         "move",
         "number",
         "owned_slots",
@@ -88,6 +90,8 @@ class Shard:
         self.row_index: Any = None  # a `RowIndex`, during a reshard
         # The routing table (`rayraft.machine.routing_table`); first shard only.
         self.table: bytes = stored.get("table", b"")
+        self.manifest: bytes = stored.get("manifest", b"")  # an encoded `ObjectManifest`; first shard only
+        self.ids: tuple[str, ...] = tuple(stored.get("ids", ()))  # the object's and this shard's, or neither
         # For the moves of older versions (`rayraft.machine.sharding.commands`).
         self.last_export = ExportedSlotData(*stored["left"]) if "left" in stored else None
         self.index: SlotIndex | None = None
@@ -104,7 +108,7 @@ class Shard:
 
     def summary(self) -> dict[str, Any]:
         """Return the state that is equal on all nodes. Exported data is omitted because its pickles may differ."""
-        if not self.initial_shard_count:
+        if not self.initial_shard_count and not self.ids:
             return {}
         summary: dict[str, Any] = {"number": self.number, "of": self.initial_shard_count}
         if self.owned_slots is not None:
@@ -113,6 +117,10 @@ class Shard:
             summary["move"] = self.move.number, self.move.phase
         if self.is_resharding:
             summary["resharding"] = True
+        if self.ids:
+            summary["ids"] = self.ids
+        if self.manifest:
+            summary["manifest"] = self.manifest
         return summary
 
     def assign(self, number: int, of: int, *, empty: bool = False) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -12,44 +11,34 @@ import msgspec
 
 from rayraft.archive.options import Archive
 from rayraft.client.handle import DEFAULT_TIMEOUT_S, Handle, client_of
-from rayraft.errors import ArchiveFenced, BadConfiguration, NoQuorum, WrongArchive
+from rayraft.errors import BadConfiguration, WrongArchive
 from rayraft.machine.calls import encode_call
 from rayraft.machine.code.class_state import class_state_warning
 from rayraft.machine.code.lint import determinism_warning
 from rayraft.machine.routing_table import Table
 from rayraft.machine.sharding.commands import ASSIGN_SHARD, ROUTING_TABLE
 from rayraft.parameters import Duration, normalize_arguments, to_seconds
-from rayraft.ray.binding import Binding
-from rayraft.ray.cluster import Cluster, Origin, stop_supervisor
-from rayraft.ray.flows import resume_workers
+from rayraft.ray.cluster import Origin, stop_supervisor
 from rayraft.ray.names import list_groups, shard_numbers_in
 from rayraft.ray.operate.actors import map_concurrently
-from rayraft.ray.operate.deadlines import deadline, deadline_expired, independent_deadline, seconds_left
+from rayraft.ray.operate.deadlines import deadline
 from rayraft.ray.operate.notices import warn_once
 from rayraft.ray.placement import PlacementLike, placement_of
-from rayraft.ray.reports import received_reports
 from rayraft.ray.session import ensure_ray, owns_ray_cluster
 from rayraft.ray.settings import Settings
 from rayraft.ray.sharding.alignment import check_shards_line_up
 from rayraft.ray.sharding.cluster import check_routes, distribute_leaders, make_sharded_handle
-from rayraft.ray.startup.archive_hooks import start_archiving
-from rayraft.ray.startup.archived import ArchiveClaimLost, is_sharded_archive
-from rayraft.ray.startup.attach import attach, reconcile_code
-from rayraft.ray.startup.exit_snapshots import snapshot_at_exit
-from rayraft.ray.startup.launch import Launch, abort_launches, finish_launch, launch
+from rayraft.ray.startup.archived import is_sharded_archive
+from rayraft.ray.startup.group import retry_with_archive, start_group
+from rayraft.ray.startup.launch import Launch, abort_launches, launch
 from rayraft.ray.startup.options import StartOptions, check_arguments
 from rayraft.ray.startup.plan import directory_in_use_error, not_sharded_error, survey_when_ready
-from rayraft.ray.supervisor import ensure_supervisor
 from rayraft.sharding.handle import ShardedHandle
 from rayraft.sharding.resharding import decode_stored_table
 
 if TYPE_CHECKING:
     from rayraft.machine.typed import Instance
     from rayraft.ray.typed import ClassOf
-
-log = logging.getLogger("rayraft")
-MAX_ARCHIVE_RESTARTS = 3  # a start is planned again if the archive turns out to have moved on
-MIN_POST_START_SECONDS = 10.0  # for the work after a group is up, since a stuck group may have used the whole timeout
 
 
 @normalize_arguments
@@ -148,17 +137,7 @@ def start_object(options: StartOptions, shards: int | None) -> Handle:
     rules = options.spec_template.placement
     if not (rules.allow_colocated or rules.where or rules.machines) and owns_ray_cluster():  # there is only one machine
         options = options.with_template(placement=msgspec.structs.replace(rules, allow_colocated=True))
-    restarts = 0
-    while True:
-        stale = len(options.stale_cluster_ids)
-        try:
-            return _start_object(options, shards)
-        except (StaleDisks, ArchiveClaimLost) as error:
-            # Any number of shards may have old disks, and each attempt restores those that the last one found.
-            has_found_old_disks = isinstance(error, StaleDisks) and error.origin is Origin.RESUMED
-            restarts += not (has_found_old_disks and len(options.stale_cluster_ids) > stale)
-            if restarts > MAX_ARCHIVE_RESTARTS:
-                raise
+    return retry_with_archive(options, lambda: _start_object(options, shards))
 
 
 def _start_object(options: StartOptions, shards: int | None) -> Handle:
@@ -167,7 +146,7 @@ def _start_object(options: StartOptions, shards: int | None) -> Handle:
     if options.name in running:
         if shards is not None:
             raise not_sharded_error(options.name)
-        return _start_group(options)
+        return start_group(options)
     if not existing and (url := options.restore_from or (options.archive and options.archive.url)):
         is_sharded = is_sharded_archive(url)
         if is_sharded:
@@ -180,70 +159,11 @@ def _start_object(options: StartOptions, shards: int | None) -> Handle:
         with deadline(options.start_timeout_s):
             disks = survey_when_ready(options)
             if not disks.shard_count:
-                return _start_group(options, launch([options], [disks]).get(options.name))
+                return start_group(options, launch([options], [disks]).get(options.name))
         if options.seed_disks is not None:
             raise directory_in_use_error(options.data_dir)
         existing = disks.shard_count
     return _start_sharded(options, shards, existing)
-
-
-class StaleDisks(ArchiveFenced):
-    """The disks that a group was launched from do not continue its archive. The group has been stopped."""
-
-    def __init__(self, message: str, origin: Origin = Origin.RESUMED) -> None:
-        super().__init__(message)
-        self.origin = origin
-
-
-def _start_group(options: StartOptions, launched: Launch | None = None, binding: Binding | None = None) -> Handle:
-    """Connect to a running group, or else bootstrap or resume it.
-
-    ``launched`` holds its new actors, if any. ``binding`` is that of the first shard, if this is another one.
-    """
-    with deadline(options.start_timeout_s):
-        while (cluster := finish_launch(launched) if launched else attach(options)) is None:
-            launched = launch([options]).get(options.name)  # None if another client is also starting it
-            if launched is None and deadline_expired():
-                raise NoQuorum(
-                    f"{options.name!r} did not start within {options.start_timeout_s:g} s because other clients keep "
-                    "starting and stopping it. Check `rayraft list` and try again"
-                )
-        if binding is not None:
-            cluster._binding = binding
-            binding.accept(map(cluster.actor, cluster.nodes))
-        remaining = max(seconds_left(), MIN_POST_START_SECONDS)
-    with independent_deadline(remaining):
-        _start_archiving_or_stop(cluster, launched.plan.options if launched else options)
-        if options.supervise:
-            ensure_supervisor(cluster, options.settings.rules, is_creator=launched is not None)
-        result = cluster.found
-        assert result is not None
-        log.log(logging.WARNING if result.lost else logging.INFO, "%r: %s", cluster.name, result)
-        is_restore = options.restore_from or options.backup_class
-        if options.upgrade is not False if is_restore else result.origin is not Origin.NEW:
-            reconcile_code(cluster, result, options)
-            if result.stuck:  # an upgrade may have repaired it
-                _start_archiving_or_stop(cluster, launched.plan.options if launched else options)
-        handle = cluster.handle(options.settings.client, options.timeout_s)
-    snapshot_at_exit()
-    resume_workers(handle, was_down=launched is not None, is_from_backup=options.seed_disks is not None)
-    return handle
-
-
-def _start_archiving_or_stop(cluster: Cluster, options: StartOptions) -> None:
-    """Stop a group that this call has launched if it cannot be shown to be the archive's newest state."""
-    assert cluster.found is not None
-    try:
-        start_archiving(cluster, options)
-    except BaseException as error:
-        if cluster.found.origin is Origin.RUNNING:
-            raise
-        identities = [report.identity for report in received_reports(cluster.quick_reports()).values()]
-        cluster._terminate()
-        if isinstance(error, ArchiveFenced) and options.archive is not None:
-            options.stale_cluster_ids.update(each.cluster_id for each in identities if each)
-            raise StaleDisks(str(error), cluster.found.origin) from None
-        raise
 
 
 def _start_sharded(
@@ -271,7 +191,7 @@ def _start_sharded(
         """Start a shard, and return the number of shards at bootstrap."""
         part = options.for_shard(number)
         binding = started[0].cluster._binding if number else None
-        handle = started[number] = _start_group(part, launches.pop(part.name, None), binding)
+        handle = started[number] = start_group(part, launches.pop(part.name, None), binding)
         client = client_of(handle, options.timeout_s)
         call = encode_call(ASSIGN_SHARD, (number, of, number >= of), {})
         assignment: dict[str, Any] = client.command(call, options.timeout_s).result()

@@ -6,6 +6,7 @@
 | 11 | Archives |
 | 12 | Verified moves between shards, holds on poison commands, and classes packed with successors |
 | 13 | `call_node`, the `Extension` message, snapshots before a stop, and bootstrap from one node's initial state |
+| 14 | The manifest of a sharded object, and shard IDs |
 
 To extend the protocol, raise `PROTOCOL_VERSION`, add a threshold below, and use one of these:
 
@@ -37,7 +38,7 @@ from rayraft.raft.types import AnyMessage
 # The newest protocol version that this release supports, and the oldest that it is compatible with. Raise the oldest
 # whenever nodes of two versions could disagree on the meaning of a message or the effect of a command. If clients
 # are affected, also raise `rayraft.gateway.handshake.PARTY`.
-PROTOCOL_VERSION = 13
+PROTOCOL_VERSION = 14
 ARCHIVE_PROTOCOL = 11  # the first version whose nodes can archive
 MOVE_PROTOCOL = 12  # the first version whose nodes verify a move between shards
 HOLD_PROTOCOL = 12  # the first version whose nodes obey a hold
@@ -45,6 +46,7 @@ SUCCESSORS_PROTOCOL = 12  # the first version whose nodes can load a class that 
 DISPATCH_PROTOCOL = 13  # the first version whose nodes accept `call_node`
 EXTENSION_PROTOCOL = 13  # the first version whose nodes can decode an `Extension`
 STOP_SNAPSHOT_PROTOCOL = 13  # the first version whose nodes hold commands for a snapshot before a stop
+MANIFEST_PROTOCOL = 14  # the first version whose nodes store the manifest of a sharded object
 OLDEST_PROTOCOL = 10
 # Ray inlines arguments smaller than 100 KiB. Larger ones go through the object store.
 MAX_INLINE_BYTES = 96 << 10

@@ -1,9 +1,11 @@
-"""The actions that a resharding plan yields, for an operator's client, a supervisor or the simulator to execute."""
+"""The actions that a plan yields, for an operator's client, a supervisor or the simulator to execute."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Generator
 from typing import Any, NamedTuple, TypeAlias, TypeVar
+
+from rayraft.errors import RayraftError
 
 Value = TypeVar("Value")
 
@@ -35,6 +37,23 @@ class Pause(NamedTuple):
 
 Operation: TypeAlias = ShardCommand | Concurrently | StartShards | Pause
 Steps: TypeAlias = Generator[Operation, Any, Value]
+Plan: TypeAlias = Generator[Any, Any, Value]  # may also yield operations that other modules define
+
+
+def run_plan(plan: Plan[Value], execute: Callable[[Any], Any]) -> Value:
+    """Execute a plan's operations and return its result. An operation's RayraftError is raised inside the plan."""
+    try:
+        operation = next(plan)
+        while True:
+            try:
+                result = execute(operation)
+            except RayraftError as error:
+                operation = plan.throw(error)
+            else:
+                operation = plan.send(result)
+    except StopIteration as end:
+        value: Value = end.value
+        return value
 
 
 class CommandTimer:

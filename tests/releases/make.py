@@ -602,7 +602,7 @@ def paused() -> None:
     group("begin_run", "inherited", b"code", 1e9)
     group.handle.cluster.shutdown()
     shutil.rmtree(group.home)
-    with mock.patch("rayraft.ray.starting.resume_workers"):  # their commands would be in the log too
+    with mock.patch("rayraft.ray.startup.group.resume_workers"):  # their commands would be in the log too
         group.start(backup=WORK / "paused-archive", nodes=1)
     group("begin_run", "its own", b"code", 1e9)
     group.keep("a copy that was restored from an archive, with a paused run")

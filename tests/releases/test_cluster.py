@@ -13,7 +13,6 @@ from typer.testing import CliRunner
 
 import rayraft
 from rayraft.cli import app
-from rayraft.ray import starting
 from rayraft.ray.flows import resume_workers
 from tests.releases.calls import HERE, keys_of, shown
 from tests.releases.support import Sample, samples, settings_for, users_code
@@ -47,7 +46,8 @@ def test_group_stored_by_an_older_release_starts(
     # Workers and due schedules change the state, so they resume only after it has been compared.
     deferred: list[Callable[[], None]] = []
     monkeypatch.setattr(
-        starting, "resume_workers", lambda *args, **kwargs: deferred.append(partial(resume_workers, *args, **kwargs))
+        "rayraft.ray.startup.group.resume_workers",
+        lambda *args, **kwargs: deferred.append(partial(resume_workers, *args, **kwargs)),
     )
     if shard:  # the only group of a spread object
         start_group(cls, name, shards=1, data_dir=data_dir.resolve().parent, **options)

@@ -1,4 +1,4 @@
-"""The internal commands that set up shards and hold the routing table. All are idempotent.
+"""The internal commands that set up shards and hold the routing table and the manifest. All are idempotent.
 
 Older versions moved keys with `INDEX_KEYS`, `EXPORT_SLOTS` and `IMPORT_SLOTS`. Their logs must replay as they did, and
 a move that they began must finish, so these commands must not change. New moves use `rayraft.machine.sharding.moves`.
@@ -21,10 +21,14 @@ from rayraft.machine.disk.rows import RowStore
 from rayraft.machine.parting import all_object_keys, check_reshardable, existing_keys, extract_keys, insert_keys
 from rayraft.machine.routing_table import decode_table
 from rayraft.machine.services import Services
+from rayraft.machine.sharding.manifest import decode_manifest, encode_manifest
 from rayraft.machine.shards import ExportedSlotData, Shard, SlotIndex
 
 ASSIGN_SHARD: Final = "__rayraft_shard__"  # assigns a shard number to a group
 ROUTING_TABLE: Final = "__rayraft_table__"  # as a command, replaces the routing table; as a query, returns it
+MANIFEST: Final = "__rayraft_manifest__"  # as a command, replaces the manifest; as a query, returns it
+IDENTIFY_SHARD: Final = "__rayraft_identify_shard__"  # sets a shard's object ID and shard ID
+DESCRIBE_SHARD: Final = "__rayraft_describe_shard__"  # a query for a shard's assignment and IDs
 INDEX_KEYS: Final = "__rayraft_sort__"  # indexes a shard's keys in preparation for moves
 EXPORT_SLOTS: Final = "__rayraft_leave__"  # exports keys from the source shard
 FINISH_MOVES: Final = "__rayraft_forget__"  # discards a shard's data for completed moves
@@ -38,10 +42,20 @@ def bind_shard_commands(
     return {
         ASSIGN_SHARD: partial(assign_shard, services),
         ROUTING_TABLE: partial(compare_and_swap_routing_table, services),
+        MANIFEST: partial(compare_and_swap_manifest, services),
+        IDENTIFY_SHARD: partial(set_shard_ids, services),
         INDEX_KEYS: partial(index_keys, services, obj),
         EXPORT_SLOTS: partial(export_slots, services, obj),
         FINISH_MOVES: partial(discard_finished_move_data, services, rows),
         IMPORT_SLOTS: partial(import_slots, services, obj, names),
+    }
+
+
+def bind_shard_queries(services: Services) -> dict[str, Callable[..., Any]]:
+    return {
+        ROUTING_TABLE: lambda: services.shard.table,
+        MANIFEST: lambda: services.shard.manifest,
+        DESCRIBE_SHARD: lambda: [services.shard.number, services.shard.initial_shard_count, *services.shard.ids],
     }
 
 
@@ -58,7 +72,37 @@ def compare_and_swap_routing_table(services: Services, version: int, table: byte
     shard = services.shard
     if version == (decode_table(shard.table).version if shard.table else 0):
         shard.table = table
+        _list_shards_of_table(shard)
     return shard.table
+
+
+def compare_and_swap_manifest(services: Services, revision: int, manifest: bytes) -> bytes:
+    """Compare and swap the manifest by ``revision`` (0 if none is stored). Return the stored manifest.
+
+    A group without a number becomes shard 0 in the same step, so that no new object is mistaken for an older one.
+    """
+    shard = services.shard
+    if revision == (decode_manifest(shard.manifest).revision if shard.manifest else 0):
+        shard.assign(0, len(decode_manifest(manifest).shard_ids))
+        shard.manifest = manifest
+        _list_shards_of_table(shard)
+    return shard.manifest
+
+
+def _list_shards_of_table(shard: Shard) -> None:
+    """Keep the manifest in step with the table, even if a client of an earlier release reshards the object."""
+    if shard.manifest:
+        count = len(decode_table(shard.table).joined) if shard.table else shard.initial_shard_count
+        if len((manifest := decode_manifest(shard.manifest)).shard_ids) != count:
+            shard.manifest = encode_manifest(manifest.with_shard_count(count))
+
+
+def set_shard_ids(services: Services, object_id: str, shard_id: str, replaces: str = "") -> list[str]:
+    """Set the IDs of a shard that has none, or whose object ID is ``replaces``. Return the stored IDs."""
+    shard = services.shard
+    if not shard.ids or shard.ids[0] == replaces:
+        shard.ids = object_id, shard_id
+    return list(shard.ids)
 
 
 def index_keys(services: Services, obj: Any, count: int) -> bool:

@@ -1,0 +1,24 @@
+"""Tell whether a shard may be sent commands that earlier releases do not know."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from rayraft.ray.operate.actors import map_concurrently
+from rayraft.ray.operate.deadlines import seconds_left
+from rayraft.ray.operate.group import GroupActors, serving_leader
+from rayraft.ray.reports import received_reports
+from rayraft.ray.wire import MANIFEST_PROTOCOL
+
+
+def supports_manifest(groups: Iterable[GroupActors]) -> bool:
+    """Execute `SupportsManifest`. A member that does not respond may run an earlier release, and would diverge."""
+    return all(map_concurrently(_all_members_support_manifest, groups))
+
+
+def _all_members_support_manifest(group: GroupActors) -> bool:
+    group.refresh()
+    reports = group.reports()
+    status = serving_leader(reports) or group.leader_report(seconds_left())[1]
+    current = {node for node, report in received_reports(reports).items() if report.protocol >= MANIFEST_PROTOCOL}
+    return current.issuperset({*status.configuration.all_voters(), *status.configuration.learners})
