@@ -17,8 +17,8 @@ def supports_manifest(groups: Iterable[GroupActors]) -> bool:
 
 
 def _all_members_support_manifest(group: GroupActors) -> bool:
-    group.refresh()
+    group.look_again()
     reports = group.reports()
     status = serving_leader(reports) or group.leader_report(seconds_left())[1]
     current = {node for node, report in received_reports(reports).items() if report.protocol >= MANIFEST_PROTOCOL}
-    return current.issuperset({*status.configuration.all_voters(), *status.configuration.learners})
+    return current.issuperset(status.configuration.members())
