@@ -62,10 +62,9 @@ def find_chains(url: str) -> list[Chain]:
     Raises WrongArchive if there is none, ArchiveUnavailable or BadConfiguration.
     """
     root = Chain(RetryingBucket(open_bucket(url)))
-    if root.newest_object() is not None:
-        return [root]
-    shards, shard_count = [], 0
-    for number in count():
+    shards = [] if root.newest_object() is None else [root]  # the only group, or the first shard in the root layout
+    shard_count = len(shards)
+    for number in count(shard_count):
         shards.append(Chain(RetryingBucket(open_bucket(f"{root.url}/shard-{number}"))))
         if shards[-1].newest_object() is not None:
             shard_count = len(shards)
@@ -75,6 +74,8 @@ def find_chains(url: str) -> list[Chain]:
         if remains := [chain for chain in (root, shards[0]) if has_remains(chain.bucket)]:
             return remains
         raise WrongArchive(f"{root.url} contains no archive. Use the location that was passed to rayraft.start")
+    if shards[0].newest_object() is None and has_remains(root.bucket):
+        shards[0] = root
     for number, chain in enumerate(shards[:shard_count]):
         with suppress(DamagedArchive):
             if (head := chain.newest_intact_header()) is not None:

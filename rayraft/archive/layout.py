@@ -29,10 +29,13 @@ def check_layout(open_bucket: Callable[[str], Bucket], url: str, *, is_shard: bo
     """
     for own in (url,) if is_shard else (url, f"{url}/{_FIRST_SHARD}"):
         _check_log_is_not_lost(Chain(open_bucket(own)))
+    directory = ""
     if is_shard:
-        url = url.rpartition("/")[0]
+        url, _, directory = url.rpartition("/")
     bucket = open_bucket(url)
     if is_shard and _has_records(bucket):
+        if directory != _FIRST_SHARD:
+            return  # an object that is sharded online keeps its first shard at its own URL
         raise WrongArchive(f"{url} is the archive of an object without shards. Give each object its own archive")
     if not is_shard and _has_records(bucket, f"{_FIRST_SHARD}/"):
         raise WrongArchive(f"{url} is the archive of an object with shards. Give each object its own archive")

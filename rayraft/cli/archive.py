@@ -34,9 +34,8 @@ from rayraft.cli.common import (
 )
 from rayraft.console import format_size
 from rayraft.errors import DamagedArchive
-from rayraft.ray.cluster import find_cluster
 from rayraft.ray.session import ray_session
-from rayraft.ray.sharding.cluster import ShardedCluster, groups_of
+from rayraft.ray.sharding.object_cluster import find_object
 
 archive_app = subcommands("archive", HELP_PANEL_BACKUP, "Inspect, verify and flush a continuous archive.")
 ArchiveUrlArgument = Annotated[
@@ -116,7 +115,7 @@ def flush(
     Run this before you delete a cluster without shutting its groups down.
     """
     with ray_session(address, local=False):
-        cluster = find_cluster(name) if groups_of(name) == [name] else ShardedCluster(name)
+        cluster = find_object(name)
         started = time.time()
         cluster.flush_archive(timeout)
     typer.echo(f"{name} has archived every command acknowledged before {format_time(started)}")

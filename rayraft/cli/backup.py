@@ -29,12 +29,12 @@ from rayraft.cli.common import (
     stdout_console,
 )
 from rayraft.console import format_size
-from rayraft.ray.cluster import Found, find_cluster
-from rayraft.ray.operate.backup import local_backup, take_backup
+from rayraft.ray.cluster import Found
+from rayraft.ray.operate.backup import local_backup
 from rayraft.ray.restore import restore as restore_group
 from rayraft.ray.session import ray_session
 from rayraft.ray.sharding.backups import backup_files, verify_complete
-from rayraft.ray.sharding.cluster import ShardedCluster, groups_of
+from rayraft.ray.sharding.object_cluster import find_object
 from rayraft.sharding.handle import ShardedHandle
 from rayraft.storage.backup import BackupHeader, verify_backup
 
@@ -59,12 +59,12 @@ def backup(
     """
     target = url_or_path(file)
     with ray_session(address, local=False):
-        if groups_of(name) == [name]:
-            headers = {str(target): take_backup(find_cluster(name), file, timeout_s=timeout)}
-        else:
-            taken = ShardedCluster(name).backup(file, timeout_s=timeout)
-            files = [_join(target, each.name) for each in backup_files(Path(), len(taken))]
-            headers = dict(zip(files, taken.values(), strict=True))
+        taken = find_object(name).backup(file, timeout_s=timeout)
+    if isinstance(taken, BackupHeader):
+        headers = {str(target): taken}
+    else:
+        files = [_join(target, each.name) for each in backup_files(Path(), len(taken))]
+        headers = dict(zip(files, taken.values(), strict=True))
     for into, header in headers.items():
         _print_summary(into, header, as_json)
 
@@ -114,8 +114,7 @@ def restore(
         int | None,
         typer.Option(
             metavar="N",
-            help="Number of shards. With 1, the object is a single shard that can be resharded later. Default: same "
-            "as in the backup.",
+            help="Number of shards. Default: same as in the backup.",
             min=1,
         ),
     ] = None,

@@ -28,13 +28,13 @@ from rayraft.cli.common import (
 from rayraft.errors import BadConfiguration
 from rayraft.machine.routes import HASH_SLOT_COUNT
 from rayraft.machine.routing_table import Table
-from rayraft.ray.cluster import find_cluster, shut_down
+from rayraft.ray.cluster import find_cluster
 from rayraft.ray.cluster import forget as forget_object
-from rayraft.ray.names import list_groups
 from rayraft.ray.operate.environments import checked_runtime_env
 from rayraft.ray.operate.rolling import Progress
 from rayraft.ray.session import ray_session
 from rayraft.ray.sharding.cluster import ShardedCluster, groups_of
+from rayraft.ray.sharding.object_cluster import find_groups, find_object, shut_down_object
 
 
 @contextmanager
@@ -68,8 +68,10 @@ def scale(
     """
     with ray_session(address, local=False), _progress_line() as progress:
         scaled = {
-            group: find_cluster(group).scale(nodes, timeout_s=timeout, on_progress=_with_shard_prefix(progress, group))
-            for group in groups_of(name)
+            group._display_name: group.scale(
+                nodes, timeout_s=timeout, on_progress=_with_shard_prefix(progress, group._display_name)
+            )
+            for group in find_groups(name)
         }
     for group, configuration in scaled.items():
         voters = configuration.voters
@@ -78,7 +80,7 @@ def scale(
 
 @command(HELP_PANEL_OPERATIONS)
 def reshard(
-    name: Annotated[str, typer.Argument(metavar="NAME", help="Name of a sharded object.")],
+    name: Annotated[str, typer.Argument(metavar="NAME", help="Name of the object, with or without shards.")],
     shards: Annotated[int, typer.Argument(metavar="N", help="New number of shards.", min=1)],
     timeout: TimeoutOption = 3600.0,
     address: RayAddressOption = None,
@@ -92,8 +94,6 @@ def reshard(
     if part:
         raise typer.BadParameter(f"{name!r} is a single shard of a sharded object: use {whole!r} instead")
     with ray_session(address, local=False), _progress_line() as progress:
-        if name in list_groups():
-            find_cluster(name).reshard(shards)
 
         def print_progress(table: Table) -> None:
             progress(f"{table.to_move()} of {HASH_SLOT_COUNT} key slots left to move")
@@ -133,8 +133,7 @@ def restart(
     environment = None if runtime_env is None else _read_runtime_env(runtime_env)
     # Pass it as the job's environment, because Ray only uploads local directories for a job.
     with ray_session(address, local=False, runtime_env=environment), _progress_line() as progress:
-        cluster = find_cluster(name) if groups_of(name) == [name] else ShardedCluster(name)
-        cluster.restart_nodes(
+        find_object(name).restart_nodes(
             allow_downtime=allow_downtime,
             timeout_s=timeout,
             on_progress=progress,
@@ -191,7 +190,7 @@ def snapshot(name: GroupNameArgument, address: RayAddressOption = None) -> None:
     snapshots one at a time, the leader last. Prints which nodes succeeded and why any others failed.
     """
     with ray_session(address, local=False):
-        clusters = {group: find_cluster(group) for group in groups_of(name)}
+        clusters = {group._display_name: group for group in find_groups(name)}
         failures = [cluster.take_snapshot() for cluster in clusters.values()]
     saved = False
     for (group, cluster), failed in zip(clusters.items(), failures, strict=True):
@@ -224,10 +223,7 @@ def shutdown(
     reports the error. Keep the data directories in that case, because only they contain those commands.
     """
     with ray_session(address, local=False):
-        if groups_of(name) == [name]:
-            shut_down(name, timeout)
-        else:
-            ShardedCluster(name).shutdown(timeout)
+        shut_down_object(name, timeout)
     typer.echo(f"{name} is shut down; its data directories are kept")
 
 

@@ -10,7 +10,7 @@ from rayraft.cli.common import HELP_PANEL_ESSENTIALS, JsonFlag, RayAddressOption
 from rayraft.errors import BadConfiguration
 from rayraft.ray.cluster import find_cluster
 from rayraft.ray.group_status import GroupStatus, ObjectStatus
-from rayraft.ray.names import list_groups
+from rayraft.ray.names import display_name, is_shard, list_groups
 from rayraft.ray.placement import MACHINE_LABEL, majority_zone, zones_of
 from rayraft.ray.session import ray_session
 from rayraft.ray.sharding.cluster import ShardedCluster, groups_of
@@ -21,7 +21,8 @@ from rayraft.ray.survey import alive_machines
 def list_(address: RayAddressOption = None, as_json: JsonFlag = False) -> None:
     """List the running groups and their nodes."""
     with ray_session(address, local=False):
-        groups = list_groups()
+        running = list_groups()
+    groups = {display_name(running, group): nodes for group, nodes in running.items()}
     if as_json:
         print_json(groups)
     elif not groups:
@@ -39,7 +40,10 @@ def fetch_status(name: str, address: str | None) -> ObjectStatus:
             return ObjectStatus(name, statuses, shards, None, _zone_failure_warnings(statuses))
         cluster = find_cluster(groups[0])
         statuses = {name: GroupStatus(cluster.status())}
-        return ObjectStatus(name, statuses, 1, cluster.supervision(), _zone_failure_warnings(statuses))
+        warnings = _zone_failure_warnings(statuses)
+        if cluster._shard_count > 1 and not is_shard(name):
+            warnings.append(f"only the first of the {cluster._shard_count} shards of {name} is running")
+        return ObjectStatus(name, statuses, 1, cluster.supervision(), warnings)
 
 
 def _zone_failure_warnings(groups: Mapping[str, GroupStatus]) -> list[str]:

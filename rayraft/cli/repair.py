@@ -21,7 +21,7 @@ from rayraft.errors import BadConfiguration
 from rayraft.ray.leases import holding_leases
 from rayraft.ray.operate.repairing import retry_command, skip_command, stuck_command
 from rayraft.ray.session import ray_session
-from rayraft.ray.sharding.cluster import find_only_group
+from rayraft.ray.sharding.object_cluster import find_only_group
 from rayraft.storage.identity import IDENTITY_FILE
 from rayraft.storage.recovery import plan_recovery
 from rayraft.storage.recovery import recover as run_recovery

@@ -82,7 +82,9 @@ def _fetch_status(name: str) -> dict[str, GroupStatus]:
     running = list_groups()
     clusters = [find_cluster(group, running) for group in groups_of(name, running)]
     return dict(
-        map_concurrently(lambda cluster: (cluster.name, GroupStatus(cluster.status(), time.monotonic())), clusters)
+        map_concurrently(
+            lambda cluster: (cluster._display_name, GroupStatus(cluster.status(), time.monotonic())), clusters
+        )
     )
 
 

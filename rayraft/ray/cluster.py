@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from multiprocessing.reduction import ForkingPickler
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import TYPE_CHECKING, Any, ClassVar
 
 import ray
 
@@ -33,6 +33,7 @@ from rayraft.errors import (
     WrongGroup,
     WrongVersion,
 )
+from rayraft.lazy import load_if_ray_is_imported
 from rayraft.machine.arguments import SealedArguments
 from rayraft.machine.user_class import unwrap_user_class
 from rayraft.parameters import Duration, normalize_arguments, to_seconds
@@ -52,6 +53,7 @@ from rayraft.ray.names import (
     is_worker_of,
     list_groups,
     object_name_of,
+    resolve_group,
 )
 from rayraft.ray.operate import archive, members, repairing, rolling, upgrades
 from rayraft.ray.operate.actors import gather, result_of, terminate_actor
@@ -133,7 +135,10 @@ class Cluster(GroupActors):
     """The admin interface to inspect and reconfigure a running group. Available as ``handle.cluster``.
 
     It keeps working when the group is restarted. If another group has taken the name, its methods raise WrongGroup.
+    While the object has several shards, ``handle.cluster`` acts as a `ShardedCluster`, even if it was obtained earlier.
     """
+
+    _object_view: ClassVar[Callable[[Cluster], Cluster]]  # `ObjectCluster`, whose module imports this one
 
     def __init__(self, name: str, handles: Mapping[NodeId, Any] | None = None, binding: Binding | None = None) -> None:
         super().__init__(name, handles, binding)
@@ -156,7 +161,10 @@ class Cluster(GroupActors):
         self.look_again()
 
     def operator(self) -> Cluster:
-        return self
+        if is_shard(self._display_name):
+            return self
+        load_if_ray_is_imported()
+        return Cluster._object_view(self)
 
     def passed(self, config: ClientConfig) -> Passed:
         sealed: SealedArguments = {**self.sealed, _CLUSTER_ID_KEY: {self._cluster_id: True}}
@@ -393,17 +401,15 @@ class Cluster(GroupActors):
         self.look_again()
         return rolling.scale(self, nodes, on_progress)
 
-    def reshard(self, shards: int, **options: Any) -> NoReturn:
-        """Raise BadConfiguration with instructions. Only an object started with ``shards`` can be resharded."""
-        whole = object_name_of(self._name)
-        if is_shard(self._name):
-            raise BadConfiguration(
-                f"{self._name!r} is a shard of {whole!r}. Use rayraft.connect({whole!r}).cluster.reshard"
-            )
-        raise BadConfiguration(
-            f"{whole!r} is not sharded. To shard it, back it up and restore the backup into a new data_dir with "
-            f"shards={shards} (or --shards {shards})"
-        )
+    def reshard(self, shards: int, **options: Any) -> None:
+        """Split the object into ``shards`` shards without downtime. See `ShardedCluster.reshard`.
+
+        The object keeps its name, its ``data_dir`` and its archive.
+        """
+        if is_shard(name := self._display_name):
+            whole = object_name_of(name)
+            raise BadConfiguration(f"{name!r} is a shard of {whole!r}. Use rayraft.connect({whole!r}).cluster.reshard")
+        self.operator().reshard(shards, **options)
 
     @normalize_arguments
     @deadline_from_timeout_argument
@@ -470,14 +476,12 @@ class Cluster(GroupActors):
     @independent_deadline()  # also cleans up after a start that has timed out
     def _terminate(self, timeout_s: float = 30.0, *, release: bool = False) -> RayraftError | None:
         """Stop the group's actors. With ``release``, return the result of `_release_archive`."""
-        for close in self._client_closers:
-            close()
-        close_shared_clients(self._name, self._cluster_id)
-        stop_supervisor(self._name, self._binding)  # first, or it would restart the nodes
+        self._close_clients()
+        stop_supervisor(self._display_name, self._binding)  # first, or it would restart the nodes
         failure = self._stop_nodes(timeout_s, release=release)
         for _ in itertools.chain([None], poll(timeout_s)):  # however slow the first round is, a second one checks it
             try:
-                remaining = _kill_actors(self._name, self._binding)  # also those that another client has just started
+                remaining = _kill_actors(self)  # also those that another client has just started
             except WrongGroup:  # it could start only because this group is gone
                 remaining = []
             except NoQuorum:
@@ -488,6 +492,11 @@ class Cluster(GroupActors):
             f"{self._name!r} did not shut down. Still running or restarted: {' and '.join(remaining)}. Make sure "
             "that no other client is starting or reconfiguring the group, then try again"
         )
+
+    def _close_clients(self) -> None:
+        for close in self._client_closers:
+            close()
+        close_shared_clients(self._name, self._cluster_id)
 
     def _stop_nodes(self, timeout_s: float, *, release: bool) -> RayraftError | None:
         """Let the nodes catch up and close their disks. Return the same as `_terminate`."""
@@ -549,7 +558,7 @@ class Passed:
 
     def operator(self) -> Cluster:
         connect_to_ray(self.name)
-        return Cluster(self.name, binding=Binding(self.name, self._cluster_id))
+        return Cluster(self.name, binding=Binding(self.name, self._cluster_id)).operator()
 
     @property
     def _cluster_id(self) -> str:
@@ -592,7 +601,13 @@ def find_cluster(name: str, running: Groups | None = None) -> Cluster:
     """
     check_group_name(name, of_shard=True)
     connect_to_ray(name)
-    return Cluster(name, find_nodes(name, running))
+    group = name
+    if is_shard(name):
+        running = list_groups() if running is None else running
+        group = resolve_group(running, name)
+    cluster = Cluster(group, find_nodes(group, running))
+    cluster._alias = name
+    return cluster
 
 
 def shut_down(name: str, timeout_s: float = 30.0) -> None:
@@ -600,12 +615,12 @@ def shut_down(name: str, timeout_s: float = 30.0) -> None:
     check_group_name(name, of_shard=True)
     connect_to_ray(name)
     try:
-        nodes = find_nodes(name)
+        cluster = find_cluster(name)
     except NoSuchGroup:
         if find_supervisor(name) is None:
             raise
-        nodes = {}
-    Cluster(name, nodes).shutdown(timeout_s)
+        cluster = Cluster(name, {})
+    cluster.shutdown(timeout_s)
 
 
 def forget(name: str) -> bool:
@@ -640,10 +655,10 @@ def _supervisor_call_arguments(name: str) -> tuple[str, ...]:
     return (name,) if is_shard(name) else ()
 
 
-def find_helpers(name: str) -> dict[str, Any]:
+def find_helpers(name: str, *, with_supervisor: bool = True) -> dict[str, Any]:
     """Return a group's actors other than its nodes, by description."""
     actors: dict[str, Any] = {}
-    if not is_shard(name) and (supervisor := find_supervisor(name)) is not None:
+    if with_supervisor and not is_shard(name) and (supervisor := find_supervisor(name)) is not None:
         actors["its supervisor"] = supervisor
     for worker in [actor for actor in actor_names() if is_worker_of(name, actor)]:
         with contextlib.suppress(ValueError):
@@ -651,9 +666,10 @@ def find_helpers(name: str) -> dict[str, Any]:
     return actors
 
 
-def _kill_actors(name: str, binding: Binding) -> list[str]:
+def _kill_actors(group: Cluster) -> list[str]:
     """Kill all of a group's actors, and return their descriptions. An empty list means that none were left."""
-    actors, nodes = find_helpers(name), {}
+    name, binding = group.name, group._binding
+    actors, nodes = find_helpers(name, with_supervisor=not is_shard(group._display_name)), {}
     with contextlib.suppress(NoSuchGroup):
         nodes = find_nodes(name)
     if actors:

@@ -68,6 +68,15 @@ def resolve_group(groups: Mapping[str, Any], name: str) -> str:
     return layout_in(groups, whole).group(0) if name == shard_name(whole, 0) else name
 
 
+def display_name(groups: Mapping[str, Any], group: str) -> str:
+    """Return the name under which users see a group. The inverse of `resolve_group`."""
+    return shard_name(group, 0) if not is_shard(group) and shard_numbers_in(groups, group) else group
+
+
+def several_shards_error(name: str) -> NoSuchGroup:
+    return NoSuchGroup(f"{name!r} is sharded, but this operation applies to a single shard. Name one, such as {name}#0")
+
+
 def is_shard(group: str) -> bool:
     """Return whether the name has a shard number. The first shard in the root layout (`ShardLayout`) has none."""
     return "#" in group
@@ -232,9 +241,7 @@ def find_nodes(group: str, groups: Groups | None = None) -> dict[NodeId, Any]:
         with contextlib.suppress(ValueError):  # it exited after the names were listed
             nodes[node] = node_handle(group, node)
     if not nodes and shard_name(group, 0) in groups:
-        raise NoSuchGroup(
-            f"{group!r} is sharded, but this operation applies to a single shard. Name one, such as {group}#0"
-        )
+        raise several_shards_error(group)
     if not nodes:
         known = ", ".join(name for name in groups if name != group) or "none"
         raise NoSuchGroup(

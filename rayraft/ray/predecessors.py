@@ -53,9 +53,10 @@ def _recorded_ids(names: Iterable[str]) -> Iterator[str]:
         if (record := find_record(name)) is not None:
             yield record.cluster_id
         for number in count():
-            if (record := find_record(shard_name(name, number))) is None:
+            if (record := find_record(shard_name(name, number))) is not None:
+                yield record.cluster_id
+            elif number:  # in the root layout, the first shard has the object's name
                 break
-            yield record.cluster_id
 
 
 def _ids_in_neighboring_directories(names: set[str], data_dir: Path) -> Iterator[str]:

@@ -123,3 +123,4 @@ class NodeReport:
     own_archives: tuple[str, ...] | None = None  # see `Provenance`
     copied_from: str = ""
     may_have_twin: bool = False
+    shard_count: int = 1  # on the first shard, the number of shards, including those being added or removed

@@ -30,8 +30,10 @@ from rayraft.ray.names import (
     find_nodes,
     find_supervisor,
     is_shard,
+    layout_in,
     list_groups,
     object_name_of,
+    shard_number_of,
     supervisor_name,
 )
 from rayraft.ray.operate import rolling
@@ -43,6 +45,7 @@ from rayraft.ray.reconcile import ReconcilePass, SupervisorCache
 from rayraft.ray.scheduling import is_misplaced, supervisor_options
 from rayraft.ray.sharding.balancer import Balancer
 from rayraft.ray.supervision import Decision, Rules, Supervision, decide, operations_of
+from rayraft.sharding.layout import ShardLayout
 
 POLL_SECONDS = 2.0  # between passes
 # While the hosts report full health: the check interval, and the longest time without a full pass.
@@ -94,6 +97,7 @@ class GroupSupervisor:
         self._operations: deque[str] = deque(maxlen=OPERATION_HISTORY_SIZE)
         self._stopped = threading.Event()
         self.group_missing_since = float("inf")
+        self.shard_count = 1  # see `NodeReport.shard_count`
         self._thread = threading.Thread(target=self._main, name="rayraft-supervisor", daemon=True)
         self._thread.start()
 
@@ -124,6 +128,7 @@ class GroupSupervisor:
                 self._binding.bind_to_running()
                 cluster = Cluster(self._group, self._binding.check(self._group, nodes), self._binding)
                 inspection = ReconcilePass(cluster, self._cache)
+                self.shard_count = cluster._shard_count
                 if not self._stopped.is_set():
                     self._workers.reconcile(groups)
                 self._decision = decide(inspection.view, self._rules, time.monotonic())
@@ -163,28 +168,32 @@ class GroupSupervisor:
 
 
 class Supervisor:
-    """The supervisor actor. It supervises one group, or all shards of a sharded object.
+    """The supervisor actor. It supervises all groups of an object.
 
     1. A group is supervised from when it is discovered or passed to `follow` until it is passed to `stop`.
+    2. A `Balancer` runs unless the object is a single group in the root layout.
     """
 
     def __init__(self, name: str, rules: Rules) -> None:
-        """``name`` is a group name, or the name of a sharded object followed by ``#``."""
-        self._name, self._rules = name, rules
+        """``name`` is the object's name, followed by ``#`` if it was started with ``shards``."""
+        self._layout, self._rules = ShardLayout.of_first_shard(name), rules
         self._supervised: dict[str, GroupSupervisor] = {}
         self._listing, self._binding = GroupListCache(), Binding(name)
         self._released: set[str] = set()
         self._lock = threading.Lock()
         self._stopped = threading.Event()
-        self._balancer = Balancer(name[:-1], rules) if name.endswith("#") else None
-        if self._balancer is None:
+        self._balancer: Balancer | None = None
+        if self._layout.is_root:
             self.follow(name)
         self._thread = threading.Thread(target=self._main, name="rayraft-groups", daemon=True)
         self._thread.start()
 
     def status(self, group: str = "") -> Supervision:
         """Return the recent operations on a group, and what the supervisor is waiting for."""
-        return self._supervised[group or self._name].status()
+        return self._supervised[self._resolve(group)].status()
+
+    def _resolve(self, group: str) -> str:
+        return self._layout.group(shard_number_of(group))
 
     def pid(self) -> int:
         return os.getpid()
@@ -205,10 +214,9 @@ class Supervisor:
         """Stop supervising one group, or by default all groups, and wait for current operations to finish."""
         if not group:
             self._stopped.set()
-            if self._balancer is not None:
-                self._balancer.stop()
         with self._lock:
-            named = [group] if group else list(self._supervised)
+            self._update_balancer()
+            named = [self._resolve(group)] if group else list(self._supervised)
             self._released |= set(named)
             stopped = [self._supervised.pop(name) for name in named if name in self._supervised]
         for each in stopped:
@@ -221,23 +229,34 @@ class Supervisor:
                 rehome_at = time.monotonic() + RELOCATE_CHECK_SECONDS
                 with contextlib.suppress(Exception):  # retried later
                     _relocate_if_misplaced(dict(self._supervised), self._rules)
-            if self._name.endswith("#"):
-                with contextlib.suppress(Exception):  # the Ray head is down
-                    shards = [
-                        group for group in self._listing.groups(IDLE_POLL_SECONDS / 2) if group.startswith(self._name)
-                    ]
-                    with self._lock:
-                        for group in shards:
-                            self._watch(group)
+            with contextlib.suppress(Exception):  # the Ray head is down
+                self._discover_shards()
             gone = [each.group_missing_since for each in list(self._supervised.values())]
             if gone and time.monotonic() - max(gone) >= MISSING_GROUP_TIMEOUT_SECONDS:
                 self._end()
             self._stopped.wait(POLL_SECONDS)
 
+    def _discover_shards(self) -> None:
+        running = self._listing.groups(IDLE_POLL_SECONDS / 2)
+        with self._lock:
+            for group in running:
+                if object_name_of(group) == self._layout.name:
+                    self._watch(group)
+            self._update_balancer()
+
+    def _update_balancer(self) -> None:
+        """Establish invariant 2. The caller holds ``_lock``."""
+        has_shards = any(is_shard(group) or each.shard_count > 1 for group, each in self._supervised.items())
+        if has_shards and not self._stopped.is_set():
+            self._balancer = self._balancer or Balancer(self._layout.name, self._rules)
+        elif self._balancer is not None:
+            self._balancer.stop()
+            self._balancer = None
+
     def _end(self) -> None:
         """Kill this actor, which has nothing left to supervise. A restarted group gets a new supervisor."""
         with contextlib.suppress(Exception):  # retried after the next pass
-            if (supervisor := find_supervisor(self._name)) is not None:
+            if (supervisor := find_supervisor(self._layout.name)) is not None:
                 ray.kill(supervisor, no_restart=True)
 
 
@@ -261,7 +280,7 @@ def ensure_supervisor(cluster: GroupActors, rules: Rules, *, is_creator: bool) -
         supervisor = create_supervisor(cluster.name, rules)
     elif supervisor is None:
         supervisor = in_group_environment(cluster, create_supervisor, cluster.name, rules)
-    if is_shard(cluster.name):
+    if is_shard(cluster.name) or cluster._shard_count > 1:
         supervisor.follow.remote(cluster.name)
 
 
@@ -269,10 +288,10 @@ def create_supervisor(group: str, rules: Rules) -> Any:
     """Return the group's supervisor, creating it in this process's environment if needed."""
     options = {"name": supervisor_name(group), "get_if_exists": True, "max_concurrency": 4}
     options |= DETACHED_OPTIONS | supervisor_options(group)
+    name = object_name_of(group)
+    is_root = not is_shard(group) or layout_in(list_groups(), name).is_root
     with actor_creation_lock:
-        return (
-            _actor_class().options(**options).remote(f"{object_name_of(group)}#" if is_shard(group) else group, rules)
-        )
+        return _actor_class().options(**options).remote(name if is_root else f"{name}#", rules)
 
 
 def replace_supervisor(group: str, rules: Rules) -> None:

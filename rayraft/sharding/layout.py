@@ -3,6 +3,10 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import lru_cache
+
+from rayraft.machine.routing_table import decode_table
+from rayraft.machine.shards import Shard
 
 SHARD_DIRECTORY_PREFIX = "shard-"  # followed by the shard number, below an object's data_dir and archive URL
 
@@ -38,3 +42,16 @@ class ShardLayout:
 
     def _is_at_root(self, number: int) -> bool:
         return self.is_root and number == 0
+
+
+def known_shard_count(shard: Shard) -> int:
+    """Return the number of shards, including those being added or removed. Only the first knows; others return 1."""
+    if shard.table:
+        return _shard_count_in(shard.table)
+    return 1 if shard.number else max(1, shard.initial_shard_count)
+
+
+@lru_cache(maxsize=1)
+def _shard_count_in(stored: bytes) -> int:
+    table = decode_table(stored)
+    return max(table.groups, len(table.joined))

@@ -83,6 +83,7 @@ class FakeCluster:
     def __init__(self, name: str) -> None:
         if name != "ledger":
             raise NoSuchGroup(f"no group {name!r} is running in this Ray cluster\n(running: ledger)")
+        self._display_name, self._shard_count = name, 1
 
     def status(self) -> dict[int, NodeReport | Exception]:
         damaged = DamagedLog("entry 5 fails its checksum", directory="data/node-3", index=5)
@@ -102,8 +103,9 @@ class FakeCluster:
 
 @pytest.fixture
 def ledger(no_ray: None, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(cli.operations, "shut_down", lambda name, timeout_s: FakeCluster(name))
+    monkeypatch.setattr(cli.operations, "shut_down_object", lambda name, timeout_s: FakeCluster(name))
     monkeypatch.setattr(cli.ray_status, "list_groups", lambda: {"ledger": [1, 2, 3]})
-    for module in (cli.ray_status, cli.operations):
-        monkeypatch.setattr(module, "find_cluster", FakeCluster)
-        monkeypatch.setattr(module, "groups_of", lambda name: [name])
+    monkeypatch.setattr(cli.ray_status, "find_cluster", FakeCluster)
+    monkeypatch.setattr(cli.ray_status, "groups_of", lambda name: [name])
+    monkeypatch.setattr(cli.operations, "find_groups", lambda name: [FakeCluster(name)])
+    monkeypatch.setattr(cli.operations, "find_object", FakeCluster)

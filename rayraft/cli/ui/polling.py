@@ -27,7 +27,7 @@ from rayraft.errors import BadConfiguration, NoSuchGroup
 from rayraft.machine.steps import FOLLOWER_SPANS, LEADER_SPANS, LeaderSteps
 from rayraft.ray.cluster import Cluster
 from rayraft.ray.group_status import GroupStatus, NodeTraffic
-from rayraft.ray.names import find_nodes, list_groups
+from rayraft.ray.names import find_nodes, list_groups, resolve_group
 from rayraft.ray.operate.actors import call_all
 from rayraft.ray.operate.events import fetch_events
 from rayraft.ray.spec import NodeReport
@@ -115,7 +115,7 @@ class ClusterPoller:
         return find_runs(handle, query) if isinstance(query, RunsQuery) else run_steps(handle, query)
 
     def _group_for_request(self, name: str) -> GroupPoller:
-        if (group := self._groups.get(name)) is None:
+        if (group := self._groups.get(resolve_group(self._groups, name))) is None:
             raise NoSuchGroup(f"{name!r} is no longer running")
         return group
 

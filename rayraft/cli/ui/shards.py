@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 from itertools import zip_longest
 from typing import Any
 
-from rayraft.ray.names import object_name_of, shard_number_of
+from rayraft.ray.names import display_name, object_name_of, shard_number_of
 
 MAX_ITEMS_PER_LIST = 200  # maximum number of events, primitives, runs and failures shown
 
@@ -15,7 +15,9 @@ def with_sharded_objects(groups: Sequence[dict[str, Any]]) -> list[dict[str, Any
     """Return the group entries in order, with an aggregate entry before the shards of each sharded object."""
     entries: list[dict[str, Any]] = []
     parts: dict[str, list[dict[str, Any]]] = {}
-    for group in sorted(groups, key=lambda group: shard_number_of(group["name"])):
+    by_name = {group["name"]: group for group in groups}
+    renamed = [group | {"name": display_name(by_name, name)} for name, group in by_name.items()]
+    for group in sorted(renamed, key=lambda group: shard_number_of(group["name"])):
         if "#" in group["name"]:
             parts.setdefault(object_name_of(group["name"]), []).append(group)
         else:

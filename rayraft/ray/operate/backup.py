@@ -15,6 +15,7 @@ import ray
 from rayraft.archive.urls import url_or_path
 from rayraft.errors import BadConfiguration, DamagedBackup, DiskFailed, NoQuorum
 from rayraft.raft.types import NodeId
+from rayraft.ray.names import is_shard, object_name_of
 from rayraft.ray.operate.actors import error_message, format_node_reasons, result_of
 from rayraft.ray.operate.backup_urls import downloaded, uploading_file
 from rayraft.ray.operate.deadlines import deadline_expired, deadline_from_timeout_argument
@@ -66,7 +67,7 @@ def _write_backup(cluster: GroupActors, path: Path, timeout_s: float) -> BackupH
     # Try the leader last to keep load off it.
     for node in sorted(cluster.nodes, key=lambda node: (node == leader, node)):
         try:
-            return _download_backup(cluster.actor(node), path)
+            return _download_backup(cluster.actor(node), path, is_whole=not is_shard(cluster._display_name))
         except _BackupUnavailable as error:
             failed[node] = error
         except DamagedBackup:  # another node's files may be intact
@@ -103,13 +104,19 @@ def _read_chunks(request: Callable[[int], Any], total_bytes: int) -> Iterator[by
         yield data
 
 
-def _download_backup(actor: Any, path: Path) -> BackupHeader:
+def _download_backup(actor: Any, path: Path, *, is_whole: bool = False) -> BackupHeader:
     if deadline_expired():  # before the node starts a backup whose ticket would be lost
         raise _BackupUnavailable("timed out: pass a larger timeout_s")
     ticket = _wait_for(actor.backup_begin.remote())
     try:
         while (header := _wait_for(actor.backup_header.remote(ticket))) is None:
             pass  # each call is a long poll
+        if is_whole and is_shard(header.group):
+            name = object_name_of(header.group)
+            raise BadConfiguration(
+                f"{name!r} has been sharded, so one file would lack keys. Take the backup again with "
+                f"rayraft.connect({name!r}).cluster.backup"
+            )
         with BackupWriter(path) as writer:
             writer.write_header(header)
             for data in _read_chunks(partial(actor.backup_read.remote, ticket), header.snapshot_bytes):

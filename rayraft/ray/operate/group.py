@@ -47,6 +47,9 @@ class GroupActors:
     1. Every actor that is looked up by name passes the `Binding`, so no operation reaches another group.
     """
 
+    _shard_count = 1  # see `NodeReport.shard_count`; according to the latest reports
+    _alias = ""  # ``kv#0`` if the group ``kv`` is addressed as a shard, and not as the whole object
+
     def __init__(self, name: str, handles: Mapping[NodeId, Any] | None = None, binding: Binding | None = None) -> None:
         """Look up the actors in Ray unless ``handles`` is given. Raises NoSuchGroup.
 
@@ -69,6 +72,10 @@ class GroupActors:
     @property
     def name(self) -> str:
         return self._name
+
+    @property
+    def _display_name(self) -> str:
+        return self._alias or self._name
 
     @property
     def nodes(self) -> list[NodeId]:
@@ -117,7 +124,15 @@ class GroupActors:
                 check_version(self._name, report.protocol, report.oldest_protocol, report.host)
         if (leader := serving_leader(answers)) is not None:
             self._had_archive = leader.archive is not None
+        self._note_shard_count(answers)
         return answers
+
+    def _note_shard_count(self, answers: Reports) -> None:
+        """Only a serving leader can lower the count, because other nodes may still be replaying their logs."""
+        counts = {node: report.shard_count for node, report in received_reports(answers).items()}
+        leader = serving_leader(answers)
+        highest = max([self._shard_count, *counts.values()])
+        self._shard_count = highest if leader is None else counts.get(leader.leader, highest)
 
     def _has_archive(self) -> bool | None:
         """Return whether the group has an archive, or None if no node can tell.

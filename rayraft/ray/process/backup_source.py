@@ -12,12 +12,14 @@ from rayraft.errors import StorageError
 from rayraft.machine.code.unpickling import qualified_class_name
 from rayraft.machine.requests import Consistency, Status, encode_queries, pack_calls
 from rayraft.raft.types import SnapshotMeta
+from rayraft.ray.names import object_name_of, shard_name
 from rayraft.ray.process.loop import RaftLoop
 from rayraft.ray.spec import NodeSpec
 from rayraft.replica.checkpointer import Checkpointer
 from rayraft.replica.replica import Replica
 from rayraft.replica.snapshotter import RetryWithoutFork, SnapshotNotSaved
 from rayraft.replica.trial_load import save_with_trial_load
+from rayraft.sharding.layout import known_shard_count
 from rayraft.storage.backup import BackupHeader
 from rayraft.storage.snapshots import FileSnapshotStore
 from rayraft.versions import __version__
@@ -44,7 +46,7 @@ class BackupSource:
         self._last_used = 0.0
         self._snapshot_meta = SnapshotMeta()
         self._taken_at = 0.0
-        self._class_name = ""
+        self._class_name = self._group = ""
         self._clear()
 
     def begin(self) -> str:
@@ -80,6 +82,9 @@ class BackupSource:
             raise StorageError(f"node {self._spec.node_id} is being rebuilt, so its state cannot be backed up")
         meta = SnapshotMeta(index, term)
         self._class_name = qualified_class_name(replica.machine.description.cls)  # an upgrade may have changed it
+        # A shard number in the name tells every version that the file is only a part of the object.
+        is_first_of_several = known_shard_count(replica.machine.services.shard) > 1
+        self._group = shard_name(object_name_of(self._spec.group), 0) if is_first_of_several else self._spec.group
         save = save_with_trial_load(replica.machine, replica.machine.backup_view())
         self._snapshotter.begin(meta, save, replica.apply_pause.at(index))
         return meta
@@ -94,7 +99,7 @@ class BackupSource:
                     return None
                 time.sleep(POLL_SECONDS)
             return BackupHeader(
-                group=self._spec.group,
+                group=self._group,
                 cluster_id=self._cluster_id,
                 index=self._snapshot_meta.index,
                 term=self._snapshot_meta.term,

@@ -68,6 +68,7 @@ from rayraft.ray.survey import create_symlink, read_locations, write_locations
 from rayraft.ray.wire import check_version
 from rayraft.replica import Replica, ReplicaStatus
 from rayraft.replica.divergence import Divergence
+from rayraft.sharding.layout import known_shard_count
 from rayraft.storage import initial_state
 from rayraft.storage.event_log import EventLog
 from rayraft.storage.files import remove_temporary_files
@@ -477,6 +478,7 @@ class NodeLifecycle:
             own_archives=provenance.own_archives,
             copied_from=provenance.source,
             may_have_twin=provenance.may_have_twin,
+            shard_count=known_shard_count(self._machine.services.shard) if self._machine is not None else 1,
         )
 
     def note_places(self, places: Mapping[NodeId, Place]) -> None:

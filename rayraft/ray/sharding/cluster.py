@@ -25,12 +25,22 @@ from rayraft.parameters import Duration, normalize_arguments, to_seconds
 from rayraft.raft.types import NodeId
 from rayraft.ray.binding import Binding
 from rayraft.ray.client.connection import run_with_timeout
-from rayraft.ray.cluster import Cluster, Found, Passed, connect, find_cluster, stop_supervisor
-from rayraft.ray.names import Groups, find_nodes, list_groups, shard_name, shard_number_of, shard_numbers_in
+from rayraft.ray.cluster import Cluster, Found, Passed, connect, stop_supervisor
+from rayraft.ray.names import (
+    Groups,
+    find_nodes,
+    find_supervisor,
+    is_shard,
+    layout_in,
+    list_groups,
+    shard_name,
+    shard_number_of,
+    shard_numbers_in,
+)
 from rayraft.ray.operate.actors import gather, map_concurrently
 from rayraft.ray.operate.deadlines import check_not_negative, deadline, deadline_from_timeout_argument, seconds_left
 from rayraft.ray.operate.environments import NewEnvironment
-from rayraft.ray.operate.group import GroupActors, new_client, serving_leader
+from rayraft.ray.operate.group import GroupActors, new_client, newest_class_report, serving_leader
 from rayraft.ray.operate.members import DISK_SURVEY_TIMEOUT_SECONDS
 from rayraft.ray.operate.repairing import is_stuck
 from rayraft.ray.operate.rolling import Progress, ignore_progress, restart_nodes, restart_supervisor
@@ -60,12 +70,6 @@ def groups_of(name: str, running: Mapping[str, Any] | None = None) -> list[str]:
     """
     running = list_groups() if running is None else running
     return [shard_name(name, number) for number in shard_numbers_in(running, name)] or [name]
-
-
-def find_only_group(name: str) -> Cluster:
-    """Return the only group of the object ``name``. Raises NoSuchGroup if it has none or several."""
-    groups = groups_of(name)
-    return find_cluster(groups[0] if len(groups) == 1 else name)
 
 
 def check_shard_count(shards: object) -> None:
@@ -102,13 +106,18 @@ def check_routes(cls: type, shards: int) -> dict[str, Route]:
     check_shard_count(shards)
     marks = marked_methods(cls)
     routes = {name: method_route(mark) for name, mark in marks.items()}
-    if missing := sorted(name for name, route in routes.items() if route is None):
-        kind = "command" if marks[missing[0]].is_command else "query"
+    declared = {name: route for name, route in routes.items() if route is not None}
+    _check_all_routed(cls.__name__, {name: mark.is_command for name, mark in marks.items()}, declared)
+    return declared
+
+
+def _check_all_routed(class_name: str, is_command: Mapping[str, bool], routes: Mapping[str, Route]) -> None:
+    if missing := sorted(is_command.keys() - routes.keys()):
+        kind = "command" if is_command[missing[0]] else "query"
         raise BadConfiguration(
-            f"{cls.__name__} cannot be sharded: {', '.join(missing)} must declare which shard to call. "
+            f"{class_name} cannot be sharded: {', '.join(missing)} must declare which shard to call. "
             f'Use @rayraft.{kind}(key="...") to name the shard key argument, or merge=sum to call every shard'
         )
-    return {name: route for name, route in routes.items() if route is not None}
 
 
 def distribute_leaders(
@@ -167,10 +176,14 @@ def connect_by_name(name: str, config: ClientConfig | None, timeout_s: float) ->
 
 def _connect_by_name(name: str, config: ClientConfig | None, timeout_s: float) -> Handle:
     try:
-        return connect(name, timeout_s=timeout_s, config=config)
+        handle = connect(name, timeout_s=timeout_s, config=config)
     except NoSuchGroup:
         if not is_connected() or not shard_numbers_in(list_groups(), name):
             raise
+    else:
+        if is_shard(name) or cast("Cluster", group_of(handle))._shard_count == 1:
+            return handle
+        handle.close()
     return connect_sharded(name, config or ClientConfig(), timeout_s)
 
 
@@ -198,9 +211,16 @@ class ShardedCluster:
 
     def _shards(self, numbers: Sequence[int], running: Groups) -> list[Cluster]:
         """Look up shards. ``running`` is a recent result of `list_groups`. Raises NoSuchGroup or WrongGroup."""
-        found = {name: find_nodes(name, running) for name in (shard_name(self.name, number) for number in numbers)}
+        layout = layout_in(running, self.name)
+        found = {name: find_nodes(name, running) for name in map(layout.group, numbers)}
         self._binding.check_groups(found)
-        return [Cluster(name, nodes, self._binding) for name, nodes in found.items()]
+        shards = [Cluster(name, nodes, self._binding) for name, nodes in found.items()]
+        for number, shard in zip(numbers, shards, strict=True):
+            shard._alias = shard_name(self.name, number)
+        return shards
+
+    def _running_numbers(self, running: Groups) -> list[int]:
+        return shard_numbers_in(running, self.name) or ([0] if self.name in running else [])
 
     def _shard(self, number: int) -> Cluster:
         return self._shards([number], list_groups())[0]
@@ -208,14 +228,16 @@ class ShardedCluster:
     @cached_property
     def _parts(self) -> tuple[Table, int, bytes]:
         """The routing table, the initial number of shards, and the pickled method routes."""
-        running = shard_numbers_in(list_groups(), self.name)
+        running = self._running_numbers(list_groups())
         if not running:
             raise NoSuchGroup(f"no object {self.name!r} is running in this Ray cluster")
         self._binding.bind_to_running()
         for number in running:
             shard = self._shard(number)
             answers = gather({node: shard.actor(node).sharding.remote() for node in shard.nodes}, 5.0).values()
-            known = [answer for answer in answers if not isinstance(answer, Exception) and answer[0]]
+            default = {} if is_shard(shard.name) else {"of": 1}  # a group that was never sharded stores nothing
+            replies = [answer for answer in answers if not isinstance(answer, Exception)]
+            known = [(part or default, routes) for part, routes in replies if routes and (part or default)]
             tables = [
                 (decode_stored_table(part.get("table", b""), part["of"]), part["of"], routes) for part, routes in known
             ]
@@ -289,9 +311,16 @@ class ShardedCluster:
         return self._map_shards(lambda group: group.leader(timeout_s))
 
     @normalize_arguments
-    def scale(self, nodes: int, *, timeout_s: Duration = 600.0, timeout: Duration = 600.0) -> None:
+    def scale(
+        self,
+        nodes: int,
+        *,
+        timeout_s: Duration = 600.0,
+        on_progress: Progress = ignore_progress,
+        timeout: Duration = 600.0,
+    ) -> None:
         """Resize every shard to 1, 3, 5, 7 or 9 voters without downtime. Raises the same errors as `Cluster.scale`."""
-        self._map_shards(lambda group: group.scale(nodes, timeout_s=timeout_s))
+        self._map_shards(lambda group: group.scale(nodes, timeout_s=timeout_s, on_progress=on_progress))
 
     @normalize_arguments
     def reshard(
@@ -314,11 +343,28 @@ class ShardedCluster:
         check_shard_count(shards)
         self.refresh()
         with deadline(to_seconds(timeout_s)):
+            first = self._shard(0)
+            is_root = not is_shard(first.name)
+            if is_root and shards > 1:  # `start` checks this only if it is given ``shards``
+                report = newest_class_report(first.quick_reports())
+                _check_all_routed(report.machine, report.methods, self.routes())
+            elif is_root and first.leader_report(seconds_left())[0].shard_count == 1:
+                return shut_down_empty_shards(self)
             reshard(self._shard, self._parts[1], shards, on_progress)
             self.refresh()
             refresh_routers(self.name)
-            self._distribute_leaders()
-        shut_down_empty_shards(self)
+            self._supervise_shards()
+            if is_root and shards == 1:
+                first.prefer_leader(timeout_s=seconds_left())  # a single group's leader follows its workload
+            else:
+                self._distribute_leaders()
+        return shut_down_empty_shards(self)
+
+    def _supervise_shards(self) -> None:
+        """A supervisor discovers new shards by itself, but not those that were shut down earlier."""
+        if (supervisor := find_supervisor(self.name)) is not None:
+            for number in self.numbers[1:]:
+                supervisor.follow.remote(shard_name(self.name, number))
 
     @normalize_arguments
     def take_snapshot(self, timeout_s: Duration = 600.0, *, timeout: Duration = 600.0) -> dict[int, dict[NodeId, str]]:
@@ -474,7 +520,7 @@ class ShardedCluster:
         check_not_negative(to_seconds(timeout_s))
         stop_supervisor(self.name, self._binding)
         running = list_groups()
-        shards = self._shards(shard_numbers_in(running, self.name), running)
+        shards = self._shards(self._running_numbers(running), running)
 
         def stop_shard(shard: Cluster) -> str:
             try:
