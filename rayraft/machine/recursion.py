@@ -98,11 +98,23 @@ def dump(value: Any, stream: BinaryIO, owners: Sequence[Any] = (), limit: int = 
     References to ``owners`` load as the object that gets the state (`Owner`). If ``stream`` accepts only ``limit``
     bytes, the search for shared memory gives up there too.
     """
+    with dumping_state():
+        return dump_faithfully(value, stream, owners, limit)
+
+
+def dump_faithfully(
+    value: Any,
+    stream: BinaryIO,
+    owners: Sequence[Any],
+    limit: int = sys.maxsize,
+    wrap: Callable[[Reduce], Reduce] = lambda reduce: reduce,
+) -> Losses:
+    """Like `dump`, but a DiskDict takes its items along. ``wrap`` can override the reducer of each pass."""
     losses = Losses()
 
     def traverse(visit: Reduce) -> Callable[[bytearray], bool]:
         sink, reduce_code = _CountingSink(limit), code_reducer()
-        pickler = _new_pickler(sink, lambda obj: reduce_code(obj) if isinstance(obj, _CODE_TYPES) else visit(obj))
+        pickler = _new_pickler(sink, wrap(lambda obj: reduce_code(obj) if isinstance(obj, _CODE_TYPES) else visit(obj)))
         pickler.dump(value)
         sink.limit = sys.maxsize
 
@@ -113,8 +125,7 @@ def dump(value: Any, stream: BinaryIO, owners: Sequence[Any] = (), limit: int = 
 
         return is_in_state
 
-    with dumping_state():
-        _new_pickler(stream, state_reducer(owners, traverse, losses)).dump(value)
+    _new_pickler(stream, wrap(state_reducer(owners, traverse, losses))).dump(value)
     return losses
 
 

@@ -143,7 +143,7 @@ BETWEEN_VERSIONS = {
     "rayraft.machine.disk.tables": ["SavedTable"],
     "rayraft.machine.disk.timer_table": ["SavedTimers"],
     "rayraft.machine.disk.values": ["_class_at"],
-    "rayraft.machine.fidelity.identity": ["load_owner", "load_owner_state", "load_sentinel"],  # stored as strings
+    "rayraft.machine.fidelity.identity": ["existing_owner", "load_owner", "load_owner_state", "load_sentinel"],
     "rayraft.machine.keyvalue_disk": ["DiskKeyValue"],
     "rayraft.machine.moment": ["keep_timers_on_disk"],
     "rayraft.machine.sealed": ["number", "same"],

@@ -22,9 +22,9 @@ _loading: ContextVar[Owner | None] = ContextVar("owner", default=None)
 class Owner:
     """The instance of ``cls`` that a state is being loaded for."""
 
-    def __init__(self, cls: type) -> None:
+    def __init__(self, cls: type, referenced: Any = None) -> None:
         self.cls = cls
-        self.referenced: Any = None  # the instance, if the state refers to it
+        self.referenced = referenced  # the instance, if the state refers to it
 
     def load(self, unpickle: Callable[..., Any], *args: Any) -> Any:
         """Return the state from ``unpickle(*args)``."""
@@ -42,6 +42,13 @@ def load_owner(cls: type) -> Any:
     if (owner := _loading.get()) is None:
         return object.__new__(cls)
     owner.referenced = object.__new__(owner.cls)
+    return owner.referenced
+
+
+def existing_owner() -> Any:
+    """Return the object that receives rows from another shard. Logs name this function, so never rename it."""
+    owner = _loading.get()
+    assert owner is not None
     return owner.referenced
 
 

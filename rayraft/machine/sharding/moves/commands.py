@@ -26,7 +26,7 @@ from rayraft.machine.moment import APPLY_CONTEXT
 from rayraft.machine.parting import check_reshardable
 from rayraft.machine.routes import HASH_SLOT_COUNT, Route
 from rayraft.machine.services import Services
-from rayraft.machine.sharding.moves.definitions import check_definitions, class_id
+from rayraft.machine.sharding.moves.definitions import check_definitions, class_id, loads_for
 from rayraft.machine.sharding.moves.index import RowIndex, SlotView
 from rayraft.machine.sharding.moves.pages import Page, encode_page, read_page, store_page
 from rayraft.machine.sharding.moves.partitions import (
@@ -338,7 +338,7 @@ class Mover:
         if move.phase != RECEIVING or crc32(data) != checksum:  # another operator has used the fragments
             return self._status(move)
         with self._naming_errors():
-            page = Page(*loads(data, self._names))
+            page = Page(*loads_for(self._object, data, self._names))
             if page.start != move.cursor:
                 return self._status(move)
             check_definitions(page.definitions, self._names)

@@ -1,4 +1,4 @@
-"""Check that two shards define the classes of a page alike, because an interrupted upgrade leaves them different."""
+"""Pickle rows for another shard, and check that both shards define their classes alike."""
 
 from __future__ import annotations
 
@@ -7,13 +7,15 @@ from collections.abc import Iterable, Mapping
 from functools import lru_cache
 from typing import Any
 
-import cloudpickle
-
 from rayraft.errors import BadCall
 from rayraft.machine.code.fingerprint import code_digest
 from rayraft.machine.code.former_names import ModuleAndName
 from rayraft.machine.code.successors import class_key
+from rayraft.machine.code.unpickling import loads
 from rayraft.machine.digest import digest_of
+from rayraft.machine.fidelity.identity import Owner, existing_owner
+from rayraft.machine.fidelity.reducer import Reduce
+from rayraft.machine.recursion import dump_faithfully
 
 Definition = tuple[type, str, bool]  # a class, its `class_id` in the source, and whether it was shipped there
 MIXED_CLASSES_ADVICE = "Upgrade the object so that all shards run the same code, then reshard again"
@@ -27,29 +29,35 @@ def class_id(cls: type) -> str:
     return f"{cls.__name__} ({digest_of((code_digest(cls, with_values=False), fields, members)).hex()[:8]})"
 
 
-class _DefinitionPickler(cloudpickle.Pickler):  # type: ignore[misc]
-    """Pickles itself as the definitions of the classes that it has met so far."""
+def dumps_with_definitions(fields: Iterable[Any], names: Mapping[ModuleAndName, type], owner: Any) -> bytes:
+    """Pickle a tuple of ``fields``, which are parts of ``owner``, followed by the list of their classes' definitions.
 
-    def __init__(self, stream: io.BytesIO, names: Mapping[ModuleAndName, type]) -> None:
-        super().__init__(stream)
-        self._names = names
-        self._classes: list[type] = []
+    This preserves what a snapshot does. Load the result with `loads_for`.
+    """
+    stream, end = io.BytesIO(), object()
 
-    def reducer_override(self, obj: Any) -> Any:
-        if obj is self:
-            return list, ([(cls, class_id(cls), _is_shipped(cls, self._names)) for cls in self._classes],)
-        if isinstance(obj, type) and obj.__module__ != "builtins":
-            # The target resolves classes by name. A frozen dataclass with slots refers to a namesake without them.
-            self._classes.append(self._names.get(class_key(obj), obj))
-        return super().reducer_override(obj)
+    def collecting_classes(reduce: Reduce) -> Reduce:
+        classes: list[type] = []
 
+        def override(obj: Any) -> Any:
+            if obj is owner:
+                return existing_owner, ()
+            if obj is end:
+                return list, ([(cls, class_id(cls), _is_shipped(cls, names)) for cls in classes],)
+            if isinstance(obj, type) and obj.__module__ != "builtins":
+                # The target resolves classes by name. A frozen dataclass with slots refers to a namesake without them.
+                classes.append(names.get(class_key(obj), obj))
+            return reduce(obj)
 
-def dumps_with_definitions(fields: Iterable[Any], names: Mapping[ModuleAndName, type]) -> bytes:
-    """Pickle a tuple of ``fields``, followed by the list of their classes' definitions."""
-    stream = io.BytesIO()
-    pickler = _DefinitionPickler(stream, names)
-    pickler.dump((*fields, pickler))
+        return override
+
+    dump_faithfully((*fields, end), stream, (owner,), wrap=collecting_classes)
     return stream.getvalue()
+
+
+def loads_for(owner: Any, data: bytes, names: Mapping[ModuleAndName, type]) -> Any:
+    """Unpickle parts of another shard's object. Their references to that object become references to ``owner``."""
+    return Owner(type(owner), owner).load(loads, data, names)
 
 
 def check_definitions(definitions: Iterable[Definition], names: Mapping[ModuleAndName, type]) -> None:

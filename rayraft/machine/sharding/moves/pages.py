@@ -91,7 +91,7 @@ def _records_after(view: SlotView, cursor: Any) -> Iterator[tuple[str, int, byte
 def encode_page(obj: Any, page: Page, names: Mapping[ModuleAndName, type]) -> bytes:
     """Raise BadCall, naming the row, if a value in memory cannot be pickled."""
     try:
-        return with_deep_stack(lambda: dumps_with_definitions(page[:-1], names))
+        return with_deep_stack(lambda: dumps_with_definitions(page[:-1], names, obj))
     except Exception as error:
         raise BadCall(
             f"{type(obj).__name__}.{_unpicklable_row(page)} cannot move to another shard, because it cannot be pickled "
