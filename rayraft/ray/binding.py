@@ -10,8 +10,8 @@ from typing import Any, NamedTuple
 from rayraft.errors import ClientClosed, NoQuorum, NoSuchGroup, WrongGroup
 from rayraft.raft.types import NodeId
 from rayraft.ray.client.connection import RayClientConnection, current_connection, honors_deadline
-from rayraft.ray.names import Groups, find_nodes, is_shard, list_groups, object_name_of, shard_name
-from rayraft.ray.registry import find_record
+from rayraft.ray.names import Groups, find_nodes, is_shard, list_groups, object_name_of, resolve_group, shard_name
+from rayraft.ray.registry import GroupRecord, find_record
 from rayraft.ray.spec import NodeSpec
 
 IDENTIFY_TIMEOUT_SECONDS = 2.0  # if no node responds for this long, the Ray cluster's record decides
@@ -93,10 +93,10 @@ class Binding:
         if not self.cluster_id:
             return
         running, name = list_groups(), object_name_of(self.anchor)
-        if any(object_name_of(group) == name and anchor_of(group) != self.anchor for group in running):
-            raise self._wrong_group_error("an object without shards" if is_shard(self.anchor) else "a sharded object")
+        if not is_shard(self.anchor) and shard_name(name, 0) in running:
+            raise self._wrong_group_error("a sharded object")
         actors = self._anchor_actors(running)
-        if actors or (has_helpers and find_record(self.anchor) is not None):
+        if actors or (has_helpers and self._record() is not None):
             self._check_anchor(actors)
 
     def _check_connection(self) -> None:
@@ -107,8 +107,9 @@ class Binding:
             )
 
     def _anchor_actors(self, running: Groups | None = None) -> list[Any]:
+        running = list_groups() if running is None else running
         with contextlib.suppress(NoSuchGroup):
-            return list(find_nodes(self.anchor, running).values())
+            return list(find_nodes(resolve_group(running, self.anchor), running).values())
         return []
 
     def _check_anchor(self, actors: list[Any]) -> None:
@@ -125,8 +126,11 @@ class Binding:
                 raise self._wrong_group_error("a group that was restored or recovered from it")
         self.accept(actors)
 
+    def _record(self) -> GroupRecord | None:
+        return find_record(self.anchor) or find_record(object_name_of(self.anchor))
+
     def _recorded_ancestry(self) -> Ancestry:
-        record = find_record(self.anchor)
+        record = self._record()
         if record is None:
             raise NoQuorum(
                 f"no node of {self.anchor!r} is responding, so it is unknown whether it is the group that this handle "
@@ -143,7 +147,7 @@ class Binding:
 
 
 def anchor_of(group: str) -> str:
-    """Return the group whose cluster ID identifies the object that ``group`` belongs to."""
+    """Return the group whose cluster ID identifies the object that ``group`` belongs to. See `resolve_group`."""
     return shard_name(object_name_of(group), 0) if is_shard(group) else group
 
 
