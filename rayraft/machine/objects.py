@@ -76,6 +76,7 @@ from rayraft.machine.recursion import dump, dump_object, dumps, has_deep_stack, 
 from rayraft.machine.requests import pack_calls, view_calls
 from rayraft.machine.services import Services, WithServices
 from rayraft.machine.sharding import commands as shard_commands
+from rayraft.machine.sharding.attributes.commands import AttributeCommands
 from rayraft.machine.sharding.moves.commands import READ_PAGE, Mover
 from rayraft.machine.sharding.moves.strays import initial_row_digests
 from rayraft.machine.shards import BROADCAST_CALL, STALE_BROADCAST_CALL, raise_wrong_shard
@@ -131,6 +132,7 @@ class ObjectMachine:
         self._constructor = partial(cls, *args, **(kwargs or {}))
         self._initial_rows: list[bytes] | None = None
         self.mover = Mover(self.services, self.rows, self.initial_rows)
+        self.attributes = AttributeCommands(self)
         self.is_blank = True
         self._object: Any = None
         if not blank:
@@ -221,6 +223,7 @@ class ObjectMachine:
             BROADCAST_CALL: self._run_broadcast_query,
             **shard_commands.bind_shard_queries(self.services),
             READ_PAGE: self.mover.read_page,
+            **self.attributes.queries,
             COUNT_PAUSED_RUNS: partial(count_paused_runs, self._object),
         }
         self._commands |= {
@@ -230,6 +233,7 @@ class ObjectMachine:
             REJECTED_CALL: lambda why: Raised.of(BadCall(why)),
             STALE_BROADCAST_CALL: raise_wrong_shard,
             **shard_commands.bind_shard_commands(self.services, self.rows, self._object, self._loaded_class.names),
+            **self.attributes.commands,
             **bind_pause_commands(self._object),
         }
         if self.guard is not None:
@@ -248,11 +252,14 @@ class ObjectMachine:
         raise ArchiveFenced(self._fenced)
 
     def _run_atomic(self, name: str, /, *args: Any, **kwargs: Any) -> Any:
-        """Run a command, and roll it back if it raises."""
+        return self.atomically(partial(self.mover.command(name, self.routes.get(name)), *args, **kwargs))
+
+    def atomically(self, action: Callable[[], Any]) -> Any:
+        """Run part of a command, and roll it back if it raises."""
         before, checkpoint = dump_object(self._object), self.services.checkpoint()
         try:
             with self.rows.transaction():
-                return self.mover.command(name, self.routes.get(name))(*args, **kwargs)
+                return action()
         except BaseException:
             self._roll_back_to(before)
             self.services.roll_back(checkpoint)
@@ -508,6 +515,12 @@ class ObjectMachine:
         self._bind_methods()
         self.mover.after_upgrade(self.routes)
         return self.version
+
+    def adopt(self, loaded: LoadedClass, upgraded: Upgraded, obj: Any) -> None:
+        """Replace the class and the object with those that another shard has sent."""
+        self._use_class(loaded, upgraded)
+        self._replace_object(obj)
+        self.mover.after_upgrade(self.routes)
 
     def pickled_state(self) -> bytes:
         """Return the object's state. Its DiskDicts refer to the rows, which this thread can then read."""

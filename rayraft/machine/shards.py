@@ -74,6 +74,8 @@ class Shard:
         "row_index",
         "stray_write",
         "table",
+        "unmerged",
+        "vacant_since",
     )
 
     def __init__(self, stored: Mapping[str, Any] = {}) -> None:
@@ -92,6 +94,9 @@ class Shard:
         self.table: bytes = stored.get("table", b"")
         self.manifest: bytes = stored.get("manifest", b"")  # an encoded `ObjectManifest`; first shard only
         self.ids: tuple[str, ...] = tuple(stored.get("ids", ()))  # the object's and this shard's, or neither
+        # The table version at which it was seeded or drained; 0 once it serves keys.
+        self.vacant_since: int = stored.get("vacant", 0)
+        self.unmerged: dict[int, bytes] = stored.get("unmerged", {})  # the attributes of drained shards, by move
         # For the moves of older versions (`rayraft.machine.sharding.commands`).
         self.last_export = ExportedSlotData(*stored["left"]) if "left" in stored else None
         self.index: SlotIndex | None = None
@@ -117,6 +122,10 @@ class Shard:
             summary["move"] = self.move.number, self.move.phase
         if self.is_resharding:
             summary["resharding"] = True
+        if self.vacant_since:
+            summary["vacant"] = self.vacant_since
+        if self.unmerged:
+            summary["unmerged"] = self.unmerged
         if self.ids:
             summary["ids"] = self.ids
         if self.manifest:
@@ -151,6 +160,8 @@ class Shard:
         assert self.owned_slots is not None
         for slot in slots:
             self.owned_slots[slot] = is_owned
+        if is_owned:
+            self.vacant_since = 0
 
     def owns(self, slot: int) -> bool:
         return slot >= 0 and self.owned_slots is not None and bool(self.owned_slots[slot])

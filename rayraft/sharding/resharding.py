@@ -7,15 +7,27 @@ plan can be restarted at any time, even while another process executes it.
 from __future__ import annotations
 
 from collections.abc import Callable, Generator
+from functools import partial
 from typing import Any, Final, TypeAlias
 
 from rayraft.errors import BadCall, BadConfiguration, RayraftError
 from rayraft.machine.routes import HASH_SLOT_COUNT
 from rayraft.machine.routing_table import Table, decode_table, encode_table
+from rayraft.machine.sharding.attributes.commands import MERGE_ATTRIBUTES
 from rayraft.machine.sharding.commands import ASSIGN_SHARD, FINISH_MOVES, ROUTING_TABLE
 from rayraft.machine.sharding.moves.commands import PREPARE_RESHARD, Readiness, decode_readiness
-from rayraft.sharding.operations import CommandTimer, Concurrently, Pause, ShardCommand, StartShards, Steps
-from rayraft.sharding.transfer import INDEX_BATCH_KEYS, Transfer
+from rayraft.sharding.attributes import attribute_obstacle, seed_shard, survey_shards
+from rayraft.sharding.manifest import (
+    NewId,
+    SupportsManifest,
+    ensure_manifest,
+    identify_shard,
+    random_id,
+    read_identity,
+    read_manifest,
+)
+from rayraft.sharding.operations import CommandTimer, Concurrently, Pause, Plan, ShardCommand, StartShards, Steps
+from rayraft.sharding.transfer import INDEX_BATCH_KEYS, Transfer, stage_fragments
 
 FIRST_MOVE_HASH_SLOTS: Final = 8
 # The target for the shards' work on one move, unless a command's latency is longer: callers wait that long anyway.
@@ -27,8 +39,9 @@ SMALL_MOVE_BYTES, SMALL_MOVE_ROWS = 512 << 10, 1_000
 MIN_SHARE_OF_COMPARED_ROWS: Final = 1 / 64  # each move compares a whole dict with its index, so their number is bounded
 MAX_MOVE_BYTES: Final = 8 << 20  # a single slot may exceed it
 MAX_MOVE_ATTEMPTS: Final = 5  # in a row, if rows keep changing during the copy
+MAX_SURVEYS: Final = 3  # settings differ between shards while a command to all of them is under way
 
-ReshardPlan: TypeAlias = Generator[ShardCommand | StartShards | Pause, Any, Table]
+ReshardPlan: TypeAlias = Generator[ShardCommand | StartShards | SupportsManifest | Pause, Any, Table]
 ProgressCallback: TypeAlias = Callable[[Table], None]
 
 
@@ -43,9 +56,10 @@ def reshard(
     clock: Callable[[], float],
     on_progress: ProgressCallback = lambda table: None,
     first_slots: int = FIRST_MOVE_HASH_SLOTS,
+    new_id: NewId = random_id,
 ) -> ReshardPlan:
     """Like `reshard_concurrently`, for an executor that sends one command at a time."""
-    plan = reshard_concurrently(initial_shards, groups, clock, on_progress, first_slots)
+    plan = reshard_concurrently(initial_shards, groups, clock, on_progress, first_slots, new_id)
     try:
         operation = next(plan)
         while True:
@@ -71,18 +85,28 @@ def reshard_concurrently(
     clock: Callable[[], float],
     on_progress: ProgressCallback = lambda table: None,
     first_slots: int = FIRST_MOVE_HASH_SLOTS,
-) -> Steps[Table]:
+    new_id: NewId = random_id,
+) -> Plan[Table]:
     """Distribute the keys evenly over ``groups`` shards and return the final routing table.
 
-    ``initial_shards`` is the number of shards at bootstrap. ``on_progress`` is called after each move, and the first
-    move covers ``first_slots`` slots. Raises BadConfiguration if another process requests a different number meanwhile,
-    and BadCall if rows cannot move. Every row is then served by one shard.
+    ``initial_shards`` is the number of shards at bootstrap, or 1 for an unsharded group. ``on_progress`` is called
+    after each move, and the first move covers ``first_slots`` slots. Raises BadConfiguration if another process
+    requests a different number meanwhile, and BadCall if rows or attributes cannot move. Every row is then served by
+    one shard.
     """
     timer = CommandTimer(clock)
     table = decode_stored_table((yield from timer.run(_read_table_command(0))), initial_shards)
-    # First, because this shows whether the class can be split by key.
-    readiness = yield from _prepare(range(len(table.joined)), timer.latency[0])
-    if (obstacle := _obstacle(readiness, groups)) and not (table.settled and table.groups == groups):
+    is_unsharded = (identity := (yield from read_identity(0))) is not None and not identity.initial_shards
+    if is_unsharded and groups == 1:
+        return table
+    obstacle = yield from _check_class(table, groups)
+    if is_unsharded:
+        if obstacle:
+            raise BadCall(obstacle)
+        yield ShardCommand(0, ASSIGN_SHARD, (0, 1))
+    yield from ensure_manifest(initial_shards, new_id)
+    readiness = {} if obstacle else (yield from _prepare(range(len(table.joined)), timer.latency[0]))
+    if (obstacle := obstacle or _obstacle(readiness, groups)) and not (table.settled and table.groups == groups):
         table = yield from abort_move(initial_shards)
         yield _finish_moves(table)
         raise BadCall(obstacle)
@@ -95,7 +119,7 @@ def reshard_concurrently(
         if table.groups != groups:
             raise BadConfiguration(f"another process is resharding the object to {table.groups} shards, not {groups}")
         if len(table.joined) < groups:
-            table = yield from _add_shards(table, initial_shards)
+            table = yield from _add_shards(table, initial_shards, new_id)
             continue
         move = table.move or table.next_move(HASH_SLOT_COUNT if has_strays else slots)
         if move is None:
@@ -122,6 +146,8 @@ def reshard_concurrently(
     yield _finish_moves(table)
     if len(table.joined) > groups:
         table = yield from _swap_table(table, table.without_the_empty(), initial_shards)
+    # Retries the merges whose hook raised after it had passed its dry run.
+    yield Concurrently([ShardCommand(number, MERGE_ATTRIBUTES, ()) for number in range(groups)])
     return table
 
 
@@ -155,6 +181,15 @@ def _growth(transfer: Transfer, timer: CommandTimer) -> float:
         min(SMALL_MOVE_BYTES / size, SMALL_MOVE_ROWS / rows), MIN_SHARE_OF_COMPARED_ROWS * transfer.compared_rows / rows
     )
     return min(2.0, max(by_time, at_least), MAX_MOVE_BYTES / size)
+
+
+def _check_class(table: Table, groups: int) -> Steps[str]:
+    """Return why the class or its attributes rule out ``groups`` shards. Only queries are sent."""
+    for _ in range(MAX_SURVEYS):
+        surveys = yield from survey_shards(range(len(table.joined)))
+        if not (obstacle := surveys[0].obstacle or attribute_obstacle(surveys, groups)):
+            break
+    return obstacle
 
 
 def _prepare(shards: range, latency: float) -> Steps[dict[int, Readiness]]:
@@ -191,18 +226,42 @@ def _finish_moves(table: Table) -> Concurrently:
     return Concurrently([ShardCommand(number, FINISH_MOVES, (table.last,)) for number in range(len(table.joined))])
 
 
-def _add_shards(table: Table, initial_shards: int) -> Steps[Table]:
+def _add_shards(table: Table, initial_shards: int, new_id: NewId) -> Plan[Table]:
+    """Start the missing shards and seed them, then enter them in the routing table and the manifest."""
     new = range(len(table.joined), table.groups)
     yield StartShards(new)
     assigned = yield Concurrently([ShardCommand(each, ASSIGN_SHARD, (each, initial_shards, True)) for each in new])
     last_moves = [each["last"] for each in assigned]
-    # Such a shard would ignore the moves whose numbers it has seen. The table is read again, as it may have advanced.
-    if (last := max(last_moves)) and not (yield from _read_table(initial_shards)).includes_move(last):
+    if (stored := (yield from _read_table(initial_shards))).version != table.version:
+        return stored  # the shards may have joined since, and served keys
+    # Such a shard would ignore the moves whose numbers it has seen.
+    if (last := max(last_moves)) and not table.includes_move(last):
         raise BadConfiguration(
             f"shard {new[last_moves.index(last)]} has data from a reshard that the other shards do not remember, so it "
             "cannot be added. Attach their current disks, or move its directories and archive away and reshard again"
         )
-    return (yield from _swap_table(table, table.with_groups(last_moves), initial_shards))
+    manifest = yield from read_manifest()
+    for number, last_move in zip(new, last_moves, strict=True):
+        if manifest is not None:
+            yield from identify_shard(manifest, number, new_id)
+        if not (yield from _seed_joining_shard(number, last_move, table)):
+            if (stored := (yield from _read_table(initial_shards))).version != table.version:
+                return stored
+            raise BadConfiguration(
+                f"shard {number} is not empty, or another process is adding it. Reshard again. If this error persists, "
+                "shut that shard down and move its directories and archive away"
+            )
+    table = yield from _swap_table(table, table.with_groups(last_moves), initial_shards)
+    yield from ensure_manifest(initial_shards, new_id)
+    return table
+
+
+def _seed_joining_shard(number: int, last_move: int, table: Table) -> Steps[bool]:
+    # An older version may have left rows in a removed shard, and seeding would drop them.
+    if last_move and (misplaced := (yield from _prepare(range(number, number + 1), 0.0))[number].misplaced):
+        raise BadCall(misplaced)
+    stage = partial(stage_fragments, number, last_move + 1, CommandTimer(float))
+    return (yield from seed_shard(0, number, table, last_move, stage))
 
 
 def _read_table_command(shard: int) -> ShardCommand:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from contextlib import suppress
+from functools import partial
 from typing import Any, Final
 from zlib import crc32
 
@@ -10,6 +12,7 @@ import msgspec
 
 from rayraft.errors import BadCall, CommandFailed, QueryAborted
 from rayraft.machine.routing_table import Move, Table
+from rayraft.machine.sharding.attributes.commands import MERGE_ATTRIBUTES
 from rayraft.machine.sharding.commands import EXPORT_SLOTS, IMPORT_SLOTS, is_exported_data
 from rayraft.machine.sharding.moves.commands import (
     BEGIN_SENDING,
@@ -26,6 +29,7 @@ from rayraft.machine.sharding.moves.commands import (
 )
 from rayraft.machine.sharding.moves.definitions import MIXED_CLASSES_ADVICE
 from rayraft.machine.sharding.moves.state import ABORTED, DELETING, DISCARDING, RECEIVED, RECEIVING, SENDING, Tally
+from rayraft.sharding.attributes import hand_over_attributes, seed_shard
 from rayraft.sharding.operations import CommandTimer, ShardCommand, Steps
 
 INDEX_BATCH_KEYS: Final = 2_000  # keys; blocks a shard for a few milliseconds
@@ -62,8 +66,11 @@ class Transfer:
         if source.phase == LEGACY:
             return (yield from self._finish_legacy_move(table))
         if source.phase == SENDING:
-            source = yield from self._decide(None, "") if abort else self._copy_and_decide(source)
+            source = yield from self._decide(None, "") if abort else self._copy_and_decide(source, table)
         target = yield from self._step(move.target, END_RECEIVING, source.phase != ABORTED, 0)
+        if target.has_unmerged is True:  # within the move, because queries to all shards wait for its end
+            with suppress(BadCall):  # the move must end. The plan then retries, and reports the error
+                yield ShardCommand(move.target, MERGE_ATTRIBUTES, ())
         for shard, status in ((move.source, source), (move.target, target)):
             while status.phase in (DELETING, DISCARDING):
                 status = yield from self._step(shard, DELETE_ROWS, _rows_to_delete(status))
@@ -77,14 +84,27 @@ class Transfer:
     def _decide(self, receipt: Tally | None, reason: str, count: int = 0) -> Steps[MoveStatus]:
         return self._step(self._move.source, DECIDE_MOVE, receipt and list(receipt), reason, count)
 
-    def _copy_and_decide(self, source: MoveStatus) -> Steps[MoveStatus]:
+    def _copy_and_decide(self, source: MoveStatus, table: Table) -> Steps[MoveStatus]:
+        move, owners = self._move, table.owner_of_slots()
         try:
             if source.stray and not self._allows_strays:
                 raise BadCall(source.stray)
+            # A setting may have changed since the target joined. From now on, the source rejects such commands.
+            if move.target not in owners:
+                is_seeded = yield from seed_shard(
+                    move.source, move.target, table, table.joined[move.target], self._stage
+                )
+                if not is_seeded:
+                    return (yield from self._decide(None, ""))
             target = yield from self._copy(source)
+            is_complete = target.phase == RECEIVED
+            if is_complete and move.source not in owners:
+                # A target that has all rows accepts fragments only under the next move's number.
+                stage = partial(stage_fragments, move.target, move.number + 1, self._timer)
+                is_complete = yield from hand_over_attributes(move, table, stage)
         except (BadCall, CommandFailed, QueryAborted) as error:
             return (yield from self._decide(None, str(error)))
-        if target.phase != RECEIVED:
+        if not is_complete:
             return (yield from self._decide(None, ""))
         return (yield from self._decide(target.receipt, "", _rows_to_delete(target)))
 
@@ -113,12 +133,7 @@ class Transfer:
         return target
 
     def _stage(self, data: bytes) -> Steps[tuple[int, bytes]]:
-        """Send all fragments of ``data`` but the last to the target. Return the checksum and that fragment."""
-        checksum, positions = crc32(data), range(0, len(data), FRAGMENT_BYTES)
-        for position in positions[:-1]:
-            fragment = data[position : position + FRAGMENT_BYTES]
-            yield from self._step(self._move.target, STAGE_FRAGMENT, checksum, position, fragment)
-        return checksum, data[positions[-1] :]
+        return stage_fragments(self._move.target, self._move.number, self._timer, data)
 
     def _finish_legacy_move(self, table: Table) -> Steps[Table]:
         """Finish a move whose rows an older version has already taken out of the source."""
@@ -130,6 +145,15 @@ class Transfer:
         checksum, rest = yield from self._stage(part)
         yield ShardCommand(move.target, IMPORT_SLOTS, (move.number, move.slots, rest, checksum))
         return table.ended()
+
+
+def stage_fragments(shard: int, move: int, timer: CommandTimer, data: bytes) -> Steps[tuple[int, bytes]]:
+    """Send all fragments of ``data`` but the last to a shard. Return the checksum and that fragment."""
+    checksum, positions = crc32(data), range(0, max(1, len(data)), FRAGMENT_BYTES)
+    for position in positions[:-1]:
+        fragment = data[position : position + FRAGMENT_BYTES]
+        yield from timer.run(ShardCommand(shard, STAGE_FRAGMENT, (move, checksum, position, fragment)))
+    return checksum, data[positions[-1] :]
 
 
 def _rows_to_delete(status: MoveStatus) -> int:

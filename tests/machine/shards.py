@@ -12,6 +12,7 @@ from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.routes import slot_for_key
 from rayraft.machine.routing_table import SLOT_IN_TRANSIT, Table
 from rayraft.machine.sharding.commands import ASSIGN_SHARD, ROUTING_TABLE
+from rayraft.sharding.manifest import SupportsManifest
 from rayraft.sharding.operations import Concurrently, Operation, ShardCommand, StartShards, Steps
 from rayraft.sharding.resharding import abort_move, decode_stored_table, reshard_concurrently
 from tests.machine.support import ask, restored, run, saved
@@ -71,7 +72,9 @@ class Shards:
     def _drive(self, plan: Steps[Table]) -> Iterator[ShardCommand]:
         return drive(plan, self._execute)
 
-    def _execute(self, operation: Operation) -> Any:
+    def _execute(self, operation: Operation | SupportsManifest) -> Any:
+        if isinstance(operation, SupportsManifest):
+            return True
         if isinstance(operation, StartShards):
             self.machines += [ObjectMachine(self.cls) for _ in range(len(self.machines), operation.groups.stop)]
         elif isinstance(operation, Concurrently):
@@ -87,5 +90,6 @@ class Shards:
                 self.largest_command = max(self.largest_command, size)
             result = (ask if operation.is_query else run)(machine, operation.method, *operation.args)
             machine.mover.check()
+            machine.attributes.check()
             return result
         return None

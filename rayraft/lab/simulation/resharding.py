@@ -22,6 +22,7 @@ from rayraft.machine.calls import encode_call, unwrap_result
 from rayraft.machine.requests import Consistency, RequestKey
 from rayraft.machine.routes import slot_for_key
 from rayraft.machine.routing_table import Table
+from rayraft.sharding.manifest import SupportsManifest
 from rayraft.sharding.operations import Pause, ShardCommand, StartShards
 from rayraft.sharding.resharding import ReshardPlan, decode_stored_table, reshard
 
@@ -145,7 +146,13 @@ class Resharder:
                 self._resharding.target_shards = rng.randint(1, MAX_SHARDS)
             scheduler.after(rng.expovariate(1 / 5.0), partial(self._crash, self._incarnation))
         first = rng.choice((8, 1_000, 4_000, 4_000))  # large batches reach the few existing keys sooner
-        plan = reshard(INITIAL_SHARDS, self._resharding.target_shards, lambda: scheduler.now, first_slots=first)
+        plan = reshard(
+            INITIAL_SHARDS,
+            self._resharding.target_shards,
+            lambda: scheduler.now,
+            first_slots=first,
+            new_id=lambda: rng.randbytes(8).hex(),
+        )
         self._continue(plan, self._incarnation, None)
 
     def _crash(self, incarnation: int) -> None:
@@ -172,6 +179,8 @@ class Resharder:
             scheduler.after(operation.seconds, partial(proceed, None))
         elif isinstance(operation, StartShards):
             proceed(None)
+        elif isinstance(operation, SupportsManifest):
+            proceed(True)
         else:
             self._sessions[operation.group].world.on_operator_request(self._number)
             self._sessions[operation.group].send(operation, proceed)

@@ -7,7 +7,6 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
-from pathlib import Path
 from typing import Any, TypeAlias
 
 from msgspec import structs
@@ -18,24 +17,24 @@ from rayraft.errors import CommandTimeout, NoQuorum, NoSuchGroup, RayraftError, 
 from rayraft.machine.archive_state import ArchiveSettings
 from rayraft.machine.calls import encode_call
 from rayraft.machine.code.modules import restoring_overlay
-from rayraft.machine.routing_table import Table
-from rayraft.machine.sharding.commands import ROUTING_TABLE
 from rayraft.ray.cluster import Cluster
 from rayraft.ray.founding import describe_class, open_initial_class
 from rayraft.ray.names import list_groups, object_name_of, shard_numbers_in
-from rayraft.ray.operate.actors import create_nodes, gather, map_concurrently
+from rayraft.ray.operate.actors import create_nodes, map_concurrently, result_of
 from rayraft.ray.operate.archive import archive_of_shard, attach_archive, settings_of
 from rayraft.ray.operate.deadlines import deadline_expired, independent_deadline, seconds_left
 from rayraft.ray.operate.environments import in_group_environment
-from rayraft.ray.operate.group import GroupActors, new_client, newest_class_report
-from rayraft.ray.operate.upgrades import upgrade_to
+from rayraft.ray.operate.group import GroupActors, new_client
 from rayraft.ray.reports import received_reports
+from rayraft.ray.sharding.protocols import supports_manifest
 from rayraft.ray.spec import NodeSpec
 from rayraft.ray.startup.launch import BLANK_STATES, abort_launches, finish_launch, launch
 from rayraft.ray.startup.options import StartOptions
-from rayraft.ray.wire import MOVE_PROTOCOL
-from rayraft.sharding.operations import Concurrently, Operation, Pause, ShardCommand, StartShards, Steps
-from rayraft.sharding.resharding import ProgressCallback, abort_move, decode_stored_table, reshard_concurrently
+from rayraft.ray.wire import MANIFEST_PROTOCOL, MOVE_PROTOCOL
+from rayraft.sharding.layout import ShardLayout
+from rayraft.sharding.manifest import SupportsManifest, read_manifest, read_shard_count
+from rayraft.sharding.operations import Concurrently, Operation, Pause, ShardCommand, StartShards, run_plan
+from rayraft.sharding.resharding import ProgressCallback, abort_move, reshard_concurrently
 from rayraft.storage.identity import successor_cluster_id
 
 REQUEST_TIMEOUT_SECONDS = 60.0  # timeout for one admin request, so that a shard without a quorum is reported
@@ -65,60 +64,63 @@ def reshard(shard: FindShard, initial_shards: int, groups: int, on_progress: Pro
         client = clients[command.group] if archive is None else archived_client(clients[command.group])
         return partial(client.command(call, timeout_s).result, timeout_s)
 
-    def execute(operation: Operation) -> Any:
+    def execute(operation: Operation | SupportsManifest) -> Any:
         if isinstance(operation, Pause):
             return time.sleep(operation.seconds)
         if isinstance(operation, StartShards):
             return _start_shards(shard, operation.groups, archive)
+        if isinstance(operation, SupportsManifest):
+            return supports_manifest([*map(shard, operation.groups)])
         if isinstance(operation, Concurrently):
             return [wait() for wait in [send(command) for command in operation.commands]]
         return send(operation)()
-
-    def run(plan: Steps[Table]) -> None:
-        with contextlib.suppress(StopIteration):  # the plan is complete
-            operation = next(plan)
-            while True:
-                try:
-                    answer = execute(operation)
-                except RayraftError as error:
-                    operation = plan.throw(error)
-                else:
-                    operation = plan.send(answer)
 
     def close_clients() -> None:
         while clients:
             clients.popitem()[1].end_session_and_close()
 
     try:
-        table = decode_stored_table(execute(ShardCommand(0, ROUTING_TABLE, (-1, b""))), initial_shards)
-        for number in range(len(table.joined)):
-            _check_versions(shard(number))
+        numbers = range(run_plan(read_shard_count(initial_shards), execute))
         try:
-            run(reshard_concurrently(initial_shards, groups, time.monotonic, on_progress))
+            _check_versions(map(shard, numbers), MANIFEST_PROTOCOL)
+        except WrongVersion:
+            _check_versions(map(shard, numbers), MOVE_PROTOCOL)
+            run_plan(abort_move(initial_shards), execute)  # so that no keys wait for the rolling restart
+            raise
+        if run_plan(read_manifest(), execute) is None and not execute(SupportsManifest(numbers)):
+            raise NoQuorum(
+                f"a node of {object_name_of(shard(0).name)!r} is not responding, and may run an older version of "
+                "rayraft. Wait for it or replace it, then reshard again"
+            )
+        try:
+            run_plan(reshard_concurrently(initial_shards, groups, time.monotonic, on_progress), execute)
         except (NoQuorum, CommandTimeout, KeyboardInterrupt):
             # Otherwise the keys in transit stay unavailable until another process resumes the move.
             with contextlib.suppress(RayraftError), independent_deadline(ABORT_TIMEOUT_SECONDS):
                 close_clients()
-                run(abort_move(initial_shards))
+                run_plan(abort_move(initial_shards), execute)
             raise
     finally:
         close_clients()
 
 
-def _check_versions(group: GroupActors) -> None:
-    """Raise WrongVersion if a node does not know the commands of a move, because it would diverge."""
-    if old := [node for node, each in received_reports(group.reports()).items() if each.protocol < MOVE_PROTOCOL]:
-        raise WrongVersion(
-            f"nodes {old} of {group.name!r} run an older version of rayraft, which cannot take part in this reshard. "
-            "Install this version on every machine, and call handle.cluster.restart_nodes() first"
-        )
+def _check_versions(groups: Iterable[GroupActors], protocol: int) -> None:
+    """Raise WrongVersion if a node does not know the commands of a reshard, because it would diverge."""
+    for group in groups:
+        if old := [node for node, each in received_reports(group.reports()).items() if each.protocol < protocol]:
+            raise WrongVersion(
+                f"nodes {old} of {group.name!r} run an older version of rayraft, which cannot take part in this "
+                "reshard. Install this version on every machine, and call handle.cluster.restart_nodes() first"
+            )
 
 
 def _archive_of_object(first: GroupActors) -> ArchiveSettings | None:
     _, status = first.leader_report(seconds_left(REQUEST_TIMEOUT_SECONDS))
     if status.archive is None:
         return None
-    return structs.replace(settings_of(status.archive), url=status.archive.url.rpartition("/")[0])
+    return structs.replace(
+        settings_of(status.archive), url=ShardLayout.of_first_shard(first.name).base(status.archive.url)
+    )
 
 
 def _start_shards(shard: FindShard, numbers: Sequence[int], archive: ArchiveSettings | None) -> None:
@@ -130,6 +132,7 @@ def _start_shards(shard: FindShard, numbers: Sequence[int], archive: ArchiveSett
             if missing := sorted({*numbers} - {*shard_numbers_in(running, object_name_of(first.name))}):
                 with restoring_overlay():  # otherwise a later upgrade from this process would ship the stored modules
                     _start_shards_like_first_shard(first, missing, archive)
+            _check_versions(map(shard, numbers), MANIFEST_PROTOCOL)  # a removed shard may still be running
             if archive is not None:
                 map_concurrently(partial(_attach_shard, shard, archive), numbers)
             return
@@ -156,16 +159,16 @@ def _attach_shard(shard: FindShard, archive: ArchiveSettings, number: int) -> No
 
 
 def _start_shards_like_first_shard(first: GroupActors, numbers: Iterable[int], archive: ArchiveSettings | None) -> None:
-    name = object_name_of(first.name)
+    """Start shards with the object's initial class. The plan then seeds them with the current one."""
+    layout = ShardLayout.of_first_shard(first.name)
     report, status = first.leader_report(seconds_left())
-    leader = first.actor(report.node_id)
-    spec, packed = gather({0: leader.spec.remote(), 1: leader.upgraded_class.remote()}).values()
-    if not isinstance(spec, NodeSpec) or not isinstance(packed, bytes):
+    spec = result_of(first.actor(report.node_id).spec.remote())
+    if not isinstance(spec, NodeSpec):
         raise NoQuorum(f"the leader of {first.name!r} is not responding")
     cls, *_ = open_initial_class(spec.machine)
     nodes, witnesses = len(status.configuration.voters), len(status.configuration.witnesses)
     whole = StartOptions(spec, cls, describe_class(cls), nodes, witnesses, archive=archive, upgrade=True)
-    whole = whole.with_template(group=name, data_dir=str(Path(spec.data_dir).parent), keep_class=False)
+    whole = whole.with_template(group=layout.name, data_dir=layout.base(spec.data_dir))
     if report.identity is not None:  # after a restore, the first shard's fencing tokens may be ahead of the clock
         whole = replace(whole, cluster_id=successor_cluster_id([report.identity.cluster_id], 0))
     parts = [whole.for_shard(number) for number in numbers]
@@ -173,12 +176,7 @@ def _start_shards_like_first_shard(first: GroupActors, numbers: Iterable[int], a
     if not launches:
         raise NoQuorum(f"another client is starting {parts[0].name!r}. Reshard again")
 
-    def bootstrap(part: StartOptions) -> None:
-        group = finish_launch(launches.pop(part.name))
-        if packed and not newest_class_report(group.reports()).version:
-            upgrade_to(group, packed, report.machine, without_absent=False)
-
     try:
-        map_concurrently(bootstrap, parts)
+        map_concurrently(lambda part: finish_launch(launches.pop(part.name)), parts)
     finally:
         abort_launches(launches.values())

@@ -244,7 +244,7 @@ def test_all_keys_stay_readable_after_a_reshard_is_rejected_or_interrupted(
     items = {f"key-{number}": number for number in range(20_000)}
     kv.options(in_parts=True).put_many(items)
     with monkeypatch.context() as patch:
-        patch.setattr("rayraft.ray.sharding.resharding.MOVE_PROTOCOL", 99)
+        patch.setattr("rayraft.ray.sharding.resharding.MANIFEST_PROTOCOL", 99)
         with pytest.raises(rayraft.WrongVersion, match=r"nodes \[1\] of 'interrupted#0' run an older version"):
             kv.cluster.reshard(1)
     monkeypatch.setattr("rayraft.sharding.transfer._rows_to_delete", interrupt)  # once both shards have the rows

@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
-from itertools import compress
+from itertools import compress, islice
 from operator import not_
 from typing import Any, Final
 from zlib import crc32
@@ -32,6 +32,7 @@ from rayraft.machine.sharding.moves.pages import Page, encode_page, read_page, s
 from rayraft.machine.sharding.moves.partitions import (
     EXPIRY_METHOD,
     NO_SLOT,
+    containers_of,
     delete_rows,
     has_partitions,
     is_key_value,
@@ -69,6 +70,7 @@ DECIDE_MOVE: Final = "__rayraft_decide_move__"
 END_RECEIVING: Final = "__rayraft_end_receiving__"
 DELETE_ROWS: Final = "__rayraft_delete_rows__"
 LEGACY: Final = "legacy"  # reported as the phase of a move that an older version began
+SAMPLED_ROWS: Final = 1_000  # of each container, before an unsharded group is indexed
 
 
 class MoveStatus(msgspec.Struct):
@@ -82,6 +84,7 @@ class MoveStatus(msgspec.Struct):
     disk_bytes: int = 0
     class_id: str = ""
     stray: str = ""  # why no rows may move
+    has_unmerged: bool | msgspec.UnsetType = msgspec.UNSET  # omitted if false, so old logs replay to the same results
 
 
 class Readiness(msgspec.Struct):
@@ -164,6 +167,19 @@ class Mover:
 
     # --- both sides ---------------------------------------------------------------------------------------------------
 
+    def obstacle_to_sharding(self) -> str:
+        """Return why an unsharded group's rows cannot move, as far as a query can tell. Raises BadConfiguration."""
+        obj = self._object
+        check_reshardable(type(obj))
+        _check_hooks(type(obj))
+        if self._shard.initial_shard_count:
+            return ""
+        if self._services.timers.pending_calls and not is_key_value(obj):
+            return self._timers_reason()
+        rows = ((name, key) for name, each in containers_of(obj).items() for key in islice(each, SAMPLED_ROWS))
+        misplaced = (self._misplaced_reason(name, key) for name, key in rows if slot_for_row(key) == NO_SLOT)
+        return self._stray_reason() or next(misplaced, "")
+
     def prepare(self, count: int, refuse_strays: bool = False) -> Readiness:
         """Index up to ``count`` more keys. With ``refuse_strays``, finish, and refuse stray writes from now on."""
         shard, obj = self._shard, self._object
@@ -238,7 +254,7 @@ class Mover:
 
     def _status(self, move: MoveState, view: SlotView | None = None) -> MoveStatus:
         status = MoveStatus(move.phase, move.reason, move.cursor, class_id=class_id(self._object.__class__))
-        status.stray = self._stray_reason()
+        status.stray, status.has_unmerged = self._stray_reason(), bool(self._shard.unmerged) or msgspec.UNSET
         if move.phase in (RECEIVED, DELETING, DISCARDING):
             view = view or self._view(move.slots)
             status.receipt, (status.disk_rows, status.disk_bytes) = view.tally(), view.disk_usage()
@@ -383,6 +399,7 @@ class Mover:
             raise BadCall(f"shard {self._shard.number} has lost the rows of move {number}: restore the object")
         elif not accept and not move.is_over:
             move.phase = DISCARDING
+            self._shard.unmerged.pop(number, None)
             self._delete(move, self._view(move.slots), count)
         return self._status(move)
 

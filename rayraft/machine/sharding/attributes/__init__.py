@@ -1,0 +1,11 @@
+"""The attributes that are not partitioned by key: what a new shard starts with, and what a removed one hands over.
+
+Start with `roles.py`, which tells settings from per-shard state, then read `commands.py`.
+"""
+
+from typing import TYPE_CHECKING
+
+from rayraft.lazy import lazy_attributes
+
+if not TYPE_CHECKING:
+    __getattr__, __dir__ = lazy_attributes(__name__)

@@ -1,0 +1,255 @@
+"""The internal queries and commands that seed an empty shard, and merge the attributes of a drained one."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
+from typing import Any, Final, Protocol
+from zlib import crc32
+
+import msgspec
+
+from rayraft.errors import BadCall, BadConfiguration, ClassNotLoadable
+from rayraft.machine.code.class_state import ClassState
+from rayraft.machine.code.classes import LoadedClass, Upgraded, not_loadable_error
+from rayraft.machine.code.layout import attributes_of
+from rayraft.machine.code.unpickling import loads
+from rayraft.machine.fidelity.identity import Owner
+from rayraft.machine.recursion import dumps
+from rayraft.machine.services import Services
+from rayraft.machine.sharding.attributes.copies import dump_without_rows, unpartitioned_attributes, value_digest
+from rayraft.machine.sharding.attributes.initial import InitialValues
+from rayraft.machine.sharding.attributes.roles import MERGE_HOOK, SPLIT_HOOK, AttributeRoles, Role
+from rayraft.machine.sharding.moves.commands import Mover
+from rayraft.machine.sharding.moves.state import MOVED, RECEIVED, SENDING
+
+# Queries.
+SURVEY_ATTRIBUTES: Final = "__rayraft_survey_attributes__"
+READ_SEED: Final = "__rayraft_read_seed__"
+READ_ATTRIBUTES: Final = "__rayraft_read_attributes__"
+# Commands. Logs contain these names.
+SEED_SHARD: Final = "__rayraft_seed_shard__"
+VACATE_SHARD: Final = "__rayraft_vacate_shard__"
+STAGE_ATTRIBUTES: Final = "__rayraft_stage_attributes__"
+MERGE_ATTRIBUTES: Final = "__rayraft_merge_attributes__"
+
+
+class AttributeSurvey(msgspec.Struct):
+    """The result of `SURVEY_ATTRIBUTES`."""
+
+    class_name: str
+    class_digest: bytes
+    digests: dict[str, bytes]  # of every unpartitioned attribute
+    has_merge_hook: bool
+    has_keys: bool  # whether it owns slots, or is moving some
+    obstacle: str = ""  # why the rows of an unsharded group cannot move
+    settings: list[str] = []
+    per_shard: list[str] = []  # the attributes that would be lost with this shard
+    unknown: list[str] = []  # the attributes that a new shard has no value for
+    given: list[str] = []  # by the split hook
+
+
+class Machine(Protocol):
+    """The parts of `ObjectMachine` that these commands use."""
+
+    services: Services
+    mover: Mover
+    _object: Any
+    _constructor: partial[Any]
+    _class_state: ClassState
+    _initial_class: LoadedClass
+    _loaded_class: LoadedClass
+    _last_upgrade: Upgraded
+
+    def _load_packed_class(self, packed: bytes) -> LoadedClass: ...
+    def adopt(self, loaded: LoadedClass, upgraded: Upgraded, obj: Any) -> None: ...
+    def atomically(self, action: Callable[[], Any]) -> Any: ...
+
+
+class _DryRunOver(Exception):
+    pass
+
+
+class AttributeCommands:
+    """The side of one state machine that deals with unpartitioned attributes.
+
+    1. A vacant shard owns no slots, and nothing in its object is needed. Only a shard without slots is seeded.
+    2. The attributes of a drained shard are merged once, if and only if its last move succeeds.
+    3. Constructors and bytecode are consulted only in queries, so no command's outcome depends on them.
+    """
+
+    def __init__(self, machine: Machine) -> None:
+        self._machine = machine
+        self.queries: dict[str, Callable[..., Any]] = {
+            SURVEY_ATTRIBUTES: self.survey,
+            READ_SEED: self.read_seed,
+            READ_ATTRIBUTES: self.read_attributes,
+        }
+        self.commands: dict[str, Callable[..., Any]] = {
+            SEED_SHARD: self.seed,
+            VACATE_SHARD: self.vacate,
+            STAGE_ATTRIBUTES: self.stage,
+            MERGE_ATTRIBUTES: self.merge,
+        }
+
+    # --- queries ------------------------------------------------------------------------------------------------------
+
+    def survey(self) -> bytes:
+        """Describe the attributes. Raise BadConfiguration if the class of a shard with keys cannot be resharded."""
+        machine, shard = self._machine, self._machine.services.shard
+        cls, has_keys = machine._loaded_class.cls, self._has_keys()
+        survey = AttributeSurvey(cls.__name__, self._class_digest(), {}, hasattr(cls, MERGE_HOOK), has_keys)
+        if has_keys:
+            survey.obstacle = machine.mover.obstacle_to_sharding()
+        with self._naming_errors("read"):
+            if has_keys or (shard.last_move and not shard.vacant_since):
+                roles = self._roles()
+                survey.digests, survey.unknown, survey.given = roles.digests, roles.unknown(), [*roles.given]
+                survey.settings = roles.names(Role.SETTING)
+                survey.per_shard = roles.names(Role.PER_SHARD, Role.AMBIGUOUS)
+            else:
+                survey.digests = _digests(self._values())
+        return msgspec.msgpack.encode(survey)
+
+    def read_seed(self, class_digest: bytes, digests: dict[str, bytes]) -> bytes:
+        """Return the class and the state for an empty shard, or b"" if its survey shows that it has them."""
+        machine = self._machine
+        with self._naming_errors("copied to a new shard"):
+            roles = self._roles()
+            if unknown := roles.unknown():
+                raise BadCall(unknown_values_message(machine._loaded_class.cls.__name__, unknown))
+            values = roles.values_for_new_shard()
+            if (class_digest, digests) == (self._class_digest(), _digests(values)):
+                return b""
+            own = attributes_of(machine._object)
+            in_class = {("", name): values.pop(name) for name in self._class_values() if name not in own}
+            state = dump_without_rows(machine._object, values, roles.initial.objects if roles.values else ())
+            return msgspec.msgpack.encode((*machine._last_upgrade, state, dumps(in_class)))
+
+    def read_attributes(self) -> bytes:
+        with self._naming_errors("sent to another shard"):
+            return dump_without_rows(self._machine._object, self._values())
+
+    def _roles(self) -> AttributeRoles:
+        shard = self._machine.services.shard
+        is_only = shard.initial_shard_count <= 1 and not shard.last_move
+        return AttributeRoles(self._machine._object, self._class_values(), self._construct, is_only_shard=is_only)
+
+    def _construct(self) -> InitialValues:
+        """Run the constructor, and undo its effects on the class attributes and the global generators."""
+        machine, generators = self._machine, self._machine.services.generators
+        states, attributes = generators.saved(), machine._class_state.changed_attributes()
+        machine._class_state.restore_attributes({})
+        try:
+            initial = InitialValues(machine._constructor, machine._loaded_class, machine._last_upgrade.version)
+            for _, name in attributes:
+                initial.values.setdefault(name, copy.copy(getattr(machine._loaded_class.cls, name)))
+            return initial
+        finally:
+            machine._class_state.restore_attributes(attributes)
+            generators.restore(states)
+
+    def _class_values(self) -> dict[str, Any]:
+        return {name: value for (_, name), value in self._machine._class_state.changed_attributes().items()}
+
+    def _values(self) -> dict[str, Any]:
+        return self._class_values() | unpartitioned_attributes(self._machine._object)
+
+    def _class_digest(self) -> bytes:
+        return value_digest(tuple(self._machine._last_upgrade))
+
+    def _has_keys(self) -> bool:
+        shard = self._machine.services.shard
+        return shard.owned_slots is None or True in shard.owned_slots or bool(shard.move and shard.move.slots)
+
+    # --- commands -----------------------------------------------------------------------------------------------------
+
+    def seed(self, table_version: int, last_move: int, checksum: int, last_fragment: bytes) -> bool:
+        """Replace the class and the object with a `read_seed`, unless the shard has advanced since it was surveyed.
+
+        Return whether the shard is seeded for this version of the routing table.
+        """
+        machine, shard = self._machine, self._machine.services.shard
+        data = shard.take_fragments(checksum) + last_fragment
+        is_current = shard.last_move == last_move and table_version > shard.vacant_since
+        if is_current and not self._has_keys() and crc32(data) == checksum:
+            if data:
+                version, packed, state, in_class = msgspec.msgpack.decode(data)
+                loaded = machine._load_packed_class(packed) if version else machine._initial_class
+                with self._naming_errors("loaded in a new shard"):
+                    obj, class_values = _load(loaded, state), loads(in_class, loaded.names)
+                machine.adopt(loaded, Upgraded(version, packed), obj)
+                machine._class_state.inherit_values(class_values)
+            shard.vacant_since, shard.stray_write = table_version, None
+        return shard.vacant_since == table_version
+
+    def vacate(self, number: int, table_version: int) -> None:
+        """Record that the attributes are accounted for. If the move is aborted, the shard stops being vacant."""
+        shard = self._machine.services.shard
+        if (shard.last_move, shard.phase) == (number, SENDING):
+            shard.vacant_since = table_version
+
+    def stage(self, number: int, checksum: int, last_fragment: bytes) -> bool:
+        """Try the merge hook on a `read_attributes`, and hold that until the move is decided. Return whether it is."""
+        shard = self._machine.services.shard
+        data = shard.take_fragments(checksum) + last_fragment
+        if (shard.last_move, shard.phase) == (number, RECEIVED) and crc32(data) == checksum:
+            with suppress(_DryRunOver):
+                self._machine.atomically(partial(self._call_merge_hook, data, dry_run=True))
+            shard.unmerged[number] = data
+        return number in shard.unmerged
+
+    def merge(self) -> None:
+        """Merge the staged attributes of completed moves. If the hook raises, they stay staged."""
+        shard = self._machine.services.shard
+        for number, data in sorted(shard.unmerged.items()):
+            if number < shard.last_move or shard.phase == MOVED:
+                self._machine.atomically(partial(self._call_merge_hook, data))
+                del shard.unmerged[number]
+
+    def _call_merge_hook(self, data: bytes, *, dry_run: bool = False) -> None:
+        with self._naming_errors(f"merged by {MERGE_HOOK}"):
+            getattr(self._machine._object, MERGE_HOOK)(_load(self._machine._loaded_class, data))
+        if dry_run:
+            raise _DryRunOver
+
+    @contextmanager
+    def _naming_errors(self, action: str) -> Iterator[None]:
+        try:
+            yield
+        except (BadCall, BadConfiguration, ClassNotLoadable):
+            raise
+        except Exception as error:
+            raise BadCall(
+                f"the attributes of a {self._machine._loaded_class.cls.__name__} cannot be {action} "
+                f"({type(error).__name__}: {error}). Nothing was lost. Upgrade to a fixed class, then reshard again"
+            ) from None
+
+    def check(self) -> None:
+        """Raise AssertionError unless the invariants hold."""
+        shard = self._machine.services.shard
+        assert not (shard.vacant_since and True in (shard.owned_slots or ())), "1: a vacant shard owns no slots"
+        assert shard.last_move not in shard.unmerged or shard.phase in (RECEIVED, MOVED), "2: an abort unstages"
+
+
+def unknown_values_message(class_name: str, names: list[str]) -> str:
+    example = ", ".join(f'"{name}": ...' for name in names)
+    return (
+        f"cannot tell what {', '.join(f'{class_name}.{name}' for name in names)} must be in a new shard. Add "
+        f"`def {SPLIT_HOOK}(self): return {{{example}}}` to the class, with the current value for a setting or the "
+        "initial one for a per-shard counter. Then upgrade the object and reshard again"
+    )
+
+
+def _digests(values: dict[str, Any]) -> dict[str, bytes]:
+    return {name: digest for name, value in values.items() if (digest := value_digest(value))}
+
+
+def _load(loaded: LoadedClass, state: bytes) -> Any:
+    owner = Owner(loaded.cls)
+    try:
+        return owner.build(owner.load(loads, state, loaded.names))
+    except (ImportError, MemoryError) as error:  # the problem may be specific to this node
+        raise not_loadable_error(f"the attributes of a {loaded.cls.__name__} cannot be unpickled", error) from error

@@ -1,0 +1,79 @@
+"""Separate an object's unpartitioned attributes from its rows."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from typing import Any, Final
+
+from rayraft.machine.code.layout import attributes_of, set_attribute
+from rayraft.machine.digest_content import content_digest
+from rayraft.machine.disk.disk_dict import DiskDict
+from rayraft.machine.disk.rows import current_rows
+from rayraft.machine.recursion import dump_object, dumps
+from rayraft.machine.sharding.moves.partitions import containers_of, is_key_value
+from rayraft.machine.state import has_custom_state, object_state, query_only_cached_properties, state_attributes
+
+MISSING: Final[Any] = object()  # the value of an attribute that is not set
+_KEY_VALUE_METADATA: Final = ("_keys", "_notes")  # these move with the keys
+
+
+def unpartitioned_attributes(obj: Any) -> dict[str, Any]:
+    """Return the attributes that belong to the state but do not move with keys."""
+    cls: type = type(obj)
+    everything = attributes_of(obj)
+    excluded = {*containers_of(obj), *query_only_cached_properties(cls), *_KEY_VALUE_METADATA * is_key_value(obj)}
+    found = {name: each for name, each in everything.items() if name not in excluded and not name.startswith("__")}
+    if not found or not has_custom_state(cls):
+        return found
+    stored = None if is_key_value(obj) else state_attributes(object_state(obj))
+    if stored and stored.keys() <= everything.keys():
+        return {name: each for name, each in found.items() if name in stored}
+    return {name: each for name, each in found.items() if _is_picklable(each)}
+
+
+def _is_picklable(value: Any) -> bool:
+    try:
+        dumps(value)
+    except Exception:
+        return False
+    return True
+
+
+def value_digest(value: Any) -> bytes:
+    return b"" if value is MISSING else content_digest(value)
+
+
+def dump_without_rows(obj: Any, values: Mapping[str, Any], origins: Iterable[Any] = ()) -> bytes:
+    """Pickle the state of a copy of ``obj`` that has no rows, and has ``values`` as its unpartitioned attributes.
+
+    References to ``obj``, to the ``origins`` of the values or to their containers lead to the copy and its containers.
+    """
+    with current_rows(None):  # so that a DiskDict is pickled with its items
+        new: Any = object.__new__(type(obj))
+        attributes = {name: _empty_like(container) for name, container in containers_of(obj).items()}
+        memo: dict[int, Any] = {}
+        for origin in (obj, *origins):
+            memo[id(origin)] = new
+            memo |= {id(getattr(origin, name)): empty for name, empty in attributes.items() if hasattr(origin, name)}
+        if is_key_value(obj):
+            attributes |= {"_keys": type(obj._keys)(attributes["_data"]), "_notes": None}
+        attributes |= values
+        for name, value in values.items():
+            with suppress(TypeError):  # ``__getstate__`` may convert what cannot be copied
+                attributes[name] = value if value is MISSING else copy.deepcopy(value, memo)
+        if hasattr(obj, "__pydantic_private__"):
+            new = copy.copy(obj)
+        for name, value in (attributes_of(obj) | attributes).items():
+            if value is not MISSING:
+                set_attribute(new, name, value)
+        return dump_object(new, memo[id(obj)])
+
+
+def _empty_like(container: Any) -> Any:
+    if type(container) in (dict, set, DiskDict):
+        return type(container)()
+    empty = copy.copy(container)  # keeps the factory of a defaultdict
+    empty.clear()
+    return empty

@@ -1,0 +1,143 @@
+"""Decide whether each unpartitioned attribute is a setting of the whole object or the state of one shard."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from enum import Enum, auto
+from functools import cached_property
+from typing import Any, Final
+
+from rayraft.errors import BadCall
+from rayraft.machine.marks import marked_methods, method_route
+from rayraft.machine.sharding.attributes.access import Access, AttributeUse
+from rayraft.machine.sharding.attributes.copies import MISSING, unpartitioned_attributes, value_digest
+from rayraft.machine.sharding.attributes.initial import InitialValues, is_empty
+from rayraft.machine.sharding.moves.partitions import containers_of
+
+SPLIT_HOOK: Final = "__rayraft_split__"  # returns the values of attributes for a new shard
+MERGE_HOOK: Final = "__rayraft_merge__"  # takes over the attributes of a removed shard
+
+
+class Role(Enum):
+    UNCHANGED = auto()  # has its initial value, which a new shard copies
+    SETTING = auto()  # is the same on every shard, and a new shard copies it
+    PER_SHARD = auto()  # starts from its initial value on a new shard, and must be merged
+    RANDOM = auto()  # differs with each run of the constructor, and no command changes it
+    AMBIGUOUS = auto()  # needs both hooks
+
+
+class AttributeRoles:
+    """The roles of one object's attributes, from their values and from the methods that use them."""
+
+    def __init__(
+        self, obj: Any, class_values: Mapping[str, Any], construct: Callable[[], InitialValues], *, is_only_shard: bool
+    ) -> None:
+        """``class_values`` holds the class attributes that have changed."""
+        self._object, self._construct, self._is_only_shard = obj, construct, is_only_shard
+        self.values = {**class_values, **unpartitioned_attributes(obj)}
+        self.digests = {name: value_digest(value) for name, value in self.values.items()}
+        self.given = self._call_split_hook()
+        self.roles: dict[str, Role] = {}
+        if self.values:
+            self._scan(type(obj))
+            self.roles = {name: self._role(name, value) for name, value in sorted(self.values.items())}
+
+    @cached_property
+    def initial(self) -> InitialValues:
+        return self._construct()
+
+    @cached_property
+    def _second_initial(self) -> InitialValues:
+        return self._construct()
+
+    def names(self, *roles: Role) -> list[str]:
+        return [name for name, role in self.roles.items() if role in roles]
+
+    def unknown(self) -> list[str]:
+        """Return the attributes whose values for a new shard only the split hook can give."""
+        unknown = [name for name in self.names(Role.PER_SHARD) if not self.initial.is_certain(name)]
+        if self._is_only_shard:  # a salt must be copied, but a shard's ID must not
+            unknown += [name for name in self.names(Role.RANDOM) if self._is_read_by_key(name)]
+        return sorted({*unknown, *self.names(Role.AMBIGUOUS)} - self.given.keys())
+
+    def values_for_new_shard(self) -> dict[str, Any]:
+        reset = {name: self.initial.values.get(name, MISSING) for name in self.names(Role.PER_SHARD, Role.RANDOM)}
+        return self.values | reset | self.given
+
+    def _call_split_hook(self) -> dict[str, Any]:
+        cls = type(self._object)
+        given = getattr(self._object, SPLIT_HOOK)() if hasattr(cls, SPLIT_HOOK) else {}
+        if not isinstance(given, dict) or not all(
+            isinstance(name, str) and hasattr(self._object, name) and name not in containers_of(self._object)
+            for name in given
+        ):
+            raise BadCall(
+                f"{cls.__name__}.{SPLIT_HOOK} returned {given!r:.100}. Return a dict with values for any of "
+                f"{sorted(self.values)}"
+            )
+        return given
+
+    def _scan(self, cls: type) -> None:
+        marks = marked_methods(cls)
+        routes = {name: method_route(mark) for name, mark in marks.items()}
+        keyed = {name for name, route in routes.items() if route is None or route.key or route.keys or route.prefix}
+        commands = {name for name, mark in marks.items() if mark.is_command}
+        self._keyed_commands = AttributeUse(cls, keyed & commands)
+        self._keyed_methods = AttributeUse(cls, keyed)
+        self._all_methods = AttributeUse(cls, marks)
+        self._broadcasts = [
+            (AttributeUse(cls, [name]), bool(route.parameters))
+            for name in commands - keyed
+            if (route := routes[name]) is not None
+        ]
+        self._shard_data = {*containers_of(self._object)} | {
+            name for name, value in self.values.items() if self._keyed_commands.access(name, value) > Access.READ
+        }
+
+    def _is_read_by_key(self, name: str) -> bool:
+        return bool(self._keyed_methods.access(name, self.values[name]))
+
+    def _role(self, name: str, value: Any) -> Role:
+        digest, initial = self.digests[name], self.initial.values.get(name, MISSING)
+        keyed = self._keyed_commands.access(name, value)
+        if digest == value_digest(initial) and (keyed <= Access.READ or self.initial.is_certain(name)):
+            return Role.UNCHANGED
+        if name in self.given and digest == value_digest(self.given[name]):
+            if is_empty(value):
+                return Role.UNCHANGED
+            if keyed < Access.WRITE:
+                return Role.SETTING
+        writers = [(use, has_input) for use, has_input in self._broadcasts if use.access(name, value) > Access.READ]
+        if writers:
+            return self._role_with_broadcasts(name, keyed, writers)
+        if keyed == Access.WRITE or (keyed == Access.MAY_WRITE and self.initial.is_exact):
+            return Role.PER_SHARD
+        return Role.AMBIGUOUS if keyed == Access.MAY_WRITE else self._role_of_constant(name, value, initial)
+
+    def _role_with_broadcasts(self, name: str, keyed: Access, writers: list[tuple[AttributeUse, bool]]) -> Role:
+        """Return the role of an attribute that commands to all shards write."""
+        # For the writers whose result does not depend on a shard's own data: whether they take arguments.
+        uniform = [has_input for use, has_input in writers if not self._derives_from_shard_data(use, name)]
+        if keyed == Access.WRITE:  # a counter that is reset, unless the broadcast sets a quota or a flag
+            initial = self.initial.values.get(name, MISSING)
+            is_counter = not uniform or (not any(uniform) and is_empty(initial) and not isinstance(initial, bool))
+            return Role.PER_SHARD if is_counter else Role.AMBIGUOUS
+        if keyed <= Access.READ and len(uniform) == len(writers):
+            return Role.SETTING
+        return Role.AMBIGUOUS if any(uniform) or self._is_read_by_key(name) else Role.PER_SHARD
+
+    def _derives_from_shard_data(self, use: AttributeUse, name: str) -> bool:
+        is_computed = name in use.computed or use.access(name, self.values[name]) == Access.MAY_WRITE
+        return is_computed and not (self._shard_data - {name}).isdisjoint(use.escape_depths)
+
+    def _role_of_constant(self, name: str, value: Any, initial: Any) -> Role:
+        """Return the role of an attribute that only a constructor, a migration or an earlier class has written."""
+        if value_digest(initial) != value_digest(self._second_initial.values.get(name, MISSING)):
+            return Role.RANDOM
+        if self.digests[name] == value_digest(self.initial.first_values.get(name, MISSING)):
+            return Role.UNCHANGED
+        if self._is_read_by_key(name) or any(use.access(name, value) for use, _ in self._broadcasts):
+            return Role.SETTING
+        # A query may add up what the commands of an earlier class have counted.
+        is_unused = not self._all_methods.access(name, value)
+        return Role.PER_SHARD if (self.initial.is_exact and is_empty(initial)) or is_unused else Role.AMBIGUOUS
