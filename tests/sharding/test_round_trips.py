@@ -9,7 +9,8 @@ import pytest
 from msgspec.msgpack import encode
 
 from rayraft.machine.routing_table import decode_table
-from rayraft.machine.sharding.commands import ASSIGN_SHARD, FINISH_MOVES, ROUTING_TABLE
+from rayraft.machine.sharding.attributes.commands import READ_SEED, SURVEY_ATTRIBUTES, AttributeSurvey
+from rayraft.machine.sharding.commands import ASSIGN_SHARD, DESCRIBE_SHARD, FINISH_MOVES, MANIFEST, ROUTING_TABLE
 from rayraft.machine.sharding.moves.commands import (
     BEGIN_SENDING,
     PREPARE_RESHARD,
@@ -54,8 +55,14 @@ class Shards:
 
     def apply(self, command: ShardCommand) -> Any:
         if command.method == ROUTING_TABLE:
-            self.table = command.args[1] or self.table
+            self.table = self.table if command.is_query else command.args[1] or self.table
             return self.table
+        if command.method in (MANIFEST, READ_SEED):
+            return b""
+        if command.method == DESCRIBE_SHARD:
+            return [command.group, 4]
+        if command.method == SURVEY_ATTRIBUTES:
+            return encode(AttributeSurvey("Store", b"", {}, has_merge_hook=False, has_keys=command.group < 4))
         if command.method == PREPARE_RESHARD:
             self.indexed[command.group] += command.args[0]
             return encode(Readiness(self.indexed[command.group] >= KEYS_PER_SHARD or command.group >= 4))
