@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import enum
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from rayraft.archive.chain import Chain
 from rayraft.archive.records import MAX_ANCESTORS, ArchivedSnapshot, RecordHeader, RecordKind
 from rayraft.machine.archive_state import ArchiveSettings, BranchPoint, branch_at
-from rayraft.raft.quorum import VoteResult, majority, vote_result
-from rayraft.raft.types import Configuration, NodeId
 
 # How long `start` holds a claim before a leader makes its own. A slower restore may be taken over, which is safe.
 START_LEASE_SECONDS = 45.0
@@ -30,24 +28,13 @@ def lineage_of(head: RecordHeader, cluster_id: str) -> Lineage:
     return Lineage.STALE if cluster_id in head.ancestors else Lineage.FOREIGN
 
 
-def can_resume(
-    head: RecordHeader, cluster_ids: Mapping[NodeId, str], nodes: Configuration | int, *, takeover: bool
-) -> bool:
-    """Return whether a group starts from the disks with these cluster IDs rather than from its archive.
-
-    ``nodes`` is the configuration in the newest log on those disks, or the number of voters if no log is readable.
-    """
-    current = {node: True for node, each in cluster_ids.items() if lineage_of(head, each) is Lineage.CURRENT}
-    # A minority may hold commands that the archive lacks, so give it up only if that is ruled out or accepted.
-    if not current or not (takeover or not head.lease):
-        return bool(current)
-    if isinstance(nodes, int):
-        return len(current) >= majority(nodes)
-    return vote_result(nodes, current) is VoteResult.WON
+def has_writer_stopped(head: RecordHeader, age: float) -> bool:
+    """Return whether the writer has released the archive, or let its lease expire. ``age`` is that of ``head``."""
+    return not head.lease or age > head.lease
 
 
 class ResumedGroup(NamedTuple):
-    """A group that serves from its disks, has the archive's cluster ID, and has uploaded nothing since it started."""
+    """A group that serves from its disks, and has uploaded nothing since it started."""
 
     commit: int
     branch_points: Sequence[BranchPoint]
@@ -55,6 +42,8 @@ class ResumedGroup(NamedTuple):
     is_copy: bool = False  # its disks are known to be a copy that was never given this archive
     may_have_twin: bool = False  # the processes that last used its disks may still be running on the originals
     is_rollback: bool = False  # the copy has taken the place of its original
+    is_attached: bool = True  # its state names this archive
+    is_owner: bool = True  # it has the archive's cluster ID
 
 
 class ResumeVerdict(enum.Enum):
@@ -67,7 +56,11 @@ class ResumeVerdict(enum.Enum):
     FORKED = "it may have acknowledged commands while another copy of its disks extended the archive"
 
 
-def judge_resumed(head: RecordHeader, group: ResumedGroup, *, takeover: bool) -> ResumeVerdict:
+def judge_resumed(head: RecordHeader | None, group: ResumedGroup, *, takeover: bool) -> ResumeVerdict:
+    if head is None or not head.number:  # no leader has written to it, but the original's volume may be mounted later
+        return ResumeVerdict.COPY if group.is_copy and group.is_attached and not takeover else ResumeVerdict.CONTINUE
+    if not group.is_owner:
+        return ResumeVerdict.CONTINUE  # its claim fails, and says why
     if group.is_fenced:
         return ResumeVerdict.RESTORE if takeover else ResumeVerdict.FORKED
     if head.last_index > group.commit or branch_at(group.branch_points, head.last_index) not in (None, head.branch):
@@ -144,6 +137,22 @@ def take_over(chain: Chain, head: RecordHeader, cluster_id: str, nonce: int) -> 
         lease=START_LEASE_SECONDS,
     )
     return claim if chain.claim(claim) else None
+
+
+def claim_for_restore(
+    chain: Chain, head: RecordHeader, cluster_id: str, nonces: Iterable[int], *, takeover: bool
+) -> RecordHeader | None:
+    """Call `take_over`. With ``takeover``, follow a live writer, once per nonce. Return None to decide again."""
+    for nonce in nonces:
+        if (claim := take_over(chain, head, cluster_id, nonce)) is not None:
+            return claim
+        newer = chain.head()
+        if not takeover or newer is None or newer.cluster_id != head.cluster_id:
+            break
+        if bool(newer.machine_version) != bool(head.machine_version):  # the nodes were launched for the other case
+            break
+        head = newer
+    return None
 
 
 def retire(chain: Chain, cluster_id: str, nonce: int) -> None:

@@ -29,7 +29,8 @@ from rayraft.ray.settings import Settings
 from rayraft.ray.sharding.alignment import check_shards_line_up
 from rayraft.ray.sharding.cluster import check_routes, distribute_leaders, make_sharded_handle
 from rayraft.ray.startup.archived import is_sharded_archive
-from rayraft.ray.startup.group import retry_with_archive, start_group
+from rayraft.ray.startup.attempt import StartAttempt, retry_start
+from rayraft.ray.startup.group import start_group
 from rayraft.ray.startup.launch import Launch, abort_launches, launch
 from rayraft.ray.startup.options import StartOptions, check_arguments
 from rayraft.ray.startup.plan import directory_in_use_error, not_sharded_error, survey_when_ready
@@ -137,20 +138,20 @@ def start_object(options: StartOptions, shards: int | None) -> Handle:
     rules = options.spec_template.placement
     if not (rules.allow_colocated or rules.where or rules.machines) and owns_ray_cluster():  # there is only one machine
         options = options.with_template(placement=msgspec.structs.replace(rules, allow_colocated=True))
-    return retry_with_archive(options, lambda: _start_object(options, shards))
+    return retry_start(lambda attempt: _start_object(options, shards, attempt))
 
 
-def _start_object(options: StartOptions, shards: int | None) -> Handle:
+def _start_object(options: StartOptions, shards: int | None, attempt: StartAttempt) -> Handle:
     running = list_groups()
     existing = 1 + max(shard_numbers_in(running, options.name), default=-1)
     if options.name in running:
         if shards is not None:
             raise not_sharded_error(options.name)
-        return start_group(options)
+        return start_group(options, attempt=attempt)
     if not existing and (url := options.restore_from or (options.archive and options.archive.url)):
         is_sharded = is_sharded_archive(url)
         if is_sharded:
-            return _start_sharded(options, shards, 1, is_archived=True)
+            return _start_sharded(options, shards, 1, attempt, is_archived=True)
         if is_sharded is False and shards is not None:
             raise WrongArchive(
                 f"{url} is the archive of an object without shards. Start it without shards=, or choose another archive"
@@ -159,15 +160,17 @@ def _start_object(options: StartOptions, shards: int | None) -> Handle:
         with deadline(options.start_timeout_s):
             disks = survey_when_ready(options)
             if not disks.shard_count:
-                return start_group(options, launch([options], [disks]).get(options.name))
+                return start_group(
+                    options, launch([options], [disks], attempt=attempt).get(options.name), attempt=attempt
+                )
         if options.seed_disks is not None:
             raise directory_in_use_error(options.data_dir)
         existing = disks.shard_count
-    return _start_sharded(options, shards, existing)
+    return _start_sharded(options, shards, existing, attempt)
 
 
 def _start_sharded(
-    options: StartOptions, shards: int | None, existing: int, *, is_archived: bool = False
+    options: StartOptions, shards: int | None, existing: int, attempt: StartAttempt, *, is_archived: bool = False
 ) -> ShardedHandle:
     """Start the shards of an object, and return a handle to the whole object.
 
@@ -185,13 +188,13 @@ def _start_sharded(
         parts = [part for number in numbers if (part := options.for_shard(number)).name not in running]
         if parts:
             with deadline(options.start_timeout_s):
-                launches.update(launch(parts))
+                launches.update(launch(parts, attempt=attempt))
 
     def start_shard(number: int, of: int) -> int:
         """Start a shard, and return the number of shards at bootstrap."""
         part = options.for_shard(number)
         binding = started[0].cluster._binding if number else None
-        handle = started[number] = start_group(part, launches.pop(part.name, None), binding)
+        handle = started[number] = start_group(part, launches.pop(part.name, None), binding, attempt=attempt)
         client = client_of(handle, options.timeout_s)
         call = encode_call(ASSIGN_SHARD, (number, of, number >= of), {})
         assignment: dict[str, Any] = client.command(call, options.timeout_s).result()
@@ -217,7 +220,7 @@ def _start_sharded(
         if is_restored or (first.found.origin is not Origin.NEW and (table.version or first.configuration().preferred)):
             # Leaders are assigned once all shards exist, so a shard without disks has lost them and must not start
             # empty.
-            options = replace(options, create=False)
+            options = replace(options, is_listed=True)
             abort_launches([launches.pop(part) for part in [*launches] if launches[part].plan.needs_bootstrap])
         create_actors(range(1, len(table.joined)))
         if wrong := {*map_concurrently(lambda number: start_shard(number, of), range(1, len(table.joined)))} - {of}:

@@ -36,7 +36,7 @@ from rayraft.versions import between_versions, pickled_as
 
 _NODE_DIRECTORY_PATTERN = re.compile(r"node-[1-9][0-9]*")
 _SHARD_DIRECTORY_PATTERN = re.compile(rf"{SHARD_DIRECTORY_PREFIX}(\d+)")
-STALE_DIRECTORY_PREFIX = "stale-"  # followed by the cluster ID
+STALE_DIRECTORY_PREFIX = "stale-"  # followed by the cluster ID, or by "unknown"
 LOCATIONS_FILE = "places"  # next to the identity file; the node locations known to this node
 
 
@@ -58,6 +58,7 @@ class NodeDirectory(msgspec.Struct, frozen=True):
     # machines' disks at the same path.
     strange: bool = False
     copied: bool | None = None  # copied since its node last ran, so it may be stale; None if unknown
+    damage: str = ""  # why the identity is unusable, if it is corrupt or missing next to a log
 
     @property
     def number(self) -> int:
@@ -332,7 +333,7 @@ def _nonstandard_directories(data_dir: str) -> dict[NodeId, str]:
 
 
 def _read_directory(path: Path, number: int, insist: bool) -> NodeDirectory:
-    identity, unclear, file, lease = None, False, 0, None
+    identity, unclear, file, lease, damage = None, False, 0, None, ""
     try:
         identity = read_identity(path)
         file = (path / IDENTITY_FILE).stat().st_ino if identity is not None else 0
@@ -341,6 +342,9 @@ def _read_directory(path: Path, number: int, insist: bool) -> NodeDirectory:
         if insist and isinstance(error.__cause__ or error, PermissionError):
             raise PermissionError(str(error)) from error
         unclear = True
+        has_lost_identity = isinstance(error, WrongDirectory) and any(path.glob("log/MANIFEST-*"))
+        if identity is None and (has_lost_identity or isinstance(error, DamagedLog)):
+            damage = f"{path} has a log but no identity file" if has_lost_identity else str(error)
     node = number if identity is None else identity.node_id
     took_part = identity is not None and identity.sealed and not identity.removed
     return NodeDirectory(
@@ -354,6 +358,7 @@ def _read_directory(path: Path, number: int, insist: bool) -> NodeDirectory:
         holder=ray_cluster_using_directory(path) if took_part else None,
         strange=node != number and path.is_symlink(),
         copied=lease.was_file_copied if lease is not None else None,
+        damage=damage,
     )
 
 
@@ -397,16 +402,19 @@ def _set_aside(directory: str, disk_id: str) -> str:
     """Move a node's directory to where no survey finds it. Return the new path, or "" if there is none.
 
     The directory of a node that never started, as after an interrupted restore, has nothing to keep and is deleted.
+    An empty ``disk_id`` stands for a damaged identity.
     """
-    identity, path = read_identity(directory), Path(directory)
-    if identity is None or identity.disk_id != disk_id:
+    path = Path(directory)
+    identity = read_identity(path) if disk_id else None
+    is_unchanged = identity and identity.disk_id == disk_id if disk_id else _read_directory(path, 0, False).damage
+    if not is_unchanged:
         return ""
-    if not identity.sealed and not path.is_symlink():
+    if identity is not None and not identity.sealed and not path.is_symlink():
         with contextlib.suppress(OSError):  # then it is moved
             for content in sorted(path.iterdir(), key=lambda each: each.name == IDENTITY_FILE):
                 shutil.rmtree(content) if content.is_dir() else content.unlink()
             return ""
-    target = path.with_name(f"{STALE_DIRECTORY_PREFIX}{identity.cluster_id}") / path.name
+    target = path.with_name(f"{STALE_DIRECTORY_PREFIX}{identity.cluster_id if identity else 'unknown'}") / path.name
     if os.path.lexists(target):
         target = target.with_name(f"{path.name}-{time.time_ns()}")
     try:

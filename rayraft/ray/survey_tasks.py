@@ -207,10 +207,12 @@ def set_disk_aside_remotely(place: Place, directory: str, disk_id: str, timeout_
     return str(_run_on_machine(_set_aside, place, timeout_s, directory, disk_id))
 
 
-def read_configuration_remotely(disks: Iterable[tuple[Place, str]], timeout_s: float) -> Configuration | None:
-    """Return the configuration in the newest of these logs, if any is readable. Raises StorageError or NoQuorum."""
-    logs = [_run_on_machine(_read_membership, place, timeout_s, directory) for place, directory in disks]
-    return max((log for log in logs if log and log[1].voters), key=lambda log: log[0], default=(None, None))[1]
+def read_membership_remotely(
+    place: Place, directory: str, timeout_s: float
+) -> tuple[tuple[int, int], Configuration] | None:
+    """Call `_read_membership` on a machine. Raises StorageError or NoQuorum."""
+    log: tuple[tuple[int, int], Configuration] | None = _run_on_machine(_read_membership, place, timeout_s, directory)
+    return log
 
 
 def _run_on_machine(function: Callable[..., Any], place: Place, timeout_s: float, *arguments: object) -> Any:

@@ -13,8 +13,9 @@ from rayraft.archive import layout
 from rayraft.archive.chain import Chain
 from rayraft.archive.inspection import find_chains
 from rayraft.archive.layout import check_layout
-from rayraft.archive.ownership import ResumedGroup, ResumeVerdict, can_resume, create_archive, judge_resumed
+from rayraft.archive.ownership import ResumedGroup, ResumeVerdict, create_archive, judge_resumed
 from rayraft.archive.records import RecordHeader, RecordKind
+from rayraft.archive.start_decision import Action, MemberDisk, StartFacts, decide_start
 from rayraft.archive.urls import open_bucket
 from rayraft.archive.verification import verify_archive
 from rayraft.errors import DamagedArchive, WrongArchive
@@ -39,10 +40,11 @@ HEAD = RecordHeader(
 def test_takeover_restores_from_the_archive_only_if_the_local_disks_lack_a_quorum(
     disks: list[int], configuration: Configuration, resumes: bool
 ) -> None:
-    cluster_ids = dict.fromkeys(disks, "id")
-    assert can_resume(HEAD, cluster_ids, configuration, takeover=True) is resumes
-    assert can_resume(replace(HEAD, lease=0), cluster_ids, configuration, takeover=False) is resumes
-    assert can_resume(HEAD, cluster_ids, configuration, takeover=False), "they may be ahead of the archive"
+    facts = StartFacts([MemberDisk(node, "id") for node in disks], configuration, head=HEAD)
+    expected = Action.RESUME if resumes else Action.RESTORE
+    assert decide_start(facts._replace(takeover=True)) is expected
+    assert decide_start(facts._replace(head=replace(HEAD, lease=0))) is expected
+    assert decide_start(facts) is Action.RESUME, "they may be ahead of the archive"
 
 
 @pytest.mark.parametrize(

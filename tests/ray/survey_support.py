@@ -19,6 +19,8 @@ from rayraft.ray.settings import Settings
 from rayraft.ray.spec import NodeSpec
 from rayraft.ray.startup import plan
 from rayraft.ray.startup import start_warnings as start_warnings
+from rayraft.ray.startup.attempt import StartAttempt
+from rayraft.ray.startup.facts import gather_facts
 from rayraft.ray.startup.options import StartOptions
 from rayraft.ray.startup.plan import StartPlan, plan_start, survey_disks
 from rayraft.ray.survey import Answer, DiskSurvey, NodeDirectory
@@ -70,7 +72,8 @@ def decided(
     founding = FoundingClass("C", (), (), "", (3, 10))
     template = NodeSpec(group, 1, "", b"", Settings().replica_config(1), placement=placement, data_dir=data_dir)
     options = StartOptions(template, object, founding, nodes, 0)
-    return plan_start(options, survey_disks(options))
+    survey = survey_disks(options)
+    return plan_start(options, survey, gather_facts(options, survey, StartAttempt()).decide())
 
 
 def founded(directory: Path, node: int, group: str = "g", **how: Any) -> Identity:

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from rayraft.archive import audit, ownership, restoring, retention, timeline, writer
+from rayraft.archive import audit, ownership, restoring, retention, start_decision, timeline, writer
 from rayraft.archive.audit import Auditor, AuditResult
 from rayraft.archive.background import BackgroundLane, run_inline
 from rayraft.archive.chain import Chain
@@ -170,12 +170,12 @@ def an_unreachable_archive_looks_empty(patch: pytest.MonkeyPatch) -> None:
 
 @planted(scenarios.OLD_DISKS, NEWEST_TRUTH)
 def stale_disks_count_as_current(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(ownership, "lineage_of", lambda head, cluster_id: ownership.Lineage.CURRENT)
+    patch.setattr(start_decision, "lineage_of", lambda head, cluster_id: ownership.Lineage.CURRENT)
 
 
 @planted(scenarios.RESTARTS, NEWEST_TRUTH)
 def the_archive_wins_over_newer_disks(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(archive, "can_resume", lambda *arguments, takeover: False)
+    _decide_with(patch, disks=())
 
 
 @planted(scenarios.clone_during_an_outage, NEWEST_TRUTH)
@@ -223,6 +223,10 @@ def commands_wait_for_the_store(patch: pytest.MonkeyPatch) -> None:
     )
 
 
+def _decide_with(patch: pytest.MonkeyPatch, **changes: Any) -> None:
+    patch.setattr(archive, "decide_start", lambda facts: start_decision.decide_start(facts._replace(**changes)))
+
+
 def _judge_without(patch: pytest.MonkeyPatch, **facts: object) -> None:
     patch.setattr(
         archive_resume,
@@ -253,10 +257,7 @@ def intact_disks_look_stale(patch: pytest.MonkeyPatch) -> None:
 
 @planted(scenarios.takeover_after_replacements, NEWEST_TRUTH)
 def the_initial_members_decide_the_quorum(patch: pytest.MonkeyPatch) -> None:
-    def can_resume(head: RecordHeader, cluster_ids: Any, nodes: Any, *, takeover: bool) -> bool:
-        return ownership.can_resume(head, cluster_ids, Configuration((1, 2, 3)), takeover=takeover)
-
-    patch.setattr(archive, "can_resume", can_resume)
+    _decide_with(patch, configuration=Configuration((1, 2, 3)))
 
 
 @planted(scenarios.DAMAGE, RESTORABLE)

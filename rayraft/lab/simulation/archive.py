@@ -10,14 +10,16 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
+from itertools import repeat
 from typing import TYPE_CHECKING
 
 from rayraft.archive.bundles import BUNDLE_DIRECTORY
 from rayraft.archive.chain import Chain
-from rayraft.archive.ownership import Lineage, ResumeVerdict, can_resume, create_archive, lineage_of, take_over
+from rayraft.archive.ownership import ResumeVerdict, claim_for_restore, create_archive
 from rayraft.archive.records import RecordHeader, RecordKind, record_name
 from rayraft.archive.restoring import bootstrap_time_after, closing_entry, point_of, restore_to_disk
 from rayraft.archive.retrying import RetryingBucket
+from rayraft.archive.start_decision import Action, MemberDisk, Refusal, StartFacts, decide_start
 from rayraft.archive.tuning import WriterTuning
 from rayraft.errors import ArchiveUnavailable, DamagedArchive
 from rayraft.lab.simulation.archive_clocks import LeaderClocks
@@ -202,48 +204,46 @@ class ArchivedDeployment(Deployment):
             )
 
     def _plan_start(self, disks: GroupImage | None, clock_skew: float, *, takeover: bool) -> GroupImage | None:
-        """Make the decisions of `rayraft.ray.startup.archived`. Return the disks to launch with, or None to retry."""
+        """Gather the facts and act on `decide_start`. Return the disks to launch with, or None to retry."""
         rules, copy = self.rules, next(self._copies)
         chain, known, was_mounted = self._connect(copy), rules.head.number, rules.damage.is_mounted
-        if (newest := chain.newest_object()) is None or not was_mounted:
-            if not was_mounted:
-                return disks
+        head, age = None, 0.0
+        if (newest := chain.newest_object()) is not None and was_mounted:
+            try:
+                head, age = chain.header(newest[0]), WALL_CLOCK_START + self.scheduler.now - newest[1].modified
+            except DamagedArchive:
+                if newest[0] >= rules.head.oldest:
+                    raise
+                return None  # this process was paused for longer than the retention period
+            if head.number < known:
+                raise self._fail(NEWEST_TRUTH, f"start takes record {head.number} for the newest one")
+        elif was_mounted:
             raise self._fail(NEWEST_TRUTH, "start takes the archive for an empty one")
-        try:
-            head = chain.header(newest[0])
-        except DamagedArchive:
-            if newest[0] >= rules.head.oldest:
-                raise
-            return None  # this process was paused for longer than the retention period
-        if head.number < known:
-            raise self._fail(NEWEST_TRUTH, f"start takes record {head.number} for the newest one")
-        if disks is not None:
-            if lineage_of(head, disks.cluster_id) is Lineage.FOREIGN:
-                raise self._fail(NEWEST_TRUTH, "start takes the group's own disks for another group's")
-            has_quorum = _has_quorum(disks)
-            cluster_ids = {node: disks.cluster_id for node, disk in enumerate(disks.disks, 1) if disk.is_usable}
-            if can_resume(head, cluster_ids, disks.configuration, takeover=takeover):
-                if disks.cluster_id != head.cluster_id:
-                    raise self._fail(NEWEST_TRUTH, "start resumes from the disks of an earlier epoch")
-                if has_quorum:
-                    self.trace.log_fault("start: resumed", "copy {}", disks.copy)
-                    return disks
-                if not takeover:
-                    return None
-            elif disks.copy == rules.writer and (has_quorum or (head.lease and not takeover)):
-                raise self._fail(NEWEST_TRUTH, "start gives up disks that may be ahead of the archive")
-        age = self.scheduler.now - newest[1].modified
-        if head.lease and age <= head.lease and not takeover:
+        decision = decide_start(_facts_of(disks)._replace(head=head, head_age=age, takeover=takeover))
+        if disks is not None and head is not None:
+            self._check_decision(decision, disks, head, takeover=takeover)
+        if decision is Action.RESUME and disks is not None and _has_quorum(disks):
+            self.trace.log_fault("start: resumed", "copy {}", disks.copy)
+            return disks
+        if decision is not Action.RESTORE or head is None:
             return None
         image = GroupImage.empty(
             self.plan, bootstrap_time_after(head, WALL_CLOCK_START + self.scheduler.now + clock_skew, age), copy
         )
-        while (claim := take_over(chain, head, image.cluster_id, self._rng.getrandbits(63))) is None:
-            newer = chain.head()
-            if not takeover or newer is None or newer.cluster_id != head.cluster_id:
-                return None
-            head = newer
-        return self._restore(claim, image)
+        nonces = map(self._rng.getrandbits, repeat(63))
+        claim = claim_for_restore(chain, head, image.cluster_id, nonces, takeover=takeover)
+        return None if claim is None else self._restore(claim, image)
+
+    def _check_decision(
+        self, decision: Action | Refusal, disks: GroupImage, head: RecordHeader, *, takeover: bool
+    ) -> None:
+        if decision is Refusal.FOREIGN_DISKS:
+            raise self._fail(NEWEST_TRUTH, "start takes the group's own disks for another group's")
+        if decision is Action.RESUME and disks.cluster_id != head.cluster_id:
+            raise self._fail(NEWEST_TRUTH, "start resumes from the disks of an earlier epoch")
+        may_be_ahead = disks.copy == self.rules.writer and (_has_quorum(disks) or (head.lease and not takeover))
+        if decision in (Action.AWAIT_WRITER, Action.RESTORE) and may_be_ahead:
+            raise self._fail(NEWEST_TRUTH, "start gives up disks that may be ahead of the archive")
 
     def _restore(self, claim: RecordHeader, image: GroupImage) -> GroupImage:
         point, archived = point_of(ARCHIVE_URL, claim), self.rules.archived
@@ -340,7 +340,7 @@ class ArchivedDeployment(Deployment):
             return
         image = self._old_images.pop(self._rng.randrange(len(self._old_images)))
         self._old_images.append(group.stop())
-        self._start(image)
+        self._start(replace(image, is_copy=True, is_rollback=True) if image.copy % 3 == 0 else image)
 
     def _clone(self, group: ArchivedGroup) -> None:
         group.store_unreachable_until = group.now + self._rng.choice((0.0, 3.0, 10.0))
@@ -354,7 +354,7 @@ class ArchivedDeployment(Deployment):
 
     def _foreign_disks(self, group: ArchivedGroup) -> None:
         foreign = GroupImage.empty(self.plan, int(WALL_CLOCK_START), next(self._copies))
-        if lineage_of(self.rules.head, foreign.cluster_id) is not Lineage.FOREIGN:
+        if decide_start(_facts_of(foreign)._replace(head=self.rules.head)) is not Refusal.FOREIGN_DISKS:
             raise self._fail(NEWEST_TRUTH, "start accepts another group's disks")
 
     def _store_outage(self, group: ArchivedGroup) -> None:
@@ -512,6 +512,20 @@ class ArchivedDeployment(Deployment):
     def _wait_for_repair(self) -> None:
         seconds = self.tuning.base_check_seconds + REPAIR_SECONDS
         self._wait(lambda: self.rules.is_intact, RESTORABLE, "the archive is not repaired", seconds)
+
+
+def _facts_of(image: GroupImage | None) -> StartFacts:
+    """An unusable disk is damaged in every other copy, and missing in the rest."""
+    if image is None:
+        return StartFacts(create=False)
+    disks = [
+        MemberDisk(
+            node, image.cluster_id, not disk.is_usable, log_end=(disk.log.term(last := disk.log.last_index()), last)
+        )
+        for node, disk in enumerate(image.disks, 1)
+        if disk.is_usable or image.copy % 2
+    ]
+    return StartFacts(disks, image.configuration, create=False)
 
 
 def _has_quorum(image: GroupImage) -> bool:

@@ -1,4 +1,4 @@
-"""The part of `start` that lets a resumed group upload. It makes the decisions of `rayraft.ray.startup.resumed`."""
+"""The part of `start` that lets a resumed group upload. It gathers the facts for `judge_resumed`."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from rayraft.archive.chain import Chain
-from rayraft.archive.ownership import ResumedGroup, ResumeVerdict, create_archive, judge_resumed
+from rayraft.archive.ownership import ResumedGroup, ResumeVerdict, create_archive, has_writer_stopped, judge_resumed
 from rayraft.archive.records import RecordHeader
 from rayraft.errors import ArchiveUnavailable, DamagedArchive
 from rayraft.lab.simulation.archive_group import CALL_RETRY_SECONDS, ArchivedGroup
@@ -61,18 +61,23 @@ class ResumeCheck:
             self._create_archive(attachment)
             return False
         facts = ResumedGroup(
-            leader.replica.raft.log.commit, state.branch_points, bool(state.fenced), disks.is_copy, disks.may_have_twin
+            leader.replica.raft.log.commit,
+            state.branch_points,
+            bool(state.fenced),
+            disks.is_copy,
+            disks.may_have_twin,
+            disks.is_rollback,
+            is_owner=head.cluster_id == group.cluster_id,
         )
-        is_comparable = head.number and head.cluster_id == group.cluster_id
-        verdict = judge_resumed(head, facts, takeover=self._takeover) if is_comparable else ResumeVerdict.CONTINUE
+        verdict = judge_resumed(head, facts, takeover=self._takeover)
         age = WALL_CLOCK_START + group.now - newest[1].modified
         if verdict is ResumeVerdict.AWAIT_WRITER and (self._awaited is None or self._awaited == head):
             self._awaited = head
-            if age <= head.lease:
+            if not has_writer_stopped(head, age):
                 return False
             verdict = ResumeVerdict.CONTINUE
         group.trace.log_fault(f"resumed group: {verdict.name}", "copy {}", group.copy)
-        if is_comparable:
+        if head.number and facts.is_owner:
             self._check(verdict, head, age)
         if verdict is ResumeVerdict.CONTINUE and head.cluster_id == group.cluster_id:
             self._confirm(Attachment(attachment.settings, group.cluster_id, head.epoch, launch=group.launch))

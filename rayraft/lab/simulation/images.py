@@ -125,6 +125,7 @@ class GroupImage:
     proposals: dict[tuple[int, int], tuple[float, float]] = field(default_factory=dict)  # see `ArchivedGroup`
     is_resumed: bool = False  # a group has run on them
     is_copy: bool = False  # their files were copied, which a node detects
+    is_rollback: bool = False  # that copy has taken the place of its original
     may_have_twin: bool = False  # the group is not known to have stopped
 
     @classmethod

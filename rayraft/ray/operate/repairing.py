@@ -9,7 +9,7 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 
-from rayraft.errors import LostDisk, NoQuorum, RayraftError, ReplayRefused, UpgradeFailed, WrongVersion
+from rayraft.errors import DamagedLog, LostDisk, NoQuorum, RayraftError, ReplayRefused, UpgradeFailed, WrongVersion
 from rayraft.machine.code.unpickling import qualified_class_name
 from rayraft.machine.marks import marked_methods
 from rayraft.machine.requests import Status
@@ -45,8 +45,8 @@ def stuck_command(reports: Reports) -> Stuck | None:
 def wait_for_leader(cluster: GroupActors, timeout_s: float = FOREVER) -> Stuck | None:
     """Wait as `GroupActors.leader` does, but also accept a stuck group that is waiting for an operator.
 
-    Returns the command that the group is stuck on, or None. Raises NoQuorum, LostDisk if a majority of the disks was
-    refused, or ReplayRefused if no node can rebuild the state.
+    Returns the command that the group is stuck on, or None. Raises NoQuorum, LostDisk or DamagedLog if a majority of
+    the disks is unusable, or ReplayRefused if no node can rebuild the state.
     """
     end = time.monotonic() + timeout_s
     while True:
@@ -63,7 +63,8 @@ def wait_for_leader(cluster: GroupActors, timeout_s: float = FOREVER) -> Stuck |
                     return stuck_command(reports)
                 if refusal := _replay_refusal(reports):
                     raise ReplayRefused(f"{cluster.name!r} cannot serve: {refusal}") from None
-            refused = [each.error for each in received_reports(reports).values() if isinstance(each.error, LostDisk)]
+            errors = [each.error for each in received_reports(reports).values()]
+            refused = [error for error in errors if isinstance(error, (LostDisk, DamagedLog))]
             if len(refused) >= majority(len(reports)):
                 raise refused[0] from None
             if timed_out:

@@ -1,6 +1,7 @@
-"""The phases of `rayraft.start`: validate the options, plan, then launch a group or attach to a running one.
+"""The phases of `rayraft.start`: validate the options, gather facts, decide, then launch a group or attach to it.
 
-Start with `options.py`, then read `plan.py`, `launch.py` and `attach.py`. `rayraft.ray.starting` calls them.
+Start with `options.py`, then read `facts.py`, `rayraft.archive.start_decision`, `plan.py`, `launch.py` and `attach.py`.
+`rayraft.ray.starting` calls them.
 """
 
 from typing import TYPE_CHECKING

@@ -31,6 +31,7 @@ from rayraft.ray.operate.group import GroupActors, serving_leader
 from rayraft.ray.operate.repairing import is_stuck
 from rayraft.ray.reports import received_reports, running_replicas
 from rayraft.ray.session import is_connected, owns_ray_cluster
+from rayraft.ray.startup.attempt import StartAttempt
 from rayraft.ray.startup.options import StartOptions
 from rayraft.ray.startup.resumed import check_right_to_archive
 
@@ -42,7 +43,7 @@ EXIT_FLUSH_SECONDS = 60.0
 CONFIRM_SECONDS = 10.0
 
 
-def start_archiving(cluster: Cluster, options: StartOptions) -> None:
+def start_archiving(cluster: Cluster, options: StartOptions, attempt: StartAttempt) -> None:
     """Bring a started group's archive in line with ``options``, and wait until the archive has its state.
 
     A group that was already running with these settings is left alone, so an outage does not affect its clients. Raises
@@ -55,7 +56,7 @@ def start_archiving(cluster: Cluster, options: StartOptions) -> None:
     is_held = any(report.is_held for report in received_reports(cluster.quick_reports()).values())
     if found.stuck and is_stuck(cluster.quick_reports()):
         if is_held and status is not None:
-            _confirm_while_stuck(cluster, options, status)
+            _confirm_while_stuck(cluster, options, attempt, status)
         return
     if options.stop_archiving:
         with _leaving_archive(cluster, status, None):
@@ -72,12 +73,12 @@ def start_archiving(cluster: Cluster, options: StartOptions) -> None:
     else:
         if options.archive is not None:
             if found.origin in (Origin.RESUMED, Origin.RUNNING):
-                check_right_to_archive(cluster, options, options.archive.url)
+                check_right_to_archive(cluster, options, attempt, options.archive.url)
             is_new = found.origin is Origin.NEW and options.seed_disks is None
             with _leaving_archive(cluster, status, options.archive.url):
                 attach_archive(cluster, options.archive, is_new=is_new)
-        elif is_held and status is not None and not status.fenced:
-            check_right_to_archive(cluster, options, status.url)
+        elif status is not None and not status.fenced and (is_held or cluster.leader_report(seconds_left())[0].is_held):
+            check_right_to_archive(cluster, options, attempt, status.url)
             confirm_archive(cluster)
         with deadline_extended(), independent_deadline(MAX_FIRST_UPLOAD_SECONDS):
             flush_archive(cluster, max_failure_s=MAX_FAILING_SECONDS)
@@ -122,12 +123,12 @@ def _with_current_settings(options: StartOptions, status: ArchiveStatus | None) 
     return options if head is None else options.inheriting(recorded_settings(head, wanted))
 
 
-def _confirm_while_stuck(cluster: Cluster, options: StartOptions, status: ArchiveStatus) -> None:
+def _confirm_while_stuck(cluster: Cluster, options: StartOptions, attempt: StartAttempt, status: ArchiveStatus) -> None:
     """Let a group that accepts no commands keep its archive, so that a repair needs no further `start`."""
     if options.stop_archiving or (options.archive is not None and options.archive.url != status.url):
         log.warning(f"{cluster.name!r} is stuck, so its archive cannot be changed. Call start again after the repair")
     elif not status.fenced:
-        check_right_to_archive(cluster, options, status.url, is_stuck=True)
+        check_right_to_archive(cluster, options, attempt, status.url, is_stuck=True)
         gather({node: cluster.actor(node).seal.remote(status.url) for node in cluster.nodes}, CONFIRM_SECONDS)
 
 

@@ -7,7 +7,7 @@ import multiprocessing
 import time
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
@@ -15,7 +15,15 @@ import ray
 from ray.exceptions import ActorDiedError, ActorUnavailableError
 
 from rayraft.archive.restoring import RestorePoint
-from rayraft.errors import BadConfiguration, DirectoryInUse, LostDisk, NoQuorum, WrongDirectory
+from rayraft.errors import (
+    BadConfiguration,
+    DamagedLog,
+    DirectoryInUse,
+    LostDisk,
+    NoQuorum,
+    StorageError,
+    WrongDirectory,
+)
 from rayraft.raft.quorum import VoteResult, majority, vote_result
 from rayraft.raft.types import Configuration, NodeId
 from rayraft.ray.binding import Binding, anchor_of
@@ -40,10 +48,12 @@ from rayraft.ray.operate.notices import announce
 from rayraft.ray.operate.repairing import wait_for_leader
 from rayraft.ray.placement import Place
 from rayraft.ray.registry import find_record, forget_latest_record, make_record, save_record
-from rayraft.ray.reports import running_replicas, status_with_newest_log
+from rayraft.ray.reports import received_reports, running_replicas, status_with_newest_log
 from rayraft.ray.spec import NodeReport, NodeSpec, NodeState
-from rayraft.ray.startup.archived import plan_with_archive
+from rayraft.ray.startup.archived import prepare_launch
+from rayraft.ray.startup.attempt import StartAttempt
 from rayraft.ray.startup.construction import call_nodes, construct_once, should_construct_once
+from rayraft.ray.startup.facts import RESTORE_HINT, gather_facts
 from rayraft.ray.startup.object_id import object_id_of_shards
 from rayraft.ray.startup.options import StartOptions
 from rayraft.ray.startup.plan import StartPlan, directory_in_use_error, plan_start, survey_when_ready
@@ -51,6 +61,7 @@ from rayraft.ray.survey import DiskSurvey
 
 MAX_NODES_PER_HOST = 64  # per host, because the host's actor name lists all its nodes
 RESTART_POLL_SECONDS = 0.2
+DAMAGE_REPORT_SECONDS = 10.0
 BLANK_STATES = (NodeState.BLANK, NodeState.FORMATTED)
 
 
@@ -60,33 +71,41 @@ class Launch:
 
     plan: StartPlan
     cluster: Cluster
+    attempt: StartAttempt = field(default_factory=StartAttempt)
 
 
 def launch(
     groups: Sequence[StartOptions],
     disks: Sequence[DiskSurvey] = (),
     create: Callable[[Sequence[NodeSpec]], dict[NodeKey, Any]] = create_nodes,
+    *,
+    attempt: StartAttempt | None = None,
 ) -> dict[str, Launch]:
     """Create the node actors for groups that are not running. Return {} if another driver is starting one of them.
 
-    ``disks`` holds each group's disk survey, if already available. Raises the same errors as `survey_disks` and
-    `plan_start`.
+    ``disks`` holds each group's disk survey, if already available. Raises the same errors as `survey_disks`,
+    `StoppedGroup.decide` and `plan_start`.
     """
     # Only the first shard waits for machines, because the other shards use the same ones.
     disks = disks or [survey_when_ready(groups[0]), *map_concurrently(survey_when_ready, groups[1:])]
     groups = [each.with_template(machine=each.backup_class) if each.backup_class else each for each in groups]
-    seed_of_backup = groups[0].seed_disks
-    if any(options.archive or options.restore_from for options in groups):
-        with deadline_extended():
-            planned = map_concurrently(lambda pair: plan_with_archive(*pair), zip(groups, disks, strict=True))
-        groups, disks = [options for options, _ in planned], [survey for _, survey in planned]
-    # Started while this driver waited for machines.
-    if not list_groups().keys().isdisjoint(options.name for options in groups):
+    attempt = attempt or StartAttempt()
+    with deadline_extended():
+        stopped = map_concurrently(lambda pair: gather_facts(*pair, attempt), zip(groups, disks, strict=True))
+    if _is_any_running(groups):  # started while this driver waited for machines
         return {}
+    actions = [group.decide() for group in stopped]  # a refusal for any shard leaves all of them untouched
+    with deadline_extended():
+        results = map_concurrently(lambda pair: prepare_launch(*pair), zip(stopped, actions, strict=True))
+    prepared = [result for result in results if result is not None]
+    if len(prepared) < len(groups) or _is_any_running(groups):
+        return {}
+    is_from_archive = prepared[0][0].seed_disks is not groups[0].seed_disks
+    groups, disks = [options for options, _ in prepared], [survey for _, survey in prepared]
     if is_shard(groups[0].name):
-        object_id = object_id_of_shards(groups, disks, is_from_archive=groups[0].seed_disks is not seed_of_backup)
+        object_id = object_id_of_shards(groups, disks, is_from_archive=is_from_archive)
         groups = [options.with_template(object_id=object_id) for options in groups]
-    plans = {options.name: plan_start(options, disk_survey) for options, disk_survey in zip(groups, disks, strict=True)}
+    plans = {plan.options.name: plan for plan in map(plan_start, groups, disks, actions)}
     leftovers = [actor for plan in plans.values() for actor in _helpers_of_earlier_group(plan)]
     actors: dict[NodeKey, Any] = {}
     names: list[str] = []
@@ -116,11 +135,15 @@ def launch(
             )
         binding = Binding(name, plan.cluster_id if name == anchor_of(name) else "")
         launches[name] = Launch(
-            plan, Cluster(name, {node: actors[name, node] for node in plan.node_locations}, binding)
+            plan, Cluster(name, {node: actors[name, node] for node in plan.node_locations}, binding), attempt
         )
     for actor in leftovers:
         ray.kill(actor, no_restart=True)
     return launches
+
+
+def _is_any_running(groups: Iterable[StartOptions]) -> bool:
+    return not list_groups().keys().isdisjoint(options.name for options in groups)
 
 
 def _helpers_of_earlier_group(plan: StartPlan) -> list[Any]:
@@ -177,7 +200,9 @@ def finish_launch(launched: Launch) -> Cluster:
         if not is_new and stuck is None:
             _retire_non_members(cluster, plan.unavailable_nodes)
         record_members(cluster, plan.node_locations)
-    except BaseException:
+    except BaseException as error:
+        if isinstance(error, (StorageError, NoQuorum)) and not plan.needs_bootstrap:
+            _report_damage(launched, error)
         with contextlib.suppress(Exception):
             cluster._terminate()
         raise
@@ -188,6 +213,15 @@ def finish_launch(launched: Launch) -> Cluster:
     if not lost:  # otherwise a warning reports the same details
         announce(f"{options.name!r}: {cluster.found}")
     return cluster
+
+
+def _report_damage(launched: Launch, error: Exception) -> None:
+    """Let the next attempt choose between damaged disks and the archive. If none was given, suggest it in ``error``."""
+    with contextlib.suppress(Exception), independent_deadline(DAMAGE_REPORT_SECONDS):
+        if launched.plan.options.archive is not None:
+            launched.attempt.record_damage(received_reports(launched.cluster.reports()).values())
+        elif isinstance(error, (DamagedLog, LostDisk)):
+            error.args = (f"{error}. {RESTORE_HINT}",)
 
 
 def _is_sealed(report: NodeReport) -> bool:

@@ -61,8 +61,6 @@ class StartOptions:
     restore_at: float | None = None
     cluster_id: str = ""  # the ID for a restored group
     ancestors: tuple[str, ...] = ()  # the cluster IDs of the groups that the backup or the archive descends from
-    # The disks that turned out not to continue the archive. All shards of one `start` add to the same set.
-    stale_cluster_ids: set[str] = field(default_factory=set)
 
     @property
     def name(self) -> str:

@@ -1,7 +1,4 @@
-"""Plans where a stopped group's nodes start, based on the data found on each machine.
-
-The plan also determines whether `start` bootstraps the group or resumes it.
-"""
+"""Plans where a stopped group's nodes start, based on the data found on each machine."""
 
 from __future__ import annotations
 
@@ -13,12 +10,11 @@ from dataclasses import dataclass, replace
 
 import ray
 
+from rayraft.archive.start_decision import Action
 from rayraft.errors import (
     BadConfiguration,
     DirectoryInUse,
-    LostDisk,
     NoQuorum,
-    NoSuchGroup,
     NotEnoughMachines,
     WrongDirectory,
 )
@@ -145,7 +141,8 @@ def _machine_shortfall(options: StartOptions, disk_survey: DiskSurvey) -> Machin
         return MachineShortfall()  # each shard waits for its own machines
     if not disk_survey.preferred_disks_of_kind(DiskKind.MEMBER):
         lack = MachineShortfall.for_new_nodes(options.nodes, disk_survey.machines, rules)
-        if _earlier_data(options, disk_survey) or not options.create:
+        has_existed = options.seed_disks is None and describe_earlier_data(options.name, options.data_dir, disk_survey)
+        if has_existed or options.is_listed or not options.create:
             return lack._replace(
                 expected_data_path=options.data_dir,
                 down_machines=_down_machines(record.places.values() if record else (), disk_survey),
@@ -174,18 +171,10 @@ def _down_machines(places: Iterable[Place], disk_survey: DiskSurvey) -> list[Pla
     return [place for place in places if not any(machine.is_at(place) for machine in disk_survey.machines)]
 
 
-def plan_start(options: StartOptions, disk_survey: DiskSurvey) -> StartPlan:
-    """Decide from the disks whether to bootstrap or resume the group, and where its nodes start.
-
-    Raises WrongDirectory, BadConfiguration, NotEnoughMachines, LostDisk, NoSuchGroup or NoQuorum.
-    """
-    if is_shard(options.name) and not shard_number_of(options.name) and disk_survey.has_unsharded_data:
-        raise not_sharded_error(object_name_of(options.name))
-    _check_owner(options, disk_survey)
+def plan_start(options: StartOptions, disk_survey: DiskSurvey, action: Action) -> StartPlan:
+    """Place the group's nodes. Raises WrongDirectory, BadConfiguration, NotEnoughMachines or NoQuorum."""
     with explain_unusable_machines(disk_survey.machines_without_rayraft):
-        planned = (_plan_resume if disk_survey.preferred_disks_of_kind(DiskKind.MEMBER) else _plan_bootstrap)(
-            options, disk_survey
-        )
+        planned = (_plan_resume if action is Action.RESUME else _plan_bootstrap)(options, disk_survey)
     warn_about_machines(options, disk_survey, planned.node_locations.values())
     return planned
 
@@ -204,8 +193,10 @@ def directory_in_use_error(directories: str) -> WrongDirectory:
     )
 
 
-def _check_owner(options: StartOptions, disk_survey: DiskSurvey) -> None:
+def check_owner(options: StartOptions, disk_survey: DiskSurvey) -> None:
     """Raise WrongDirectory if a directory belongs to a group with a different name."""
+    if is_shard(options.name) and not shard_number_of(options.name) and disk_survey.has_unsharded_data:
+        raise not_sharded_error(object_name_of(options.name))
     for disk in disk_survey.disks_of_kind(DiskKind.UNFINISHED, DiskKind.FOUNDING, DiskKind.MEMBER):
         identity = disk.identity
         if identity is not None and identity.group != options.name:
@@ -246,21 +237,8 @@ def _initial_class(options: StartOptions, disk_survey: DiskSurvey) -> bytes:
     )
 
 
-def _earlier_data(options: StartOptions, disk_survey: DiskSurvey) -> str:
-    """Return evidence that the group existed although none of its disks was found, or an empty string."""
-    return "" if options.seed_disks is not None else describe_earlier_data(options.name, options.data_dir, disk_survey)
-
-
 def _plan_bootstrap(options: StartOptions, disk_survey: DiskSurvey) -> StartPlan:
     """Place the nodes of a group to be bootstrapped. An earlier attempt may have been interrupted."""
-    if evidence := _earlier_data(options, disk_survey):
-        raise LostDisk(f"{options.name!r} existed before, so it will not be started empty: {evidence}")
-    if options.is_listed or not options.create:
-        raise NoSuchGroup(
-            f"no machine has data for {options.name!r} in {options.data_dir} (checked: "
-            f"{', '.join(machine.name for machine in disk_survey.machines) or 'none'}), and create=False forbids a new "
-            "group: check data_dir and its volumes, or bootstrap the group once with create=True"
-        )
     if is_in_working_dir(options.data_dir):
         raise BadConfiguration(
             f"data_dir is {options.data_dir}, inside the working_dir of a Ray job. Ray creates a new directory for "
@@ -298,8 +276,6 @@ def _plan_bootstrap(options: StartOptions, disk_survey: DiskSurvey) -> StartPlan
 
 def _plan_resume(options: StartOptions, disk_survey: DiskSurvey) -> StartPlan:
     """Place each node of an existing group on the machine that has its disk."""
-    if options.seed_disks is not None:
-        raise directory_in_use_error(options.data_dir)
     cluster_id = _cluster_id_to_resume(options, disk_survey)
     recovered_from = {identity.recovered_from for identity in _identities(disk_survey).values()} - {""}
     options = _with_ancestry(options, cluster_id, *recovered_from).with_template(launch=secrets.token_hex(8))

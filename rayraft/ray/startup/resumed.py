@@ -5,34 +5,33 @@ The nodes of a resumed group upload nothing until then (`rayraft.replica.archivi
 
 from __future__ import annotations
 
-import time
 from pathlib import Path
 
-from rayraft.archive.chain import Chain
-from rayraft.archive.ownership import ResumedGroup, ResumeVerdict, judge_resumed
-from rayraft.archive.records import RecordHeader
-from rayraft.errors import ArchiveFenced, ArchiveInUse, ArchiveUnavailable, WrongArchive
+from rayraft.archive.ownership import ResumedGroup, ResumeVerdict, has_writer_stopped, judge_resumed
+from rayraft.errors import ArchiveFenced, ArchiveInUse, NoQuorum, WrongArchive
 from rayraft.ray.operate.archive import open_chain
 from rayraft.ray.operate.deadlines import deadline_extended, independent_deadline, poll, seconds_left
 from rayraft.ray.operate.group import GroupActors
-from rayraft.ray.operate.notices import announce
 from rayraft.ray.registry import find_record
-from rayraft.ray.reports import received_reports
+from rayraft.ray.reports import received_reports, status_with_newest_log
 from rayraft.ray.spec import NodeReport
-from rayraft.ray.startup.archived import WRITER_POLL_SECONDS
+from rayraft.ray.startup.archived import watch_writer
+from rayraft.ray.startup.attempt import StartAttempt
 from rayraft.ray.startup.options import StartOptions
 
 
-def check_right_to_archive(group: GroupActors, options: StartOptions, url: str, *, is_stuck: bool = False) -> None:
+def check_right_to_archive(
+    group: GroupActors, options: StartOptions, attempt: StartAttempt, url: str, *, is_stuck: bool = False
+) -> None:
     """Return if the group may write to ``url``.
 
     Raises ArchiveFenced if the archive is newer than the disks, WrongArchive if they are a copy or hold another
     history, ArchiveInUse, or ArchiveUnavailable.
     """
-    reports = [report for report in received_reports(group.quick_reports()).values() if report.replica is not None]
+    reports = _reports_of_majority(group)
     is_copy = _is_majority([each.own_archives is not None and url not in each.own_archives for each in reports])
     # Once this call has given up one shard's disks for the archive, the other shards must follow.
-    is_copy = is_copy and not options.stale_cluster_ids
+    is_copy = is_copy and not attempt.superseded
     may_have_twin = _is_majority([report.may_have_twin for report in reports])
     if options.archive is None and not (is_copy or may_have_twin):
         return  # this process may have no access to the store, and the leader checks the history anyway
@@ -43,21 +42,17 @@ def check_right_to_archive(group: GroupActors, options: StartOptions, url: str, 
     assert report.identity is not None
     status = report.replica.archive
     is_attached = status is not None and status.url == url
-    if head is None or not head.number:  # no leader has written to it
-        if is_copy and is_attached and not options.takeover:  # its volume may be mounted later
-            raise _copy_error(group.name, url)
-        return
-    if head.cluster_id != report.identity.cluster_id:
-        return  # the group cannot claim it, and `attach_archive` or the leader says why
     is_silent = report.is_held or not is_attached  # the group has written nothing there since it started
     is_comparable = is_silent and not is_stuck
     resumed = ResumedGroup(
-        commit=report.replica.commit if is_comparable else head.last_index,
+        commit=report.replica.commit if is_comparable or head is None else head.last_index,
         branch_points=report.branch_points if is_comparable and is_attached else (),
         is_fenced=is_attached and status is not None and bool(status.fenced),
         is_copy=is_copy,
         may_have_twin=may_have_twin and is_silent,
         is_rollback=is_copy and _is_majority([_has_replaced_its_source(group.name, each) for each in reports]),
+        is_attached=is_attached,
+        is_owner=head is None or head.cluster_id == report.identity.cluster_id,
     )
     verdict = judge_resumed(head, resumed, takeover=options.takeover)
     if verdict is ResumeVerdict.COPY:
@@ -74,7 +69,27 @@ def check_right_to_archive(group: GroupActors, options: StartOptions, url: str, 
             "from the archive, or with archive=False to use the disks"
         )
     if verdict is ResumeVerdict.AWAIT_WRITER:
-        _wait_for_silence(group.name, chain, head)
+        with deadline_extended(), independent_deadline():  # the lease limits the wait
+            for newest, age in watch_writer(group.name, chain):
+                if newest != head:
+                    raise ArchiveInUse(
+                        f"{group.name!r} is running in another cluster, which is writing to {url}, so these disks are "
+                        "a copy. Start the copy with archive=False or with an archive of its own"
+                    )
+                if has_writer_stopped(newest, age):
+                    return
+
+
+def _reports_of_majority(group: GroupActors) -> list[NodeReport]:
+    """Silence does not show that a disk is an original. Raises NoQuorum."""
+    reports: dict[int, NodeReport] = {}
+    for _ in poll():
+        reports |= {node: each for node, each in received_reports(group.quick_reports()).items() if each.replica}
+        if (newest := status_with_newest_log(reports)) and _is_majority(
+            [node in reports for node in newest.configuration.voters]
+        ):
+            return list(reports.values())
+    raise NoQuorum(f"too few nodes of {group.name!r} respond to tell whether it may use its archive. Start it again")
 
 
 def _is_majority(flags: list[bool]) -> bool:
@@ -92,8 +107,6 @@ def _has_replaced_its_source(name: str, report: NodeReport) -> bool:
 
 
 def _most_advanced(reports: list[NodeReport]) -> NodeReport:
-    if not reports:
-        raise ArchiveUnavailable("no node reports the state of the archive. Start the group again")
     return max(reports, key=lambda report: report.replica.applied if report.replica else 0)
 
 
@@ -102,21 +115,3 @@ def _copy_error(name: str, url: str) -> WrongArchive:
         f"the disks of {name!r} are a copy, and {url} is the archive of the original. Start the copy with "
         "archive=False or with an archive of its own. If it replaces the original for good, pass takeover=True once"
     )
-
-
-def _wait_for_silence(name: str, chain: Chain, head: RecordHeader) -> None:
-    """Wait until the lease of ``head`` has expired. Raises ArchiveInUse if a record follows it."""
-    store_time, probed_at, is_announced = chain.probe(), time.monotonic(), False
-    with deadline_extended(), independent_deadline():  # the lease limits the wait
-        for _ in poll(pause=WRITER_POLL_SECONDS):
-            waited, newest = time.monotonic() - probed_at, chain.newest_object()
-            if newest is not None and newest[0] > head.number:
-                raise ArchiveInUse(
-                    f"{name!r} is running in another cluster, which is writing to {chain.url}, so these disks are a "
-                    "copy. Start the copy with archive=False or with an archive of its own"
-                )
-            if newest is None or waited + max(0.0, store_time - newest[1].modified) > head.lease:
-                return
-            if not is_announced:
-                is_announced = True
-                announce(f"{name!r}: waiting until the previous writer of {chain.url} has stopped")

@@ -14,7 +14,7 @@ import rayraft
 from rayraft.archive import records
 from rayraft.ray.cluster import Origin
 from rayraft.ray.names import list_groups
-from rayraft.ray.startup import resumed
+from rayraft.ray.startup import archived
 from rayraft.storage.files import write_file
 from rayraft.storage.json_records import encode_record
 from rayraft.storage.provenance import PROVENANCE_FILE, Provenance
@@ -130,7 +130,9 @@ def test_start_on_a_cloned_disk_is_rejected_while_the_original_still_writes_the_
     chain = chain_of(archive)
     head = chain.head()
     heartbeat = head.successor(records.RecordKind.NOTE)
-    monkeypatch.setattr(resumed, "announce", lambda _: chain.append(heartbeat.number, records.encode_record(heartbeat)))
+    monkeypatch.setattr(
+        archived, "announce", lambda _: chain.append(heartbeat.number, records.encode_record(heartbeat))
+    )
     with pytest.raises(rayraft.ArchiveInUse, match="running in another cluster"):
         start(archive=None)
     assert chain.head() == heartbeat
