@@ -28,12 +28,11 @@ from rayraft.cli.common import (
 from rayraft.errors import BadConfiguration
 from rayraft.machine.routes import HASH_SLOT_COUNT
 from rayraft.machine.routing_table import Table
-from rayraft.ray.cluster import find_cluster
 from rayraft.ray.cluster import forget as forget_object
 from rayraft.ray.operate.environments import checked_runtime_env
 from rayraft.ray.operate.rolling import Progress
 from rayraft.ray.session import ray_session
-from rayraft.ray.sharding.cluster import ShardedCluster, groups_of
+from rayraft.ray.sharding.cluster import ShardedCluster
 from rayraft.ray.sharding.object_cluster import find_groups, find_object, shut_down_object
 
 
@@ -177,8 +176,7 @@ def upgrade(
     """
     with ray_session(address, local=False):
         cls = find_class(machine)
-        for group in groups_of(name):
-            version = find_cluster(group).upgrade(cls, without_absent=without_absent)
+        version = find_object(name).upgrade(cls, without_absent=without_absent)
     typer.echo(f"{name} now runs {cls.__name__} (class version {version})")
 
 

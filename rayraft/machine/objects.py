@@ -45,7 +45,7 @@ from rayraft.machine.code.classes import (
     unpack_class,
 )
 from rayraft.machine.code.compatibility import CompatibilityCheck, visit_objects
-from rayraft.machine.code.migration import check_state_is_readable, migrate
+from rayraft.machine.code.migration import MIGRATE_HOOK, check_state_is_readable, migrate
 from rayraft.machine.code.modules import unpack_sources
 from rayraft.machine.code.successors import StoredClasses, list_stored_classes
 from rayraft.machine.code.unpicklable import explain_pickle_error
@@ -79,6 +79,7 @@ from rayraft.machine.sharding import commands as shard_commands
 from rayraft.machine.sharding.attributes.commands import AttributeCommands
 from rayraft.machine.sharding.moves.commands import READ_PAGE, Mover
 from rayraft.machine.sharding.moves.strays import initial_row_digests
+from rayraft.machine.sharding.rollout import Rollout, check_rollout, record_upgrade, rollout_of
 from rayraft.machine.shards import BROADCAST_CALL, STALE_BROADCAST_CALL, raise_wrong_shard
 from rayraft.machine.state import object_state
 from rayraft.machine.user_code import UserCall
@@ -487,15 +488,25 @@ class ObjectMachine:
     def _upgrade(self, replaces: int, packed: bytes, recheck: bool = False) -> int:
         """Migrate the object to the class in ``packed`` and return the new version.
 
-        With ``recheck``, refuse if values that were stored after the dry run do not fit.
+        With ``recheck``, refuse if values that were stored after the dry run do not fit. If the class has a rollout,
+        that may replace other versions too.
         """
-        if replaces != self.version:
+        shard, rollout = self.services.shard, self._rollout(packed)
+        if rollout is not None:
+            if rollout == rollout_of(self.upgraded_class):
+                return self.version
+            check_rollout(shard, rollout)
+        # A repair always replaces the current version, which may come from an earlier repair of the same command.
+        if replaces != self.version and not (rollout and rollout.applies_to(shard.number, self.version)):
             raise UpgradeFailed(
                 f"another client upgraded the class concurrently: it is at version {self.version}, not {replaces}. "
                 "Nothing was changed. Retry the upgrade if it is still needed"
             )
         self.mover.check_upgrade()
         loaded = self._load_packed_class(packed)
+        is_migrated = self._has_migrated(rollout)
+        if is_migrated and MIGRATE_HOOK not in vars(loaded.cls):
+            raise UpgradeFailed(f"the other shards still need the {MIGRATE_HOOK} that this one has run. Keep it")
         scheduled = self.services.timers.scheduled_methods()
         if missing := sorted(name for name in scheduled if not hasattr(loaded.cls, name)):
             raise UpgradeFailed(
@@ -503,17 +514,19 @@ class ObjectMachine:
                 "Nothing was changed. Keep the method until these calls have run"
             )
         with self.rows.transaction(), self.services.without_owner():
-            new, *aliases = migrate(self.cls, state := self.pickled_state(), loaded, self.rows.store_open_values)
+            state = self.pickled_state()
+            new, *aliases = migrate(self.cls, state, loaded, self.rows.store_open_values, is_migrated=is_migrated)
             if recheck:
                 CompatibilityCheck(self._loaded_class, loaded).recheck_state(object_state(new), state)
             del state
         class_attributes = self._class_state.changed_attributes()
-        self._use_class(loaded, Upgraded(self.version + 1, packed))
+        self._use_class(loaded, Upgraded(rollout.version if rollout else self.version + 1, packed))
         self._class_state.inherit_values(class_attributes)
         self._object = load_object(self.cls, dump_object(new, *aliases)) if aliases else new
         self._move_disk_dicts_to_disk()
         self._bind_methods()
         self.mover.after_upgrade(self.routes)
+        record_upgrade(shard, self.version, rollout)
         return self.version
 
     def adopt(self, loaded: LoadedClass, upgraded: Upgraded, obj: Any) -> None:
@@ -521,6 +534,14 @@ class ObjectMachine:
         self._use_class(loaded, upgraded)
         self._replace_object(obj)
         self.mover.after_upgrade(self.routes)
+
+    def _rollout(self, packed: bytes) -> Rollout | None:
+        """A client of an earlier release copies the first shard's class to a group that is not yet a shard."""
+        return rollout_of(packed) if self.services.shard.initial_shard_count else None
+
+    def _has_migrated(self, rollout: Rollout | None) -> bool:
+        has_hook = MIGRATE_HOOK in vars(self.cls)
+        return has_hook and rollout is not None and rollout.has_migrated(self.services.shard.number, self.version)
 
     def pickled_state(self) -> bytes:
         """Return the object's state. Its DiskDicts refer to the rows, which this thread can then read."""
@@ -553,7 +574,8 @@ class ObjectMachine:
         """
         with UserCall(), (rows := rows or self.rows.scratch_copy()).writable():
             loaded = self._load_packed_class(packed)
-            new, *_ = migrate(self.cls, state, loaded, rows.store_open_values)
+            is_migrated = self._has_migrated(self._rollout(packed))
+            new, *_ = migrate(self.cls, state, loaded, rows.store_open_values, is_migrated=is_migrated)
             check = CompatibilityCheck(self._loaded_class, loaded)
             check.check_state(object_state(new), state)
             check.check_scheduled_calls(self.pickled_timer_calls() if calls is None else calls)

@@ -54,6 +54,7 @@ from rayraft.ray.names import (
     list_groups,
     object_name_of,
     resolve_group,
+    shard_number_of,
 )
 from rayraft.ray.operate import archive, members, repairing, rolling, upgrades
 from rayraft.ray.operate.actors import gather, result_of, terminate_actor
@@ -323,15 +324,24 @@ class Cluster(GroupActors):
         object and must be deterministic like a command. Every node first tests the migration on a copy of its state. To
         call new methods, `connect` again. To roll back, upgrade to the old class.
 
-        If the group is stuck on a poison command, the new class applies that command.
+        If the group is stuck on a poison command, the new class applies that command. If it is a shard, the whole
+        object is upgraded; see `ShardedCluster.upgrade`.
 
         Raises UpgradeFailed, with nothing changed, if the class cannot be loaded, its migration raises, another upgrade
         is in progress, or a node is unreachable and ``ignore_unreachable`` is False. After a CommandTimeout, the
         upgrade may still take effect. ``without_absent`` is an older name for ``ignore_unreachable``.
         """
         self.look_again()
-        upgrade = repairing.upgrade_stuck_group if repairing.is_stuck(self.quick_reports()) else upgrades.upgrade
-        version = upgrade(self, unwrap_user_class(machine), without_absent=ignore_unreachable)
+        cls, is_stuck = unwrap_user_class(machine), repairing.is_stuck(self.quick_reports())
+        version: int
+        if is_shard(self.name) or self._shard_count > 1:
+            load_if_ray_is_imported()
+            whole: Any = Cluster._object_view(self)
+            number = shard_number_of(self.name) if is_shard(self.name) else 0
+            version = whole._all_shards()._upgrade(cls, ignore_unreachable, number)
+        else:
+            upgrade = repairing.upgrade_stuck_group if is_stuck else upgrades.upgrade
+            version = upgrade(self, cls, without_absent=ignore_unreachable)
         self._update_methods(newest_class_report(self.reports()))
         return version
 

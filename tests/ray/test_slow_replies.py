@@ -22,6 +22,7 @@ from rayraft.ray.placement import Place
 from rayraft.ray.process.hosting import departures
 from rayraft.ray.process.hosting.handle import HostedNode
 from rayraft.ray.sharding import cluster as sharded
+from rayraft.ray.sharding.upgrading import upgrade_shards
 from rayraft.ray.spec import NodeReport
 from rayraft.ray.startup import plan
 from rayraft.ray.startup.attach import reconcile_code
@@ -104,7 +105,7 @@ class Original:
 
 
 class Edited:
-    @rayraft.query
+    @rayraft.command
     def get(self) -> int:
         return 2
 
@@ -117,8 +118,7 @@ def slow_group(monkeypatch: pytest.MonkeyPatch, delay: float) -> Mock:
     code = fingerprint_class(Original, [], {})
     monkeypatch.setattr(upgrades, "result_of", lambda call: code if delay <= seconds_left() else TimeoutError())
     monkeypatch.setattr(upgrades, "read_attached_sources", lambda founding: None)
-    monkeypatch.setattr(upgrades, "attach_sources", lambda *args: b"")
-    report = Mock(NodeReport, node_id=1, version=1, machine="Edited")
+    report = Mock(NodeReport, node_id=1, version=1, machine="Edited", replica=None)
     return Mock(quick_reports=lambda: {1: report}, leader_report=lambda timeout_s: (report, None))
 
 
@@ -148,7 +148,7 @@ def test_connecting_warns_if_the_code_cannot_be_compared(
 
 def test_upgrade_does_not_guess_whether_a_silent_shard_has_migrated(monkeypatch: pytest.MonkeyPatch) -> None:
     with deadline(DEADLINE_SECONDS), pytest.raises(NoQuorum, match="unknown whether it runs your code"):
-        upgrades.groups_to_upgrade([slow_group(monkeypatch, math.inf)] * 2, Edited)
+        upgrade_shards([slow_group(monkeypatch, math.inf)] * 2, Edited, without_absent=False)
 
 
 @pytest.mark.parametrize(

@@ -333,7 +333,9 @@ def test_cluster_upgrade_accepts_ignore_unreachable_and_its_old_keyword_name(
     monkeypatch.setattr(repairing, "is_stuck", lambda reports: False)
     monkeypatch.setattr(upgrades, "upgrade", lambda *_, without_absent: (without_absent, seconds_left()))
     monkeypatch.setattr("rayraft.ray.cluster.newest_class_report", Mock())
-    ignores, deadline = rayraft.Cluster.upgrade(Mock(), Cache, timeout=HOUR, **{option: True})  # type: ignore[misc]
+    group = Mock(_shard_count=1)
+    group.name = "cache"
+    ignores, deadline = rayraft.Cluster.upgrade(group, Cache, timeout=HOUR, **{option: True})  # type: ignore[misc]
     assert ignores
     assert deadline == pytest.approx(3600, abs=1000)  # the default is 120
 

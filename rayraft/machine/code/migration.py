@@ -131,18 +131,21 @@ def _is_constant_or_empty_container(value: Any) -> bool:
         return False
 
 
-def migrate(old: type, state: bytes, loaded: LoadedClass, store_values: Callable[[], None]) -> list[Any]:
+def migrate(
+    old: type, state: bytes, loaded: LoadedClass, store_values: Callable[[], None], *, is_migrated: bool = False
+) -> list[Any]:
     """Build an instance of the new class from a copy of the old state. Raise UpgradeFailed or ClassNotLoadable.
 
     ``store_values`` stores the values of DiskDicts that the migration has changed in place. The result is the
-    instance, followed by any objects that stand for it in its own state (see `dump_object`).
+    instance, followed by any objects that stand for it in its own state (see `dump_object`). If the state
+    ``is_migrated`` already, the migration hook does not run.
     """
     try:
         marked_methods(loaded.cls)
         check_class_attributes(loaded.cls)
         owner, aliases = Owner(loaded.cls), []
         content = owner.load(loads, state, loaded.names)
-        if MIGRATE_HOOK in vars(loaded.cls):  # an inherited hook was written for an earlier upgrade
+        if MIGRATE_HOOK in vars(loaded.cls) and not is_migrated:  # an inherited hook was written for an earlier upgrade
             new = getattr(loaded.cls, MIGRATE_HOOK)(object_from_state(old, content))
             if owner.referenced is not None:
                 aliases = [owner.referenced]

@@ -22,6 +22,7 @@ from rayraft.machine.parting import all_object_keys, check_reshardable, existing
 from rayraft.machine.routing_table import decode_table
 from rayraft.machine.services import Services
 from rayraft.machine.sharding.manifest import decode_manifest, encode_manifest
+from rayraft.machine.sharding.rollout import check_table_change
 from rayraft.machine.shards import ExportedSlotData, Shard, SlotIndex
 
 ASSIGN_SHARD: Final = "__rayraft_shard__"  # assigns a shard number to a group
@@ -71,6 +72,7 @@ def compare_and_swap_routing_table(services: Services, version: int, table: byte
     """Compare and swap the routing table by ``version`` (0 if none is stored). Return the stored table."""
     shard = services.shard
     if version == (decode_table(shard.table).version if shard.table else 0):
+        check_table_change(shard)
         shard.table = table
         _list_shards_of_table(shard)
     return shard.table

@@ -28,6 +28,8 @@ class ObjectManifest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     shard_ids: tuple[str, ...]
     restore_to: int = 0  # the shard count that a restore ends with; 0 until every shard has its data
     class_version: int = 0
+    is_upgrading: bool = False  # whether some shards may still lack that version
+    upgrade_error: str = ""  # why one of them has refused it
 
     def with_shard_count(self, count: int) -> ObjectManifest:
         """Return the manifest for a routing table with ``count`` shards."""

@@ -10,7 +10,7 @@ import time
 from collections.abc import Sequence
 
 from rayraft.errors import DamagedLog, LostDisk, NoQuorum, RayraftError, ReplayRefused, UpgradeFailed, WrongVersion
-from rayraft.machine.code.unpickling import qualified_class_name
+from rayraft.machine.code.classes import unpack_class
 from rayraft.machine.marks import marked_methods
 from rayraft.machine.requests import Status
 from rayraft.raft.quorum import majority
@@ -120,14 +120,24 @@ def upgrade_stuck_group(cluster: GroupActors, cls: type, *, without_absent: bool
     `skip_command`. Raises UpgradeFailed, with nothing changed, if a node cannot load the class or migrate its state.
     """
     marked_methods(cls)
+    _, members = _wait_until_all_stuck(cluster)
+    return repair_by_upgrade(cluster, with_new_attributes(cluster, cls, min(members)), without_absent=without_absent)
+
+
+def dry_run_on_stuck_group(cluster: GroupActors, packed: bytes) -> tuple[Stuck, int]:
+    """Try the class on every reachable member. Return the stuck command and the current class version."""
     stuck, members = _wait_until_all_stuck(cluster)
-    packed = with_new_attributes(cluster, cls, min(members))
     versions = gather({node: cluster.actor(node).prepare_upgrade.remote(packed) for node in members})
     if failed := errors_by_node(versions):
-        raise upgrade_error(min(failed), qualified_class_name(cls), failed[min(failed)])
+        raise upgrade_error(min(failed), unpack_class(packed).name, failed[min(failed)])
+    return stuck, int(max(versions.values()))
+
+
+def repair_by_upgrade(cluster: GroupActors, packed: bytes, *, without_absent: bool) -> int:
+    """Like `upgrade_stuck_group`, for a packed class."""
+    stuck, replaces = dry_run_on_stuck_group(cluster, packed)
     _repair(cluster, stuck, Repair(stuck.index, upgrade=packed), without_absent=without_absent)
-    version = int(max(versions.values())) + 1
-    if newest_class_report(cluster.reports()).version < version:
+    if (version := newest_class_report(cluster.reports()).version) <= replaces:
         raise UpgradeFailed(
             f"{cluster.name!r} is past {stuck.command} but still runs its old class: upgrade again to see why"
         )

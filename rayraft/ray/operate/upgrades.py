@@ -4,15 +4,13 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
-from typing import Any, TypeVar
-
-import cloudpickle
+from typing import Any
 
 from rayraft.errors import ClassNotLoadable, NoQuorum, RayraftError, UpgradeFailed
 from rayraft.machine.calls import encode_call
-from rayraft.machine.code.classes import attach_sources, pack_class, read_attached_sources, with_new_attribute_values
+from rayraft.machine.code.classes import pack_class, read_attached_sources, unpack_class, with_new_attribute_values
 from rayraft.machine.code.fingerprint import edited_parts, fingerprint_class
-from rayraft.machine.code.former_names import is_class_available, is_importable, moved_class_hint
+from rayraft.machine.code.former_names import ModuleAndName, is_class_available, is_importable, moved_class_hint
 from rayraft.machine.code.lint import determinism_warning
 from rayraft.machine.code.migration import MIGRATE_HOOK, generate_migration_hook
 from rayraft.machine.code.modules import unpack_sources
@@ -23,13 +21,12 @@ from rayraft.machine.objects import UPGRADE_COMMAND
 from rayraft.raft.types import Configuration, NodeId
 from rayraft.ray.operate.actors import error_message, errors_by_node, format_node_reasons, gather, result_of
 from rayraft.ray.operate.deadlines import independent_deadline, seconds_left
-from rayraft.ray.operate.group import GroupActors, new_client, newest_class_report
+from rayraft.ray.operate.group import GroupActors, new_client
 from rayraft.ray.operate.notices import warn_once
 from rayraft.ray.reports import received_reports
 from rayraft.ray.wire import SUCCESSORS_PROTOCOL
 
 log = logging.getLogger("rayraft")
-Group = TypeVar("Group", bound=GroupActors)
 CODE_COMPARISON_TIMEOUT_SECONDS = 10.0
 MIN_UPGRADE_TIMEOUT_SECONDS = 1.0  # minimum timeout for the upgrade command once the dry run has passed
 
@@ -43,7 +40,7 @@ def code_differences(cluster: GroupActors, node: NodeId, cls: type, founding: by
     """
     attached = read_attached_sources(founding)
     sources = unpack_sources(attached.sources) if attached is not None else {}
-    answer = _fetch_code(cluster, node, list(sources), strict=strict)
+    answer = fetch_code(cluster, node, list(sources), strict=strict)
     if isinstance(answer, Exception):
         log.debug("could not compare the code of %r with %s: %s", cluster.name, qualified_class_name(cls), answer)
         return []
@@ -52,10 +49,10 @@ def code_differences(cluster: GroupActors, node: NodeId, cls: type, founding: by
     return [part.removeprefix(f"{cls.__name__}.") for part in parts] + [f"the module {module}" for module in gone]
 
 
-def _fetch_code(cluster: GroupActors, node: NodeId, modules: list[str], *, strict: bool) -> Any:
+def fetch_code(cluster: GroupActors, node: NodeId, modules: list[str], *, strict: bool) -> Any:
     """Return the fingerprint of the node's class, or the exception. See `code_differences` for ``strict``."""
     with independent_deadline(max(CODE_COMPARISON_TIMEOUT_SECONDS, seconds_left() if strict else 0.0)):
-        answer = _call_node(cluster, node, "code", modules)
+        answer = ask_node(cluster, node, "code", modules)
     if type(answer) is TimeoutError:
         message = f"node {node} of {cluster.name!r} did not respond in time, so it is unknown whether it runs your code"
         if strict:
@@ -73,7 +70,7 @@ def stored_class_differences(cluster: GroupActors, node: NodeId, cls: type) -> l
 
 def _stored_classes(cluster: GroupActors, node: NodeId) -> StoredClasses | None:
     """Return None if the node cannot tell, as with an older rayraft. The dry run still finds what is left behind."""
-    fields = _call_node(cluster, node, "left_behind", b"")
+    fields = ask_node(cluster, node, "left_behind", b"")
     if type(fields) is TimeoutError:
         log.warning(
             f"node {node} of {cluster.name!r} did not list the classes of its stored objects in time, so it is unknown "
@@ -82,61 +79,40 @@ def _stored_classes(cluster: GroupActors, node: NodeId) -> StoredClasses | None:
     return StoredClasses(*fields[: len(StoredClasses._fields)]) if type(fields) is tuple else None
 
 
-def _pack_with_successors(cluster: GroupActors, cls: type, node: NodeId) -> bytes:
-    stored = _stored_classes(cluster, node)
-    successors = {} if stored is None else find_successors(cls, stored)
-    reports = received_reports(cluster.quick_reports()) if successors else {}
-    if older := sorted(each for each, report in reports.items() if report.protocol < SUCCESSORS_PROTOCOL):
-        raise UpgradeFailed(
-            f"{cluster.name!r} was not upgraded to the new {cls.__name__}, and nothing was changed: node {older[0]} "
-            f"runs an older rayraft, which cannot replace the stored classes {', '.join(map('.'.join, successors))}. "
-            f"Run `rayraft restart {cluster.name}` first"
-        )
+def pack_with_successors(cls: type, nodes: Sequence[tuple[GroupActors, NodeId]]) -> bytes:
+    """Pack the class with successors for the classes that are stored on ``nodes``, which has one node per shard."""
+    successors: dict[ModuleAndName, type] = {}
+    for cluster, node in nodes:
+        if (stored := _stored_classes(cluster, node)) is not None:
+            successors.update(find_successors(cls, stored))
+    for cluster, _ in nodes if successors else ():
+        reports = received_reports(cluster.quick_reports())
+        if older := sorted(each for each, report in reports.items() if report.protocol < SUCCESSORS_PROTOCOL):
+            raise UpgradeFailed(
+                f"{cluster.name!r} was not upgraded to the new {cls.__name__}, and nothing was changed: node "
+                f"{older[0]} runs an older rayraft, which cannot replace the stored classes "
+                f"{', '.join(map('.'.join, successors))}. Run `rayraft restart {cluster.name}` first"
+            )
     return pack_class(cls, successors)
 
 
 def upgrade(cluster: GroupActors, cls: type, *, without_absent: bool) -> int:
-    """Implement `Cluster.upgrade`. Return the new class version, which is 1 after the first upgrade."""
-    return upgrade_to(cluster, _pack_for(cluster, cls), qualified_class_name(cls), without_absent=without_absent)
+    """Upgrade a group that is not sharded. Return the new class version, which is 1 after the first upgrade."""
+    check_class(cls)
+    leader = cluster.leader(seconds_left())
+    packed = with_new_attributes(cluster, cls, leader)
+    check_missing_classes(cluster, cls, packed, leader)
+    return commit_upgrade(cluster, dry_run(cluster, qualified_class_name(cls), packed, without_absent), packed)
 
 
-def dry_run_migration(cluster: GroupActors, cls: type, *, without_absent: bool) -> None:
-    """Raise UpgradeFailed if a shard would refuse the class's migration, before any other shard has run it."""
-    if MIGRATE_HOOK in vars(cls):
-        try:
-            _dry_run(cluster, qualified_class_name(cls), _pack_for(cluster, cls), without_absent)
-        except UpgradeFailed as error:
-            raise UpgradeFailed(f"{cluster.name!r}: {error}") from None
-
-
-def _pack_for(cluster: GroupActors, cls: type) -> bytes:
+def check_class(cls: type) -> None:
     marked_methods(cls)
     if warning := determinism_warning(cls):
         warn_once(warning, warning)
-    leader = cluster.leader(seconds_left())
-    packed = with_new_attributes(cluster, cls, leader)
-    _check_missing_classes(cluster, cls, packed, leader)
-    return packed
 
 
-def groups_to_upgrade(groups: Sequence[Group], cls: type) -> Sequence[Group]:
-    """Return the shards that an interrupted upgrade has not reached, or else all. A migration must not run twice."""
-    if len(groups) < 2 or MIGRATE_HOOK not in vars(cls):
-        return groups
-    founding = attach_sources(cloudpickle.dumps((cls, (), {})), cls, (), {})
-
-    def is_upgraded(group: GroupActors) -> bool:
-        report = newest_class_report(group.quick_reports())
-        is_namesake = report.version > 0 and report.machine == cls.__name__
-        is_comparable = is_namesake and not isinstance(_fetch_code(group, report.node_id, [], strict=True), Exception)
-        return is_comparable and not code_differences(group, report.node_id, cls, founding, strict=True)
-
-    return [group for group in groups if not is_upgraded(group)] or groups
-
-
-def upgrade_to(cluster: GroupActors, packed: bytes, name: str, *, without_absent: bool) -> int:
-    """Upgrade the group to the class in ``packed``, as `upgrade` does."""
-    replaces = _dry_run(cluster, name, packed, without_absent)
+def commit_upgrade(cluster: GroupActors, replaces: int, packed: bytes) -> int:
+    """Apply a class that has passed the dry run at version ``replaces``. Return the new version."""
     # Older nodes do not take the third argument.
     is_current = all(
         each.protocol >= SUCCESSORS_PROTOCOL for each in received_reports(cluster.quick_reports()).values()
@@ -153,7 +129,7 @@ def upgrade_to(cluster: GroupActors, packed: bytes, name: str, *, without_absent
     return version
 
 
-def _call_node(cluster: GroupActors, node: NodeId, method: str, *arguments: Any) -> Any:
+def ask_node(cluster: GroupActors, node: NodeId, method: str, *arguments: Any) -> Any:
     """Call ``method`` on ``node`` and return the result or the exception: AttributeError if an older rayraft
     lacks it.
     """
@@ -168,29 +144,37 @@ def with_new_attributes(cluster: GroupActors, cls: type, node: NodeId) -> bytes:
 
     The values are chosen once, here, so that all nodes get the same ones. Raises UpgradeFailed.
     """
-    packed = _pack_with_successors(cluster, cls, node)
-    attributes = _call_node(cluster, node, "new_attributes", packed)
+    return add_new_attributes(cluster, pack_with_successors(cls, [(cluster, node)]), node, cls)
+
+
+def add_new_attributes(cluster: GroupActors, packed: bytes, node: NodeId, cls: type | None) -> bytes:
+    """Replace the attribute values in ``packed`` with those that ``node`` needs. ``cls`` is its class, if at hand."""
+    packed, qualified_name = with_new_attribute_values(packed, b""), unpack_class(packed).name
+    name = qualified_name.rpartition(".")[2] if cls is None else cls.__name__
+    attributes = ask_node(cluster, node, "new_attributes", packed)
     if type(attributes) is AttributeError:  # the node runs an older rayraft, which does not add attributes
         return packed
     if isinstance(attributes, Exception):  # otherwise the dry run could pass with the attributes missing
-        raise upgrade_error(node, qualified_class_name(cls), attributes) from None
+        is_refusal = isinstance(attributes, (UpgradeFailed, ClassNotLoadable))
+        raise upgrade_error(node, qualified_name, attributes) from (None if is_refusal else NoQuorum(str(attributes)))
     if attributes.others:
         names = ", ".join(attributes.others)
+        hook = MIGRATE_HOOK if cls is None else generate_migration_hook(cls, [*attributes.others, *attributes.plain])
         raise UpgradeFailed(
-            f"{cluster.name!r} was not upgraded to the new {cls.__name__}, and nothing was changed: the stored "
+            f"{cluster.name!r} was not upgraded to the new {name}, and nothing was changed: the stored "
             f"object has no {names}, which the new __init__ sets. Add this to the class, with values that suit the "
-            f"stored data:\n\n{generate_migration_hook(cls, [*attributes.others, *attributes.plain])}\n"
+            f"stored data:\n\n{hook}\n"
         )
     if not attributes.plain:
         return packed
     shown = ", ".join(f"{name} = {value}" for name, value in attributes.plain.items())
-    log.warning("%r: adding the new attributes of %s to the stored object: %s", cluster.name, cls.__name__, shown)
+    log.warning("%r: adding the new attributes of %s to the stored object: %s", cluster.name, name, shown)
     return with_new_attribute_values(packed, attributes.values)
 
 
-def _check_missing_classes(cluster: GroupActors, cls: type, packed: bytes, node: NodeId) -> None:
+def check_missing_classes(cluster: GroupActors, cls: type, packed: bytes, node: NodeId) -> None:
     """Raise UpgradeFailed if the state contains instances of a class that this driver does not define."""
-    names = _call_node(cluster, node, "left_behind", packed)
+    names = ask_node(cluster, node, "left_behind", packed)
     missing = [] if isinstance(names, Exception) else [name for name in names if not is_class_available(name)]
     if missing:
         raise UpgradeFailed(
@@ -200,7 +184,7 @@ def _check_missing_classes(cluster: GroupActors, cls: type, packed: bytes, node:
         )
 
 
-def _dry_run(cluster: GroupActors, name: str, packed: bytes, without_absent: bool) -> int:
+def dry_run(cluster: GroupActors, name: str, packed: bytes, without_absent: bool) -> int:
     """Make every member load the class and migrate a copy of its state. Return the leader's class version."""
     report, status = cluster.leader_report(seconds_left())
     leader, members = report.node_id, non_witness_members(status.configuration)
@@ -218,7 +202,7 @@ def _dry_run(cluster: GroupActors, name: str, packed: bytes, without_absent: boo
             f"nothing was changed because some nodes could not confirm that they can load {name}: {absent}. Bring "
             "them back or remove them first, or pass ignore_unreachable=True to proceed without them. A node that "
             "cannot load the class stops when it reaches the upgrade"
-        )
+        ) from NoQuorum(absent)
     return int(answers[leader])
 
 

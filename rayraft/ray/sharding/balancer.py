@@ -3,21 +3,26 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import threading
 import time
 
+from rayraft.errors import UpgradeFailed
 from rayraft.machine.routing_table import Table
+from rayraft.ray.operate.deadlines import deadline
 from rayraft.ray.placement import Place
 from rayraft.ray.sharding.cluster import ShardedCluster, shut_down_empty_shards
+from rayraft.ray.sharding.upgrading import finish_upgrade, has_unfinished_upgrade
 from rayraft.ray.supervision import Rules
 
 POLL_SECONDS, IDLE_POLL_SECONDS = 5.0, 20.0  # between passes; the second applies after a pass with nothing to do
 RESHARDING_ABANDONED_AFTER_SECONDS = 15.0  # resharding counts as abandoned after this long without a move
+UPGRADE_ABANDONED_AFTER_SECONDS, UPGRADE_TIMEOUT_SECONDS = 15.0, 600.0
 REBALANCE_DELAY_SECONDS = 60.0  # how long new machines must stay up before nodes move to them
 
 
 class Balancer:
-    """Finishes interrupted resharding, shuts down empty shards, and moves nodes to new machines.
+    """Finishes interrupted resharding and upgrades, shuts down empty shards, and moves nodes to new machines.
 
     1. It does one of these at a time. Each is idempotent and safe to run concurrently with an operator.
     2. Nodes move only after machines are added, because an operator may have chosen the current placement.
@@ -30,6 +35,7 @@ class Balancer:
         self._routing_version_first_seen = (-1, 0.0)  # the routing table's version, and when it was first seen
         self._balanced_machines: frozenset[Place] = frozenset()  # the machines that the current placement accounts for
         self._machines_seen: tuple[frozenset[Place], float] = frozenset(), 0.0
+        self._upgrade_first_seen = math.inf
         threading.Thread(target=self._main, name="rayraft-balancer", daemon=True).start()
 
     def stop(self) -> None:
@@ -54,6 +60,8 @@ class Balancer:
                 cluster.reshard(table.groups)
             return False
         shut_down_empty_shards(cluster)
+        if len(table.joined) > 1 and self._awaits_upgrade(now):
+            return False
         machines = frozenset(cluster.machines())
         if machines != self._machines_seen[0]:
             self._machines_seen = machines, now
@@ -63,6 +71,17 @@ class Balancer:
             cluster.rebalance()
             self._balanced_machines = machines
         return machines == self._balanced_machines and len(table.joined) == table.groups
+
+    def _awaits_upgrade(self, now: float) -> bool:
+        """Finish an abandoned upgrade. Return True while its operator may still be at work."""
+        with deadline(UPGRADE_TIMEOUT_SECONDS), contextlib.suppress(UpgradeFailed):  # it needs a corrected class
+            if has_unfinished_upgrade(groups := list(self._cluster)):
+                self._upgrade_first_seen = min(now, self._upgrade_first_seen)
+                if now - self._upgrade_first_seen < UPGRADE_ABANDONED_AFTER_SECONDS:
+                    return True
+                finish_upgrade(groups)
+            self._upgrade_first_seen = math.inf
+        return False
 
     def _is_resharding_abandoned(self, table: Table, now: float) -> bool:
         """Return whether an unfinished resharding has stopped making progress."""

@@ -14,7 +14,7 @@ import cloudpickle
 from rayraft.archive.source import ArchiveStatus
 from rayraft.client.config import ClientConfig
 from rayraft.client.handle import DEFAULT_TIMEOUT_S, Handle, group_of, provider_of
-from rayraft.errors import ArchiveUnavailable, BadConfiguration, NoQuorum, NoSuchGroup, RayraftError, UpgradeFailed
+from rayraft.errors import ArchiveUnavailable, BadConfiguration, NoQuorum, NoSuchGroup, RayraftError
 from rayraft.machine.calls import encode_call
 from rayraft.machine.marks import marked_methods, method_route
 from rayraft.machine.routes import MAX_SHARDS, Route
@@ -42,14 +42,13 @@ from rayraft.ray.operate.deadlines import check_not_negative, deadline, deadline
 from rayraft.ray.operate.environments import NewEnvironment
 from rayraft.ray.operate.group import GroupActors, new_client, newest_class_report, serving_leader
 from rayraft.ray.operate.members import DISK_SURVEY_TIMEOUT_SECONDS
-from rayraft.ray.operate.repairing import is_stuck
 from rayraft.ray.operate.rolling import Progress, ignore_progress, restart_nodes, restart_supervisor
-from rayraft.ray.operate.upgrades import dry_run_migration, groups_to_upgrade
 from rayraft.ray.placement import Place, choose_leaders, eligible_machines, preferred_machines, rebalancing_moves
 from rayraft.ray.reports import Reports, node_locations, received_reports, running_replicas
 from rayraft.ray.session import is_connected
 from rayraft.ray.sharding.backups import replacing_backup
 from rayraft.ray.sharding.resharding import reshard
+from rayraft.ray.sharding.upgrading import finish_upgrade, upgrade_shards
 from rayraft.ray.spec import NodeReport, NodeSpec
 from rayraft.ray.status_display import StatusDict
 from rayraft.ray.survey import alive_machines
@@ -350,6 +349,7 @@ class ShardedCluster:
                 _check_all_routed(report.machine, report.methods, self.routes())
             elif is_root and first.leader_report(seconds_left())[0].shard_count == 1:
                 return shut_down_empty_shards(self)
+            finish_upgrade(list(self))
             reshard(self._shard, self._parts[1], shards, on_progress)
             self.refresh()
             refresh_routers(self.name)
@@ -442,33 +442,20 @@ class ShardedCluster:
         without_absent: bool = False,
         timeout: Duration = 120.0,
     ) -> int:
-        """Upgrade the class one shard at a time, and return its version. Reconnect to call new methods.
+        """Upgrade the class of all shards, and return its version. Reconnect to call new methods.
 
-        Raises the same errors as `Cluster.upgrade`. A migration is first tested on all shards. If a shard still fails,
-        the shards before it already run the new class. Fix the cause and upgrade again. Their migration is not repeated
-        if the class is unchanged, but an edited ``__rayraft_migrate__`` must accept an object that it has migrated.
+        Raises the same errors as `Cluster.upgrade`. The class is tried on every shard before any is changed. If a shard
+        still refuses it, correct the data or the migration and upgrade again: no shard is migrated twice. An
+        interrupted upgrade is finished by the next upgrade, start or reshard, or by the supervisor.
         """
-        check_routes(cls := unwrap_user_class(machine), len(self.numbers))
         with deadline(to_seconds(timeout_s)):
-            groups = groups_to_upgrade(list(self), cls)
-        for group in groups[1:]:
-            with deadline(to_seconds(timeout_s)):
-                if not is_stuck(group.quick_reports()):
-                    dry_run_migration(group, cls, without_absent=ignore_unreachable)
-        versions: dict[str, int] = {}
-        for group in groups:
-            try:
-                versions[group.name] = group.upgrade(
-                    machine, ignore_unreachable=ignore_unreachable, timeout_s=timeout_s
-                )
-            except UpgradeFailed as error:
-                if not versions:
-                    raise
-                raise UpgradeFailed(
-                    f"{', '.join(map(repr, versions))} already run the new class, so an edited migration must accept "
-                    f"objects that it has migrated. {group.name!r} was not upgraded: {error}"
-                ) from None
-        return max(versions.values())
+            return self._upgrade(unwrap_user_class(machine), ignore_unreachable)
+
+    def _upgrade(self, cls: type, without_absent: bool, addressed: int | None = None) -> int:
+        groups = list(self)
+        if len(groups) > 1 or is_shard(groups[0].name):
+            check_routes(cls, len(groups))
+        return upgrade_shards(groups, cls, without_absent=without_absent, addressed=addressed)
 
     @normalize_arguments
     def backup(

@@ -10,7 +10,7 @@ from typing import Any
 
 from rayraft.errors import NoSuchGroup, WrongVersion
 from rayraft.ray.cluster import Cluster, find_cluster, shut_down
-from rayraft.ray.names import is_shard, list_groups, several_shards_error, shard_name, shard_numbers_in
+from rayraft.ray.names import is_shard, list_groups, object_name_of, several_shards_error, shard_name, shard_numbers_in
 from rayraft.ray.operate.deadlines import deadline
 from rayraft.ray.operate.group import serving_leader
 from rayraft.ray.sharding.cluster import ShardedCluster
@@ -64,7 +64,7 @@ class ObjectCluster(Cluster):
         return self
 
     def _all_shards(self) -> ShardedCluster:
-        cluster = ShardedCluster(self._name)
+        cluster = ShardedCluster(object_name_of(self._name))
         cluster._binding = self._binding
         return cluster
 

@@ -7,7 +7,8 @@ from collections.abc import Iterable
 from rayraft.ray.operate.actors import map_concurrently
 from rayraft.ray.operate.deadlines import seconds_left
 from rayraft.ray.operate.group import GroupActors, serving_leader
-from rayraft.ray.reports import received_reports
+from rayraft.ray.operate.repairing import is_stuck
+from rayraft.ray.reports import received_reports, status_with_newest_log
 from rayraft.ray.wire import MANIFEST_PROTOCOL
 
 
@@ -19,6 +20,7 @@ def supports_manifest(groups: Iterable[GroupActors]) -> bool:
 def _all_members_support_manifest(group: GroupActors) -> bool:
     group.look_again()
     reports = group.reports()
-    status = serving_leader(reports) or group.leader_report(seconds_left())[1]
+    status = status_with_newest_log(reports) if is_stuck(reports) else serving_leader(reports)
+    status = status or group.leader_report(seconds_left())[1]
     current = {node for node, report in received_reports(reports).items() if report.protocol >= MANIFEST_PROTOCOL}
     return current.issuperset(status.configuration.members())

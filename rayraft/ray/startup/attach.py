@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -13,7 +13,8 @@ from rayraft.machine.marks import command_flags, marked_methods
 from rayraft.raft.types import NodeId
 from rayraft.ray.autoscaler import MachineRequest
 from rayraft.ray.cluster import Cluster, Found, Origin
-from rayraft.ray.names import find_supervisor, object_name_of
+from rayraft.ray.names import find_supervisor, is_shard, object_name_of, shard_number_of
+from rayraft.ray.operate.actors import map_concurrently
 from rayraft.ray.operate.deadlines import deadline_expired, seconds_left
 from rayraft.ray.operate.group import initial_voters, newest_class_report, serving_leader
 from rayraft.ray.operate.locations import current_group_record
@@ -22,6 +23,7 @@ from rayraft.ray.operate.relocation import DiskFinder, relocate, stranded_nodes
 from rayraft.ray.operate.repairing import wait_for_leader
 from rayraft.ray.operate.upgrades import code_differences, stored_class_differences
 from rayraft.ray.reports import Reports, node_locations, received_reports, running_replicas
+from rayraft.ray.sharding.upgrading import finish_upgrade, upgrade_shards
 from rayraft.ray.spec import NodeReport
 from rayraft.ray.startup.options import StartOptions
 from rayraft.ray.survey import alive_machines, machine_name_in
@@ -117,7 +119,8 @@ def _check_same_group(cluster: Cluster, reports: Mapping[NodeId, NodeReport], op
             raise GroupExists(
                 f"group {cluster.name!r} is already running in another data directory: {report.directory}"
             )
-    if options.nodes not in (count := len(cluster.nodes), len(voters)):
+    is_first = not is_shard(cluster.name) or shard_number_of(cluster.name) == 0  # the others may have any size
+    if is_first and options.nodes not in (count := len(cluster.nodes), len(voters)):
         whole = object_name_of(cluster.name)  # resizing only one shard is never the fix
         raise GroupExists(
             f"group {whole!r} is already running with {count} nodes, not {options.nodes}: pass nodes={count}, resize "
@@ -141,11 +144,62 @@ def reconcile_code(cluster: Cluster, before: Found, options: StartOptions) -> No
     only if ``upgrade`` is True. The exception is a group stuck on a command, which is upgraded by default because it
     may be waiting for a fix. Raises UpgradeFailed or NoQuorum.
     """
-    name, upgrade = options.cls.__name__, options.upgrade
-    resumed, stuck = before.origin is not Origin.RUNNING, before.stuck
+    resumed = before.origin is not Origin.RUNNING
+    report, changed = _edits_to_apply(cluster, before, options, _may_upgrade([before], options))
+    if not changed:
+        return
+    try:
+        without_absent = resumed and not before.stuck
+        version = cluster.upgrade(options.cls, ignore_unreachable=without_absent, timeout_s=seconds_left())
+    except UpgradeFailed as error:
+        # Another client upgraded it first.
+        if not resumed or newest_class_report(cluster.reports()).version != report.version:
+            raise
+        cluster.shutdown()
+        raise _shut_down_again_error(error) from None
+    _log_upgrade(cluster.name, options.cls, version, changed)
+
+
+def reconcile_shards(groups: Sequence[Cluster], options: StartOptions) -> None:
+    """Do for all shards of an object what `reconcile_code` does for a group, and finish an interrupted upgrade.
+
+    After an error, the caller stops the shards that it has started.
+    """
+    name, found = object_name_of(groups[0].name), {group: group.found for group in groups if group.found is not None}
+    is_restore = options.restore_from or options.backup_class
+    may_upgrade = _may_upgrade([*found.values()], options)
+    resumed = all(each.origin is not Origin.RUNNING for each in found.values())
+
+    def edits(group: Cluster) -> list[str]:
+        is_compared = options.upgrade is not False if is_restore else found[group].origin is not Origin.NEW
+        return _edits_to_apply(group, found[group], options, may_upgrade)[1] if is_compared else []
+
+    changed = [*dict.fromkeys(part for parts in map_concurrently(edits, found) for part in parts)]
+    try:
+        if changed:
+            without_absent = resumed and not any(each.stuck for each in found.values())
+            _log_upgrade(name, options.cls, upgrade_shards(groups, options.cls, without_absent=without_absent), changed)
+        else:
+            finish_upgrade(groups)
+    except UpgradeFailed as error:
+        if may_upgrade:
+            raise (_shut_down_again_error(error) if resumed else error) from None
+        log.error(f"{name!r}: {error}")  # correcting the data takes a handle
+
+
+def _may_upgrade(found: Sequence[Found], options: StartOptions) -> bool:
+    if options.upgrade is not None:
+        return options.upgrade
+    return all(each.origin is not Origin.RUNNING for each in found) or any(each.stuck for each in found)
+
+
+def _edits_to_apply(
+    cluster: Cluster, before: Found, options: StartOptions, may_upgrade: bool
+) -> tuple[NodeReport, list[str]]:
+    """Return a report of the group's class, and the edits that call for an upgrade. Warn about any other edits."""
+    name, stuck = options.cls.__name__, before.stuck
     report = newest_class_report(cluster.quick_reports()) if stuck else cluster.leader_report(seconds_left())[0]
-    may_upgrade = upgrade or (upgrade is None and (resumed or bool(stuck)))
-    is_other = report.machine != name and not upgrade
+    is_other = report.machine != name and not options.upgrade
     founding = options.spec_template.machine
     strict = may_upgrade and not stuck  # the repair of a stuck group needs a handle, even if its nodes hang
     changed = [] if is_other else code_differences(cluster, report.node_id, options.cls, founding, strict=strict)
@@ -153,33 +207,34 @@ def reconcile_code(cluster: Cluster, before: Found, options: StartOptions) -> No
         changed = stored_class_differences(cluster, report.node_id, options.cls)
     if stuck and not (may_upgrade and changed):
         log.error(f"{cluster.name!r} is running but unavailable: {stuck}")
-    parts = ", ".join(changed[:MAX_CHANGED_NAMES_SHOWN]) + (
-        f" and {len(changed) - MAX_CHANGED_NAMES_SHOWN} more" if len(changed) > MAX_CHANGED_NAMES_SHOWN else ""
-    )
     if is_other:
         log.warning(
             f"{cluster.name!r} keeps running its class {report.machine} (version {report.version}), not {name}: to "
             f"switch, call handle.cluster.upgrade({name})"
         )
-    elif changed and may_upgrade:
-        try:
-            version = cluster.upgrade(options.cls, ignore_unreachable=resumed and not stuck, timeout_s=seconds_left())
-        except UpgradeFailed as error:
-            # Another client upgraded it first.
-            if not resumed or newest_class_report(cluster.reports()).version != report.version:
-                raise
-            cluster.shutdown()
-            end = "\n" if "\n" in str(error) else ". "  # the message may end with code to paste
-            raise UpgradeFailed(
-                f"{error}{end}The group was shut down again: start(..., upgrade=False) resumes it with the old code"
-            ) from None
-        log.warning(
-            f"{cluster.name!r} now runs the edited code of {name} (version {version}; edited: {parts}). Commands "
-            "that were already applied are not affected"
-        )
-    elif changed:
+    elif changed and not may_upgrade:
         log.warning(
             f"{cluster.name!r} keeps running its stored code for {name} (version {report.version}), which differs "
-            f"from yours (edited: {parts}): to use yours, call handle.cluster.upgrade({name}) or start(..., "
-            "upgrade=True)"
+            f"from yours (edited: {_format_edits(changed)}): to use yours, call handle.cluster.upgrade({name}) or "
+            "start(..., upgrade=True)"
         )
+    return report, changed if may_upgrade else []
+
+
+def _format_edits(changed: Sequence[str]) -> str:
+    hidden = len(changed) - MAX_CHANGED_NAMES_SHOWN
+    return ", ".join(changed[:MAX_CHANGED_NAMES_SHOWN]) + (f" and {hidden} more" if hidden > 0 else "")
+
+
+def _log_upgrade(name: str, cls: type, version: int, changed: Sequence[str]) -> None:
+    log.warning(
+        f"{name!r} now runs the edited code of {cls.__name__} (version {version}; edited: {_format_edits(changed)}). "
+        "Commands that were already applied are not affected"
+    )
+
+
+def _shut_down_again_error(error: UpgradeFailed) -> UpgradeFailed:
+    end = "\n" if "\n" in str(error) else ". "  # the message may end with code to paste
+    return UpgradeFailed(
+        f"{error}{end}The group was shut down again: start(..., upgrade=False) resumes it with the old code"
+    )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Any
 
 import pytest
@@ -20,6 +21,9 @@ class Whole:
         self.now = Table.first(2)
         self.homes = ["m1", "m2"]
         self.done: list[str] = []
+
+    def __iter__(self) -> Iterator[object]:
+        return iter(())
 
     def refresh(self) -> None:
         pass
@@ -42,8 +46,20 @@ def whole(monkeypatch: pytest.MonkeyPatch) -> Whole:
     made = Whole()
     monkeypatch.setattr(balancer, "ShardedCluster", lambda name: made)
     monkeypatch.setattr(balancer, "shut_down_empty_shards", lambda cluster: None)
+    monkeypatch.setattr(balancer, "has_unfinished_upgrade", lambda groups: False)
     monkeypatch.setattr(balancer, "POLL_SECONDS", 1e6)  # the test looks
     return made
+
+
+def test_balancer_finishes_an_abandoned_upgrade(whole: Whole, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(balancer, "has_unfinished_upgrade", lambda groups: True)
+    monkeypatch.setattr(balancer, "finish_upgrade", lambda groups: whole.done.append("upgrade"))
+    keeper = Balancer("kv", Rules())
+    keeper.stop()
+    keeper.reconcile(0.0)
+    assert whole.done == []
+    keeper.reconcile(balancer.UPGRADE_ABANDONED_AFTER_SECONDS)
+    assert whole.done == ["upgrade"]
 
 
 def test_balancer_finishes_a_stalled_reshard(whole: Whole, request: pytest.FixtureRequest) -> None:

@@ -1,0 +1,153 @@
+"""Upgrade the class of a sharded object, by executing the plans of `rayraft.sharding.upgrading`."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import cloudpickle
+
+from rayraft.errors import NoQuorum, UpgradeFailed
+from rayraft.machine.calls import encode_call
+from rayraft.machine.code.classes import attach_sources, read_attached_sources, unpack_class
+from rayraft.machine.code.fingerprint import fingerprint_class
+from rayraft.machine.code.modules import unpack_sources
+from rayraft.machine.marks import marked_methods
+from rayraft.machine.routing_table import decode_table
+from rayraft.machine.sharding.commands import ROUTING_TABLE
+from rayraft.machine.sharding.rollout import rollout_of, with_rollout
+from rayraft.ray.operate import repairing, upgrades
+from rayraft.ray.operate.actors import map_concurrently
+from rayraft.ray.operate.deadlines import independent_deadline, seconds_left
+from rayraft.ray.operate.group import GroupActors, new_client, newest_class_report
+from rayraft.ray.sharding.protocols import supports_manifest
+from rayraft.ray.spec import NodeReport
+from rayraft.sharding import upgrading
+from rayraft.sharding.manifest import SupportsManifest, read_manifest
+from rayraft.sharding.operations import Concurrently, Plan, ShardCommand, Value, run_plan
+from rayraft.sharding.resharding import abort_move
+from rayraft.sharding.upgrading import AbortMove, ApplyUpgrade, ClassCode, NewClass, ReadClasses, ShardClass, TryUpgrade
+
+LEADER_TIMEOUT_SECONDS = 120.0  # so that a long operation, such as a reshard, reports a shard without a quorum
+
+
+def upgrade_shards(
+    groups: Sequence[GroupActors], cls: type, *, without_absent: bool, addressed: int | None = None
+) -> int:
+    """Upgrade an object, given all its shards, and return the class version."""
+    upgrades.check_class(cls)
+    attached = read_attached_sources(attach_sources(cloudpickle.dumps((cls, (), {})), cls, (), {}))
+    sources = unpack_sources(attached.sources) if attached is not None else {}
+    reports = [report for report, _ in map_concurrently(_class_report, groups)]
+    nodes = [(group, report.node_id) for group, report in zip(groups, reports, strict=True)]
+    version = max(report.version for report in reports)
+    newest = [each for each, report in zip(nodes, reports, strict=True) if report.version == version]
+    codes = [upgrades.fetch_code(group, node, list(sources), strict=True) for group, node in nodes]
+    modules = sorted({*sources}.union(*(code.modules for code in codes if not isinstance(code, Exception))))
+    new = NewClass(
+        upgrades.pack_with_successors(cls, nodes),
+        ClassCode(cls.__name__, marked_methods(cls), fingerprint_class(cls, modules, sources).parts),
+        any(upgrades.stored_class_differences(group, node, cls) for group, node in newest),
+    )
+    executor = UpgradeExecutor(groups, cls, modules, without_absent=without_absent)
+    return executor.run(upgrading.upgrade(new, addressed=addressed))
+
+
+def has_unfinished_upgrade(groups: Sequence[GroupActors]) -> bool:
+    """Return whether `finish_upgrade` has work to do. A stuck shard needs an operator's repair first."""
+    reports = map_concurrently(_class_report, groups)
+    if any(is_stuck for _, is_stuck in reports):
+        return False
+    versions, manifest = {report.version for report, _ in reports}, UpgradeExecutor(groups).run(read_manifest())
+    return len(versions) > 1 or bool(manifest and (manifest.is_upgrading or manifest.class_version not in versions))
+
+
+def finish_upgrade(groups: Sequence[GroupActors]) -> None:
+    """Finish an interrupted upgrade, if any. Raises UpgradeFailed if the shards remain different."""
+    if has_unfinished_upgrade(groups):
+        UpgradeExecutor(groups).run(upgrading.finish_upgrade())
+
+
+def _class_report(group: GroupActors) -> tuple[NodeReport, bool]:
+    """Return the report of a node that runs the group's current class, and whether the group is stuck."""
+    if repairing.is_stuck(reports := group.quick_reports()):
+        return newest_class_report(reports), True
+    return group.leader_report(seconds_left(LEADER_TIMEOUT_SECONDS))[0], False
+
+
+class UpgradeExecutor:
+    """Executes each operation within the time that remained at its creation, however many shards there are."""
+
+    def __init__(
+        self,
+        groups: Sequence[GroupActors],
+        cls: type | None = None,
+        modules: Sequence[str] = (),
+        *,
+        without_absent: bool = False,
+    ) -> None:
+        self._groups, self._cls, self._modules, self._without_absent = groups, cls, list(modules), without_absent
+        self._timeout_s = seconds_left()
+
+    def run(self, plan: Plan[Value]) -> Value:
+        return run_plan(plan, self.execute)
+
+    def execute(self, operation: Any) -> Any:
+        with independent_deadline(self._timeout_s):
+            match operation:
+                case ReadClasses():
+                    return list(map_concurrently(self._read_class, self._groups))
+                case SupportsManifest():
+                    return supports_manifest(self._groups)
+                case AbortMove():
+                    table = self._send(ShardCommand(0, ROUTING_TABLE, (), is_query=True))
+                    return table and decode_table(table).move and self.run(abort_move(len(self._groups)))
+                case Concurrently():
+                    return [self._send(command) for command in operation.commands]
+                case ShardCommand():
+                    return self._send(operation)
+            group = self._groups[operation.group]
+            try:
+                return (self._try if isinstance(operation, TryUpgrade) else self._apply)(group, operation)
+            except UpgradeFailed as error:
+                raise UpgradeFailed(f"{group.name!r}: {error}") from error.__cause__
+
+    def _send(self, command: ShardCommand) -> Any:
+        if command.group >= len(self._groups):
+            raise UpgradeFailed("a shard was added meanwhile. Upgrade again after resharding has finished")
+        client = new_client(self._groups[command.group])
+        try:
+            send = client.query if command.is_query else client.command
+            return send(encode_call(command.method, command.args, {}), self._timeout_s).result(self._timeout_s)
+        finally:
+            client.end_session_and_close()
+
+    def _read_class(self, group: GroupActors) -> ShardClass:
+        while True:
+            report, is_stuck = _class_report(group)
+            code = upgrades.fetch_code(group, report.node_id, self._modules, strict=True)
+            packed = upgrades.ask_node(group, report.node_id, "upgraded_class")
+            for answer in (code, packed):
+                if isinstance(answer, Exception):
+                    raise NoQuorum(f"{group.name!r} did not report its class ({answer!r}). Try again")
+            if _class_report(group)[0].version == report.version:  # otherwise the answers may describe two classes
+                described = ClassCode(report.machine, report.methods, code.parts)
+                return ShardClass(report.version, packed, described, is_stuck)
+
+    def _try(self, group: GroupActors, operation: TryUpgrade) -> bytes:
+        report, is_stuck = _class_report(group)
+        cls = None if operation.is_committed else self._cls
+        packed = upgrades.add_new_attributes(group, operation.packed, report.node_id, cls)
+        packed = with_rollout(packed, rollout_of(operation.packed))
+        if is_stuck:
+            repairing.dry_run_on_stuck_group(group, packed)
+            return packed
+        if cls is not None:
+            upgrades.check_missing_classes(group, cls, packed, report.node_id)
+        upgrades.dry_run(group, unpack_class(packed).name, packed, self._without_absent or operation.is_committed)
+        return packed
+
+    def _apply(self, group: GroupActors, operation: ApplyUpgrade) -> int:
+        if repairing.is_stuck(group.quick_reports()):
+            return repairing.repair_by_upgrade(group, operation.packed, without_absent=self._without_absent)
+        return upgrades.commit_upgrade(group, operation.replaces, operation.packed)
