@@ -8,7 +8,7 @@ import weakref
 from collections.abc import Callable
 from functools import partial
 from math import inf
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from rayraft.client.config import ClientConfig
 from rayraft.client.direct import DirectPipeline
@@ -30,6 +30,9 @@ from rayraft.machine.feed import Poll
 from rayraft.machine.shards import Elsewhere
 from rayraft.per_process import current_process, reset_after_fork
 
+if TYPE_CHECKING:
+    from rayraft.client.redirect import Redirect
+
 FORKED_MESSAGE = (
     "this process was forked from one that uses Ray, and Ray does not work in a forked process: start it with the "
     "'spawn' or 'forkserver' method instead, or connect only after the fork. Under gunicorn --preload, call "
@@ -45,6 +48,7 @@ WRONG_SHARD_MESSAGE = (
     "effect. To connect to the whole object, call rayraft.connect(name) with the part of the name before the #"
 )
 SHUTDOWN_CHECK_SECONDS = 5.0  # how often a draining client checks whether its group was shut down
+UNREACHABLE_REPORT_SECONDS = 0.5  # the minimum interval between calls of `Client.on_unreachable`
 SIBLING_CHECK_SECONDS = 0.1  # how often an unused client checks whether its archived sibling still has pending calls
 # A group that was shut down may be restarted. Calls wait for that for this fraction of their timeout, but at least this
 # many seconds.
@@ -83,6 +87,9 @@ class Client(DirectPipeline):
         """``linger_s`` is how many seconds an unheld client stays open for the next `hold`."""
         super().__init__(endpoints, config or ClientConfig(), clock, lock or threading.RLock())
         self.on_keys_moved: Callable[[Client], None] | None = None  # called when a shard rejects keys
+        self.on_unreachable: Callable[[], None] | None = None  # called repeatedly while calls or polls are failing
+        self._next_unreachable_report_at = 0.0
+        self.redirect: Redirect | None = None  # set if the group is a whole object, which may be sharded later
         self._polls = ChangeFeedPolls(
             endpoints,
             self._leader_tracker,
@@ -207,16 +214,20 @@ class Client(DirectPipeline):
         self.halted, self._new_call_error = True, self._new_call_error or Elsewhere()
         self._capacity_freed.notify_all()
 
-    def drain(self) -> list[tuple[Reads | None, Packet]]:
+    def drain(self, *, stays_open: bool = False, is_removed: bool = False) -> list[tuple[Reads | None, Packet]]:
         """Stop accepting calls, wait for the executed ones to complete, and return the unexecuted ones in order.
 
         This blocks while the group has no quorum. New calls raise Elsewhere and must go to a `successor`.
+        ``is_removed`` means that the shard is no longer part of the object, so it may never reply.
         """
         with self._lock:
             self._halt_for_key_move()
             while self._commands.sent_requests.keys() - {OPEN_SESSION_REQUEST_NUMBER}:
                 if not self._wait_for_capacity(SHUTDOWN_CHECK_SECONDS):
-                    self._close_if_shut_down()
+                    if is_removed:
+                        self._fail_commands_in_flight()
+                    else:
+                        self._close_if_shut_down()
             if self.closed:
                 return []
             drained = [(lane.reads, packet) for lane in self._lanes() for packet in lane.clear()]
@@ -224,11 +235,29 @@ class Client(DirectPipeline):
             self._drained = [packet for reads, packet in drained if reads is None]
             polls = self._polls.take_all()
             self._end_session()
-            self._close_reason = self._new_call_error = Elsewhere()
+            if not stays_open:
+                self._close_reason = self._new_call_error = Elsewhere()
         for poll in polls:
             self._call_unlocked(poll.on_response, Elsewhere())
         self._wake_thread()
         return drained
+
+    def _fail_commands_in_flight(self) -> None:
+        """Give up on a removed shard. It may have applied these commands before its keys moved, so none is resent."""
+        error = self.node_errors.timeout_error(
+            "the shard was removed before it replied",
+            "Read the state to check whether the command took effect",
+            outcome_known=False,
+        )
+        for sent in [*self._commands.sent_requests.values()]:
+            self._fail(self._commands, sent, error)
+
+    def _report_if_unreachable(self, now: float) -> None:
+        """A shard that was removed cannot reject calls, so failures are the only sign that its keys have moved."""
+        is_failing = (self._pending_calls and self.node_errors.reasons) or self._polls.are_failing
+        if self.on_unreachable is not None and is_failing and now >= self._next_unreachable_report_at:
+            self._next_unreachable_report_at = now + UNREACHABLE_REPORT_SECONDS
+            self._call_unlocked(self.on_unreachable)
 
     def _close_if_shut_down(self) -> None:
         """Close if the group was shut down and all commands in flight are past their deadlines."""
@@ -278,6 +307,8 @@ class Client(DirectPipeline):
             self._wake_on_every_reply = retired = self._retired and not self._expects_final_calls
             ends = self._idle_close_time(now) if retired else inf
             if ends <= now:
+                if self.redirect is not None:
+                    self.redirect.release()
                 self.end_session_and_close(
                     ClientClosed("the handle was dropped, and the call received no reply before its deadline")
                 )
@@ -285,6 +316,8 @@ class Client(DirectPipeline):
             try:
                 due = min(self._send_due_requests(now, ends), self._polls.send_due(now))
                 self._release_waiters_after_shutdown(now)
+                if self.on_unreachable is not None:
+                    self._report_if_unreachable(now)
                 expired = self._polls.take_expired(now)
             except Exception as error:  # without this thread, callers would wait forever
                 self.close(error)
@@ -426,6 +459,8 @@ class Client(DirectPipeline):
             self._recount_pending_calls()
         if self.archived_sibling is not None:
             self.archived_sibling.close(error)
+        if self.redirect is not None:
+            self._call_unlocked(self.redirect.close)
         for packet in packets:
             self._call_unlocked(packet.fail, error)
         for poll in polls:

@@ -85,7 +85,7 @@ class ArchivedClient(Client):
         config = parent.config
         config = replace(config, window=max(config.window, min(MIN_WINDOW, config.max_window)))
         super().__init__(ArchivedEndpoints(parent._endpoints), config, parent._clock, lock=parent._lock)
-        self._parent = parent
+        self._parent, self.on_unreachable = parent, parent.on_unreachable
         self._query_scopes += parent._query_scopes
         self._query_wakeups = parent._query_wakeups
         self._close_reason, self._new_call_error = parent._close_reason, parent._new_call_error

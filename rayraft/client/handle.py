@@ -4,29 +4,29 @@ from __future__ import annotations
 
 import logging
 import sys
-import weakref
 from asyncio import _get_running_loop as running_loop
 from collections.abc import Callable
 from functools import cached_property
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, NoReturn, Protocol, TypeAlias
+from typing import TYPE_CHECKING, Any, NoReturn, Protocol
 
-from rayraft.client.client import Client, KeepAlive
+from rayraft.client.client import WRONG_SHARD_MESSAGE, Client
 from rayraft.client.config import ClientConfig, check_timeout
-from rayraft.client.durability import ARCHIVE, QUORUM, archived_client, check_durability
+from rayraft.client.durability import ARCHIVE, QUORUM, check_durability
 from rayraft.client.hints import cannot_set_attribute_error, not_a_container_error, reject_await
 from rayraft.client.identity import this_process
-from rayraft.client.owner import CallOwner
+from rayraft.client.provider import DEFAULT_TIMEOUT_S as DEFAULT_TIMEOUT_S
+from rayraft.client.provider import ClientProvider as ClientProvider
 from rayraft.client.reads import LINEARIZABLE, Reads
+from rayraft.client.redirect import HandleSettings, reject_call, splittable
 from rayraft.client.results import Packet, Result
 from rayraft.client.trace import CommandTrace, Trace, TraceCallback, trace_callback
-from rayraft.errors import BadCall, BadConfiguration, ClientClosed
+from rayraft.errors import BadCall, BadConfiguration
 from rayraft.machine.arguments import SealedArguments
 from rayraft.machine.calls import encode_call, encode_fenced
 from rayraft.machine.marks import marked_methods
-from rayraft.machine.shards import THIS_SHARD_ONLY, encode_broadcast
+from rayraft.machine.shards import THIS_SHARD_ONLY, Elsewhere, encode_broadcast
 from rayraft.parameters import Duration, normalize_arguments, to_seconds
-from rayraft.per_process import current_process
 
 if TYPE_CHECKING:
     from typing_extensions import Self
@@ -34,10 +34,6 @@ if TYPE_CHECKING:
     from rayraft.ray.typed import ClusterOfHandle
 
 log = logging.getLogger("rayraft")
-DEFAULT_TIMEOUT_S = 30.0
-HANDLE_CLOSED_MESSAGE = "this handle was closed: get a new one with rayraft.connect(name)"
-
-ClientFactory: TypeAlias = Callable[[float], tuple[Client, KeepAlive]]  # takes a timeout in seconds
 
 
 class Group(Protocol):
@@ -70,157 +66,6 @@ class SerializedGroup(Group, Protocol):
     def access(self) -> ClientProvider: ...
 
 
-class ClientProvider:
-    """Provides handles with their client, which is created on first use and lives as long as the handles."""
-
-    __slots__ = (
-        "__weakref__",
-        "_client_and_keep_alive",
-        "_closed",
-        "_factory",
-        "_is_client_shared",
-        "archived_mailbox",
-        "config",
-        "mailbox",
-        "owner",
-    )
-    durability = QUORUM
-
-    def __init__(self, hold: ClientFactory, config: ClientConfig, *, shared: bool = False) -> None:
-        """``hold`` finds or creates the client, and returns the same one to concurrent callers.
-
-        ``shared`` means that other handles also use the client, so `close` leaves it open.
-        """
-        self.config = config
-        self.owner: CallOwner | None = None  # set if the client is pooled (`rayraft.client.pool`)
-        self._factory = hold
-        self._is_client_shared = shared
-        self._client_and_keep_alive: tuple[Client, KeepAlive] | None = None
-        self._closed = False
-        self.mailbox: Any = None  # a `rayraft.coordination.mailbox.Mailbox`, created on demand
-        self.archived_mailbox: Any = None  # the mailbox of handles with durability="archive"
-
-    def with_durability(self, durability: str) -> ClientProvider:
-        """Return the provider that serves the same connection at this durability."""
-        return ArchivedClientProvider(self) if durability == ARCHIVE else self
-
-    def client(self, timeout_s: float) -> tuple[Client, KeepAlive]:
-        """Return the client and the token that keeps it open, within ``timeout_s`` seconds.
-
-        Raise ClientClosed after `close`. Exceptions from ``hold`` propagate.
-        """
-        if self._closed:
-            raise ClientClosed(HANDLE_CLOSED_MESSAGE)
-        held, process = self._client_and_keep_alive, current_process()
-        # A shared client closes when Ray or the group shuts down, but either may have restarted since.
-        if (
-            held is None
-            or held[0].process is not process
-            or (self._is_client_shared and held[0].closed and not held[0].is_drained)
-        ):
-            held = self._adopt(self._factory(timeout_s))
-        return held
-
-    def _adopt(self, held: tuple[Client, KeepAlive]) -> tuple[Client, KeepAlive]:
-        client, previous = held[0], self.current_client
-        client.provider = weakref.ref(self)
-        if previous is not None:  # a sharded handle's cached methods bypass its router
-            client.on_keys_moved = client.on_keys_moved or previous.on_keys_moved
-        self._client_and_keep_alive = held
-        return held
-
-    def bind_client_method(self, method: str, timeout_s: float) -> Callable[..., Any]:
-        """Return a client method that keeps working if the client is replaced."""
-        bound: Callable[..., Any] = getattr(self.client(timeout_s)[0], method)
-        if not self._is_client_shared:
-            return bound
-        return lambda *args, **kwargs: getattr(self.client(timeout_s)[0], method)(*args, **kwargs)
-
-    def bind_call(self, timeout_s: float) -> Callable[..., Any]:
-        """Do the same as `bind_client_method` for `Client.call`, at less cost per call."""
-        return self._call_shared_client if self._is_client_shared else self.client(timeout_s)[0].call
-
-    def _call_shared_client(self, call: bytes, timeout_s: float, reads: Reads | None, owner: None) -> Any:
-        held = self._client_and_keep_alive
-        if held is None or held[0]._close_reason is not None or not held[0].process.flag[0]:
-            held = self.client(timeout_s)
-        return held[0].call(call, timeout_s, reads)
-
-    @property
-    def current_client(self) -> Client | None:
-        """The client, or None if it has not been needed yet."""
-        return self._client_and_keep_alive[0] if self._client_and_keep_alive is not None else None
-
-    def with_new_client(self) -> ClientProvider:
-        """Return a provider with a new client, to replace one whose client was drained."""
-        if self._closed:
-            raise ClientClosed(HANDLE_CLOSED_MESSAGE)
-        if self._is_client_shared or self._client_and_keep_alive is None:
-            return ClientProvider(self._factory, self.config, shared=self._is_client_shared)
-        client = self.client(DEFAULT_TIMEOUT_S)[0].successor()
-        provider = ClientProvider(self._factory, self.config)
-        provider._adopt((client, client.hold()))
-        return provider
-
-    def close(self) -> None:
-        """Reject further calls, and close the client unless it is shared."""
-        held, self._client_and_keep_alive, self._closed = self._client_and_keep_alive, None, True
-        mailboxes = [mailbox for mailbox in (self.mailbox, self.archived_mailbox) if mailbox is not None]
-        self.mailbox = self.archived_mailbox = None
-
-        def release_all() -> None:
-            for mailbox in mailboxes:
-                mailbox.release_all()
-
-        if held is None or self._is_client_shared or not held[0].process.is_current:
-            release_all()
-        else:
-            self._disconnect(held[0], release_all if mailboxes else None)
-
-    def _disconnect(self, client: Client, release_all: Callable[[], None] | None) -> None:
-        if release_all is None:
-            client.end_session_and_close()
-        else:
-            client.retire(release_all)
-
-
-class ArchivedClientProvider(ClientProvider):
-    """A view of a provider for handles with ``durability="archive"``. All state lives in that provider."""
-
-    __slots__ = ("_parent",)
-    durability = ARCHIVE
-
-    def __init__(self, parent: ClientProvider) -> None:
-        self._parent, self.config, self._is_client_shared = parent, parent.config, parent._is_client_shared
-        self.owner, self._client_and_keep_alive = parent.owner, None
-
-    @property
-    def mailbox(self) -> Any:
-        return self._parent.archived_mailbox
-
-    @mailbox.setter
-    def mailbox(self, mailbox: Any) -> None:
-        self._parent.archived_mailbox = mailbox
-
-    def with_durability(self, durability: str) -> ClientProvider:
-        return self if durability == ARCHIVE else self._parent
-
-    def client(self, timeout_s: float) -> tuple[Client, KeepAlive]:
-        client, keep_alive = self._parent.client(timeout_s)
-        return archived_client(client), keep_alive
-
-    @property
-    def current_client(self) -> Client | None:
-        client = self._parent.current_client
-        return None if client is None else client.archived_sibling
-
-    def with_new_client(self) -> ClientProvider:
-        return ArchivedClientProvider(self._parent.with_new_client())
-
-    def close(self) -> None:
-        self._parent.close()
-
-
 class Handle:
     """A proxy for a replicated object. Its methods are the commands and queries of your class.
 
@@ -229,7 +74,7 @@ class Handle:
     ClientClosed if the handle was closed. A blocking call also raises the same exceptions as `Result.result`.
 
     `rayraft.start` and `rayraft.connect` return a handle. It is thread-safe, and you can pass it to Ray tasks and
-    actors.
+    actors. It keeps working if the group is sharded.
     """
 
     _single_shard = False
@@ -242,6 +87,7 @@ class Handle:
         reads: Reads = LINEARIZABLE,
         fence: str = "",
         trace: TraceCallback | None = None,
+        chunked: bool = False,
     ) -> None:
         self._access = access
         self._group = group
@@ -249,6 +95,12 @@ class Handle:
         self._reads = reads
         self._fence = fence
         self._trace = trace
+        self._chunked = chunked
+
+    def _arguments(self) -> HandleSettings:
+        return HandleSettings(
+            self._access, self._group, self._timeout_s, self._reads, self._fence, self._trace, self._chunked
+        )
 
     @property
     def name(self) -> str:
@@ -304,7 +156,7 @@ class Handle:
                 process.
             durability: One of the levels above. ``"archive"`` requires linearizable or lease reads.
             chunked: For a sharded object, split a command whose keys are in several shards. Each shard applies its part
-                independently, so the command is not atomic. A single group has nothing to split and ignores this.
+                independently, so the command is not atomic. It has no effect until the object is sharded.
             in_parts: An older name for ``chunked``.
             timeout: Another name for ``timeout_s``.
 
@@ -323,18 +175,26 @@ class Handle:
             durability = access.durability if durability is None else durability
             check_durability(durability, reads)
             access = access.with_durability(durability)
-        return type(self)(access, self._group, timeout_s, reads, fence, on_trace)
+        chunked = self._chunked if chunked is None else chunked
+        return type(self)(access, self._group, timeout_s, reads, fence, on_trace, chunked)
 
     def _handle_for_topic(self, topic: str, *, exact: bool, again: bool = False) -> Handle:
         """Return the handle for the group that publishes changes to a key or key prefix.
 
         ``again`` means that the previously returned group does not own the topic, or no longer does.
         """
-        return self
+        if not again:
+            return self
+        settings = self._arguments()
+        client = settings.client()
+        if client.redirect is not None:
+            return client.redirect.handle(client, settings)._handle_for_topic(topic, exact=exact, again=True)
+        raise BadCall(WRONG_SHARD_MESSAGE)
 
     def batch(self) -> Batch:
         """Return a `Batch`, which collects commands in a ``with`` block and sends them together on exit."""
-        return Batch(self._access, self._group, self._timeout_s, self._fence)
+        settings = self._arguments()
+        return Batch(settings) if (sharded := settings.redirected()) is None else sharded.batch()
 
     def close(self) -> None:
         """Disconnect from the group, which keeps running. Pending and later calls raise ClientClosed.
@@ -388,12 +248,13 @@ class Handle:
     def __repr__(self) -> str:
         return f"<rayraft handle of {self.name!r}>"
 
-    def __reduce__(self) -> tuple[Callable[..., Handle], tuple[Any, ...]]:
+    def __reduce__(self) -> tuple[Any, ...]:
         # Defaults are omitted, so that earlier releases can load the pickle.
         optional: tuple[str, ...] = (self._fence,) if self._fence else ()
         if self._access.durability != QUORUM:
             optional = self._fence, self._access.durability
-        return _rebuild, (self._group.passed(self._access.config), self._timeout_s, self._reads, *optional)
+        arguments = self._group.passed(self._access.config), self._timeout_s, self._reads, *optional
+        return (_rebuild, arguments, {"_chunked": True}) if self._chunked else (_rebuild, arguments)
 
 
 class PartHandle(Handle):
@@ -447,8 +308,7 @@ def waits_for_archive(handle: Handle) -> bool:
 
 def with_new_client(handle: Handle) -> Handle:
     """Return a handle with the same settings, to replace one whose client was drained."""
-    access = handle._access.with_new_client()
-    return Handle(access, handle._group, handle._timeout_s, handle._reads, handle._fence, handle._trace)
+    return Handle(*handle._arguments()._replace(access=handle._access.with_new_client()))
 
 
 def check_handle_class(cls: type | None, handle: Handle) -> Handle:
@@ -517,20 +377,40 @@ def _is_command(group: Group, name: str) -> bool:
 class Method:
     """One command or query of a handle. Call it to wait for the result, or use `remote` to return immediately."""
 
-    __slots__ = ("_access", "_call_parameters", "_name", "_send_parameters")
+    __slots__ = ("_access", "_call_parameters", "_can_redirect", "_name", "_send_parameters", "_settings", "_target")
 
     def __init__(self, handle: Handle, name: str, *, is_command: bool) -> None:
         self._access = handle._access  # keeps the client open
-        self._name = name
+        self._name, self._settings = name, handle._arguments()
+        self._can_redirect = self._settings.client().redirect is not None
+        self._target: tuple[Client, Method] | None = None
         send: Callable[..., Result] = handle._access.bind_client_method("send", handle._timeout_s)
         if is_command:
             encode, reads = _call_encoder(handle._fence), None
+            if handle._chunked:  # the group may be sharded while the call is in flight
+                encode = splittable(encode)
         else:
             encode, reads = _encode_single_shard if handle._single_shard else encode_call, handle._reads
         # Packed into one attribute, because lookups are several times slower on a class with ``__getattr__``.
         shared = encode, name, handle._group.sealed.get(name, {}), handle._timeout_s, reads, handle._access.owner
         self._send_parameters = send, *shared
         self._call_parameters = handle._access.bind_call(handle._timeout_s), *shared
+
+    def _redirected(self) -> Method:
+        """Return the method that takes this one's calls. Raise Elsewhere for a shard, whose router handles that."""
+        if not self._can_redirect:
+            raise Elsewhere
+        client = self._settings.client()
+        if (target := self._target) is not None and target[0] is client:
+            return target[1]
+        if (handle := self._settings.redirected()) is None:
+            if target is None:
+                raise Elsewhere
+            handle = Handle(*self._settings)  # a fork or a restart has replaced the client
+        self._target = client, (method := handle._method(self._name))
+        self._send_parameters = self._send_parameters[0], reject_call, *self._send_parameters[2:]
+        self._call_parameters = self._call_parameters[0], reject_call, *self._call_parameters[2:]
+        return method
 
     def remote(self, *args: Any, **kwargs: Any) -> Result:
         """Send the call and return its `Result` without waiting for the reply.
@@ -542,7 +422,11 @@ class Method:
         run concurrently and do not wait for this, so await the results there.
         """
         send, encode, name, sealed, timeout_s, reads, owner = self._send_parameters
-        return send(encode(name, args, kwargs and _resolve_owned_argument(kwargs), sealed), timeout_s, reads, owner)
+        try:
+            return send(encode(name, args, kwargs and _resolve_owned_argument(kwargs), sealed), timeout_s, reads, owner)
+        except Elsewhere:
+            method = self._redirected()
+        return method.remote(*args, **kwargs)
 
     def marked(
         self, mark: Callable[[bytes], bytes], args: tuple[Any, ...], kwargs: dict[str, Any], *, waits: bool = False
@@ -564,7 +448,11 @@ class Method:
         if running_loop() is not None:
             reject_await(sys._getframe(1), self._name)
         call, encode, name, sealed, timeout_s, reads, owner = self._call_parameters
-        return call(encode(name, args, kwargs and _resolve_owned_argument(kwargs), sealed), timeout_s, reads, owner)
+        try:
+            return call(encode(name, args, kwargs and _resolve_owned_argument(kwargs), sealed), timeout_s, reads, owner)
+        except Elsewhere:
+            method = self._redirected()
+        return method(*args, **kwargs)
 
     def __getattr__(self, name: str) -> NoReturn:
         if name.startswith("_"):
@@ -589,7 +477,11 @@ class TracedCommand(Method):
         self._on_trace = on_trace
 
     def remote(self, *args: Any, **kwargs: Any) -> Result:
-        return self._send_traced(CommandTrace(self._name, self._on_trace, waits=False), args, kwargs)
+        try:
+            return self._send_traced(CommandTrace(self._name, self._on_trace, waits=False), args, kwargs)
+        except Elsewhere:
+            method = self._redirected()
+        return method.remote(*args, **kwargs)
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         if running_loop() is not None:
@@ -597,8 +489,11 @@ class TracedCommand(Method):
         tracing = CommandTrace(self._name, self._on_trace, waits=True)
         try:
             return self._send_traced(tracing, args, kwargs).result()
+        except Elsewhere:
+            method = self._redirected()
         finally:
             tracing.end()
+        return method(*args, **kwargs)
 
     def _send_traced(self, tracing: CommandTrace, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Result:
         send, encode, name, sealed, timeout_s, reads, owner = self._send_parameters
@@ -622,11 +517,13 @@ class Batch:
     after the block. ``len(batch)`` is the number of commands.
     """
 
-    def __init__(self, access: ClientProvider, group: Group, timeout_s: float, fence: str = "") -> None:
+    def __init__(self, settings: HandleSettings) -> None:
+        self._settings = settings
+        access, group, timeout_s, _, fence, _, chunked = settings
         self._was_entered = False
         self._fence = fence
         self._packet = Packet()
-        self._packet.collecting = self._packet.whole = True
+        self._packet.collecting, self._packet.whole = True, not chunked
         self._access = access
         self._send = access.bind_client_method("batch", timeout_s)
         self._group = group
@@ -651,12 +548,20 @@ class Batch:
         self._packet.collecting = False
         if not len(self):
             return
-        self._send(self._packet, self._timeout_s, self._access.owner)
+        try:
+            self._send(self._packet, self._timeout_s, self._access.owner)
+        except Elsewhere:
+            client = self._access.with_durability(QUORUM).current_client
+            if client is None or client.redirect is None:
+                raise
+            client.redirect.send_batch(client, self._settings, self._packet)
         self._wait()
 
     def _wait(self) -> None:
         if not self._packet.wait(self._timeout_s):
             self._packet.time_out(range(len(self)), self._timeout_s)
+        if isinstance(self._packet.error, BadCall):  # a reshard has separated its keys
+            self._packet.outcomes()
 
     def __getattr__(self, name: str) -> Callable[..., Result]:
         if name.startswith("_"):

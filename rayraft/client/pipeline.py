@@ -35,6 +35,7 @@ from rayraft.machine.code.portable import THIS_PYTHON, may_depend_on_version
 from rayraft.machine.pieces import chunk_has_data, with_chunked_reply_flags
 from rayraft.machine.requests import (
     NEW_SESSION,
+    SHARDED_ONLINE_REPLY,
     Consistency,
     Status,
     encode_close_session,
@@ -690,6 +691,8 @@ class Pipeline(ABC):
                 case Status.SESSION_EXPIRED:
                     self._on_session_expired(sent)
                 case Status.WRONG_SHARD:
+                    self._on_wrong_shard(lane, sent)
+                case Status.REFUSED if answer == SHARDED_ONLINE_REPLY:
                     self._on_wrong_shard(lane, sent)
                 case Status.TOO_STALE:
                     self._on_too_stale(lane, sent)

@@ -23,7 +23,7 @@ from rayraft.client.owner import CallOwner
 from rayraft.client.retry import RetryState
 from rayraft.client.uptime import uptime
 from rayraft.machine.feed import Poll, PollResponse, decode_poll_response, encode
-from rayraft.machine.requests import Status
+from rayraft.machine.requests import SHARDED_ONLINE_REPLY, WRONG_SHARD_REPLY, Status
 from rayraft.machine.shards import Elsewhere
 from rayraft.raft.types import NO_NODE
 
@@ -90,6 +90,12 @@ class ChangeFeedPolls:
 
         return withdraw
 
+    @property
+    def are_failing(self) -> bool:
+        """Whether a poll has been retried and no node is known to hold it."""
+        now = uptime()
+        return any(poll.attempt > 1 and now - poll.sent_at < self._config.attempt_timeout for poll in self._pending)
+
     def take_callbacks_of(self, owner: CallOwner) -> list[PollCallback]:
         """Cancel the owner's polls and return their callbacks."""
         taken = [poll.callbacks.pop(key) for poll in self._pending for key in [*poll.callbacks] if key[0] is owner]
@@ -140,6 +146,8 @@ class ChangeFeedPolls:
         poll.call = self._endpoints.poll(poll.node, poll.request, done)
 
     def _on_response(self, poll: PendingPoll, attempt: int, answer: bytes | BaseException) -> None:
+        if answer == SHARDED_ONLINE_REPLY:
+            answer = WRONG_SHARD_REPLY
         with self._lock:
             if poll not in self._pending or poll.attempt != attempt:
                 return

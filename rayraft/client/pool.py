@@ -91,6 +91,10 @@ def _leave(client: Client, owner: CallOwner, close: Callable[[], None], release_
     if not is_needed:
         close()
         return
+    for shard in client.redirect.clients() if client.redirect is not None else ():
+        with shard._lock:
+            for each in filter(None, [shard, shard.archived_sibling]):
+                failures += each.take_calls_of(owner)
     try:
         release_all()
     finally:

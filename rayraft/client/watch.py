@@ -12,7 +12,7 @@ from rayraft.client.handle import Handle, provider_of, supports, timeout_of
 from rayraft.client.node_errors import copy_error
 from rayraft.client.other_python import decode_event
 from rayraft.client.waiting import LazyCall, Timeouts, WaitableFuture, WaitGenerator, sync_and_async
-from rayraft.errors import BadCall, BadConfiguration, ClientClosed
+from rayraft.errors import BadCall, BadConfiguration, ClientClosed, RayraftError
 from rayraft.machine.feed import POLL_FROM_CURRENT_POSITION, Poll, PollResponse
 from rayraft.machine.shards import Elsewhere
 from rayraft.parameters import Duration, normalize_arguments, to_seconds
@@ -90,6 +90,8 @@ class Watch:
         self._connect(poll)
         # A key-value store publishes nothing until asked to. It can send its full state, so the watch can start later.
         self._must_enable_feed = supports(handle, "follow")
+        # Until a handle learns that its group has been sharded, it enables the feed of the first shard only.
+        self._feed_may_be_partial = self._must_enable_feed and type(handle) is Handle
         self._is_first_response = poll.after == POLL_FROM_CURRENT_POSITION
         self._poll_request = poll
         # An event's value is decoded on delivery, because decoding may raise an exception.
@@ -105,6 +107,9 @@ class Watch:
 
     def _connect(self, poll: Poll, *, again: bool = False) -> None:
         handle = self._handle._handle_for_topic(poll.topic, exact=poll.exact, again=again)
+        if again and self._feed_may_be_partial:
+            self._handle.follow()
+            self._feed_may_be_partial = False
         self._owner = provider_of(handle).owner
         self._client, self._keep_alive = provider_of(handle).client(
             timeout_of(handle)
@@ -117,7 +122,12 @@ class Watch:
                 self._cancel_poll = self._client.poll(self._poll_request, future.resolve, self._owner)
                 return
             except Elsewhere:
+                pass
+            try:
                 self._connect(self._poll_request, again=True)
+            except RayraftError:  # `next` tries again, and raises the error after the buffered changes
+                future.resolve(Elsewhere())
+                return
 
     def _resume_after_fork(self) -> None:
         with self._lock():
@@ -195,7 +205,7 @@ class Watch:
         for number, topic, data in response.events:
             kind, data = (DELETE, response.old.get(number)) if data is None else (PUT, data)
             self._buffered_changes.append((Change(kind, topic, None, _position(response.home, number)), data))
-        self._is_first_response = False
+        self._is_first_response = self._feed_may_be_partial = False
         self._poll_request = replace(self._poll_request, home=response.home, after=response.position)
         self._send_poll()
 

@@ -29,11 +29,20 @@ from rayraft.client.waiting import MIN_REPLY_TIMEOUT_SECONDS
 from rayraft.coordination.mailbox import release_holdings_at_exit
 from rayraft.coordination.replay.backend import WorkflowBackend
 from rayraft.coordination.replay.runtime import workflow_runtime
-from rayraft.errors import BadConfiguration, GatewayError, NoSuchGroup
+from rayraft.errors import BadConfiguration, GatewayError, NoSuchGroup, WrongVersion
 from rayraft.gateway import keepalive
 from rayraft.gateway.connection import GatewayConnection, connection_to
 from rayraft.gateway.endpoints import GatewayEndpoints
-from rayraft.gateway.protocol import Describe, Description, EnsureWorkers, GetStatus, ListNodes, NodeList, Target
+from rayraft.gateway.protocol import (
+    ALL_SHARDS,
+    Describe,
+    Description,
+    EnsureWorkers,
+    GetStatus,
+    ListNodes,
+    NodeList,
+    Target,
+)
 from rayraft.gateway.tokens import Credentials
 from rayraft.gateway.url import GatewayAddress
 from rayraft.machine.arguments import SealedArguments
@@ -44,6 +53,7 @@ from rayraft.portability import IS_WINDOWS
 from rayraft.raft.types import NodeId
 from rayraft.ray.status_display import StatusDict
 from rayraft.sharding.handle import ShardedHandle, ShardedObject
+from rayraft.sharding.redirect import redirect_when_sharded
 from rayraft.versions import between_versions
 
 _known_credentials: dict[GatewayAddress, Credentials] = {}  # the last ones that each gateway has accepted
@@ -56,6 +66,26 @@ def connect_to_url(
     connection = connection_to(address, credentials)
     found = connection.request(Describe(Target(name)), Description, max(timeout_s, MIN_REPLY_TIMEOUT_SECONDS))
     _known_credentials[address] = connection.credentials
+    return _described_handle(connection, name, found, config, timeout_s)
+
+
+def _connect_sharded(group: RemoteGroup, credentials: Credentials) -> ShardedHandle:
+    """Return a handle to the shards of a group that has been sharded online."""
+    connection = connection_to(group.address, credentials)
+    request = Describe(group.target._replace(group=group.name + ALL_SHARDS))
+    try:
+        found = connection.request(request, Description, DEFAULT_TIMEOUT_S)
+    except BadConfiguration as error:  # it rejects the name
+        raise WrongVersion(
+            f"the gateway at {group.address} runs an older version of rayraft. Upgrade and restart it"
+        ) from error
+    return cast("ShardedHandle", _described_handle(connection, group.name, found, group.config, DEFAULT_TIMEOUT_S))
+
+
+def _described_handle(
+    connection: GatewayConnection, name: str, found: Description, config: ClientConfig, timeout_s: float
+) -> Handle:
+    address = connection.address
     commands = frozenset(method for method, is_command in found.methods.items() if is_command)
     queries = frozenset(found.methods) - commands
     group = RemoteGroup(name, commands, queries, config, found.sealed, address, found.cluster_id)
@@ -98,6 +128,8 @@ def _new_client(
     if (local := _local_cluster()) is not None:
         local.drain_after_tasks()
     client = Client(endpoints, group.config, linger_s=linger_s)
+    if "#" not in group.name:
+        redirect_when_sharded(client, partial(_connect_sharded, group, connection.credentials))
     client.start()
     return client
 

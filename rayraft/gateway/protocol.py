@@ -16,6 +16,7 @@ from rayraft.raft.types import NodeId
 
 T = TypeVar("T")
 HEARTBEAT_SECONDS = 2.0
+ALL_SHARDS: Final = "#*"  # after a name in `Describe`: treat the object as sharded, even if it has one shard
 UNREACHABLE: Final = b""
 NO_SPANS: Final = bytes(2)  # starts a traced reply from a node that reports no latency spans
 _PREFIX: Final = struct.Struct("<QB")  # the node, and the length of the encoded `Target`

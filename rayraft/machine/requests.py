@@ -255,6 +255,17 @@ def reply(status: Status, body: bytes = b"") -> bytes:
     return bytes((status,)) + body
 
 
+WRONG_SHARD_REPLY = reply(Status.WRONG_SHARD)
+# Means WRONG_SHARD, from a group that was started without shards. Clients of older releases, which cannot follow the
+# keys, raise it as an error. Newer clients compare the bytes, so they must not change.
+SHARDED_ONLINE_REPLY = reply(
+    Status.REFUSED,
+    b"WrongVersion: this group has been sharded, and this client's version of rayraft cannot reach the other shards. "
+    b"Upgrade rayraft in this process and connect again. Commands that were sent before the first rejected one may "
+    b"have taken effect",
+)
+
+
 def not_leader_reply(leader: int, term: int) -> bytes:
     return reply(Status.NOT_LEADER, _LEADER_HINT_FORMAT.pack(leader, term))
 

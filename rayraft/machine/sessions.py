@@ -63,6 +63,7 @@ class SessionTable:
         "_total_reply_bytes",
         "rules",
         "time",
+        "wrong_shard_reply",
     )
 
     def __init__(self, max_sessions: int = 10_000, max_reply_bytes: int = 64 << 20) -> None:
@@ -75,6 +76,7 @@ class SessionTable:
         self._expiry_heap: list[tuple[int, int]] = []  # a heap of (time, session)
         self.rules = 0  # those of the last `CommandBatch`; not in the digest, because older versions lack them
         self.time = 0
+        self.wrong_shard_reply = reply(Status.WRONG_SHARD)  # not replicated; see `SHARDED_ONLINE_REPLY`
 
     def __len__(self) -> int:
         return len(self._sessions)
@@ -125,7 +127,7 @@ class SessionTable:
         if known is None:
             return reply(Status.SESSION_EXPIRED)
         if known.hit_wrong_shard and header.number > known.last_applied_request:
-            return reply(Status.WRONG_SHARD)
+            return self.wrong_shard_reply
         if header.number == known.last_applied_request + 1:
             return None
         if header.number > known.last_applied_request:
@@ -140,7 +142,7 @@ class SessionTable:
         could be reordered.
         """
         self._sessions[session].hit_wrong_shard = True
-        return reply(Status.WRONG_SHARD)
+        return self.wrong_shard_reply
 
     def cache_reply(self, header: RequestHeader, answer: bytes) -> None:
         """Cache the reply to an applied request, and drop the replies that the client has confirmed."""

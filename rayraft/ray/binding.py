@@ -151,6 +151,11 @@ def anchor_of(group: str) -> str:
     return shard_name(object_name_of(group), 0) if is_shard(group) else group
 
 
+def running_name(group: str) -> str:
+    """Return the name of a group's actors. Only the name of a first shard needs a lookup."""
+    return resolve_group(list_groups(), group) if is_shard(group) and group == anchor_of(group) else group
+
+
 @honors_deadline
 def _ask_nodes(actors: list[Any]) -> Ancestry | None:
     """Return the ancestry according to the first of ``actors`` to respond, or None if none does."""

@@ -38,8 +38,9 @@ from rayraft.machine.arguments import SealedArguments
 from rayraft.machine.user_class import unwrap_user_class
 from rayraft.parameters import Duration, normalize_arguments, to_seconds
 from rayraft.raft.types import Configuration, NodeId
-from rayraft.ray.binding import Binding
+from rayraft.ray.binding import Binding, running_name
 from rayraft.ray.client import values
+from rayraft.ray.client.redirect import follow_object
 from rayraft.ray.client.sharing import close_shared_clients, shared_client_provider
 from rayraft.ray.context import check_not_forked, ray_is_up, ray_session
 from rayraft.ray.names import (
@@ -169,7 +170,7 @@ class Cluster(GroupActors):
 
     def passed(self, config: ClientConfig) -> Passed:
         sealed: SealedArguments = {**self.sealed, _CLUSTER_ID_KEY: {self._cluster_id: True}}
-        return Passed(self._name, self.commands, self.queries, config, sealed)
+        return Passed(self._display_name, self.commands, self.queries, config, sealed)
 
     @property
     def _cluster_id(self) -> str:
@@ -506,7 +507,8 @@ class Cluster(GroupActors):
     def _close_clients(self) -> None:
         for close in self._client_closers:
             close()
-        close_shared_clients(self._name, self._cluster_id)
+        for name in {self._name, self._display_name}:
+            close_shared_clients(name, self._cluster_id)
 
     def _stop_nodes(self, timeout_s: float, *, release: bool) -> RayraftError | None:
         """Let the nodes catch up and close their disks. Return the same as `_terminate`."""
@@ -534,9 +536,9 @@ class Cluster(GroupActors):
         )
         return failure
 
-    def _new_pooled_client(self, config: ClientConfig) -> Client:
+    def _new_handle_client(self, config: ClientConfig) -> Client:
         check_not_forked()
-        return new_client(self, config)
+        return follow_object(new_client(self, config), self._display_name, self._cluster_id)
 
     def handle(self, config: ClientConfig, timeout_s: float) -> Handle:
         newest = newest_class_report(self.quick_reports())
@@ -545,12 +547,12 @@ class Cluster(GroupActors):
         self.protocol = newest.protocol
         if is_ray_client():
             values.register_ray_client_types()
-        if can_pool(self._name, config):
+        if can_pool(self._display_name, config):
             key = self._name, self._cluster_id, ray_session(), frozenset(self._handles.items())
-            provider = PooledClientProvider(key, lambda: self._new_pooled_client(config), config)
+            provider = PooledClientProvider(key, lambda: self._new_handle_client(config), config)
             self._client_closers.append(provider.closer())
             return Handle(provider, self, timeout_s)
-        client = new_client(self, config)
+        client = self._new_handle_client(config)
         self._client_closers.append(client.close)
         return Handle(ClientProvider(lambda _: (client, client.hold()), config), self, timeout_s)
 
@@ -568,7 +570,7 @@ class Passed:
 
     def operator(self) -> Cluster:
         connect_to_ray(self.name)
-        return Cluster(self.name, binding=Binding(self.name, self._cluster_id)).operator()
+        return bound_cluster(self.name, Binding(self.name, self._cluster_id)).operator()
 
     @property
     def _cluster_id(self) -> str:
@@ -616,6 +618,13 @@ def find_cluster(name: str, running: Groups | None = None) -> Cluster:
         running = list_groups() if running is None else running
         group = resolve_group(running, name)
     cluster = Cluster(group, find_nodes(group, running))
+    cluster._alias = name
+    return cluster
+
+
+def bound_cluster(name: str, binding: Binding) -> Cluster:
+    """Like `find_cluster`, for a group of the object that ``binding`` identifies."""
+    cluster = Cluster(running_name(name), binding=binding)
     cluster._alias = name
     return cluster
 

@@ -18,11 +18,11 @@ from rayraft.client.client import Client, KeepAlive
 from rayraft.client.config import ClientConfig
 from rayraft.client.handle import DEFAULT_TIMEOUT_S, Handle
 from rayraft.errors import BadConfiguration, NoQuorum, NoSuchGroup, RayraftError, WrongGroup
-from rayraft.gateway.protocol import Description, Target
+from rayraft.gateway.protocol import ALL_SHARDS, Description, Target
 from rayraft.gateway.server import Gateway, GatewayConfig
 from rayraft.machine.routing_table import encode_table
 from rayraft.ray import flows
-from rayraft.ray.binding import Binding
+from rayraft.ray.binding import Binding, running_name
 from rayraft.ray.client.endpoints import RayEndpoints
 from rayraft.ray.client.exit_hooks import install_drain_hooks
 from rayraft.ray.client.sharing import shared_client_provider
@@ -71,7 +71,7 @@ class RayDirectory:
             report = newest_class_report(groups[0].quick_reports())
             found._binding.bind_to_running()
             sealed = {method: dict(arguments) for method, arguments in report.sealed.items()}
-            nodes = {group.name: sorted(group.nodes) for group in groups}
+            nodes = {group._display_name: sorted(group.nodes) for group in groups}
             description = Description(found._binding.cluster_id, report.methods, sealed, nodes)
             if isinstance(found, ShardedCluster):
                 table, _, description.routes = found._parts
@@ -83,7 +83,8 @@ class RayDirectory:
         return RayEndpoints(target.group, _find_nodes(target.group, binding), binding)
 
     def status(self, target: Target, timeout_s: float) -> bytes:
-        return pickle.dumps(_without_ray_errors(_find(target).status(timeout_s)))
+        found = _find_group(target).operator() if target.group in list_groups() else _find(target)
+        return pickle.dumps(_without_ray_errors(found.status(timeout_s)))
 
     def ensure_workers(self, target: Target, modules: str | None) -> str:
         now = time.monotonic()
@@ -104,21 +105,24 @@ def _binding(target: Target) -> Binding:
 
 
 def _find(target: Target) -> Cluster | ShardedCluster:
-    if not shard_numbers_in(list_groups(), target.group):
+    name = target.group.removesuffix(ALL_SHARDS)
+    if name == target.group and not shard_numbers_in(list_groups(), name):
         return _find_group(target)
-    cluster = ShardedCluster(target.group)
-    cluster._binding = _binding(target._replace(group=shard_name(target.group, 0)))
+    cluster = ShardedCluster(name)
+    cluster._binding = _binding(target._replace(group=shard_name(name, 0)))
     return cluster
 
 
 def _find_group(target: Target) -> Cluster:
     binding = _binding(target)
-    return Cluster(target.group, _find_nodes(target.group, binding), binding)
+    cluster = Cluster(running_name(target.group), _find_nodes(target.group, binding), binding)
+    cluster._alias = target.group
+    return cluster
 
 
 def _find_nodes(group: str, binding: Binding) -> Mapping[int, Any]:
     try:
-        return binding.check(group, find_nodes(group))
+        return binding.check(group, find_nodes(running_name(group)))
     except NoSuchGroup as error:
         if isinstance(error, WrongGroup) or "#" in group or find_supervisor(group) is None:
             raise

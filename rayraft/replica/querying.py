@@ -234,7 +234,8 @@ class QueryRunner:
             else:
                 return question.reply(queries.query(question.packet, ResultSizeBudget()))
         except Elsewhere:
-            return reply(question.wrong_shard_status)
+            status = question.wrong_shard_status
+            return self._machine.sessions.wrong_shard_reply if status is Status.WRONG_SHARD else reply(status)
         except msgspec.DecodeError as error:
             return reply(Status.FAILED, f"malformed queries: {error}".encode())
         except ResultsTooLarge as oversized:

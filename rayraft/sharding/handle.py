@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import sys
 import time
 import weakref
@@ -26,8 +27,9 @@ from rayraft.client.handle import (
     timeout_of,
 )
 from rayraft.client.hints import reject_await
+from rayraft.client.redirect import SplittableCall
 from rayraft.client.results import Packet, Result, is_retrieved, unlogged
-from rayraft.errors import BadCall, ClientClosed, CommandFailed, CommandTimeout
+from rayraft.errors import BadCall, CommandFailed, CommandTimeout
 from rayraft.machine.arguments import SealedArguments
 from rayraft.machine.calls import encode_call
 from rayraft.machine.routes import Route, hash_tag, lookup_by_key_slot, slot_for_key
@@ -35,7 +37,7 @@ from rayraft.machine.routing_table import SLOT_IN_TRANSIT, Table, decode_table, 
 from rayraft.machine.shards import Elsewhere, encode_broadcast
 from rayraft.parameters import Duration, normalize_arguments
 from rayraft.per_process import per_process_lock
-from rayraft.sharding.router import Router, Routing, SplittableCall
+from rayraft.sharding.router import Router, Routing
 from rayraft.versions import pickled_as, stored_with
 
 _COMMON_TAG_HINT = "give them a common {tag}"
@@ -133,8 +135,9 @@ class ShardedHandle(Handle):
         while True:
             routing = router.routing
             number = routing.shard_by_slot[slot]
-            if number != SLOT_IN_TRANSIT and not router.client(routing.handles[number]).has_lost_keys:
-                return self._shard_handle(routing, number)
+            with contextlib.suppress(Elsewhere):
+                if number != SLOT_IN_TRANSIT and not router.shard_client(routing, number).has_lost_keys:
+                    return self._shard_handle(routing, number)
             router.wait_for_new_routing(routing, self._timeout_s)
 
     @normalize_arguments
@@ -229,12 +232,7 @@ class ShardedMethod:
         """Return the method for one shard. Raise Elsewhere if the keys are being moved."""
         if number == SLOT_IN_TRANSIT:
             raise Elsewhere
-        try:
-            self._router.client(routing.handles[number])
-        except ClientClosed:
-            if routing is self._router.routing:
-                raise
-            raise Elsewhere from None  # the shard was shut down and this routing is outdated
+        self._router.shard_client(routing, number)
         method: Method = getattr(self._handle._shard_handle(routing, number), self._name)
         self._methods[number] = routing, method
         return method
@@ -251,8 +249,8 @@ class ShardedMethod:
                 method = known[1] if known and known[0] is routing else self._method(routing, owner)
                 if kwargs or type(method) is not Method:
                     return method.remote(*args, **kwargs)
-                send, encode, name, sealed, timeout_s, reads, _ = method._send_parameters  # `Method.remote`, inlined
-                return send(encode(name, args, kwargs, sealed), timeout_s, reads)
+                send, encode, name, sealed, timeout_s, reads, caller = method._send_parameters  # inlines `remote`
+                return send(encode(name, args, kwargs, sealed), timeout_s, reads, caller)
             except Elsewhere:
                 self._router.wait_for_new_routing(routing, timeout_of(self._handle))
 
@@ -269,12 +267,7 @@ class ShardedMethod:
         route = self._route
         keys = route.all_keys(args, kwargs)
         if keys is None:
-            if route.keys and len(routing.handles) > 1:
-                raise BadCall(
-                    f"{self._name}: its keys are in {len(routing.handles)} shards, but it requires a single shard: "
-                    f"{_COMMON_TAG_HINT}"
-                )
-            return AllShardsResult(self, args, kwargs)
+            return self.broadcast(args, kwargs)
         owners = lookup_by_key_slot(keys, routing.shard_by_slot) or {0}
         if len(owners) == 1:
             method = self._method(routing, owners.pop())
@@ -283,7 +276,7 @@ class ShardedMethod:
             if waits and type(method) is Method:
                 return method.marked(bytes, args, kwargs, waits=True)
             return method.remote(*args, **kwargs)
-        if SLOT_IN_TRANSIT in owners:
+        if SLOT_IN_TRANSIT in owners or (not (route.split and self._in_parts) and self._router.is_outdated(routing)):
             raise Elsewhere
         if not route.split:
             raise BadCall(
@@ -298,6 +291,12 @@ class ShardedMethod:
             client.check_calls([encode_call(self._name, args, kwargs)])  # before any part is sent
         results = [self._send_part(methods[number], *given) for number, given in parts.items()]
         return MergedResult(results, lambda answers: route.merge_results(self._name, answers, args, kwargs))
+
+    def broadcast(self, args: tuple[Any, ...], kwargs: dict[str, Any], encoded: bytes = b"") -> AllShardsResult:
+        """Send a call to all shards. ``encoded`` is the call, if another handle has already encoded it."""
+        if self._route.keys and len(self._router.table.joined) > 1:
+            self._router.fetch_table()  # it needs a single shard, and the others may have been removed
+        return AllShardsResult(self, args, kwargs, encoded)
 
     def _send_part(self, method: Method, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Result:
         try:
@@ -382,11 +381,11 @@ class AllShardsResult(MergedResult):
     must have seen, and is retried if any shard's latest move differs.
     """
 
-    __slots__ = ("_args", "_kwargs", "_method", "_retries_end")
+    __slots__ = ("_args", "_encoded", "_kwargs", "_method", "_retries_end")
     _mergeable_errors = (Elsewhere,)
 
-    def __init__(self, method: ShardedMethod, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
-        self._method, self._args, self._kwargs = method, args, kwargs
+    def __init__(self, method: ShardedMethod, args: tuple[Any, ...], kwargs: dict[str, Any], encoded: bytes) -> None:
+        self._method, self._args, self._kwargs, self._encoded = method, args, kwargs, encoded
         self._retries_end: float | None = None
         if self._is_command and method._router.table.version:
             method._router.wait_for_table(lambda table: table.settled, timeout_of(method._handle))
@@ -400,9 +399,14 @@ class AllShardsResult(MergedResult):
         method, router = self._method, self._method._router
         while len((routing := router.routing).handles) < len((table := router.table).joined):
             router.wait_for_new_routing(routing, timeout_of(method._handle))
+        if method._route.keys and len(table.joined) > 1:  # checked for every attempt, since shards may have been added
+            raise BadCall(
+                f"{method._name}: its keys are in {len(table.joined)} shards, but it requires a single shard: "
+                f"{_COMMON_TAG_HINT}"
+            )
         results: list[Result] = []
         for number, joined in enumerate(table.joined):
-            wrap = partial(encode_broadcast, last=0 if method._route.any_time else joined)
+            wrap = partial(self._wrap, last=0 if method._route.any_time else joined)
             try:
                 if router.has_calls_to_resend and not self._is_command:  # the query would overtake them
                     raise Elsewhere
@@ -410,6 +414,9 @@ class AllShardsResult(MergedResult):
             except Elsewhere as error:
                 results.append(Packet(done=True, error=error).add(b"refused", 0.0))
         return results
+
+    def _wrap(self, call: bytes, last: int) -> bytes:
+        return encode_broadcast(bytes(self._encoded) or call, last)
 
     def _merge_results(self, answers: list[Any]) -> Any:
         """Return the merged results. Raise Elsewhere if the call must be retried."""
@@ -462,6 +469,7 @@ class ShardedBatch:
         self._handle = handle
         self._routing = handle._router.routing
         self._batches: dict[int, Batch] = {}  # by shard
+        self._unrouted: set[int] = set()  # the batches that the router must send
         self._calls: list[Result] = []
 
     def __enter__(self) -> ShardedBatch:
@@ -474,19 +482,43 @@ class ShardedBatch:
         if error is not None:
             return
         if len(self._batches) > 1 and not self._handle._in_parts:
+            if self._unrouted or self._handle._router.is_outdated(self._routing):
+                self._send_as_one()
+                return
             raise not_atomic_error("a batch", len(self._batches))
         for batch in self._batches.values() if len(self._batches) > 1 else ():  # before any part is sent
             client_of(batch).check_calls(batch._packet.calls)
         for number, batch in self._batches.items():
             batch._packet.whole = not self._handle._in_parts
             try:
-                if number == SLOT_IN_TRANSIT:
+                if number in self._unrouted:
                     raise Elsewhere
                 batch.__exit__(kind, error, trace)
             except Elsewhere:
-                batch._packet.collecting = False
-                self._handle._router.reroute(None, batch._packet, provider_of(batch).durability)
-                batch._wait()
+                self._reroute(batch)
+
+    def _open(self, shard: int) -> Handle:
+        """Return the handle that collects a shard's commands. The first shard stands in for one that is gone."""
+        with contextlib.suppress(Elsewhere):
+            if shard != SLOT_IN_TRANSIT:
+                self._handle._router.shard_client(self._routing, shard)
+                return self._handle._shard_handle(self._routing, shard)
+        self._unrouted.add(shard)
+        return self._handle._shard_handle(self._routing, 0)
+
+    def _send_as_one(self) -> None:
+        """Let the router send all commands together, since their keys may be in one shard by now."""
+        batch = self._handle._shard_handle(self._routing, 0).batch().__enter__()
+        self._batches, packet = {0: batch}, batch._packet
+        for position, result in enumerate(self._calls):
+            packet.add(result._packet.calls[result._position], timeout_of(self._handle), provider_of(batch).owner)
+            result._packet, result._position = packet, position
+        self._reroute(batch)
+
+    def _reroute(self, batch: Batch) -> None:
+        batch._packet.collecting = False
+        self._handle._router.reroute(None, batch._packet, provider_of(batch).durability)
+        batch._wait()
 
     def __getattr__(self, name: str) -> Callable[..., Result]:
         if name.startswith("_"):
@@ -504,8 +536,7 @@ class ShardedBatch:
             shard = next(iter(shards), 0)
             batch = self._batches.get(shard)
             if batch is None:
-                handle._router.client(routing.handles[shard])
-                batch = self._batches[shard] = handle._shard_handle(routing, shard).batch().__enter__()
+                batch = self._batches[shard] = self._open(shard).batch().__enter__()
             result: Result = getattr(batch, name)(*args, **kwargs)
             self._calls.append(result)
             return result

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import logging
 import threading
@@ -18,9 +19,10 @@ from rayraft.client.durability import ARCHIVE, QUORUM, archived_client
 from rayraft.client.handle import Handle, client_of, provider_of, with_new_client
 from rayraft.client.interrupts import SafeCondition, wait_for
 from rayraft.client.reads import Reads
+from rayraft.client.redirect import SplittableCall
 from rayraft.client.results import Packet, Reply, Result
-from rayraft.errors import BadCall, ClientClosed, CommandTimeout
-from rayraft.machine.calls import FENCED_CALL_METHOD, Raised, decode_call, encode_call, freeze_result
+from rayraft.errors import BadCall, ClientClosed, CommandTimeout, NoSuchGroup, RayraftError
+from rayraft.machine.calls import FENCED_CALL_METHOD, Raised, decode_call, encode_call, encode_fenced, freeze_result
 from rayraft.machine.routes import Route, slot_for_key
 from rayraft.machine.routing_table import SLOT_IN_TRANSIT, Table
 from rayraft.machine.sharding.commands import ROUTING_TABLE
@@ -32,11 +34,11 @@ log = logging.getLogger("rayraft")
 INITIAL_BACKOFF, MAX_BACKOFF = 0.002, 0.2  # seconds between polls while keys are moving
 MAX_CONCURRENT_CONNECTS = 8  # new shards that a client connects to concurrently
 TABLE_TIMEOUT_SECONDS = 5.0  # timeout for fetching the routing table from the first shard
+BROADCAST_IN_BATCH_MESSAGE = (
+    "once an object has been resharded, a batch cannot include a command without a key, so this batch had no effect. "
+    "Call that command outside the batch"
+)
 ConnectShard: TypeAlias = Callable[[int], Handle]
-
-
-class SplittableCall(bytes):
-    """An encoded command that may be split among several shards."""
 
 
 class Routing(NamedTuple):
@@ -80,7 +82,7 @@ def _initial_shard_by_slot(groups: int) -> tuple[int, ...]:
 class Router:
     """Tracks the shards of one object and the keys that each owns.
 
-    The router detects that keys have moved when a shard rejects them. Then:
+    The router detects that keys have moved when a shard rejects them, or cannot be reached. Then:
 
     1. That shard's client stops accepting calls and waits for the replies to the calls that were executed.
     2. The remaining calls are resent in their original order, each to the shard that now owns its keys. Only then do
@@ -104,6 +106,7 @@ class Router:
         self.routing = Routing(owners, tuple(handles))
         self._routes, self._connect = routes, connect
         self._on_keys_moved = partial(_wake_router, weakref.ref(self), name, routes, connect)
+        self._on_unreachable = partial(_refresh_router, weakref.ref(self))
         self._reset()
         reset_after_fork(self, Router._reset)
         _routers.add(self)
@@ -122,7 +125,7 @@ class Router:
         # Protects the fields below. Never block while holding it: client threads call `wake`.
         self._condition = PerProcess(SafeCondition)
         self._halted_clients: list[Client] = []  # clients whose shards have rejected keys
-        self._unsent_packets: list[tuple[Reads | None, Packet, str]] = []  # packets that no client has accepted
+        self._unsent_packets: list[tuple[Reads | None, Packet, str, Client | None]] = []  # no client has accepted them
         self._wakeups = self._wakeups_handled = 0  # wakeups requested and handled
         self._waiters = 0  # callers waiting for the router thread
         self._thread: threading.Thread | None = None
@@ -130,8 +133,23 @@ class Router:
     def client(self, handle: Handle) -> Client:
         """Return a shard's client, set up to notify this router when keys have moved."""
         client = client_of(handle)
-        client.on_keys_moved = self._on_keys_moved
+        client.on_keys_moved, client.on_unreachable = self._on_keys_moved, self._on_unreachable
         return client
+
+    def shard_client(self, routing: Routing, number: int) -> Client:
+        """Like `client`, but raise Elsewhere if the shard is gone and ``routing`` is outdated."""
+        try:
+            return self.client(routing.handles[number])
+        except (ClientClosed, NoSuchGroup):
+            if not self.is_outdated(routing):
+                raise
+        raise Elsewhere
+
+    def is_outdated(self, routing: Routing) -> bool:
+        """Return whether ``routing`` has been replaced or lists a removed shard. Check this before refusing a call."""
+        with contextlib.suppress(RayraftError):
+            return routing is not self.routing or len(self.fetch_table().joined) < len(routing.handles)
+        return False
 
     @property
     def has_calls_to_resend(self) -> bool:
@@ -171,10 +189,19 @@ class Router:
         """Send a packet that its shard's client no longer accepts."""
         packet.close()
         with self._routing_changed:
-            self._unsent_packets.append((reads, packet, durability))
+            self._unsent_packets.append((reads, packet, durability, None))
             before = self._wakeups
             # This thread's later calls must not overtake it.
             self._wait(lambda: self._wakeups_handled > before, packet.max_timeout)
+
+    def take_over(self, rejected: Sequence[RejectedCalls]) -> None:
+        """Send another client's calls. Return once they have expired or none can be overtaken."""
+        if not rejected:
+            return
+        with self._routing_changed:
+            self._unsent_packets += [(one.reads, one.packet, one.durability, one.client) for one in rejected]
+            before, deadline = self._wakeups, max(one.packet.deadline for one in rejected)
+            self._wait(lambda: self._wakeups_handled > before, max(0.0, deadline - time.monotonic()))
 
     def send(self, call: bytes, reads: Reads | None, timeout_s: float, durability: str) -> Result:
         """Send a call as soon as the owner of its keys is known."""
@@ -256,8 +283,10 @@ class Router:
             # Concurrently, because calls are waiting.
             with ThreadPoolExecutor(MAX_CONCURRENT_CONNECTS, "rayraft-find") as pool:
                 handles += pool.map(self._connect, range(len(handles), groups))
-        clients = [self.client(handles[number]) for number in losers]
-        served = self._collect_rejected(clients)
+        clients = [self.client(handles[number]) for number in losers if number < groups]
+        # A removed shard may have stopped, so this must not connect to it.
+        removed = [provider_of(handle).current_client for handle in handles[groups:]]
+        served = self._collect_rejected(clients, [each for each in removed if each and each.process.is_current])
         for number in losers:
             if number < groups:  # the other shards have stopped or will stop
                 handles[number] = with_new_client(handles[number])
@@ -271,7 +300,7 @@ class Router:
             handle.close()
         return table.move is None and not self._calls_awaiting_move
 
-    def _collect_rejected(self, losers: Sequence[Client]) -> int:
+    def _collect_rejected(self, losers: Sequence[Client], removed: Sequence[Client]) -> int:
         """Move all unexecuted calls to ``_calls_awaiting_move``, where they stay until they are resent.
 
         Return the number of `wake` calls handled so far.
@@ -279,14 +308,14 @@ class Router:
         with self._routing_changed:
             refusing, unsent, wakes = self._halted_clients, self._unsent_packets, self._wakeups
             self._halted_clients, self._unsent_packets = [], []
-        for client in dict.fromkeys([*refusing, *losers]):
-            for reads, packet in client.drain():
-                self._calls_awaiting_move += self._unpack_rejected(reads, packet, QUORUM, client)
+        for client in dict.fromkeys([*refusing, *losers, *removed]):
+            for reads, packet in client.drain(is_removed=client in removed):
+                self._calls_awaiting_move += self.unpack_rejected(reads, packet, QUORUM, client)
             if (sibling := client.archived_sibling) is not None:  # a drained client gets no new sibling that is open
-                for reads, packet in sibling.drain():
-                    self._calls_awaiting_move += self._unpack_rejected(reads, packet, ARCHIVE, sibling)
-        for reads, packet, durability in unsent:
-            self._calls_awaiting_move += self._unpack_rejected(reads, packet, durability)
+                for reads, packet in sibling.drain(is_removed=client in removed):
+                    self._calls_awaiting_move += self.unpack_rejected(reads, packet, ARCHIVE, sibling)
+        for each in unsent:
+            self._calls_awaiting_move += self.unpack_rejected(*each)
         return wakes
 
     def _fail_waiting(self, error: ClientClosed) -> None:
@@ -321,7 +350,7 @@ class Router:
         clients = {number: self.client(handles[number]) for _, groups in ready for number in groups}
         for one, groups in ready:
             if one.slots is None:  # the caller retries a call to all shards
-                one.packet.fail(Elsewhere())
+                one.packet.fail(BadCall(BROADCAST_IN_BATCH_MESSAGE) if one.packet.whole else Elsewhere())
             elif len(groups) == 1:
                 one.resend(one.packet, clients[groups.pop()])
             else:
@@ -333,7 +362,7 @@ class Router:
     def _send_parts(self, rejected: RejectedCalls, owners: list[int], clients: Mapping[int, Client]) -> None:
         """Send calls whose keys now belong to several shards."""
         [call, *others] = rejected.packet.seal()
-        name, args, kwargs = decode_call(call)
+        name, args, kwargs = decode_user_call(call)
         route = self._routes.get(name)
         if (
             others
@@ -341,18 +370,19 @@ class Router:
             or not route.split
             or (rejected.reads is None and not isinstance(call, SplittableCall))
         ):
+            hint = "give them a common {tag}, or use handle.options(chunked=True)"
             what = "of this batch" if others else f"of this {name}"
-            rejected.packet.fail(BadCall(f"the keys {what} now belong to several shards, so it had no effect"))
+            rejected.packet.fail(BadCall(f"the keys {what} now belong to several shards, so it had no effect: {hint}"))
             return
         parts = route.split_by_shard(args, kwargs, owners)
-        calls = {number: SplittableCall(encode_call(name, *given)) for number, given in parts.items()}
+        calls = {number: _encode_part(call, name, *given) for number, given in parts.items()}
         packets = split_packet(rejected.packet, calls, lambda answers: route.merge_results(name, answers, args, kwargs))
         for number, packet in packets.items():
             rejected.resend(packet, clients[number])
 
     # --- rejected calls -----------------------------------------------------------------------------------------------
 
-    def _unpack_rejected(
+    def unpack_rejected(
         self, reads: Reads | None, packet: Packet, durability: str, client: Client | None = None
     ) -> list[RejectedCalls]:
         """Split a packet into calls that can be resent separately, unless they must stay together."""
@@ -372,17 +402,30 @@ class Router:
         ]
 
     def _hash_slots_of_call(self, call: bytes) -> frozenset[int] | None:
-        name, args, kwargs = decode_call(call)
-        if name == FENCED_CALL_METHOD:
-            name, args, kwargs = decode_call(args[2])
+        name, args, kwargs = decode_user_call(call)
         route = self._routes.get(name)
         if route is None:
             return None if name == BROADCAST_CALL else frozenset()
         try:
             keys = route.all_keys(args, kwargs)
             return None if keys is None else frozenset(map(slot_for_key, keys))
-        except BadCall:  # let the shard report the error
+        except (BadCall, TypeError):  # let the shard report the error
             return frozenset()
+
+
+def decode_user_call(call: bytes) -> tuple[str, tuple[Any, ...], dict[str, Any]]:
+    """Return the method and the arguments of an encoded call, without its fence."""
+    name, args, kwargs = decode_call(call)
+    if name == FENCED_CALL_METHOD:
+        name, args, kwargs = decode_call(args[2])
+    return name, tuple(args), dict(kwargs)
+
+
+def _encode_part(whole: bytes, name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> SplittableCall:
+    """Encode one shard's part of the call ``whole``, with the same fence."""
+    outer, part = decode_call(whole), encode_call(name, args, kwargs)
+    is_fenced = outer.method == FENCED_CALL_METHOD
+    return SplittableCall(encode_fenced(outer.args[0], outer.args[1], part) if is_fenced else part)
 
 
 def split_packet(
@@ -411,6 +454,11 @@ def split_packet(
         packets[position].add(call, whole.max_timeout)
         packets[position].mark_retrieved()  # ``whole`` gets its error
     return packets
+
+
+def _refresh_router(router: weakref.ref[Router]) -> None:
+    if (alive := router()) is not None:
+        alive.wake()
 
 
 def _wake_router(

@@ -19,7 +19,7 @@ from rayraft.links.link import Link
 from rayraft.links.round_trips import encode_round_trips
 from rayraft.machine.steps import LeaderSteps, split_spans
 from rayraft.raft.types import NodeId
-from rayraft.ray.binding import Binding
+from rayraft.ray.binding import Binding, running_name
 from rayraft.ray.client import lifelines
 from rayraft.ray.client.callers import NodeCaller, RayClientCaller
 from rayraft.ray.client.connection import current_connection
@@ -154,7 +154,7 @@ class RayEndpoints:
         A group that still has a supervisor was not shut down, because the supervisor will restart its nodes.
         """
         try:
-            return self._binding.check(self._group, find_nodes(self._group))
+            return self._binding.check(self._group, find_nodes(running_name(self._group)))
         except NoSuchGroup as error:
             if isinstance(error, WrongGroup) or find_supervisor(self._group) is None:
                 self.shutdown_error = type(error)(*error.args)  # drop the traceback; callers see this as the cause

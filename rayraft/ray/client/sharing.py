@@ -21,9 +21,10 @@ from rayraft.client.shared import ClientKey, hold_shared_client, shared_clients
 from rayraft.client.waiting import WaitableFuture
 from rayraft.errors import ClientClosed, NoQuorum
 from rayraft.raft.types import NodeId
-from rayraft.ray.binding import Binding
+from rayraft.ray.binding import Binding, running_name
 from rayraft.ray.client.connection import inherit_connection
 from rayraft.ray.client.endpoints import RayEndpoints
+from rayraft.ray.client.redirect import follow_object
 from rayraft.ray.context import require_ray
 from rayraft.ray.names import find_nodes
 from rayraft.ray.session import connect_to_ray_for_handle
@@ -48,7 +49,8 @@ def _acquire_client(
     def connect() -> Client:
         binding = Binding(group, cluster_id, follows_successors=True)
         nodes = _find_nodes(group, binding, deadline - time.monotonic(), timeout_s)
-        return Client(RayEndpoints(group, nodes, binding), config, linger_s=config.linger)
+        client = Client(RayEndpoints(group, nodes, binding), config, linger_s=config.linger)
+        return follow_object(client, group, cluster_id)
 
     if (held := hold_shared_client(ClientKey(group, cluster_id, config), connect, timeout_s)) is None:
         raise _head_timeout_error(group, timeout_s)
@@ -61,7 +63,7 @@ def _find_nodes(group: str, binding: Binding, left_s: float, timeout_s: float) -
 
     def find() -> None:
         try:
-            lookup.set_result(binding.check(group, find_nodes(group)))
+            lookup.set_result(binding.check(group, find_nodes(running_name(group))))
         except BaseException as error:
             lookup.set_exception(error)
 

@@ -30,7 +30,7 @@ from rayraft.machine.calls import encode_node_error
 from rayraft.machine.code.packages import installed_environment
 from rayraft.machine.determinism import Evidence
 from rayraft.machine.replicated import ReplicatedMachine
-from rayraft.machine.requests import Status, reply
+from rayraft.machine.requests import SHARDED_ONLINE_REPLY, Status, reply
 from rayraft.machine.user_code import UserCall
 from rayraft.raft.types import NO_NODE, Configuration, NodeId
 from rayraft.ray.names import is_shard
@@ -155,6 +155,8 @@ class RaftLoop:
             crash_marker = CrashMarker.open_file(directory / "log" / "applying")
             crash_marker.begin_boot(boot_id(), store.last_index())
             machine.record_outcomes(installed_environment)
+            if not is_shard(spec.group):
+                machine.sessions.wrong_shard_reply = SHARDED_ONLINE_REPLY
             self._replica = Replica(
                 spec.config,
                 store,

@@ -13,7 +13,7 @@ import cloudpickle
 
 from rayraft.archive.source import ArchiveStatus
 from rayraft.client.config import ClientConfig
-from rayraft.client.handle import DEFAULT_TIMEOUT_S, Handle, group_of, provider_of
+from rayraft.client.handle import DEFAULT_TIMEOUT_S, Handle, client_of, group_of, provider_of, timeout_of
 from rayraft.errors import ArchiveUnavailable, BadConfiguration, NoQuorum, NoSuchGroup, RayraftError
 from rayraft.machine.calls import encode_call
 from rayraft.machine.marks import marked_methods, method_route
@@ -25,7 +25,7 @@ from rayraft.parameters import Duration, normalize_arguments, to_seconds
 from rayraft.raft.types import NodeId
 from rayraft.ray.binding import Binding
 from rayraft.ray.client.connection import run_with_timeout
-from rayraft.ray.cluster import Cluster, Found, Passed, connect, stop_supervisor
+from rayraft.ray.cluster import Cluster, Found, Passed, bound_cluster, connect, stop_supervisor
 from rayraft.ray.names import (
     Groups,
     find_nodes,
@@ -143,6 +143,8 @@ def make_sharded_handle(
     """Combine the handles of the shards into a handle to the sharded object."""
     group = group_of(handles[0])
     spread = ShardedObject(name, group.commands, group.queries, routes, ShardedCluster, _connect_group, group.sealed)
+    if client_of(handles[0]).redirect is not None:  # a router needs a client of its own
+        handles = [_connect_group(spread, 0, handles[0], False), *handles[1:]]
     return ShardedHandle((), spread, router=spread.router(handles, table if table.version else None))
 
 
@@ -154,7 +156,7 @@ def _connect_group(spread: ShardedObject, number: int, first: Handle, shared: bo
     if not shared:
         binding = Binding(name, passed._cluster_id, follows_successors=True)
         return run_with_timeout(
-            lambda: Cluster(name, binding=binding).handle(config, DEFAULT_TIMEOUT_S), DEFAULT_TIMEOUT_S, first
+            lambda: bound_cluster(name, binding).handle(config, timeout_of(first)), DEFAULT_TIMEOUT_S, first
         )
     return Handle(passed.access(), passed)
 
@@ -186,9 +188,10 @@ def _connect_by_name(name: str, config: ClientConfig | None, timeout_s: float) -
     return connect_sharded(name, config or ClientConfig(), timeout_s)
 
 
-def connect_sharded(name: str, config: ClientConfig, timeout_s: float) -> ShardedHandle:
+def connect_sharded(name: str, config: ClientConfig, timeout_s: float, binding: Binding | None = None) -> ShardedHandle:
     """Return a handle to a sharded object. Raises NoSuchGroup or NoQuorum."""
     cluster = ShardedCluster(name)
+    cluster._binding = binding or cluster._binding
     groups, routes = cluster.groups, cluster.routes()
     handles = map_concurrently(lambda group: group.handle(config, timeout_s), groups.values())
     return make_sharded_handle(name, handles, routes, cluster.table())
