@@ -54,8 +54,8 @@ EUROS, CENTS, CORRECTED, MILLS = bank(1), bank(100, 100), bank(100, 100, accepts
 
 
 class Banks:
-    def __init__(self, *, is_current: bool = True) -> None:
-        self.machines = [ObjectMachine(EUROS) for _ in range(3)]
+    def __init__(self, cls: type = EUROS, *, is_current: bool = True) -> None:
+        self.machines = [ObjectMachine(cls) for _ in range(3)]
         self.is_current, self.stuck = is_current, set[int]()
         for number, machine in enumerate(self.machines):
             run(machine, ASSIGN_SHARD, number, 3)
@@ -236,6 +236,19 @@ def test_repair_of_a_stuck_shard_upgrades_all(number: int) -> None:
     banks = Banks()
     banks.stuck.add(number)
     banks.upgrade(CENTS, addressed=number)
+    banks.check(1)
+
+
+@pytest.mark.parametrize("first", [EUROS, CENTS])
+def test_second_repair_of_a_command_follows_the_first(first: type) -> None:
+    """A node that crashes after a repair restarts at the old version, and replays both repairs."""
+    banks = Banks()
+    banks.stuck.add(1)
+    repairs = [next(each for each in banks.steps(cls) if isinstance(each, ApplyUpgrade)) for cls in (first, CORRECTED)]
+    for repair in repairs:
+        run(banks.machines[1], UPGRADE_COMMAND, banks.machines[1].version, repair.packed)
+    banks.stuck.clear()
+    banks.run(finish_upgrade())
     banks.check(1)
 
 
