@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from datetime import datetime
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -20,7 +21,7 @@ from rayraft.archive.restore_time import parse_restore_time
 from rayraft.archive.restoring import chosen_point, format_time
 from rayraft.archive.urls import is_url, normalize_url
 from rayraft.client.handle import DEFAULT_TIMEOUT_S, Handle
-from rayraft.errors import BadConfiguration, DamagedBackup, NoQuorum, StorageError, WrongArchive
+from rayraft.errors import BadConfiguration, NoQuorum, StorageError, WrongArchive
 from rayraft.machine.code.classes import read_attached_sources
 from rayraft.machine.code.modules import MAIN_MODULE, restoring_overlay
 from rayraft.machine.code.unpickling import qualified_class_name
@@ -30,25 +31,23 @@ from rayraft.parameters import Duration, normalize_arguments, to_seconds
 from rayraft.raft.types import Configuration, NodeId, SnapshotMeta
 from rayraft.ray.cluster import Cluster
 from rayraft.ray.founding import class_to_restore, is_built_in, open_initial_class
-from rayraft.ray.names import SHARD_DIRECTORY_PREFIX, is_shard, shard_number_of
+from rayraft.ray.names import SHARD_DIRECTORY_PREFIX, shard_number_of
 from rayraft.ray.operate.actors import errors_by_node, format_node_reasons, gather
 from rayraft.ray.operate.archive import open_chain
 from rayraft.ray.operate.backup import local_backup
-from rayraft.ray.operate.deadlines import deadline
 from rayraft.ray.operate.upgrades import non_witness_members
 from rayraft.ray.placement import PlacementLike, placement_of
 from rayraft.ray.predecessors import newest_predecessor_time, record_restore
 from rayraft.ray.process.backup_source import CHUNK_BYTES
 from rayraft.ray.session import ensure_ray
 from rayraft.ray.settings import Settings
-from rayraft.ray.sharding.backups import backup_files, single_shard_error, verify_complete
-from rayraft.ray.sharding.cluster import check_routes, connect_sharded
+from rayraft.ray.sharding.backups import backup_files, verify_complete
+from rayraft.ray.sharding.cluster import check_routes, check_shard_count
+from rayraft.ray.sharding.object_cluster import find_object
 from rayraft.ray.spec import NodeReport
-from rayraft.ray.starting import start_object
+from rayraft.ray.starting import BackupSource, start_object
 from rayraft.ray.startup.archived import is_sharded_archive
 from rayraft.ray.startup.options import StartOptions, check_arguments
-from rayraft.sharding.handle import ShardedHandle
-from rayraft.sharding.resharding import decode_stored_table
 from rayraft.storage.backup import BackupHeader, open_backup
 from rayraft.storage.identity import cluster_creation_time, new_cluster_id, successor_time
 
@@ -112,11 +111,8 @@ def restore(
 
     url, restore_at = normalize_url(path), None if at is None else parse_restore_time(at)
     if (is_sharded := is_sharded_archive(url) if is_url(url) or os.path.isdir(url) else None) is not None:
-        if shards is not None and not is_sharded:
-            raise BadConfiguration(
-                f"{url} is the archive of an object without shards. Restore it without shards=, then take a backup and "
-                f"restore that with shards={shards}"
-            )
+        if shards is not None:
+            check_shard_count(shards)
         if machine is None:
             stored = _archived_class(f"{url}/{SHARD_DIRECTORY_PREFIX}0" if is_sharded else url, restore_at)
             options = _options_for_stored_class(stored, options_for)
@@ -162,7 +158,7 @@ def _options_for_backup(
 
 
 def _restore_archive(options: StartOptions, shards: int | None) -> Handle:
-    handle = start_object(options, None)
+    handle = start_object(options, shards)
     found = handle.cluster.found
     for number, each in found.items() if isinstance(found, Mapping) else [(None, found)]:
         if options.restore_at is not None and each.restored_until < options.restore_at:
@@ -171,12 +167,6 @@ def _restore_archive(options: StartOptions, shards: int | None) -> Handle:
                 f"{shard}{options.name!r} was restored as of {format_time(each.restored_until)}, where its archive "
                 f"ends, and not as of {format_time(options.restore_at)}"
             )
-    if isinstance(handle, ShardedHandle):
-        handle.close()  # its routes are those of the initial class, which may have been upgraded since
-        handle = connect_sharded(options.name, options.settings.client, options.timeout_s)
-        handle.cluster.found = found
-        if shards not in (None, len(found)):
-            handle.cluster.reshard(shards)
     return handle
 
 
@@ -204,15 +194,9 @@ def _restore_backup(
         check_reshardable(machine)
     options = replace(options, ancestors=tuple(each.cluster_id for each in headers.values()))
     options = replace(options, seed_disks=plant, cluster_id=_successor_id(options, headers.values()))
-    handle = start_object(options, len(files) if sharded else None)
-    if not sharded and is_shard(header.group):
-        with deadline(options.start_timeout_s):
-            _reject_partial_shard_backup(handle.cluster, path, header)
-    if issubclass(machine, DiskKeyValue) and not options.backup_class:
-        _convert_to_disk(handle, machine, header, options.start_timeout_s)
-    if shards not in (None, len(files)):
-        handle.cluster.reshard(shards)
-    return handle
+    is_converted = issubclass(machine, DiskKeyValue) and not options.backup_class
+    convert = partial(_convert_to_disk, options, header) if is_converted else None
+    return start_object(options, shards, BackupSource(path, len(files), sharded, convert))
 
 
 def _successor_id(options: StartOptions, headers: Collection[BackupHeader]) -> str:
@@ -230,27 +214,16 @@ def _successor_id(options: StartOptions, headers: Collection[BackupHeader]) -> s
     return cluster_id
 
 
-def _convert_to_disk(handle: Handle, cls: type, header: BackupHeader, timeout_s: float) -> None:
+def _convert_to_disk(options: StartOptions, header: BackupHeader, groups: Sequence[Cluster]) -> None:
     """Finish restoring the backup of a `KeyValue` as a `DiskKeyValue`."""
+    cls, timeout_s = options.cls, options.start_timeout_s
     if header.machine_name == qualified_class_name(cls):
         return
-    groups = list(handle.cluster.groups.values()) if isinstance(handle, ShardedHandle) else [handle.cluster]
+    # The backup of an upgraded group has its class.
+    if any(group.leader_report(timeout_s)[0].machine != cls.__name__ for group in groups):
+        find_object(options.name).upgrade(cls, timeout_s=timeout_s)
     for group in groups:
-        if group.leader_report(timeout_s)[0].machine != cls.__name__:  # the backup of an upgraded group has its class
-            group.upgrade(cls, timeout_s=timeout_s)
         group.take_snapshot()  # or every restart would load the whole backup into memory again
-
-
-def _reject_partial_shard_backup(cluster: Cluster, path: Path, header: BackupHeader) -> None:
-    """Shut down the restored group and raise DamagedBackup if the backup was only one shard of several.
-
-    If the file of the first shard was renamed, only the restored state reveals this.
-    """
-    leader = cluster.leader()
-    part, _ = _gather_or_raise(cluster, {leader: cluster.actor(leader).sharding.remote()})[leader]
-    if part and len(decode_stored_table(part.get("table", b""), part["of"]).joined) > 1:
-        cluster.shutdown()
-        raise DamagedBackup(f"{single_shard_error(path, header)}, after emptying the new group's directories")
 
 
 def _class_from_backup(header: BackupHeader, path: Path) -> tuple[type, Sequence[Any], Mapping[str, Any]]:

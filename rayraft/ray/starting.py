@@ -2,40 +2,36 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal, cast
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, cast
 
 import msgspec
 
 from rayraft.archive.options import Archive
-from rayraft.client.handle import DEFAULT_TIMEOUT_S, Handle, client_of
-from rayraft.errors import BadConfiguration, WrongArchive
-from rayraft.machine.calls import encode_call
+from rayraft.client.handle import DEFAULT_TIMEOUT_S, Handle
+from rayraft.errors import WrongArchive
 from rayraft.machine.code.class_state import class_state_warning
 from rayraft.machine.code.lint import determinism_warning
 from rayraft.machine.routing_table import Table
-from rayraft.machine.sharding.commands import ASSIGN_SHARD, ROUTING_TABLE
 from rayraft.parameters import Duration, normalize_arguments, to_seconds
-from rayraft.ray.cluster import Origin, stop_supervisor
+from rayraft.ray.cluster import Cluster
 from rayraft.ray.names import list_groups, shard_numbers_in
-from rayraft.ray.operate.actors import map_concurrently
 from rayraft.ray.operate.deadlines import deadline
 from rayraft.ray.operate.notices import warn_once
 from rayraft.ray.placement import PlacementLike, placement_of
 from rayraft.ray.session import ensure_ray, owns_ray_cluster
 from rayraft.ray.settings import Settings
-from rayraft.ray.sharding.alignment import check_shards_line_up
-from rayraft.ray.sharding.cluster import check_routes, distribute_leaders, make_sharded_handle
+from rayraft.ray.sharding.cluster import check_routes
+from rayraft.ray.sharding.starting import Conversion, ObjectStarter, table_on_nodes
 from rayraft.ray.startup.archived import is_sharded_archive
 from rayraft.ray.startup.attempt import StartAttempt, retry_start
-from rayraft.ray.startup.group import start_group
-from rayraft.ray.startup.launch import Launch, abort_launches, launch
 from rayraft.ray.startup.options import StartOptions, check_arguments
-from rayraft.ray.startup.plan import directory_in_use_error, not_sharded_error, survey_when_ready
-from rayraft.sharding.handle import ShardedHandle
-from rayraft.sharding.resharding import decode_stored_table
+from rayraft.ray.startup.plan import directory_in_use_error, survey_when_ready
+from rayraft.ray.survey import DiskSurvey
+from rayraft.sharding.layout import ShardLayout
+from rayraft.sharding.startup import StartRequest, not_sharded_error
 
 if TYPE_CHECKING:
     from rayraft.machine.typed import Instance
@@ -129,8 +125,17 @@ def start(
     return cast("Instance", start_object(replace(options.with_archive(archive), takeover=takeover), shards))
 
 
-def start_object(options: StartOptions, shards: int | None) -> Handle:
-    """Implement `start` for validated options."""
+class BackupSource(NamedTuple):
+    """The backup that `restore` seeds an object from."""
+
+    path: Path
+    shards: int
+    is_sharded: bool  # whether the new object is
+    convert: Conversion | None
+
+
+def start_object(options: StartOptions, shards: int | None, backup: BackupSource | None = None) -> Handle:
+    """Implement `start` and `restore` for validated options."""
     for warning in (class_state_warning(options.cls), determinism_warning(options.cls)):
         if warning:
             warn_once(warning, warning)
@@ -138,112 +143,55 @@ def start_object(options: StartOptions, shards: int | None) -> Handle:
     rules = options.spec_template.placement
     if not (rules.allow_colocated or rules.where or rules.machines) and owns_ray_cluster():  # there is only one machine
         options = options.with_template(placement=msgspec.structs.replace(rules, allow_colocated=True))
-    return retry_start(lambda attempt: _start_object(options, shards, attempt))
+    if shards is not None and not options.restore_from:  # an archive names its initial class, not its current one
+        check_routes(options.cls, shards)
+    return retry_start(lambda attempt: _start_object(options, shards, backup, attempt))
 
 
-def _start_object(options: StartOptions, shards: int | None, attempt: StartAttempt) -> Handle:
-    running = list_groups()
-    existing = 1 + max(shard_numbers_in(running, options.name), default=-1)
-    if options.name in running:
-        if shards is not None:
-            raise not_sharded_error(options.name)
-        return start_group(options, attempt=attempt)
-    if not existing and (url := options.restore_from or (options.archive and options.archive.url)):
-        is_sharded = is_sharded_archive(url)
-        if is_sharded:
-            return _start_sharded(options, shards, 1, attempt, is_archived=True)
-        if is_sharded is False and shards is not None:
+def _start_object(
+    options: StartOptions, shards: int | None, backup: BackupSource | None, attempt: StartAttempt
+) -> Handle:
+    source, files = (str(backup.path), backup.shards) if backup else (options.restore_from or "", 0)
+    with deadline(options.start_timeout_s):
+        layout, expected, disks = _find_layout(options, shards, backup)
+        request = StartRequest(layout, shards, source, files)
+        starter = ObjectStarter(options, request, attempt, backup.convert if backup else None)
+        if expected:
+            # Other shards cannot be running unless the first one has existed.
+            running = list_groups()
+            has_existed = layout.group(0) not in running and bool(shard_numbers_in(running, options.name))
+            starter.create_actors(range(expected), disks, is_listed=has_existed)
+    return starter.start()
+
+
+def _find_layout(
+    options: StartOptions, shards: int | None, backup: BackupSource | None
+) -> tuple[ShardLayout, int, list[DiskSurvey]]:
+    """Find out where shard 0 is, or will be.
+
+    Also return for how many shards to create actors in advance, which only saves time, and any survey of their disks.
+    """
+    name, running = options.name, list_groups()
+    root, nested = ShardLayout(name, is_root=True), ShardLayout(name)
+    needs_shards = shards not in (None, 1) and not (backup or options.restore_from)
+    if name in running:
+        if needs_shards and table_on_nodes(Cluster(name)) == Table.first(1):
+            raise not_sharded_error(name, shards)
+        return root, 0, []
+    if nested.group(0) in running:
+        return nested, 0, []
+    if backup is not None and backup.is_sharded:
+        return nested, backup.shards, []
+    url = options.restore_from or (options.archive and options.archive.url)
+    if url and (is_nested := is_sharded_archive(url)) is not None:
+        if not is_nested and needs_shards and is_sharded_archive(root.location(url, 1)) is None:
             raise WrongArchive(
                 f"{url} is the archive of an object without shards. Start it without shards=, or choose another archive"
             )
-    if shards is None and not existing:
-        with deadline(options.start_timeout_s):
-            disks = survey_when_ready(options)
-            if not disks.shard_count:
-                return start_group(
-                    options, launch([options], [disks], attempt=attempt).get(options.name), attempt=attempt
-                )
-        if options.seed_disks is not None:
-            raise directory_in_use_error(options.data_dir)
-        existing = disks.shard_count
-    return _start_sharded(options, shards, existing, attempt)
-
-
-def _start_sharded(
-    options: StartOptions, shards: int | None, existing: int, attempt: StartAttempt, *, is_archived: bool = False
-) -> ShardedHandle:
-    """Start the shards of an object, and return a handle to the whole object.
-
-    If ``shards`` is None, keep the existing number, for which ``existing`` is the best estimate. The first shard stores
-    the actual number, so it starts before the others. If any shard fails, the shards that were not already running are
-    shut down again. With ``is_archived``, the object exists in an archive, so no shard may start empty.
-    """
-    name, existing = options.name, existing if shards is None else shards
-    routes = check_routes(options.cls, existing)
-    launches: dict[str, Launch] = {}
-    started: dict[int, Handle] = {}
-
-    def create_actors(numbers: Iterable[int]) -> None:
-        running = list_groups()
-        parts = [part for number in numbers if (part := options.for_shard(number)).name not in running]
-        if parts:
-            with deadline(options.start_timeout_s):
-                launches.update(launch(parts, attempt=attempt))
-
-    def start_shard(number: int, of: int) -> int:
-        """Start a shard, and return the number of shards at bootstrap."""
-        part = options.for_shard(number)
-        binding = started[0].cluster._binding if number else None
-        handle = started[number] = start_group(part, launches.pop(part.name, None), binding, attempt=attempt)
-        client = client_of(handle, options.timeout_s)
-        call = encode_call(ASSIGN_SHARD, (number, of, number >= of), {})
-        assignment: dict[str, Any] = client.command(call, options.timeout_s).result()
-        return int(assignment["of"])
-
-    def fetch_table(of: int) -> Table:
-        client = client_of(started[0], options.timeout_s)
-        return decode_stored_table(client.query(encode_call(ROUTING_TABLE, (), {}), options.timeout_s).result(), of)
-
-    try:
-        create_actors(range(1 if is_archived else existing))
-        of = start_shard(0, existing)
-        table = fetch_table(of)
-        if shards not in (None, table.groups):
-            raise BadConfiguration(
-                f"{name!r} has {table.groups} shards, not {shards}. Start it with shards={table.groups}, then call "
-                f"handle.cluster.reshard({shards})"
-            )
-        first = started[0].cluster
-        if (identity := first.leader_report(options.start_timeout_s)[0].identity) is not None:
-            options = options.with_template(object_id=identity.object_id)
-        is_restored = first.found.origin is Origin.RESTORED
-        if is_restored or (first.found.origin is not Origin.NEW and (table.version or first.configuration().preferred)):
-            # Leaders are assigned once all shards exist, so a shard without disks has lost them and must not start
-            # empty.
-            options = replace(options, is_listed=True)
-            abort_launches([launches.pop(part) for part in [*launches] if launches[part].plan.needs_bootstrap])
-        create_actors(range(1, len(table.joined)))
-        if wrong := {*map_concurrently(lambda number: start_shard(number, of), range(1, len(table.joined)))} - {of}:
-            raise BadConfiguration(
-                f"{name!r} includes shards of another object, which was bootstrapped with {wrong.pop()} shards"
-            )
-        groups = {number: handle.cluster for number, handle in sorted(started.items())}
-        check_shards_line_up(options, started, of)
-        new = {
-            number: group.found.places
-            for number, group in groups.items()
-            if group.found.origin in (Origin.NEW, Origin.RESTORED)
-        }
-        distribute_leaders(groups, new)
-    except BaseException:
-        for handle in started.values():
-            if handle.cluster.found.origin is not Origin.RUNNING:
-                handle.cluster._terminate()
-        if not shard_numbers_in(list_groups(), name):
-            stop_supervisor(name)
-        raise
-    finally:
-        abort_launches(launches.values())
-    handle = make_sharded_handle(name, [started[number] for number in range(len(table.joined))], routes, table)
-    handle.cluster.found = {number: group.found for number, group in groups.items()}
-    return handle
+        return nested if is_nested else root, 1, []
+    disks = survey_when_ready(options)
+    if backup is not None and disks.shard_count:
+        raise directory_in_use_error(options.data_dir)
+    if disks.has_first_shard_directory or (shards is not None and not disks.disks):
+        return nested, shards or disks.shard_count, []
+    return root, 1, [disks]

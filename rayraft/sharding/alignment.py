@@ -5,18 +5,18 @@ Shards from different moments may not: their disks or archives were copied durin
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from typing import Any, Final
+from collections.abc import Mapping
+from typing import Final
 
 from rayraft.machine.routing_table import Table
 from rayraft.machine.sharding.commands import ASSIGN_SHARD, ROUTING_TABLE
-from rayraft.sharding.operations import ShardCommand
+from rayraft.sharding.operations import Plan, ShardCommand
 from rayraft.sharding.resharding import decode_stored_table
 
 MAX_ROUNDS: Final = 10  # shards that change in every round are being resharded, which needs them to agree
 
 
-def stale_shards(execute: Callable[[ShardCommand], Any], count: int, initial_shards: int) -> list[int]:
+def find_stale_shards(count: int, initial_shards: int) -> Plan[list[int]]:
     """Return the shards that may be older than the others, or [] if the first ``count`` shards line up.
 
     A running reshard can change the shards between two reads. It never returns to an earlier state, so two equal rounds
@@ -24,13 +24,13 @@ def stale_shards(execute: Callable[[ShardCommand], Any], count: int, initial_sha
     """
     previous: tuple[Table, dict[int, int], dict[int, str]] | None = None
     for _ in range(MAX_ROUNDS):
-        table = decode_stored_table(execute(ShardCommand(0, ROUTING_TABLE, (), is_query=True)), initial_shards)
+        table = decode_stored_table((yield ShardCommand(0, ROUTING_TABLE, (), is_query=True)), initial_shards)
         if previous is not None and not table.includes_move(max(previous[1].values())):
             return [0]
-        assignments = {
-            number: execute(ShardCommand(number, ASSIGN_SHARD, (number, initial_shards, number >= initial_shards)))
-            for number in range(min(count, len(table.joined)))
-        }
+        assignments = {}
+        for number in range(min(count, len(table.joined))):
+            arguments = number, initial_shards, number >= initial_shards
+            assignments[number] = yield ShardCommand(number, ASSIGN_SHARD, arguments)
         last_moves = {number: each["last"] for number, each in assignments.items()}
         phases = {number: each.get("phase", "") for number, each in assignments.items()}
         if behind := table.shards_behind(last_moves):

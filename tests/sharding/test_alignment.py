@@ -16,8 +16,8 @@ from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.routes import initial_shard_for_slot, slot_for_key
 from rayraft.machine.sharding.commands import ASSIGN_SHARD
 from rayraft.machine.state import object_state
-from rayraft.sharding.alignment import stale_shards
-from rayraft.sharding.operations import ShardCommand
+from rayraft.sharding.alignment import find_stale_shards
+from rayraft.sharding.operations import ShardCommand, run_plan
 from rayraft.sharding.resharding import decode_stored_table, reshard
 from tests.machine.support import ask, run
 
@@ -44,7 +44,7 @@ class Shards:
         return len(decode_stored_table(self.machines[0].services.shard.table, 2).joined)
 
     def stale(self) -> list[int]:
-        return stale_shards(self.execute, self.count, 2)
+        return run_plan(find_stale_shards(self.count, 2), self.execute)
 
     def resharding(self, groups: int) -> Iterator[None]:
         plan, result = reshard(2, groups, lambda: 0.0, first_slots=1 << 20), None
@@ -86,7 +86,7 @@ def test_staleness_check_passes_while_a_reshard_runs_concurrently(steps_per_read
             return shards.execute(command)
 
         list(itertools.islice(steps, head_start))
-        assert stale_shards(execute, shards.count, 2) == []
+        assert run_plan(find_stale_shards(shards.count, 2), execute) == []
 
 
 @pytest.mark.long

@@ -166,7 +166,7 @@ class NodeService(NodeLifecycle):
             return {}, b""
         shard = machine.services.shard
         known = (
-            {"number": shard.number, "of": shard.initial_shard_count, "table": shard.table}
+            {"number": shard.number, "of": shard.initial_shard_count, "table": shard.table, "manifest": shard.manifest}
             if shard.initial_shard_count
             else {}
         )

@@ -19,7 +19,8 @@ from rayraft.machine.calls import encode_call
 from rayraft.machine.marks import marked_methods, method_route
 from rayraft.machine.routes import MAX_SHARDS, Route
 from rayraft.machine.routing_table import Table
-from rayraft.machine.sharding.commands import ROUTING_TABLE
+from rayraft.machine.sharding.commands import MANIFEST, ROUTING_TABLE
+from rayraft.machine.sharding.manifest import ObjectManifest, Phase, decode_manifest
 from rayraft.machine.user_class import unwrap_user_class
 from rayraft.parameters import Duration, normalize_arguments, to_seconds
 from rayraft.raft.types import NodeId
@@ -56,6 +57,7 @@ from rayraft.ray.survey_tasks import survey
 from rayraft.sharding.handle import ShardedHandle, ShardedObject
 from rayraft.sharding.resharding import ProgressCallback, decode_stored_table
 from rayraft.sharding.router import refresh_routers
+from rayraft.sharding.startup import check_complete
 from rayraft.storage.backup import BackupHeader
 from rayraft.versions import pickled_as
 
@@ -162,10 +164,14 @@ def _connect_group(spread: ShardedObject, number: int, first: Handle, shared: bo
 
 
 def _fetch_routing_table(first: GroupActors, initial_shards: int, timeout_s: float) -> Table:
-    """Fetch the routing table from the leader of the first shard. Raises NoSuchGroup or NoQuorum."""
+    return decode_stored_table(_query_first_shard(first, ROUTING_TABLE, timeout_s), initial_shards)
+
+
+def _query_first_shard(first: GroupActors, method: str, timeout_s: float) -> Any:
+    """Run an internal query on the leader of the first shard. Raises NoSuchGroup or NoQuorum."""
     client = new_client(first)
     try:
-        return decode_stored_table(client.query(encode_call(ROUTING_TABLE, (), {}), timeout_s).result(), initial_shards)
+        return client.query(encode_call(method, (), {}), timeout_s).result()
     finally:
         client.end_session_and_close()
 
@@ -192,7 +198,7 @@ def connect_sharded(name: str, config: ClientConfig, timeout_s: float, binding: 
     """Return a handle to a sharded object. Raises NoSuchGroup or NoQuorum."""
     cluster = ShardedCluster(name)
     cluster._binding = binding or cluster._binding
-    groups, routes = cluster.groups, cluster.routes()
+    groups, routes = cluster._complete_groups(timeout_s), cluster.routes()
     handles = map_concurrently(lambda group: group.handle(config, timeout_s), groups.values())
     return make_sharded_handle(name, handles, routes, cluster.table())
 
@@ -200,6 +206,8 @@ def connect_sharded(name: str, config: ClientConfig, timeout_s: float, binding: 
 @pickled_as("rayraft.ray.sharding")
 class ShardedCluster:
     """Manages all shards of an object as a unit. This is ``handle.cluster`` for a sharded object."""
+
+    _manifests: Sequence[ObjectManifest] = ()  # those on the nodes that `_parts` asked
 
     def __init__(self, name: str, cluster_id: str = "") -> None:
         """``cluster_id`` is the first shard's. Without it, this stands for the object that has the name now."""
@@ -244,6 +252,7 @@ class ShardedCluster:
                 (decode_stored_table(part.get("table", b""), part["of"]), part["of"], routes) for part, routes in known
             ]
             if tables:
+                self._manifests = [decode_manifest(part["manifest"]) for part, _ in known if part.get("manifest")]
                 table, founded, routes = max(tables, key=lambda found: found[0].version)
                 if len(table.joined) != len(running):  # all nodes may be stale, as during log replay
                     with contextlib.suppress(RayraftError):
@@ -277,6 +286,15 @@ class ShardedCluster:
         with contextlib.suppress(NoSuchGroup):  # an empty shard may have just shut down
             return self._find_groups()
         return self._find_groups()
+
+    def _complete_groups(self, timeout_s: float) -> dict[int, Cluster]:
+        """Return `groups` for a new client. Raises NoSuchGroup if the object is still being created or restored."""
+        try:
+            return self.groups
+        finally:  # this also explains a missing shard
+            newest = max(self._manifests, key=lambda manifest: manifest.revision, default=None)
+            if newest is not None and newest.phase is not Phase.COMPLETE:  # the nodes may be replaying their logs
+                check_complete(self.name, decode_manifest(_query_first_shard(self._shard(0), MANIFEST, timeout_s)))
 
     def _find_groups(self) -> dict[int, Cluster]:
         self.refresh()

@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Sequence
+from dataclasses import dataclass
 
 from rayraft.client.handle import Handle
 from rayraft.errors import ArchiveFenced, NoQuorum
 from rayraft.ray.binding import Binding
-from rayraft.ray.cluster import Cluster, Origin
+from rayraft.ray.cluster import Cluster, Found, Origin
 from rayraft.ray.flows import resume_workers
+from rayraft.ray.names import is_shard
 from rayraft.ray.operate.deadlines import deadline, deadline_expired, independent_deadline, seconds_left
 from rayraft.ray.startup.archive_hooks import start_archiving
-from rayraft.ray.startup.attach import attach, reconcile_code
+from rayraft.ray.startup.attach import attach, reconcile_code, reconcile_shards
 from rayraft.ray.startup.attempt import ArchiveClaimLost, StartAttempt
 from rayraft.ray.startup.exit_snapshots import snapshot_at_exit
 from rayraft.ray.startup.launch import Launch, finish_launch, launch
@@ -22,9 +25,25 @@ log = logging.getLogger("rayraft")
 MIN_POST_START_SECONDS = 10.0  # for the work after a group is up, since a stuck group may have used the whole timeout
 
 
+@dataclass(frozen=True, slots=True)
+class StartedGroup:
+    """A group that is up, with the class that it has stored."""
+
+    cluster: Cluster
+    found: Found
+    options: StartOptions
+    launched: Launch | None  # None if it was already running
+
+    def handle(self) -> Handle:
+        """Return a handle, and resume the group's workflows. Call this after `reconcile_groups`."""
+        handle = self.cluster.handle(self.options.settings.client, self.options.timeout_s)
+        resume_workers(handle, was_down=self.launched is not None, is_from_backup=self.options.seed_disks is not None)
+        return handle
+
+
 def start_group(
     options: StartOptions, launched: Launch | None = None, binding: Binding | None = None, *, attempt: StartAttempt
-) -> Handle:
+) -> StartedGroup:
     """Connect to a running group, or else bootstrap or resume it.
 
     ``launched`` holds its new actors, if any. ``binding`` is that of the first shard, if this is another one.
@@ -50,15 +69,21 @@ def start_group(
         result = cluster.found
         assert result is not None
         log.log(logging.WARNING if result.lost else logging.INFO, "%r: %s", cluster.name, result)
-        is_restore = options.restore_from or options.backup_class
-        if options.upgrade is not False if is_restore else result.origin is not Origin.NEW:
-            reconcile_code(cluster, result, options)
-            if result.stuck:  # an upgrade may have repaired it
-                _start_archiving_or_stop(cluster, launched.plan.options if launched else options, attempt)
-        handle = cluster.handle(options.settings.client, options.timeout_s)
     snapshot_at_exit()
-    resume_workers(handle, was_down=launched is not None, is_from_backup=options.seed_disks is not None)
-    return handle
+    return StartedGroup(cluster, result, options, launched)
+
+
+def reconcile_groups(groups: Sequence[StartedGroup], options: StartOptions, attempt: StartAttempt) -> None:
+    """Bring the class of all of an object's shards in line with ``options``."""
+    first, is_restore = groups[0], options.restore_from or options.backup_class
+    if len(groups) > 1 or is_shard(first.cluster.name):
+        reconcile_shards([group.cluster for group in groups], options)
+    elif options.upgrade is not False if is_restore else first.found.origin is not Origin.NEW:
+        reconcile_code(first.cluster, first.found, options)
+    for group in groups:
+        if group.found.stuck:  # an upgrade may have repaired it
+            planned = group.launched.plan.options if group.launched else group.options
+            _start_archiving_or_stop(group.cluster, planned, attempt)
 
 
 def _start_archiving_or_stop(cluster: Cluster, options: StartOptions, attempt: StartAttempt) -> None:

@@ -84,8 +84,8 @@ def test_clients_keep_working_during_a_reshard(options: dict[str, Any]) -> None:
 
     assert ray.get(read.remote([passed])) == len(KEYS) + rounds, "a handle from before finds them, too"
     kv.cluster.shutdown()
-    with pytest.raises(BadConfiguration, match=r"has 3 shards, not 2\. Start it with shards=3, then .*reshard"):
-        rayraft.start(KeyValue, shards=2, **options)
+    with pytest.raises(BadConfiguration, match=r"has 3 shards, not 7\. Start it with shards=3, then .*reshard"):
+        rayraft.start(KeyValue, shards=7, **options)
     kv = rayraft.start(KeyValue, shards=3, **options)
     assert kv.get_many(KEYS) == dict.fromkeys(KEYS, rounds)
     kv.cluster.shutdown()
