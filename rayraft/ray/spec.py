@@ -85,6 +85,8 @@ class NodeSpec:
     highest_node_id: NodeId = NO_NODE  # of the nodes known outside this node's disk, which may be older than they are
     ancestors: tuple[str, ...] = ()  # the cluster IDs of the groups that it was restored or recovered from
     launch: str = ""  # identifies the `start` that resumed the group, and must confirm its archive before any upload
+    found_nodes: tuple[NodeId, ...] = ()  # the nodes that this `start` launched on live machines; see `ColdStart`
+    start_timeout_s: float = 0.0  # how long to wait for them
 
 
 @between_versions

@@ -47,6 +47,7 @@ DISPATCH_PROTOCOL = 13  # the first version whose nodes accept `call_node`
 EXTENSION_PROTOCOL = 13  # the first version whose nodes can decode an `Extension`
 STOP_SNAPSHOT_PROTOCOL = 13  # the first version whose nodes hold commands for a snapshot before a stop
 MANIFEST_PROTOCOL = 14  # the first version whose nodes store the manifest of a sharded object
+COLD_START_PROTOCOL = 14  # the first version whose nodes wait for every peer that `start` has found
 OLDEST_PROTOCOL = 10
 # Ray inlines arguments smaller than 100 KiB. Larger ones go through the object store.
 MAX_INLINE_BYTES = 96 << 10

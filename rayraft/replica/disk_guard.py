@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import math
 import random
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple, NoReturn
 
 import msgspec
@@ -67,6 +67,15 @@ class HostMemory(NamedTuple):
     is_ahead_of_log: bool = False
 
 
+class ColdStart(NamedTuple):
+    """The `start` that resumed the group. A node awaits the peers that it found, in its first probation only."""
+
+    launch: str = ""
+    found_nodes: tuple[NodeId, ...] = ()
+    timeout_s: float = 0.0
+
+
+NO_COLD_START = ColdStart()
 _encode_stamp = msgspec.msgpack.Encoder().encode
 _decode_stamp = msgspec.msgpack.Decoder(Stamp).decode
 
@@ -74,7 +83,7 @@ _decode_stamp = msgspec.msgpack.Decoder(Stamp).decode
 class DiskGuard:
     """Stands between a replica and its transport. It has no thread or clock of its own.
 
-    Invariants (`check` verifies 1 to 3; the simulator verifies the rest):
+    Invariants (`check` verifies 1 to 3 and 8; the simulator verifies the rest):
 
     1. No Raft message passes in either direction on probation or after a split.
     2. A stamped message reaches Raft only from this group, from the latest known incarnation of a disk that has not
@@ -84,6 +93,7 @@ class DiskGuard:
     5. A disk that was found to be stale is never used again, and a split is permanent.
     6. Only a peer whose own disk is current can refute another disk.
     7. Only a report written after this process started ends its probation. An older one may predate the lost writes.
+    8. Probation does not end while a peer of the cold start is awaited.
     """
 
     def __init__(
@@ -100,6 +110,7 @@ class DiskGuard:
         host: HostMemory,
         on_active: Callable[[int], None],
         highest_node_id: NodeId = NO_NODE,
+        cold_start: ColdStart = NO_COLD_START,
     ) -> None:
         """Raise LostDisk if the disk is known to be stale.
 
@@ -142,11 +153,17 @@ class DiskGuard:
         is_sole_voter = configuration.all_voters() == {raft.id}
         unknown_peers = range(max(configuration.highest_id, raft.id) + 1, highest_node_id + 1)[-MAX_LINEAGES:]
         self._unknown_peers = unknown_peers if is_sole_voter else ()
-        if is_new_disk or (is_sole_voter and (self._host_vouches or not unknown_peers)):
+        self._launch, self._cold_start_ends = cold_start.launch, raft.now + cold_start.timeout_s
+        found = () if is_new_disk or self._record.launch == cold_start.launch else cold_start.found_nodes
+        # Immutable, because other threads read it.
+        self.awaited_peers = frozenset(node for node in found if node != raft.id and not self._is_former_member(node))
+        needs_no_answer = is_sole_voter and (self._host_vouches or not unknown_peers)
+        if is_new_disk or (needs_no_answer and not self.awaited_peers):
             self._activate()
         elif is_sole_voter:  # the disk may predate the other nodes, and needs no vote to serve its old state
             raft.elections.is_suspended = True
-            self._grace_ends = raft.now + UNKNOWN_PEER_ELECTION_TIMEOUTS * raft.config.election_timeout
+            timeouts = 0 if needs_no_answer else UNKNOWN_PEER_ELECTION_TIMEOUTS
+            self._grace_ends = raft.now + timeouts * raft.config.election_timeout
 
     # --- the hot path -------------------------------------------------------------------------------------------------
 
@@ -245,6 +262,7 @@ class DiskGuard:
         is_credible = not known.forked and (claimed.extends(known) or stamp.incarnation == known.current)
         self._set_distrusted(node, not is_credible)
         if not is_credible:
+            self.stop_awaiting([node])
             return
         if report.split:
             self._split(report.split)
@@ -268,6 +286,8 @@ class DiskGuard:
             self._best_log_tail = max(self._best_log_tail, report.log_tail)
         if report.in_reply_to in (self._incarnation, None):
             self._note_answer(node)
+            if report.is_active:  # it has heard from the others, and its report includes what they remember
+                self.stop_awaiting(self.awaited_peers)
         elif not self.is_active and node not in self._answered:
             self._report_to(node, wants_answer=True)
 
@@ -344,8 +364,15 @@ class DiskGuard:
     def _note_answer(self, node: NodeId) -> None:
         if not self.is_active and node not in self._answered:
             self._answered.add(node)
+            self.stop_awaiting([node])
             self._grace_ends = min(self._grace_ends, self._raft.now + self._grace)
             self.next_tick = -math.inf
+
+    def stop_awaiting(self, nodes: Iterable[NodeId]) -> None:
+        """Let probation end without further answers from ``nodes``."""
+        if self.awaited_peers:
+            self.awaited_peers = self.awaited_peers.difference(nodes)
+            self._grace_ends = max(self._grace_ends, self._raft.now)  # the longest log is backed from then on
 
     # --- timers -------------------------------------------------------------------------------------------------------
 
@@ -354,11 +381,15 @@ class DiskGuard:
         raft = self._raft
         peers = [node for node in raft.configuration.members() if node != raft.id]
         # A new member's log may not list anyone yet, so it also asks the nodes that contact it.
-        silent = [node for node in (*peers, *self._last_heard) if node not in self._answered]
+        silent = [
+            node for node in (*peers, *self._last_heard, *sorted(self.awaited_peers)) if node not in self._answered
+        ]
         self._fold_acknowledgments()
         awaited = {*raft.configuration.all_voters(), *self._unknown_peers} - {raft.id}
         is_vetted = now >= self._grace_ends or (self._answered and awaited <= self._answered)
-        if is_vetted and not self.is_active and not self._record.split:
+        if now >= self._cold_start_ends or self._record.split:
+            self.stop_awaiting(self.awaited_peers)
+        if is_vetted and not self.awaited_peers and not self.is_active and not self._record.split:
             self._activate()
         if self.is_active:
             self._lineages[raft.id] = self._own_lineage_now()
@@ -399,6 +430,7 @@ class DiskGuard:
     def _activate(self) -> None:
         raft = self._raft
         self._lineages[raft.id] = self._lineages[raft.id].started(self._incarnation)
+        self._record = replace(self._record, launch=self._launch)
         self._save(sync=True)
         self.is_active = True
         self._on_active(self._incarnation)
@@ -515,5 +547,6 @@ class DiskGuard:
             assert self._is_current(node, _decode_stamp(stamp)), "2: only the latest incarnation is admitted"
         assert own.position <= self._durable_position(), "3: the position is durable"
         assert self.is_active == (own.current == self._incarnation), "3: the incarnation is recorded when it is active"
+        assert not (self.is_active and self.awaited_peers), "8: no peer is awaited after probation"
         for lineage in self._lineages.values():
             lineage.check()

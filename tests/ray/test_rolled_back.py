@@ -95,9 +95,8 @@ def test_a_cold_start_refuses_a_rolled_back_majority_until_it_is_recovered(start
     kv.cluster.shutdown()
     for node in ("node-1", "node-2"):
         roll_back(data / node, tmp_path / "images" / node)
-    # The old disks wait only three election timeouts for node 3, whose process may start later.
     with pytest.raises(rayraft.LostDisk, match="rayraft recover"):
-        start_group(rayraft.KeyValue, "majority", settings=rayraft.Settings(election_timeout=30.0))
+        start_group(rayraft.KeyValue, "majority")
     result = CliRunner().invoke(app, ["recover", str(data), "--yes"])
     assert result.exit_code == 0, result.output
     assert start_group(rayraft.KeyValue, "majority", nodes=1).get("order") == "paid"

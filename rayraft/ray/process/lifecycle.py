@@ -481,6 +481,14 @@ class NodeLifecycle:
             shard_count=known_shard_count(self._machine.services.shard) if self._machine is not None else 1,
         )
 
+    def awaited_peers(self, failed: tuple[NodeId, ...]) -> list[NodeId] | None:
+        """Stop waiting for ``failed`` in a cold start. Return the peers still awaited, or None if not running."""
+        loop = self._loop
+        if loop is None or self._state is not NodeState.RUNNING:
+            return None
+        loop.post(lambda _: loop.guard.stop_awaiting(failed))
+        return sorted(loop.guard.awaited_peers)
+
     def note_places(self, places: Mapping[NodeId, Place]) -> None:
         """Persist the locations of the group's nodes. A cold start needs them if a machine is down."""
         known = {**self._locations, **places}

@@ -47,7 +47,7 @@ from rayraft.ray.spec import NodeSpec
 from rayraft.ray.wire import decode_messages
 from rayraft.replica import Replica
 from rayraft.replica.checkpointer import Checkpointer
-from rayraft.replica.disk_guard import DiskGuard, HostMemory
+from rayraft.replica.disk_guard import ColdStart, DiskGuard, HostMemory
 from rayraft.replica.disk_state import DiskState
 from rayraft.replica.durations import ReplicaLatencies
 from rayraft.replica.group_commit import RAY_CALL_TIME_SCALE, STEP_SECONDS, is_quorum_near
@@ -221,6 +221,7 @@ class RaftLoop:
                 rng=random.Random(),
                 is_new_disk=is_new_disk,
                 highest_node_id=self._spec.highest_node_id,
+                cold_start=ColdStart(self._spec.launch, self._spec.found_nodes, self._spec.start_timeout_s),
                 host=HostMemory(watermark.incarnation, watermark.sequence_number > store.sequence_number),
                 on_active=watermark.record_incarnation,
             )

@@ -57,6 +57,7 @@ from rayraft.ray.startup.facts import RESTORE_HINT, gather_facts
 from rayraft.ray.startup.object_id import object_id_of_shards
 from rayraft.ray.startup.options import StartOptions
 from rayraft.ray.startup.plan import StartPlan, directory_in_use_error, plan_start, survey_when_ready
+from rayraft.ray.startup.probation import wait_until_disks_compared
 from rayraft.ray.survey import DiskSurvey
 
 MAX_NODES_PER_HOST = 64  # per host, because the host's actor name lists all its nodes
@@ -110,7 +111,7 @@ def launch(
     actors: dict[NodeKey, Any] = {}
     names: list[str] = []
     is_first = False
-    specs = [replace(spec, highest_node_id=max(plan.node_locations)) for plan in plans.values() for spec in plan.specs]
+    specs = [spec for plan in plans.values() for spec in _specs_with_peers(plan)]
     try:
         for together in partition_into_hosts(specs):
             keys = [(spec.group, spec.node_id) for spec in together]
@@ -144,6 +145,16 @@ def launch(
 
 def _is_any_running(groups: Iterable[StartOptions]) -> bool:
     return not list_groups().keys().isdisjoint(options.name for options in groups)
+
+
+def _specs_with_peers(plan: StartPlan) -> list[NodeSpec]:
+    """Tell each node about the others, because its own disk may be too old to list them."""
+    nodes = plan.node_locations.keys()
+    found = () if plan.needs_bootstrap else tuple(sorted(nodes - plan.unavailable_nodes.keys()))
+    return [
+        replace(spec, highest_node_id=max(nodes), found_nodes=found, start_timeout_s=seconds_left())
+        for spec in plan.specs
+    ]
 
 
 def _helpers_of_earlier_group(plan: StartPlan) -> list[Any]:
@@ -193,6 +204,7 @@ def finish_launch(launched: Launch) -> Cluster:
             restored = _bootstrap(cluster, options, plan.cluster_id, reports)
         else:
             lost = _resume(cluster, plan, reports)
+            wait_until_disks_compared(cluster, reports)
         here = [cluster.actor(node) for node in reports]
         calls = [here[0].campaign.remote(), *(actor.note_places.remote(plan.node_locations) for actor in here)]
         gather(dict(enumerate(calls)), 5.0)  # best effort
