@@ -19,9 +19,11 @@ from rayraft.cli.common import (
 )
 from rayraft.errors import BadConfiguration
 from rayraft.ray.leases import holding_leases
+from rayraft.ray.names import is_shard
 from rayraft.ray.operate.repairing import retry_command, skip_command, stuck_command
 from rayraft.ray.session import ray_session
 from rayraft.ray.sharding.object_cluster import find_only_group
+from rayraft.sharding.layout import SHARD_DIRECTORY_PREFIX
 from rayraft.storage.identity import IDENTITY_FILE
 from rayraft.storage.recovery import plan_recovery
 from rayraft.storage.recovery import recover as run_recovery
@@ -86,7 +88,7 @@ def recover(
         typer.Argument(
             metavar="DIR",
             help="All surviving data directories from all machines: either the group's data_dir (containing node-1, "
-            "node-2, etc.) or individual node directories.",
+            "node-2, etc.) or individual node directories. Recover one shard at a time.",
         ),
     ],
     yes: SkipConfirmationFlag = False,
@@ -95,12 +97,15 @@ def recover(
 
     This is a last resort: commands stored only on the lost disks are lost. Prints what will be kept and what may be
     lost, and asks for confirmation before changing anything. All nodes of the group must be stopped. Afterward, start
-    the group with rayraft.start as shown in the output.
+    the group with rayraft.start as shown in the output. A damaged disk, such as a file-by-file copy of a running node,
+    is used as far as it is intact.
 
     Pass all surviving disks in a single invocation. Mount the disks of other machines here, or copy them here and copy
     them back afterward. Running this command once per machine creates separate groups that can never be merged.
     """
     nodes = [node for directory in directories for node in _node_directories(directory)]
+    if shards := _list_shards(directories):
+        typer.echo(f"This covers only shard 0. Run this command separately for each other shard: {shards}")
     with holding_leases(nodes) as ensure_valid:
         plan = plan_recovery(nodes)
         for directory, reason in plan.unreadable_directories.items():
@@ -110,14 +115,24 @@ def recover(
             raise typer.Exit(1)
         ensure_valid()  # the process may have been suspended at the prompt
         run_recovery(plan)
+    group = plan.most_advanced_survivor.identity.group
+    if is_shard(group) and not group.endswith("#0"):  # ``nodes`` describes only the first shard
+        typer.echo("Done. Start the object with rayraft.start, then scale it up with cluster.scale().")
+        return
     voters = len(plan.configuration.voters)
     typer.echo(f"Done. Start the group with rayraft.start(..., nodes={voters}), then scale it up with cluster.scale().")
+
+
+def _list_shards(directories: list[Path]) -> str:
+    return ", ".join(str(path) for each in directories for path in sorted(each.glob(f"{SHARD_DIRECTORY_PREFIX}*")))
 
 
 def _node_directories(directory: Path) -> list[Path]:
     if (directory / IDENTITY_FILE).exists():
         return [directory]
     directories = sorted(directory.glob("node-*"))
+    if not directories and (shards := _list_shards([directory])):
+        raise BadConfiguration(f"{directory} holds a sharded object. Recover one shard at a time: {shards}")
     if not directories:
         raise BadConfiguration(f"{directory} is not a data directory: it does not contain node-1, node-2, etc.")
     return directories

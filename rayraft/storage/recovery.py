@@ -3,7 +3,7 @@
 Raft cannot and must not do this automatically, because a lost majority is indistinguishable from a partitioned one.
 Only an operator who knows that the other disks will never return can start a recovery. The most advanced surviving log
 becomes authoritative, and the survivors become the only voters. Commands acknowledged after the end of that log are
-lost.
+lost. A damaged disk is used only if its intact part (`salvage`) is ahead of every other log.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from pathlib import Path
 
 import msgspec
 
-from rayraft.errors import BadConfiguration, DamagedLog, DirectoryInUse, StorageError
+from rayraft.errors import BadConfiguration, DamagedLog, DirectoryInUse, DiskFailed, StorageError, WrongDirectory
 from rayraft.raft.log import RaftLog
 from rayraft.raft.membership import encode_configuration
 from rayraft.raft.quorum import VoteResult, vote_result
@@ -29,7 +29,17 @@ from rayraft.storage.identity import (
 )
 from rayraft.storage.lineage import DiskLineage, Position
 from rayraft.storage.lineage_store import LineageFiles, LineageRecord
+from rayraft.storage.locking import DirectoryLock
 from rayraft.storage.rocks import RocksLogStore
+from rayraft.storage.salvage import (
+    ORIGINALS_DIRECTORY,
+    IntactPrefix,
+    copy_originals,
+    find_damage,
+    read_intact_prefix,
+    rebuild_log,
+)
+from rayraft.storage.space import translate_disk_errors
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,6 +54,7 @@ class Survivor:
     last_term: int
     configuration: Configuration
     knowledge: LineageRecord
+    salvaged: IntactPrefix | None = None  # set if the disk is damaged
 
     @property
     def lineage(self) -> DiskLineage:
@@ -101,6 +112,7 @@ class RecoveryPlan:
         return (
             f"The log of node {best.node} is the most advanced surviving log. It ends at index {best.last_index} "
             f"(term {best.last_term}); its first {best.hard_state.commit} entries are known to be committed.\n"
+            f"{_describe_damage(best)}"
             "KEPT: every entry of that log, including those that were never acknowledged.\n"
             f"MAY BE LOST: acknowledged commands after index {best.last_index}, which only the lost nodes "
             f"{list(self.lost_voters)} had. There is no way to tell how many there were.\n"
@@ -110,6 +122,17 @@ class RecoveryPlan:
             "them, or copy them here and back afterwards. Recovering disks one at a time creates a separate group for "
             "each, and those groups can never be merged."
         )
+
+
+def _describe_damage(survivor: Survivor) -> str:
+    if (prefix := survivor.salvaged) is None:
+        return ""
+    first, last = survivor.last_index + 1, prefix.highest_known_index
+    lacks = f"entries {first} to {last}, and any later ones" if first <= last else "no entry that its files mention"
+    return (
+        f"DAMAGED: {prefix.damage}. Only the intact part of this disk is used, which lacks {lacks}. Its files are "
+        f"first copied to {survivor.directory / ORIGINALS_DIRECTORY}.\n"
+    )
 
 
 def plan_recovery(directories: Sequence[Path]) -> RecoveryPlan:
@@ -127,9 +150,11 @@ def plan_recovery(directories: Sequence[Path]) -> RecoveryPlan:
             f"none of these disks has readable data ({reasons or 'only witnesses were given'}), so there is nothing "
             "to recover from. Specify the other disks, or restore a backup with `rayraft restore`"
         )
+    best = max(data, key=lambda each: (each.last_term, each.last_index, not each.salvaged, -each.node))
+    unreadable |= {each.directory: each.salvaged.damage for each in survivors if each.salvaged and each is not best}
+    survivors = [each for each in survivors if each.directory not in unreadable]
     _common_cluster_id(survivors)
     _reject_duplicate_nodes(survivors)
-    best = max(data, key=lambda survivor: (survivor.last_term, survivor.last_index, -survivor.node))
     _reject_two_histories(survivors)
     stale = {survivor.node for survivor in survivors if _is_stale(survivor, survivors)}
     current = [survivor for survivor in survivors if survivor.node not in stale]
@@ -146,7 +171,7 @@ def _is_stale(survivor: Survivor, survivors: Sequence[Survivor]) -> bool:
     """Return whether the group would refuse this disk (`rayraft.replica.disk_guard`)."""
     remembered = [other.remembers(survivor.node) for other in survivors]
     is_refuted = any(lineage.forked or not survivor.lineage.extends(lineage) for lineage in remembered)
-    return bool(is_refuted or survivor.knowledge.stale or survivor.knowledge.split)
+    return bool(is_refuted or survivor.salvaged or survivor.knowledge.stale or survivor.knowledge.split)
 
 
 def _reject_two_histories(survivors: Sequence[Survivor]) -> None:
@@ -172,7 +197,8 @@ def _read_all_disks(directories: Iterable[Path]) -> tuple[list[Survivor], dict[P
     unreadable: dict[Path, str] = {}
     for directory in dict.fromkeys(path.resolve() for path in directories):  # a disk listed twice is still one vote
         try:
-            survivors.append(read_survivor(directory))
+            with ExitStack() as stack:
+                survivors.append(_open_or_salvage(directory, stack)[0])
         except DirectoryInUse:
             raise
         except StorageError as error:
@@ -202,9 +228,14 @@ def recover(plan: RecoveryPlan) -> None:
     """
     with ExitStack() as stack:
         stores = _lock_and_verify_disks(plan, stack)
+        best = plan.most_advanced_survivor
+        if best.salvaged is not None:
+            copy_originals(best.directory)
         old = _common_cluster_id(plan.survivors)  # the lost nodes' disks keep this ID
         known = [survivor.identity.cluster_id for survivor in plan.survivors]
-        new = successor_cluster_id(known, plan.most_advanced_survivor.last_index)
+        new = successor_cluster_id(
+            known, max(best.last_index, best.salvaged.highest_known_index if best.salvaged else 0)
+        )
         left_out = plan.excluded_survivors
         # Retire these first: a retried recovery recognizes the other nodes by their new identities, which omit these.
         for directory in [*plan.unreadable_directories, *(survivor.directory for survivor in left_out)]:
@@ -220,11 +251,13 @@ def recover(plan: RecoveryPlan) -> None:
             rewrite_identity(survivor.directory, changed)
         # Write the log last: once it lists only survivors as voters, a retried recovery would find nothing to do.
         term = max(survivor.hard_state.term for survivor in plan.survivors) + 1
-        index = plan.most_advanced_survivor.last_index + 1
+        index = best.last_index + 1
         entry = Entry(index, term, EntryKind.CONFIGURATION, encode_configuration(plan.configuration))
-        store = stores[plan.most_advanced_survivor.node]
-        store.write(HardState(term, NO_NODE, index), [entry])
-        store.sync()
+        if best.salvaged is not None:
+            rebuild_log(best.directory, best.identity, best.salvaged, entry)
+        else:
+            stores[best.node].write(HardState(term, NO_NODE, index), [entry])
+            stores[best.node].sync()
 
 
 def _common_cluster_id(survivors: Sequence[Survivor]) -> str:
@@ -275,38 +308,73 @@ def _lock_and_verify_disks(plan: RecoveryPlan, stack: ExitStack) -> dict[NodeId,
     """Lock every disk so that no node can start on it, and verify that it is unchanged since planning."""
     stores: dict[NodeId, RocksLogStore] = {}
     for survivor in plan.survivors:
-        current, stores[survivor.node] = _open_survivor(survivor.directory, stack)
+        current, store = (_open_or_salvage if survivor.salvaged else _open_survivor)(survivor.directory, stack)
+        if store is not None:
+            stores[survivor.node] = store
         if current != survivor:
             raise _disk_changed_error(survivor.directory)
-    readable, _ = _read_all_disks(plan.unreadable_directories)
-    if readable:
-        raise _disk_changed_error(readable[0].directory)
+    best = plan.most_advanced_survivor
+    for each in _read_all_disks(plan.unreadable_directories)[0]:
+        is_ahead = each.stores_data and (each.last_term, each.last_index) > (best.last_term, best.last_index)
+        if is_ahead or not each.salvaged:
+            raise _disk_changed_error(each.directory)
     return stores
+
+
+def _open_or_salvage(directory: Path, stack: ExitStack) -> tuple[Survivor, RocksLogStore | None]:
+    """Like `_open_survivor`, but return the intact part of a damaged disk, which has no store."""
+    identity, damage = _member_identity(directory), ""
+    with ExitStack() as locked:
+        try:
+            with translate_disk_errors(directory), suppress(FileNotFoundError):
+                locked.callback(DirectoryLock(directory / "log").release)
+        except DirectoryInUse as error:
+            raise _running_error(directory) from error
+        with suppress(DiskFailed, WrongDirectory):  # a full temporary directory must not disqualify the disk
+            damage = find_damage(directory, identity)
+        if damage:
+            stack.push(locked.pop_all())
+            prefix, knowledge = read_intact_prefix(directory, identity, damage), _read_knowledge(directory, identity)
+            log = prefix.hard_state, prefix.last.index, prefix.last.term, prefix.configuration
+            return Survivor(identity.node_id, directory, identity, *log, knowledge, prefix), None
+    return _open_survivor(directory, stack)
 
 
 def _open_survivor(directory: Path, stack: ExitStack) -> tuple[Survivor, RocksLogStore]:
     """Open a surviving node's log and keep it locked until ``stack`` exits. Raises StorageError."""
+    identity = _member_identity(directory)
+    try:
+        store = RocksLogStore(directory / "log", Configuration(), owner=identity.disk_id, create=False)
+    except DirectoryInUse as error:
+        raise _running_error(directory) from error
+    stack.callback(store.close)
+    last, members = store.last_index(), RaftLog(store).configurations.newest
+    state, knowledge = store.hard_state(), _read_knowledge(directory, identity)
+    return Survivor(identity.node_id, directory, identity, state, last, store.term(last), members, knowledge), store
+
+
+def _member_identity(directory: Path) -> Identity:
     identity = read_identity(directory)
     if identity is None or not identity.sealed:
         raise StorageError(f"{directory} is empty, or its node never joined a group")
     if identity.removed:
         raise StorageError(f"node {identity.node_id} was removed from its group")
+    return identity
+
+
+def _read_knowledge(directory: Path, identity: Identity) -> LineageRecord:
     try:
-        store = RocksLogStore(directory / "log", Configuration(), owner=identity.disk_id, create=False)
-    except DirectoryInUse as error:
-        raise DirectoryInUse(
-            f"{directory} is in use: all or part of the group is running. If the group still responds, it needs no "
-            "recovery: replace its lost nodes with replace_node. Otherwise stop it with `rayraft shutdown` on every "
-            "Ray cluster where it runs, and try again"
-        ) from error
-    stack.callback(store.close)
-    last, members = store.last_index(), RaftLog(store).configurations.newest
-    try:
-        knowledge = LineageFiles(directory).load(identity.cluster_id)
+        return LineageFiles(directory).load(identity.cluster_id)
     except DamagedLog as error:  # the log may be the only one left
-        knowledge = LineageRecord(cluster_id=identity.cluster_id, stale=str(error))
-    state = store.hard_state()
-    return Survivor(identity.node_id, directory, identity, state, last, store.term(last), members, knowledge), store
+        return LineageRecord(cluster_id=identity.cluster_id, stale=str(error))
+
+
+def _running_error(directory: Path) -> DirectoryInUse:
+    return DirectoryInUse(
+        f"{directory} is in use: all or part of the group is running. If the group still responds, it needs no "
+        "recovery: replace its lost nodes with replace_node. Otherwise stop it with `rayraft shutdown` on every "
+        "Ray cluster where it runs, and try again"
+    )
 
 
 def _disk_changed_error(directory: Path) -> BadConfiguration:

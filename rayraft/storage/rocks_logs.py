@@ -17,6 +17,7 @@ _FULL, _FIRST, _MIDDLE, _LAST = 1, 2, 3, 4
 _UINT32_MASK = (1 << 32) - 1
 _CRC32C_POLYNOMIAL = 0x82F63B78  # CRC-32C, reflected
 _BATCH_HEADER = struct.Struct("<QI")  # a WAL record starts with its first sequence number and its operation count
+_PUT_TAG = 1
 # Tags of the leading fields of a MANIFEST record; the file lists follow them.
 _NUMBER_TAGS, _STRING_TAGS, _MIN_LOG_TAG = {2, 3, 4, 9, 10, 203}, {1, 8193}, 10
 
@@ -187,6 +188,22 @@ def oldest_needed_wal_number(edit: bytes) -> int:
     except IndexError:
         pass
     return 0
+
+
+def read_puts(batch: bytes) -> Iterator[tuple[bytes, bytes]]:
+    """Yield the keys and values that a WAL record stores. The log's only other operation is a range deletion."""
+    at = _BATCH_HEADER.size
+    while at < len(batch):
+        tag = batch[at]
+        key, at = _read_string(batch, at + 1)
+        value, at = _read_string(batch, at)
+        if tag == _PUT_TAG:
+            yield key, value
+
+
+def _read_string(data: bytes, at: int) -> tuple[bytes, int]:
+    length, at = _read_varint(data, at)
+    return data[at : at + length], at + length
 
 
 def _read_varint(data: bytes, at: int) -> tuple[int, int]:

@@ -1,0 +1,192 @@
+"""Recovery from damaged disks, above all from file-by-file copies of a running node."""
+
+from __future__ import annotations
+
+import contextlib
+import random
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from typer.testing import CliRunner
+
+from rayraft.cli import app
+from rayraft.errors import BadConfiguration, DiskFailed
+from rayraft.raft.types import Entry, EntryKind, HardState, SnapshotMeta
+from rayraft.storage.identity import create_identity, read_identity, seal
+from rayraft.storage.recovery import plan_recovery, recover
+from rayraft.storage.rocks import RocksLogStore
+from rayraft.storage.snapshots import FileSnapshotStore
+from tests.storage.test_recovery import disk, reopen
+
+
+def payload(index: int) -> bytes:
+    return b"%d" % index * (5000 if index % 3 else 1)  # large entries go to blob files
+
+
+class RunningNode:
+    def __init__(self, root: Path) -> None:
+        self.directory, self.target = root / "live", root / "copy" / "node-1"
+        self.identity = create_identity(self.directory, group="g", cluster_id="c", node_id=1, voters=(1,))
+        self.log = RocksLogStore(self.directory / "log", self.identity.configuration, owner=self.identity.disk_id)
+        self.snapshots = FileSnapshotStore(self.directory / "snapshots")
+        seal(self.directory)
+        self.write(5)
+
+    def write(self, count: int = 1) -> None:
+        for _ in range(count):
+            index = self.log.last_index() + 1
+            self.log.write(HardState(1, 1, index - 1), [Entry(index, 1, EntryKind.COMMAND, payload(index))])
+        self.log.sync()
+
+    def flush(self) -> None:
+        self.log._db.flush()
+
+    def snapshot(self, *, has_files: bool = False) -> None:
+        meta = SnapshotMeta(self.log.last_index(), 1, self.identity.configuration)
+        if has_files:
+            staging = self.snapshots.new_staging_directory()
+            (staging / "1.sst").write_bytes(b"rows")
+            FileSnapshotStore(staging).save(meta, lambda file: file.write(b"state"))
+            self.snapshots.commit_files(meta, staging, {})
+        else:
+            self.snapshots.save(meta, lambda file: file.write(b"state"))
+        self.log.compact(meta, meta.index + 1)
+        self.snapshots.discard_except(meta)
+
+    def copy(self, pattern: str = "**/*") -> None:
+        for path in filter(Path.is_file, self.directory.glob(pattern)):
+            target = self.target / path.relative_to(self.directory)
+            target.parent.mkdir(parents=True, exist_ok=True)
+            with contextlib.suppress(FileNotFoundError):
+                shutil.copy(path, target)
+
+
+@pytest.fixture
+def node(tmp_path: Path) -> Iterator[RunningNode]:
+    node = RunningNode(tmp_path)
+    yield node
+    node.log.close()
+
+
+def recovered_range(directory: Path) -> tuple[int, int]:
+    """Recover and verify the disk. Return the indexes of its snapshot and its last command."""
+    recover(plan_recovery([directory]))
+    with pytest.raises(BadConfiguration, match="no recovery is needed"):
+        plan_recovery([directory])
+    assert read_identity(directory).cluster_id != "c"
+    with contextlib.closing(reopen(directory)) as log:
+        log.check()
+        assert all(
+            each.data == payload(each.index) for each in log.entries(log.first_index(), log.last_index(), 1 << 30)
+        )
+        return log.snapshot().index, log.last_index() - 1
+
+
+def contents(directory: Path) -> dict[Path, bytes]:
+    return {path.relative_to(directory): path.read_bytes() for path in directory.rglob("*") if path.is_file()}
+
+
+def test_log_behind_its_watermark_is_recovered_and_the_originals_are_kept(node: RunningNode) -> None:
+    node.copy()
+    node.write(3)
+    node.copy("log/acknowledged")
+    before = contents(node.target)
+    assert "lacks entries 6 to 8" in plan_recovery([node.target]).explain()
+    assert contents(node.target) == before
+    assert recovered_range(node.target) == (0, 5)
+    assert contents(node.target / "before-recovery" / "1") == before
+
+
+@pytest.mark.parametrize("has_files", [False, True])
+@pytest.mark.parametrize(("later", "expected"), [("snapshots", (9, 9)), ("log", (5, 10))])
+def test_copy_across_a_snapshot_is_recovered(
+    node: RunningNode, has_files: bool, later: str, expected: tuple[int, int]
+) -> None:
+    node.snapshot(has_files=has_files)
+    node.write(2)
+    node.copy()
+    node.write(2)
+    node.snapshot(has_files=has_files)
+    node.write()
+    shutil.rmtree(node.target / later)
+    node.copy(f"{later}/**/*")
+    assert recovered_range(node.target) == expected
+
+
+@pytest.mark.parametrize("missing", ["MANIFEST-*", "*.sst", "*.blob", "CURRENT"])
+def test_copy_across_a_flush_is_recovered(node: RunningNode, missing: str) -> None:
+    node.copy()
+    node.flush()
+    node.write(2)
+    node.copy()
+    for path in node.target.glob(f"log/rocksdb/{missing}"):
+        path.unlink()
+    assert recovered_range(node.target) == (0, 7)
+
+
+def test_entries_that_a_missing_write_may_have_replaced_are_not_joined_to_later_ones(node: RunningNode) -> None:
+    node.copy()
+    node.log.write(HardState(2, 0, 4), [Entry(5, 2, EntryKind.COMMAND, b"other")])
+    node.flush()
+    node.log.write(HardState(2, 0, 6), [Entry(6, 2, EntryKind.COMMAND, payload(6))])
+    node.log.sync()
+    node.copy(f"log/rocksdb/{max(node.directory.glob('log/rocksdb/*.log')).name}")
+    node.copy("log/acknowledged")
+    assert recovered_range(node.target) == (0, 4)
+
+
+def test_disk_without_a_snapshot_or_the_start_of_its_log_is_refused(node: RunningNode) -> None:
+    node.flush()
+    node.snapshot(has_files=True)
+    node.write()
+    node.flush()
+    node.copy()
+    next(node.target.glob("snapshots/*/1.sst")).unlink()
+    with pytest.raises(BadConfiguration, match=r"1\.sst .* is missing; it has neither an intact snapshot"):
+        plan_recovery([node.target])
+
+
+@pytest.mark.parametrize("failing", ["log", "log.rebuilt"])
+def test_interrupted_salvage_can_be_retried(node: RunningNode, monkeypatch: pytest.MonkeyPatch, failing: str) -> None:
+    node.copy()
+    (node.target / "log" / "acknowledged").unlink()
+    rename = Path.rename
+    with monkeypatch.context() as patch:
+        patch.setattr(Path, "rename", lambda path, to: rename(path / "gone" if path.name == failing else path, to))
+        with pytest.raises(DiskFailed):
+            recover(plan_recovery([node.target]))
+    assert recovered_range(node.target) == (0, 5)
+
+
+def test_damaged_disk_that_is_ahead_is_used_only_without_a_quorum(tmp_path: Path) -> None:
+    disks = [disk(tmp_path, 1, [1, 1]), *(disk(tmp_path, number, [1]) for number in (2, 3, 4))]
+    (disks[0] / "log" / "acknowledged").unlink()
+    with pytest.raises(BadConfiguration, match="no recovery is needed"):
+        plan_recovery(disks)
+    plan = plan_recovery(disks[:3])
+    assert (plan.most_advanced_survivor.last_index, plan.configuration.voters) == (2, (1, 2, 3))
+
+
+def test_each_shard_in_the_root_layout_is_recovered_separately(tmp_path: Path) -> None:
+    first, second = disk(tmp_path, 1, [1]), disk(tmp_path / "shard-1", 1, [1], cluster="d")
+    assert str(second.parent) in CliRunner().invoke(app, ["recover", str(tmp_path), "--yes"]).output
+    assert (read_identity(first).recovered_from, read_identity(second).recovered_from) == ("c", "")
+    CliRunner().invoke(app, ["recover", str(second.parent), "--yes"])
+    assert read_identity(second).recovered_from == "d"
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(10))
+def test_copy_in_any_order_keeps_what_was_written_before_it_began(node: RunningNode, seed: int) -> None:
+    rng = random.Random(seed)
+    for action in rng.choices([node.write, node.flush, node.snapshot], k=6):
+        node.write()
+        action()
+    written, files = node.log.last_index(), sorted(map(str, node.directory.rglob("*")))
+    for path in rng.sample(files, len(files)):
+        node.copy(str(Path(path).relative_to(node.directory)))
+        node.write()
+    node.copy("log/acknowledged")
+    assert recovered_range(node.target)[1] >= written
