@@ -10,7 +10,8 @@ import contextlib
 import dataclasses
 import itertools
 import logging
-from collections.abc import Callable, Sequence
+import re
+from collections.abc import Callable, Collection, Sequence
 from pathlib import Path
 
 import msgspec
@@ -41,6 +42,8 @@ FAILED_JOIN_CLEANUP_SECONDS = 10.0
 DISK_SURVEY_TIMEOUT_SECONDS = 90.0  # timeout for surveying a new node's machine; Ray abandons a hung worker after 60 s
 DIRECTORY_RELEASE_TIMEOUT_SECONDS = 5.0  # timeout for a running node to notice that its directory was emptied
 USED_IDS_SURVEY_SECONDS = 10.0  # timeout for the other machines to report which node IDs are used
+# Finds the nodes in a leader's refusal that are silent or lagging. Leaders of all versions send only this text.
+_NOT_READY_PATTERN = re.compile(r"\(unreachable: \[([\d, ]+)\]\)|node (\d+) is \d+ entries behind")
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -70,7 +73,7 @@ def add_member(cluster: GroupActors, new: NewNode, *, witness: bool = False, lea
             if not witness and not learner:
                 _wait_until_caught_up(cluster, node)
                 may_vote = True
-                _change_membership(cluster, ChangeKind.ADD_VOTER, node)
+                _promote(cluster, ChangeMembers([MembershipChange(ChangeKind.ADD_VOTER, node)], []), [node])
             record_members(cluster)
             return node
         except BaseException as error:
@@ -152,7 +155,7 @@ def finish_replacement(cluster: GroupActors, old: NodeId, new: NodeId) -> None:
         _wait_until_caught_up(cluster, new)
     if old in configuration.voters and new not in configuration.voters:
         changes.insert(0, MembershipChange(ChangeKind.ADD_VOTER, new))
-    send_admin_request(cluster, ChangeMembers(changes, [old, new]))
+    _promote(cluster, ChangeMembers(changes, [old, new]), [new])
     _terminate_removed(cluster, old)
 
 
@@ -177,9 +180,10 @@ def set_members(cluster: GroupActors, voters: Sequence[NodeId], learners: Sequen
     changes = [MembershipChange(ChangeKind.ADD_VOTER, node) for node in voters if node not in configuration.witnesses]
     changes += [MembershipChange(ChangeKind.ADD_LEARNER, node) for node in learners]
     changes += [MembershipChange(ChangeKind.REMOVE, node) for node in removed]
-    for node in set(voters) - set(configuration.voters):
+    promoted = set(voters) - set(configuration.voters)
+    for node in promoted:
         _wait_until_caught_up(cluster, node)
-    send_admin_request(cluster, ChangeMembers(changes, []))
+    _promote(cluster, ChangeMembers(changes, []), promoted)
     for node in removed:
         _terminate_removed(cluster, node)
 
@@ -330,6 +334,18 @@ def _wait_until_caught_up(cluster: GroupActors, node: NodeId) -> None:
     raise MembershipRefused(
         f"node {node} did not catch up in time ({match} of {status.commit} log entries): retry with a larger timeout_s"
     )
+
+
+def _promote(cluster: GroupActors, request: ChangeMembers, learners: Collection[NodeId]) -> None:
+    """Send ``request``, and retry until the deadline while one of ``learners`` is silent or has fallen behind again."""
+    for _ in poll():
+        try:
+            return send_admin_request(cluster, request)
+        except MembershipRefused as error:
+            refusal, match = error, _NOT_READY_PATTERN.search(str(error))
+            if match is None or not any(int(node) in learners for node in (match[1] or match[2]).split(",")):
+                raise
+    raise refusal
 
 
 def _higher_id_joined_first(cluster: GroupActors, node: NodeId) -> bool:

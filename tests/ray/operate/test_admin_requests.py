@@ -171,6 +171,28 @@ def joins(group: ScriptedGroup, monkeypatch: pytest.MonkeyPatch) -> list[NodeId]
     return started
 
 
+SILENT = "no quorum of the new voters is responding (unreachable: {}). Start those nodes first"
+
+
+@pytest.mark.parametrize("refusal", [SILENT.format([3, 4]), "node 4 is 5000 entries behind. Add it as a learner"])
+def test_add_node_waits_for_a_learner_that_stalls_after_catching_up(
+    group: ScriptedGroup, joins: list[NodeId], refusal: str
+) -> None:
+    group.refusals = ["", refusal, refusal]
+    assert members.add_member(group, NewNode()) == 4
+    assert group.now.voters == (1, 2, 3, 4)
+
+
+@pytest.mark.parametrize(("silent", "timeout_s"), [([2, 3], 20.0), ([4], -1.0)])
+def test_promotion_is_refused_for_other_silent_nodes_or_after_the_timeout(
+    group: ScriptedGroup, silent: list[NodeId], timeout_s: float
+) -> None:
+    begun(group, 4)
+    group.refusals = [SILENT.format(silent)]
+    with pytest.raises(MembershipRefused, match="unreachable"), deadlines.deadline(timeout_s):
+        members.finish_replacement(group, 3, 4)
+
+
 # --- two that replace one node ----------------------------------------------------------------------------------------
 
 
