@@ -471,11 +471,11 @@ class Cluster(GroupActors):
         """Return the reason if the archive could not be completed."""
         try:
             with deadline(timeout_s):
-                if has_archive := self._has_archive():
+                if has_archive := self._find_archive().exists:
                     archive.release_archive(self)
                 elif has_archive is None:
                     log.warning(
-                        f"no node of {self._name!r} is running or responding, so nothing is uploaded before it shuts "
+                        f"no node of {self._name!r} can report its archive, so nothing is uploaded before it shuts "
                         "down. If it has an archive, keep its disks, and start it again to upload the rest"
                     )
         except (ArchiveFenced, BadConfiguration, WrongVersion):  # this group cannot extend the archive

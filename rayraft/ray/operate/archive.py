@@ -25,8 +25,8 @@ from rayraft.machine.requests import Status, encode_queries, pack_calls
 from rayraft.ray.names import SHARD_DIRECTORY_PREFIX, is_shard
 from rayraft.ray.operate.actors import error_message, errors_by_node, format_node_reasons, result_of
 from rayraft.ray.operate.deadlines import poll, seconds_left
-from rayraft.ray.operate.group import GroupActors, serving_leader
-from rayraft.ray.reports import received_reports, running_replicas
+from rayraft.ray.operate.group import GroupActors
+from rayraft.ray.reports import received_reports
 from rayraft.ray.spec import NodeReport, NodeSpec
 from rayraft.ray.wire import ARCHIVE_PROTOCOL
 from rayraft.replica.archiving import RECOVERED_MESSAGE
@@ -51,15 +51,17 @@ def check_new_archive(url: str, group: str) -> None:
 def archive_status(group: GroupActors) -> ArchiveStatus | None:
     """Return the leader's view of the archive, or without a leader the most advanced node's. None means no archive.
 
-    Raises NoQuorum if no node responds.
+    Raises NoQuorum if no node can tell.
     """
     for _ in poll(STATUS_TIMEOUT_SECONDS):
-        if received_reports(reports := group.quick_reports()):
-            break
-    else:
-        raise NoQuorum(f"no node of {group.name!r} responds: {format_node_reasons(errors_by_node(reports))}")
-    status = serving_leader(reports) or max(running_replicas(reports).values(), key=lambda s: s.applied, default=None)
-    return None if status is None else status.archive
+        found = group._find_archive()
+        if found.status is not None or found.exists is False:
+            return found.status
+    reasons = {node: str(each.error or "it is behind") for node, each in received_reports(found.reports).items()}
+    raise NoQuorum(
+        f"no node of {group.name!r} responds with the status of its archive: "
+        f"{format_node_reasons({**reasons, **errors_by_node(found.reports)})}"
+    )
 
 
 def settings_of(status: ArchiveStatus) -> ArchiveSettings:

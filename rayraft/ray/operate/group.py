@@ -6,10 +6,11 @@ import logging
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 from ray.exceptions import ActorDiedError
 
+from rayraft.archive.source import ArchiveStatus
 from rayraft.backoff import Backoff
 from rayraft.client.client import Client
 from rayraft.client.config import ClientConfig
@@ -134,15 +135,10 @@ class GroupActors:
         highest = max([self._shard_count, *counts.values()])
         self._shard_count = highest if leader is None else counts.get(leader.leader, highest)
 
-    def _has_archive(self) -> bool | None:
-        """Return whether the group has an archive, or None if no node can tell.
-
-        Without a leader, the nodes may not have replayed the entry that attached the archive, so earlier reports count.
-        """
-        replicas = running_replicas(reports := self.quick_reports())
-        if serving_leader(reports) is not None or self._had_archive:
-            return self._had_archive
-        return any(status.archive is not None for status in replicas.values()) if replicas else None
+    def _find_archive(self) -> ArchiveFinding:
+        """Ask the nodes whether the group has an archive. A slow leader is waited for."""
+        reports = self._call_nodes("report", enough=lambda reports: serving_leader(reports) is not None)
+        return find_archive(reports, had_archive=self._had_archive)
 
     @normalize_arguments
     def status(self, timeout_s: Duration = 5.0, *, timeout: Duration = 5.0) -> dict[NodeId, NodeReport | Exception]:
@@ -420,6 +416,29 @@ def serving_leader(reports: Reports) -> ReplicaStatus | None:
     """Return the status of the leader with the highest term if it is serving, that is, has applied its no-op entry."""
     newest = newest_leader(reports)
     return newest if newest is not None and newest.serves else None
+
+
+class ArchiveFinding(NamedTuple):
+    exists: bool | None  # None if no node can tell
+    status: ArchiveStatus | None
+    reports: Reports
+
+
+def find_archive(reports: Reports, *, had_archive: bool = False) -> ArchiveFinding:
+    """Return whether a group has an archive. ``had_archive`` is what an earlier leader reported.
+
+    A serving leader knows. Another node may not have applied the entry that attached the archive, so its denial counts
+    only once it has applied all that it can.
+    """
+    if (leader := serving_leader(reports)) is not None:
+        return ArchiveFinding(leader.archive is not None, leader.archive, reports)
+    replicas = [each for node, each in running_replicas(reports).items() if node not in each.configuration.witnesses]
+    newest = max(replicas, key=lambda each: each.applied, default=None)
+    status = None if newest is None else newest.archive
+    if status is not None or had_archive:
+        return ArchiveFinding(True, status, reports)
+    is_settled = newest is not None and (newest.applied >= newest.commit or newest.stuck or newest.replay_refusal)
+    return ArchiveFinding(False if is_settled else None, None, reports)
 
 
 def newest_class_report(reports: Reports) -> NodeReport:

@@ -186,7 +186,7 @@ def restart_nodes(
         while True:
             todo = [node for node in cluster.configuration().members() if node not in done and node in cluster.nodes]
             if not todo:
-                if cluster._has_archive():  # its log has commands that ran with the old packages
+                if cluster._find_archive().exists:  # its log has commands that ran with the old packages
                     StopSnapshots(cluster).take(_snapshot_seconds(), (), upload=True)
                 return
             reports = cluster.reports()

@@ -27,7 +27,7 @@ from rayraft.ray.operate.archive import (
     settings_of,
 )
 from rayraft.ray.operate.deadlines import deadline_extended, independent_deadline, poll, seconds_left
-from rayraft.ray.operate.group import GroupActors, serving_leader
+from rayraft.ray.operate.group import GroupActors, find_archive
 from rayraft.ray.operate.repairing import is_stuck
 from rayraft.ray.reports import received_reports, running_replicas
 from rayraft.ray.session import is_connected, owns_ray_cluster
@@ -153,8 +153,7 @@ def _flush_at_exit(name: str) -> None:
     def finish_group(group_name: str) -> None:
         try:
             group = GroupActors(group_name, find_nodes(group_name, running))
-            leader = serving_leader(group.quick_reports())
-            if leader is None or leader.archive is not None:  # only a leader can tell that it was detached
+            if find_archive(group.quick_reports(), had_archive=True).exists:
                 finish(group)
         except (NoSuchGroup, ArchiveFenced):
             pass

@@ -8,14 +8,14 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from rayraft.errors import GroupExists, LostDisk, NoQuorum, NoSuchGroup, UpgradeFailed, WrongGroup
+from rayraft.errors import GroupExists, LostDisk, NoQuorum, NoSuchGroup, StorageError, UpgradeFailed, WrongGroup
 from rayraft.machine.marks import command_flags, marked_methods
 from rayraft.raft.types import NodeId
 from rayraft.ray.autoscaler import MachineRequest
 from rayraft.ray.cluster import Cluster, Found, Origin
 from rayraft.ray.names import find_supervisor, is_shard, object_name_of, shard_number_of
 from rayraft.ray.operate.actors import map_concurrently
-from rayraft.ray.operate.deadlines import deadline_expired, seconds_left
+from rayraft.ray.operate.deadlines import deadline_expired, independent_deadline, seconds_left
 from rayraft.ray.operate.group import initial_voters, newest_class_report, serving_leader
 from rayraft.ray.operate.locations import current_group_record
 from rayraft.ray.operate.provisioning import MachineShortfall
@@ -24,7 +24,7 @@ from rayraft.ray.operate.repairing import wait_for_leader
 from rayraft.ray.operate.upgrades import code_differences, stored_class_differences
 from rayraft.ray.reports import Reports, node_locations, received_reports, running_replicas
 from rayraft.ray.sharding.upgrading import finish_upgrade, upgrade_shards
-from rayraft.ray.spec import NodeReport
+from rayraft.ray.spec import NodeReport, NodeState
 from rayraft.ray.startup.options import StartOptions
 from rayraft.ray.survey import alive_machines, machine_name_in
 
@@ -62,16 +62,31 @@ def _attach(options: StartOptions, rescue: StrandedNodeRelocator) -> Cluster | N
                 with contextlib.suppress(WrongGroup):
                     rescue.attempt(cluster, cluster.reports(GROUP_EXISTS_CHECK_SECONDS))
                 continue
-            raise NoQuorum(
-                f"{error}\nA group with this name is running but unavailable. If its startup was interrupted, stop "
-                f"it with `rayraft shutdown {options.name}` and start it again; no data will be lost"
-            ) from None
+            with independent_deadline():
+                advice = advice_for_unavailable_group(options.name, cluster.reports(GROUP_EXISTS_CHECK_SECONDS))
+            raise NoQuorum(f"{error}\nA group with this name is running but unavailable. {advice}") from None
         reports = received_reports(cluster.reports())
         _check_same_group(cluster, reports, options)
         if find_supervisor(options.name) is None and rescue.attempt(cluster, reports):
             reports = received_reports(cluster.reports())
         cluster.found = Found(Origin.RUNNING, node_locations(reports.values()), {}, stuck=str(stuck or ""))
         return cluster
+
+
+def advice_for_unavailable_group(group: str, reports: Reports) -> str:
+    """Say what to do next. It promises nothing about the data, because a silent node may have lost its disk too."""
+    restart = f"stop it with `rayraft shutdown {object_name_of(group)}` and start it again"
+    lost = [
+        node
+        for node, report in received_reports(reports).items()
+        if report.state is NodeState.BLANK or (report.replica is None and isinstance(report.error, StorageError))
+    ]
+    if not lost:
+        return f"If its startup was interrupted, {restart}, which resumes it from its disks"
+    return (
+        f"The directories of nodes {lost} are missing, empty or unusable. Bring back any that held data, then "
+        f"{restart}. If they are lost, only an archive, a backup or `rayraft recover` on the other disks can restore it"
+    )
 
 
 class StrandedNodeRelocator:
