@@ -154,7 +154,9 @@ def _start_object(
     source, files = (str(backup.path), backup.shards) if backup else (options.restore_from or "", 0)
     with deadline(options.start_timeout_s):
         layout, expected, disks = _find_layout(options, shards, backup)
-        request = StartRequest(layout, shards, source, files)
+        request = StartRequest(
+            layout, shards, source, files, has_shard_directories=any(each.shard_count for each in disks)
+        )
         starter = ObjectStarter(options, request, attempt, backup.convert if backup else None)
         if expected:
             # Other shards cannot be running unless the first one has existed.

@@ -52,6 +52,7 @@ class StartRequest:
     restore_from: str = ""  # the backup or archive that seeds every shard, for `restore`
     backup_shards: int = 0  # the number of files, if that is a backup
     new_id: NewId = random_id
+    has_shard_directories: bool = False  # whether any were seen next to the disks of a root group
 
 
 class OpenShards(NamedTuple):
@@ -66,7 +67,7 @@ class OpenShards(NamedTuple):
 
 class OpenedShard(NamedTuple):
     is_new: bool = False  # this start has bootstrapped it without data
-    is_seeded: bool = False  # its disks were initialized from a backup or an archive, by this start or an earlier one
+    is_seeded: bool = False  # its disks may have been initialized from a backup or an archive, now or earlier
     stuck_table: Table | None = None  # if it is stuck on a command and answers no queries, the table on its nodes
 
 
@@ -126,9 +127,9 @@ def check_complete(name: str, manifest: ObjectManifest) -> None:
     )
 
 
-def not_sharded_error(name: str, shards: int | None) -> BadConfiguration:
+def not_sharded_error(name: str, shards: int | None = None) -> BadConfiguration:
     return BadConfiguration(
-        f"{name!r} is not sharded: start it without shards=, then call handle.cluster.reshard({shards})"
+        f"{name!r} is not sharded: start it without shards=, then call handle.cluster.reshard({shards or '...'})"
     )
 
 
@@ -139,6 +140,11 @@ def _assign_first_shard(request: StartRequest, first: OpenedShard) -> Plan[int]:
     if identity is not None and identity.initial_shards:
         check_assignment(identity, 0, identity.initial_shards)
         return identity.initial_shards
+    if request.has_shard_directories and request.layout.is_root:
+        raise LostDisk(
+            f"the disks of {name!r} are from before it was sharded, but its data_dir has shard-N directories, so keys "
+            "would be missing or stale. Attach the current disks, or move those directories away to accept the loss"
+        )
     if request.layout.is_root and request.shards in (None, 1):
         return 0
     if request.restore_from:

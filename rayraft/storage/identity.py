@@ -66,7 +66,7 @@ class Identity(msgspec.Struct, frozen=True, kw_only=True):
     founding: FoundingClass | None = None
     recovered_from: str = ""  # the ``cluster_id`` before the last recovery from a lost majority
     object_id: str = ""  # shared by the shards of one object; empty if unknown or not a shard
-    seeded: bool = False  # the initial state came from a backup or an archive
+    seeded: bool | None = None  # whether the initial state came from a backup or an archive; None if unknown
     format: int = IDENTITY_FORMAT_VERSION
 
     @property
@@ -165,7 +165,7 @@ def create_identity(
         voters=tuple(voters),
         witnesses=tuple(witnesses),
         awaiting=awaiting,
-        seeded=awaiting,
+        seeded=awaiting if voters else None,
         object_id=object_id,
     )
     rewrite_identity(directory, identity)

@@ -113,7 +113,16 @@ UPGRADE = """
     import ray, rayraft
     ray.init({ray.get_runtime_context().gcs_address!r}, log_to_driver=False)
     cluster = rayraft.connect("kv").cluster
+
+    def has_manifest_after_start():
+        options = dict(name="kv", data_dir={data!r}, allow_colocated=True, upgrade=False)
+        started = rayraft.start(rayraft.KeyValue, **options).cluster
+        first = started.groups[0] if {shards} else started
+        return bool(ray.get(first.actor(first.leader()).sharding.remote())[0].get("manifest"))
+
+    assert not has_manifest_after_start()
     cluster.restart_nodes()
+    assert has_manifest_after_start() == bool({shards})
     groups = cluster.groups.values() if {shards} else [cluster]
     assert all(report.protocol > 11 for group in groups for report in group.reports().values())
     '''

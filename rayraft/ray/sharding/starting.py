@@ -147,7 +147,7 @@ class ObjectStarter:
         identity = shard.cluster.leader_report(self._timeout_s)[0].identity
         assert identity is not None
         self._options = self._options.with_template(object_id=identity.object_id)
-        return OpenedShard(is_new, identity.seeded)
+        return OpenedShard(is_new, not is_new and identity.seeded is not False)
 
     def _reconcile_class(self) -> bool:
         shards = [shard for _, shard in sorted(self._started.items())]

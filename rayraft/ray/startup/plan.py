@@ -38,6 +38,7 @@ from rayraft.ray.startup.options import StartOptions
 from rayraft.ray.startup.start_warnings import warn_about_machines
 from rayraft.ray.survey import Disk, DiskKind, DiskSurvey, alive_machines
 from rayraft.ray.survey_tasks import survey
+from rayraft.sharding.startup import not_sharded_error
 from rayraft.storage.identity import Identity, cluster_creation_time, new_cluster_id
 
 DISK_RELEASE_TIMEOUT_SECONDS = 5.0  # timeout for the processes of a just-stopped Ray cluster to release their disks
@@ -177,13 +178,6 @@ def plan_start(options: StartOptions, disk_survey: DiskSurvey, action: Action) -
         planned = (_plan_resume if action is Action.RESUME else _plan_bootstrap)(options, disk_survey)
     warn_about_machines(options, disk_survey, planned.node_locations.values())
     return planned
-
-
-def not_sharded_error(name: str) -> BadConfiguration:
-    return BadConfiguration(
-        f"{name!r} is not sharded: start it without shards=. To shard it, take a backup and restore it with shards= "
-        "into a new data_dir"
-    )
 
 
 def directory_in_use_error(directories: str) -> WrongDirectory:
