@@ -1,6 +1,6 @@
 """Sharded objects: start, find and manage all shards as a unit.
 
-Start with `cluster.py`. `resharding.py` changes the number of shards, and `rayraft.sharding` routes the calls.
+Start with `cluster.py`. `starting.py`, `upgrading.py` and `resharding.py` execute the plans of `rayraft.sharding`.
 """
 
 from typing import TYPE_CHECKING
