@@ -91,6 +91,7 @@ def test_archive_settings_update_from_an_older_client_preserves_the_launch_id() 
         ("team/kv", "team", "contains another archive"),
         ("team/kv/shard-0", "team/shard-0", "contains another archive"),
         ("kv", "kv2", ""),
+        ("kv", "kv/shard-1", ""),
         ("kv/shard-0", "kv/shard-1", ""),
         ("kv/shard-1", "kv/shard-0", ""),
     ],

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from rayraft.archive.urls import url_or_path
-from rayraft.errors import DamagedBackup
+from rayraft.errors import BadConfiguration, DamagedBackup
 from rayraft.ray.names import SHARD_DIRECTORY_PREFIX, is_shard, object_name_of, shard_name, shard_number_of
 from rayraft.ray.operate.backup_urls import SHARD_BACKUP_NAME, uploading_shards
 from rayraft.storage.backup import BackupHeader, verify_backup
@@ -83,6 +83,10 @@ def replacing_backup(target: str | Path, groups: int) -> Iterator[list[Path]]:
             yield backup_files(staged, groups)
         return
     directory = location.expanduser()
+    if directory.is_file():
+        raise BadConfiguration(
+            f"{directory} is a file, but the backup of a sharded object is a directory. Choose another path"
+        )
     with translate_disk_errors(directory):
         directory.mkdir(parents=True, exist_ok=True)
         staging = tempfile.TemporaryDirectory(TEMPORARY_SUFFIX, "backup.", directory)

@@ -147,15 +147,13 @@ def test_a_backup_without_one_of_its_files_is_refused(tmp_path: Path) -> None:
         backup_files(tmp_path)
 
 
-def test_unsharded_group_cannot_be_started_with_shards_or_resharded(options: dict[str, Any], start_group: Any) -> None:
+def test_unsharded_group_cannot_be_started_with_shards(options: dict[str, Any], start_group: Any) -> None:
     data_dir = options["data_dir"]
     handle = start_group(KeyValue, "whole", nodes=1, data_dir=data_dir)
     handle.put("a", 1)
     for where in (data_dir, data_dir.parent / "elsewhere"):
         with pytest.raises(BadConfiguration, match="'whole' is not sharded: start it without shards="):
             rayraft.start(KeyValue, shards=2, **{**options, "name": "whole", "data_dir": where})
-    with pytest.raises(BadConfiguration, match=r"is not sharded.*back it up.*shards=4"):
-        handle.cluster.reshard(4)
     handle.cluster.shutdown()
     with pytest.raises(BadConfiguration, match="is not sharded"):
         rayraft.start(KeyValue, shards=2, **{**options, "name": "whole"})

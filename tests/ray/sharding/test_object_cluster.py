@@ -1,0 +1,56 @@
+"""How names and admin calls find the shards of an object in the root layout."""
+
+from __future__ import annotations
+
+import pickle
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from rayraft.archive.chain import Chain
+from rayraft.archive.inspection import find_chains
+from rayraft.archive.ownership import create_archive
+from rayraft.archive.urls import open_bucket
+from rayraft.ray.cluster import Cluster
+from rayraft.ray.names import display_name, resolve_group, shard_numbers_in
+from rayraft.ray.sharding import object_cluster
+from rayraft.ray.sharding.cluster import ShardedCluster
+from rayraft.ray.spec import NodeState
+from rayraft.sharding.layout import ShardLayout
+from tests.cli.support import replica, report
+
+
+@pytest.mark.parametrize(("first", "directory"), [("kv", "/data"), ("kv#0", "/data/shard-0")])
+def test_layouts_differ_only_in_the_first_shard(first: str, directory: str) -> None:
+    layout, running = ShardLayout.of_first_shard(first), dict.fromkeys([first, "kv#1", "other"])
+    assert [layout.group(0), layout.group(1)] == [first, "kv#1"]
+    assert [layout.location("/data", 0), layout.location("/data", 1)] == [directory, "/data/shard-1"]
+    assert layout.base(directory) == layout.base("/data/shard-1", 1) == "/data"
+    assert (shard_numbers_in(running, "kv"), resolve_group(running, "kv#0")) == ([0, 1], first)
+    assert [display_name(running, group) for group in running] == ["kv#0", "kv#1", "other"]
+
+
+@pytest.mark.parametrize("method", ["backup", "flush_archive", "restart_nodes", "scale", "take_snapshot", "upgrade"])
+def test_each_call_finds_out_whether_the_object_is_sharded(method: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = pickle.loads(pickle.dumps(Cluster("kv", {}).operator()))
+    monkeypatch.setattr(Cluster, method, lambda self: "one")
+    monkeypatch.setattr(ShardedCluster, method, lambda self: "all")
+
+    def call(role: str, shard_count: int, *running: str) -> Any:
+        reply = replace(report(1, NodeState.RUNNING, None, replica(role, 1, 1)), shard_count=shard_count)
+        monkeypatch.setattr("rayraft.ray.operate.group.call_all", lambda *_: {1: reply})
+        monkeypatch.setattr(object_cluster, "list_groups", lambda: dict.fromkeys(["kv", *running]))
+        return getattr(cluster, method)()
+
+    assert call("leader", 1) == call("follower", 1) == "one"
+    assert call("follower", 1, "kv#1") == "all"  # it has not replayed the reshard yet
+    assert call("leader", 2) == call("follower", 1) == "all"  # the other shard is down
+    assert call("leader", 1, "kv#1") == "one"  # the empty shard still has clients
+
+
+def test_archive_commands_find_shards_below_the_first_shards_archive(tmp_path: Path) -> None:
+    for group, path in {"kv": tmp_path, "kv#2": tmp_path / "shard-2"}.items():
+        create_archive(Chain(open_bucket(str(path))), group, "id", 0.0, "Class", None, 1)
+    assert [chain.newest_object() is not None for chain in find_chains(str(tmp_path))] == [True, False, True]
