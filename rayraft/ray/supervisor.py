@@ -167,11 +167,25 @@ class GroupSupervisor:
         return False
 
 
+class OnDemandBalancer:
+    """Runs a `Balancer` only while the object has shards, so that the nodes of an unsharded group never move."""
+
+    def __init__(self, name: str, rules: Rules) -> None:
+        self._name, self._rules = name, rules
+        self._running: Balancer | None = None
+
+    def update(self, supervised: Mapping[str, GroupSupervisor]) -> None:
+        if any(is_shard(group) or each.shard_count > 1 for group, each in supervised.items()):
+            self._running = self._running or Balancer(self._name, self._rules)
+        elif self._running is not None:
+            self._running.stop()
+            self._running = None
+
+
 class Supervisor:
     """The supervisor actor. It supervises all groups of an object.
 
     1. A group is supervised from when it is discovered or passed to `follow` until it is passed to `stop`.
-    2. A `Balancer` runs unless the object is a single group in the root layout.
     """
 
     def __init__(self, name: str, rules: Rules) -> None:
@@ -182,7 +196,7 @@ class Supervisor:
         self._released: set[str] = set()
         self._lock = threading.Lock()
         self._stopped = threading.Event()
-        self._balancer: Balancer | None = None
+        self._balancer = OnDemandBalancer(self._layout.name, rules)
         if self._layout.is_root:
             self.follow(name)
         self._thread = threading.Thread(target=self._main, name="rayraft-groups", daemon=True)
@@ -190,10 +204,7 @@ class Supervisor:
 
     def status(self, group: str = "") -> Supervision:
         """Return the recent operations on a group, and what the supervisor is waiting for."""
-        return self._supervised[self._resolve(group)].status()
-
-    def _resolve(self, group: str) -> str:
-        return self._layout.group(shard_number_of(group))
+        return self._supervised[self._layout.group(shard_number_of(group))].status()
 
     def pid(self) -> int:
         return os.getpid()
@@ -215,10 +226,10 @@ class Supervisor:
         if not group:
             self._stopped.set()
         with self._lock:
-            self._update_balancer()
-            named = [self._resolve(group)] if group else list(self._supervised)
+            named = [self._layout.group(shard_number_of(group))] if group else list(self._supervised)
             self._released |= set(named)
             stopped = [self._supervised.pop(name) for name in named if name in self._supervised]
+            self._balancer.update(self._supervised)
         for each in stopped:
             each.stop()
 
@@ -230,28 +241,16 @@ class Supervisor:
                 with contextlib.suppress(Exception):  # retried later
                     _relocate_if_misplaced(dict(self._supervised), self._rules)
             with contextlib.suppress(Exception):  # the Ray head is down
-                self._discover_shards()
+                running = self._listing.groups(IDLE_POLL_SECONDS / 2)
+                with self._lock:
+                    for group in running:
+                        if object_name_of(group) == self._layout.name:
+                            self._watch(group)
+                    self._balancer.update(self._supervised)
             gone = [each.group_missing_since for each in list(self._supervised.values())]
             if gone and time.monotonic() - max(gone) >= MISSING_GROUP_TIMEOUT_SECONDS:
                 self._end()
             self._stopped.wait(POLL_SECONDS)
-
-    def _discover_shards(self) -> None:
-        running = self._listing.groups(IDLE_POLL_SECONDS / 2)
-        with self._lock:
-            for group in running:
-                if object_name_of(group) == self._layout.name:
-                    self._watch(group)
-            self._update_balancer()
-
-    def _update_balancer(self) -> None:
-        """Establish invariant 2. The caller holds ``_lock``."""
-        has_shards = any(is_shard(group) or each.shard_count > 1 for group, each in self._supervised.items())
-        if has_shards and not self._stopped.is_set():
-            self._balancer = self._balancer or Balancer(self._layout.name, self._rules)
-        elif self._balancer is not None:
-            self._balancer.stop()
-            self._balancer = None
 
     def _end(self) -> None:
         """Kill this actor, which has nothing left to supervise. A restarted group gets a new supervisor."""
