@@ -74,7 +74,7 @@ def start(
         name: The name of the group in the Ray cluster.
         shards: The number of shards, each a group with its own nodes, for higher throughput. The methods must then
             declare which shard a call goes to; see `command`. With None, an existing object keeps its shards, and a new
-            object is a single group that cannot be resharded online.
+            object is a single group, which can be sharded later.
         nodes: The number of voting nodes: 1, 3, 5, 7 or 9.
         witnesses: How many of the nodes vote without storing a replica.
         data_dir: Where the nodes store their data, each in a directory ``node-i`` on its own machine. The path is the

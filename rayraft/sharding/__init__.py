@@ -1,7 +1,7 @@
 """The client side of sharding: one object partitioned by key across many groups.
 
 Start with `handle.py`, which splits a call among shards, and `router.py`, which finds the shard of a key.
-`resharding.py` plans a change in the number of shards, and `upgrading.py` a change of class.
+`startup.py`, `upgrading.py` and `resharding.py` plan the operations on a whole object.
 """
 
 from typing import TYPE_CHECKING

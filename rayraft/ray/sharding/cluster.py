@@ -245,7 +245,8 @@ class ShardedCluster:
         for number in running:
             shard = self._shard(number)
             answers = gather({node: shard.actor(node).sharding.remote() for node in shard.nodes}, 5.0).values()
-            default = {} if is_shard(shard.name) else {"of": 1}  # a group that was never sharded stores nothing
+            # A group that was never sharded stores nothing.
+            default: dict[str, Any] = {} if is_shard(shard.name) else {"of": 1}
             replies = [answer for answer in answers if not isinstance(answer, Exception)]
             known = [(part or default, routes) for part, routes in replies if routes and (part or default)]
             tables = [

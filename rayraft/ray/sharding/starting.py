@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
+
+import cloudpickle
 
 from rayraft.client.client import Client
 from rayraft.client.durability import archived_client
 from rayraft.client.handle import Handle
 from rayraft.errors import LostDisk, NoQuorum, RayraftError, WrongArchive
 from rayraft.machine.calls import encode_call
+from rayraft.machine.routes import Route
 from rayraft.machine.routing_table import Table
 from rayraft.machine.sharding.commands import IDENTIFY_SHARD, MANIFEST
 from rayraft.ray.cluster import Cluster, Origin, stop_supervisor
@@ -19,9 +22,9 @@ from rayraft.ray.names import list_groups, object_name_of
 from rayraft.ray.operate.actors import gather, map_concurrently
 from rayraft.ray.operate.archive import archive_status
 from rayraft.ray.operate.deadlines import deadline, independent_deadline
-from rayraft.ray.operate.group import new_client
+from rayraft.ray.operate.group import new_client, newest_class_report
 from rayraft.ray.operate.repairing import is_stuck
-from rayraft.ray.sharding.cluster import ShardedCluster, check_routes, distribute_leaders, make_sharded_handle
+from rayraft.ray.sharding.cluster import ShardedCluster, distribute_leaders, make_sharded_handle
 from rayraft.ray.sharding.protocols import supports_manifest
 from rayraft.ray.startup.attempt import StartAttempt
 from rayraft.ray.startup.group import MIN_POST_START_SECONDS, StartedGroup, reconcile_groups, start_group
@@ -182,11 +185,18 @@ class ObjectStarter:
                 return self._started[number].handle()
             return self._shard(number).handle(options.settings.client, options.timeout_s)
 
-        is_new = self._started[0].found.origin is Origin.NEW and not self._request.restore_from
-        routes = check_routes(options.cls, count) if is_new else self._object().routes()  # it may run other code
-        handle = make_sharded_handle(options.name, map_concurrently(connect, range(count)), routes, table)
+        handle = make_sharded_handle(options.name, map_concurrently(connect, range(count)), self._routes(), table)
         handle.cluster.found = {number: shard.found for number, shard in sorted(self._started.items())}
         return handle
+
+    def _routes(self) -> Mapping[str, Route]:
+        """Return the routes of the running class, which may not be the caller's. A follower may lag an upgrade."""
+        first = self._shard(0)
+        node = newest_class_report(first.quick_reports()).node_id
+        answer = gather({node: first.actor(node).sharding.remote()}, self._timeout_s)[node]
+        return (
+            self._object().routes() if isinstance(answer, Exception) or not answer[1] else cloudpickle.loads(answer[1])
+        )
 
     def _shard_options(self, number: int, is_listed: bool) -> StartOptions:
         options = self._options if number == 0 and self._request.layout.is_root else self._options.for_shard(number)

@@ -55,6 +55,27 @@ def test_group_sharded_online_resumes_and_is_restored_whole(options: dict[str, A
     check_and_stop(rayraft.restore(tmp_path / "backup", **options | {"data_dir": tmp_path / "c"}), 2)
 
 
+def test_interrupted_creation_is_finished(options: dict[str, Any]) -> None:
+    for number in range(2):
+
+        def open_shard(
+            starter: ObjectStarter, *args: Any, last: int = number, run: Any = ObjectStarter._open_shard
+        ) -> Any:
+            if args[0] != last:
+                return run(starter, *args)
+            for launched in starter._launches.values():
+                launched.cluster.reports(60)  # their processes have started
+            raise InterruptedError
+
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(ObjectStarter, "_open_shard", open_shard)
+            with pytest.raises(InterruptedError):
+                rayraft.start(KeyValue, shards=2, **options)
+    kv: Any = rayraft.start(KeyValue, **options)
+    kv.options(chunked=True).put_many(ITEMS)
+    check_and_stop(kv, 2)
+
+
 def test_killed_restore_is_refused_or_finished(options: dict[str, Any], tmp_path: Path) -> None:
     def restore_until(kind: type, data_dir: Path) -> None:
         def execute(starter: ObjectStarter, operation: object, run: Any = ObjectStarter._execute) -> Any:
