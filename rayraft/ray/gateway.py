@@ -67,7 +67,11 @@ class RayDirectory:
     def describe(self, target: Target) -> Description:
         with deadline(LOOKUP_TIMEOUT_SECONDS):
             found = _find(target)
-            groups = [*found] if isinstance(found, ShardedCluster) else [found]
+            groups = (
+                [*found._complete_groups(LOOKUP_TIMEOUT_SECONDS).values()]
+                if isinstance(found, ShardedCluster)
+                else [found]
+            )
             report = newest_class_report(groups[0].quick_reports())
             found._binding.bind_to_running()
             sealed = {method: dict(arguments) for method, arguments in report.sealed.items()}
