@@ -91,8 +91,7 @@ def restore(
     down by then. The copy of an archived `Coordinator` has its runs and schedules paused; see `Flows.resume`.
 
     The backup of a sharded object is a directory. It is restored to the same number of shards, or to ``shards``. An
-    unsharded backup can also be restored to ``shards`` if its methods declare their routing (see `command`). With
-    ``shards=1``, the new object has one shard and can be resharded later.
+    unsharded backup can also be restored to ``shards`` if its methods declare their routing (see `command`).
 
     The arguments are the same as for `start`. The object runs its stored code, and is upgraded to ``machine`` if given.
     **Unpickling runs code, so restore only files that you trust.** The group gets a new ID. Sessions of the old group's
