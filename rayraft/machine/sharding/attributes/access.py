@@ -11,6 +11,7 @@ from collections import deque
 from collections.abc import Iterable, Sequence
 from datetime import date, time, timedelta
 from enum import Enum, IntEnum
+from itertools import pairwise
 from numbers import Number
 from pathlib import PurePath
 from re import Pattern
@@ -48,6 +49,7 @@ class AttributeUse:
     def __init__(self, cls: type, methods: Iterable[str]) -> None:
         self.escape_depths: dict[str, int] = {}  # by attribute: the outermost level that reaches unknown code
         self.computed: set[str] = set()  # attributes that are assigned anything but an argument or a constant
+        self._stored_elsewhere: set[str] = set()  # on an object that may or may not be ``self``
         self._is_dynamic = False
         seen: set[FunctionType] = set()
         functions = [function for name in methods for function in functions_for_attribute(cls, name)]
@@ -66,7 +68,10 @@ class AttributeUse:
         self._is_dynamic |= is_method and not _DYNAMIC_NAMES.isdisjoint(code.co_names)
         for position, step in enumerate(steps):
             if step.opname in _STORES:
-                self.escape_depths[step.argval] = _WRITTEN
+                if _stores_on_self(steps, position):
+                    self.escape_depths[step.argval] = _WRITTEN
+                else:
+                    self._stored_elsewhere.add(step.argval)
                 if not _assigns_input(code, steps[position - 2], steps[position - 1]):
                     self.computed.add(step.argval)
             elif step.opname.startswith(_LOADS):
@@ -76,7 +81,7 @@ class AttributeUse:
                 self.escape_depths[step.argval] = min(depth, self.escape_depths.get(step.argval, _NEVER))
                 if depth == _WRITTEN:
                     self.computed.add(step.argval)
-            elif is_method and step.opname.startswith("LOAD_FAST") and step.argval == "self":
+            elif is_method and _loads_self(step) and step.argval not in code.co_cellvars:
                 # The object itself is passed on, to code that may not be among the scanned functions.
                 self._is_dynamic |= not steps[position + 1].opname.startswith((*_LOADS, *_STORES, "COPY", "DUP_TOP"))
 
@@ -88,7 +93,7 @@ class AttributeUse:
         if depth is not None and _is_mutable(value, depth):
             own_methods = AttributeUse(type(value), self.escape_depths)
             return Access.WRITE if _WRITTEN in own_methods.escape_depths.values() else Access.MAY_WRITE
-        if self._is_dynamic:
+        if self._is_dynamic or name in self._stored_elsewhere:
             return Access.MAY_WRITE
         return Access.NONE if depth is None else Access.READ
 
@@ -113,6 +118,20 @@ def _is_literal(step: dis.Instruction) -> bool:
     return step.opname in ("LOAD_CONST", "LOAD_SMALL_INT")
 
 
+def _stores_on_self(steps: Sequence[dis.Instruction], position: int) -> bool:
+    owner, name = steps[position - 1], steps[position].argval
+    if owner.opname.startswith(("SWAP", "ROT")):  # an augmented assignment has loaded and duplicated its owner before
+        for loaded, copied, read in zip(steps[:position], steps[1:], steps[2:], strict=False):
+            if copied.opname in ("COPY", "DUP_TOP") and read.argval == name:
+                owner = loaded
+    return _loads_self(owner)
+
+
+def _loads_self(step: dis.Instruction) -> bool:
+    name = step.argval[-1] if "FAST" in step.opname and type(step.argval) is tuple else step.argval
+    return ("LOAD_FAST" in step.opname or step.opname == "LOAD_DEREF") and name == "self"
+
+
 def _assigns_input(code: CodeType, value: dis.Instruction, owner: dis.Instruction) -> bool:
     parameters = code.co_varnames[1 : code.co_argcount + code.co_kwonlyargcount]
     if type(owner.argval) is tuple:  # since Python 3.13, one instruction loads both
@@ -123,10 +142,12 @@ def _assigns_input(code: CodeType, value: dis.Instruction, owner: dis.Instructio
 def _escape_depth(steps: Sequence[dis.Instruction]) -> int:
     """Follow the value on top of the stack. Return the number of lookups in it after which its trail is lost."""
     depth = above = 0
-    for step in steps:
+    for step, following in pairwise(steps):
         name = step.opname
-        is_augmented = name == "DUP_TOP_TWO" or (name, step.arg) == ("COPY", 2)
-        if (name in _STORES and not above) or (above == 1 and (name in _ITEM_STORES or is_augmented)):
+        # An augmented assignment begins by duplicating its target.
+        sets_field = name in _STORES or (name in ("COPY", "DUP_TOP") and following.opname == "LOAD_ATTR")
+        sets_item = name in (*_ITEM_STORES, "DUP_TOP_TWO") or (name, step.arg) == ("COPY", 2)
+        if (sets_field and above == 0) or (sets_item and above == 1):
             return _WRITTEN
         effect = dis.stack_effect(step.opcode, step.arg, jump=False)
         if not above and name.startswith(_LOADS):

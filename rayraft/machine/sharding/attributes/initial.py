@@ -39,6 +39,7 @@ class InitialValues:
             return loaded.cls(*args, **kwargs)
 
         replayed = _scratch_object(replay)
+        self.is_upgraded = version > 0
         self.is_exact = replayed is not None and version <= 1
         current = None if self.is_exact else _scratch_object(construct)
         self.objects = [each for each in (replayed, current) if each is not None]

@@ -134,10 +134,11 @@ class AttributeRoles:
         """Return the role of an attribute that only a constructor, a migration or an earlier class has written."""
         if value_digest(initial) != value_digest(self._second_initial.values.get(name, MISSING)):
             return Role.RANDOM
-        if self.digests[name] == value_digest(self.initial.first_values.get(name, MISSING)):
+        first = self.initial.first_values.get(name, MISSING)
+        if not self.initial.is_upgraded or self.digests[name] == value_digest(first):
             return Role.UNCHANGED
         if self._is_read_by_key(name) or any(use.access(name, value) for use, _ in self._broadcasts):
             return Role.SETTING
         # A query may add up what the commands of an earlier class have counted.
         is_unused = not self._all_methods.access(name, value)
-        return Role.PER_SHARD if (self.initial.is_exact and is_empty(initial)) or is_unused else Role.AMBIGUOUS
+        return Role.PER_SHARD if is_empty(initial) and (self.initial.is_exact or is_unused) else Role.AMBIGUOUS
