@@ -219,7 +219,8 @@ def _initial_class(options: StartOptions, disk_survey: DiskSurvey) -> bytes:
     founded = [disk.identity.founding for disk in disks if disk.identity and disk.identity.founding]
     is_upgraded = any(disk.keeps_class for disk in disk_survey.disks_of_kind(DiskKind.MEMBER, DiskKind.REMOVED))
     # A shard that was seeded with an upgraded class has no such mark. The first shard has checked the given class.
-    is_upgraded |= options.is_listed and all(each.kept for each in founded)
+    is_later_shard = options.name.partition("#")[2] not in ("", "0")
+    is_upgraded |= is_later_shard and options.is_listed and all(each.kept for each in founded)
     if is_upgraded or check_initial_class(options.name, options.class_description, founded):
         return options.spec_template.machine
     for disk in disks:
