@@ -18,9 +18,12 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
+import pytest
 import ray
 
 import rayraft
+from rayraft.machine.routes import HASH_SLOT_COUNT
+from rayraft.machine.routing_table import Table
 from tests.ray.machines import retry_startup
 from tests.support import until
 
@@ -36,10 +39,10 @@ OPTIONS = {
 
 
 class Part:
-    """Makes one application of a `Bundle` look like its own handle."""
+    """Makes one application of a `Bundle` or of `Tenants` look like its own handle."""
 
-    def __init__(self, call: Callable[..., Any], name: str) -> None:
-        self._call = partial(call, name)
+    def __init__(self, call: Callable[..., Any], *address: str) -> None:
+        self._call = partial(call, *address)
 
     def __getattr__(self, method: str) -> Callable[..., Any]:
         return partial(self._call, method)
@@ -116,21 +119,66 @@ class Deployment:
         (number, expected), *later = json.loads(self.expected.read_text())
         self.expected.write_text(json.dumps(later))
         for name, answers in expected.items():
-            reader = writer = self.handle
-            if len(expected) > 1:
-                reader, writer = Part(self.handle.read, name), Part(self.handle.write, name)
-            try:
-                actual: Any = run_round(name, number, reader, writer)
-            except (rayraft.CommandTimeout, rayraft.NoQuorum):
-                raise  # every other application would wait as long
-            except Exception:
-                actual = traceback.format_exc()
-            with (self.root / "results.jsonl").open("a") as results:
-                print(json.dumps([event, name, actual, answers]), file=results)
+            for label, (reader, writer) in self.clients_of(name).items():
+                try:
+                    actual: Any = run_round(name, number, reader, writer)
+                except (rayraft.CommandTimeout, rayraft.NoQuorum):
+                    raise  # every other application would wait as long
+                except Exception:
+                    actual = traceback.format_exc()
+                with (self.root / "results.jsonl").open("a") as results:
+                    print(json.dumps([event, label, actual, answers]), file=results)
+        self.check_state(event)
+        print(f"checked: {event}", flush=True)
+
+    def clients_of(self, name: str) -> dict[str, tuple[Any, Any]]:
+        """Return a reader and a writer for each instance of an application."""
+        if len(self.hosted.CLASSES) == 1:
+            return {name: (self.handle, self.handle)}
+        return {name: (Part(self.handle.read, name), Part(self.handle.write, name))}
+
+    def check_state(self, event: str) -> None:
         self.cluster.wait_until_equal(TIMEOUT_S)
         for report in self.cluster.reports(TIMEOUT_S).values():
             assert report.replica.divergence is None, f"after {event}: {report.replica.divergence}"
-        print(f"checked: {event}", flush=True)
+
+
+class ShardedDeployment(Deployment):
+    """A deployment of `Tenants`, all of which owe the same answers."""
+
+    migrations = 0
+
+    def clients_of(self, name: str) -> dict[str, tuple[Any, Any]]:
+        return {
+            f"{name} of {tenant}": (Part(self.handle.read, tenant, name), Part(self.handle.write, tenant, name))
+            for tenant in self.cls.names
+        }
+
+    def check_state(self, event: str) -> None:
+        shards = self.handle.describe()
+        assert {each[:2] for each in shards} == {(self.cls.__name__, self.migrations)}, f"after {event}: {shards}"
+        assert sum(each[2] for each in shards) == len(self.cls.names) * len(self.cls.classes), (
+            f"after {event}: {shards}"
+        )
+
+    def reshard(self, shards: int) -> None:
+        self.cluster.reshard(shards, timeout_s=3 * TIMEOUT_S)
+        sizes = [size for *_, size in self.handle.describe()]
+        assert len(sizes) == shards
+        assert shards == 1 or any(sizes[1:]), "no application has moved"
+
+    def interrupt_reshard(self, shards: int) -> None:
+        def press_ctrl_c(table: Table) -> None:
+            if table.to_move() < HASH_SLOT_COUNT // 4:
+                raise KeyboardInterrupt
+
+        with pytest.raises(KeyboardInterrupt):
+            self.cluster.reshard(shards, timeout_s=3 * TIMEOUT_S, on_progress=press_ctrl_c)
+
+    def upgrade(self, cls: type) -> None:
+        self.cls = cls
+        self.migrations += hasattr(cls, "__rayraft_migrate__")
+        self.cluster.upgrade(cls, timeout_s=TIMEOUT_S)
 
 
 def lifecycle(root: Path) -> None:
@@ -174,6 +222,48 @@ def lifecycle(root: Path) -> None:
     app.cluster.shutdown(TIMEOUT_S)
 
 
+def sharding(root: Path) -> None:
+    app = ShardedDeployment(root, "app", nodes=1)
+    app.create()
+    app.check("start without shards")
+
+    app.upgrade(app.hosted.Migrated)
+    app.upgrade(app.hosted.Upgraded)
+    app.interrupt_reshard(3)
+    app.check("interrupted reshard after two upgrades")
+
+    app.reshard(3)
+    app.check("three shards")
+
+    app.cluster.shutdown(TIMEOUT_S)
+    volume = root / "app" / "shard-1"
+    unmounted = volume.rename(root / "unmounted")
+    with pytest.raises(rayraft.RayraftError, match=r"shard.1|app#1"):
+        app.start()
+    shutil.rmtree(volume, ignore_errors=True)
+    unmounted.rename(volume)
+    app.start()
+    app.check("restart after a missing volume")
+
+    app.reshard(1)
+    app.check("one shard")
+
+    app.upgrade(app.hosted.Migrated)
+    app.reshard(2)
+    app.check("returning shard")
+
+    app.upgrade(app.hosted.Upgraded)
+    app.cluster.backup(root / "backup")
+    app.restore(root / "backup", "from-backup")
+    app.check("backup restore")
+
+    app.cluster.shutdown(TIMEOUT_S)
+    shutil.rmtree(app.options["data_dir"] / "shard-1")
+    app.start()
+    app.check("lost shard with an archive")
+    app.cluster.shutdown(TIMEOUT_S)
+
+
 def old_packages(root: Path) -> None:
     stopped = Deployment(root, "stopped", nodes=3)
     stopped.create()
@@ -207,7 +297,7 @@ def resume_killed(root: Path) -> None:
 
 
 if __name__ == "__main__":
-    stages = {stage.__name__: stage for stage in (lifecycle, old_packages, new_packages, resume_killed)}
+    stages = {stage.__name__: stage for stage in (lifecycle, sharding, old_packages, new_packages, resume_killed)}
     no_metrics = {"enable_metrics_collection": False}
     retry_startup(lambda: ray.init("local", num_cpus=1, include_dashboard=False, _system_config=no_metrics))
     stages[sys.argv[1]](Path(sys.argv[2]))

@@ -40,7 +40,7 @@ GROUPS = [
 ]
 HOSTED = """
 import rayraft
-from tests.applications.classes.base import Bundle
+from tests.applications.classes.base import Bundle, Tenants
 {imports}
 
 CLASSES = dict({classes})
@@ -52,13 +52,20 @@ class Upgraded(Application):
     @rayraft.query
     def is_upgraded(self):
         return True
+
+class Migrated(Application):
+    @classmethod
+    def __rayraft_migrate__(cls, old):
+        new = cls.__new__(cls)
+        vars(new).update(vars(old), migrations=old.migrations + 1)
+        return new
 """
 
 
 class Program:
     """Runs the stages of `tests.applications.program` for one group of applications, and compares the answers."""
 
-    def __init__(self, names: list[str], directory: Path, subtests: pytest.Subtests) -> None:
+    def __init__(self, names: list[str], directory: Path, subtests: pytest.Subtests, base: str = "") -> None:
         for name in names:
             if find_spec(APPLICATIONS[name]) is None:  # importing it would slow down this process
                 pytest.skip(f"{name} needs the `applications` extra")
@@ -68,7 +75,7 @@ class Program:
         source = HOSTED.format(
             imports="\n".join(f"from tests.applications.classes.{name} import {cls}" for name, cls in classes.items()),
             classes=", ".join(f"{name}={cls}" for name, cls in classes.items()),
-            base="Bundle" if len(names) > 1 else classes[names[0]],
+            base=base or ("Bundle" if len(names) > 1 else classes[names[0]]),
         )
         (directory / "hosted.py").write_text(source)
 
@@ -92,6 +99,11 @@ class Program:
 @pytest.mark.parametrize("names", [pytest.param(LIGHT, id="light", marks=pytest.mark.ci), *GROUPS])
 def test_answers_survive_every_event(names: list[str], tmp_path: Path, subtests: pytest.Subtests) -> None:
     Program(names, tmp_path, subtests).run("lifecycle")
+
+
+@pytest.mark.parametrize("names", [pytest.param(LIGHT, id="light", marks=pytest.mark.slow), GROUPS[0]])
+def test_answers_survive_sharding(names: list[str], tmp_path: Path, subtests: pytest.Subtests) -> None:
+    Program(names, tmp_path, subtests, base="Tenants").run("sharding")
 
 
 @pytest.mark.skipif(sys.version_info[:2] not in PYTHON_VERSIONS, reason="needs wheels of NumPy 1.26 and pandas 3")

@@ -1,4 +1,4 @@
-"""The base class of the applications, and a class that hosts several of them."""
+"""The base class of the applications, and classes that host several of them."""
 
 import secrets
 
@@ -32,3 +32,30 @@ class Bundle(Seeded):
     @rayraft.query
     def read(self, part, method, *args):
         return getattr(self.parts[part], method)(*args)
+
+
+@rayraft.by_key("parts")
+class Tenants(Seeded):
+    """Gives the applications a key: each tenant has its own instances, which move between shards with it."""
+
+    classes: dict
+    names = "maps", "search", "ads"  # the first stays in shard 0, and the last moves in every reshard
+
+    def __init__(self, checkpoint, seed=None):
+        super().__init__(seed)
+        self.migrations = 0
+        self.parts = {
+            (tenant, name): cls(checkpoint, self.seed) for tenant in self.names for name, cls in self.classes.items()
+        }
+
+    @rayraft.command(key="tenant")
+    def write(self, tenant, part, method, *args):
+        return getattr(self.parts[tenant, part], method)(*args)
+
+    @rayraft.query(key="tenant")
+    def read(self, tenant, part, method, *args):
+        return getattr(self.parts[tenant, part], method)(*args)
+
+    @rayraft.query(merge=lambda lists: [each for shard in lists for each in shard])
+    def describe(self):
+        return [(type(self).__name__, self.migrations, len(self.parts))]
