@@ -48,6 +48,10 @@ class Tenants(Seeded):
             (tenant, name): cls(checkpoint, self.seed) for tenant in self.names for name, cls in self.classes.items()
         }
 
+    @rayraft.query(merge=lambda seeds: seeds[0])
+    def initial_seed(self):
+        return self.seed
+
     @rayraft.command(key="tenant")
     def write(self, tenant, part, method, *args):
         return getattr(self.parts[tenant, part], method)(*args)
