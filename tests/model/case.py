@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Callable, Generator
 from contextlib import suppress
@@ -15,6 +16,7 @@ from rayraft.machine.routes import slot_for_key
 from rayraft.machine.routing_table import SLOT_IN_TRANSIT, Table
 from rayraft.machine.sharding.commands import ASSIGN_SHARD
 from rayraft.machine.shards import Elsewhere
+from rayraft.sharding.manifest import SupportsManifest
 from rayraft.sharding.operations import Concurrently, Operation, ShardCommand, StartShards, Steps
 from rayraft.sharding.resharding import abort_move, decode_stored_table, reshard_concurrently
 from tests.machine.shards import drive
@@ -57,7 +59,7 @@ class Value(NamedTuple):
 
 
 class Backup(NamedTuple):
-    shards: list[tuple[Program, Snapshot]]
+    shards: list[Snapshot]
     rows: dict[Address, Value]
 
 
@@ -65,29 +67,10 @@ class CaseFailed(AssertionError):
     pass
 
 
-class Case:
-    """The seed determines the program and every step.
-
-    1. Every read returns what the model has, computed by the code of the version that its shard runs.
-    2. Each row is in exactly one shard unless its slot is moving, and at most one shard serves a slot.
-    3. An upgrade or a reshard is refused only for a reason that the model knows.
-    4. Once the failures end, an operator can reshard in either direction.
-    """
-
-    def __init__(self, seed: int, clients: Callable[[Program], Client]) -> None:
-        self.seed, self._clients = seed, clients
-        self._rng = random.Random(seed)
-        self.program = Program.draw(self._rng)
-        self.initial_count = self._rng.choice((1, 2))
-        self.writes_strays = self._rng.random() < 0.15
-        self._rows: dict[Address, Value] = {}  # the model
-        self._stray_count = 0
-        self._groups: list[Group] = []
-        self._tasks: dict[Task, ShardCommand | None] = {}  # each with the command that it is about to send
-        self._late_commands: list[ShardCommand] = []  # sent by operators that have died
-        self._reshards_begun = 0
-        self._backup: Backup | None = None
-        self.trace = [f"{self.program}, {self.initial_count} shards"]
+class SeededCase(ABC):
+    def __init__(self, seed: int) -> None:
+        self.seed, self._rng = seed, random.Random(seed)
+        self.trace: list[str] = []
         self.events = Counter[str]()
 
     def run(self) -> None:
@@ -99,11 +82,44 @@ class Case:
             steps = "\n".join(self.trace)
             raise CaseFailed(f"{steps}\nseed {self.seed} fails with {type(error).__name__}: {error}") from error
 
+    @abstractmethod
+    def _run(self) -> None: ...
+
+    def _log(self, event: str, *details: object) -> None:
+        self.events[event] += 1
+        self.trace.append(" ".join([event, *(f"{detail!r:.120}" for detail in details)]))
+
+
+class Case(SeededCase):
+    """The seed determines the program and every step.
+
+    1. Every read returns what the model has, computed by the code of the version that its shard runs.
+    2. Each row is in exactly one shard unless its slot is moving, and at most one shard serves a slot.
+    3. An upgrade or a reshard is refused only for a reason that the model knows.
+    4. Once the failures end, an operator can reshard in either direction.
+    """
+
+    def __init__(self, seed: int, clients: Callable[[Program], Client]) -> None:
+        super().__init__(seed)
+        self._clients = clients
+        self.program = Program.draw(self._rng)
+        self.initial_count = self._rng.choice((1, 2))
+        self.writes_strays = self._rng.random() < 0.15
+        self._rows: dict[Address, Value] = {}  # the model
+        self._stray_count = 0
+        self._groups: list[Group] = []
+        self._tasks: dict[Task, ShardCommand | None] = {}  # each with the command that it is about to send
+        self._late_commands: list[ShardCommand] = []  # sent by operators that have died
+        self._reshards_begun = 0
+        self._backup: Backup | None = None
+        self._programs = {b"": self.program}  # by packed class
+        self.trace.append(f"{self.program}, {self.initial_count} shards")
+
     def _run(self) -> None:
         rng = self._rng
         self._initial_class = self._clients(self.program).initial_class
         for number in range(self.initial_count):
-            self._groups.append(Group(rng, self._initial_class, self.program))
+            self._groups.append(Group(rng, self._initial_class))
             self._groups[number].command(ASSIGN_SHARD, number, self.initial_count)
         for _ in range(rng.choice((1, 3, 6, 10))):
             self._put()
@@ -129,13 +145,12 @@ class Case:
         self._check()
         self._recover()
 
-    def _log(self, event: str, *details: object) -> None:
-        self.events[event] += 1
-        self.trace.append(" ".join([event, *(f"{detail!r:.120}" for detail in details)]))
-
     @property
     def _table(self) -> Table:
         return decode_stored_table(self._groups[0].leader.shard.table, self.initial_count)
+
+    def _program_of(self, group: Group) -> Program:
+        return self._programs[group.leader.machine.upgraded_class]
 
     # --- calls --------------------------------------------------------------------------------------------------------
 
@@ -174,7 +189,7 @@ class Case:
             self._log("put an instance" if sends_instance else "put", *address.arguments, *value)
             try:
                 if sends_instance:
-                    group.submit(self._clients(group.program).encode_put_value(*address.arguments, *value))
+                    group.submit(self._clients(self._program_of(group)).encode_put_value(*address.arguments, *value))
                 else:
                     group.command("put", *address.arguments, *value)
             except BadCall:
@@ -224,7 +239,9 @@ class Case:
         if expected is not None and self.program.attributes[address.attribute] == SET:
             expected = True
         elif expected is not None:
-            expected = UNREADABLE if expected.number == UNREADABLE_NUMBER else [group.program.revision, *expected]
+            expected = (
+                UNREADABLE if expected.number == UNREADABLE_NUMBER else [self._program_of(group).revision, *expected]
+            )
         assert found == expected, f"1: {address} is {found!r}, not {expected!r}"
 
     def _rows_of(self, shard: int) -> dict[Address, Value]:
@@ -299,11 +316,8 @@ class Case:
                 results.append((yield from self._execute(command)))
             return results
         while isinstance(operation, StartShards) and len(self._groups) < operation.groups.stop:
-            first, group = self._groups[0], Group(self._rng, self._initial_class, self.program)
-            if first.leader.machine.version:
-                group.upgrade(0, first.leader.machine.upgraded_class, first.program)
-            self._groups.append(group)
-        return None
+            self._groups.append(Group(self._rng, self._initial_class))
+        return isinstance(operation, SupportsManifest)
 
     def _begin_reshard(self) -> None:
         self._begin(self._reshard(self._draw_shard_count()))
@@ -315,7 +329,7 @@ class Case:
         self._log("reshard to", count)
         self._reshards_begun += 1
         begun, is_alone = self._reshards_begun, len(self._tasks) <= 1 and not self._late_commands
-        versions = {group.program for group in self._groups}, self.events["upgraded"]
+        versions = {self._program_of(group) for group in self._groups}, self.events["upgraded"]
         try:
             plan = reshard_concurrently(self.initial_count, count, float, first_slots=self._rng.choice((2, 8, 16)))
             yield from self._drive(plan)
@@ -340,7 +354,7 @@ class Case:
         self._begin(self._upgrade(self._draw_version()))
 
     def _draw_version(self) -> Program:
-        rng, old = self._rng, self._rng.choice(self._groups).program
+        rng, old = self._rng, self._program_of(self._rng.choice(self._groups))
         new = replace(old, revision=(old.revision + 1) % 2)
         if old.origin != MODULE and rng.random() < 0.3:
             new = replace(rng.choice((old, new)), origin=MODULE)
@@ -356,12 +370,13 @@ class Case:
             try:
                 replaces, packed = group.dry_run_upgrade(client)
                 yield None
-                group.upgrade(replaces, packed, program)
+                self._programs[packed] = program
+                group.upgrade(replaces, packed)
             except UpgradeFailed as error:
                 self._log("upgrade refused", number, str(error))
                 is_late = replaces not in (None, group.leader.machine.version)
-                is_incompatible = program.has_extra_field != group.program.has_extra_field
-                leaves_module = group.program.origin == MODULE != program.origin
+                is_incompatible = program.has_extra_field != self._program_of(group).has_extra_field
+                leaves_module = self._program_of(group).origin == MODULE != program.origin
                 if not (is_late or is_incompatible or leaves_module or self._table.move):
                     raise AssertionError(f"3: the upgrade was refused: {error}") from error
                 break
@@ -379,7 +394,7 @@ class Case:
             return
         for number, group in enumerate(self._groups[: before.groups]):
             self._log("back up", number)
-            backup.shards.append((group.program, group.leader.snapshot()))
+            backup.shards.append(group.leader.snapshot())
             backup.rows.update(self._rows_of(number))
             yield None
         if self._table.version == before.version:
@@ -389,7 +404,7 @@ class Case:
         """Replace the object, and end its operators."""
         if (backup := self._backup) is not None:
             self._log("restore")
-            self._groups = [Group(self._rng, self._initial_class, *shard) for shard in backup.shards]
+            self._groups = [Group(self._rng, self._initial_class, shard) for shard in backup.shards]
             self._rows, self._backup, self._tasks, self._late_commands = backup.rows, None, {}, []
             self._check()
 

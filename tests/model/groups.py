@@ -8,14 +8,17 @@ from typing import Any, NamedTuple
 
 from rayraft.errors import BadCall
 from rayraft.machine.calls import decode_results, encode_call, unwrap_result
+from rayraft.machine.code.classes import with_new_attribute_values
+from rayraft.machine.code.migration import new_attributes
 from rayraft.machine.objects import UPGRADE_COMMAND
 from rayraft.machine.requests import pack_calls
-from rayraft.machine.shards import Shard
+from rayraft.machine.sharding.rollout import rollout_of, with_rollout
+from rayraft.machine.shards import BROADCAST_CALL, THIS_SHARD_ONLY, Shard
 from rayraft.ray.founding import make_initial_machine
 from tests.machine.disk.support import FlakyEngine
 from tests.machine.support import saved
 from tests.model.processes import Process
-from tests.model.programs import Client, Program
+from tests.model.programs import Client
 
 MAX_CALL_BYTES = 2_000  # for the commands of a move; stands for the limit of 16 MiB
 
@@ -54,10 +57,7 @@ class Group:
     1. The replicas have equal digests, wherever each of them began to replay the log.
     """
 
-    def __init__(
-        self, rng: random.Random, initial_class: bytes, program: Program, start: Snapshot | None = None
-    ) -> None:
-        self.program = program  # the version that the group runs
+    def __init__(self, rng: random.Random, initial_class: bytes, start: Snapshot | None = None) -> None:
         self._rng, self._initial_class, self._snapshot = rng, initial_class, start
         self._log: list[bytes] = []  # the packets after the snapshot
         self._replicas = [self._start_replica()]
@@ -91,6 +91,10 @@ class Group:
         replica = self._rng.choice(self._replicas) if on_any_replica else self.leader
         return unwrap_result(decode_results(replica.machine.query(pack_calls([encode_call(method, args, {})])))[0])
 
+    def broadcast_query(self, method: str) -> Any:
+        """Return this shard's part of a query to all shards."""
+        return self.query(BROADCAST_CALL, THIS_SHARD_ONLY, encode_call(method, (), {}))
+
     def dry_run_upgrade(self, client: Client) -> tuple[int, bytes]:
         """Pack and check a class as `Cluster.upgrade` does. Return the command's arguments, or raise UpgradeFailed."""
         packed = client.pack_class(self.leader.machine.stored_classes())
@@ -99,9 +103,24 @@ class Group:
             machine.dry_run_upgrade(machine.pickled_state(), packed)
         return self.leader.machine.version, packed
 
-    def upgrade(self, replaces: int, packed: bytes, program: Program) -> None:
-        self.submit(encode_call(UPGRADE_COMMAND, (replaces, packed, True), {}))
-        self.program = program
+    def try_upgrade(self, packed: bytes) -> bytes:
+        """Execute `TryUpgrade`."""
+        machine, rollout = self.leader.machine, rollout_of(packed)
+        loaded = machine._load_packed_class(with_new_attribute_values(packed, b""))
+        state = machine.pickled_state()
+        values = new_attributes(machine.live_object(), loaded, self._initial_class).values
+        machine.dry_run_upgrade(state, packed := with_rollout(with_new_attribute_values(packed, values), rollout))
+        return packed
+
+    def upgrade(self, replaces: int, packed: bytes) -> int:
+        return self.submit(encode_call(UPGRADE_COMMAND, (replaces, packed, True), {}))
+
+    def resume(self) -> None:
+        """Come back after a shutdown, or after a crash that left a log to replay."""
+        if self._rng.random() < 0.6:
+            self.take_snapshot()
+        self.restart()
+        del self._replicas[1:]
 
     def take_snapshot(self) -> None:
         self._snapshot, self._log = self._rng.choice(self._replicas).snapshot(), []

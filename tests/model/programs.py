@@ -7,7 +7,7 @@ import sys
 from dataclasses import dataclass
 from importlib.util import module_from_spec, spec_from_file_location
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol
 
 import cloudpickle
 
@@ -234,10 +234,16 @@ class Program:
         return text
 
 
+class Source(Protocol):
+    origin: str
+
+    def source(self) -> str: ...
+
+
 class Client:
     """A process that has run a program. It never changes, so cases can share it."""
 
-    def __init__(self, program: Program, directory: Path) -> None:
+    def __init__(self, program: Source, directory: Path) -> None:
         self.process = Process()
         self.process.activate()
         if program.origin == MODULE:
@@ -252,7 +258,7 @@ class Client:
             compile(program.source(), getattr(self._module, "__file__", "<cell>"), "exec", dont_inherit=True),
             vars(self._module),
         )
-        store = self._module.Store
+        store = self.cls = self._module.Store
         if program.origin == NOTEBOOK:  # the same class in every version, to which cloudpickle gives the same ID
             cloudpickle.cloudpickle._DYNAMIC_CLASS_TRACKER_BY_CLASS[store] = "store".ljust(32)
         self.initial_class = attach_sources(cloudpickle.dumps((store, (), {})), store, (), {})

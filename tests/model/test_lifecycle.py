@@ -1,0 +1,149 @@
+"""The orchestration plans keep a sharded object whole, and the model notices if not. See docs/model-tests.md."""
+
+from __future__ import annotations
+
+import os
+from collections import Counter
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+
+from rayraft.machine.objects import ObjectMachine
+from rayraft.machine.sharding.attributes.commands import AttributeCommands
+from rayraft.machine.sharding.attributes.copies import MISSING
+from rayraft.machine.sharding.attributes.roles import AttributeRoles
+from rayraft.machine.sharding.manifest import Phase
+from rayraft.machine.sharding.rollout import Rollout
+from rayraft.sharding import attributes, manifest, startup
+from tests.model.case import CaseFailed
+from tests.model.lifecycle import Lifecycle
+from tests.model.programs import Client, Source
+
+Clients = Callable[[Source], Client]
+Patch = pytest.MonkeyPatch
+MAX_SEEDS = 2_000
+EXPECTED_EVENTS = {
+    "interrupted restore finished",
+    "late command",
+    "lost shard",
+    "migration corrected",
+    "partial migration corrected",
+    "removed shard stopped",
+    "reshard killed",
+    "restored",
+    "shard a plain group",
+    "shrink refused",
+    "start killed",
+    "start with an edited class",
+    "unfinished restore refused",
+    "upgrade killed",
+}
+
+
+def passed(seed: int, clients: Clients) -> Lifecycle:
+    (case := Lifecycle(seed, clients)).run()
+    return case
+
+
+@pytest.mark.parametrize(
+    "seeds",
+    [
+        pytest.param(range(50), marks=pytest.mark.long),
+        *(pytest.param(range(first, first + 500), marks=pytest.mark.slow) for first in range(0, MAX_SEEDS, 500)),
+    ],
+    ids=str,
+)
+def test_interrupted_operations_keep_the_answers_of_a_plain_instance(seeds: range, clients: Clients) -> None:
+    events = sum((passed(seed, clients).events for seed in seeds), Counter[str]())
+    assert events.keys() >= EXPECTED_EVENTS
+
+
+@pytest.mark.long
+def test_same_seed_reproduces_the_same_lifecycle(clients: Clients) -> None:
+    seed = int(os.environ.get("RAYRAFT_MODEL_SEED", "0"))
+    assert passed(seed, clients).trace == passed(seed, clients).trace
+
+
+# --- planted bugs -----------------------------------------------------------------------------------------------------
+
+
+def a_missing_shard_starts_empty(patch: Patch) -> None:
+    patch.setattr(startup, "_may_bootstrap", lambda *args: True)
+    patch.setattr(startup, "_listed_id", lambda *args: "")
+
+
+def a_shard_of_another_object_is_accepted(patch: Patch) -> None:
+    patch.setattr(startup, "_describe_mismatch", lambda *args: "")
+
+
+def an_interrupted_restore_passes_for_a_creation(patch: Patch) -> None:
+    def swap_manifest(old: Any, **changes: Any) -> Any:
+        is_restore = changes.get("phase") is Phase.RESTORING and len(changes["shard_ids"]) > 1
+        return manifest.swap_manifest(old, **changes | ({"phase": Phase.CREATING} if is_restore else {}))
+
+    patch.setattr(startup, "swap_manifest", swap_manifest)
+
+
+def _seed_with(patch: Patch, **values: Any) -> None:
+    correct = AttributeRoles.values_for_new_shard
+    patch.setattr(AttributeRoles, "values_for_new_shard", lambda self: correct(self) | values)
+
+
+def a_new_shard_misses_a_migration(patch: Patch) -> None:
+    _seed_with(patch, fee=5)
+
+
+def a_new_shard_lacks_an_added_attribute(patch: Patch) -> None:
+    _seed_with(patch, coupons=MISSING)
+
+
+def a_returning_shard_keeps_its_old_class(patch: Patch) -> None:
+    adopt = ObjectMachine.adopt
+
+    def adopt_unless_upgraded(self: ObjectMachine, loaded: Any, upgraded: Any, obj: Any) -> None:
+        if not self.services.shard.last_move or upgraded.version == self.version:
+            adopt(self, loaded, upgraded, obj)
+
+    patch.setattr(ObjectMachine, "adopt", adopt_unless_upgraded)
+
+
+def an_upgrade_is_not_tried_on_every_shard_first(patch: Patch) -> None:
+    patch.setattr(ObjectMachine, "dry_run_upgrade", lambda *args: None)
+
+
+def a_corrected_migration_runs_twice(patch: Patch) -> None:
+    patch.setattr(Rollout, "has_migrated", lambda *args: False)
+
+
+def a_shrink_without_a_hook_drops_attributes(patch: Patch) -> None:
+    patch.setattr(attributes, "_loss", lambda *args: "")
+
+
+def a_shrink_skips_the_merge_hook(patch: Patch) -> None:
+    patch.setattr(AttributeCommands, "_call_merge_hook", lambda *args, **kwargs: None)
+
+
+SYMPTOMS = {
+    a_missing_shard_starts_empty: "(3: the object has started|1: the rows)",
+    a_shard_of_another_object_is_accepted: "3: the object has started",
+    an_interrupted_restore_passes_for_a_creation: "1: the rows",
+    a_new_shard_misses_a_migration: "(1: the replies|Store.fee)",
+    a_new_shard_lacks_an_added_attribute: "coupons",
+    a_returning_shard_keeps_its_old_class: "(2: |run the same code)",
+    an_upgrade_is_not_tried_on_every_shard_first: "5: a failed upgrade",
+    a_corrected_migration_runs_twice: "1: the (rows|replies)",
+    a_shrink_without_a_hook_drops_attributes: "1: the total",
+    a_shrink_skips_the_merge_hook: "1: the total",
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("plant", SYMPTOMS)
+def test_a_lifecycle_catches_each_planted_bug(plant: Callable[[Patch], None], clients: Clients) -> None:
+    with Patch.context() as patch:
+        plant(patch)
+        with pytest.raises(CaseFailed, match=f"fails with .*{SYMPTOMS[plant]}"):  # noqa: PT012
+            for seed in range(MAX_SEEDS):
+                passed(seed, clients)
+    passed(seed, clients)  # so the planted bug is the cause
