@@ -16,10 +16,11 @@ from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
 from rayraft.machine.routing_table import Table, decode_table, encode_table
 from rayraft.machine.sharding.commands import ASSIGN_SHARD, ROUTING_TABLE
 from rayraft.machine.sharding.manifest import decode_manifest
+from rayraft.machine.sharding.rollout import for_single_group
 from rayraft.sharding.manifest import SupportsManifest, ensure_manifest
 from rayraft.sharding.operations import Plan, ShardCommand
 from rayraft.sharding.upgrading import AbortMove, ApplyUpgrade, ReadClasses, finish_upgrade, upgrade
-from tests.machine.shards import drive
+from tests.machine.shards import Shards, drive
 from tests.machine.support import ask, restored, run, saved
 from tests.sharding.upgrade_support import execute_on, new_class, shard_class
 
@@ -111,6 +112,14 @@ class Banks:
         if self.is_current:
             manifest = decode_manifest(self.machines[0].services.shard.manifest)
             assert (manifest.class_version, manifest.is_upgrading, manifest.upgrade_error) == (version, False, "")
+
+
+def test_upgrade_of_a_single_group_is_refused_if_a_reshard_has_overtaken_it() -> None:
+    shards, packed = Shards(rayraft.KeyValue), for_single_group(pack_class(rayraft.KeyValue), 0, "id")
+    assert run(ObjectMachine(rayraft.KeyValue), UPGRADE_COMMAND, 0, packed) == 1
+    shards.reshard(2)
+    with pytest.raises(UpgradeFailed, match="nothing was changed"):
+        run(shards.machines[0], UPGRADE_COMMAND, 0, packed)
 
 
 def test_failed_dry_run_on_the_last_shard_changes_none() -> None:

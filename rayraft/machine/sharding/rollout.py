@@ -42,6 +42,11 @@ def with_rollout(packed: bytes, rollout: Rollout | None) -> bytes:
     return (plain if rollout is None else _PackedRollout(**structs.asdict(plain), rollout=rollout)).encode()
 
 
+def for_single_group(packed: bytes, replaces: int, rollout_id: str) -> bytes:
+    """Return a packed class that the group refuses if it has gained other shards since the dry run."""
+    return with_rollout(packed, Rollout(id=rollout_id, version=replaces + 1, replaces=(replaces,)))
+
+
 def rollout_of(packed: bytes) -> Rollout | None:
     try:
         return msgspec.msgpack.decode(packed, type=_PackedRollout).rollout

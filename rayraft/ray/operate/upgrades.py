@@ -18,6 +18,7 @@ from rayraft.machine.code.successors import StoredClasses, changed_classes, find
 from rayraft.machine.code.unpickling import qualified_class_name
 from rayraft.machine.marks import marked_methods
 from rayraft.machine.objects import UPGRADE_COMMAND
+from rayraft.machine.sharding.rollout import for_single_group
 from rayraft.raft.types import Configuration, NodeId
 from rayraft.ray.operate.actors import error_message, errors_by_node, format_node_reasons, gather, result_of
 from rayraft.ray.operate.deadlines import independent_deadline, seconds_left
@@ -25,6 +26,7 @@ from rayraft.ray.operate.group import GroupActors, new_client
 from rayraft.ray.operate.notices import warn_once
 from rayraft.ray.reports import received_reports
 from rayraft.ray.wire import SUCCESSORS_PROTOCOL
+from rayraft.sharding.manifest import random_id
 
 log = logging.getLogger("rayraft")
 CODE_COMPARISON_TIMEOUT_SECONDS = 10.0
@@ -102,7 +104,8 @@ def upgrade(cluster: GroupActors, cls: type, *, without_absent: bool) -> int:
     leader = cluster.leader(seconds_left())
     packed = with_new_attributes(cluster, cls, leader)
     check_missing_classes(cluster, cls, packed, leader)
-    return commit_upgrade(cluster, dry_run(cluster, qualified_class_name(cls), packed, without_absent), packed)
+    replaces = dry_run(cluster, qualified_class_name(cls), packed, without_absent)
+    return commit_upgrade(cluster, replaces, for_single_group(packed, replaces, random_id()))
 
 
 def check_class(cls: type) -> None:
