@@ -10,6 +10,7 @@ from typing import Any, TypeAlias
 from rayraft.archive.start_decision import Action, MemberDisk, Refusal, StartFacts, decide_start
 from rayraft.errors import LostDisk, NoSuchGroup, RayraftError, UpgradeFailed
 from rayraft.machine.routing_table import Table
+from rayraft.machine.sharding.rollout import for_single_group
 from rayraft.sharding import resharding, startup, upgrading
 from rayraft.sharding.layout import ShardLayout
 from rayraft.sharding.manifest import SupportsManifest
@@ -77,8 +78,8 @@ class Deployment:
         if all(new.code.matches(each.code) for each in shards):
             yield from self.finish_upgrade()
         elif self.is_single_group:
-            packed = yield from self._execute(TryUpgrade(0, new.packed))
-            yield from self._execute(ApplyUpgrade(0, shards[0].version, packed))
+            version, packed = shards[0].version, (yield from self._execute(TryUpgrade(0, new.packed)))
+            yield from self._execute(ApplyUpgrade(0, version, for_single_group(packed, version, self._new_id())))
         else:
             yield from drive(upgrading.upgrade(new, self._new_id), partial(self._execute_upgrade, len(shards)))
 

@@ -63,7 +63,7 @@ class Lifecycle(SeededCase):
             self._disturb_upgrade: 2,
             self._restart: 1,
             self._restore: 0.7,
-            self._lose_shard: 0.7,
+            self._lose_shard: 1.5,
         }
         weights = always | {action: weight for action, weight in sometimes.items() if rng.random() < 0.7}
         for action in rng.choices(list(weights), list(weights.values()), k=rng.randint(8, 22)):
@@ -174,7 +174,11 @@ class Lifecycle(SeededCase):
 
     def _reshard_alone(self) -> None:
         self._quiesce()
-        if not self._wanted.handles_bans and self._wanted != self._deployed:
+        try:
+            self._finish(self._object.finish_upgrade())
+        except UpgradeFailed as error:
+            if MIGRATION_ERROR not in str(error):
+                raise
             self._upgrade_alone()
         count = self._draw_shard_count()
         try:
@@ -310,7 +314,10 @@ class Lifecycle(SeededCase):
             is_root = self._original.is_single_group and shards is None
             self._object = Deployment(self._rng, self._initial_class, is_root=is_root)
             if self._try_restore(self._object.start(shards, backup=backup), is_interrupted):
-                return
+                break
+        self._check()
+        if self._rng.random() < 0.3:
+            self._lose_shard()
 
     def _try_restore(self, task: Task, is_interrupted: bool) -> bool:
         """Return whether the copy serves. Otherwise the user must restore it again."""
