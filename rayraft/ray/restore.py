@@ -31,7 +31,7 @@ from rayraft.parameters import Duration, normalize_arguments, to_seconds
 from rayraft.raft.types import Configuration, NodeId, SnapshotMeta
 from rayraft.ray.cluster import Cluster
 from rayraft.ray.founding import class_to_restore, is_built_in, open_initial_class
-from rayraft.ray.names import SHARD_DIRECTORY_PREFIX, shard_number_of
+from rayraft.ray.names import SHARD_DIRECTORY_PREFIX, object_name_of, shard_number_of
 from rayraft.ray.operate.actors import errors_by_node, format_node_reasons, gather
 from rayraft.ray.operate.archive import open_chain
 from rayraft.ray.operate.backup import local_backup
@@ -195,7 +195,8 @@ def _restore_backup(
     options = replace(options, seed_disks=plant, cluster_id=_successor_id(options, headers.values()))
     is_converted = issubclass(machine, DiskKeyValue) and not options.backup_class
     convert = partial(_convert_to_disk, options, header) if is_converted else None
-    return start_object(options, shards, BackupSource(path, len(files), sharded, convert))
+    source = BackupSource(path, object_name_of(header.group), len(files), sharded, convert)
+    return start_object(options, shards, source)
 
 
 def _successor_id(options: StartOptions, headers: Collection[BackupHeader]) -> str:

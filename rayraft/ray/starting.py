@@ -129,6 +129,7 @@ class BackupSource(NamedTuple):
     """The backup that `restore` seeds an object from."""
 
     path: Path
+    name: str  # of the object that it was taken of
     shards: int
     is_sharded: bool  # whether the new object is
     convert: Conversion | None
@@ -151,12 +152,14 @@ def start_object(options: StartOptions, shards: int | None, backup: BackupSource
 def _start_object(
     options: StartOptions, shards: int | None, backup: BackupSource | None, attempt: StartAttempt
 ) -> Handle:
-    source, files = (str(backup.path), backup.shards) if backup else (options.restore_from or "", 0)
     with deadline(options.start_timeout_s):
         layout, expected, disks = _find_layout(options, shards, backup)
-        request = StartRequest(
-            layout, shards, source, files, has_shard_directories=any(each.shard_count for each in disks)
-        )
+        has_directories = any(each.shard_count for each in disks)
+        request = StartRequest(layout, shards, options.restore_from or "", has_shard_directories=has_directories)
+        if backup is not None:
+            request = replace(
+                request, restore_from=str(backup.path), backup_shards=backup.shards, backup_name=backup.name
+            )
         starter = ObjectStarter(options, request, attempt, backup.convert if backup else None)
         if expected:
             # Other shards cannot be running unless the first one has existed.

@@ -52,6 +52,7 @@ class StartRequest:
     restore_from: str = ""  # the backup or archive that seeds every shard, for `restore`
     backup_shards: int = 0  # the number of files, if that is a backup
     new_id: NewId = random_id
+    backup_name: str = ""  # the object that the backup was taken of
     has_shard_directories: bool = False  # whether any were seen next to the disks of a root group
 
 
@@ -259,7 +260,7 @@ def _check_backup_is_whole(request: StartRequest, table: Table) -> None:
     """If the file of the first shard was renamed, only its restored state reveals that there are others."""
     if request.backup_shards not in (0, count := len(table.joined)):
         held = "only shard 0" if request.backup_shards == 1 else f"{request.backup_shards} shards"
-        raise _bad_source_error(request, f"it holds {held} of an object with {count}")
+        raise _bad_source_error(request, f"it holds {held} of {request.backup_name!r}, which has {count}")
 
 
 def _bad_source_error(request: StartRequest, reason: str) -> RayraftError:
