@@ -9,6 +9,7 @@ from typing import Any, cast
 import pytest
 
 from rayraft.errors import LostDisk, NoQuorum, WrongDirectory
+from rayraft.machine.code.classes import pack_class
 from rayraft.machine.keyvalue import KeyValue
 from rayraft.raft.types import Configuration
 from rayraft.ray.operate import actors, deadlines, group, rolling, upgrades
@@ -188,7 +189,7 @@ def test_upgrade_limits_its_snapshot_wait_to_part_of_the_deadline(monkeypatch: p
     done = SimpleNamespace(result=lambda timeout_s: 1)
     client = SimpleNamespace(command=lambda call, timeout_s: done, close=lambda: None)
     monkeypatch.setattr(upgrades, "dry_run", lambda *_: 0)
-    monkeypatch.setattr(upgrades, "with_new_attributes", lambda *_: b"")
+    monkeypatch.setattr(upgrades, "with_new_attributes", lambda *_: pack_class(KeyValue))
     monkeypatch.setattr(upgrades, "new_client", lambda *_: client)
     cluster = SimpleNamespace(
         name="g", nodes=[1, 2, 3], actor=lambda node: None, leader=lambda timeout_s: 1, take_snapshot=waited.append
