@@ -342,7 +342,7 @@ def _read_directory(path: Path, number: int, insist: bool) -> NodeDirectory:
         if insist and isinstance(error.__cause__ or error, PermissionError):
             raise PermissionError(str(error)) from error
         unclear = True
-        has_lost_identity = isinstance(error, WrongDirectory) and any(path.glob("log/MANIFEST-*"))
+        has_lost_identity = isinstance(error, WrongDirectory) and os.path.isdir(path / "log" / "rocksdb")
         if identity is None and (has_lost_identity or isinstance(error, DamagedLog)):
             damage = f"{path} has a log but no identity file" if has_lost_identity else str(error)
     node = number if identity is None else identity.node_id
