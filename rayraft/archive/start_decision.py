@@ -41,7 +41,7 @@ class StartFacts(NamedTuple):
     takeover: bool = False
 
 
-class Action(enum.Enum):
+class StartAction(enum.Enum):
     """How a group starts."""
 
     BOOTSTRAP = "create a new group, with the imported state if there is one"
@@ -64,24 +64,24 @@ class Refusal(enum.Enum):
     MISSING_SHARD_ARCHIVE = enum.auto()
 
 
-def decide_start(facts: StartFacts) -> Action | Refusal:
+def decide_start(facts: StartFacts) -> StartAction | Refusal:
     """Return how the group starts, or why it must not."""
     if facts.is_import:
         if facts.head is not None:
             return Refusal.ARCHIVE_NOT_EMPTY
-        return Refusal.DIRECTORY_NOT_EMPTY if facts.disks else Action.BOOTSTRAP
+        return Refusal.DIRECTORY_NOT_EMPTY if facts.disks else StartAction.BOOTSTRAP
     if facts.head is not None:
         return _choose_disks_or_archive(facts, facts.head)
     if facts.disks:
-        return Refusal.DAMAGED_DISKS if all(disk.is_damaged for disk in facts.disks) else Action.RESUME
+        return Refusal.DAMAGED_DISKS if all(disk.is_damaged for disk in facts.disks) else StartAction.RESUME
     if facts.is_listed:
         return Refusal.MISSING_SHARD
     if facts.has_existed:
         return Refusal.MISSING_DISKS
-    return Action.BOOTSTRAP if facts.create else Refusal.NO_SUCH_GROUP
+    return StartAction.BOOTSTRAP if facts.create else Refusal.NO_SUCH_GROUP
 
 
-def _choose_disks_or_archive(facts: StartFacts, head: RecordHeader) -> Action | Refusal:
+def _choose_disks_or_archive(facts: StartFacts, head: RecordHeader) -> StartAction | Refusal:
     disks = [disk for disk in facts.disks if not disk.is_superseded]
     lineages = {
         disk: Lineage.CURRENT if disk.cluster_id is None else lineage_of(head, disk.cluster_id) for disk in disks
@@ -91,19 +91,19 @@ def _choose_disks_or_archive(facts: StartFacts, head: RecordHeader) -> Action | 
     current = [disk for disk in disks if lineages[disk] is Lineage.CURRENT]
     intact = {disk.node: True for disk in current if not disk.is_damaged}
     if intact and vote_result(facts.configuration, intact) is VoteResult.WON:
-        return Action.RESUME
+        return StartAction.RESUME
     if facts.takeover:
-        return Action.RESTORE
+        return StartAction.RESTORE
     if head.is_retired:
         return Refusal.RETIRED_ARCHIVE
     # Even a released archive may lack commands: the group may have been resumed without it. A damaged log cannot tell.
     if any(disk.is_damaged for disk in current):
         return Refusal.DAMAGED_DISKS
     if any(head.lease or _has_run_since(head, disk) for disk in current):
-        return Action.RESUME  # the missing disks may return, with commands that the archive lacks
+        return StartAction.RESUME  # the missing disks may return, with commands that the archive lacks
     if facts.lacks_shard_archive:  # refuse before the takeover makes this shard's disks stale
         return Refusal.MISSING_SHARD_ARCHIVE
-    return Action.RESTORE if has_writer_stopped(head, facts.head_age) else Action.AWAIT_WRITER
+    return StartAction.RESTORE if has_writer_stopped(head, facts.head_age) else StartAction.AWAIT_WRITER
 
 
 def _has_run_since(head: RecordHeader, disk: MemberDisk) -> bool:

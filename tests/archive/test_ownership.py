@@ -15,7 +15,7 @@ from rayraft.archive.inspection import find_chains
 from rayraft.archive.layout import check_layout
 from rayraft.archive.ownership import ResumedGroup, ResumeVerdict, create_archive, judge_resumed
 from rayraft.archive.records import RecordHeader, RecordKind
-from rayraft.archive.start_decision import Action, MemberDisk, StartFacts, decide_start
+from rayraft.archive.start_decision import MemberDisk, StartAction, StartFacts, decide_start
 from rayraft.archive.urls import open_bucket
 from rayraft.archive.verification import verify_archive
 from rayraft.errors import DamagedArchive, WrongArchive
@@ -41,10 +41,10 @@ def test_takeover_restores_from_the_archive_only_if_the_local_disks_lack_a_quoru
     disks: list[int], configuration: Configuration, resumes: bool
 ) -> None:
     facts = StartFacts([MemberDisk(node, "id") for node in disks], configuration, head=HEAD)
-    expected = Action.RESUME if resumes else Action.RESTORE
+    expected = StartAction.RESUME if resumes else StartAction.RESTORE
     assert decide_start(facts._replace(takeover=True)) is expected
     assert decide_start(facts._replace(head=replace(HEAD, lease=0))) is expected
-    assert decide_start(facts) is Action.RESUME, "they may be ahead of the archive"
+    assert decide_start(facts) is StartAction.RESUME, "they may be ahead of the archive"
 
 
 @pytest.mark.parametrize(

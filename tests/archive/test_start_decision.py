@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from rayraft.archive import start_decision
 from rayraft.archive.records import RecordHeader, RecordKind
-from rayraft.archive.start_decision import Action, MemberDisk, Refusal, StartFacts, decide_start
+from rayraft.archive.start_decision import MemberDisk, Refusal, StartAction, StartFacts, decide_start
 from rayraft.machine.sharding.manifest import ObjectManifest, Phase
 from rayraft.raft.types import Configuration
 from rayraft.sharding.startup import OpenedShard, _may_bootstrap
@@ -121,7 +121,7 @@ def test_every_decision_has_all_properties() -> None:
     for world in worlds():
         seen.add(decision := decide_start(world.facts()))
         assert not violations(world, decision.name), (world, decision)
-    assert seen == {*Action, *Refusal}
+    assert seen == {*StartAction, *Refusal}
 
 
 def mutant(original: str, replacement: str) -> Callable[[StartFacts], Any]:
@@ -146,7 +146,7 @@ def mutant(original: str, replacement: str) -> Callable[[StartFacts], Any]:
         ("Lineage.FOREIGN in", "not facts.takeover and Lineage.FOREIGN in", "foreign disks are left alone"),
         ("lineages[disk] is Lineage.CURRENT", "True", "old disks never serve"),
         ("not disk.is_superseded", "True", "old disks never serve"),
-        ("return Refusal.MISSING_DISKS", "return Action.RESTORE", "a restore needs an archive"),
+        ("return Refusal.MISSING_DISKS", "return StartAction.RESTORE", "a restore needs an archive"),
         ("not disk.is_damaged", "True", "damage offers the archive"),
         ("any(disk.is_damaged for disk in current)", "False", "no tail is lost without consent"),
         ("Lineage.CURRENT if", "Lineage.STALE if", "no tail is lost without consent"),

@@ -7,7 +7,7 @@ from collections.abc import Generator, Sequence
 from functools import lru_cache, partial
 from typing import Any, TypeAlias
 
-from rayraft.archive.start_decision import Action, MemberDisk, Refusal, StartFacts, decide_start
+from rayraft.archive.start_decision import MemberDisk, Refusal, StartAction, StartFacts, decide_start
 from rayraft.errors import LostDisk, NoSuchGroup, RayraftError, UpgradeFailed
 from rayraft.machine.routing_table import Table
 from rayraft.machine.sharding.rollout import for_single_group
@@ -165,10 +165,10 @@ class Deployment:
         )
         if isinstance(decision := decide_start(facts), Refusal):
             raise LostDisk(f"shard {number}: {decision.name}")
-        if decision is Action.BOOTSTRAP:
+        if decision is StartAction.BOOTSTRAP:
             self.disks[number] = Group(self._rng, self._initial_class, seed)
         else:
             self.disks[number].resume()
         self.running.add(number)
         self._is_seeded |= seed is not None
-        return OpenedShard(decision is Action.BOOTSTRAP and seed is None, self._is_seeded)
+        return OpenedShard(decision is StartAction.BOOTSTRAP and seed is None, self._is_seeded)

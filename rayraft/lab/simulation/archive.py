@@ -19,7 +19,7 @@ from rayraft.archive.ownership import ResumeVerdict, claim_for_restore, create_a
 from rayraft.archive.records import RecordHeader, RecordKind, record_name
 from rayraft.archive.restoring import bootstrap_time_after, closing_entry, point_of, restore_to_disk
 from rayraft.archive.retrying import RetryingBucket
-from rayraft.archive.start_decision import Action, MemberDisk, Refusal, StartFacts, decide_start
+from rayraft.archive.start_decision import MemberDisk, Refusal, StartAction, StartFacts, decide_start
 from rayraft.archive.tuning import WriterTuning
 from rayraft.errors import ArchiveUnavailable, DamagedArchive
 from rayraft.lab.simulation.archive_clocks import LeaderClocks
@@ -222,10 +222,10 @@ class ArchivedDeployment(Deployment):
         decision = decide_start(_facts_of(disks)._replace(head=head, head_age=age, takeover=takeover))
         if disks is not None and head is not None:
             self._check_decision(decision, disks, head, takeover=takeover)
-        if decision is Action.RESUME and disks is not None and _has_quorum(disks):
+        if decision is StartAction.RESUME and disks is not None and _has_quorum(disks):
             self.trace.log_fault("start: resumed", "copy {}", disks.copy)
             return disks
-        if decision is not Action.RESTORE or head is None:
+        if decision is not StartAction.RESTORE or head is None:
             return None
         image = GroupImage.empty(
             self.plan, bootstrap_time_after(head, WALL_CLOCK_START + self.scheduler.now + clock_skew, age), copy
@@ -235,14 +235,14 @@ class ArchivedDeployment(Deployment):
         return None if claim is None else self._restore(claim, image)
 
     def _check_decision(
-        self, decision: Action | Refusal, disks: GroupImage, head: RecordHeader, *, takeover: bool
+        self, decision: StartAction | Refusal, disks: GroupImage, head: RecordHeader, *, takeover: bool
     ) -> None:
         if decision is Refusal.FOREIGN_DISKS:
             raise self._fail(NEWEST_TRUTH, "start takes the group's own disks for another group's")
-        if decision is Action.RESUME and disks.cluster_id != head.cluster_id:
+        if decision is StartAction.RESUME and disks.cluster_id != head.cluster_id:
             raise self._fail(NEWEST_TRUTH, "start resumes from the disks of an earlier epoch")
         may_be_ahead = disks.copy == self.rules.writer and (_has_quorum(disks) or (head.lease and not takeover))
-        if decision in (Action.AWAIT_WRITER, Action.RESTORE) and may_be_ahead:
+        if decision in (StartAction.AWAIT_WRITER, StartAction.RESTORE) and may_be_ahead:
             raise self._fail(NEWEST_TRUTH, "start gives up disks that may be ahead of the archive")
 
     def _restore(self, claim: RecordHeader, image: GroupImage) -> GroupImage:

@@ -20,7 +20,7 @@ from rayraft.archive.restoring import (
     closing_entry,
     point_of,
 )
-from rayraft.archive.start_decision import Action
+from rayraft.archive.start_decision import StartAction
 from rayraft.errors import (
     ArchiveInUse,
     DamagedArchive,
@@ -68,7 +68,7 @@ def _has_records(url: str) -> bool:
     return open_chain(url).newest_object() is not None
 
 
-def prepare_launch(group: StoppedGroup, action: Action) -> tuple[StartOptions, DiskSurvey] | None:
+def prepare_launch(group: StoppedGroup, action: StartAction) -> tuple[StartOptions, DiskSurvey] | None:
     """Return the options and the survey to launch with. Stale and damaged disks are moved aside, not deleted.
 
     Return None if another driver has restored the group. Raises an ArchiveError, BadConfiguration or ClassNotLoadable.
@@ -83,7 +83,7 @@ def prepare_launch(group: StoppedGroup, action: Action) -> tuple[StartOptions, D
     if options.archive is None or head is None:
         return options, disks
     own = [disk for disk in disks.disks if disk.damage or (disk.identity and disk.identity.group == options.name)]
-    if action is Action.RESUME:
+    if action is StartAction.RESUME:
         stale = [disk for disk in own if disk.identity and disk.identity.cluster_id != head.cluster_id]
         return replace(options, ancestors=head.ancestors), _set_aside(options, stale, disks)
     chain = open_chain(options.archive.url)
@@ -92,7 +92,7 @@ def prepare_launch(group: StoppedGroup, action: Action) -> tuple[StartOptions, D
         for head, age in watch_writer(options.name, chain):
             if options.name in list_groups():
                 return None
-            if replace(group, facts=group.facts._replace(head=head, head_age=age)).decide() is Action.RESTORE:
+            if replace(group, facts=group.facts._replace(head=head, head_age=age)).decide() is StartAction.RESTORE:
                 break
     point, cluster_id = point_of(chain.url, head), _successor_id(options, head, age)
     options = _with_recorded_settings(options, head)

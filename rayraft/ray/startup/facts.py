@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from rayraft.archive.ownership import Lineage, lineage_of
 from rayraft.archive.records import RecordHeader
 from rayraft.archive.restoring import format_time
-from rayraft.archive.start_decision import Action, MemberDisk, Refusal, StartFacts, decide_start
+from rayraft.archive.start_decision import MemberDisk, Refusal, StartAction, StartFacts, decide_start
 from rayraft.errors import DamagedArchive, DamagedLog, LostDisk, NoSuchGroup, RayraftError, StorageError, WrongArchive
 from rayraft.raft.types import Configuration, NodeId
 from rayraft.ray.operate.actors import format_node_reasons
@@ -36,7 +36,7 @@ class StoppedGroup:
     earlier_data: str
     missing_archive: str  # another shard's
 
-    def decide(self) -> Action:
+    def decide(self) -> StartAction:
         """Return the action, or raise the error that explains the refusal."""
         if isinstance(decision := decide_start(self.facts), Refusal):
             raise _refusal_error(decision, self)

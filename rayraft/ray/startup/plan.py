@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 
 import ray
 
-from rayraft.archive.start_decision import Action
+from rayraft.archive.start_decision import StartAction
 from rayraft.errors import (
     BadConfiguration,
     DirectoryInUse,
@@ -172,10 +172,10 @@ def _down_machines(places: Iterable[Place], disk_survey: DiskSurvey) -> list[Pla
     return [place for place in places if not any(machine.is_at(place) for machine in disk_survey.machines)]
 
 
-def plan_start(options: StartOptions, disk_survey: DiskSurvey, action: Action) -> StartPlan:
+def plan_start(options: StartOptions, disk_survey: DiskSurvey, action: StartAction) -> StartPlan:
     """Place the group's nodes. Raises WrongDirectory, BadConfiguration, NotEnoughMachines or NoQuorum."""
     with explain_unusable_machines(disk_survey.machines_without_rayraft):
-        planned = (_plan_resume if action is Action.RESUME else _plan_bootstrap)(options, disk_survey)
+        planned = (_plan_resume if action is StartAction.RESUME else _plan_bootstrap)(options, disk_survey)
     warn_about_machines(options, disk_survey, planned.node_locations.values())
     return planned
 
