@@ -117,7 +117,7 @@ class GroupActors:
         if _actors_are_dead(answers):
             self.look_again()
             answers = call_all(self._handles, method, timeout_s, enough)
-        if not self._binding.cluster_id and not is_shard(self._name):
+        if not self._binding.cluster_id and not is_shard(self._display_name):
             self._binding.bind(cluster_id_in(answers))
             self._binding.accept(self._handles.values())
         for report in received_reports(answers).values():

@@ -14,7 +14,7 @@ from rayraft.archive.inspection import find_chains
 from rayraft.archive.ownership import create_archive
 from rayraft.archive.urls import open_bucket
 from rayraft.ray.cluster import Cluster
-from rayraft.ray.names import display_name, resolve_group, shard_numbers_in
+from rayraft.ray.names import Groups, display_name, resolve_group, shard_numbers_in
 from rayraft.ray.sharding import object_cluster
 from rayraft.ray.sharding.cluster import ShardedCluster
 from rayraft.ray.spec import NodeState
@@ -54,3 +54,15 @@ def test_archive_commands_find_shards_below_the_first_shards_archive(tmp_path: P
     for group, path in {"kv": tmp_path, "kv#2": tmp_path / "shard-2"}.items():
         create_archive(Chain(open_bucket(str(path))), group, "id", 0.0, "Class", None, 1)
     assert [chain.newest_object() is not None for chain in find_chains(str(tmp_path))] == [True, False, True]
+
+
+def test_first_shard_does_not_bind_the_other_shards_in_the_middle_of_an_operation(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Once it has shut down, the others could not be verified, and a shutdown by name would spare them."""
+    monkeypatch.setattr("rayraft.ray.sharding.cluster.find_nodes", lambda *_: {})
+    monkeypatch.setattr("rayraft.ray.operate.group.call_all", lambda *_: {})
+    monkeypatch.setattr("rayraft.ray.operate.group.cluster_id_in", lambda _: "id")
+    first, second = ShardedCluster("kv")._shards([0, 1], Groups({("kv", 1), ("kv#1", 1)}, {}))
+    first.quick_reports()
+    assert not second._binding.cluster_id
