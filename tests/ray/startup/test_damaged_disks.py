@@ -49,6 +49,7 @@ def test_only_the_damaged_shard_is_restored(start: Start, tmp_path: Path) -> Non
     kv = start(rayraft.KeyValue, takeover=True)
     assert [found.origin for found in kv.cluster.found.values()] == [Origin.RESUMED, Origin.RESTORED]
     assert [kv.get(str(number)) for number in range(20)] == list(range(20))
+    kv.cluster.shutdown()
 
 
 def test_released_archive_does_not_replace_a_disk_that_has_run_since(start: Start, tmp_path: Path) -> None:
