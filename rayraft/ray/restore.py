@@ -45,7 +45,7 @@ from rayraft.ray.sharding.backups import backup_files, verify_complete
 from rayraft.ray.sharding.cluster import check_routes, check_shard_count
 from rayraft.ray.sharding.object_cluster import find_object
 from rayraft.ray.spec import NodeReport
-from rayraft.ray.starting import BackupSource, start_object
+from rayraft.ray.starting import BackupToRestore, start_object
 from rayraft.ray.startup.archived import is_sharded_archive
 from rayraft.ray.startup.options import StartOptions, check_arguments
 from rayraft.storage.backup import BackupHeader, open_backup
@@ -195,7 +195,7 @@ def _restore_backup(
     options = replace(options, seed_disks=plant, cluster_id=_successor_id(options, headers.values()))
     is_converted = issubclass(machine, DiskKeyValue) and not options.backup_class
     convert = partial(_convert_to_disk, options, header) if is_converted else None
-    source = BackupSource(path, object_name_of(header.group), len(files), sharded, convert)
+    source = BackupToRestore(path, object_name_of(header.group), len(files), sharded, convert)
     return start_object(options, shards, source)
 
 

@@ -125,7 +125,7 @@ def start(
     return cast("Instance", start_object(replace(options.with_archive(archive), takeover=takeover), shards))
 
 
-class BackupSource(NamedTuple):
+class BackupToRestore(NamedTuple):
     """The backup that `restore` seeds an object from."""
 
     path: Path
@@ -135,7 +135,7 @@ class BackupSource(NamedTuple):
     convert: Conversion | None
 
 
-def start_object(options: StartOptions, shards: int | None, backup: BackupSource | None = None) -> Handle:
+def start_object(options: StartOptions, shards: int | None, backup: BackupToRestore | None = None) -> Handle:
     """Implement `start` and `restore` for validated options."""
     for warning in (class_state_warning(options.cls), determinism_warning(options.cls)):
         if warning:
@@ -150,7 +150,7 @@ def start_object(options: StartOptions, shards: int | None, backup: BackupSource
 
 
 def _start_object(
-    options: StartOptions, shards: int | None, backup: BackupSource | None, attempt: StartAttempt
+    options: StartOptions, shards: int | None, backup: BackupToRestore | None, attempt: StartAttempt
 ) -> Handle:
     with deadline(options.start_timeout_s):
         layout, expected, disks = _find_layout(options, shards, backup)
@@ -170,7 +170,7 @@ def _start_object(
 
 
 def _find_layout(
-    options: StartOptions, shards: int | None, backup: BackupSource | None
+    options: StartOptions, shards: int | None, backup: BackupToRestore | None
 ) -> tuple[ShardLayout, int, list[DiskSurvey]]:
     """Find out where shard 0 is, or will be.
 
