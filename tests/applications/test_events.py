@@ -49,7 +49,7 @@ class Application({base}):
     classes = CLASSES
 
 class Upgraded(Application):
-    @rayraft.query
+    @rayraft.query(merge=all)
     def is_upgraded(self):
         return True
 

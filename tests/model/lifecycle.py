@@ -38,17 +38,17 @@ class Lifecycle(SeededCase):
         self._clients = clients
         self._deployed = self._wanted = Release.draw(self._rng)
         self._needs_correction = False
-        self._shards_argument = self._rng.choice((None, None, 1, 2, 3))
+        self.shards_argument = self._rng.choice((None, None, 1, 2, 3))
         self._tasks: dict[Task, Any] = {}  # each with the operation that it is about to execute
         self._upgrades: list[Task] = []
         self._late_commands: list[Any] = []
         self._original: Deployment | None = None  # of a restored object
-        self.trace.append(f"{self._wanted}, shards={self._shards_argument}")
+        self.trace.append(f"{self._wanted}, shards={self.shards_argument}")
 
     def _run(self) -> None:
         rng = self._rng
         self._plain, self._initial_class = self._wanted.plain_instance(), self._clients(self._wanted).initial_class
-        self._object = Deployment(rng, self._initial_class, is_root=self._shards_argument is None)
+        self._object = Deployment(rng, self._initial_class, is_root=self.shards_argument is None)
         self._start()
         for _ in range(6):
             self._order()
@@ -262,21 +262,21 @@ class Lifecycle(SeededCase):
 
     def _interrupt(self, task: Task) -> None:
         """Kill a start at some step. The shards that it has opened may keep running."""
-        self._advance(task)
+        self._advance(task, self._rng.randint(1, self._rng.choice((8, 12, 60))))
         self._kill()
         self._rng.choice((self._stop, self._deliver_late_command))()
 
     def _start(self) -> None:
         while self._rng.random() < 0.4:
-            self._interrupt(self._object.start(self._shards_argument))
+            self._interrupt(self._object.start(self.shards_argument))
         self._log("start")
-        self._finish(self._object.start(self._shards_argument))
+        self._finish(self._object.start(self.shards_argument))
 
     def _restart(self) -> None:
         self._stop()
         if self._rng.random() < 0.5:
             self._log("start with an edited class")
-            self._interrupt(self._deploy(lambda client: self._object.start(self._shards_argument, client)))
+            self._interrupt(self._deploy(lambda client: self._object.start(self.shards_argument, client)))
         self._start()
 
     def _lose_shard(self) -> None:
@@ -290,7 +290,7 @@ class Lifecycle(SeededCase):
             disks[number] = self._original.disks[number]
         self._log("foreign shard" if number in disks else "lost shard", number)
         with suppress(LostDisk, WrongDirectory):
-            self._finish(self._object.start(self._shards_argument))
+            self._finish(self._object.start(self.shards_argument))
             raise AssertionError(f"3: the object has started without shard {number}")
         disks[number] = volume
         self._start()
@@ -307,9 +307,9 @@ class Lifecycle(SeededCase):
         plain = copy.deepcopy(self._plain)
         self._order()
         self._stop()
-        self._plain, self._deployed, self._original, self._shards_argument = plain, deployed, self._object, None
+        self._plain, self._deployed, self._original, self.shards_argument = plain, deployed, self._object, None
         shards = self._rng.choice((None, None, *range(1, MAX_SHARDS + 1)))
-        for is_interrupted in (self._rng.random() < 0.6, False):
+        for is_interrupted in [True] * self._rng.choice((0, 3, 3)) + [False]:
             self._log("restore", shards)
             is_root = self._original.is_single_group and shards is None
             self._object = Deployment(self._rng, self._initial_class, is_root=is_root)

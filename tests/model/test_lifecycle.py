@@ -144,6 +144,7 @@ def test_a_lifecycle_catches_each_planted_bug(plant: Callable[[Patch], None], cl
     with Patch.context() as patch:
         plant(patch)
         with pytest.raises(CaseFailed, match=f"fails with .*{SYMPTOMS[plant]}"):  # noqa: PT012
-            for seed in range(MAX_SEEDS):
-                passed(seed, clients)
-    passed(seed, clients)  # so the planted bug is the cause
+            for case in (Lifecycle(seed, clients) for seed in range(MAX_SEEDS)):
+                if case.shards_argument in (2, 3):  # these reach each bug sooner
+                    case.run()
+    passed(case.seed, clients)  # so the planted bug is the cause
