@@ -21,7 +21,7 @@ from rayraft.machine.recursion import dumps
 from rayraft.machine.services import Services
 from rayraft.machine.sharding.attributes.copies import dump_without_rows, unpartitioned_attributes, value_digest
 from rayraft.machine.sharding.attributes.initial import InitialValues
-from rayraft.machine.sharding.attributes.roles import MERGE_HOOK, SPLIT_HOOK, AttributeRoles, Role
+from rayraft.machine.sharding.attributes.roles import MERGE_HOOK, SPLIT_HOOK, AttributeRole, AttributeRoles
 from rayraft.machine.sharding.moves.commands import Mover
 from rayraft.machine.sharding.moves.state import MOVED, RECEIVED, SENDING
 
@@ -51,7 +51,7 @@ class AttributeSurvey(msgspec.Struct):
     given: list[str] = []  # by the split hook
 
 
-class Machine(Protocol):
+class AttributeHost(Protocol):
     """The parts of `ObjectMachine` that these commands use."""
 
     services: Services
@@ -80,7 +80,7 @@ class AttributeCommands:
     3. Constructors and bytecode are consulted only in queries, so no command's outcome depends on them.
     """
 
-    def __init__(self, machine: Machine) -> None:
+    def __init__(self, machine: AttributeHost) -> None:
         self._machine = machine
         self.queries: dict[str, Callable[..., Any]] = {
             SURVEY_ATTRIBUTES: self.survey,
@@ -107,8 +107,8 @@ class AttributeCommands:
             if has_keys or (shard.last_move and not shard.vacant_since):
                 roles = self._roles()
                 survey.digests, survey.unknown, survey.given = roles.digests, roles.unknown(), [*roles.given]
-                survey.settings = roles.names(Role.SETTING)
-                survey.per_shard = roles.names(Role.PER_SHARD, Role.AMBIGUOUS)
+                survey.settings = roles.names(AttributeRole.SETTING)
+                survey.per_shard = roles.names(AttributeRole.PER_SHARD, AttributeRole.AMBIGUOUS)
             else:
                 survey.digests = _digests(self._values())
         return msgspec.msgpack.encode(survey)

@@ -18,7 +18,7 @@ SPLIT_HOOK: Final = "__rayraft_split__"  # returns the values of attributes for 
 MERGE_HOOK: Final = "__rayraft_merge__"  # takes over the attributes of a removed shard
 
 
-class Role(Enum):
+class AttributeRole(Enum):
     UNCHANGED = auto()  # has its initial value, which a new shard copies
     SETTING = auto()  # is the same on every shard, and a new shard copies it
     PER_SHARD = auto()  # starts from its initial value on a new shard, and must be merged
@@ -37,7 +37,7 @@ class AttributeRoles:
         self.values = {**class_values, **unpartitioned_attributes(obj)}
         self.digests = {name: value_digest(value) for name, value in self.values.items()}
         self.given = self._call_split_hook()
-        self.roles: dict[str, Role] = {}
+        self.roles: dict[str, AttributeRole] = {}
         if self.values:
             self._scan(type(obj))
             self.roles = {name: self._role(name, value) for name, value in sorted(self.values.items())}
@@ -50,18 +50,21 @@ class AttributeRoles:
     def _second_initial(self) -> InitialValues:
         return self._construct()
 
-    def names(self, *roles: Role) -> list[str]:
+    def names(self, *roles: AttributeRole) -> list[str]:
         return [name for name, role in self.roles.items() if role in roles]
 
     def unknown(self) -> list[str]:
         """Return the attributes whose values for a new shard only the split hook can give."""
-        unknown = [name for name in self.names(Role.PER_SHARD) if not self.initial.is_certain(name)]
+        unknown = [name for name in self.names(AttributeRole.PER_SHARD) if not self.initial.is_certain(name)]
         if self._is_only_shard:  # a salt must be copied, but a shard's ID must not
-            unknown += [name for name in self.names(Role.RANDOM) if self._is_read_by_key(name)]
-        return sorted({*unknown, *self.names(Role.AMBIGUOUS)} - self.given.keys())
+            unknown += [name for name in self.names(AttributeRole.RANDOM) if self._is_read_by_key(name)]
+        return sorted({*unknown, *self.names(AttributeRole.AMBIGUOUS)} - self.given.keys())
 
     def values_for_new_shard(self) -> dict[str, Any]:
-        reset = {name: self.initial.values.get(name, MISSING) for name in self.names(Role.PER_SHARD, Role.RANDOM)}
+        reset = {
+            name: self.initial.values.get(name, MISSING)
+            for name in self.names(AttributeRole.PER_SHARD, AttributeRole.RANDOM)
+        }
         return self.values | reset | self.given
 
     def _call_split_hook(self) -> dict[str, Any]:
@@ -97,48 +100,54 @@ class AttributeRoles:
     def _is_read_by_key(self, name: str) -> bool:
         return bool(self._keyed_methods.access(name, self.values[name]))
 
-    def _role(self, name: str, value: Any) -> Role:
+    def _role(self, name: str, value: Any) -> AttributeRole:
         digest, initial = self.digests[name], self.initial.values.get(name, MISSING)
         keyed = self._keyed_commands.access(name, value)
         if digest == value_digest(initial) and (keyed <= Access.READ or self.initial.is_certain(name)):
-            return Role.UNCHANGED
+            return AttributeRole.UNCHANGED
         if name in self.given and digest == value_digest(self.given[name]):
             if is_empty(value):
-                return Role.UNCHANGED
+                return AttributeRole.UNCHANGED
             if keyed < Access.WRITE:
-                return Role.SETTING
+                return AttributeRole.SETTING
         writers = [(use, has_input) for use, has_input in self._broadcasts if use.access(name, value) > Access.READ]
         if writers:
             return self._role_with_broadcasts(name, keyed, writers)
         if keyed == Access.WRITE or (keyed == Access.MAY_WRITE and self.initial.is_exact):
-            return Role.PER_SHARD
-        return Role.AMBIGUOUS if keyed == Access.MAY_WRITE else self._role_of_constant(name, value, initial)
+            return AttributeRole.PER_SHARD
+        return AttributeRole.AMBIGUOUS if keyed == Access.MAY_WRITE else self._role_of_constant(name, value, initial)
 
-    def _role_with_broadcasts(self, name: str, keyed: Access, writers: list[tuple[AttributeUse, bool]]) -> Role:
+    def _role_with_broadcasts(
+        self, name: str, keyed: Access, writers: list[tuple[AttributeUse, bool]]
+    ) -> AttributeRole:
         """Return the role of an attribute that commands to all shards write."""
         # For the writers whose result does not depend on a shard's own data: whether they take arguments.
         uniform = [has_input for use, has_input in writers if not self._derives_from_shard_data(use, name)]
         if keyed == Access.WRITE:  # a counter that is reset, unless the broadcast sets a quota or a flag
             initial = self.initial.values.get(name, MISSING)
             is_counter = not uniform or (not any(uniform) and is_empty(initial) and not isinstance(initial, bool))
-            return Role.PER_SHARD if is_counter else Role.AMBIGUOUS
+            return AttributeRole.PER_SHARD if is_counter else AttributeRole.AMBIGUOUS
         if keyed <= Access.READ and len(uniform) == len(writers):
-            return Role.SETTING
-        return Role.AMBIGUOUS if any(uniform) or self._is_read_by_key(name) else Role.PER_SHARD
+            return AttributeRole.SETTING
+        return AttributeRole.AMBIGUOUS if any(uniform) or self._is_read_by_key(name) else AttributeRole.PER_SHARD
 
     def _derives_from_shard_data(self, use: AttributeUse, name: str) -> bool:
         is_computed = name in use.computed or use.access(name, self.values[name]) == Access.MAY_WRITE
         return is_computed and not (self._shard_data - {name}).isdisjoint(use.escape_depths)
 
-    def _role_of_constant(self, name: str, value: Any, initial: Any) -> Role:
+    def _role_of_constant(self, name: str, value: Any, initial: Any) -> AttributeRole:
         """Return the role of an attribute that only a constructor, a migration or an earlier class has written."""
         if value_digest(initial) != value_digest(self._second_initial.values.get(name, MISSING)):
-            return Role.RANDOM
+            return AttributeRole.RANDOM
         first = self.initial.first_values.get(name, MISSING)
         if not self.initial.is_upgraded or self.digests[name] == value_digest(first):
-            return Role.UNCHANGED
+            return AttributeRole.UNCHANGED
         if self._is_read_by_key(name) or any(use.access(name, value) for use, _ in self._broadcasts):
-            return Role.SETTING
+            return AttributeRole.SETTING
         # A query may add up what the commands of an earlier class have counted.
         is_unused = not self._all_methods.access(name, value)
-        return Role.PER_SHARD if is_empty(initial) and (self.initial.is_exact or is_unused) else Role.AMBIGUOUS
+        return (
+            AttributeRole.PER_SHARD
+            if is_empty(initial) and (self.initial.is_exact or is_unused)
+            else AttributeRole.AMBIGUOUS
+        )
