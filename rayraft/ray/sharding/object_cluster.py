@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from operator import methodcaller
 from typing import Any
 
@@ -56,9 +56,13 @@ class ObjectCluster(Cluster):
         return methodcaller("operator"), (self._first,)  # earlier versions lack this class
 
     def __getattr__(self, name: str) -> Any:
-        if name not in _SHARDED_ONLY:
-            raise AttributeError(f"'Cluster' object has no attribute {name!r}", name=name, obj=self)
-        return getattr(self._all_shards(), name)
+        # A group that was never resharded lacks these attributes, which is how programs detect shards.
+        if name in _SHARDED_ONLY and (shards := self._all_shards()).table().version:
+            return getattr(shards, name)
+        raise AttributeError(f"'Cluster' object has no attribute {name!r}", name=name, obj=self)
+
+    def __iter__(self) -> Iterator[Cluster]:
+        return iter(self._all_shards())
 
     def operator(self) -> Cluster:
         return self

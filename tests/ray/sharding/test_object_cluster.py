@@ -13,6 +13,7 @@ from rayraft.archive.chain import Chain
 from rayraft.archive.inspection import find_chains
 from rayraft.archive.ownership import create_archive
 from rayraft.archive.urls import open_bucket
+from rayraft.machine.routing_table import Table
 from rayraft.ray.cluster import Cluster
 from rayraft.ray.names import Groups, display_name, resolve_group, shard_numbers_in
 from rayraft.ray.sharding import object_cluster
@@ -48,6 +49,14 @@ def test_each_call_finds_out_whether_the_object_is_sharded(method: str, monkeypa
     assert call("follower", 1, "kv#1") == "all"  # it has not replayed the reshard yet
     assert call("leader", 2) == call("follower", 1) == "all"  # the other shard is down
     assert call("leader", 1, "kv#1") == "one"  # the empty shard still has clients
+
+
+def test_attributes_of_a_sharded_object_appear_with_the_first_reshard(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster, table = Cluster("kv", {}).operator(), Table.first(1)
+    monkeypatch.setattr(ShardedCluster, "table", lambda self: table)
+    assert not hasattr(cluster, "numbers")
+    table = table.resized(2)
+    assert hasattr(cluster, "numbers")
 
 
 def test_archive_commands_find_shards_below_the_first_shards_archive(tmp_path: Path) -> None:
