@@ -19,6 +19,7 @@ from rayraft.links.link import Link
 from rayraft.machine.feed import POLL_FROM_CURRENT_POSITION, Poll, encode
 from rayraft.per_process import PerProcess
 from rayraft.raft.types import NodeId
+from rayraft.ray.binding import running_name
 from rayraft.ray.client.callers import NodeCaller, RayClientCaller
 from rayraft.ray.client.connection import RayClientConnection, current_connection, inherit_connection
 from rayraft.ray.context import ray_is_up, ray_shutdown_error
@@ -88,7 +89,7 @@ class Lifeline:
         if not ray_is_up():  # a lookup would start a new Ray cluster
             raise ray_shutdown_error()
         try:
-            handle = node_handle(*self._node_key)
+            handle = node_handle(running_name(self._node_key[0]), self._node_key[1])
         except ValueError:
             self._actor_missing_since = self._actor_missing_since or time.monotonic()
             raise

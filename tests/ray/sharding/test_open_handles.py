@@ -15,6 +15,7 @@ import ray
 import rayraft
 from rayraft import BadCall, KeyValue
 from rayraft.client.config import ClientConfig
+from rayraft.gateway.keepalive import keepalives
 from rayraft.gateway.server import Gateway, GatewayConfig
 from rayraft.gateway.tokens import TokenSet
 from rayraft.machine.routes import HASH_SLOT_COUNT, slot_for_key
@@ -22,6 +23,7 @@ from rayraft.ray.gateway import RayDirectory
 from rayraft.ray.names import list_groups
 from tests.ray.sharding.support import options
 from tests.sharding.support import side_by_side
+from tests.support import until
 
 __all__ = ["options"]
 pytestmark = [pytest.mark.cluster, pytest.mark.long]
@@ -123,3 +125,22 @@ def test_open_handles_follow_the_keys(options: dict[str, Any], url: str, through
     owner.cluster.reshard(2)
     assert [each.increment(MOVED) for each in (sleeper, reader, kv)] == [9, 10, 11]
     wait_for_value(watch, 11)
+    watch.close()
+    for each in (kv, reader, sleeper, owner):
+        each.close()
+
+
+def test_idle_owner_sends_keepalives_to_a_new_shard(options: dict[str, Any], url: str) -> None:
+    owner = rayraft.start(KeyValue, **options)
+    with rayraft.connect(url) as kv:
+        kv.put(MOVED, 1, owned=True)
+    owner.cluster.reshard(2)
+
+    def has_lease() -> bool:
+        return any(
+            target == (f"{owner.name}#1", owner.cluster._cluster_id) and group._endpoints and group._was_answered
+            for (_, _, target), group in keepalives()._groups.copy().items()
+        )
+
+    until(has_lease)
+    assert owner.get(MOVED) == 1
