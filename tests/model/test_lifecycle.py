@@ -13,9 +13,10 @@ from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.sharding.attributes.commands import AttributeCommands
 from rayraft.machine.sharding.attributes.copies import MISSING
 from rayraft.machine.sharding.attributes.roles import AttributeRoles
+from rayraft.machine.sharding.commands import IDENTIFY_SHARD
 from rayraft.machine.sharding.manifest import Phase
-from rayraft.machine.sharding.rollout import Rollout
 from rayraft.sharding import attributes, manifest, startup
+from rayraft.sharding.operations import ShardCommand
 from tests.model.case import CaseFailed
 from tests.model.lifecycle import Lifecycle
 from tests.model.programs import Client, Source
@@ -82,7 +83,11 @@ def an_interrupted_restore_passes_for_a_creation(patch: Patch) -> None:
         is_restore = changes.get("phase") is Phase.RESTORING and len(changes["shard_ids"]) > 1
         return manifest.swap_manifest(old, **changes | ({"phase": Phase.CREATING} if is_restore else {}))
 
+    def identify_any_shard(stored: Any, number: int, new_id: Any) -> Any:
+        return (yield ShardCommand(number, IDENTIFY_SHARD, (stored.object_id, new_id())))[1]
+
     patch.setattr(startup, "swap_manifest", swap_manifest)
+    patch.setattr(manifest, "identify_shard", identify_any_shard)  # the original's ID would also stop the start
 
 
 def _seed_with(patch: Patch, **values: Any) -> None:
@@ -113,7 +118,7 @@ def an_upgrade_is_not_tried_on_every_shard_first(patch: Patch) -> None:
 
 
 def a_corrected_migration_runs_twice(patch: Patch) -> None:
-    patch.setattr(Rollout, "has_migrated", lambda *args: False)
+    patch.setattr(ObjectMachine, "_has_migrated", lambda *args: False)
 
 
 def a_shrink_without_a_hook_drops_attributes(patch: Patch) -> None:

@@ -48,6 +48,9 @@ class Tenants(Seeded):
             (tenant, name): cls(checkpoint, self.seed) for tenant in self.names for name, cls in self.classes.items()
         }
 
+    def __rayraft_split__(self):
+        return {"seed": self.seed, "migrations": self.migrations}
+
     @rayraft.query(merge=lambda seeds: seeds[0])
     def initial_seed(self):
         return self.seed
