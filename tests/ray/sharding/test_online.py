@@ -8,6 +8,7 @@ import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -82,9 +83,9 @@ def test_group_sharded_under_load_is_backed_up_resumed_and_restored_whole(
     assert len(json.loads(run("archive", "verify", tmp_path / "archive", "--json"))["archives"]) == 2
 
     for bring_back in (
-        lambda: start(options, archive=tmp_path / "archive"),
-        lambda: restore(tmp_path / "backup", options, "from-backup"),
-        lambda: restore(tmp_path / "archive", options, "from-archive"),
+        partial(start, options, archive=tmp_path / "archive"),
+        partial(restore, tmp_path / "backup", options, "from-backup"),
+        partial(restore, tmp_path / "archive", options, "from-archive"),
     ):
         kv = bring_back()
         assert (dict(rayraft.iterate(kv)), len(kv.cluster.groups)) == (expected, 2)
