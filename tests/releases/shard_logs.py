@@ -41,6 +41,7 @@ def make_sample() -> dict[str, Any]:
     plan: Any = upgrade(new_class(WalletsInCents))
     steps += [*shards.steps(3), *shards._drive(plan), *shards.steps(2)]
     return {
+        "python": sys.version_info[:2],
         "log": [(step.group, encode_call(step.method, step.args, {})) for step in steps if not step.is_query],
         "snapshots": [saved(machine) for machine in shards.machines],
         "digests": [machine.digest() for machine in shards.machines],

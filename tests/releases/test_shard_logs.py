@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib
 import lzma
+import sys
 from pathlib import Path
 
 import msgspec
@@ -23,6 +24,8 @@ def test_stored_object_keeps_its_manifest_and_keys(path: Path, source: str, monk
     monkeypatch.syspath_prepend(PROGRAMS / "wallets")
     cls, store = importlib.import_module("wallets").Wallets, Store(is_root=True)
     sample = msgspec.msgpack.decode(lzma.decompress(path.read_bytes()))
+    if tuple(sample["python"]) != sys.version_info[:2]:
+        pytest.skip(f"it holds bytecode of Python {'.'.join(map(str, sample['python']))}, which this one cannot run")
     store.machines = [ObjectMachine(cls) if source == "log" else restored(cls, each) for each in sample["snapshots"]]
     for number, call in sample["log"] if source == "log" else ():
         store.machines[number].apply(pack_calls([call]))
