@@ -108,6 +108,7 @@ def upgrade(new: NewClass, new_id: NewId = random_id, addressed: int | None = No
         if new.code.matches(newest.code) and not new.edits_stored_classes:
             return (yield from _roll_out(shards, newest.packed, is_committed=True))
         if not (rollout.is_repair or (manifest and manifest.upgrade_error)):
+            _check_migration_is_new(new.code, newest)
             yield from _roll_out(shards, newest.packed, is_committed=True)
             return (yield from upgrade(new, new_id))
         if newest.code.migration:
@@ -251,6 +252,17 @@ def _has_same_class(one: ShardClass, other: ShardClass) -> bool:
 
 def _is_one_upgrade_behind(behind: Sequence[ShardClass], newest: ShardClass) -> bool:
     return not _shards_behind(behind, _newest(behind)) and _newest(behind).version >= newest.version - 1
+
+
+def _check_migration_is_new(new: ClassCode, pending: ShardClass) -> None:
+    """Raise UpgradeFailed if ``new`` may be an edit of the interrupted upgrade, whose migration it would repeat."""
+    code = pending.code
+    if new.migration and code.migration and (new.migration == code.migration or not new.edited_methods(code)):
+        raise UpgradeFailed(
+            f"the interrupted upgrade to class version {pending.version} is committed, so the {MIGRATE_HOOK} of the "
+            f"given {new.name} would run on migrated data. Remove the hook and upgrade again, which also finishes the "
+            "interrupted migration"
+        )
 
 
 def _check_correction(new: ClassCode, shards: Sequence[ShardClass], migrated: Sequence[int]) -> None:

@@ -152,6 +152,15 @@ def test_interrupted_upgrade_is_finished_after_a_restart(step: int) -> None:
     banks.check(version)
 
 
+def test_migration_that_is_edited_after_an_interruption_does_not_run_twice() -> None:
+    banks = Banks()
+    banks.pause_before(1)
+    with pytest.raises(UpgradeFailed, match="would run on migrated data"):
+        banks.upgrade(CORRECTED)
+    banks.upgrade(bank(100))
+    banks.check(2)
+
+
 def test_next_upgrade_finishes_the_interrupted_one_first() -> None:
     banks = Banks()
     late = banks.pause_before(1)
