@@ -37,6 +37,7 @@ def attribute_obstacle(surveys: Sequence[AttributeSurvey], groups: int) -> str:
         unknown = {*first.unknown}
         for other in surveys[1:]:
             if other.has_keys and other.class_digest == first.class_digest:
+                unknown.update(other.unknown)
                 unknown |= (_differing_settings(first, other) | _differing_settings(other, first)) - {*first.given}
         return unknown_values_message(first.class_name, sorted(unknown)) if unknown else ""
     return next(filter(None, (_loss(number, surveys[number], first) for number in range(groups, len(surveys)))), "")

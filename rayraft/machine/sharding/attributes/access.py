@@ -11,6 +11,7 @@ from collections import deque
 from collections.abc import Iterable, Sequence
 from datetime import date, time, timedelta
 from enum import Enum, IntEnum
+from inspect import ismethoddescriptor
 from itertools import pairwise
 from numbers import Number
 from pathlib import PurePath
@@ -24,7 +25,7 @@ from rayraft.machine.code.layout import attributes_of
 from rayraft.machine.disk.disk_dict import DiskDict
 
 _CONTAINERS: Final = (dict, list, set, deque, DiskDict)
-_ATOMS: Final = (type(None), Number, str, bytes, range, Enum, date, time, timedelta, PurePath, Pattern, UUID, type)
+ATOMS: Final = (type(None), Number, str, bytes, range, Enum, date, time, timedelta, PurePath, Pattern, UUID, type)
 _ACCESSORS: Final = frozenset({"get", "keys", "values", "items", "copy", "index", "count", "irange"})
 _MUTATORS: Final = {name for kind in _CONTAINERS for name in dir(kind)} - {*dir(frozenset), *_ACCESSORS}
 _PURE_BUILTINS: Final = frozenset({"len", "sum", "min", "max", "any", "all", "sorted", "list", "dict", "set", "tuple"})
@@ -51,6 +52,9 @@ class AttributeUse:
         self.computed: set[str] = set()  # attributes that are assigned anything but an argument or a constant
         self._stored_elsewhere: set[str] = set()  # on an object that may or may not be ``self``
         self._is_dynamic = False
+        self._calls: dict[str, set[str]] = {}  # by attribute: the methods that are called on it
+        self._depths_without_calls: dict[str, int] = {}
+        self.codes: list[CodeType] = []
         seen: set[FunctionType] = set()
         functions = [function for name in methods for function in functions_for_attribute(cls, name)]
         for function in functions:  # grows during iteration
@@ -61,6 +65,7 @@ class AttributeUse:
             functions += [each for each in called if isinstance(each, FunctionType) and not _is_ours(each)]
             for code in nested_code_objects(function.__code__):
                 functions += [each for name in code.co_names for each in functions_for_attribute(cls, name)]
+                self.codes.append(code)
                 self._scan(code, is_method=not _is_ours(function) and "." in function.__qualname__)
 
     def _scan(self, code: CodeType, *, is_method: bool) -> None:
@@ -68,7 +73,7 @@ class AttributeUse:
         self._is_dynamic |= is_method and not _DYNAMIC_NAMES.isdisjoint(code.co_names)
         for position, step in enumerate(steps):
             if step.opname in _STORES:
-                if _stores_on_self(steps, position):
+                if stores_on_self(steps, position):
                     self.escape_depths[step.argval] = _WRITTEN
                 else:
                     self._stored_elsewhere.add(step.argval)
@@ -79,9 +84,14 @@ class AttributeUse:
                 if not depth and steps[position - 2].opname == "LOAD_GLOBAL":
                     depth = int(steps[position - 2].argval in _PURE_BUILTINS)
                 self.escape_depths[step.argval] = min(depth, self.escape_depths.get(step.argval, _NEVER))
+                following, others = steps[position + 1], self._depths_without_calls
+                if following.opname.startswith(_LOADS) and dis.stack_effect(following.opcode, following.arg):
+                    self._calls.setdefault(step.argval, set()).add(following.argval)
+                else:
+                    others[step.argval] = min(depth, others.get(step.argval, _NEVER))
                 if depth == _WRITTEN:
                     self.computed.add(step.argval)
-            elif is_method and _loads_self(step) and step.argval not in code.co_cellvars:
+            elif is_method and loads_self(step) and step.argval not in code.co_cellvars:
                 # The object itself is passed on, to code that may not be among the scanned functions.
                 self._is_dynamic |= not steps[position + 1].opname.startswith((*_LOADS, *_STORES, "COPY", "DUP_TOP"))
 
@@ -90,6 +100,8 @@ class AttributeUse:
         depth = self.escape_depths.get(name)
         if depth == _WRITTEN:
             return Access.WRITE
+        if name in self._calls and _are_read_only(self._calls[name], value):
+            depth = self._depths_without_calls.get(name, _NEVER)
         if depth is not None and _is_mutable(value, depth):
             own_methods = AttributeUse(type(value), self.escape_depths)
             return Access.WRITE if _WRITTEN in own_methods.escape_depths.values() else Access.MAY_WRITE
@@ -110,6 +122,20 @@ def constant_attributes(cls: type) -> dict[str, Any]:
     return {name: first.argval for name, (first, *others) in assigned.items() if first and not others}
 
 
+def _are_read_only(methods: set[str], helper: Any) -> bool:
+    """Return whether these methods of a helper object neither change it nor expose a mutable part of it."""
+    if isinstance(helper, _CONTAINERS) or not all(any(functions_for_attribute(type(helper), each)) for each in methods):
+        return False
+    use = AttributeUse(type(helper), methods)
+    if use._is_dynamic or use._stored_elsewhere or _WRITTEN in use.escape_depths.values():
+        return False
+    if any(ismethoddescriptor(getattr(type(helper), name, None)) for name in use.escape_depths):  # a base class in C
+        return False
+    return not any(
+        _is_mutable(part, use.escape_depths.get(name, _NEVER)) for name, part in attributes_of(helper).items()
+    )
+
+
 def _is_ours(function: FunctionType) -> bool:
     return (function.__module__ or "").startswith("rayraft.")
 
@@ -118,16 +144,16 @@ def _is_literal(step: dis.Instruction) -> bool:
     return step.opname in ("LOAD_CONST", "LOAD_SMALL_INT")
 
 
-def _stores_on_self(steps: Sequence[dis.Instruction], position: int) -> bool:
+def stores_on_self(steps: Sequence[dis.Instruction], position: int) -> bool:
     owner, name = steps[position - 1], steps[position].argval
     if owner.opname.startswith(("SWAP", "ROT")):  # an augmented assignment has loaded and duplicated its owner before
         for loaded, copied, read in zip(steps[:position], steps[1:], steps[2:], strict=False):
             if copied.opname in ("COPY", "DUP_TOP") and read.argval == name:
                 owner = loaded
-    return _loads_self(owner)
+    return loads_self(owner)
 
 
-def _loads_self(step: dis.Instruction) -> bool:
+def loads_self(step: dis.Instruction) -> bool:
     name = step.argval[-1] if "FAST" in step.opname and type(step.argval) is tuple else step.argval
     return ("LOAD_FAST" in step.opname or step.opname == "LOAD_DEREF") and name == "self"
 
@@ -137,6 +163,11 @@ def _assigns_input(code: CodeType, value: dis.Instruction, owner: dis.Instructio
     if type(owner.argval) is tuple:  # since Python 3.13, one instruction loads both
         return owner.argval[0] in parameters
     return _is_literal(value) or (value.opname.startswith(("LOAD_FAST", "LOAD_DEREF")) and value.argval in parameters)
+
+
+def is_mutated(steps: Sequence[dis.Instruction]) -> bool:
+    """Return whether the instructions certainly change the value on top of the stack."""
+    return _escape_depth(steps) == _WRITTEN
 
 
 def _escape_depth(steps: Sequence[dis.Instruction]) -> int:
@@ -163,13 +194,14 @@ def _escape_depth(steps: Sequence[dis.Instruction]) -> int:
         elif name.startswith(_TESTS) and above <= ("JUMP" not in name):
             return _NEVER
         else:
-            return depth + (name == "GET_ITER")
+            is_operand = name.startswith("BINARY_") and name != "BINARY_SLICE" and not step.argrepr.endswith("=")
+            return depth + (is_operand or name == "GET_ITER")
     return depth
 
 
 def _is_mutable(value: Any, depth: int) -> bool:
     """Return whether anything that ``depth`` or more lookups in ``value`` lead to can change."""
-    if isinstance(value, _ATOMS) or depth >= _NEVER:
+    if isinstance(value, ATOMS) or depth >= _NEVER:
         return False
     is_frozen = dataclasses.is_dataclass(value) and value.__dataclass_params__.frozen  # type: ignore[union-attr]
     if depth <= 0 and not is_frozen and not isinstance(value, (tuple, frozenset)):

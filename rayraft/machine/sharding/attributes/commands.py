@@ -238,8 +238,9 @@ def unknown_values_message(class_name: str, names: list[str]) -> str:
     example = ", ".join(f'"{name}": ...' for name in names)
     return (
         f"cannot tell what {', '.join(f'{class_name}.{name}' for name in names)} must be in a new shard. Add "
-        f"`def {SPLIT_HOOK}(self): return {{{example}}}` to the class, with the current value for a setting or the "
-        "initial one for a per-shard counter. Then upgrade the object and reshard again"
+        f"`def {SPLIT_HOOK}(self): return {{{example}}}` to the class, with the current value for a setting, an "
+        "empty one for a counter or a cache, or a start for a sequence number. If its entries belong to keys, list it "
+        "in `by_key` instead. Then upgrade the object and reshard again"
     )
 
 

@@ -5,12 +5,15 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from enum import Enum, auto
 from functools import cached_property
+from math import inf
 from typing import Any, Final
 
 from rayraft.errors import BadCall
 from rayraft.machine.marks import marked_methods, method_route
 from rayraft.machine.sharding.attributes.access import Access, AttributeUse
-from rayraft.machine.sharding.attributes.copies import MISSING, unpartitioned_attributes, value_digest
+from rayraft.machine.sharding.attributes.aliases import digest_without_rows, mutable_parts, row_holders
+from rayraft.machine.sharding.attributes.copies import MISSING, unpartitioned_attributes
+from rayraft.machine.sharding.attributes.flow import OUTCOME, DataFlow
 from rayraft.machine.sharding.attributes.initial import InitialValues, is_empty
 from rayraft.machine.sharding.moves.partitions import containers_of
 
@@ -35,12 +38,13 @@ class AttributeRoles:
         """``class_values`` holds the class attributes that have changed."""
         self._object, self._construct, self._is_only_shard = obj, construct, is_only_shard
         self.values = {**class_values, **unpartitioned_attributes(obj)}
-        self.digests = {name: value_digest(value) for name, value in self.values.items()}
+        self.digests = {name: self._digest(value) for name, value in self.values.items()}
         self.given = self._call_split_hook()
         self.roles: dict[str, AttributeRole] = {}
         if self.values:
             self._scan(type(obj))
             self.roles = {name: self._role(name, value) for name, value in sorted(self.values.items())}
+            self._reconcile_aliases()
 
     @cached_property
     def initial(self) -> InitialValues:
@@ -55,7 +59,7 @@ class AttributeRoles:
 
     def unknown(self) -> list[str]:
         """Return the attributes whose values for a new shard only the split hook can give."""
-        unknown = [name for name in self.names(AttributeRole.PER_SHARD) if not self.initial.is_certain(name)]
+        unknown = [name for name in self.names(AttributeRole.PER_SHARD) if not self._can_restart(name)]
         if self._is_only_shard:  # a salt must be copied, but a shard's ID must not
             unknown += [name for name in self.names(AttributeRole.RANDOM) if self._is_read_by_key(name)]
         return sorted({*unknown, *self.names(AttributeRole.AMBIGUOUS)} - self.given.keys())
@@ -66,6 +70,34 @@ class AttributeRoles:
             for name in self.names(AttributeRole.PER_SHARD, AttributeRole.RANDOM)
         }
         return self.values | reset | self.given
+
+    def _digest(self, value: Any, *owners: Any) -> bytes:
+        objects = [self._object, *self.initial.objects, *owners]
+        return digest_without_rows(value, row_holders(objects, containers_of(self._object)))
+
+    def _can_restart(self, name: str) -> bool:
+        """Return whether the keys that move to a new shard can do with the initial value of a per-shard attribute."""
+        affected, initial = self._keyed_flow.affected_by(name), self.initial.values.get(name)
+        if not affected.isdisjoint({OUTCOME, *containers_of(self._object)}):
+            return False  # a sequence number, or entries that stay behind
+        if self._is_only_shard and name in affected and type(initial) in (int, float) and 0 < (initial or 0) < inf:
+            return False  # an opening balance would count once per shard
+        return self.initial.is_certain(name)
+
+    def _reconcile_aliases(self) -> None:
+        """Give changed attributes that share an object one role, since it cannot be both copied and reset."""
+        holders = row_holders([self._object], containers_of(self._object))
+        parts = {
+            name: mutable_parts(value, holders) - holders.keys()
+            for name, value in self.values.items()
+            if self.digests[name] != self._digest(self.initial.values.get(name, MISSING))
+        }
+        for name in self.names(AttributeRole.PER_SHARD):
+            for other in (each for each in parts if not parts[each].isdisjoint(parts.get(name, ()))):
+                if self.roles[other] == AttributeRole.UNCHANGED:
+                    self.roles[other] = AttributeRole.PER_SHARD
+                elif self.roles[other] in (AttributeRole.SETTING, AttributeRole.AMBIGUOUS):
+                    self.roles[name] = self.roles[other] = AttributeRole.AMBIGUOUS
 
     def _call_split_hook(self) -> dict[str, Any]:
         cls = type(self._object)
@@ -87,6 +119,7 @@ class AttributeRoles:
         commands = {name for name, mark in marks.items() if mark.is_command}
         self._keyed_commands = AttributeUse(cls, keyed & commands)
         self._keyed_methods = AttributeUse(cls, keyed)
+        self._keyed_flow = DataFlow(cls, self._keyed_methods.codes)
         self._all_methods = AttributeUse(cls, marks)
         self._broadcasts = [
             (AttributeUse(cls, [name]), bool(route.parameters))
@@ -103,9 +136,9 @@ class AttributeRoles:
     def _role(self, name: str, value: Any) -> AttributeRole:
         digest, initial = self.digests[name], self.initial.values.get(name, MISSING)
         keyed = self._keyed_commands.access(name, value)
-        if digest == value_digest(initial) and (keyed <= Access.READ or self.initial.is_certain(name)):
+        if digest == self._digest(initial) and (keyed <= Access.READ or self.initial.is_certain(name)):
             return AttributeRole.UNCHANGED
-        if name in self.given and digest == value_digest(self.given[name]):
+        if name in self.given and digest == self._digest(self.given[name]):
             if is_empty(value):
                 return AttributeRole.UNCHANGED
             if keyed < Access.WRITE:
@@ -132,15 +165,19 @@ class AttributeRoles:
         return AttributeRole.AMBIGUOUS if any(uniform) or self._is_read_by_key(name) else AttributeRole.PER_SHARD
 
     def _derives_from_shard_data(self, use: AttributeUse, name: str) -> bool:
+        if name in DataFlow(type(self._object), use.codes, with_branches=False).affected_by(*self._shard_data - {name}):
+            return True
         is_computed = name in use.computed or use.access(name, self.values[name]) == Access.MAY_WRITE
         return is_computed and not (self._shard_data - {name}).isdisjoint(use.escape_depths)
 
     def _role_of_constant(self, name: str, value: Any, initial: Any) -> AttributeRole:
         """Return the role of an attribute that only a constructor, a migration or an earlier class has written."""
-        if value_digest(initial) != value_digest(self._second_initial.values.get(name, MISSING)):
+        if self._digest(initial) != self._digest(
+            self._second_initial.values.get(name, MISSING), *self._second_initial.objects
+        ):
             return AttributeRole.RANDOM
         first = self.initial.first_values.get(name, MISSING)
-        if not self.initial.is_upgraded or self.digests[name] == value_digest(first):
+        if not self.initial.is_upgraded or self.digests[name] == self._digest(first):
             return AttributeRole.UNCHANGED
         if self._is_read_by_key(name) or any(use.access(name, value) for use, _ in self._broadcasts):
             return AttributeRole.SETTING

@@ -1,0 +1,135 @@
+"""Find out from bytecode what an attribute's value affects. This tells a counter from a sequence number."""
+
+from __future__ import annotations
+
+import dis
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from types import CodeType
+from typing import Final
+
+from rayraft.machine.code.functions import functions_for_attribute
+from rayraft.machine.sharding.attributes.access import is_mutated, loads_self, stores_on_self
+
+OUTCOME: Final = "<outcome>"  # a result, an exception, an argument of another method, or whether an entry is removed
+_BRANCHES: Final = ("POP_JUMP", "FOR_ITER")
+_EXITS: Final = ("RETURN_VALUE", "RETURN_CONST", "RAISE", "YIELD")
+_ENDS: Final = ("STORE_", "DELETE_", "POP_TOP", *_BRANCHES, *_EXITS)
+_REMOVALS: Final = frozenset({"remove", "discard", "pop", "difference_update"})
+
+
+@dataclass
+class _Statement:
+    """The instructions up to one that consumes a value. Names are attributes of ``self``, or ``scope.variable``."""
+
+    steps: list[dis.Instruction]
+    reads: set[str]
+    writes: set[str]
+
+
+class DataFlow:
+    """The data and control dependencies in some methods, regardless of the order of their statements."""
+
+    def __init__(self, cls: type, codes: Iterable[CodeType], *, with_branches: bool = True) -> None:
+        self._cls = cls
+        self._edges: defaultdict[str, set[str]] = defaultdict(set)
+        for code in codes:
+            statements = list(self._statements(code))
+            for position, statement in enumerate(statements):
+                controlled = _controlled_by(statement.steps[-1], statements[position + 1 :]) if with_branches else []
+                for name in statement.reads:
+                    self._edges[name].update(statement.writes, *(each.writes for each in controlled))
+
+    def affected_by(self, *names: str) -> set[str]:
+        found: set[str] = set()
+        pending = list(names)
+        while pending:
+            new = self._edges[pending.pop()] - found
+            found |= new
+            pending += new
+        return found
+
+    def _statements(self, code: CodeType) -> Iterator[_Statement]:
+        steps, start = list(_instructions(code)), 0
+        origins: defaultdict[str, set[str]] = defaultdict(set)  # what a variable may be a part of
+        reads: set[str] = set()
+        for end, last in enumerate(steps):
+            if not last.opname.startswith(_ENDS):
+                continue
+            own, start = steps[start : end + 1], end + 1
+            loaded = {at: name for at in range(len(own)) if (name := _loaded_name(code, own, at))}
+            is_bare_store = last.opname.startswith("STORE_") and all(map(loads_self, own[:-1]))
+            reads = reads if is_bare_store else {*loaded.values()}  # a loop variable, or one of several targets
+            writes = {name for at, name in loaded.items() if is_mutated([*own[at + 1 :], last])}
+            if last.opname == "POP_TOP" and not writes:  # a call may change its receiver or its first argument
+                writes.update([*loaded.values()][:1])
+            writes = writes.union(*(origins[name] for name in writes))
+            if last.opname in ("STORE_FAST", "STORE_DEREF"):
+                writes.add(variable := _variable(code, last))
+                for first in [*loaded.values()][:1] or reads:
+                    origins[variable] |= {first, *origins[first]}
+            elif last.opname == "STORE_ATTR" and stores_on_self(steps, end):
+                writes.add(last.argval)
+            if self._affects_outcome(own, reads):
+                writes.add(OUTCOME)
+            yield _Statement(own, reads, writes)
+
+    def _affects_outcome(self, steps: list[dis.Instruction], reads: set[str]) -> bool:
+        last = steps[-1].opname
+        if last.startswith(_EXITS):
+            return last.startswith("RAISE") or any(step.argval is not None for step in steps[-2:]) or bool(reads)
+        methods = {step.argval for step in steps if step.opname in ("LOAD_ATTR", "LOAD_METHOD")}
+        if (last == "DELETE_SUBSCR" or methods & _REMOVALS) and any("." in name for name in reads):
+            return True
+        for position, step in enumerate(steps):
+            if step.opname in ("LOAD_ATTR", "LOAD_METHOD") and any(functions_for_attribute(self._cls, step.argval)):
+                return position == 1 and loads_self(steps[0])
+        return False
+
+
+def _instructions(code: CodeType) -> Iterator[dis.Instruction]:
+    """Yield the instructions, and split those that access two variables since Python 3.13."""
+    for step in dis.get_instructions(code):
+        if "FAST" in step.opname and type(step.argval) is tuple:
+            verbs = [word for word in step.opname.split("_") if word in ("LOAD", "STORE")]
+            for verb, name in zip(verbs, step.argval, strict=True):
+                yield step._replace(opname=f"{verb}_FAST", opcode=dis.opmap[f"{verb}_FAST"], argval=name)
+        elif step.opname not in ("EXTENDED_ARG", "RESUME", "NOP", "NOT_TAKEN"):
+            yield step
+
+
+def _variable(code: CodeType, step: dis.Instruction) -> str:
+    is_shared = step.argval in (*code.co_cellvars, *code.co_freevars)
+    return f"{'' if is_shared else id(code)}.{step.argval}"
+
+
+def _loaded_name(code: CodeType, steps: list[dis.Instruction], position: int) -> str:
+    step = steps[position]
+    if step.opname.startswith(("LOAD_FAST", "LOAD_DEREF")):
+        return "" if loads_self(step) else _variable(code, step)
+    if step.opname in ("LOAD_ATTR", "LOAD_METHOD"):
+        before = [each for each in steps[:position] if each.opname not in ("COPY", "DUP_TOP")]
+        return step.argval if before and loads_self(before[-1]) else ""
+    return ""
+
+
+def _controlled_by(branch: dis.Instruction, following: list[_Statement]) -> list[_Statement]:
+    """Return the statements that may run or not, depending on ``branch``."""
+    if not branch.opname.startswith(_BRANCHES):
+        return []
+    end, steps = branch.argval, [step for each in following for step in each.steps]
+    for step in steps:
+        if step.offset >= end:
+            break
+        if step.opname.startswith(_EXITS):
+            return following
+        if "JUMP" in step.opname:  # over an ``else`` block, or the rest of a loop's body
+            alike = (each.offset for each in steps if (each.opname, each.argval) == (step.opname, step.argval))
+            end = max(end, step.argval, *alike)
+    return [each for each in following if each.steps[-1].offset < end or _is_entered(each, end)]
+
+
+def _is_entered(statement: _Statement, end: int) -> bool:
+    """Return whether it loads something before the offset ``end``, as the arms of a conditional expression do."""
+    return any(step.offset < end and step.opname.startswith("LOAD") for step in statement.steps)
