@@ -556,11 +556,18 @@ class Batch:
                 raise
             client.redirect.send_batch(client, self._settings, self._packet)
         self._wait()
+        if self._packet.error is not None:  # code for an unsharded group has no reason to check ``results`` for this
+            client = self._access.with_durability(QUORUM).current_client
+            if client is not None and client.redirect is not None and client.has_lost_keys:
+                self._raise_if_split()
 
     def _wait(self) -> None:
         if not self._packet.wait(self._timeout_s):
             self._packet.time_out(range(len(self)), self._timeout_s)
-        if isinstance(self._packet.error, BadCall):  # a reshard has separated its keys
+
+    def _raise_if_split(self) -> None:
+        """Raise BadCall if the batch had no effect because a reshard has separated its keys."""
+        if isinstance(self._packet.error, BadCall):
             self._packet.outcomes()
 
     def __getattr__(self, name: str) -> Callable[..., Result]:

@@ -514,6 +514,7 @@ class ShardedBatch:
             packet.add(result._packet.calls[result._position], timeout_of(self._handle), provider_of(batch).owner)
             result._packet, result._position = packet, position
         self._reroute(batch)
+        batch._raise_if_split()
 
     def _reroute(self, batch: Batch) -> None:
         batch._packet.collecting = False

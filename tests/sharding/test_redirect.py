@@ -14,7 +14,8 @@ from rayraft.client.handle import Handle, client_of
 from rayraft.client.pool import PooledClientProvider
 from rayraft.client.provider import ClientProvider
 from rayraft.errors import BadCall, ClientClosed, CommandTimeout, NoSuchGroup
-from rayraft.machine.requests import SHARDED_ONLINE_REPLY
+from rayraft.machine.archived_calls import ENVELOPE_PREFIX, ArchivedCall, envelop
+from rayraft.machine.requests import SHARDED_ONLINE_REPLY, Consistency
 from rayraft.machine.routes import slot_for_key
 from rayraft.sharding.handle import ShardedHandle
 from rayraft.sharding.redirect import redirect_when_sharded
@@ -116,6 +117,36 @@ def test_open_batch_is_split_only_if_chunked(diary: Spread, chunked: bool, learn
         with pytest.raises(BadCall, match="several shards"):
             send()
     assert kv.read_all(PEOPLE) == {who: [0, 1] if chunked else [0] for who in PEOPLE}
+
+
+def record_queries(group: Any) -> list[bytes]:
+    """Return the queries that ``group`` receives from now on, and let it serve calls with archive durability."""
+    seen, query = list[bytes](), group.query
+
+    def receive(node: int, data: bytes, done: Any) -> Any:
+        seen.append(data)
+        if not data.startswith(ENVELOPE_PREFIX):
+            return query(node, data, done)
+        return (group.submit if data[1] == ArchivedCall.COMMAND else query)(node, data[2:], done)
+
+    group.query = receive
+    return seen
+
+
+@pytest.mark.parametrize("first", ["query", "command", "several keys", "broadcast query", "broadcast command", "batch"])
+def test_redirected_calls_keep_archive_durability(diary: Spread, first: str) -> None:
+    kv = unaware(diary).options(durability="archive", chunked=True)
+    _, seen = map(record_queries, diary.groups)
+    assert CALLS[first](kv) == len(PEOPLE)
+    assert {data[:2] for data in seen} == {envelop(ArchivedCall.QUERY if "query" in first else ArchivedCall.COMMAND)}
+
+
+@pytest.mark.parametrize("first", ["query", "broadcast query"])
+def test_redirected_queries_remain_lease_reads(diary: Spread, first: str) -> None:
+    kv = unaware(diary).options(read="lease")
+    seen = record_queries(diary.groups[1])
+    assert CALLS[first](kv) == len(PEOPLE)
+    assert {data[0] for data in seen} == {Consistency.LEASE}
 
 
 def test_closing_a_pooled_handle_leaves_the_others_open(diary: Spread) -> None:

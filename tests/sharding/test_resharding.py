@@ -220,8 +220,9 @@ def test_batch_whose_keys_were_split_by_a_reshard_fails_without_effect() -> None
                 batch.note(who, 0)
         assert batch.results == [1] * len(PEOPLE)
         diary.reshard(4)
-        with pytest.raises(BadCall, match="no effect"), kv.batch() as batch:
-            [batch.note(who, 1) for who in PEOPLE]
+        with kv.batch() as batch:
+            for who in PEOPLE:
+                batch.note(who, 1)
         with pytest.raises(BadCall, match=r"keys of this batch now belong to several shards.*no effect"):
             _ = batch.results
         with pytest.raises(BadCall, match="note_all: its keys are in 4 shards"):
