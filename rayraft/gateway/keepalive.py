@@ -40,7 +40,6 @@ class GroupKeepalive:
         self._was_answered = True
         self._calls: list[PendingReply | None] = []  # the latest keepalive to each node
         self._lease_interval = RETRY_SECONDS
-        self._shards = 0  # the number of shards, if this group is the first of a resharded object
         self.seen_at = time.monotonic()  # when the group was last not known to be shut down
 
     def send_if_due(self, now: float) -> None:
@@ -64,20 +63,9 @@ class GroupKeepalive:
         poll = encode(Poll("", POLL_FROM_CURRENT_POSITION, f"@{this_process()}", exact=True, state=False))
         self._calls = [endpoints.poll(node, poll, self._on_reply) for node in endpoints.nodes]
 
-    def other_shards(self) -> list[GatewayEndpoints]:
-        """Return the shards that owned keys may have moved to, even if no handle has called them."""
-        if (first := self._endpoints) is None:
-            return []
-        name = self._target.group.partition("#")[0]
-        targets = [self._target._replace(group=f"{name}#{number}") for number in range(1, self._shards)]
-        self._shards = 0
-        # The nodes are a guess, which is corrected after a keepalive without a reply.
-        return [GatewayEndpoints(first.connection, target, first.nodes) for target in targets]
-
     def _on_reply(self, answer: bytes | BaseException) -> None:
         if isinstance(answer, bytes) and answer[0] == Status.OK:
-            response = decode_poll_response(answer[1:])
-            lease, self._shards = response.trust or inf, response.shards
+            lease = decode_poll_response(answer[1:]).trust or inf
             self._interval = max(MIN_INTERVAL_SECONDS, min(MAX_INTERVAL_SECONDS, lease / KEEPALIVES_PER_LEASE))
             self._lease_interval, self._was_answered = self._interval, True
 
@@ -113,8 +101,6 @@ class Keepalives:
                 groups = [*self._groups.items()]
             for key, group in groups if has_process_name() else ():
                 group.send_if_due(now)
-                for shard in group.other_shards():
-                    self.add(shard)
                 if now - group.seen_at > GROUP_PRESUMED_GONE_SECONDS:
                     with self._lock:
                         del self._groups[key]

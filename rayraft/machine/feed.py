@@ -50,8 +50,6 @@ class PollResponse(msgspec.Struct, frozen=True, array_like=True):
     within this many seconds of the poll (`rayraft.replica.liveness`). Nodes of older versions send None.
 
     ``old`` maps the numbers of deletion events to the previous values.
-
-    ``shards`` tells such a process how many shards need its keepalives. Only the first shard sets it, after a reshard.
     """
 
     home: str
@@ -60,7 +58,6 @@ class PollResponse(msgspec.Struct, frozen=True, array_like=True):
     state: bytes | None = None
     trust: float | None = None
     old: dict[int, bytes] = {}
-    shards: int = 0
 
 
 encode = msgspec.msgpack.Encoder().encode

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 
 LEASE_FRACTION_OF_TIMEOUT = 0.9  # fraction of the timeout that a process may rely on; the rest allows for clock drift
 MAX_COUNTED_STALL_FRACTION = 0.1  # fraction of the timeout; the part of a leader stall beyond this is not counted
@@ -40,6 +40,11 @@ class Liveness:
         self._last_tick = 0.0  # the time of the last `tick`
         self._total_stall_seconds = 0.0  # total time that this node has been stalled
         self._time_excluding_stalls = 0.0  # the current time excluding stalls, used to timestamp keepalives
+
+    @property
+    def now(self) -> float:
+        """The time of the last `tick`, excluding stalls."""
+        return self._time_excluding_stalls
 
     def tick(self, term: int, now: float) -> None:
         """Record that this node is running and leads in ``term``. Call this frequently."""
@@ -89,6 +94,14 @@ class Liveness:
     def seconds_since_keepalive(self, process: str) -> float:
         """Return the time since this leader last received a keepalive from ``process``."""
         return self._time_excluding_stalls - max(self._leader_since, self._keepalives.get(process, (0.0, False))[0])
+
+    def has_keepalive_since(self, process: str, time: float) -> bool:
+        """Return whether ``process`` has contacted this leader since ``time``, on the clock of `now`."""
+        return process in self._keepalives and self._keepalives[process][0] >= time
+
+    def forget_timeouts(self, awaited: Container[str]) -> None:
+        """Let processes that were declared dead start afresh, unless they still have exit callbacks."""
+        self.dead_processes = {name: ended for name, ended in self.dead_processes.items() if ended or name in awaited}
 
     def is_keepalive_overdue(self, process: str) -> bool:
         """Return whether a client has missed its regular polls, which suggests that only a proxy is still connected."""

@@ -21,7 +21,6 @@ from rayraft.machine.feed import (
 )
 from rayraft.machine.protocol import StateMachine
 from rayraft.machine.requests import Status, reply
-from rayraft.machine.routing_table import decode_table
 from rayraft.machine.spare_polls import decode_any_poll
 from rayraft.raft.raft import Raft
 from rayraft.raft.reads import FOREVER
@@ -135,8 +134,7 @@ class WatchHandler:
         trust = self._lease_seconds(process) if process else None
         old = self._services.feed.deleted_values if poll.old else {}
         gone = {number: old[number] for number, _, _ in events if number in old} if old else {}
-        shards = decode_table(table).groups if process and (table := self._services.shard.table) else 0
-        return reply(Status.OK, encode(PollResponse(self._group_id, position, events, state, trust, gone, shards)))
+        return reply(Status.OK, encode(PollResponse(self._group_id, position, events, state, trust, gone)))
 
     def _lease_seconds(self, process: str) -> float:
         """Return for how many seconds a polling client can be sure that it will not be declared dead."""

@@ -190,7 +190,9 @@ class RaftLoop:
         if not spec.links:
             self._replica.command_collector.time_scale = RAY_CALL_TIME_SCALE
         self._replica.query_runner.run_event_loop = self._main
-        self._failure_detector = FailureDetector(self._replica, self._query_machines)
+        self._failure_detector = FailureDetector(
+            self._replica, machine.services, self._query_machines, self._query_shards
+        )
         self._locality = LeaderLocality(
             self._replica.raft,
             self._transport.peer_links,
@@ -560,6 +562,19 @@ class RaftLoop:
             self.post(lambda _: self._failure_detector.on_replies(answers, raft_time()))
 
         threading.Thread(target=ask, name="rayraft-ends", daemon=True).start()
+
+    def _query_shards(self, processes: Collection[str]) -> None:
+        def ask() -> None:
+            timed_out: Collection[str] = ()
+            with contextlib.suppress(Exception):  # a shard or the Ray head is down, so the processes may be alive
+                timed_out = self._runtime.timed_out_on_all_shards(self._group, processes)
+            self.post(lambda _: self._failure_detector.on_shards_reply(timed_out, raft_time()))
+
+        threading.Thread(target=ask, name="rayraft-liveness", daemon=True).start()
+
+    def report_timeouts(self, processes: Collection[str]) -> Any:
+        """Call `FailureDetector.report_timeouts` from any thread."""
+        return self.run(lambda _: self._failure_detector.report_timeouts(processes, raft_time()))
 
     def _find_divergence_cause(self, evidence: Evidence) -> None:
         check = self._replica.divergence_check

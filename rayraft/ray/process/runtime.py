@@ -14,6 +14,7 @@ from rayraft.ray.ends import query_process_exits
 from rayraft.ray.names import node_handle, prefetch_address
 from rayraft.ray.offers import Offer
 from rayraft.ray.pending import OnReply, PendingCall
+from rayraft.ray.shard_liveness import timed_out_on_all_shards
 from rayraft.ray.spec import Vitals
 
 PEER_HANDSHAKE_TIMEOUT_SECONDS = 10.0  # timeout for a greeting; the peer may still be starting
@@ -44,6 +45,10 @@ class Runtime(Protocol):
 
     def which_ended(self, group: str, nodes: Sequence[NodeId], processes: Collection[str]) -> Mapping[str, bool]:
         """Query the processes' machines for whether they have exited. Processes with an unknown status are omitted."""
+        ...
+
+    def timed_out_on_all_shards(self, group: str, processes: Collection[str]) -> list[str]:
+        """Return the processes that no shard hears from. Raises if a shard does not reply."""
         ...
 
     def flush_metrics(self) -> None:
@@ -79,6 +84,9 @@ class RayRuntime:
 
     def which_ended(self, group: str, nodes: Sequence[NodeId], processes: Collection[str]) -> Mapping[str, bool]:
         return query_process_exits(group, nodes, processes)
+
+    def timed_out_on_all_shards(self, group: str, processes: Collection[str]) -> list[str]:
+        return timed_out_on_all_shards(group, processes)
 
     def flush_metrics(self) -> None:
         """Do nothing, because Ray collects the metrics itself."""

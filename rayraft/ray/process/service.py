@@ -255,6 +255,10 @@ class NodeService(NodeLifecycle):
         """Return whether each process has exited, or None for a process that did not run on this machine."""
         return which_ended(processes)
 
+    def timed_out_processes(self, processes: Collection[str]) -> tuple[list[str], int] | None:
+        """Tell another shard which processes send no keepalives to this one (`rayraft.ray.shard_liveness`)."""
+        return self._loop.report_timeouts(processes) if self._loop is not None else None
+
     def silent_processes(self) -> dict[str, float]:
         """Return nothing. Supervisors from earlier versions call this, but nodes probe silent processes themselves."""
         return {}

@@ -7,6 +7,8 @@ import subprocess
 import sys
 import threading
 from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -15,7 +17,6 @@ import ray
 import rayraft
 from rayraft import BadCall, KeyValue
 from rayraft.client.config import ClientConfig
-from rayraft.gateway.keepalive import keepalives
 from rayraft.gateway.server import Gateway, GatewayConfig
 from rayraft.gateway.tokens import TokenSet
 from rayraft.machine.routes import HASH_SLOT_COUNT, slot_for_key
@@ -30,6 +31,14 @@ pytestmark = [pytest.mark.cluster, pytest.mark.long]
 TOKEN = "t" * 32
 KEYS = [f"key-{number:02}" for number in range(20)]
 MOVED = next(key for key in KEYS if slot_for_key(key) >= HASH_SLOT_COUNT // 2)
+OUTSIDE_OWNER = """
+import sys, rayraft
+from rayraft.client import identity
+identity._machine_id = lambda: "f" * identity._MACHINE_ID_DIGITS  # so that no node can check this process
+rayraft.connect(sys.argv[1]).put(sys.argv[2], 1, owned=True)
+print("ready", flush=True)
+sys.stdin.read()
+"""
 FORKING_CLIENT = """
 import os, sys, rayraft
 count = rayraft.connect(sys.argv[1]).count
@@ -130,17 +139,29 @@ def test_open_handles_follow_the_keys(options: dict[str, Any], url: str, through
         each.close()
 
 
-def test_idle_owner_sends_keepalives_to_a_new_shard(options: dict[str, Any], url: str) -> None:
-    owner = rayraft.start(KeyValue, **options)
-    with rayraft.connect(url) as kv:
-        kv.put(MOVED, 1, owned=True)
+def test_moved_key_lasts_as_long_as_its_idle_owner(
+    options: dict[str, Any], url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    default = rayraft.Settings.replica_config
+    monkeypatch.setattr(rayraft.Settings, "replica_config", lambda *args: replace(default(*args), silence=15.0))
+    kv: Any = rayraft.start(KeyValue, **options)
+    command = [sys.executable, "-c", OUTSIDE_OWNER, url, MOVED]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as owner:
+        assert owner.stdout is not None
+        assert owner.stdout.readline() == "ready\n"
+        kv.cluster.reshard(2)
+        assert kv.options(read="lease").get(MOVED) == 1
+        orphan = f"{{{MOVED}}}/orphan"  # its expiry shows that the new shard's timeout has passed
+        kv.put(orphan, 1, owned="gone/1/ffffffff1")
+        until(lambda: kv.get(orphan) is None)
+        assert kv.get(MOVED) == 1
+    until(lambda: kv.get(MOVED) is None)
+
+
+def test_idle_handles_follow_with_lease_reads_and_archive_durability(options: dict[str, Any], tmp_path: Path) -> None:
+    owner: Any = rayraft.start(KeyValue, **options, archive=(tmp_path / "archive").as_uri())
+    leased, durable = connect(owner.name).options(read="lease"), connect(owner.name).options(durability="archive")
+    assert durable.increment(MOVED) == leased.get(MOVED) == 1
     owner.cluster.reshard(2)
-
-    def has_lease() -> bool:
-        return any(
-            target == (f"{owner.name}#1", owner.cluster._cluster_id) and group._endpoints and group._was_answered
-            for (_, _, target), group in keepalives()._groups.copy().items()
-        )
-
-    until(has_lease)
-    assert owner.get(MOVED) == 1
+    assert durable.increment(MOVED) == leased.get(MOVED) == 2
+    assert durable.count() == leased.count() == 1

@@ -73,6 +73,9 @@ class HostedRuntime:
         exited: Mapping[str, bool] = self._host.call("ended", group, nodes, processes).result()
         return exited
 
+    def timed_out_on_all_shards(self, group: str, processes: Collection[str]) -> list[str]:
+        return list(self._host.call("timed_out", group, processes).result())
+
     def flush_metrics(self) -> None:
         rows, self._pending_metric_samples[:] = self._pending_metric_samples[:], []
         self._host.notify("measure", rows)

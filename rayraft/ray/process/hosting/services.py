@@ -12,6 +12,7 @@ from rayraft.raft.types import NodeId
 from rayraft.ray.ends import query_process_exits
 from rayraft.ray.names import NodeKey, node_handle, prefetch_address
 from rayraft.ray.pending import PendingCall
+from rayraft.ray.shard_liveness import timed_out_on_all_shards
 
 THREADS_PER_REQUEST_KIND = 8  # per kind of blocking request
 
@@ -35,6 +36,7 @@ class RayServices:
                 self._find_actor,
             ),  # blocks if the Ray head is down
             "ended": (ThreadPoolExecutor(THREADS_PER_REQUEST_KIND, "rayraft-ends"), query_process_exits),
+            "timed_out": (ThreadPoolExecutor(THREADS_PER_REQUEST_KIND, "rayraft-liveness"), timed_out_on_all_shards),
             "relay": (None, self._relay_call),
             "measure": (None, self._export_metrics),
         }
