@@ -30,6 +30,7 @@ from rayraft.storage.identity import (
 from rayraft.storage.lineage import DiskLineage, Position
 from rayraft.storage.lineage_store import LineageFiles, LineageRecord
 from rayraft.storage.locking import DirectoryLock
+from rayraft.storage.preflight import open_copy_if_suspect
 from rayraft.storage.rocks import RocksLogStore
 from rayraft.storage.salvage import (
     ORIGINALS_DIRECTORY,
@@ -163,6 +164,10 @@ def plan_recovery(directories: Sequence[Path]) -> RecoveryPlan:
 
 def read_survivor(directory: Path) -> Survivor:
     """Return the state of a disk whose node is not running. Raises StorageError."""
+    identity = _member_identity(directory)
+    with suppress(DiskFailed, DirectoryInUse, WrongDirectory), open_copy_if_suspect(directory, identity) as copy:
+        if copy is not None:
+            return _describe_survivor(directory, identity, copy)
     with ExitStack() as stack:
         return _open_survivor(directory, stack)[0]
 
@@ -348,9 +353,13 @@ def _open_survivor(directory: Path, stack: ExitStack) -> tuple[Survivor, RocksLo
     except DirectoryInUse as error:
         raise _running_error(directory) from error
     stack.callback(store.close)
+    return _describe_survivor(directory, identity, store), store
+
+
+def _describe_survivor(directory: Path, identity: Identity, store: RocksLogStore) -> Survivor:
     last, members = store.last_index(), RaftLog(store).configurations.newest
     state, knowledge = store.hard_state(), _read_knowledge(directory, identity)
-    return Survivor(identity.node_id, directory, identity, state, last, store.term(last), members, knowledge), store
+    return Survivor(identity.node_id, directory, identity, state, last, store.term(last), members, knowledge)
 
 
 def _member_identity(directory: Path) -> Identity:

@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import itertools
 import shutil
-import tempfile
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -20,6 +19,7 @@ from rayraft.raft.types import NO_NODE, Configuration, Entry, EntryKind, HardSta
 from rayraft.storage.files import make_directory, sync_directory, sync_file
 from rayraft.storage.identity import Identity
 from rayraft.storage.log_fragments import LogFragment, read_fragments
+from rayraft.storage.preflight import open_copy
 from rayraft.storage.records import LOG_FORMAT_VERSION
 from rayraft.storage.rocks import RocksLogStore
 from rayraft.storage.rocks_open import DAMAGED_NODE_ADVICE
@@ -49,19 +49,13 @@ class IntactPrefix:
 
 
 def find_damage(directory: Path, identity: Identity) -> str:
-    """Return what is wrong with a stopped node's log or snapshot, or an empty string. Raises StorageError.
-
-    This opens a copy of the log, because RocksDB discards files and compacted entries that a salvage may need.
-    """
+    """Return what is wrong with a stopped node's log or snapshot, or an empty string. Raises StorageError."""
     try:
-        with translate_disk_errors(directory, "copying its log"), tempfile.TemporaryDirectory() as scratch:
-            if (directory / "log").exists():
-                shutil.copytree(directory / "log", Path(scratch, "log"))
-            store = RocksLogStore(Path(scratch, "log"), Configuration(), owner=identity.disk_id, create=False)
-            store.close()
+        with open_copy(directory, identity) as log:
+            snapshot = log.snapshot()
     except (DamagedLog, LostDisk) as error:
-        return str(error).replace(scratch, str(directory)).removesuffix(f". {DAMAGED_NODE_ADVICE}")
-    return _snapshot_damage(directory, store.snapshot()) if store.snapshot().index else ""
+        return str(error).removesuffix(f". {DAMAGED_NODE_ADVICE}")
+    return _snapshot_damage(directory, snapshot) if snapshot.index else ""
 
 
 def _snapshot_damage(directory: Path, meta: SnapshotMeta) -> str:

@@ -12,12 +12,14 @@ import pytest
 from typer.testing import CliRunner
 
 from rayraft.cli import app
-from rayraft.errors import BadConfiguration, DiskFailed
+from rayraft.errors import BadConfiguration, DamagedLog, DamagedSnapshot, DiskFailed
 from rayraft.raft.types import Entry, EntryKind, HardState, SnapshotMeta
 from rayraft.storage.identity import create_identity, read_identity, seal
-from rayraft.storage.recovery import plan_recovery, recover
+from rayraft.storage.preflight import open_copy_if_suspect
+from rayraft.storage.recovery import plan_recovery, read_survivor, recover
 from rayraft.storage.rocks import RocksLogStore
 from rayraft.storage.snapshots import FileSnapshotStore
+from tests.disks.support import Order, node_on
 from tests.storage.test_recovery import disk, reopen
 
 
@@ -26,9 +28,9 @@ def payload(index: int) -> bytes:
 
 
 class RunningNode:
-    def __init__(self, root: Path) -> None:
+    def __init__(self, root: Path, group: str = "g") -> None:
         self.directory, self.target = root / "live", root / "copy" / "node-1"
-        self.identity = create_identity(self.directory, group="g", cluster_id="c", node_id=1, voters=(1,))
+        self.identity = create_identity(self.directory, group=group, cluster_id="c", node_id=1, voters=(1,))
         self.log = RocksLogStore(self.directory / "log", self.identity.configuration, owner=self.identity.disk_id)
         self.snapshots = FileSnapshotStore(self.directory / "snapshots")
         seal(self.directory)
@@ -64,8 +66,8 @@ class RunningNode:
 
 
 @pytest.fixture
-def node(tmp_path: Path) -> Iterator[RunningNode]:
-    node = RunningNode(tmp_path)
+def node(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[RunningNode]:
+    node = RunningNode(tmp_path, getattr(request, "param", "g"))
     yield node
     node.log.close()
 
@@ -190,3 +192,39 @@ def test_copy_in_any_order_keeps_what_was_written_before_it_began(node: RunningN
         node.write()
     node.copy("log/acknowledged")
     assert recovered_range(node.target)[1] >= written
+
+
+@pytest.mark.parametrize("node", ["solo"], indirect=True)
+@pytest.mark.parametrize("stale", ["snapshots", "MANIFEST", "*.sst", "*.blob"])
+def test_failed_start_keeps_the_entries_that_recovery_can_salvage(node: RunningNode, stale: str) -> None:
+    node.copy()
+    if stale == "snapshots":
+        node.snapshot()
+    else:
+        node.flush()
+    node.write(2)
+    if stale == "MANIFEST":
+        node.write()
+        node.copy("log/acknowledged")
+        node.copy("log/rocksdb/*.sst")
+    else:
+        node.copy("log/**/*")
+        for path in node.target.glob(f"log/rocksdb/{stale}"):
+            path.unlink()
+    before = contents(node.target / "log")
+    with contextlib.suppress(DamagedLog):
+        read_survivor(node.target)
+    with node_on(Order(directory=str(node.target))) as started:
+        assert isinstance(started.report().error, (DamagedLog, DamagedSnapshot))
+    assert [path for path, data in contents(node.target / "log").items() if before.get(path) != data] == []
+    assert recovered_range(node.target) == (0, 5 if stale == "MANIFEST" else 7)
+
+
+def test_intact_log_of_a_crashed_node_is_not_copied_before_it_is_opened(node: RunningNode) -> None:
+    node.snapshot(has_files=True)
+    node.write(2)
+    node.flush()
+    node.write(2)
+    node.copy()
+    with open_copy_if_suspect(node.target, node.identity) as copy:
+        assert copy is None

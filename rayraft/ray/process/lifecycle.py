@@ -83,6 +83,7 @@ from rayraft.storage.identity import (
     seal,
 )
 from rayraft.storage.lease import DirectoryLease
+from rayraft.storage.preflight import check_disk
 from rayraft.storage.provenance import Provenance, read_provenance, record_archive_granted, record_previous_holder
 from rayraft.storage.seeding import finish_seeding, seed_chunk, seed_disk
 from rayraft.storage.snapshots import FileSnapshotStore, NoSnapshot
@@ -180,6 +181,8 @@ class NodeLifecycle:
         if self._unloadable_reason:
             machine.serve_only_upgraded(self._unloadable_reason)
         try:
+            if not create:
+                check_disk(Path(self._spec.directory), identity)
             loop = RaftLoop(
                 self._spec,
                 identity,
