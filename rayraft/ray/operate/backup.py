@@ -15,6 +15,7 @@ import ray
 from rayraft.archive.urls import url_or_path
 from rayraft.errors import BadConfiguration, DamagedBackup, DiskFailed, NoQuorum
 from rayraft.raft.types import NodeId
+from rayraft.ray.dispatch import call_node
 from rayraft.ray.names import is_shard, object_name_of
 from rayraft.ray.operate.actors import error_message, format_node_reasons, result_of
 from rayraft.ray.operate.backup_urls import downloaded, uploading_file
@@ -67,7 +68,9 @@ def _write_backup(cluster: GroupActors, path: Path, timeout_s: float) -> BackupH
     # Try the leader last to keep load off it.
     for node in sorted(cluster.nodes, key=lambda node: (node == leader, node)):
         try:
-            return _download_backup(cluster.actor(node), path, is_whole=not is_shard(cluster._display_name))
+            return _download_backup(
+                cluster.actor(node), cluster._name, path, is_whole=not is_shard(cluster._display_name)
+            )
         except _BackupUnavailable as error:
             failed[node] = error
         except DamagedBackup:  # another node's files may be intact
@@ -104,7 +107,7 @@ def _read_chunks(request: Callable[[int], Any], total_bytes: int) -> Iterator[by
         yield data
 
 
-def _download_backup(actor: Any, path: Path, *, is_whole: bool = False) -> BackupHeader:
+def _download_backup(actor: Any, group: str, path: Path, *, is_whole: bool) -> BackupHeader:
     if deadline_expired():  # before the node starts a backup whose ticket would be lost
         raise _BackupUnavailable("timed out: pass a larger timeout_s")
     ticket = _wait_for(actor.backup_begin.remote())
@@ -117,6 +120,8 @@ def _download_backup(actor: Any, path: Path, *, is_whole: bool = False) -> Backu
                 f"{name!r} has been sharded, so one file would lack keys. Take the backup again with "
                 f"rayraft.connect({name!r}).cluster.backup"
             )
+        if header.group != group and is_shard(header.group):  # sharded online, so the node has `MANIFEST_PROTOCOL`
+            _wait_for(call_node(actor, "backup_accept_shard", ticket))
         with BackupWriter(path) as writer:
             writer.write_header(header)
             for data in _read_chunks(partial(actor.backup_read.remote, ticket), header.snapshot_bytes):

@@ -8,7 +8,7 @@ import threading
 import time
 from pathlib import Path
 
-from rayraft.errors import StorageError
+from rayraft.errors import StorageError, WrongVersion
 from rayraft.machine.code.unpickling import qualified_class_name
 from rayraft.machine.requests import Consistency, Status, encode_queries, pack_calls
 from rayraft.raft.types import SnapshotMeta
@@ -121,10 +121,21 @@ class BackupSource:
             reason = error.__cause__ or error  # the outer message is about log compaction
             raise StorageError(f"node {self._spec.node_id} could not save its state for a backup: {reason}") from error
 
+    def accept_shard(self, ticket: str) -> None:
+        """Record that the caller knows the file to be one shard of several."""
+        with self._lock:
+            self._validate_ticket(ticket)
+            self._expected_group = self._group
+
     def read(self, ticket: str, offset: int) -> bytes:
         """Return the chunk at ``offset``, or empty bytes at the end of the file."""
         with self._lock:
             self._validate_ticket(ticket)
+            if self._group != self._expected_group:  # an older client would replace a complete backup with it
+                raise WrongVersion(
+                    f"{self._spec.group!r} has been sharded, and this client would back up only its first shard. "
+                    "Upgrade rayraft on the client"
+                )
             return self._store.read(self._snapshot_meta, offset, CHUNK_BYTES)
 
     def end(self, ticket: str) -> None:
@@ -152,5 +163,5 @@ class BackupSource:
     def _clear(self) -> None:
         if self._ticket:
             self._snapshotter.close()
-        self._ticket = ""
+        self._ticket, self._expected_group = "", self._spec.group
         shutil.rmtree(self._directory, ignore_errors=True)

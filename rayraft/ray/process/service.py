@@ -299,13 +299,16 @@ class NodeService(NodeLifecycle):
     def backup_begin(self) -> str:
         """Start saving the state for a backup (`rayraft.ray.operate.backup`).
 
-        Return the ticket for the other three backup calls.
+        Return the ticket for the other backup calls.
         """
         self._running()
         return self._backup().begin()
 
     def backup_header(self, ticket: str) -> BackupHeader | None:
         return self._backup().header(ticket)
+
+    def backup_accept_shard(self, ticket: str) -> None:
+        self._backup().accept_shard(ticket)
 
     def backup_read(self, ticket: str, offset: int) -> bytes:
         return self._backup().read(ticket, offset)
