@@ -127,6 +127,9 @@ class Binding:
         self.accept(actors)
 
     def _record(self) -> GroupRecord | None:
+        running = list_groups()
+        if (first := resolve_group(running, self.anchor)) in running:
+            return find_record(first)  # a record in the other layout is that of an earlier object
         return find_record(self.anchor) or find_record(object_name_of(self.anchor))
 
     def _recorded_ancestry(self) -> Ancestry:

@@ -13,7 +13,7 @@ from functools import partial
 
 from rayraft.errors import StorageError
 from rayraft.raft.types import NO_NODE, NodeId
-from rayraft.ray.names import NAMESPACE, object_name_of
+from rayraft.ray.names import NAMESPACE, object_name_of, shard_name
 from rayraft.ray.placement import Machine, Place
 from rayraft.ray.private import try_kv_store
 from rayraft.ray.spec import NodeSpec
@@ -82,6 +82,13 @@ def with_group_record(spec: NodeSpec) -> NodeSpec:
 def forget_latest_record(group: str) -> None:
     """Record that the latest group with this name is a new one, which has no record yet."""
     _call_kv_store("del", _key(group, ""))
+
+
+def forget_other_layout(group: str) -> None:
+    """Record that ``group``, if it is a first shard, supersedes an object with the same name in the other layout."""
+    name = object_name_of(group)
+    if group in (name, shard_name(name, 0)):
+        forget_latest_record(shard_name(name, 0) if group == name else name)
 
 
 def forget_records(name: str) -> int:

@@ -13,7 +13,7 @@ import pytest
 
 from rayraft.client.config import ClientConfig
 from rayraft.errors import NoQuorum, NoSuchGroup, RayraftError, WrongGroup
-from rayraft.ray import binding, cluster, supervisor
+from rayraft.ray import binding, cluster, registry, supervisor
 from rayraft.ray.binding import Binding
 from rayraft.ray.client import endpoints
 from rayraft.ray.cluster import Cluster
@@ -200,3 +200,22 @@ def test_planted_bug_that_skips_the_cluster_id_check_is_caught(
 ) -> None:
     monkeypatch.setattr(Binding, "_check_anchor", lambda self, actors: None)
     caught_by(check, head)
+
+
+@pytest.mark.parametrize(("current", "earlier"), [("g", "g#0"), ("g#0", "g")])
+def test_silent_first_shard_is_not_identified_by_a_record_of_the_other_layout(
+    head: Head, monkeypatch: pytest.MonkeyPatch, current: str, earlier: str
+) -> None:
+    records = {current: GroupRecord(TEMPLATE, "new", {}, {}), earlier: GroupRecord(TEMPLATE, "old", {}, {})}
+    monkeypatch.setattr(binding, "find_record", records.get)
+    head.groups = {name: {1: Actor("new", is_down=True)} for name in (current, "g#1")}
+    assert Binding("g#1", "new").check("g#1", head.groups["g#1"])
+    with pytest.raises(WrongGroup):
+        Binding("g#1", "old").check("g#1", head.groups["g#1"])
+
+    monkeypatch.setattr(registry, "forget_latest_record", records.pop)
+    for name in head.groups:
+        registry.forget_other_layout(name)
+    head.groups = {}
+    with pytest.raises(WrongGroup):
+        Binding("g#1", "old").check_name(has_helpers=True)

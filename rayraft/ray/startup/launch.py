@@ -47,7 +47,7 @@ from rayraft.ray.operate.locations import record_members
 from rayraft.ray.operate.notices import announce
 from rayraft.ray.operate.repairing import wait_for_leader
 from rayraft.ray.placement import Place
-from rayraft.ray.registry import find_record, forget_latest_record, make_record, save_record
+from rayraft.ray.registry import find_record, forget_latest_record, forget_other_layout, make_record, save_record
 from rayraft.ray.reports import received_reports, running_replicas, status_with_newest_log
 from rayraft.ray.spec import NodeReport, NodeSpec, NodeState
 from rayraft.ray.startup.archived import prepare_launch
@@ -128,6 +128,7 @@ def launch(
     launches = {}
     for (name, plan), disk_survey in zip(plans.items(), disks, strict=True):
         # With an older record, another driver would consider these actors stranded, or those of an earlier group.
+        forget_other_layout(name)
         if plan.needs_bootstrap:
             forget_latest_record(name)
         else:
