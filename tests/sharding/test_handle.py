@@ -213,6 +213,11 @@ def test_sharding_a_method_without_routing_raises_with_advice() -> None:
         check_routes(Bank, 2)
 
 
+def test_sharding_a_coordinator_is_refused_briefly_with_an_alternative() -> None:
+    with pytest.raises(BadConfiguration, match=r"sharded: (\w+, ){4}\w+ and \d+ more must.*several groups"):
+        check_routes(rayraft.Coordinator, 2)
+
+
 def test_command_decorator_without_shard_routing_keeps_its_old_pickle_format() -> None:
     """Older versions load the classes that nodes have stored."""
 

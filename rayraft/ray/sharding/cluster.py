@@ -115,9 +115,11 @@ def check_routes(cls: type, shards: int) -> dict[str, Route]:
 def _check_all_routed(class_name: str, is_command: Mapping[str, bool], routes: Mapping[str, Route]) -> None:
     if missing := sorted(is_command.keys() - routes.keys()):
         kind = "command" if is_command[missing[0]] else "query"
+        names = ", ".join(missing[:5]) + (f" and {len(missing[5:])} more" if missing[5:] else "")
         raise BadConfiguration(
-            f"{class_name} cannot be sharded: {', '.join(missing)} must declare which shard to call. "
-            f'Use @rayraft.{kind}(key="...") to name the shard key argument, or merge=sum to call every shard'
+            f"{class_name} cannot be sharded: {names} must declare which shard to call. "
+            f'Use @rayraft.{kind}(key="...") to name the shard key argument, or merge=sum to call every shard. '
+            "If you cannot change the class, split the work across several groups with different names"
         )
 
 
