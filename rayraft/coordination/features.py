@@ -11,8 +11,8 @@ from rayraft.client.handle import Handle, client_of, group_of
 from rayraft.client.other_python import OtherPython
 from rayraft.coordination.primitive import unsupported_error
 
-# The command that each feature added.
-_MARKER_COMMANDS: Final = "join_run", "open_pool", "cancel_run", "delete_run", "set_schedule"
+# The method that each feature added.
+_MARKER_METHODS: Final = "join_run", "open_pool", "cancel_run", "delete_run", "set_schedule", "run_generation"
 
 
 class Features(NamedTuple):
@@ -23,15 +23,17 @@ class Features(NamedTuple):
     lifecycle: bool  # children, cleanup, timeouts and retention
     ownership: bool  # parents own and await their children; progress reports; code replacement
     schedules: bool  # the coordinator creates the run of each tick
+    holdings: bool  # runs record their calls to objects, and hold locks and jobs; payloads are opaque
 
 
 @lru_cache(maxsize=16)
-def _features(commands: frozenset[str]) -> Features:
-    return Features(*accumulate((marker in commands for marker in _MARKER_COMMANDS), and_))
+def _features(commands: frozenset[str], queries: frozenset[str]) -> Features:
+    return Features(*accumulate((marker in commands | queries for marker in _MARKER_METHODS), and_))
 
 
 def features_of(coordinator: Handle) -> Features:
-    return _features(group_of(coordinator).commands)
+    group = group_of(coordinator)
+    return _features(group.commands, group.queries)
 
 
 def other_python_of(coordinator: Handle) -> OtherPython | None:

@@ -60,5 +60,5 @@ def _may_have_passed(run: RunExecution) -> bool:
     history = run.history
     # A history with legacy rules does not show a pending wait, so only a new entry proves that the run has moved on.
     return bool(history.unreplayed_keys) or (
-        history.has_legacy_rules and history.last_seq == history.last_loaded_seq > 0
+        not history.rules.marks_waits and history.last_seq == history.last_loaded_seq > 0
     )

@@ -309,7 +309,7 @@ class InlineStepCall:
         if (
             run.history.entries[claim.key].flags & FLAG_CANCELLED_DURING_STEP
             and not isinstance(outcome.error, asyncio.CancelledError)
-            and (not is_run_cancelled or run.history.has_legacy_rules)  # a step cannot hide that from the workflow
+            and (not is_run_cancelled or not run.history.rules.propagates_cancellation)
         ):
             return outcome.get()
         run.failures.record_failure(cancelled, branch, claim.key, *filter(None, [cause]))

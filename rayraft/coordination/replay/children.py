@@ -63,7 +63,7 @@ def _claim_history_slot(
 
 def _hash_arguments(run: RunExecution, flow: Flow) -> Receiver:
     is_schedule = run.name.startswith("schedule:")  # an update changes the arguments of the runs that it has started
-    if flow._function is None or run.history.has_legacy_rules or is_schedule:
+    if flow._function is None or not run.history.rules.hashes_child_arguments or is_schedule:
         return NO_RECEIVER
     _, args, kwargs = flow._function
     return Receiver.of(lambda convert: call_hash("", args, dict(sorted(kwargs.items())), convert=convert).hash.hex())
@@ -167,7 +167,7 @@ class ChildResult(RecordedResult):
     @classmethod
     def of(cls, scope: Branch, flow: Flow) -> ChildResult:
         """Return the future for a run. All waits share one history entry until the workflow has read the outcome."""
-        if scope.run.history.has_legacy_rules:
+        if not scope.run.history.rules.shares_child_waits:
             return cls(scope, flow)
         if (result := scope.run.branch(scope, flow.name.encode).child_results.get(id(flow))) is None:
             result = cls(scope, flow)

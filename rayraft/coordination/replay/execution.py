@@ -52,6 +52,7 @@ from rayraft.coordination.replay.identity import (
 )
 from rayraft.coordination.replay.inbox import Inbox
 from rayraft.coordination.replay.recording import EFFECT, STEP, WAIT, Recorder
+from rayraft.coordination.replay.rules import ORIGINAL, OWNED_CHILDREN
 from rayraft.coordination.replay.runtime import backend_for, workflow_runtime
 from rayraft.coordination.replay.suspension import Suspender
 from rayraft.errors import FlowStopped
@@ -109,13 +110,23 @@ class RunExecution(Holding):
     """
 
     def __init__(
-        self, mailbox: Mailbox, ticket: str, name: str, token: int, start_count: int, cancel: str = "", code: Any = None
+        self,
+        mailbox: Mailbox,
+        ticket: str,
+        name: str,
+        token: int,
+        start_count: int,
+        cancel: str = "",
+        code: Any = None,
+        generation: int = 0,
     ) -> None:
         self.name, self.start_count = name, start_count
         self.coordinator: Handle = mailbox.coordinator
         self.code: bytes | None = code
         self.features = features_of(self.coordinator)
-        self.history, self.classes = History(is_legacy_group=not self.features.ownership), Classes()
+        # A group that has not been upgraded may still have workers of its own version.
+        generation = generation or (OWNED_CHILDREN if self.features.ownership else ORIGINAL)
+        self.history, self.classes = History((), generation), Classes()
         self.failures, self.gate = FailureTracker(self.history), ReplayGate(self)
         self.patches: dict[str, bool] = {}  # the answers of `rayraft.patched` that had no entry, by key
         self._marked_wait = ""
@@ -163,7 +174,7 @@ class RunExecution(Holding):
             )
             stored += [HistoryEntry.load(*each) for each in steps]
             if len(stored) >= count:
-                self.history, self.code = History(stored, is_legacy_group=not self.features.ownership), code
+                self.history, self.code = History(stored, self.history.rules.generation), code
                 self.failures, self.gate = FailureTracker(self.history), ReplayGate(self)
         return self.code
 
@@ -367,7 +378,9 @@ class RunExecution(Holding):
     def _check_history_size(self, call: str) -> None:
         """Warn once about a large history, and halt before a new call extends one that has reached the limit."""
         history = self.history
-        is_exempt = self.cancellation.reason or (history.has_legacy_rules and history.loaded_size > HISTORY_LIMIT_BYTES)
+        is_exempt = self.cancellation.reason or (
+            not history.rules.limits_size and history.loaded_size > HISTORY_LIMIT_BYTES
+        )
         is_full = history.size > HISTORY_LIMIT_BYTES and not is_exempt
         if not is_full and (self._has_warned_of_size or history.loaded_size >= HISTORY_WARNING_BYTES):
             return
@@ -472,7 +485,7 @@ class RunExecution(Holding):
             (key for key, wait in reversed([*self.suspender.waits.items()]) if wait.awaits_message or wait.runs), ""
         )
         is_marked = key in ("", self._marked_wait) or WAIT_PREFIX + key in self.history.entries
-        if is_marked or self.history.has_legacy_rules or self.gate.unreplayed:
+        if is_marked or not self.history.rules.marks_waits or self.gate.unreplayed:
             return []
         self._marked_wait = key
         return [HistoryEntry(WAIT_PREFIX + key, "waiting")]

@@ -142,7 +142,7 @@ class FailureTracker:
     def markers(self, dropped: Collection[str]) -> list[HistoryEntry]:
         """Return entries that let a replay repeat these steps before it has reached the later ones that remain."""
         entries = self._history.entries
-        if self._history.has_legacy_rules:
+        if not self._history.rules.marks_dropped_steps:
             return []
         steps = [entry for entry in [*entries.values()] if entry.is_step]
         last = max((each.seq for each in steps if each.succeeded and each.key not in dropped), default=0)

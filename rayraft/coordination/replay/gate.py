@@ -151,7 +151,7 @@ class ReplayGate:
 
     def _was_dropped(self, claim: HistorySlot) -> bool:
         history = self._run.history
-        if history.has_legacy_rules:  # such a history does not say which keys were dropped
+        if not history.rules.marks_dropped_steps:
             return not self._is_duplicate(claim)
         marker = history.entries.get(DROPPED_STEP_PREFIX + claim.key)
         return marker is not None and (marker.hash == claim.hash or not self._is_duplicate(claim))

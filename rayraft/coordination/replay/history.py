@@ -8,7 +8,8 @@ from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple
 
 from rayraft.client.waiting import WaitableFuture
-from rayraft.machine.coordination.runs import ARGUMENTS, INTERNAL, MAIL, Step
+from rayraft.coordination.replay.rules import ORIGINAL, OWNED_CHILDREN, HistoryRules
+from rayraft.machine.coordination.runs import ARGUMENTS, INTERNAL, MAIL, RECORDED_CALLS, Step
 
 # Entry flags. These values are stored.
 FLAG_REFERS_TO_ARGUMENTS: Final = 1  # the data refers to the step's arguments or contains changes to them
@@ -18,7 +19,7 @@ FLAG_REUSED_AFTER_RETRY: Final = 8  # the entry is a copy of a step that complet
 FLAG_LEGACY_KEYS: Final = 16  # the run names its branches like versions that predate `_HEADER`
 FLAG_CONCURRENT_MUTATIONS: Final = 32  # the changes may include those of other tasks
 FLAG_SKIP_ARGUMENT_CHECK: Final = 64  # other tasks may have changed the arguments, so a replay ignores their hash
-FLAG_CURRENT_RULES: Final = 128  # see `History.has_legacy_rules`
+FLAG_OWNED_CHILDREN: Final = 128  # the history's rules are of at least that generation
 
 # Key prefix, followed by the sequence number and key of a completed step that a retry drops.
 REUSABLE_STEP_PREFIX: Final = f"{INTERNAL}spare:"
@@ -67,14 +68,17 @@ class History:
     2. Sequence numbers increase, and each number that is assigned but not yet committed is in flight.
     """
 
-    def __init__(self, stored: Iterable[HistoryEntry] = (), *, is_legacy_group: bool = False) -> None:
+    def __init__(self, stored: Iterable[HistoryEntry] = (), generation: int = RECORDED_CALLS) -> None:
+        """An earlier ``generation`` than `RECORDED_CALLS` is not stored, and applies only if no entry shows another."""
         self.entries = {entry.key: entry for entry in stored}
         self.loaded_hashes = {entry.hash for entry in self.entries.values()}
         self.has_legacy_keys = any(entry.flags & FLAG_LEGACY_KEYS for entry in self.entries.values())
-        # Earlier versions claim an entry for each wait on a child, and do not hash its arguments. A history keeps the
-        # rules that it began with. A group that has not been upgraded may still have workers of those versions.
-        ordered = [entry.flags & FLAG_CURRENT_RULES for entry in self.entries.values() if entry.seq]
-        self.has_legacy_rules = self.has_legacy_keys or (not all(ordered) if ordered else is_legacy_group)
+        ordered = [entry.flags & FLAG_OWNED_CHILDREN for entry in self.entries.values() if entry.seq]
+        if self.has_legacy_keys or not all(ordered):
+            generation = ORIGINAL
+        elif ordered:
+            generation = max(generation, OWNED_CHILDREN)
+        self.rules = HistoryRules(generation)
         self.last_seq = self.last_loaded_seq = max((entry.seq for entry in self.entries.values()), default=0)
         self.has_gaps = len(ordered) < self.last_seq  # a retry has dropped entries, or a crash has lost one
         self.size = self.loaded_size = sum(len(entry.data) + ENTRY_OVERHEAD_BYTES for entry in self.entries.values())
@@ -104,7 +108,7 @@ class History:
             self.last_seq += 1
             self._in_flight[self.last_seq] = None
             flags = entry.flags | (FLAG_LEGACY_KEYS if self.has_legacy_keys else 0)
-            flags |= 0 if self.has_legacy_rules else FLAG_CURRENT_RULES
+            flags |= FLAG_OWNED_CHILDREN if self.rules.generation >= OWNED_CHILDREN else 0
             return HistoryEntry(*entry[:5], flags, self.last_seq)
 
     def finish_commit(self, entry: HistoryEntry, *, committed: bool) -> None:

@@ -218,7 +218,7 @@ class ReplayLoop(asyncio.SelectorEventLoop):
             elif (error := job.exception()) is None:
                 future.set_result(job.result())
             else:
-                if isinstance(error, RunCancelled) and not run.history.has_legacy_rules:
+                if isinstance(error, RunCancelled) and run.history.rules.propagates_cancellation:
                     self.cancel_main_task()
                 if not future.done():
                     future.set_exception(error)

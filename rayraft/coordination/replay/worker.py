@@ -35,7 +35,7 @@ from rayraft.coordination.replay.remote import call_here
 from rayraft.coordination.replay.runtime import backend_for, workflow_runtime
 from rayraft.errors import BadCall, FlowStopped, LockLost, Unreadable
 from rayraft.machine.coordination.retries import MAX_ERROR
-from rayraft.machine.coordination.runs import ARGUMENTS, NOTIFIED, RUNS
+from rayraft.machine.coordination.runs import ARGUMENTS, NOTIFIED, RECORDING, RUNS
 
 log = logging.getLogger("rayraft")
 # How long a cancelled run waits for a child before it checks which children still clean up. The interval doubles.
@@ -50,6 +50,11 @@ class ContinueAsNew(BaseException):
         self.arguments = arguments
 
 
+def _ticket_suffix(group: Handle) -> str:
+    """A handle that predates the coordinator's upgrade lacks the commands that the current replay rules need."""
+    return RECORDING if features_of(group).holdings else NOTIFIED
+
+
 def acquire_run(
     group: Handle, name: str, limit: float | None, *extra_args: Any, command: str = "join_run", **options: Any
 ) -> WaitGenerator[Any]:
@@ -60,7 +65,9 @@ def acquire_run(
 
     now = backend_for(group).clock_report()
     return (
-        yield from request(group, command, RUNS, limit, name, now, *extra_args, make=make, suffix=NOTIFIED, **options)
+        yield from request(
+            group, command, RUNS, limit, name, now, *extra_args, make=make, suffix=_ticket_suffix(group), **options
+        )
     )
 
 
@@ -83,7 +90,7 @@ def take_queued_runs(group: Handle, count: int, pool: str, generation: int) -> l
     def make(ticket: str, answer: Any) -> RunExecution:
         return RunExecution(Mailbox.for_handle(group), ticket, *answer)
 
-    return request_many(group, "take_runs", count, pool, generation, make=make, suffix=NOTIFIED)
+    return request_many(group, "take_runs", count, pool, generation, make=make, suffix=_ticket_suffix(group))
 
 
 def _taken_by_worker(joining: WaitGenerator[Any]) -> RunExecution | None:

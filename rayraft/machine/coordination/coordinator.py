@@ -595,6 +595,12 @@ class Coordinator(HandleMembers):
             self.end(ticket)
         return self._settled(answer)
 
+    @query
+    def run_generation(self, run: str) -> int | None:
+        """Return the generation of a run's replay rules, or None if there is no such run."""
+        flows = self._places.get(RUNS)
+        return flows.runs[run].generation if isinstance(flows, Workflows) and run in flows.runs else None
+
     @command
     def adopt_run(self, name: str, ticket: str, former: str, clock: float) -> list[Any] | bool:
         """Take over the workflow run that the request ``former`` holds. Return False if it holds none."""

@@ -11,7 +11,18 @@ from msgspec.structs import astuple, replace
 
 from rayraft.machine.coordination.places import process_of
 from rayraft.machine.coordination.pools import DISPATCHER, SHARED_POOL, Pool, Pooling
-from rayraft.machine.coordination.runs import CANCELLED, DONE, FAILED, INTERNAL, LEFT, RESTING, WAITING, WORKING, Run
+from rayraft.machine.coordination.runs import (
+    CANCELLED,
+    DONE,
+    FAILED,
+    INTERNAL,
+    LEFT,
+    RESTING,
+    WAITING,
+    WORKING,
+    Run,
+    known_generation,
+)
 from rayraft.machine.moment import new_token, now
 
 if TYPE_CHECKING:
@@ -31,6 +42,7 @@ class Scheduling(Pooling):
     2. No worker waits while a run that it could take is queued or unclaimed.
     3. No ticket waits for a message that has already arrived.
     4. A worker gets only runs of its own pool, and only while that pool is open.
+    5. A worker gets only runs whose replay rules it knows.
     """
 
     ahead: float = 0.0  # wall-clock time minus log time, as last reported by a caller
@@ -103,7 +115,7 @@ class Scheduling(Pooling):
             self._try_again(name, coord, told=False)
         if name not in self.runs or self.runs[name].outcome is not None:
             return False
-        if works and self.state(name) == LEFT:
+        if works and self.state(name) == LEFT and self.runs[name].can_execute(ticket):
             return self._give(ticket, name, coord)
         self.asking[ticket], self.runs[name].askers[ticket] = (name, works), None
         return None
@@ -126,7 +138,7 @@ class Scheduling(Pooling):
         if key != SHARED_POOL and not self.is_current(key, generation):
             return False
         line = self.pools[key].line if key in self.pools else (name for name in self.line if name not in self.assigned)
-        if (name := next(iter(line), None)) is not None:
+        if (name := next((each for each in line if self.runs[each].can_execute(ticket)), None)) is not None:
             return self._give(ticket, name, coord)
         self.workers[ticket] = key or None
         return None
@@ -136,7 +148,7 @@ class Scheduling(Pooling):
 
         Return False if ``former`` holds no such run.
         """
-        if former not in self.taken:
+        if former not in self.taken or not self.runs[self.taken[former]].can_execute(ticket):
             return False
         name = self._take_back(former, coord)
         self.runs[name].begun -= 1
@@ -147,9 +159,9 @@ class Scheduling(Pooling):
         run = self.runs[name]
         run.since = now()
         if run.kept:
-            ticket = next(self._idle_workers(self.pool_of(name)), None)
+            ticket = next(filter(run.can_execute, self._idle_workers(self.pool_of(name))), None)
         else:
-            ticket = next((each for each in run.askers if self.asking[each][1]), None)
+            ticket = next((each for each in run.askers if self.asking[each][1] and run.can_execute(each)), None)
         if ticket is not None:
             self.workers.pop(ticket, None)
             self._stop_asking(ticket)
@@ -167,6 +179,8 @@ class Scheduling(Pooling):
     def _give(self, ticket: str, name: str, coord: Coordinator) -> list[Any]:
         self._leave_line(name)
         run = self.runs[name]
+        if not run.token:  # an empty history does not prove that the run has had no effect
+            run.generation = known_generation(ticket)
         run.ticket, run.token, run.since, run.begun = ticket, new_token(), now(), run.begun + 1
         self.taken[ticket] = name
         self.limits[ticket] = DEATHS
@@ -533,9 +547,10 @@ class Scheduling(Pooling):
             assert run.internal == sum(key.startswith(INTERNAL) for key in run.steps)
             assert run.size == sum(len(step[3]) for step in run.steps.values())
             assert not (run.listens and run.mail and name in self.resting), "3: nor rests until it comes"
-        assert not any(any(self._idle_workers(self.pool_of(name))) for name in self.line), (
-            "2: a worker takes what waits"
-        )
+            assert not run.ticket or run.can_execute(run.ticket), "5: its worker knows its rules"
+        for name in self.line:
+            idle = self._idle_workers(self.pool_of(name))
+            assert not any(map(self.runs[name].can_execute, idle)), "2: a worker takes what waits"
         assert self.assigned.keys() <= {*self._unfinished()}, "4: only unfinished runs are in a pool"
         assert all(self.generation_of(key) for key in self.workers.values() if key), "4: a closed pool has no workers"
         for key, pool in self.pools.items():
@@ -546,6 +561,7 @@ class Scheduling(Pooling):
         assert listening == {ticket: own for ticket, (own, *_) in self.listeners.items()}, "3: and its receivers"
         for own, *_ in self.listeners.values():
             assert not self.runs[self.taken[own]].mail, "3: nobody waits for a message that is there"
-        for name, works in self.asking.values():
+        for ticket, (name, works) in self.asking.items():
             assert self.runs[name].outcome is None, "2: nobody waits for what is over"
-            assert not works or self.state(name) != LEFT, "2: who asks for a run works on it"
+            can_execute = works and self.runs[name].can_execute(ticket)
+            assert not can_execute or self.state(name) != LEFT, "2: who asks for a run works on it"

@@ -24,6 +24,13 @@ REQUESTED, TIMED_OUT, BY_PARENT = "requested", "timeout", "parent"  # cancellati
 CONFLICT, UNSIGNED, NO_MODULES = "conflict", "unsigned", "no modules"
 STALE: Final = "stale"  # also a rejection: the submitting workflow has lost its own run
 NOTIFIED: Final = "+"  # the ticket suffix of workers that understand `Workflows.answer`
+RECORDED_CALLS: Final = 2  # the first generation of replay rules that `Run.generation` stores
+RECORDING: Final = f"g{RECORDED_CALLS}{NOTIFIED}"  # the ticket suffix of workers that know that generation
+
+
+def known_generation(ticket: str) -> int:
+    """Return the highest `Run.generation` that a worker can replay."""
+    return RECORDED_CALLS if ticket.endswith(RECORDING) else 0
 
 
 class Run(Struct):
@@ -63,6 +70,11 @@ class Run(Struct):
     size: int = 0  # the bytes of data in ``steps``
     attempts: dict[str, Sequence[Any]] = {}  # what its workers have reported about retried steps, by history key
     waits: Sequence[str] = ()  # what its current worker waits for
+    generation: int = 0  # of its replay rules: that of the worker that began its history
+
+    def can_execute(self, ticket: str) -> bool:
+        """Return whether a worker knows the run's replay rules. An older one would repeat recorded calls."""
+        return self.generation <= known_generation(ticket)
 
     def keep_steps(self, steps: dict[str, Step]) -> None:
         """Replace the run's history of recorded steps."""

@@ -28,6 +28,7 @@ from rayraft.machine.coordination.runs import (
     TIMED_OUT,
     UNSIGNED,
     Run,
+    known_generation,
 )
 from rayraft.machine.moment import after, cancel, new_token, now
 
@@ -186,7 +187,8 @@ class Workflows(Parenting, kw_only=True):
         if answer is None or not ticket.endswith(NOTIFIED):
             return answer
         run = self.runs[answer[0]]
-        return [*answer, run.cancel, run.code if not run.steps and len(run.code) <= INLINE_CODE else None]
+        answer += run.cancel, run.code if not run.steps and len(run.code) <= INLINE_CODE else None
+        return [*answer, run.generation] if run.generation else answer
 
     # --- worker operations --------------------------------------------------------------------------------------------
 
@@ -274,7 +276,7 @@ class Workflows(Parenting, kw_only=True):
             run.children[each] = None  # no rewind reaches the call that created it
             if all(self.runs[member].outcome for member in self._family([each], self._children)):
                 self._unlink(name, each)
-        run.begun, run.former = 0, b""
+        run.begun, run.former, run.generation = 0, b"", known_generation(ticket)
         self.failures.pop(name, None)
         self._offer(name, coord)
         return True

@@ -1,0 +1,28 @@
+"""The differences between versions of the workflow engine that a replay must preserve."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from rayraft.machine.coordination.runs import RECORDED_CALLS
+
+# The generations before `RECORDED_CALLS`. The flags of a history's entries tell them apart.
+ORIGINAL, OWNED_CHILDREN = 0, 1
+
+
+class HistoryRules:
+    """The rules that a history began with. It keeps them until its run ends or continues as new."""
+
+    def __init__(self, generation: int) -> None:
+        self.generation: Final = generation
+
+        self.hashes_child_arguments: Final = generation >= OWNED_CHILDREN
+        self.shares_child_waits: Final = generation >= OWNED_CHILDREN  # otherwise each wait claims an entry
+        self.marks_waits: Final = generation >= OWNED_CHILDREN
+        self.marks_dropped_steps: Final = generation >= OWNED_CHILDREN
+        self.propagates_cancellation: Final = generation >= OWNED_CHILDREN  # through steps and tasks
+        self.limits_size: Final = generation >= OWNED_CHILDREN
+
+        self.records_calls: Final = generation >= RECORDED_CALLS  # to handles and primitives
+        self.durable_backoff: Final = generation >= RECORDED_CALLS
+        self.suspends_asyncio_sleep: Final = generation >= RECORDED_CALLS
