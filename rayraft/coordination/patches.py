@@ -37,8 +37,8 @@ def patched(name: str) -> bool:
     with run.history.lock:
         if key in run.history.entries:
             return bool(run.history.entries[key].data)
-        is_first = key not in run.patches
-        is_patched = run.patches.setdefault(key, not _may_have_passed(run))
+        is_first = key not in run.history.patch_answers
+        is_patched = run.history.patch_answers.setdefault(key, not _may_have_passed(run))
     marker = HistoryEntry(key, f"patched({name!r})", data=b"1" if is_patched else b"")
 
     def record_later() -> None:

@@ -77,7 +77,7 @@ def sleep(
     key, _ = run.next_decision(branch)
 
     def in_loop() -> Any:
-        loop = run.event_loops.get(asyncio.get_running_loop())
+        loop = run.branches.event_loops.get(asyncio.get_running_loop())
         return run.backend.sleep_until(until) if loop is None else loop.sleep_until(key, until)
 
     run.suspender.waits[key] = Suspension(until)

@@ -25,26 +25,26 @@ def busy_runs(flows: Workflows, runs: list[RunExecution], now: float) -> set[Bus
 
 def timer_deadlines(run: RunExecution) -> list[float]:
     pauses = [pause.until for pause in [*run.suspender.waits.values()] if pause.until is not None]
-    return [*pauses, *run.suspender.timer_deadlines.values(), *run.step_retry_times.values()]
+    return [*pauses, *run.suspender.timer_deadlines.values(), *run.steps.retry_times.values()]
 
 
 def _is_idle(flows: Workflows, run: RunExecution, now: float) -> bool:
-    if run.ticket not in flows.taken or run.running_steps or run.stop_exception or not run.history.is_settled:
+    if run.ticket not in flows.taken or run.steps.running or run.stop_exception or not run.history.is_settled:
         return False
     record, operations = flows.runs[run.name], {**run.recorder.operations}
     if record.cancel != run.cancellation.reason or _has_undelivered_message(record, run):
         return False
     if min(timer_deadlines(run), default=now + 1) <= now:
         return False
-    if run.step_retry_times:  # during a backoff, the other steps may be waiting for the retried step
+    if run.steps.retry_times:  # during a backoff, the other steps may be waiting for the retried step
         return True
     if any(operation.kind != WAIT for operation in operations.values()):
         return False
-    awaited = {key: name for key, name in [*run.awaited_runs.items()] if key not in run.history.entries}
+    awaited = {key: name for key, name in [*run.children.awaited.items()] if key not in run.history.entries}
     if not all(_is_in_progress(flows, name) for key, name in awaited.items() if key in operations):
         return False
-    in_executors = [branch for loop in [*run.event_loops.values()] for branch in [*loop.jobs]]
-    if {run.idle_at_version, *(branch.idle_at_version for branch in in_executors)} == {run.history.version}:
+    in_executors = [branch for loop in [*run.branches.event_loops.values()] for branch in [*loop.jobs]]
+    if {run.branches.idle_at_version, *(branch.idle_at_version for branch in in_executors)} == {run.history.version}:
         return bool(timer_deadlines(run) or run.suspender.waits or awaited)
     return any(_blocks_parent(flows, name) for name in {*awaited.values(), *record.children})
 

@@ -214,7 +214,7 @@ def test_attempt_counts_are_recorded_only_for_retried_steps(coord: Handle) -> No
     def main() -> Any:
         do("plain")
         step(lambda: 1 / (rayraft.this_step().attempt - 1), retries=1)()
-        return [each[1:] for each in executing_run().step_attempts.values()]
+        return [each[1:] for each in executing_run().steps.attempts.values()]
 
     assert Flow(coord, "main", main).result() == [(2, "ZeroDivisionError: division by zero", None)]
 

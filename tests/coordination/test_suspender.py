@@ -5,11 +5,12 @@ from __future__ import annotations
 import math
 from unittest.mock import Mock
 
+from rayraft.coordination.replay.activity import ActiveBranches
 from rayraft.coordination.replay.suspension import Suspender, Suspension
 
 
 def test_run_that_awaits_a_message_is_not_suspended_while_it_holds_an_unread_one() -> None:
-    run = Mock(executor_branches=[], threads=[], history=Mock(entries={}), recorder=Mock(operations={}))
+    run = Mock(branches=ActiveBranches(Mock()), history=Mock(entries={}), recorder=Mock(operations={}))
     suspender = Suspender(run)
     suspender.waits["receive"] = Suspension(None, awaits_message=True)
     run.inbox.holds_unread = True

@@ -28,9 +28,10 @@ from rayraft.coordination.outcomes import (
     spill,
     spilled_files,
 )
+from rayraft.coordination.replay.activity import StepAttempt
 from rayraft.coordination.replay.changes import ArgumentMutationTracker, Patch, UnreplayableMutation
 from rayraft.coordination.replay.classes import Classes
-from rayraft.coordination.replay.execution import HistorySlot, StepAttempt
+from rayraft.coordination.replay.execution import HistorySlot
 from rayraft.coordination.replay.history import (
     FLAG_CANCELLED_DURING_STEP,
     FLAG_CONCURRENT_MUTATIONS,
@@ -72,18 +73,18 @@ def _run_with_retries(
             return Outcome(error=asyncio.CancelledError())
         run.raise_if_stopped()
         if (number := claim.attempt + failures + crashes) > 1:
-            run.step_attempts[claim.key] = StepAttempt(claim.call, number, error_text, None)
-        run.running_steps[claim.key] = claim.call, uptime()
+            run.steps.attempts[claim.key] = StepAttempt(claim.call, number, error_text, None)
+        run.steps.running[claim.key] = claim.call, uptime()
         try:
             outcome: Outcome = yield attempt(ThisStep(run.name, claim.call, number, run.fence))
         finally:
-            del run.running_steps[claim.key]
+            del run.steps.running[claim.key]
         if (error := outcome.error) is None:
             return outcome
         if run.is_crash(error) and outcome.data is None:
             raise run.stop_as_crashed(error)
         error_text = "".join(traceback.format_exception_only(error)).strip()[:MAX_ERROR_TEXT]
-        failed = run.step_attempts[claim.key] = StepAttempt(claim.call, number, error_text, None)
+        failed = run.steps.attempts[claim.key] = StepAttempt(claim.call, number, error_text, None)
         if not isinstance(error, Exception) or isinstance(error, (BadCall, NonRetryableError, *step.non_retryable)):
             return outcome
         crashes += isinstance(error, FlowStopped)
@@ -96,14 +97,14 @@ def _run_with_retries(
             longest = max(LONGEST_REST, step.interval_seconds)
             delay = min(longest, step.interval_seconds * step.backoff_rate ** min(failures + crashes - 1, 100))
         if delay:
-            until = run.step_retry_times[claim.key] = run.backend.now() + delay
-            run.step_attempts[claim.key] = failed._replace(next_retry=until)
+            until = run.steps.retry_times[claim.key] = run.backend.now() + delay
+            run.steps.attempts[claim.key] = failed._replace(next_retry=until)
             try:
                 in_thread = partial(run.wait, claim.branch, is_cancelled, until=until)
                 yield SyncOrAsync(in_thread, partial(run.backend.sleep_until, until))
             finally:
-                del run.step_retry_times[claim.key]
-                run.step_attempts[claim.key] = failed
+                del run.steps.retry_times[claim.key]
+                run.steps.attempts[claim.key] = failed
 
 
 def history_entry_for_outcome(
@@ -261,7 +262,7 @@ class InlineStepCall:
             return True
 
         async def in_task() -> bool:
-            loop = self._run.event_loops.get(asyncio.get_running_loop())
+            loop = self._run.branches.event_loops.get(asyncio.get_running_loop())
             if loop is not None and not self._is_cleanup:
                 await loop.wait_for_cancellation()
             return self._is_cleanup
@@ -273,9 +274,9 @@ class InlineStepCall:
     async def call_async(self) -> Any:
         """Run the step in its own task, and take its outcome from the history, even after a cancellation."""
         run, claim, scope = self._run, self._history_slot, CURRENT_WORKFLOW_SCOPE.get()
-        branch = run.branch(scope, lambda: claim.hash) if isinstance(scope, Branch) else claim.branch
+        branch = run.branches.current(scope, lambda: claim.hash) if isinstance(scope, Branch) else claim.branch
         self._prepare_arguments({each: await each for each in self._future_arguments()})
-        loop, body = run.event_loops.get(asyncio.get_running_loop()), _AsyncStepTask(self)
+        loop, body = run.branches.event_loops.get(asyncio.get_running_loop()), _AsyncStepTask(self)
         if loop is None and not self._is_cleanup:  # no loop delivers the cancellation
             run.cancellation.raise_before_call(claim)
         if claim.entry is None:
@@ -345,7 +346,7 @@ class _AsyncStepTask:
 
     def __init__(self, call: InlineStepCall) -> None:
         self._call, self._run = call, call._run
-        self._loop = self._run.event_loops.get(asyncio.get_running_loop())
+        self._loop = self._run.branches.event_loops.get(asyncio.get_running_loop())
         self._context = contextvars.copy_context()
         self._context.run(CURRENT_WORKFLOW_SCOPE.set, None)
         self._task: asyncio.Task[Outcome] | None = None
@@ -404,10 +405,10 @@ def call_remotely(step: StepFunction[Any, Any], claim: HistorySlot, args: Any, k
     if claim.entry is None:
         call = RemoteCall.capture(step, args, kwargs, run.classes, run.backend)
         is_cleanup = run.cancellation.is_cleanup(claim.branch)
-        kind = EFFECT if is_cleanup and not run.root_branch.is_cancelled else STEP
+        kind = EFFECT if is_cleanup and not run.branches.root.is_cancelled else STEP
         cancelled = claim.make_entry(False, pack_error(asyncio.CancelledError())) if kind == STEP else None
         run.recorder.start(claim.key, kind, _remote_entry(call, claim, result, is_cleanup), cancelled)
-    run.unawaited_futures[result] = None
+    run.steps.unawaited[result] = None
     return result
 
 

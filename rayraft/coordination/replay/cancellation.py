@@ -96,11 +96,11 @@ class Cancellation:
         In the workflow's main thread, remote steps and child runs end first. A task's main task is cancelled first.
         """
         branch.is_cancelled = True
-        loop = self._run.event_loops.get(running_loop()) if branch.is_task else None
+        loop = self._run.branches.event_loops.get(running_loop()) if branch.is_task else None
         if loop is not None:
             loop.cancel_main_task()
         self._run.history.unreplayed_keys.pop(CANCELLATION + branch.path, None)
-        if branch is self._run.root_branch:
+        if branch is self._run.branches.root:
             self.delivered_to_root.resolve(None)
             steps = self._run.recorder.cancel_operations(STEP)
             self._run.host.await_children(self._run)

@@ -113,9 +113,9 @@ def start_child(scope: Branch, flow: Flow, delay: float) -> WaitGenerator[None]:
     if claim.entry is None:
         _record(claim, submission())
     elif run.features.ownership and call.shares_group(flow):
-        if run.held_children is None:
-            run.held_children = {*take_steps(run.recorder.call_with_retries(run.coordinator.held_children, run.name))}
-        if flow.name in run.held_children:
+        if run.children.held is None:
+            run.children.held = {*take_steps(run.recorder.call_with_retries(run.coordinator.held_children, run.name))}
+        if flow.name in run.children.held:
             with suppress(BadCall):  # the child resumes with its stored code when the workflow waits for it
                 take_steps(submission())
     yield RecordedResult(claim)
@@ -160,7 +160,7 @@ class ChildResult(RecordedResult):
         self._history_slot, self._flow, self.parent_call = claim, flow, ParentCall.of(claim)
         self._is_in_background = False
         if self.parent_call.shares_group(flow):
-            self.run.awaited_runs[self.key] = flow.name
+            self.run.children.awaited[self.key] = flow.name
         if claim.entry is None and not flow._is_started:
             flow._pack_code(self.run, required=False)
 
@@ -169,7 +169,7 @@ class ChildResult(RecordedResult):
         """Return the future for a run. All waits share one history entry until the workflow has read the outcome."""
         if not scope.run.history.rules.shares_child_waits:
             return cls(scope, flow)
-        if (result := scope.run.branch(scope, flow.name.encode).child_results.get(id(flow))) is None:
+        if (result := scope.run.branches.current(scope, flow.name.encode).child_results.get(id(flow))) is None:
             result = cls(scope, flow)
             result._history_slot.branch.child_results[id(flow)] = result
         return result
@@ -252,7 +252,7 @@ class ChildResult(RecordedResult):
         return (
             isinstance(outcome.error, CancelledError)
             and bool(self.run.cancellation.reason)
-            and not self.run.root_branch.is_cancelled
+            and not self.run.branches.root.is_cancelled
         )
 
     def start(self) -> ChildResult:

@@ -7,24 +7,24 @@ import logging
 import re
 import signal
 import sys
-import threading
 import time
 import traceback
 from asyncio import _get_running_loop as running_loop
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from rayraft.client.durability import ARCHIVE
 from rayraft.client.handle import Handle, waits_for_archive
 from rayraft.client.uptime import uptime
-from rayraft.client.waiting import WaitGenerator, current_task_or_thread
+from rayraft.client.waiting import WaitGenerator
 from rayraft.client.waiting import wait as take_steps
 from rayraft.coordination.features import features_of
 from rayraft.coordination.held import NO_EXPIRY, Holding
 from rayraft.coordination.journal import CURRENT_WORKFLOW_SCOPE, THREAD_BRANCH_PREFIX, Branch, StopExecution, raising
 from rayraft.coordination.mailbox import Mailbox
 from rayraft.coordination.outcomes import pack_error
+from rayraft.coordination.replay.activity import ActiveBranches, ActiveChildren, ActiveSteps
 from rayraft.coordination.replay.backend import CLOCK_CHECK_SECONDS
 from rayraft.coordination.replay.cancellation import Cancellation
 from rayraft.coordination.replay.classes import Classes
@@ -59,9 +59,6 @@ from rayraft.errors import FlowStopped
 from rayraft.machine.coordination.runs import CANCELLED, MISMATCH
 from rayraft.machine.digest_content import ContentTracker
 
-if TYPE_CHECKING:
-    from rayraft.coordination.replay.loop import ReplayLoop
-
 log = logging.getLogger("rayraft")
 THREAD_WAIT_SECONDS = 5.0  # how long a replay waits for the next recorded thread to make its first call
 
@@ -80,15 +77,6 @@ class HistorySlot(NamedTuple):
 
     def make_entry(self, succeeded: bool, data: bytes, flags: int = 0) -> HistoryEntry:
         return HistoryEntry(self.key, self.call, self.hash, succeeded, data, flags)
-
-
-class StepAttempt(NamedTuple):
-    """The latest attempt of a step that has been retried."""
-
-    call: str
-    attempt: int
-    error_text: str  # of the latest attempt that failed in this execution
-    next_retry: float | None  # a wall-clock time, during a backoff
 
 
 class RunHost(NamedTuple):
@@ -122,31 +110,20 @@ class RunExecution(Holding):
     ) -> None:
         self.name, self.start_count = name, start_count
         self.coordinator: Handle = mailbox.coordinator
-        self.code: bytes | None = code
+        self._code: bytes | None = code
         self.features = features_of(self.coordinator)
         # A group that has not been upgraded may still have workers of its own version.
         generation = generation or (OWNED_CHILDREN if self.features.ownership else ORIGINAL)
-        self.history, self.classes = History((), generation), Classes()
-        self.failures, self.gate = FailureTracker(self.history), ReplayGate(self)
-        self.patches: dict[str, bool] = {}  # the answers of `rayraft.patched` that had no entry, by key
+        self.branches, self.steps, self.children = ActiveBranches(Branch(self, None)), ActiveSteps(), ActiveChildren()
+        self._set_history(History((), generation))
+        self.classes = Classes()
         self._marked_wait = ""
         self.implicit_inputs = ImplicitStepInputs()
-        self.root_branch = Branch(self, None)
         self.host = RunHost()
         self.recorder, self.suspender, self.cancellation = Recorder(self), Suspender(self), Cancellation(self, cancel)
         self.stop_exception: StopExecution | None = None
-        self.step_retry_times: dict[str, float] = {}  # wall-clock time of each failed step's next attempt, by key
-        self.step_attempts: dict[str, StepAttempt] = {}  # by key; kept after the step ends
         self.backend = backend_for(mailbox.coordinator)
-        self.unawaited_futures: dict[Any, None] = {}  # the `StepResult` futures that have not been awaited
         self._inbox: Inbox | None = None
-        self.awaited_runs: dict[str, str] = {}  # run names, by the key of the entry that holds their outcome
-        self.held_children: set[str] | None = None  # see `Coordinator.held_children`; None until it is needed
-        self.event_loops: dict[Any, ReplayLoop] = {}
-        self.executor_branches: dict[int, Branch] = {}  # the branches running in the loops' executors, by thread
-        self.threads: set[threading.Thread] = set()  # user threads in which branches have started
-        self.running_steps: dict[str, tuple[str, float]] = {}  # the running steps and their start times, by key
-        self.idle_at_version = -1  # that of the last branch to wait; see `on_idle`
         self._has_warned_of_size = False
         super().__init__(mailbox, ticket, None, uptime())
         self.fence = f"{self.coordinator.name}/flow/{name}:{token}"
@@ -168,15 +145,19 @@ class RunExecution(Holding):
     def load(self) -> bytes:
         """Fetch the history if necessary, and return the stored code."""
         stored: list[HistoryEntry] = []
-        while self.code is None:
+        while self._code is None:
             code, _, _, count, steps = take_steps(
                 self.recorder.call_with_retries(self.coordinator.run, self.name, len(stored))
             )
             stored += [HistoryEntry.load(*each) for each in steps]
             if len(stored) >= count:
-                self.history, self.code = History(stored, self.history.rules.generation), code
-                self.failures, self.gate = FailureTracker(self.history), ReplayGate(self)
-        return self.code
+                self._set_history(History(stored, self.history.rules.generation))
+                self._code = code
+        return self._code
+
+    def _set_history(self, history: History) -> None:
+        self.history, self.failures = history, FailureTracker(history)
+        self.gate = ReplayGate(history, self.branches, self)
 
     def apply_stored_durability(self) -> None:
         """Switch to ``durability="archive"`` if the run was submitted with it, whichever handle acquired the run."""
@@ -284,28 +265,6 @@ class RunExecution(Holding):
 
     # --- claims -------------------------------------------------------------------------------------------------------
 
-    def branch(self, scope: Branch, first_call: Callable[[], bytes] = bytes) -> Branch:
-        """Return the branch of the current task or thread, given the ``scope`` from its context."""
-        owner = current_task_or_thread()
-        if scope.owner_thread_or_task is None and scope is self.root_branch:
-            scope.owner_thread_or_task = owner
-        if scope.owner_thread_or_task == owner:
-            return scope
-        if (loop := self.event_loops.get(running_loop())) is not None:
-            return loop.branch_of(owner)
-        if (job := self.executor_branches.get(threading.get_ident())) is not None and running_loop() is None:
-            return job
-        # There is no record of where a user thread was created, so its branch is named after its first call.
-        name = first_call()
-        with self.history.lock:
-            count = scope.first_call_counts[name] = scope.first_call_counts.get(name, 0) + 1
-            branch = Branch(self, owner, scope, f"{THREAD_BRANCH_PREFIX}{name.hex()}.{count}")
-        CURRENT_WORKFLOW_SCOPE.set(branch)
-        self.threads.add(threading.current_thread())
-        if self.gate.unreplayed:
-            self.gate.thread_branches[branch] = threading.current_thread()
-        return branch
-
     def claim_history_slot(
         self,
         scope: Branch,
@@ -329,7 +288,7 @@ class RunExecution(Holding):
             raise self.stop_as_crashed(handled)
         history, text = self.history, format_call(name, args, kwargs)
         hashed = self._hash_call(name, receiver, args, kwargs)
-        branch = self.branch(scope, lambda: hashed.hash + thread_hash([*args, *kwargs.values()], function))
+        branch = self.branches.current(scope, lambda: hashed.hash + thread_hash([*args, *kwargs.values()], function))
         if not history.has_legacy_keys:
             key = branch.next_step_key()
         elif is_step:
@@ -471,9 +430,17 @@ class RunExecution(Holding):
             seconds = min(left, suspend_in if suspend_in > 0 else CLOCK_CHECK_SECONDS)
             workflow_runtime.backend.wait_for_remote_steps(partial(self.history.wait_for_change, version), seconds)
 
+    def has_running_calls(self) -> bool:
+        """Return whether a call that the gate has admitted may still produce an entry."""
+        return (
+            bool(self.steps.running or self.steps.retry_times)
+            or not self.history.is_settled
+            or any(key not in self.gate.held for key in [*self.recorder.operations])
+        )
+
     def on_idle(self, branch: Branch, version: int) -> None:
         """Note that a branch has begun to wait, and has nothing to do until the history exceeds ``version``."""
-        self.idle_at_version = branch.idle_at_version = version
+        self.branches.idle_at_version = branch.idle_at_version = version
         self.host.release_slot()
         if not self.host.is_worker:  # a worker records the marker when it suspends the run
             for marker in self.wait_markers():
@@ -524,4 +491,4 @@ class RunExecution(Holding):
 def current_branch() -> Branch | None:
     """Return the workflow `Branch` of the current thread or task, or None in a step or outside a run."""
     scope = CURRENT_WORKFLOW_SCOPE.get()
-    return scope.run.branch(scope) if isinstance(scope, Branch) else None
+    return scope.run.branches.current(scope) if isinstance(scope, Branch) else None

@@ -6,20 +6,32 @@ import threading
 import time
 from asyncio import _get_running_loop as running_loop
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Protocol
 
 from rayraft.client.waiting import WaitableFuture
-from rayraft.coordination.journal import THREAD_BRANCH_PREFIX, Branch
-from rayraft.coordination.replay.history import DROPPED_STEP_PREFIX
+from rayraft.coordination.journal import THREAD_BRANCH_PREFIX, Branch, StopExecution
+from rayraft.coordination.replay.activity import ActiveBranches
+from rayraft.coordination.replay.history import DROPPED_STEP_PREFIX, History, HistoryEntry
 
 if TYPE_CHECKING:
-    from rayraft.coordination.replay.execution import HistorySlot, RunExecution
+    from rayraft.coordination.replay.execution import HistorySlot
 
 POLL_SECONDS: Final = 0.005
 # These apply only while threads or unrecorded awaits may still advance the replay. Otherwise a stall is certain.
 STALL_SECONDS = 2.0  # without progress, before a replay tries to fill a gap that a retry has left
 MISMATCH_SECONDS = 30.0  # without progress, before it halts
 BUSY_THREAD_FACTOR: Final = 20  # extends that while an ``asyncio.to_thread`` call is being repeated
+
+
+class GatedRun(Protocol):
+    """What a `ReplayGate` needs of its `RunExecution`."""
+
+    stop_exception: StopExecution | None
+
+    def has_running_calls(self) -> bool: ...
+    def raise_if_stopped(self) -> None: ...
+    def stop_execution(self) -> StopExecution: ...
+    def halt_on_mismatch(self, entry: HistoryEntry, problem: str) -> StopExecution: ...
 
 
 class ReplayGate:
@@ -30,39 +42,38 @@ class ReplayGate:
        call, or the unreplayed steps belong to concurrent branches that wait for it. Any other stall halts the run.
     """
 
-    def __init__(self, run: RunExecution) -> None:
-        self._run, history = run, run.history
+    def __init__(self, history: History, branches: ActiveBranches, run: GatedRun) -> None:
+        self._history, self._branches, self._run = history, branches, run
         entries = () if history.has_legacy_keys else map(history.entries.__getitem__, history.unreplayed_keys)
         self.unreplayed = {entry.key: entry for entry in entries if entry.is_step and entry.succeeded}
         self.held: dict[str, HistorySlot] = {}
-        self.thread_branches: dict[Branch, threading.Thread] = {}  # user threads that began during the replay
         self._callbacks: dict[str, list[Callable[[], None]]] = {}  # by held key; "" stands for the end of the replay
         self._blocked_keys: dict[int, str] = {}  # by thread
         self._progress = (0, 0), 0.0
 
     def on_claim(self, claim: HistorySlot) -> None:
         """Note a call that the workflow makes during the replay."""
-        with self._run.history.lock:
+        with self._history.lock:
             self.unreplayed.pop(claim.key, None)
             if not self.unreplayed:
                 self.release(["", *self.held])
-            elif claim.entry is None and (running_loop() is None or running_loop() in self._run.event_loops):
+            elif claim.entry is None and (running_loop() is None or running_loop() in self._branches.event_loops):
                 self.held[claim.key] = claim  # other event loops do not replay the order of their tasks
 
     def release(self, keys: Iterable[str]) -> None:
-        with self._run.history.lock:
+        with self._history.lock:
             for key in keys:
                 self.held.pop(key, None)
                 for callback in self._callbacks.pop(key, ()):
                     callback()
-            self._run.history.notify()
+            self._history.notify()
 
     def call_when_admitted(self, key: str, callback: Callable[[], None]) -> None:
         """Call a function, in any thread, once a call may start. An empty key stands for the end of the replay.
 
         The function is also called if the execution stops.
         """
-        with self._run.history.lock:
+        with self._history.lock:
             if (key in self.held if key else self.unreplayed) and self._run.stop_exception is None:
                 self._callbacks.setdefault(key, []).append(callback)
                 return
@@ -79,7 +90,7 @@ class ReplayGate:
 
     def block(self, claim: HistorySlot) -> None:
         """Block this thread until a call may start. May raise `StopExecution`."""
-        history, thread = self._run.history, threading.get_ident()
+        history, thread = self._history, threading.get_ident()
         self._blocked_keys[thread] = claim.key
         try:
             while claim.key in self.held:
@@ -100,9 +111,9 @@ class ReplayGate:
 
     def is_alone(self, branch: Branch) -> bool:
         """Return whether no other thread can advance the replay."""
-        with self._run.history.lock:
+        with self._history.lock:
             return not (
-                threading.get_ident() in self._run.executor_branches
+                threading.get_ident() in self._branches.in_executors
                 or self._has_busy_jobs()
                 or any(THREAD_BRANCH_PREFIX in path for path in (branch.path, *self.unreplayed))
             )
@@ -112,8 +123,8 @@ class ReplayGate:
 
     def admit_into_gaps(self) -> bool:
         """Admit the held calls that a retry has made necessary. Return whether there are any."""
-        with self._run.history.lock:
-            if not self._run.history.has_gaps:
+        with self._history.lock:
+            if not self._history.has_gaps:
                 return False
             claims = [*self.held.values()]
             keys = [each.key for each in claims if self._was_dropped(each)]
@@ -123,17 +134,15 @@ class ReplayGate:
 
     def waits_for_others(self, branch: Branch, *, threads_only: bool = False) -> bool:
         """Return whether each unreplayed step is in or below an unfinished branch other than this one's ancestors."""
-        loops = [*self._run.event_loops.values()]
-        others = [each for each, thread in [*self.thread_branches.items()] if thread.is_alive()]
-        others += [each for loop in loops for each in (*loop.jobs, *(() if threads_only else loop.task_branches))]
+        others = self._branches.unfinished(threads_only=threads_only)
         paths = [each.path for each in others if not f"{branch.path}/".startswith(f"{each.path}/")]
         prefixes = tuple(path + separator for path in paths for separator in ":/")
         return all(key.startswith(prefixes) for key in [*self.unreplayed])
 
     def halt_if_overdue(self, is_certain: bool) -> None:
         """Halt a stalled replay, unless an admitted call or another thread may still advance it."""
-        with self._run.history.lock:
-            if not self.unreplayed or self._has_running_calls():
+        with self._history.lock:
+            if not self.unreplayed or self._run.has_running_calls():
                 return
             if not is_certain:
                 if self._idle_seconds() <= MISMATCH_SECONDS:
@@ -150,7 +159,7 @@ class ReplayGate:
             raise self._run.halt_on_mismatch(next(iter(self.unreplayed.values())), problem)
 
     def _was_dropped(self, claim: HistorySlot) -> bool:
-        history = self._run.history
+        history = self._history
         if not history.rules.marks_dropped_steps:
             return not self._is_duplicate(claim)
         marker = history.entries.get(DROPPED_STEP_PREFIX + claim.key)
@@ -160,19 +169,11 @@ class ReplayGate:
         return any(entry.hash == claim.hash for entry in self.unreplayed.values())
 
     def _has_busy_jobs(self) -> bool:
-        blocked = sum(self._blocked_keys.get(thread) in self.held for thread in [*self._run.executor_branches])
-        return sum(len(loop.jobs) for loop in [*self._run.event_loops.values()]) > blocked
-
-    def _has_running_calls(self) -> bool:
-        run = self._run
-        return (
-            bool(run.running_steps or run.step_retry_times)
-            or not run.history.is_settled
-            or any(key not in self.held for key in [*run.recorder.operations])
-        )
+        blocked = sum(self._blocked_keys.get(thread) in self.held for thread in [*self._branches.in_executors])
+        return sum(len(loop.jobs) for loop in [*self._branches.event_loops.values()]) > blocked
 
     def _idle_seconds(self) -> float:
-        progress = len(self._run.history.unreplayed_keys), self._run.history.last_seq
+        progress = len(self._history.unreplayed_keys), self._history.last_seq
         if progress != self._progress[0]:
             self._progress = progress, time.monotonic()
         return time.monotonic() - self._progress[1]

@@ -87,6 +87,7 @@ class History:
             key for key in self.entries if not key.startswith((MAIL, ARGUMENTS, *UNPOSITIONED_PREFIXES))
         )
         self._unreplayed_by_seq = sorted(((self.entries[key].seq, key) for key in self.unreplayed_keys), reverse=True)
+        self.patch_answers: dict[str, bool] = {}  # those of `rayraft.patched` that had no entry, by key
         self.version = 0  # incremented on every event that a waiter may care about
         self.lock = threading.Condition()
         self.listeners: list[Callable[[HistoryEntry | None], None]] = []  # called with the lock held

@@ -114,11 +114,11 @@ class ReplayLoop(asyncio.SelectorEventLoop):
         super().__init__()
         self.set_exception_handler(self._on_exception)
         self._cancellation_key = self._run.next_decision(branch)[0]
-        self._run.event_loops[self] = self
+        self._run.branches.event_loops[self] = self
         self._run.history.listeners.append(self._on_change)
 
     def close(self) -> None:
-        if self._run.event_loops.pop(self, None) is not None:
+        if self._run.branches.event_loops.pop(self, None) is not None:
             with self._run.history.lock:
                 self._run.history.listeners.remove(self._on_change)
         super().close()
@@ -198,11 +198,11 @@ class ReplayLoop(asyncio.SelectorEventLoop):
         future = self.create_future()
 
         def in_thread() -> Any:
-            run.executor_branches[threading.get_ident()] = branch
+            run.branches.in_executors[threading.get_ident()] = branch
             try:
                 return func(*args)
             finally:
-                del run.executor_branches[threading.get_ident()]
+                del run.branches.in_executors[threading.get_ident()]
 
         def finished(_: Any) -> None:
             self.jobs.discard(branch)
@@ -556,7 +556,7 @@ class ReplayLoop(asyncio.SelectorEventLoop):
                     self._recheck_after(left)
                 elif (
                     not self._newly_committed_entries
-                    and len(run.event_loops) == 1
+                    and len(run.branches.event_loops) == 1
                     and all(map(self._is_suspendable, asyncio.all_tasks(self)))
                 ):
                     run.suspender.suspend()
@@ -633,7 +633,7 @@ class _LoopFactory:
         scope = CURRENT_WORKFLOW_SCOPE.get()
         if isinstance(scope, Branch) and scope.run in workflow_runtime.runs:
             run: RunExecution = scope.run
-            return ReplayLoop(run.branch(scope))
+            return ReplayLoop(run.branches.current(scope))
         return self._original()
 
     def __enter__(self) -> None:

@@ -30,7 +30,7 @@ class ProgressReporter:
     def report(self, run: RunExecution, long_step_seconds: float) -> Result | None:
         """Send the long-running steps, the new attempts and the waits that outlasted the previous call, if changed."""
         with self._lock:
-            steps = [call for call, since in [*run.running_steps.values()] if uptime() - since >= long_step_seconds]
+            steps = [call for call, since in [*run.steps.running.values()] if uptime() - since >= long_step_seconds]
             doing, waits, attempts = steps[:MAX_LISTED], list[str](), dict[str, Any]()
             if run.features.ownership:
                 current, attempts = _describe_waits(run), self._new_attempts(run)
@@ -55,7 +55,7 @@ class ProgressReporter:
         """Return the unreported attempts. A step that failed once and is not retried needs no report."""
         changed = [
             (key, [*each])
-            for key, each in run.step_attempts.copy().items()
+            for key, each in run.steps.attempts.copy().items()
             if (each.attempt > 1 or each.next_retry is not None or key in self._reported_attempts)
             and self._reported_attempts.get(key) != [*each]
         ]
@@ -66,15 +66,15 @@ def _describe_waits(run: RunExecution) -> list[str]:
     """Describe the retries, timers and runs that a run waits for. The coordinator knows if it waits for a message."""
     retries = sorted(
         (each.next_retry, f"attempt {each.attempt + 1} of {each.call}")
-        for each in run.step_attempts.copy().values()
+        for each in run.steps.attempts.copy().values()
         if each.next_retry is not None
     )
     pauses = run.suspender.waits.copy()
     deadlines = {key: each.until for key, each in pauses.items() if each.until is not None}
     timers = sorted((run.suspender.timer_deadlines | deadlines).values())
-    awaited = {key: name for key, name in run.awaited_runs.copy().items() if key not in run.history.entries}
+    awaited = {key: name for key, name in run.children.awaited.copy().items() if key not in run.history.entries}
     names = [name for key, name in awaited.items() if key in run.recorder.operations]
-    if not (names or retries or timers or pauses or run.running_steps):
+    if not (names or retries or timers or pauses or run.steps.running):
         names = [*awaited.values()][-1:]  # a child that executes in the workflow's thread has no operation
     return [
         *_abbreviate([what + _format_time(at) for at, what in retries[:MAX_LISTED]], len(retries), "retries"),

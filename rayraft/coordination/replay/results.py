@@ -98,11 +98,15 @@ class RecordedResult(StepResult):
         return self.key in self.run.history.entries
 
     def mark_awaited(self) -> None:
-        self.run.unawaited_futures.pop(self, None)
+        self.run.steps.unawaited.pop(self, None)
 
     def _branch(self) -> Branch | None:
         scope = CURRENT_WORKFLOW_SCOPE.get()
-        return self.run.branch(scope, self.key.encode) if isinstance(scope, Branch) and scope.run is self.run else None
+        return (
+            self.run.branches.current(scope, self.key.encode)
+            if isinstance(scope, Branch) and scope.run is self.run
+            else None
+        )
 
     @normalize_arguments
     def result(self, timeout: Duration | None = None, *, timeout_s: Duration | None = None) -> Any:
@@ -121,7 +125,7 @@ class RecordedResult(StepResult):
 
     def __await__(self) -> Generator[Any, None, Any]:
         self.mark_awaited()
-        branch, loop = self._branch(), self.run.event_loops.get(running_loop())
+        branch, loop = self._branch(), self.run.branches.event_loops.get(running_loop())
         try:
             yield from entry_future(self.run, self.key, ordered=branch is not None).__await__()
         except asyncio.CancelledError as error:
@@ -163,7 +167,7 @@ def entry_future(run: RunExecution, key: str, *, ordered: bool = True) -> Any:
     """Return an awaitable for an entry. Only the run's own event loop can deliver entries in order."""
     if run.stop_exception is not None and key not in run.history.entries:
         raise run.stop_execution()
-    loop = run.event_loops.get(running_loop())
+    loop = run.branches.event_loops.get(running_loop())
     return loop.future_for_entry(key) if loop is not None and ordered else run.history.commit_future(key)
 
 

@@ -52,8 +52,8 @@ class Suspender:
                 return left
         pause = self._next_suspension()
         is_busy = (
-            self._run.executor_branches
-            or any(thread.is_alive() for thread in [*self._run.threads])
+            self._run.branches.in_executors
+            or any(thread.is_alive() for thread in [*self._run.branches.user_threads])
             or not self._run.history.is_settled
             or (pause.awaits_message and self._run.inbox.holds_unread)  # it would be resumed at once
         )

@@ -110,7 +110,7 @@ def execute_run(
         with workflow_runtime.register_run(run), run.classes.active():
             outcome = _execute(run, call)
             run.recorder.drain()
-            if run.step_attempts and outcome.error is not None:  # a run that returns discards its history
+            if run.steps.attempts and outcome.error is not None:  # a run that returns discards its history
                 workflow_runtime.report_attempts(run)
             if run.stop_exception is None:
                 with suppress(StopExecution):
@@ -126,14 +126,14 @@ def execute_run(
 def _execute(run: RunExecution, call: Call | None) -> Outcome:
     try:
         function, args, kwargs = _load_run_code(run, call)
-        run.root_branch.owner_thread_or_task = current_task_or_thread()
+        run.branches.root.owner_thread_or_task = current_task_or_thread()
         run.implicit_inputs.register_run_arguments(function, args, kwargs)
         run.classes.namespace = getattr(function, "__globals__", {})
         with replay_loops, LegacyStepKeys().as_root() if run.history.has_legacy_keys else nullcontext():
-            outcome = Outcome(call_here(function, args, kwargs, run.root_branch))
+            outcome = Outcome(call_here(function, args, kwargs, run.branches.root))
     except BaseException as error:
         outcome = Outcome(error=error)
-    before = CURRENT_WORKFLOW_SCOPE.set(run.root_branch)
+    before = CURRENT_WORKFLOW_SCOPE.set(run.branches.root)
     try:
         return _join_steps(run, outcome)
     except BaseException as error:
@@ -170,11 +170,11 @@ def _join_steps(run: RunExecution, outcome: Outcome) -> Outcome:
         run.stop_as_crashed(outcome.error)
     if run.stop_exception is not None:
         return outcome
-    run.root_branch.owner_thread_or_task = current_task_or_thread()
+    run.branches.root.owner_thread_or_task = current_task_or_thread()
     if outcome.error is None or _continuation(outcome.error):
-        if not run.root_branch.is_cancelled:
+        if not run.branches.root.is_cancelled:
             run.cancellation.has_returned = outcome.error is None
-            for step in [*run.unawaited_futures]:
+            for step in [*run.steps.unawaited]:
                 step.result()
         skipped = (
             entry
@@ -184,8 +184,8 @@ def _join_steps(run: RunExecution, outcome: Outcome) -> Outcome:
         if not (run.cancellation.reason or run.history.has_legacy_keys) and (first := next(skipped, None)):
             raise run.halt_on_mismatch(first, "returns without calling it")
     with suppress(RunCancelled):
-        run.cancellation.raise_at(run.root_branch, "end")
-        run.wait(run.root_branch, lambda: not run.recorder.has_pending_steps, "end")
+        run.cancellation.raise_at(run.branches.root, "end")
+        run.wait(run.branches.root, lambda: not run.recorder.has_pending_steps, "end")
     return outcome
 
 
@@ -230,7 +230,7 @@ def _report_failure(run: RunExecution, error: BaseException) -> Outcome | None:
         )
         log.warning(note)
         text = f"{note[: MAX_ERROR // 4]}\n{text[-MAX_ERROR * 3 // 4 + 1 :]}"
-    children = [name for key, name in run.awaited_runs.items() if key in plan.dropped_keys]
+    children = [name for key, name in run.children.awaited.items() if key in plan.dropped_keys]
     args = (
         text,
         [*plan.dropped_keys],
