@@ -15,6 +15,7 @@ import cloudpickle
 
 from rayraft.errors import Unreadable
 from rayraft.lazy import load_if_ray_is_imported
+from rayraft.machine.code import cloudpickle_private
 
 LEGACY_ACTOR_HANDLE_MARKER = b"_deserialization_helper"  # appears in Ray's own pickle of an actor handle
 
@@ -111,7 +112,7 @@ class _PickledCall:
 
 def legacy_builtin_type(name: str) -> Any:
     """Replace cloudpickle's ``_builtin_type``, so that actor handles stored by older versions stay pickled."""
-    return _bind_method if name == "MethodType" else cloudpickle.cloudpickle._builtin_type(name)
+    return _bind_method if name == "MethodType" else cloudpickle_private.builtin_type(name)
 
 
 def _bind_method(function: Any, owner: Any) -> Any:

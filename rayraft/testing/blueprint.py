@@ -8,9 +8,8 @@ from contextlib import suppress
 from typing import Any
 from weakref import WeakSet
 
-import cloudpickle
-
 from rayraft.errors import BadConfiguration, CommandFailed, RayraftError, StateDiverged
+from rayraft.machine.code import cloudpickle_private
 from rayraft.machine.code.by_value import pickle_with_visitor
 from rayraft.machine.code.class_state import ClassState, class_state_warning
 from rayraft.machine.code.lint import determinism_warning
@@ -41,7 +40,7 @@ class Blueprint:
 
     def _remember_class(self, value: Any) -> None:
         """Remember a class that is pickled by value, since unpickling it would overwrite the original's methods."""
-        if isinstance(value, type) and not cloudpickle.cloudpickle._should_pickle_by_reference(value):
+        if isinstance(value, type) and not cloudpickle_private.should_pickle_by_reference(value):
             self._shipped_classes[value.__module__, value.__name__] = value
 
     def reset_class_attributes(self) -> None:

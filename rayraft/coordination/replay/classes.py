@@ -15,15 +15,14 @@ from functools import partial, reduce
 from types import FunctionType, ModuleType
 from typing import Any, Final, TypeAlias
 
-from cloudpickle import cloudpickle
-
 from rayraft.machine.arguments import PICKLE_PROTOCOL, PLAIN_TYPES, ValuePickler
+from rayraft.machine.code import cloudpickle_private
 from rayraft.machine.code.unpickling import LOADS_OVERRIDE, ClassMappingUnpickler, ResultUnpickler, loads_with_unpickler
 
 ClassKey: TypeAlias = tuple[str, str, int]  # module, qualified name, and an ordinal among classes with that name
 # The ordinal of a class that is not part of the code, and must not be mistaken for one that is.
 UNREGISTERED_CLASS_ORDINAL: Final = -1
-_CLOUDPICKLE_CLASS_FACTORIES: Final = (cloudpickle._make_skeleton_class, cloudpickle._make_skeleton_enum)
+_CLOUDPICKLE_CLASS_FACTORIES: Final = (cloudpickle_private.make_skeleton_class, cloudpickle_private.make_skeleton_enum)
 
 
 def known_class(module: str, qualname: str, ordinal: int) -> Any:
@@ -67,12 +66,16 @@ class Classes:
         """Register the classes in a value or a function's closure that the workflow defined at run time."""
         if type(value) is not FunctionType:
             cls = value if isinstance(value, type) else type(value)
-            if cls not in self.names and cls not in PLAIN_TYPES and not cloudpickle._should_pickle_by_reference(cls):
+            if (
+                cls not in self.names
+                and cls not in PLAIN_TYPES
+                and not cloudpickle_private.should_pickle_by_reference(cls)
+            ):
                 self.add(cls, 0 if "<locals>" in cls.__qualname__ else None)
         elif value.__closure__ and id(value) not in (seen := seen or set()):
             seen.add(id(value))
             for cell in value.__closure__:
-                content = cloudpickle._get_cell_contents(cell)
+                content = cloudpickle_private.get_cell_contents(cell)
                 content = content.function if type(content).__name__ == "StepFunction" else content
                 if isinstance(content, (type, FunctionType)):
                     self.register_classes_of(content, seen)
@@ -125,7 +128,7 @@ class ClassPickler(ValuePickler):
         classes = self._classes
         if id(obj) in classes.modules:  # a different version of the module may be importable here
             state = {name: value for name, value in vars(obj).items() if name != "__builtins__"}
-            return cloudpickle.dynamic_subimport, (obj.__name__, state)
+            return cloudpickle_private.dynamic_subimport, (obj.__name__, state)
         is_class = issubclass(type(obj), type)
         if is_class and not self._portable and obj in classes.names:
             return known_class, classes.names[obj]
@@ -175,10 +178,10 @@ class _CodeUnpickler(ClassMappingUnpickler):
         if (module, name) == (__name__, "external"):
             return self._externals
         resolved = super().find_class(module, name)
-        return self._module if resolved is cloudpickle.dynamic_subimport else resolved
+        return self._module if resolved is cloudpickle_private.dynamic_subimport else resolved
 
     def _module(self, name: str, state: dict[str, Any]) -> ModuleType:
-        module: ModuleType = cloudpickle.dynamic_subimport(name, state)
+        module: ModuleType = cloudpickle_private.dynamic_subimport(name, state)
         self._classes.modules[id(module)] = module
         return module
 

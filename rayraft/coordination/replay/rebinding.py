@@ -12,13 +12,12 @@ from pathlib import Path
 from types import FunctionType, ModuleType
 from typing import Any, NamedTuple, NoReturn
 
-from cloudpickle import cloudpickle
-
 from rayraft.coordination.replay.classes import Classes, _CodeUnpickler, external
 from rayraft.coordination.replay.code import Call, pack_code
 from rayraft.coordination.replay.identity import call_hash
 from rayraft.coordination.steps import StepFunction
 from rayraft.errors import BadCall
+from rayraft.machine.code import cloudpickle_private
 from rayraft.machine.code.former_names import classes_by_former_name
 from rayraft.machine.code.modules import MAIN_MODULE
 from rayraft.machine.digest_content import content_of
@@ -139,7 +138,7 @@ def _file_stem(function: Any) -> str:
 
 def _closure(function: Any) -> Iterator[tuple[str, Any]]:
     if type(function := inspect.unwrap(function)) is FunctionType:
-        values = map(cloudpickle._get_cell_contents, function.__closure__ or ())
+        values = map(cloudpickle_private.get_cell_contents, function.__closure__ or ())
         yield from zip(function.__code__.co_freevars, values, strict=True)
 
 
@@ -186,7 +185,7 @@ class _CurrentClassUnpickler(_CodeUnpickler):
             found = classes_by_former_name.get((module, name)) or _Missing(module, name, error)
             if isinstance(found, type):
                 self.moved_classes.append(f"{module}.{name}")
-        imports = found is cloudpickle.subimport or found is pkgutil.resolve_name
+        imports = found is cloudpickle_private.subimport or found is pkgutil.resolve_name
         return partial(_import_or_missing, found) if imports else found
 
     def _find_or_create(self, name: tuple[str, str], make: Any, *args: Any) -> Any:

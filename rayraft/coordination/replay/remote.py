@@ -10,8 +10,6 @@ from functools import lru_cache
 from types import FunctionType
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from cloudpickle import cloudpickle
-
 from rayraft.client.waiting import run_in_thread
 from rayraft.coordination.journal import CURRENT_WORKFLOW_SCOPE, Branch, StopExecution, ThisStep
 from rayraft.coordination.outcomes import Outcome, pack, pack_error, traceback_of, unpack, with_remote_traceback
@@ -22,6 +20,7 @@ from rayraft.coordination.replay.identity import LegacyStepKeys
 from rayraft.coordination.replay.results import StepResult
 from rayraft.coordination.replay.runtime import workflow_runtime
 from rayraft.errors import BadCall, StepTimeout
+from rayraft.machine.code import cloudpickle_private
 
 if TYPE_CHECKING:
     from rayraft.coordination.steps import StepFunction
@@ -185,7 +184,11 @@ def _load_function(data: bytes, modules: str) -> tuple[Callable[..., Any], Class
     classes = Classes()
     function = classes.load_code(data)
     cells = getattr(function, "__closure__", None) or ()
-    return None if any(not callable(cloudpickle._get_cell_contents(cell)) for cell in cells) else (function, classes)
+    return (
+        None
+        if any(not callable(cloudpickle_private.get_cell_contents(cell)) for cell in cells)
+        else (function, classes)
+    )
 
 
 def perform(

@@ -18,6 +18,7 @@ from typing import Any
 
 import cloudpickle
 
+from rayraft.machine.code import cloudpickle_private
 from rayraft.machine.user_class import without_ray_remote
 from rayraft.versions import pickled_as
 
@@ -74,7 +75,7 @@ def class_copier() -> Callable[[Any], tuple[Any, ...] | None]:
     def visit(obj: Any) -> tuple[Any, ...] | None:
         if not isinstance(obj, type) or obj.__module__ != "__main__":
             return None
-        make, (*arguments, class_id, extra), *rest = cloudpickle.cloudpickle._dynamic_class_reduce(obj)
+        make, (*arguments, class_id, extra), *rest = cloudpickle_private.dynamic_class_reduce(obj)
         return make, (*arguments, f"{class_id}.{salt}", extra), *rest
 
     return visit
@@ -82,7 +83,7 @@ def class_copier() -> Callable[[Any], tuple[Any, ...] | None]:
 
 def original_class(class_id: str) -> type | None:
     """Return the class of which `class_copier` made the copy with this ID, if it exists in this process."""
-    cls: type | None = cloudpickle.cloudpickle._DYNAMIC_CLASS_TRACKER_BY_ID.get(class_id.rpartition(".")[0])
+    cls: type | None = cloudpickle_private.tracked_class(class_id.rpartition(".")[0])
     return cls
 
 

@@ -12,7 +12,7 @@ from functools import cached_property
 from types import CodeType, FunctionType
 from typing import Any
 
-import cloudpickle
+from rayraft.machine.code import cloudpickle_private
 
 _parse_lock = threading.Lock()
 
@@ -58,7 +58,7 @@ def nested_code_objects(code: CodeType) -> Iterator[CodeType]:
 
 def used_globals(function: FunctionType) -> dict[str, Any]:
     """Return the module globals that a function refers to, sorted by name."""
-    known, names = function.__globals__, cloudpickle.cloudpickle._extract_code_globals(function.__code__)
+    known, names = function.__globals__, cloudpickle_private.extract_code_globals(function.__code__)
     return {name: known[name] for name in sorted(names) if name in known}
 
 

@@ -17,10 +17,9 @@ from contextvars import ContextVar
 from typing import Any, BinaryIO, cast
 from weakref import WeakSet, WeakValueDictionary
 
-import cloudpickle
-
 from rayraft.buffers import LARGE_BYTES, join
 from rayraft.errors import RayraftError, Unreadable
+from rayraft.machine.code import cloudpickle_private
 from rayraft.machine.code.by_value import original_class
 from rayraft.machine.code.fingerprint import code_digest
 from rayraft.machine.code.former_names import ModuleAndName, classes_by_former_name, former_names, moved_class_hint
@@ -187,13 +186,13 @@ class ClassMappingUnpickler(pickle.Unpickler):
         return super().find_class(module, name) if known is None else known
 
     def _make_class(self, kind: Any, name: str, bases: Any, attributes: dict[str, Any], *rest: Any) -> Any:
-        make = cloudpickle.cloudpickle._make_skeleton_class
+        make = cloudpickle_private.make_skeleton_class
         return self._find_or_create(
             (attributes.get("__module__", ""), name), make, kind, name, bases, attributes, *rest
         )
 
     def _make_enum(self, bases: Any, name: str, qualname: str, members: Any, module: str, *rest: Any) -> Any:
-        make = cloudpickle.cloudpickle._make_skeleton_enum
+        make = cloudpickle_private.make_skeleton_enum
         return self._find_or_create((module, name), make, bases, name, qualname, members, module, *rest)
 
     def _find_or_create(self, name: ModuleAndName, make: Any, *args: Any) -> Any:
@@ -209,7 +208,7 @@ class ClassMappingUnpickler(pickle.Unpickler):
         if (name := self._incomplete.pop(id(cls), None)) is None:  # a substituted class is already complete
             return cls
         if id(cls) not in pinned_classes:
-            cloudpickle.cloudpickle._class_setstate(cls, state)
+            cloudpickle_private.class_setstate(cls, state)
         # The methods of a dataclass with slots refer to the class that the decorator replaced, which has no instances.
         if name not in self._incomplete.values():
             if self.created_classes.get(name, cls) not in cls.__mro__:
@@ -227,7 +226,7 @@ class CallUnpickler(ClassMappingUnpickler):
     """
 
     def _create_class(self, name: ModuleAndName, make: Any, *args: Any) -> Any:
-        known = cloudpickle.cloudpickle._DYNAMIC_CLASS_TRACKER_BY_ID.get(args[-2])
+        known = cloudpickle_private.tracked_class(args[-2])
         return known if known in _all_past_canonical_classes else super()._create_class(name, make, *args)
 
 
@@ -254,11 +253,7 @@ def canonicalize_class(cls: type, *, of_state: bool = False) -> bool:
     _all_past_canonical_classes.add(canonical)
     if known is cls:
         return False
-    tracker = cloudpickle.cloudpickle
-    with tracker._DYNAMIC_CLASS_TRACKER_LOCK:
-        for number, other in list(tracker._DYNAMIC_CLASS_TRACKER_BY_ID.items()):
-            if other is cls or other is known:
-                tracker._DYNAMIC_CLASS_TRACKER_BY_ID[number] = canonical
+    cloudpickle_private.redirect_tracked_classes((cls, known), canonical)
     return True
 
 
@@ -324,9 +319,7 @@ def _lookup_in_main_module(name: str) -> Any:
 
 def _matching_classes(made: type) -> Iterator[type]:
     """Yield this process's classes, from its script or from a task, with the same name and shape as ``made``."""
-    here = [_lookup_in_main_module(made.__name__)]
-    with cloudpickle.cloudpickle._DYNAMIC_CLASS_TRACKER_LOCK:
-        here += list(cloudpickle.cloudpickle._DYNAMIC_CLASS_TRACKER_BY_CLASS)
+    here = [_lookup_in_main_module(made.__name__), *cloudpickle_private.tracked_classes()]
     shape = _class_structure(made)
     return (cls for cls in here if isinstance(cls, type) and cls is not made and _class_structure(cls) == shape)
 

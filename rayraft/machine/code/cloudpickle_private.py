@@ -1,0 +1,40 @@
+"""Every call of cloudpickle's private API, so that a cloudpickle upgrade is checked in one place.
+
+Stored pickles also name these functions, so the unpicklers that intercept them match those names.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from cloudpickle import cloudpickle
+
+builtin_type: Final = cloudpickle._builtin_type
+class_setstate: Final = cloudpickle._class_setstate
+dynamic_class_reduce: Final = cloudpickle._dynamic_class_reduce
+dynamic_subimport: Final = cloudpickle.dynamic_subimport
+extract_code_globals: Final = cloudpickle._extract_code_globals
+get_cell_contents: Final = cloudpickle._get_cell_contents
+make_skeleton_class: Final = cloudpickle._make_skeleton_class
+make_skeleton_enum: Final = cloudpickle._make_skeleton_enum
+should_pickle_by_reference: Final = cloudpickle._should_pickle_by_reference
+subimport: Final = cloudpickle.subimport
+
+
+def tracked_class(class_id: str) -> type | None:
+    """Return the class that this process has pickled or unpickled by value under an ID."""
+    cls: type | None = cloudpickle._DYNAMIC_CLASS_TRACKER_BY_ID.get(class_id)
+    return cls
+
+
+def tracked_classes() -> list[type]:
+    with cloudpickle._DYNAMIC_CLASS_TRACKER_LOCK:
+        return list(cloudpickle._DYNAMIC_CLASS_TRACKER_BY_CLASS)
+
+
+def redirect_tracked_classes(replaced: tuple[type, ...], replacement: type) -> None:
+    """Make the IDs of some classes unpickle as another class."""
+    with cloudpickle._DYNAMIC_CLASS_TRACKER_LOCK:
+        for class_id, cls in list(cloudpickle._DYNAMIC_CLASS_TRACKER_BY_ID.items()):
+            if any(cls is each for each in replaced):
+                cloudpickle._DYNAMIC_CLASS_TRACKER_BY_ID[class_id] = replacement
