@@ -24,6 +24,7 @@ from rayraft.cli.run_report import with_state_labels
 from rayraft.client.handle import supports_query
 from rayraft.client.watch import watch as follow
 from rayraft.coordination.locks import Lock
+from rayraft.coordination.payloads import read_overview
 from rayraft.errors import BadConfiguration
 from rayraft.gateway.url import is_url
 
@@ -83,7 +84,7 @@ def locks(
     with connected(name, address, token_file, ca_file) as handle:
         if not supports_query(handle, "overview"):
             raise BadConfiguration(f"{handle.name!r} has no locks: its object is not a rayraft.Coordinator")
-        primitives: dict[str, dict[str, Any]] = handle.overview()
+        primitives: dict[str, dict[str, Any]] = read_overview(handle)
     if as_json:
         print_json(primitives)
     elif not primitives:

@@ -20,8 +20,9 @@ from rayraft.cli.common import (
 )
 from rayraft.cli.connection import CaFileOption, NameOrUrlArgument, TokenFileOption, connected
 from rayraft.client.handle import Handle, supports_query
+from rayraft.client.waiting import wait
 from rayraft.console import format_duration
-from rayraft.coordination.features import features_of
+from rayraft.coordination.payloads import list_failures, seal_ids
 from rayraft.coordination.tasks import Failure
 from rayraft.errors import BadConfiguration
 
@@ -75,7 +76,7 @@ def failed(
     them now or `rayraft jobs cancel` to drop them. With --json, errors are shown in full.
     """
     with _coordinator(name, address, token_file, ca_file) as handle:
-        listing: dict[str, list[list[Any]]] = handle.failed(_check_job_source(place) if place else "", NO_LIMIT)
+        listing = wait(list_failures(handle, _check_job_source(place) if place else "", NO_LIMIT, values=as_json))
     failures = {path: [Failure(*each) for each in all_of] for path, all_of in listing.items() if place in ("", path)}
     if as_json:
         print_json({path: [each._asdict() for each in all_of] for path, all_of in failures.items()})
@@ -133,7 +134,7 @@ def cancel(
 
 def list_failed_jobs(handle: Handle, place: str, limit: int) -> Any:
     """Return `Coordinator.failed` without the jobs' values, which would be unpickled, if the coordinator can."""
-    return handle.failed(place, limit, *([False] if features_of(handle).ownership else []))
+    return wait(list_failures(handle, place, limit, values=False))
 
 
 def retry_or_drop(handle: Handle, place: str, action: Literal["retry", "drop"], id: str | None) -> str:
@@ -143,7 +144,7 @@ def retry_or_drop(handle: Handle, place: str, action: Literal["retry", "drop"], 
     known = {
         repr(each[0]): each[0] for each in list_failed_jobs(handle, _check_job_source(place), NO_LIMIT).get(place, ())
     }
-    if id not in known or not getattr(handle, action)(place, [known[id]]):
+    if id not in known or not getattr(handle, action)(place, seal_ids(handle, action, place, [known[id]])):
         raise BadConfiguration(f"{place} no longer has a failed job with ID {id}")
     return f"{place} {format_job_id(known[id])} {'requeued' if action == 'retry' else 'dropped'}"
 
@@ -153,11 +154,11 @@ def _call_for_each_job_id(handle: Handle, place: str, ids: list[str], method: st
 
     Raises BadConfiguration naming the IDs that did not match.
     """
-    known = {format_job_id(each[0]): each[0] for each in handle.failed(place, NO_LIMIT).get(place, ())}
+    known = {format_job_id(each[0]): each[0] for each in list_failed_jobs(handle, place, NO_LIMIT).get(place, ())}
     unknown = []
     for typed in ids:
         candidates = [known[typed]] if typed in known else [typed, *([int(typed)] if typed.isdecimal() else [])]
-        if not any(getattr(handle, method)(place, [id]) for id in candidates):
+        if not any(getattr(handle, method)(place, seal_ids(handle, method, place, [id])) for id in candidates):
             unknown.append(typed)
     if unknown:
         raise BadConfiguration(f"{place} has no job to {method} with ID {', '.join(unknown)}")

@@ -11,6 +11,7 @@ from msgspec import msgpack
 
 from rayraft.client.handle import Handle
 from rayraft.client.waiting import LazyCall, WaitGenerator, sync_and_async
+from rayraft.coordination.payloads import list_failures
 from rayraft.coordination.tasks import Task, TaskSource
 from rayraft.machine.digest import digest_of
 from rayraft.parameters import Duration
@@ -100,10 +101,13 @@ class Progress(TaskSource[Part]):
             list_args: tuple[Any, ...] = (self._items, len(self._new)) if self.knows_failures else ()
             for start in range(0, max(1, len(self._new)), ADD_PARTS_BATCH_SIZE):
                 yield LazyCall(
-                    self._coordinator.plan, self._place, self._new[start : start + ADD_PARTS_BATCH_SIZE], *list_args
+                    self._coordinator.plan,
+                    self._place,
+                    self._sealed("plan", self._new[start : start + ADD_PARTS_BATCH_SIZE]),
+                    *list_args,
                 )
             self._new = None
-        added = [*items]
+        added = self._sealed("plan", items)
         list_args = (self._items,) if self.knows_failures and self._items else ()
         for start in range(0, len(added), ADD_PARTS_BATCH_SIZE):
             yield LazyCall(self._coordinator.plan, self._place, added[start : start + ADD_PARTS_BATCH_SIZE], *list_args)
@@ -119,7 +123,7 @@ class Progress(TaskSource[Part]):
     def _next_for_iteration(self) -> WaitGenerator[Part | None]:
         part = yield from self._next_task(None)
         if part is None and self.knows_failures:
-            failures = yield LazyCall(self._coordinator.failed, self._place, 4)
+            failures = yield from list_failures(self._coordinator, self._place, 4)
             if failed_keys := [repr(each[0]) for each in failures.get(self._place, ())]:
                 names = ", ".join([*failed_keys[:3], "others"][: len(failed_keys)])
                 log.warning(
@@ -149,7 +153,7 @@ class Progress(TaskSource[Part]):
     def retry(self, *ids: Any) -> WaitGenerator[int]:
         """Redo the given parts, even if they are done, or by default all failed parts. Return how many."""
         self._require_failure_tracking("retry()")
-        return (yield LazyCall(self._coordinator.retry, self._place, ids, self._items))  # type: ignore[no-any-return]
+        return (yield LazyCall(self._coordinator.retry, self._place, self._sealed("retry", ids), self._items))  # type: ignore[no-any-return]
 
     @sync_and_async
     def forget(self) -> WaitGenerator[bool]:

@@ -11,6 +11,7 @@ from rayraft.client.waiting import LazyCall, WaitGenerator, current_task_or_thre
 from rayraft.client.watch import Watch, watch
 from rayraft.coordination.held import Holding
 from rayraft.coordination.mailbox import Mailbox, request
+from rayraft.coordination.payloads import seal_payload
 from rayraft.coordination.primitive import Primitive, check_timeout, check_ttl
 from rayraft.errors import BadCall, LockLost
 from rayraft.parameters import Duration, normalize_arguments
@@ -279,7 +280,7 @@ class Election(_LockBase):
 
         ``value``, such as an address, is published to other processes through `leader`.
         """
-        return (yield from self._acquire(timeout, value=value))
+        return (yield from self._acquire(timeout, value=seal_payload(self._coordinator, "lead", value)))
 
     def withdraw(self) -> None:
         """Withdraw from the election and resign the leadership.

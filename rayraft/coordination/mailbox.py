@@ -546,6 +546,7 @@ def request(
     is_final: bool = False,
     suffix: str = "",
     on_queued: Callable[[], None] = lambda: None,
+    on_unreadable: Callable[[str, Unreadable], None] = lambda ticket, error: None,
     max_queued_s: float | None = None,
     **kwargs: Any,
 ) -> WaitGenerator[Any]:
@@ -598,6 +599,9 @@ def request(
             return None
         waiter.is_settled = True
         return made
+    except Unreadable as error:
+        on_unreadable(waiter.ticket, error)  # before the grant is put back
+        raise
     except CommandTimeout as error:
         if is_final:
             raise

@@ -10,6 +10,7 @@ from typing import Any
 from rayraft.client.handle import Handle, waits_for_archive
 from rayraft.client.waiting import WaitGenerator, sync_and_async
 from rayraft.coordination.mailbox import request
+from rayraft.coordination.payloads import seal_payload
 from rayraft.coordination.primitive import check_delay, check_timeout
 from rayraft.coordination.tasks import Task, TaskSource
 from rayraft.errors import BadCall, CommandTimeout, NoSuchGroup, Overloaded, RayraftError, SessionExpired
@@ -139,7 +140,7 @@ class Queue(TaskSource[Job]):
             "put",
             self._place,
             limit,
-            items,
+            [seal_payload(self._coordinator, "put", item) for item in items],
             limit != 0,
             max(0, self.maxsize),
             *extra_args,

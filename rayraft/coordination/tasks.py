@@ -3,27 +3,30 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 import sys
 import threading
 import traceback
 from collections import deque
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Iterable, Iterator
 from functools import partial
 from typing import Any, Final, Generic, NamedTuple, TypeVar
 
-from rayraft.client.handle import Handle, supports
+from rayraft.client.handle import Handle, client_of, supports
 from rayraft.client.other_python import COMMAND_RESULT
 from rayraft.client.process_exit import ExitStage, call_at_exit, run_with_timeout
 from rayraft.client.uptime import uptime
 from rayraft.client.waiting import LazyCall, WaitGenerator, sync_and_async, wait, wait_async
 from rayraft.coordination.held import Holding
 from rayraft.coordination.mailbox import Mailbox, request, run_in_background
+from rayraft.coordination.payloads import list_failures, seal_ids
 from rayraft.coordination.primitive import Primitive, check_ttl, unsupported_error
 from rayraft.errors import BadCall, LockLost, RayraftError, Unreadable
 from rayraft.machine.coordination.retries import MAX_ERROR
 from rayraft.parameters import Duration
 from rayraft.per_process import PerProcess
 
+log = logging.getLogger("rayraft")
 PREFETCH_SECONDS: Final = 0.02  # a worker that requests its next task within this time counts as busy
 # Sources with a `TaskSource._expire_prefetched` call scheduled.
 _sources_with_prefetched_tasks: PerProcess[set[TaskSource[Any]]] = PerProcess(set)
@@ -161,17 +164,42 @@ class TaskSource(Primitive, Generic[TaskT]):
                 _, requested_at, task = prefetched
                 yield from task.catch_up(requested_at)
                 return task
+        while True:
+            try:
+                return (yield from self._request_task(limit))
+            except Unreadable as error:
+                reason = str(error).replace(COMMAND_RESULT, "the job")
+                if not self._counts_as_failure(error):
+                    raise Unreadable(
+                        f"{reason}. The job stays in {self.name!r} for another worker"
+                    ) from error.__cause__
+                log.warning("a job of %r failed because this process cannot unpickle it: %s", self.name, reason)
+            limit, since = limit and max(0.0, limit - (uptime() - since)), uptime()
+
+    def _request_task(self, limit: float | None) -> WaitGenerator[TaskT | None]:
+        since = uptime()
         arguments, make = self._take_command_arguments(limit != 0), partial(self._make_task, since)
-        try:
-            taken: TaskT | None = yield from request(
-                self._coordinator, self.command, self._place, limit, *arguments, make=make
-            )
-        except Unreadable as error:
-            reason = str(error).replace(COMMAND_RESULT, "the job")
-            raise Unreadable(f"{reason}. The job stays in {self.name!r} for another worker") from error.__cause__
+        taken: TaskT | None = yield from request(
+            self._coordinator,
+            self.command,
+            self._place,
+            limit,
+            *arguments,
+            make=make,
+            on_unreadable=self._fail_unreadable,
+        )
         if taken is not None:
             yield from taken.catch_up(since)
         return taken
+
+    def _counts_as_failure(self, error: Unreadable) -> bool:
+        """Return whether an unreadable task fails. Bytecode of the cluster's Python version is not the task's fault."""
+        other = client_of(self._coordinator).other_python
+        return self.knows_failures and (other is None or str(other) not in str(error))
+
+    def _fail_unreadable(self, ticket: str, error: Unreadable) -> None:
+        if self._counts_as_failure(error):
+            Mailbox.for_handle(self._coordinator).post_command("fail", ticket, f"Unreadable: {error}"[:MAX_ERROR])
 
     def _next_for_iteration(self) -> WaitGenerator[TaskT | None]:
         return self._next_task(None)
@@ -287,6 +315,9 @@ class TaskSource(Primitive, Generic[TaskT]):
         """Whether the group tracks failures. Earlier versions of the coordinator do not."""
         return supports(self._coordinator, "retry")
 
+    def _sealed(self, method: str, ids: Iterable[Any]) -> list[Any]:
+        return seal_ids(self._coordinator, method, self._place, ids)
+
     def _require_failure_tracking(self, feature: str) -> None:
         if not self.knows_failures:
             raise unsupported_error(self._coordinator, feature)
@@ -296,14 +327,14 @@ class TaskSource(Primitive, Generic[TaskT]):
         """Return the dead-lettered tasks, followed by those that are waiting out a backoff."""
         self._require_failure_tracking("failed()")
         yield from self._summary()
-        failures = yield LazyCall(self._coordinator.failed, self._place, sys.maxsize)
+        failures = yield from list_failures(self._coordinator, self._place, sys.maxsize)
         return [Failure(*each) for each in failures.get(self._place, ())]
 
     @sync_and_async
     def retry(self, *ids: Any) -> WaitGenerator[int]:
         """Retry the tasks with these IDs now, or by default all failed tasks. Return how many were found."""
         self._require_failure_tracking("retry()")
-        return (yield LazyCall(self._coordinator.retry, self._place, ids))  # type: ignore[no-any-return]
+        return (yield LazyCall(self._coordinator.retry, self._place, self._sealed("retry", ids)))  # type: ignore[no-any-return]
 
     @sync_and_async
     def cancel(self, *ids: Any) -> WaitGenerator[int]:
@@ -313,7 +344,7 @@ class TaskSource(Primitive, Generic[TaskT]):
         """
         self._require_failure_tracking("cancel()")
         self.give_back_brought()
-        return (yield LazyCall(self._coordinator.drop, self._place, ids))  # type: ignore[no-any-return]
+        return (yield LazyCall(self._coordinator.drop, self._place, self._sealed("cancel", ids)))  # type: ignore[no-any-return]
 
 
 def _return_prefetched(event: str) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 from collections import ChainMap
 from collections.abc import Mapping
+from numbers import Integral
 from typing import Any, ClassVar, TypeAlias
 
 import cloudpickle
@@ -20,6 +21,7 @@ PLAIN_TYPES: frozenset[type] = frozenset({int, str, bytes, float, bool, type(Non
 # Per method, the arguments that only clients unpickle, by position and by name. True seals the values of a dict.
 SealedArguments: TypeAlias = Mapping[str, Mapping[int | str, bool]]
 _NO_ARGUMENT = ""  # seals nothing, but marks a method as one of a built-in store
+PLAIN_SCALARS = "*"  # seals nothing, but makes clients apply `reduce_to_plain_scalar` at any depth
 _STRING_KEY_TYPES = frozenset({str})
 
 
@@ -44,6 +46,8 @@ def sealed_arguments(cls: type) -> SealedArguments:
     if store is cls:
         return arguments
     inherited = [name for name in arguments if getattr(cls, name) is getattr(store, name)]
+    if PLAIN_SCALARS in arguments.get("put", ()):
+        return {name: arguments[name] for name in inherited}
     return {name: {_NO_ARGUMENT: False} for name in inherited} if "put" in inherited else {}
 
 
@@ -62,6 +66,15 @@ def seal_argument(method: str, name: int | str, argument: Any, sealed: Mapping[i
         }
     except Exception as error:
         raise serialization_error(method, [(name + 1 if isinstance(name, int) else name, argument)], error) from error
+
+
+def reduce_to_plain_scalar(value: Any) -> Any:
+    """Pickle a string or number of another class, such as an enum, as the built-in type, which every node has."""
+    if isinstance(value, str):
+        return str, (str.__str__(value),)
+    if isinstance(value, Integral):
+        return int, (int(value),)
+    return (float, (float(value),)) if isinstance(value, float) else NotImplemented
 
 
 class _Reducers(ChainMap[type, Any]):

@@ -24,9 +24,11 @@ from rayraft.buffers import LARGE_BYTES, join
 from rayraft.errors import BadCall, CommandFailed, RayraftError, Unreadable
 from rayraft.machine.arguments import (
     PICKLE_PROTOCOL,
+    PLAIN_SCALARS,
     PLAIN_TYPES,
     ValuePickler,
     is_flat_container,
+    reduce_to_plain_scalar,
     seal_argument,
     serialization_error,
 )
@@ -189,6 +191,12 @@ class _ArgumentPartsPickler(ValuePickler):
         return super().reducer_override(obj) if issubclass(type(obj), (type, FunctionType)) else NotImplemented
 
 
+class _PlainScalarPickler(_ArgumentPartsPickler):
+    def reducer_override(self, obj: Any) -> Any:
+        reduced = reduce_to_plain_scalar(obj)
+        return super().reducer_override(obj) if reduced is NotImplemented else reduced
+
+
 def _fits_msgpack(argument: Any) -> bool:
     return type(argument) in _INLINE_TYPES or is_flat_container(argument, _INLINE_TYPES)
 
@@ -205,7 +213,7 @@ def encode_call(
     is_plain = not kwargs
     for each in args:
         is_plain = is_plain and (type(each) in PLAIN_TYPES or is_flat_container(each))
-    if sealed and not is_plain:
+    if sealed and not is_plain and PLAIN_SCALARS not in sealed:
         args = tuple(seal_argument(method, position, argument, sealed) for position, argument in enumerate(args))
         kwargs = {name: seal_argument(method, name, argument, sealed) for name, argument in kwargs.items()}
         if kwargs.get("ttl") is not None:  # only a built-in store's methods have ``sealed``
@@ -221,7 +229,7 @@ def encode_call(
             ) from error
     parts = PartList()
     try:
-        pickler = _ArgumentPartsPickler(parts, PICKLE_PROTOCOL)
+        pickler = (_PlainScalarPickler if PLAIN_SCALARS in sealed else _ArgumentPartsPickler)(parts, PICKLE_PROTOCOL)
         pickler.parts = parts
         pickler.dump((method, args, kwargs))
         if (size := sum(map(len, parts))) > LARGE_CALL_BYTES:

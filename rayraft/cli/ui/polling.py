@@ -23,6 +23,7 @@ from rayraft.client.trace import SPAN_LABELS
 from rayraft.connecting import connect
 from rayraft.coordination.features import features_of
 from rayraft.coordination.flows import Flows
+from rayraft.coordination.payloads import read_overview
 from rayraft.errors import BadConfiguration, NoSuchGroup
 from rayraft.machine.steps import FOLLOWER_SPANS, LEADER_SPANS, LeaderSteps
 from rayraft.ray.cluster import Cluster
@@ -222,7 +223,7 @@ def _fetch_coordinator_state(handle: Handle) -> dict[str, Any]:
     failed = list_failed_jobs(handle, "", MAX_FAILED_JOBS) if supports_query(handle, "failed") else {}
     runs = recent_runs(handle, "", MAX_ITEMS_PER_LIST) if supports_query(handle, "runs") else {}
     return {
-        "places": dict(list(with_state_labels(handle.overview()).items())[:MAX_ITEMS_PER_LIST]),
+        "places": dict(list(with_state_labels(read_overview(handle)).items())[:MAX_ITEMS_PER_LIST]),
         "places_at": time.time(),
         "runs": [run_row(run, facts) for run, facts in reversed(runs.items())],
         "runs_omitted": describe_omitted_runs(Flows(handle).counts(), runs) if len(runs) == MAX_ITEMS_PER_LIST else "",

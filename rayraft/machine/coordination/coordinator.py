@@ -8,9 +8,11 @@ from __future__ import annotations
 from collections.abc import Hashable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from rayraft.machine.calls import freeze_result
 from rayraft.machine.coordination.barriers import BarrierState, LatchState
 from rayraft.machine.coordination.ledgers import SHARED, Ledger
 from rayraft.machine.coordination.locks import Line, Wish
+from rayraft.machine.coordination.part_keys import part_key
 from rayraft.machine.coordination.places import NamedPlace, process_of
 from rayraft.machine.coordination.pools import CLOSED, SHARED_POOL
 from rayraft.machine.coordination.queues import Jobs
@@ -19,7 +21,7 @@ from rayraft.machine.coordination.retries import Retrying
 from rayraft.machine.coordination.runs import CANCELLED, RUNS, TIMED_OUT
 from rayraft.machine.coordination.schedules import Definition, Schedules
 from rayraft.machine.coordination.workflows import Submission, Workflows
-from rayraft.machine.marks import command, query
+from rayraft.machine.marks import command, marked_methods, query
 from rayraft.machine.moment import after, after_end, cancel, emit, now
 
 if TYPE_CHECKING:
@@ -59,7 +61,7 @@ class Coordinator(HandleMembers):
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         vars(self).update(state, _places=Places(state["_places"]))
-        self._places.get(RUNS)  # migrate now, so that the digest does not depend on which node has answered a query
+        self._places.migrate()
         vars(self).setdefault("_alarms", {})  # last, as in __init__, because attribute order affects the digest
 
     # --- primitives ---------------------------------------------------------------------------------------------------
@@ -77,7 +79,7 @@ class Coordinator(HandleMembers):
         return place
 
     def _matching(self, prefix: str) -> list[tuple[str, NamedPlace]]:
-        return [(name, self._places[name]) for name in sorted(self._places) if name.startswith(prefix)]
+        return [(name, self._places[name]) for name in sorted(each for each in self._places if each.startswith(prefix))]
 
     def _settle(self, name: str) -> None:
         """Delete a lock, queue or other primitive if it is empty, and schedule a timer for its earliest deadline."""
@@ -260,11 +262,19 @@ class Coordinator(HandleMembers):
     @command
     def forget(self, name: str) -> bool:
         """Delete a batch job's progress record or a latch. Return False if a client is still using it."""
-        if any(place == name for tickets in self._tickets.values() for place, _ in tickets.values()):
+        if self._is_in_use(name):
             return False
         self._places.pop(name, None)
         self._settle(name)
         return True
+
+    def _is_in_use(self, name: str) -> bool:
+        place = self._places.get(name)
+        if isinstance(place, Ledger):
+            return bool(place.doing or place.workers)
+        if isinstance(place, LatchState):
+            return bool(place.waiting)
+        return place is not None and any(each[0] == name for own in self._tickets.values() for each in own.values())
 
     @command
     def meet(self, name: str, ticket: str, parties: int) -> int | None:
@@ -433,6 +443,16 @@ class Coordinator(HandleMembers):
         if not values:
             found = {name: [[each[0], None, *each[2:]] for each in failed] for name, failed in found.items()}
         return {name: failed for name, failed in found.items() if failed}
+
+    @query
+    def sealed_failures(self, prefix: str, limit: int, values: bool) -> dict[str, list[list[Any]]]:
+        """Like `failed`, but pickle each ID and value separately, and start each item with its internal key."""
+        listing = self.failed(prefix, limit, values)
+        for name, rows in listing.items():
+            place: Any = self._places[name]
+            for key, row in zip(place._failed(), rows, strict=False):
+                row[:2] = key if isinstance(place, Ledger) else part_key(row[0]), *map(freeze_result, row[:2])
+        return listing
 
     @command
     def retry(self, name: str, ids: Sequence[Hashable] = (), items: str | None = None) -> int:
@@ -836,6 +856,15 @@ class Coordinator(HandleMembers):
         """Return a summary of each primitive whose name starts with ``prefix``."""
         return {name: place.summary() for name, place in self._matching(prefix)}
 
+    @query
+    def sealed_overview(self) -> dict[str, dict[str, Any]]:
+        """Like `overview`, but pickle each leader's value separately."""
+        overview = self.overview()
+        for summary in overview.values():
+            for holder in summary.get("holding", ()):
+                holder["value"] = freeze_result(holder["value"])
+        return overview
+
     def check(self) -> None:
         for name in [*self._places]:
             place = self._places[name]
@@ -848,3 +877,7 @@ class Coordinator(HandleMembers):
             for ticket, (name, _) in tickets.items():
                 place = self._places[name]
                 assert place.waits(ticket) or place.answer(ticket) is not None, f"2: {ticket} is at {name}"
+
+
+# "*" is `rayraft.machine.arguments.PLAIN_SCALARS`, which nodes of earlier versions cannot import.
+Coordinator.__rayraft_sealed__ = dict.fromkeys(marked_methods(Coordinator), {"*": False})  # type: ignore[attr-defined]  # noqa: RUF024

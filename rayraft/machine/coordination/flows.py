@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, OrderedDict
 from collections.abc import Iterator, Sequence
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
-from msgspec.structs import astuple, replace
+from msgspec.structs import astuple
 
+from rayraft.machine.coordination.indexes import TicketIndex, without_indexes
 from rayraft.machine.coordination.places import process_of
 from rayraft.machine.coordination.pools import DISPATCHER, SHARED_POOL, Pool, Pooling
 from rayraft.machine.coordination.runs import (
@@ -51,7 +52,11 @@ class Scheduling(Pooling):
     listeners: dict[str, tuple[str, str, str, bytes]] = {}  # tickets that wait for a message, with the receiving step
     runs: dict[str, Run] = {}
     taken: dict[str, str] = {}  # ticket -> run
-    workers: dict[str, str | None] = {}  # idle worker ticket -> pool; None is the shared pool
+    # Idle worker ticket -> pool; None is the shared pool.
+    workers: TicketIndex[str | None] = {}  # type: ignore[assignment]
+
+    def __post_init__(self) -> None:
+        self.line, self.workers = OrderedDict(self.line), TicketIndex(lambda pool: pool or SHARED_POOL, self.workers)
 
     def state(self, name: str) -> str:
         run = self.runs[name]
@@ -251,7 +256,7 @@ class Scheduling(Pooling):
         return [name for name, run in self.runs.items() if run.kept and self.state(name) != DONE]
 
     def _idle_workers(self, key: str) -> Iterator[str]:
-        return (ticket for ticket, pool in self.workers.items() if (pool or SHARED_POOL) == key)
+        return iter(self.workers.groups.get(key, ()))
 
     def _working_pools(self) -> Iterator[str]:
         return (self.pool_of(name) for name in self.taken.values() if self.runs[name].kept)
@@ -299,7 +304,7 @@ class Scheduling(Pooling):
             self.listeners[ticket], run.receivers[ticket] = (own, key, call, mark), None
             return None
         if key not in run.steps:
-            self.record(own, key, call, mark, True, run.mail.pop(0))
+            self.record(own, key, call, mark, True, run.next_message())
         return [run.steps[key][3]]
 
     def _stop_listening(self, ticket: str) -> tuple[str, str, str, bytes]:
@@ -514,8 +519,11 @@ class Scheduling(Pooling):
         return {**self.counts(""), "kept": kept, "workers": workers}
 
     def dump(self) -> tuple[Any, ...]:
-        runs = {name: astuple(run) for name, run in self.runs.items()}
-        return astuple(replace(self, runs=runs, pools={key: astuple(pool) for key, pool in self.pools.items()}))
+        runs = {name: run.dump() for name, run in self.runs.items()}
+        pools = {key: without_indexes(astuple(pool)) for key, pool in self.pools.items()}
+        return without_indexes(
+            runs if each is self.runs else pools if each is self.pools else each for each in astuple(self)
+        )
 
     @classmethod
     def load(cls, values: tuple[Any, ...]) -> Scheduling:

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Hashable, Sequence
+from itertools import chain
+from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
-from msgspec.structs import astuple, replace
-
+from rayraft.machine.coordination.indexes import TicketIndex, without_indexes
+from rayraft.machine.coordination.part_keys import key_and_value, lacks_value, part_key
 from rayraft.machine.coordination.places import process_of
 from rayraft.machine.coordination.retries import Retrying
 
@@ -21,7 +23,21 @@ Worker: TypeAlias = tuple[float | None, str | None, int | None]  # (TTL, work li
 PATIENCE: Final = 8  # failures after which workers stop waiting for a part, though it is still retried
 
 
-class Ledger(Retrying):
+class PartValues(Retrying, kw_only=True):
+    """Keeps the value that a worker gets for each unfinished part that is not its own `part_key`."""
+
+    values: dict[Hashable, Any] = {}
+
+    def _keep_value(self, key: Hashable, value: Any) -> None:
+        if value is not key:
+            self.values[key] = value
+
+    def _id_and_value(self, item: Any) -> tuple[Any, Any]:
+        value = self.values.get(item, item)
+        return value, value
+
+
+class Ledger(PartValues):
     """The parts of one batch job.
 
     Each client has a work list of the parts that it needs done. Several lists can exist at once.
@@ -31,15 +47,19 @@ class Ledger(Retrying):
     3. Workers wait only while a part that they could get is in progress or backing off, and has not failed too often.
     4. A worker without a list gets parts from every list that is not superseded. A newer list supersedes those with
        which it shares a part.
+    5. Only unfinished parts have an entry in ``values``.
     """
 
-    doing: dict[str, Part] = {}  # by ticket
+    doing: TicketIndex[Part] = {}  # type: ignore[assignment]  # by ticket
     done: dict[Hashable, str | None] = {}  # part -> one of the lists that contained it
     todo: dict[str, Todo] = {}  # by list
-    workers: dict[str, Worker] = {}  # waiting workers
+    workers: TicketIndex[Worker] = {}  # type: ignore[assignment]  # waiting workers
     away: dict[Hashable, tuple[int, tuple[str, ...]]] = {}  # neither pending nor done: (attempt count, lists)
     replaced: dict[str, None] = {}  # superseded lists
     sizes: dict[str, int] = {}  # the number of parts in each list
+
+    def __post_init__(self) -> None:
+        self.doing, self.workers = TicketIndex(itemgetter(0), self.doing), TicketIndex(itemgetter(1), self.workers)
 
     # --- work lists ---------------------------------------------------------------------------------------------------
 
@@ -49,7 +69,9 @@ class Ledger(Retrying):
         self.replaced.pop(name, None)
         others = {each for each in self._lists(None) if each != name} if size is not None else set()
         added = 0
-        for key in keys:
+        for key, value in map(key_and_value, keys):
+            if key not in self.done:
+                self._keep_value(key, value)
             if others:
                 shared = {each for each in others if self._has(each, key)}
                 self.replaced.update(dict.fromkeys(sorted(shared)))
@@ -81,12 +103,9 @@ class Ledger(Retrying):
     def _awaited(self, name: str | None) -> bool:
         """Return whether a worker may still get a work item, from the given work list or from any list."""
         lists = {*self._lists(name)}
-        return any(
-            key not in self.aside
-            and (key not in self.resting or self.failures[key][0] < PATIENCE)
-            and not lists.isdisjoint(own)
-            for key, (_, own) in self.away.items()
-        )
+        held = (key for key, _ in self.doing.values())
+        backing_off = (key for key in self.resting if self.failures[key][0] < PATIENCE)
+        return any(not lists.isdisjoint(self.away[key][1]) for key in chain(held, backing_off))
 
     # --- taking parts -------------------------------------------------------------------------------------------------
 
@@ -121,7 +140,7 @@ class Ledger(Retrying):
         if limit:
             self.limits[ticket] = limit
         coord.begin(ticket, ttl)
-        return [key, begun + 1]
+        return [self.values.get(key, key), begun + 1]
 
     def _take_out(self, key: Hashable, begun: int) -> None:
         lists = tuple([name for name, todo in self.todo.items() if key in todo])
@@ -143,20 +162,19 @@ class Ledger(Retrying):
         """Give each waiting worker a work item, or notify it that none remain."""
         if not self.workers:
             return
-        awaited: dict[str | None, bool] = {}
-        for ticket, worker in [*self.workers.items()]:
+        lists = {*self.workers.groups}  # those whose workers may get an answer
+        while (ticket := self.workers.oldest(lists)) is not None:
+            worker = self.workers[ticket]
             if (part := self._give(ticket, worker, coord)) is not None:
                 del self.workers[ticket]
                 coord.tell(ticket, part)
-                awaited.clear()
                 continue
-            name = worker[1]
-            if name not in awaited:
-                awaited[name] = self._awaited(name)
-            if not awaited[name]:
-                del self.workers[ticket]
-                coord.tell(ticket, False)
-                coord.end(ticket)
+            lists.remove(name := worker[1])
+            if not self._awaited(name):
+                for each in [*self.workers.groups[name]]:
+                    del self.workers[each]
+                    coord.tell(each, False)
+                    coord.end(each)
 
     # --- finishing parts ----------------------------------------------------------------------------------------------
 
@@ -174,6 +192,7 @@ class Ledger(Retrying):
     def _mark_done(self, key: Hashable) -> None:
         _, lists = self.away.pop(key)
         self.done[key] = lists[0]
+        self.values.pop(key, None)
         self.failures.pop(key, None)
 
     def leave(self, ticket: str, coord: Coordinator, error: str | None = None, *, begun: bool = True) -> None:
@@ -197,9 +216,10 @@ class Ledger(Retrying):
 
     def drop(self, key: Hashable, coord: Coordinator) -> bool:
         """Skip a work item by marking it as done, and notify its worker. Return whether it was unfinished."""
+        key, _ = key_and_value(key)
         if key in self.away:
             self._clear(key)
-            for ticket in [ticket for ticket, part in self.doing.items() if part[0] == key]:
+            for ticket in [*self.doing.groups.get(key, ())]:
                 del self.doing[ticket]
                 self.limits.pop(ticket, None)
                 coord.tell(ticket, None)
@@ -218,8 +238,9 @@ class Ledger(Retrying):
         Without ``keys``, requeue all failed parts. ``name`` is the caller's work list.
         """
         found = 0
-        for key in keys or self._failed():
-            if key in self.done:
+        for key, value in map(key_and_value, keys or self._failed()):
+            if key in self.done and not (value is key and lacks_value(key)):
+                self._keep_value(key, value)
                 lists = dict.fromkeys([self.done.pop(key) or SHARED, name or SHARED])
                 self.away[key] = 0, tuple(lists)
                 for each in lists:
@@ -237,7 +258,7 @@ class Ledger(Retrying):
 
     def answer(self, ticket: str) -> Any:
         part = self.doing.get(ticket)
-        return None if part is None else [*part]
+        return None if part is None else [self.values.get(part[0], part[0]), part[1]]
 
     def counts(self, name: str | None) -> dict[str, int]:
         """Return the number of work items in each state, for one work list or for all current lists."""
@@ -255,18 +276,42 @@ class Ledger(Retrying):
         return {**self.counts(None), "workers": [process_of(ticket) for ticket in self.doing]}
 
     def dump(self) -> tuple[Any, ...]:
-        return astuple(replace(self, todo={name: dict(todo) for name, todo in self.todo.items()}))
+        todo = {name: dict(todo) for name, todo in self.todo.items()}
+        return without_indexes(todo if each is self.todo else each for each in super().dump())
 
     @classmethod
     def load(cls, values: tuple[Any, ...]) -> Ledger:
-        made: Ledger = super().load(values)
         if len(values) == 4:  # the first stored format: one list, and only a TTL per worker
-            made.todo = {SHARED: made.todo} if made.todo else {}  # type: ignore[dict-item]
-            made.workers = {ticket: (ttl, None, None) for ticket, ttl in made.workers.items()}  # type: ignore[misc]
-            made.away = {key: (begun, (SHARED,)) for key, begun in made.doing.values()}
-            made.sizes = {SHARED: len(made.todo.get(SHARED, ())) + len(made.away) + len(made.done)}
+            doing, done, todo, ttls = values
+            workers = {ticket: (ttl, None, None) for ticket, ttl in ttls.items()}
+            away = {key: (begun, (SHARED,)) for key, begun in doing.values()}
+            sizes = {SHARED: len(todo) + len(away) + len(done)}
+            values = doing, done, {SHARED: todo} if todo else {}, workers, away, {}, sizes
+        made: Ledger = super().load(values)
+        if len(values) <= cls.__struct_fields__.index("values"):
+            made._replace_parts_with_keys()
         made.todo = {name: OrderedDict(todo) for name, todo in made.todo.items()}
         return made
+
+    def _replace_parts_with_keys(self) -> None:
+        """Migrate a ledger that is keyed by the parts themselves. Unequal parts stay distinct."""
+        keys: dict[Hashable, Hashable] = {}
+        used: set[Hashable] = set()
+        for part in dict.fromkeys(chain(self.done, self.away, *self.todo.values())):
+            key = part_key(part)
+            key = keys[part] = (key, "duplicate", len(used)) if key in used else key
+            used.add(key)
+            if part not in self.done:
+                self._keep_value(key, part)
+
+        def by_key(parts: dict[Any, Any]) -> Any:
+            return {keys[part]: value for part, value in parts.items()}
+
+        self.todo = {name: by_key(todo) for name, todo in self.todo.items()}
+        for field in "done", "away", "aside", "failures", "resting":
+            setattr(self, field, by_key(getattr(self, field)))
+        self.deadlines = [(due, turn, keys.get(part)) for due, turn, part in self.deadlines]
+        self.doing.update({ticket: (keys[part], begun) for ticket, (part, begun) in self.doing.items()})
 
     def check(self) -> None:
         super().check()
@@ -274,6 +319,7 @@ class Ledger(Retrying):
         doing = [key for key, _ in self.doing.values()]
         assert sorted(map(repr, self.away)) == sorted(map(repr, [*doing, *self.resting, *self.aside])), "1: one state"
         assert len(todo | self.away.keys() | self.done.keys()) == len(todo) + len(self.away) + len(self.done), "1: one"
+        assert self.values.keys() <= todo | self.away.keys(), "5: only unfinished parts have values"
         assert all(self.todo.values()), "2: no list without a part"
         for _, name, _ in self.workers.values():
             assert self._awaited(name), "3: for a reason"

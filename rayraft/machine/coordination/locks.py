@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from operator import attrgetter
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from rayraft.machine.coordination.indexes import TicketIndex
 from rayraft.machine.coordination.places import NamedPlace, process_of
 from rayraft.machine.moment import new_token, now
 
@@ -18,6 +20,7 @@ class Wish(NamedTuple):
 
 
 PLAIN = Wish()
+_AMOUNT = attrgetter("amount")
 
 
 class Turn(NamedTuple):
@@ -38,8 +41,11 @@ class Line(NamedPlace):
     size: int
     free: int
     holding: dict[str, Turn] = {}
-    waiting: dict[str, Wish] = {}
+    waiting: TicketIndex[Wish] = {}  # type: ignore[assignment]
     is_resized: bool = False  # the size was set explicitly and overrides the size that clients pass
+
+    def __post_init__(self) -> None:
+        self.waiting = TicketIndex(_AMOUNT, self.waiting)
 
     def enter(self, ticket: str, wish: Wish, wait: bool, coord: Coordinator) -> int | None:
         """Request permits and return a fencing token if they are granted.
@@ -62,7 +68,10 @@ class Line(NamedPlace):
 
     def _first(self) -> str | None:
         """Return the ID of the oldest waiting request that does not ask for more permits than exist."""
-        return next((ticket for ticket, wish in self.waiting.items() if wish.amount <= self.size), None)
+        first = next(iter(self.waiting), None)
+        if first is None or self.waiting[first].amount <= self.size:
+            return first
+        return self.waiting.oldest(amount for amount in self.waiting.groups if amount <= self.size)
 
     def resize(self, size: int, coord: Coordinator) -> None:
         self.free += size - self.size
@@ -98,7 +107,8 @@ class Line(NamedPlace):
             return cls(1, 0, {ticket: Turn(PLAIN, token, since)})
         size, free, holding, waiting, *resized = values
         holding = {ticket: Turn(Wish(*wish), token, since) for ticket, (*wish, token, since) in holding.items()}
-        return cls(size, free, holding, {ticket: Wish(*wish) for ticket, wish in waiting.items()}, bool(resized))
+        waiting = {ticket: Wish(*wish) for ticket, wish in waiting.items()}
+        return cls(size, free, holding, waiting, bool(resized))
 
     @property
     def is_idle(self) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from typing import Final
 
 from msgspec import Struct
@@ -24,6 +25,9 @@ class Pool(Struct):
     last_active: float = 0.0
     line: dict[str, None] = {}  # its queued runs
     size: int = 0  # how many runs are assigned to it
+
+    def __post_init__(self) -> None:
+        self.line = OrderedDict(self.line)
 
 
 class Pooling(Retrying, kw_only=True):

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Hashable, Iterable, Sequence
-from heapq import heapify, heappop, heappush
+from heapq import heappop, heappush
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
+from rayraft.machine.coordination.indexes import TicketIndex, without_indexes
 from rayraft.machine.coordination.places import process_of
 from rayraft.machine.coordination.retries import Retrying
 
@@ -26,6 +28,7 @@ class Jobs(Retrying):
        `decline`.
     3. No consumer waits while a job is queued, and no producer waits while there is capacity.
     4. An ID belongs to at most one job at a time, and never to a recently completed job.
+    5. ``order`` may contain canceled jobs, but never as its first entry.
     """
 
     jobs: dict[int, Job] = {}  # all jobs, by number
@@ -33,7 +36,7 @@ class Jobs(Retrying):
     maxsize: int = 0  # 0 means no limit
     order: list[int] = []  # a heap of the queued job numbers
     putters: dict[str, list[Any]] = {}  # tickets that wait for capacity, with their values
-    taken: dict[str, int] = {}  # ticket -> job number
+    taken: TicketIndex[int] = {}  # type: ignore[assignment]  # ticket -> job number
     takers: dict[str, Taker] = {}  # tickets that wait for a job
     ids: dict[Hashable, int] = {}  # ID -> number, for jobs whose ID is not their number
     names: dict[int, Hashable] = {}  # the inverse of ``ids``
@@ -41,10 +44,25 @@ class Jobs(Retrying):
     past_before: dict[str, None] = {}  # the previous generation of ``past``
     wanted: dict[str, Sequence[str]] = {}  # the job IDs of each waiting producer, if it gave any
 
+    def __post_init__(self) -> None:
+        self.putters, self.takers = OrderedDict(self.putters), OrderedDict(self.takers)
+        self.taken = TicketIndex(int, self.taken)
+
+    def dump(self) -> tuple[Any, ...]:
+        return without_indexes(super().dump())
+
+    @property
+    def queued(self) -> int:
+        return len(self.jobs) - len(self.taken) - len(self.resting) - len(self.aside)
+
+    def _skip_canceled(self) -> None:
+        while self.order and self.order[0] not in self.jobs:
+            heappop(self.order)
+
     # --- adding jobs --------------------------------------------------------------------------------------------------
 
     def _has_room(self, more: int) -> bool:
-        return not self.maxsize or len(self.order) + more <= self.maxsize or not self.order
+        return not self.maxsize or self.queued + more <= self.maxsize or not self.order
 
     def put(
         self,
@@ -121,6 +139,7 @@ class Jobs(Retrying):
 
     def _give(self, ticket: str, taker: Taker, coord: Coordinator) -> list[Any]:
         number = heappop(self.order)
+        self._skip_canceled()
         value, attempt = self.jobs[number]
         self.jobs[number] = value, attempt + 1
         keep, ttl, *limit = taker
@@ -210,22 +229,22 @@ class Jobs(Retrying):
             return False
         if number in self.resting or number in self.aside:
             self._clear(number)
-        elif number in self.order:
-            self.order.remove(number)
-            heapify(self.order)
-        else:
-            [ticket] = [ticket for ticket, each in self.taken.items() if each == number]
+        elif number in self.taken.groups:
+            [ticket] = self.taken.groups[number]
             del self.taken[ticket]
             self.limits.pop(ticket, None)
             coord.tell(ticket, None)
             coord.end(ticket)
         self._remove(number, done=False)
+        if len(self.order) > 2 * self.queued:
+            self.order = sorted(each for each in self.order if each in self.jobs)
+        self._skip_canceled()
         self._admit(coord)
         return True
 
     def retry(self, names: Sequence[Hashable], items: str | None, coord: Coordinator) -> int:
         """Requeue delayed or dead-lettered jobs now, or all failed jobs without ``names``. Return how many."""
-        asked = [self._number(name) for name in names] if names else self._failed()
+        asked = dict.fromkeys(map(self._number, names)) if names else self._failed()
         numbers = [each for each in asked if each is not None and (each in self.resting or each in self.aside)]
         for number in numbers:
             self._clear(number)
@@ -253,7 +272,7 @@ class Jobs(Retrying):
     def summary(self) -> dict[str, Any]:
         unless_none = {"resting": len(self.resting), "failed": len(self.aside)}
         return {
-            "size": len(self.order),
+            "size": self.queued,
             "taken": len(self.taken),
             "waiting": len(self.takers) + len(self.putters),
             "workers": [process_of(ticket) for ticket in self.taken],
@@ -262,7 +281,8 @@ class Jobs(Retrying):
 
     def check(self) -> None:
         super().check()
-        there = [*self.order, *self.taken.values(), *self.resting, *self.aside]
+        assert not self.order or self.order[0] in self.jobs, "5: the first job is not canceled"
+        there = [*(each for each in self.order if each in self.jobs), *self.taken.values(), *self.resting, *self.aside]
         assert sorted(there) == sorted(self.jobs), "1: each job is in one place"
         assert not (self.takers and self.order), "3: nobody waits for a job that is there"
         assert not self.putters or not self._has_room(len(next(iter(self.putters.values())))), "3: nor for room"

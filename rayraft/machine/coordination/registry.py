@@ -41,6 +41,15 @@ class Places(dict[str, Any]):
         assert found is not None, name
         return found
 
+    def migrate(self) -> None:
+        """Load the primitives of earlier formats, so that no digest depends on which node has answered a query."""
+        for name, stored in self.items():
+            kind = KINDS[name.partition("/")[0]]
+            if kind is Schedules or (
+                kind is not Line and type(stored) is tuple and len(stored) < len(kind.__struct_fields__)
+            ):
+                self.get(name)
+
     def tidy(self, name: str) -> None:
         """Delete a lock, queue or other primitive if it is empty."""
         found = dict.get(self, name)

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from bisect import bisect_left
+from collections import deque
 from collections.abc import Iterable, Sequence
 from itertools import islice
 from typing import Any, Final, TypeAlias
 
 from msgspec import Struct
+from msgspec.structs import astuple, replace
 
 # (call description, call hash, whether it succeeded, result or error, completion time)
 Step: TypeAlias = tuple[str, bytes, bool, bytes, float]
@@ -43,7 +45,7 @@ class Run(Struct):
     former: bytes = b""  # the code before the last edit
     kept: bool = False  # whether a worker pool serves it
     listens: bool = False  # whether a message resumes it
-    mail: list[bytes] = []
+    mail: list[bytes] | deque[bytes] = []  # a deque once a message is read, because an empty one is ten times as large
     outcome: tuple[str, bytes] | None = None  # (final state, result or error)
     since: float = 0.0  # when it last completed a step or changed workers
     steps: dict[str, Step] = {}
@@ -75,6 +77,20 @@ class Run(Struct):
     def can_execute(self, ticket: str) -> bool:
         """Return whether a worker knows the run's replay rules. An older one would repeat recorded calls."""
         return self.generation <= known_generation(ticket)
+
+    def dump(self) -> tuple[Any, ...]:
+        return astuple(self if type(self.mail) is list else replace(self, mail=[*self.mail]))
+
+    def next_message(self) -> bytes:
+        """Remove and return the oldest message."""
+        if not isinstance(self.mail, deque):
+            self.mail = deque(self.mail)
+        return self.mail.popleft()
+
+    def return_messages(self, messages: Sequence[bytes]) -> None:
+        """Put messages back in front of the unread ones."""
+        for message in reversed(messages):
+            self.mail.insert(0, message)
 
     def keep_steps(self, steps: dict[str, Step]) -> None:
         """Replace the run's history of recorded steps."""

@@ -70,7 +70,7 @@ class Schedules(Workflows, kw_only=True):
     schedules: dict[str, ScheduleState] = {}
     clock_offset: float = 0.0  # the workers' wall-clock time minus log time
     reported_offset: float = 0.0  # the same, according to the last report alone
-    has_new_expressions: bool = False  # whether a client's clock has dated an expression since that report
+    has_new_expressions: bool = False  # whether a doubtful clock has dated an expression since that report
 
     # --- definition ---------------------------------------------------------------------------------------------------
 
@@ -106,7 +106,10 @@ class Schedules(Workflows, kw_only=True):
             self.drop(name, coord)
             self.forget(name, None, coord)
         self.runs[name] = Run(code=code, kept=True, since=now(), doing=pause)
-        self.schedules[name], self.has_new_expressions = schedule, True
+        # The next report revisits every schedule, so ask for that only if this client's clock may need correcting.
+        is_ahead = schedule.expressions[-1][0] > self.clock_offset + now() + MAX_SKEW - 2 * DRIFT
+        self.has_new_expressions |= is_ahead or not self.schedules
+        self.schedules[name] = schedule
         self._assign(name, pool)
         self._add_modules(name, submission)
         if pause:

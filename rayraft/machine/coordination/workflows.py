@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import heapq
+from collections import OrderedDict
 from collections.abc import Collection, Sequence
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -66,6 +67,10 @@ class Workflows(Parenting, kw_only=True):
     retention: float | None = None
     finished: dict[str, float] = {}
     retention_timer: int = 0
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        self.finished = OrderedDict(self.finished)
 
     # --- submission ---------------------------------------------------------------------------------------------------
 
@@ -269,7 +274,7 @@ class Workflows(Parenting, kw_only=True):
         name = self._take_back(ticket, coord)
         run = self.runs[name]
         gone = {*read}
-        run.mail[:0] = [step[3] for key, step in run.steps.items() if key.startswith(MAIL) and key not in gone]
+        run.return_messages([step[3] for key, step in run.steps.items() if key.startswith(MAIL) and key not in gone])
         run.keep_steps({ARGUMENTS: ("continue_as_new()", b"", True, arguments, now())})
         self._release_children(name, coord)
         for each in [*run.children]:
@@ -479,7 +484,9 @@ class Workflows(Parenting, kw_only=True):
     def retain(self, seconds: float | None, coord: Coordinator) -> None:
         ended = [(run.since, name) for name, run in self.runs.items() if run.outcome is not None]
         self.retention = seconds
-        self.finished = {} if seconds is None else {name: self.finished.get(name, at) for at, name in sorted(ended)}
+        self.finished = OrderedDict(
+            () if seconds is None else ((name, self.finished.get(name, at)) for at, name in sorted(ended))
+        )
         cancel(self.retention_timer)
         self.retention_timer = 0
         self._schedule_expiry(coord)

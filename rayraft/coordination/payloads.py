@@ -1,0 +1,84 @@
+"""Seals users' values so that the coordinator never unpickles them, and decodes those in a listing one by one."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Iterable
+from dataclasses import dataclass, field
+from typing import Any
+
+from rayraft.client.handle import Handle, client_of, supports, supports_query
+from rayraft.client.waiting import LazyCall, WaitGenerator
+from rayraft.errors import Unreadable
+from rayraft.machine.arguments import seal_argument
+from rayraft.machine.calls import unwrap_result
+from rayraft.machine.coordination.part_keys import SEALED_PART, part_key
+from rayraft.machine.digest import digest_of
+
+
+@dataclass(frozen=True)
+class UnreadableValue:
+    """Replaces a listed value that this process cannot unpickle. As a part's ID, it can be retried or canceled."""
+
+    key: Hashable
+    reason: str = field(compare=False)
+
+    def __repr__(self) -> str:
+        return f"<unreadable: {self.reason}>" if self.key is None else f"unreadable-{digest_of(self.key).hex()[:16]}"
+
+
+def seal_payload(coordinator: Handle, method: str, value: Any) -> Any:
+    """Return a value in the form that nodes store without its class. The reply that contains it unseals it."""
+    if not supports(coordinator, "open_pool"):  # its nodes may predate sealed values
+        return value
+    return seal_argument(method, 0, value, {0: False})
+
+
+def seal_ids(coordinator: Handle, method: str, place: str, ids: Iterable[Any]) -> list[Any]:
+    """Return job IDs or parts in the form that the coordinator compares without their classes."""
+    if not supports_query(coordinator, "sealed_failures"):
+        return [*ids]
+
+    def seal(each: Any) -> Any:
+        if type(each) is UnreadableValue:
+            return each.key
+        key = part_key(each)
+        if key is each or not place.startswith("progress/"):
+            return key
+        return SEALED_PART, key, seal_payload(coordinator, method, each)
+
+    return [seal(each) for each in ids]
+
+
+def _decode(coordinator: Handle, frozen: Any, key: Hashable = None) -> Any:
+    other = client_of(coordinator).other_python
+    try:
+        return unwrap_result(frozen if other is None else other.safe_result("the value", frozen))
+    except Unreadable as error:
+        return UnreadableValue(key, str(error))
+
+
+def list_failures(
+    coordinator: Handle, prefix: str, limit: int, *, values: bool = True
+) -> WaitGenerator[dict[str, list[list[Any]]]]:
+    """Return `Coordinator.failed`, with an `UnreadableValue` for each value that cannot be unpickled."""
+    listing: dict[str, list[list[Any]]]
+    if not supports_query(coordinator, "sealed_failures"):
+        omits_values = not values and supports(coordinator, "delete_run")
+        listing = yield LazyCall(coordinator.failed, prefix, limit, *([False] if omits_values else []))
+        return listing
+    listing = yield LazyCall(coordinator.sealed_failures, prefix, limit, values)
+    return {
+        place: [[_decode(coordinator, id, key), _decode(coordinator, value), *rest] for key, id, value, *rest in rows]
+        for place, rows in listing.items()
+    }
+
+
+def read_overview(coordinator: Handle) -> dict[str, dict[str, Any]]:
+    """Return `Coordinator.overview`, with an `UnreadableValue` for each leader's value that cannot be unpickled."""
+    if not supports_query(coordinator, "sealed_overview"):
+        return coordinator.overview()  # type: ignore[no-any-return]
+    overview: dict[str, dict[str, Any]] = coordinator.sealed_overview()
+    for summary in overview.values():
+        for holder in summary.get("holding", ()):
+            holder["value"] = _decode(coordinator, holder["value"])
+    return overview

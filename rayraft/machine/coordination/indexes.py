@@ -1,0 +1,63 @@
+"""Containers that keep a command's cost independent of the number of waiters. They are stored as plain dicts.
+
+A plain dict is no FIFO queue: finding its first item takes time proportional to the number of items removed before it.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, MutableMapping
+from typing import Any, TypeVar
+
+Value = TypeVar("Value")
+
+
+class TicketIndex(MutableMapping[str, Value]):
+    """Maps tickets to values in order of assignment, and groups the tickets by a function of their values.
+
+    The order of ``groups`` itself differs after a restart, so commands must not depend on it. Use `oldest`.
+    """
+
+    __slots__ = ("_arrivals", "_group_of", "_values", "groups")
+
+    def __init__(self, group_of: Callable[[Value], Hashable], values: Mapping[str, Value]) -> None:
+        self._group_of, self._arrivals = group_of, 0
+        self._values: OrderedDict[str, Value] = OrderedDict()
+        self.groups: dict[Any, OrderedDict[str, int]] = {}  # group -> ticket -> arrival number
+        for ticket, value in values.items():
+            self[ticket] = value
+
+    def oldest(self, groups: Iterable[Hashable]) -> str | None:
+        """Return the oldest ticket in any of these groups."""
+        heads = [next(iter(self.groups[group].items())) for group in groups if group in self.groups]
+        return min(heads, key=lambda head: head[1])[0] if heads else None
+
+    def __setitem__(self, ticket: str, value: Value) -> None:
+        if ticket in self._values:
+            del self[ticket]
+        self._arrivals += 1
+        self.groups.setdefault(self._group_of(value), OrderedDict())[ticket] = self._arrivals
+        self._values[ticket] = value
+
+    def __delitem__(self, ticket: str) -> None:
+        group = self._group_of(self._values.pop(ticket))
+        del self.groups[group][ticket]
+        if not self.groups[group]:
+            del self.groups[group]
+
+    def __getitem__(self, ticket: str) -> Value:
+        return self._values[ticket]
+
+    def __contains__(self, ticket: object) -> bool:
+        return ticket in self._values
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._values)
+
+    def __len__(self) -> int:
+        return len(self._values)
+
+
+def without_indexes(fields: Iterable[Any]) -> tuple[Any, ...]:
+    """Return the stored form of a primitive's fields."""
+    return tuple([dict(each) if type(each) in (OrderedDict, TicketIndex) else each for each in fields])
