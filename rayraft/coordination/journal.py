@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import sys
 from bisect import bisect
 from collections.abc import Iterator
 from contextvars import ContextVar
@@ -100,6 +101,8 @@ class Branch:
         return self
 
     def _log_event(self, event: str | Branch) -> None:
+        if (error := sys.exc_info()[1]) is not None and error is not self.run.host.exception_being_handled:
+            self.run.failures.record_unwinding(error, self)
         self._event_numbers.append(next(event_counter))
         self._event_log.append(event)
 

@@ -52,6 +52,7 @@ class FailureTracker:
     def __init__(self, history: History) -> None:
         self._history = history
         self._observed_failures: dict[object, ObservedFailure] = {}
+        self._unwinding: dict[int, ObservedFailure] = {}  # errors that have reached a ``finally`` block, by ``id``
         # Steps that would also have run without the error, and read-only calls.
         self._non_cleanup_keys: set[str] = set()
         self._reusable_steps: dict[bytes, list[HistoryEntry]] = {}  # unused spares, by call hash
@@ -72,9 +73,14 @@ class FailureTracker:
             keys if error is None else id(error), ObservedFailure(error, keys, branch, next(event_counter))
         )
 
+    def record_unwinding(self, error: BaseException, branch: Branch) -> None:
+        """Record that a branch is about to act while it handles an error, which may have no history entry."""
+        if id(error) not in self._unwinding and _handles_in_finally():
+            self._unwinding[id(error)] = ObservedFailure(error, (), branch, next(event_counter))
+
     def record_call(self, key: str, *, has_effect: bool, is_cancelled: bool) -> None:
         """Record whether the current step call could be cleaning up after an error or a cancellation."""
-        if (self._observed_failures or is_cancelled) and (not has_effect or _handles_in_finally()):
+        if (self._observed_failures or self._unwinding or is_cancelled) and (not has_effect or _handles_in_finally()):
             self._non_cleanup_keys.add(key)
 
     def take_reusable_step(self, digest: bytes) -> HistoryEntry | None:
@@ -103,6 +109,8 @@ class FailureTracker:
         failed, followed = dict[str, None](), dict[str, None]()
         failures = [*self._observed_failures.values()]
         fatal_keys = {key for each in failures if id(each.error) in causes for key in each.history_keys}
+        if not fatal_keys and not is_cancelled:  # the function itself raised it, and fixed code gets further
+            failures += [each for each in [*self._unwinding.values()] if id(each.error) in causes]
 
         def is_cause(failure: ObservedFailure) -> bool:
             """A timeout has no error of its own, but shares its key with the cancellations that it raises."""
