@@ -219,7 +219,9 @@ class Scheduling(Pooling):
             return True
         pool = self.pools[key]
         in_use = len(self.pools) > 1 if key == DISPATCHER else pool.size > 0
-        if pool.line or (if_empty and in_use) or now() - pool.last_active < idle_s or key in self._working_pools():
+        # A run that idle workers have left queued needs newer ones, which the dispatcher starts once these exit.
+        has_work = any(not self.runs[name].generation or now() - self.runs[name].since <= idle_s for name in pool.line)
+        if has_work or (if_empty and in_use) or now() - pool.last_active < idle_s or key in self._working_pools():
             return False
         horizon = now() + idle_s
         if pool.size and any(due < horizon and self.pool_of(name) == key for name, due in self.resting.items()):
@@ -257,6 +259,12 @@ class Scheduling(Pooling):
 
     def _idle_workers(self, key: str) -> Iterator[str]:
         return iter(self.workers.groups.get(key, ()))
+
+    def _lacks_capable_worker(self, name: str) -> bool:
+        """Return whether a run is ready, but the workers that wait for it do not know its replay rules."""
+        if name in self.line:
+            return any(self._idle_workers(self.pool_of(name)))
+        return self.state(name) == LEFT and any(self.asking[each][1] for each in self.runs[name].askers)
 
     def _working_pools(self) -> Iterator[str]:
         return (self.pool_of(name) for name in self.taken.values() if self.runs[name].kept)

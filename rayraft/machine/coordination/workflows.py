@@ -468,6 +468,8 @@ class Workflows(Parenting, kw_only=True):
             waits.append(f"{len(run.awaits) - LISTED_AWAITED_RUNS} more runs")
         if run.held_by:
             waits.append(f"the retry of its parent {run.held_by!r}")
+        if self._lacks_capable_worker(name):
+            waits.append("a worker that has connected since the coordinator's upgrade, with the current rayraft")
         if run.receivers or (run.listens and name in self.resting):
             waits.append("a message")
         return waits
