@@ -64,7 +64,7 @@ def test_state_from_the_first_coordinator_version_works_after_an_upgrade(machine
 RETRYING = "aside deadlines failures limits resting rests"
 STORED_ORDER = {
     KINDS["queue"]: f"jobs last maxsize order putters taken takers ids names past past_before wanted {RETRYING}",
-    KINDS["progress"]: f"doing done todo workers away replaced sizes {RETRYING}",
+    KINDS["progress"]: f"doing done todo workers away replaced sizes {RETRYING} values",
     KINDS["flow"]: f"ahead asking line listeners runs taken workers {RETRYING} assigned displaced pools "
     "modules retention finished retention_timer schedules clock_offset reported_offset has_new_expressions",
     ScheduleState: "definition expressions covered previous held_since",

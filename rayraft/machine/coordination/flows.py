@@ -7,9 +7,10 @@ from collections.abc import Iterator, Sequence
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
+from msgspec import field
 from msgspec.structs import astuple
 
-from rayraft.machine.coordination.indexes import TicketIndex, without_indexes
+from rayraft.machine.coordination.indexes import SortedNames, TicketIndex, without_indexes
 from rayraft.machine.coordination.places import process_of
 from rayraft.machine.coordination.pools import DISPATCHER, SHARED_POOL, Pool, Pooling
 from rayraft.machine.coordination.runs import (
@@ -50,7 +51,7 @@ class Scheduling(Pooling):
     asking: dict[str, tuple[str, bool]] = {}  # ticket -> (the run it awaits, whether it can execute the run)
     line: dict[str, None] = {}  # queued runs
     listeners: dict[str, tuple[str, str, str, bytes]] = {}  # tickets that wait for a message, with the receiving step
-    runs: dict[str, Run] = {}
+    runs: SortedNames[Run] = field(default_factory=SortedNames)
     taken: dict[str, str] = {}  # ticket -> run
     # Idle worker ticket -> pool; None is the shared pool.
     workers: TicketIndex[str | None] = {}  # type: ignore[assignment]
@@ -537,7 +538,7 @@ class Scheduling(Pooling):
     def load(cls, values: tuple[Any, ...]) -> Scheduling:
         made: Scheduling = super().load(values)
         lacks_indexes = any(len(run) <= FIRST_INDEX_FIELD for run in made.runs.values())  # type: ignore[arg-type]
-        made.runs = {name: Run(*run) for name, run in made.runs.items()}  # type: ignore[misc]
+        made.runs = SortedNames({name: Run(*run) for name, run in made.runs.items()})  # type: ignore[misc]
         made.pools = {key: Pool(*pool) for key, pool in made.pools.items()}  # type: ignore[misc]
         if lacks_indexes:
             made.rebuild_indexes()

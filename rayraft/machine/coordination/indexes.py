@@ -1,10 +1,11 @@
-"""Containers that keep a command's cost independent of the number of waiters. They are stored as plain dicts.
+"""Containers that keep a command's cost independent of the number of items. They are stored as plain dicts.
 
 A plain dict is no FIFO queue: finding its first item takes time proportional to the number of items removed before it.
 """
 
 from __future__ import annotations
 
+from bisect import bisect_left, bisect_right
 from collections import OrderedDict
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, MutableMapping
 from typing import Any, TypeVar
@@ -56,6 +57,37 @@ class TicketIndex(MutableMapping[str, Value]):
 
     def __len__(self) -> int:
         return len(self._values)
+
+
+class SortedNames(dict[str, Value]):
+    """A dict that can also list its keys in sorted order. Add keys only by assignment.
+
+    The first listing builds the index, so commands pay for it only while somebody lists the keys.
+    """
+
+    _sorted: list[str] | None = None  # may contain deleted keys
+    _added: list[str]  # the keys assigned since the last listing
+
+    def __setitem__(self, name: str, value: Value) -> None:
+        dict.__setitem__(self, name, value)
+        if self._sorted is not None:
+            self._added.append(name)
+            if len(self._added) > len(self._sorted) // 16:  # sorting again is cheaper
+                self._sorted = None
+
+    def names(self, prefix: str, after: str) -> Iterator[str]:
+        """Yield the keys that start with ``prefix`` and sort after ``after``."""
+        if self._sorted is None or len(self._sorted) > 2 * len(self):
+            self._sorted, self._added = sorted(self), []
+        names = self._sorted
+        while self._added:
+            name = self._added.pop()
+            names[bisect_left(names, name) : bisect_right(names, name)] = [name]
+        for at in range(max(bisect_left(names, prefix), bisect_right(names, after)), len(names)):
+            if not names[at].startswith(prefix):
+                return
+            if names[at] in self:
+                yield names[at]
 
 
 def without_indexes(fields: Iterable[Any]) -> tuple[Any, ...]:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-import heapq
 from collections import OrderedDict
 from collections.abc import Collection, Sequence
 from itertools import islice
@@ -445,10 +444,8 @@ class Workflows(Parenting, kw_only=True):
         return name in self.runs and self.shown_state(name) in states
 
     def page(self, prefix: str, states: Sequence[str], after: str, limit: int) -> dict[str, dict[str, Any]]:
-        names = [name for name in self.runs if name > after and name.startswith(prefix)]
-        if states:
-            names = [name for name in names if self.shown_state(name) in states]
-        return {name: self.status(name) for name in heapq.nsmallest(limit, names)}
+        names = (name for name in self.runs.names(prefix, after) if not states or self.shown_state(name) in states)
+        return {name: self.status(name) for name in islice(names, max(0, limit))}
 
     def status(self, name: str) -> dict[str, Any]:
         run = self.runs[name]

@@ -1,0 +1,255 @@
+"""Ten times the items cost the coordinator at most twelve times as much.
+
+``python -m tests.coordination.test_linear_cost [WORKLOAD ...]`` prints CPU times for 10,000 and 100,000 items. They
+include the work inside built-in containers, most of which a count of executed lines misses.
+"""
+
+from __future__ import annotations
+
+import gc
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import pytest
+
+from rayraft.machine.coordination.coordinator import Coordinator
+from rayraft.machine.coordination.indexes import SortedNames
+from rayraft.machine.coordination.runs import RUNS
+from rayraft.machine.coordination.workflows import Submission
+from rayraft.machine.moment import APPLY_CONTEXT, now
+from rayraft.machine.services import Services
+
+Workload = Callable[[Any, list[str]], None]  # gets a coordinator and a ticket per item, which also serves as its name
+WORKLOADS: dict[str, Workload] = {}
+QUEUE, LEDGER, OTHER = "queue/q", "progress/p", "other#0+"
+EVERY_MINUTE = [0], [*range(60)], [*range(24)], [*range(1, 13)], [(1 << 29) - 2] * 28, False, [], [0]
+
+
+def workload(function: Workload) -> Workload:
+    WORKLOADS[function.__name__] = function
+    return function
+
+
+def pass_a_minute() -> None:
+    APPLY_CONTEXT.time = (APPLY_CONTEXT.time or 0) + 61_000
+
+
+@workload
+def cancel_queued_jobs(coord: Any, items: list[str]) -> None:
+    coord.put(QUEUE, OTHER, items, ids=items)
+    assert coord.drop(QUEUE, items) == len(items)
+    coord.put(QUEUE, OTHER, items, ids=items)
+    assert all(coord.drop(QUEUE, [each]) for each in reversed(items))
+
+
+@workload
+def cancel_taken_jobs(coord: Any, items: list[str]) -> None:
+    assert all(coord.take(QUEUE, each) is None for each in items)
+    coord.put(QUEUE, OTHER, items, ids=items)
+    assert coord.drop(QUEUE, items) == len(items)
+
+
+@workload
+def waiting_producers(coord: Any, items: list[str]) -> None:
+    for each in items:
+        coord.put(QUEUE, each, [each], maxsize=1)
+    assert all(coord.take(QUEUE, OTHER)[0] == each and coord.finish(OTHER) for each in items)
+
+
+@workload
+def delayed_and_failed_jobs(coord: Any, items: list[str]) -> None:
+    coord.put(QUEUE, OTHER, items, delay=1)
+    pass_a_minute()
+    coord._wake(QUEUE)
+    assert all(coord.take(QUEUE, each, attempts=1) and coord.fail(each, "error") for each in items)
+    assert len(coord.sealed_failures("", len(items), True)[QUEUE]) == coord.retry(QUEUE) == len(items)
+
+
+@workload
+def lock_waiters(coord: Any, items: list[str]) -> None:
+    for each in items:
+        coord.acquire("election/e", each, ttl=10)
+    assert all(coord.renew(each, 10) and coord.leave(each) for each in items)
+
+
+@workload
+def oversized_semaphore_requests(coord: Any, items: list[str]) -> None:
+    for each in items:
+        coord.acquire("semaphore/s", each, size=2, amount=2)
+    coord.resize("semaphore/s", 1)
+    coord.leave(items[0])
+    assert all(coord.acquire("semaphore/s", OTHER) and coord.leave(OTHER) for _ in items)
+
+
+@workload
+def overview_and_process_exit(coord: Any, items: list[str]) -> None:
+    for each in items:
+        coord.acquire(f"election/{each}", each)
+    assert len(coord.overview()) == len(coord.scan()) == len(coord.answers(items)) == len(items)
+    coord._process_ended("process")
+    assert not coord.overview()
+
+
+@workload
+def barriers_and_latches(coord: Any, items: list[str]) -> None:
+    assert [coord.meet("barrier/b", each, len(items)) for each in items][-1] == len(items) - 1
+    for each in items:
+        coord.pass_by(f"latch/{each}", each, 1)
+    assert all(coord.count_down(f"latch/{each}", 1) == 0 and coord.forget(f"latch/{each}") for each in items)
+
+
+@workload
+def failed_parts_with_waiting_workers(coord: Any, items: list[str]) -> None:
+    coord.plan(LEDGER, items)
+    assert all(coord.work(LEDGER, each, attempts=1) for each in items)
+    assert all(coord.work(LEDGER, f"idle {each}") is None for each in items)
+    assert all(coord.fail(each, "error") for each in items)
+    assert coord.retry(LEDGER) == len(items)
+
+
+@workload
+def cancel_taken_parts(coord: Any, items: list[str]) -> None:
+    coord.plan(LEDGER, items)
+    assert all(coord.work(LEDGER, each) for each in items)
+    assert coord.drop(LEDGER, items) == coord.counts(LEDGER)["done"] == len(items)
+
+
+@workload
+def execute_list_and_expire_runs(coord: Any, items: list[str]) -> None:
+    generation, after = coord.open_pool("pool", now()), ""
+    coord.retain_runs(1)
+    for each in items:
+        coord.begin_run(each, b"code", now(), 0, "pool")
+    for each in items:
+        assert coord.serve_pool(RUNS, each, "pool", now(), generation)
+        assert coord.end_run(each, True, b"")
+    while page := coord.list_runs("", (), after, 5):
+        after = max(page)
+    pass_a_minute()
+    while coord.run_outcome(items[-1]):
+        coord.runs_expired()
+
+
+@workload
+def idle_workers_and_sleeping_runs(coord: Any, items: list[str]) -> None:
+    generation = coord.open_pool("pool", now())
+    for each in items:
+        coord.serve_pool(RUNS, each, "pool", now(), generation)
+        coord.begin_run(each, b"code", now(), 1)
+    pass_a_minute()
+    coord._wake(RUNS)
+    assert coord.count_runs("") == {"waiting": len(items)}
+
+
+@workload
+def cancel_retry_and_delete_children(coord: Any, items: list[str]) -> None:
+    coord.join_run(RUNS, OTHER, "parent", now(), b"code")
+    for each in items:
+        coord.begin_run(each, b"code", now(), submission=Submission(submitter=OTHER))
+    assert coord.pause_run(OTHER, None, False, now(), awaited=items)
+    assert coord.cancel_run("parent", False)
+    assert coord.retry(RUNS, ["parent"])
+    assert coord.forget_runs(items, "waiting", "parent") == len(items)
+
+
+@workload
+def messages_and_steps(coord: Any, items: list[str]) -> None:
+    coord.join_run(RUNS, OTHER, "run", now(), b"code")
+    assert all(coord.send_to_run("run", b"message") for _ in items)
+    assert all(coord.read_in_run(RUNS, each, OTHER, f"~message:{each}", "", b"") for each in items)
+    assert all(coord.record_step(OTHER, each, "", b"", True, b"") for each in items)
+    assert coord.continue_run(OTHER, b"", [])
+
+
+@workload
+def schedules(coord: Any, items: list[str]) -> None:
+    for each in items:
+        coord.set_schedule(each, b"code", now(), "", (EVERY_MINUTE, b"", b"", "all", "allow", ()), b"", ())
+        coord.report_clock(now())
+    pass_a_minute()
+    while not coord.run_outcome(f"{items[-1]}/1970-01-01T00:01:00Z"):
+        coord._wake(RUNS)
+
+
+@contextmanager
+def applying(count: int) -> Iterator[tuple[Coordinator, list[str]]]:
+    before = APPLY_CONTEXT.time, APPLY_CONTEXT.services
+    APPLY_CONTEXT.time, APPLY_CONTEXT.services = 1000, Services()
+    try:
+        yield Coordinator(), [f"process#{number:06}" for number in range(count)]
+    finally:
+        APPLY_CONTEXT.time, APPLY_CONTEXT.services = before
+
+
+def cost(name: str, count: int) -> int:
+    """Return the number of lines that a workload executes, plus the lengths of the lists that it searches."""
+    total = 0
+
+    def trace(*_: Any) -> Any:
+        nonlocal total
+        total += 1
+        return trace
+
+    def profile(frame: Any, event: str, function: Any) -> None:
+        nonlocal total
+        if event == "c_call" and function.__qualname__ in ("list.remove", "list.index", "list.count"):
+            total += len(function.__self__)
+
+    tracer, profiler = sys.gettrace(), sys.getprofile()
+    with applying(count) as (coord, items):
+        sys.settrace(trace)
+        sys.setprofile(profile)
+        try:
+            WORKLOADS[name](coord, items)
+        finally:
+            sys.settrace(tracer)
+            sys.setprofile(profiler)
+        coord.check()
+    return total
+
+
+@pytest.mark.parametrize("count", [20, pytest.param(10_000, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("name", WORKLOADS)
+def test_cost_is_linear(name: str, count: int) -> None:
+    assert cost(name, 10 * count) <= 12 * cost(name, count)
+
+
+def test_sorted_names_follow_changes_between_listings() -> None:
+    names = SortedNames({f"a{number}": 0 for number in range(100)})
+    for number in range(300):
+        names[f"{'ab'[number % 2]}{number * 7 % 150}"] = 0
+        names.pop(f"a{number * 11 % 150}", None)
+        assert [*names.names("a", "a2")] == sorted(name for name in names if "a2" < name < "b")
+
+
+class TimedCalls:
+    """Forwards calls to a coordinator, and keeps the CPU time and name of the longest."""
+
+    def __init__(self, coord: Coordinator) -> None:
+        self._coord, self.longest = coord, (0.0, "")
+
+    def __getattr__(self, name: str) -> Any:
+        def call(*args: Any, **kwargs: Any) -> Any:
+            began = time.process_time()
+            result = getattr(self._coord, name)(*args, **kwargs)
+            self.longest = max(self.longest, (time.process_time() - began, name))
+            return result
+
+        return call
+
+
+def measure(name: str, count: int) -> tuple[float, float, str]:
+    gc.collect()
+    with applying(count) as (coord, items):
+        began = time.process_time()
+        WORKLOADS[name](timed := TimedCalls(coord), items)
+        return time.process_time() - began, *timed.longest
+
+
+if __name__ == "__main__":
+    for chosen in sys.argv[1:] or WORKLOADS:
+        (small, *_), (large, longest, method) = measure(chosen, 10_000), measure(chosen, 100_000)
+        print(f"{chosen:36} {small:.2f} s {large:5.2f} s {large / small:4.1f}x  longest: {method} {longest:.2f} s")
