@@ -15,6 +15,7 @@ from rayraft.client.config import ClientConfig, check_timeout
 from rayraft.client.durability import ARCHIVE, QUORUM, check_durability
 from rayraft.client.hints import cannot_set_attribute_error, not_a_container_error, reject_await
 from rayraft.client.identity import this_process
+from rayraft.client.interception import caller_interceptor, workflow_scope
 from rayraft.client.provider import DEFAULT_TIMEOUT_S as DEFAULT_TIMEOUT_S
 from rayraft.client.provider import ClientProvider as ClientProvider
 from rayraft.client.reads import LINEARIZABLE, Reads
@@ -193,6 +194,8 @@ class Handle:
 
     def batch(self) -> Batch:
         """Return a `Batch`, which collects commands in a ``with`` block and sends them together on exit."""
+        if workflow := caller_interceptor():
+            return workflow.batch(self)  # type: ignore[no-any-return]
         settings = self._arguments()
         return Batch(settings) if (sharded := settings.redirected()) is None else sharded.batch()
 
@@ -421,6 +424,8 @@ class Method:
         A process or Ray task does not exit until its commands have completed or timed out. Methods of an asyncio actor
         run concurrently and do not wait for this, so await the results there.
         """
+        if workflow_scope() is not None and (workflow := caller_interceptor()):
+            return workflow.send_method(self, self._settings.group, args, kwargs)  # type: ignore[no-any-return]
         send, encode, name, sealed, timeout_s, reads, owner = self._send_parameters
         try:
             return send(encode(name, args, kwargs and _resolve_owned_argument(kwargs), sealed), timeout_s, reads, owner)
@@ -447,6 +452,8 @@ class Method:
         """
         if running_loop() is not None:
             reject_await(sys._getframe(1), self._name)
+        if workflow_scope() is not None and (workflow := caller_interceptor()):
+            return workflow.call_method(self, self._settings.group, args, kwargs)
         call, encode, name, sealed, timeout_s, reads, owner = self._call_parameters
         try:
             return call(encode(name, args, kwargs and _resolve_owned_argument(kwargs), sealed), timeout_s, reads, owner)
@@ -477,6 +484,8 @@ class TracedCommand(Method):
         self._on_trace = on_trace
 
     def remote(self, *args: Any, **kwargs: Any) -> Result:
+        if workflow_scope() is not None and (workflow := caller_interceptor()):
+            return workflow.send_method(self, self._settings.group, args, kwargs)  # type: ignore[no-any-return]
         try:
             return self._send_traced(CommandTrace(self._name, self._on_trace, waits=False), args, kwargs)
         except Elsewhere:
@@ -486,6 +495,8 @@ class TracedCommand(Method):
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         if running_loop() is not None:
             reject_await(sys._getframe(1), self._name)
+        if workflow_scope() is not None and (workflow := caller_interceptor()):
+            return workflow.call_method(self, self._settings.group, args, kwargs)
         tracing = CommandTrace(self._name, self._on_trace, waits=True)
         try:
             return self._send_traced(tracing, args, kwargs).result()

@@ -6,6 +6,7 @@ from collections import deque
 from typing import Any
 
 from rayraft.client.handle import Handle, supports_query
+from rayraft.client.interception import ObjectCall, intercepted
 from rayraft.client.waiting import LazyCall, WaitGenerator, wait, wait_async
 from rayraft.errors import BadCall, QueryAborted
 
@@ -54,14 +55,20 @@ class Items:
         self._page: deque[tuple[str, Any]] = deque()
         self._exhausted = False
 
+    def _query(self, name: str, *args: Any) -> WaitGenerator[Any]:
+        def send(*args: Any) -> WaitGenerator[Any]:
+            return (yield LazyCall(getattr(self._kv, name), *args))
+
+        return intercepted(ObjectCall(f"{self._kv.name}.{name}", send, args, is_query=True))
+
     def _fill(self) -> WaitGenerator[None]:
         while not (self._page or self._exhausted):
             if self._needs_start:
-                page = list((yield LazyCall(self._kv.get_many, [self._after])).items())
+                page = list((yield from self._query("get_many", [self._after])).items())
                 self._needs_start = False
             else:
                 try:
-                    page = yield LazyCall(self._kv.scan, self._prefix, self._page_size, self._after)
+                    page = yield from self._query("scan", self._prefix, self._page_size, self._after)
                 except QueryAborted:
                     if self._page_size == 1:
                         raise

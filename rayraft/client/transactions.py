@@ -11,7 +11,15 @@ from typing import Any, Concatenate, Generic, ParamSpec, TypeVar, cast
 from rayraft.backoff import Backoff
 from rayraft.client.handle import Handle, supports, timeout_of
 from rayraft.client.identity import this_process
-from rayraft.client.waiting import lazy_remote
+from rayraft.client.interception import (
+    ObjectCall,
+    as_operation,
+    caller_interceptor,
+    current_interceptor,
+    intercepted,
+    lazy_calls,
+)
+from rayraft.client.waiting import lazy_remote, wait_async
 from rayraft.errors import BadCall, CommandTimeout
 from rayraft.machine.calls import ttl_seconds
 from rayraft.parameters import Duration
@@ -60,6 +68,8 @@ class transaction(Generic[Arguments, Value]):
                 "created by an older version, call kv.cluster.upgrade(rayraft.KeyValue) and then "
                 "rayraft.connect(...) again"
             )
+        if workflow := caller_interceptor():
+            return cast(Value, workflow.perform(self._describe(kv, args, kwargs)).result())
         deadline, backoff = time.monotonic() + timeout_of(kv), Backoff(INITIAL_BACKOFF, MAX_BACKOFF)
         while True:
             view = TransactionView(kv)
@@ -81,7 +91,16 @@ class transaction(Generic[Arguments, Value]):
 
     def remote(self, kv: Handle, /, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Coroutine[Any, Any, Value]:
         """Return a coroutine that runs the function in a thread."""
-        return lazy_remote(asyncio.to_thread(self, kv, *args, **kwargs), getattr(self, "__name__", "transaction"))
+        name = getattr(self, "__name__", "transaction")
+        if current_interceptor() is None or not isinstance(kv, Handle):
+            return lazy_remote(asyncio.to_thread(self, kv, *args, **kwargs), name)
+        call = self._describe(kv, args, kwargs)
+        lazy_calls[coroutine := lazy_remote(wait_async(intercepted(call)), name)] = call
+        return coroutine
+
+    def _describe(self, kv: Handle, args: tuple[Any, ...], kwargs: dict[str, Any]) -> ObjectCall:
+        name = f"{kv.name}.{getattr(self, '__name__', 'transaction')}"
+        return ObjectCall(name, as_operation(functools.partial(self, kv)), args, kwargs)
 
     __name__: str
 

@@ -210,14 +210,17 @@ class SyncAndAsyncMethod(Generic[Arguments, Value]):
         self.generator = generator  # for use with ``yield from`` in other generators
         self._name = name
 
+    def _steps(self, args: Any, kwargs: Any) -> WaitGenerator[Value]:
+        return self.generator(*args, **kwargs)
+
     def __call__(self, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Value:
         if running_loop() is not None:
             reject_await(sys._getframe(1), self._name)
-        return wait(self.generator(*args, **kwargs))
+        return wait(self._steps(args, kwargs))
 
     def remote(self, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Coroutine[Any, Any, Value]:
         """Return a coroutine that runs the method without blocking the event loop."""
-        return lazy_remote(wait_async(self.generator(*args, **kwargs)), self._name)
+        return lazy_remote(wait_async(self._steps(args, kwargs)), self._name)
 
 
 def lazy_remote(coroutine: Coroutine[Any, Any, Value], method: str) -> Coroutine[Any, Any, Value]:

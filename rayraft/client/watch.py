@@ -6,9 +6,11 @@ from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterator
 from typing import Any, NamedTuple
 
+from msgspec import msgpack
 from msgspec.structs import replace
 
 from rayraft.client.handle import Handle, provider_of, supports, timeout_of
+from rayraft.client.interception import ObjectCall, current_interceptor, intercepted
 from rayraft.client.node_errors import copy_error
 from rayraft.client.other_python import decode_event
 from rayraft.client.waiting import LazyCall, Timeouts, WaitableFuture, WaitGenerator, sync_and_async
@@ -97,6 +99,7 @@ class Watch:
         # An event's value is decoded on delivery, because decoding may raise an exception.
         self._buffered_changes: deque[tuple[Change, bytes | None]] = deque()
         self._delivered_position = ""
+        self._recorded_position: str | None = None  # in a workflow, which must not see unrecorded progress
         self._lock = per_process_lock()  # two threads may share a watch
         self._is_closed = False
         self._response = WaitableFuture()
@@ -153,7 +156,7 @@ class Watch:
         return (
             self._delivered_position
             if self._buffered_changes
-            else _position(self._poll_request.home, self._poll_request.after)
+            else self._recorded_position or _position(self._poll_request.home, self._poll_request.after)
         )
 
     @sync_and_async
@@ -163,6 +166,24 @@ class Watch:
         limits = Timeouts(to_seconds(timeout_s), timeout_of(self._handle))
         if not self._client.process.is_current:
             self._resume_after_fork()
+        while True:
+            with self._lock():
+                if self._buffered_changes:
+                    change, data = self._buffered_changes.popleft()
+                    self._delivered_position = change.position
+                    break
+            if current_interceptor() is not None:
+                yield from self._receive_in_workflow(limits)
+            elif (future := (yield from self._await_response(limits))) is not None:
+                with self._lock():
+                    if future is self._response:  # no other thread has handled it
+                        self._on_response(future.result())
+        if data is None:
+            return change
+        return change._replace(value=decode_event(data, self._client.other_python, f"the value of {change.key!r}"))
+
+    def _await_response(self, limits: Timeouts) -> WaitGenerator[WaitableFuture | None]:
+        """Return the future of the current poll once it has a response, or None if changes are already buffered."""
         if self._must_enable_feed:
             yield LazyCall(self._handle.options(timeout_s=limits.reply_seconds_left).follow)
             with self._lock():
@@ -172,19 +193,17 @@ class Watch:
         while True:
             with self._lock():
                 if self._buffered_changes:
-                    change, data = self._buffered_changes.popleft()
-                    self._delivered_position = change.position
-                    break
+                    return None
                 if self._response is self._refused_response:  # the group may have an archive by now
                     self._send_poll()
                 future = self._response
             try:
-                response: PollResponse = yield future.with_timeout(limits.seconds_left)
+                yield future.with_timeout(limits.seconds_left)
+                return future
             except Elsewhere:
                 with self._lock():
                     if future is self._response:
                         self._resume_on_new_shard()
-                continue
             except TimeoutError as error:
                 if (gateway := self._client.gateway) is None or (outage := gateway.outage) is None:
                     raise
@@ -192,12 +211,31 @@ class Watch:
             except BadConfiguration:
                 self._refused_response = future
                 raise
-            with self._lock():
-                if future is self._response:  # no other thread has handled it
-                    self._on_response(response)
-        if data is None:
-            return change
-        return change._replace(value=decode_event(data, self._client.other_python, f"the value of {change.key!r}"))
+
+    def _receive_in_workflow(self, limits: Timeouts) -> WaitGenerator[None]:
+        """Record the next response that has changes. A replay polls on from the last recorded position."""
+
+        def receive(topic: str) -> WaitGenerator[bytes | None]:
+            while (future := (yield from self._await_response(limits))) is not None:
+                if (response := future.result()).events or response.state is not None or self._is_first_response:
+                    return msgpack.encode(response)
+                with self._lock():
+                    if future is self._response:
+                        self._on_response(response)
+            return None
+
+        if self._recorded_position is None:
+            self._recorded_position = self.position
+        position, name = self._recorded_position, f"{self._handle.name}.watch"
+        data = yield from intercepted(
+            ObjectCall(name, receive, (self._poll_request.topic,), is_query=True, may_wait=True)
+        )
+        with self._lock():
+            if data is not None and position == self._recorded_position:  # no other task has handled it
+                self._cancel_poll()
+                self._must_enable_feed = False
+                self._on_response(response := msgpack.decode(data, type=PollResponse))
+                self._recorded_position = _position(response.home, response.position)
 
     def _on_response(self, response: PollResponse) -> None:
         if response.state is not None:

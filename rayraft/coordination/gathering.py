@@ -13,11 +13,13 @@ from math import inf
 from numbers import Integral
 from typing import Any, TypeVar, overload
 
+from rayraft.client.interception import current_interceptor, lazy_calls
 from rayraft.client.interrupts import wait_for
 from rayraft.client.results import Packet, Result, unlogged
 from rayraft.client.waiting import LAZY_CALL_SUFFIX
 from rayraft.coordination.journal import CURRENT_WORKFLOW_SCOPE, Branch
 from rayraft.coordination.outcomes import Outcome
+from rayraft.coordination.replay.batches import BatchedResult
 from rayraft.coordination.replay.results import RecordedResult, StepResult, completion_order
 from rayraft.coordination.replay.runtime import workflow_runtime
 from rayraft.errors import BadCall, BadConfiguration, CommandTimeout
@@ -117,10 +119,10 @@ def _check_results(function: str, results: Any) -> list[Any]:
                 f"rayraft.{function} takes results of rayraft's .remote calls, not {each!r:.100}. Use ray.get for an "
                 "ObjectRef, and rayraft.wait for runs"
             )
-        if in_workflow and not isinstance(each, RecordedResult):
+        if in_workflow and not (isinstance(each, RecordedResult | BatchedResult) or each in lazy_calls):
             raise BadCall(
-                f"in a workflow function, rayraft.{function} takes only remote steps, because a replay could not "
-                f"repeat the wait for {each!r:.100}. Move that call into a step, or await it"
+                f"in a workflow function, rayraft.{function} takes only remote steps and recorded calls, because a "
+                f"replay could not repeat the wait for {each!r:.100}. Move that call into a step, or await it"
             )
     return given
 
@@ -129,6 +131,11 @@ def _start(result: Any) -> Any:
     """Return a future for a result. A coroutine starts in the background loop when it is first seen."""
     if not inspect.iscoroutine(result):
         return result
+    if result in lazy_calls and (workflow := current_interceptor()) is not None:
+        if result not in _started_coroutines:
+            result.close()
+            _started_coroutines[result] = workflow.start(lazy_calls[result])
+        return _started_coroutines[result]
     new = StepResult(result.__qualname__.removesuffix(LAZY_CALL_SUFFIX))
     if (future := _started_coroutines.setdefault(result, new)) is new:
         future.run_in_background(_outcome_of([result]))
@@ -156,9 +163,11 @@ def _parts_of(future: Any) -> Iterable[Result]:
 def _ready_positions(futures: list[Any], count: int, limit: float | None) -> list[int]:
     """Return the positions of ``count`` completed futures, or of fewer after ``limit`` seconds."""
     if isinstance(CURRENT_WORKFLOW_SCOPE.get(), Branch):  # a replay must get the same answer
-        ready: list[int] = []
+        ready = [at for at, each in enumerate(futures) if isinstance(each, BatchedResult)][:count]
+        others = [at for at, each in enumerate(futures) if not isinstance(each, BatchedResult)]
+        order = completion_order([futures[at] for at in others], limit)
         with suppress(TimeoutError):
-            ready.extend(islice(completion_order(futures, limit), count))
+            ready.extend(others[at] for at in islice(order, count - len(ready)))
         return ready
     ready = [*islice((at for at, each in enumerate(futures) if each.done()), count)]
     return ready if len(ready) == count else _wait_for_packets(futures, count, limit)

@@ -8,14 +8,16 @@ import sys
 from bisect import bisect
 from collections.abc import Iterator
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, ClassVar, Final, NamedTuple
 
-from rayraft.client.waiting import WaitGenerator
+from rayraft.client.interception import WORKFLOW_SCOPE, Interceptor
+from rayraft.client.waiting import WaitableFuture, WaitGenerator
 from rayraft.machine.coordination.runs import INTERNAL
 
 if TYPE_CHECKING:
     from rayraft.coordination.replay.children import ChildResult
     from rayraft.coordination.replay.execution import RunExecution
+    from rayraft.coordination.replay.objects import CallRecorder
 
 THREAD_BRANCH_PREFIX: Final = "thread-"  # name prefix of a branch that is named after its first call
 event_counter = itertools.count()  # orders events across the branches of a run
@@ -54,6 +56,8 @@ class Branch:
     Decisions and child branches are numbered relative to the last step, so adding one does not renumber any step.
     """
 
+    make_interceptor: ClassVar[type[CallRecorder]]  # set by the worker, since that class depends on this one
+
     def __init__(self, run: RunExecution, owner: object, parent: Branch | None = None, name: str = "") -> None:
         self.run, self.owner_thread_or_task, self.parent = run, owner, parent
         self.path: str = "" if parent is None else f"{parent.path}/{name}"
@@ -66,6 +70,8 @@ class Branch:
         self.has_seen_new_result = False
         self.first_call_counts: dict[bytes, int] = {}  # the number of child branches named after each first call
         self.child_results: dict[int, ChildResult] = {}  # unread outcomes of other runs, by ``id`` of the `Flow`
+        # When its latest ``handle.method.remote()`` call is answered, and when that call is recorded.
+        self.last_sent_call: tuple[WaitableFuture, WaitableFuture] | None = None
         self.last_deadline: float | None = None  # the wall-clock deadline of its latest wait
         self.idle_at_version = -1  # see `RunExecution.on_idle`
         self._step_count = self._decision_count = self._children = 0
@@ -73,6 +79,11 @@ class Branch:
         self._event_log: list[str | Branch] = []
         if parent is not None:
             parent._log_event(self)
+
+    @property
+    def interceptor(self) -> Interceptor | None:
+        """Records its calls to handles and primitives. See `rayraft.client.interception`."""
+        return self.make_interceptor(self) if self.run.history.rules.records_calls else None
 
     def next_step_key(self) -> str:
         self._step_count += 1
@@ -133,7 +144,13 @@ class Branch:
             branch = branch.parent
 
 
-CURRENT_WORKFLOW_SCOPE: ContextVar[Branch | ThisStep | None] = ContextVar("rayraft_scope", default=None)
+CURRENT_WORKFLOW_SCOPE: ContextVar[Branch | ThisStep | None] = WORKFLOW_SCOPE
+
+
+def recording_branch() -> Branch | None:
+    """Return the current scope if it is a workflow whose calls to handles and primitives are recorded."""
+    scope = CURRENT_WORKFLOW_SCOPE.get()
+    return scope if isinstance(scope, Branch) and scope.run.history.rules.records_calls else None
 
 
 def current_run_name() -> str:

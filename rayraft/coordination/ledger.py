@@ -10,7 +10,8 @@ from typing import Any
 from msgspec import msgpack
 
 from rayraft.client.handle import Handle
-from rayraft.client.waiting import LazyCall, WaitGenerator, sync_and_async
+from rayraft.client.interception import recorded
+from rayraft.client.waiting import LazyCall, WaitGenerator, sync_and_async, wait
 from rayraft.coordination.payloads import list_failures
 from rayraft.coordination.tasks import Task, TaskSource
 from rayraft.machine.digest import digest_of
@@ -88,12 +89,16 @@ class Progress(TaskSource[Part]):
 
     def __getstate__(self) -> dict[str, Any]:
         if self._new is not None:
-            self.plan()
+            wait(self.plan.generator())  # idempotent; not recorded, because a replay pickles less
         return super().__getstate__()
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         super().__setstate__({"_items": None, **state, "_new": None})
 
+    def _mark_planned(self, items: object = ()) -> None:
+        self._new = None
+
+    @recorded(on_success=_mark_planned)
     @sync_and_async
     def plan(self, items: Iterable[Hashable] = ()) -> WaitGenerator[None]:
         """Add parts, starting with those passed to the constructor. A loop calls this when it starts."""
@@ -138,6 +143,7 @@ class Progress(TaskSource[Part]):
         """Return a part to work on, or None if all parts are done."""
         return (yield from self._next_task(None))
 
+    @recorded(query=True, on_success=_mark_planned)
     @sync_and_async
     def counts(self) -> WaitGenerator[dict[str, int]]:
         """Return the number of parts that are ``todo``, ``doing``, ``done`` and, if any, permanently ``failed``."""
@@ -149,12 +155,14 @@ class Progress(TaskSource[Part]):
         counts = {state: summary.get(state, 0) for state in ("todo", "doing", "done")}
         return {**counts, "failed": summary["failed"]} if "failed" in summary else counts
 
+    @recorded()
     @sync_and_async
     def retry(self, *ids: Any) -> WaitGenerator[int]:
         """Redo the given parts, even if they are done, or by default all failed parts. Return how many."""
         self._require_failure_tracking("retry()")
         return (yield LazyCall(self._coordinator.retry, self._place, self._sealed("retry", ids), self._items))  # type: ignore[no-any-return]
 
+    @recorded()
     @sync_and_async
     def forget(self) -> WaitGenerator[bool]:
         """Discard all progress so that the job starts over. Return False if a part is being worked on."""

@@ -6,6 +6,7 @@ import asyncio
 from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
 from rayraft.client.handle import Handle, supports
+from rayraft.client.interception import recorded
 from rayraft.client.uptime import uptime
 from rayraft.client.waiting import LazyCall, WaitGenerator, current_task_or_thread, sync_and_async, wait, wait_async
 from rayraft.client.watch import Watch, watch
@@ -131,12 +132,14 @@ class _LockBase(Primitive):
     async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         self.__exit__(kind, error, trace)
 
+    @recorded(query=True)
     @sync_and_async
     def holders(self) -> WaitGenerator[list[Holder]]:
         """Return the current holders."""
         summary = yield from self._summary()
         return [Holder(**each) for each in summary.get("holding", ())]
 
+    @recorded(query=True)
     @sync_and_async
     def waiting(self) -> WaitGenerator[list[str]]:
         """Return the waiting processes, in the order in which they will be served."""
@@ -185,6 +188,7 @@ class Lock(_LockBase):
         """Acquire the lock and return a `Held`. Return None if it is not available within ``timeout`` seconds."""
         return (yield from self._acquire(timeout if blocking else 0))
 
+    @recorded(query=True)
     @sync_and_async
     def locked(self) -> WaitGenerator[bool]:
         """Return whether any process holds the lock."""
@@ -229,6 +233,7 @@ class Semaphore(_LockBase):
             raise BadCall(f"{self.name!r} has {self._size} permits, so acquire(n) accepts 1 to {self._size}, not {n!r}")
         return (yield from self._acquire(timeout if blocking else 0, n))
 
+    @recorded(on_success=lambda self, value: setattr(self, "_size", value))
     @sync_and_async
     def resize(self, value: int) -> WaitGenerator[None]:
         """Permanently change the number of permits for all users, whatever ``value`` they passed.
@@ -290,6 +295,7 @@ class Election(_LockBase):
         """
         Mailbox.for_handle(self._coordinator).withdraw(self._place)
 
+    @recorded(query=True)
     @sync_and_async
     def leader(self) -> WaitGenerator[Leader | None]:
         """Return the current leader, or None."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 from threading import BrokenBarrierError
 
 from rayraft.client.handle import Handle
+from rayraft.client.interception import recorded
 from rayraft.client.waiting import LazyCall, WaitGenerator, sync_and_async
 from rayraft.coordination.mailbox import request
 from rayraft.coordination.primitive import Primitive, check_timeout
@@ -33,6 +34,7 @@ class Barrier(Primitive):
             raise BadCall(f"the number of parties in a barrier must be a positive integer, not {parties!r}")
         self.parties = parties
 
+    @recorded(may_wait=lambda self: True)
     @sync_and_async
     @normalize_arguments
     def wait(self, timeout: Duration | None = None, *, timeout_s: Duration | None = None) -> WaitGenerator[int]:
@@ -51,6 +53,7 @@ class Barrier(Primitive):
             raise BrokenBarrierError(f"{self}: one of the waiting parties exited or stopped waiting")
         return rank
 
+    @recorded(query=True)
     @sync_and_async
     def n_waiting(self) -> WaitGenerator[int]:
         """Return the number of parties waiting at the barrier."""
@@ -76,12 +79,14 @@ class Latch(Primitive):
             raise BadCall(f"the count of a latch must be a non-negative integer, not {count!r}")
         self._count = count
 
+    @recorded()
     @sync_and_async
     def count_down(self, n: int = 1) -> WaitGenerator[int]:
         """Decrement the count by ``n`` and return the remaining count."""
         left: int = yield LazyCall(self._coordinator.count_down, self._place, self._count, n)
         return left
 
+    @recorded(query=True, may_wait=lambda self: True)
     @sync_and_async
     @normalize_arguments
     def wait(self, timeout: Duration | None = None, *, timeout_s: Duration | None = None) -> WaitGenerator[bool]:
@@ -89,11 +94,13 @@ class Latch(Primitive):
         response = yield from request(self._coordinator, "pass_by", self._place, check_timeout(timeout), self._count)
         return response is not None
 
+    @recorded(query=True)
     @sync_and_async
     def left(self) -> WaitGenerator[int]:
         """Return the remaining count."""
         return (yield from self._summary()).get("left", self._count)  # type: ignore[no-any-return]
 
+    @recorded()
     @sync_and_async
     def forget(self) -> WaitGenerator[bool]:
         """Reset the latch. Return False if a process is waiting on it."""

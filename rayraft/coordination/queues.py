@@ -8,6 +8,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from rayraft.client.handle import Handle, waits_for_archive
+from rayraft.client.interception import recorded
 from rayraft.client.waiting import WaitGenerator, sync_and_async
 from rayraft.coordination.mailbox import request
 from rayraft.coordination.payloads import seal_payload
@@ -87,6 +88,7 @@ class Queue(TaskSource[Job]):
         super().__init__(coordinator, name, ttl, attempts)
         self.maxsize = maxsize
 
+    @recorded(may_wait=lambda self: self.maxsize > 0)
     @sync_and_async
     @normalize_arguments
     def put(
@@ -106,6 +108,7 @@ class Queue(TaskSource[Job]):
         """
         return bool((yield from self._put([item], block, timeout, None if id is None else [id], delay)))
 
+    @recorded(may_wait=lambda self: self.maxsize > 0)
     @sync_and_async
     @normalize_arguments
     def put_many(
@@ -203,11 +206,13 @@ class Queue(TaskSource[Job]):
     def get_nowait(self) -> Any:
         return self.get(block=False)
 
+    @recorded(query=True)
     @sync_and_async
     def qsize(self) -> WaitGenerator[int]:
         """Return the number of waiting jobs, excluding those that have been taken."""
         return (yield from self._summary()).get("size", 0)  # type: ignore[no-any-return]
 
+    @recorded(query=True)
     @sync_and_async
     def taken(self) -> WaitGenerator[int]:
         """Return the number of jobs that have been taken but are not done."""

@@ -14,6 +14,7 @@ from typing import Any, Final
 from zoneinfo import ZoneInfo
 
 from rayraft.client.handle import Handle
+from rayraft.client.interception import recorded
 from rayraft.client.waiting import LazyCall, SyncOrAsync, WaitGenerator, wait
 from rayraft.coordination.cron import compile_cron
 from rayraft.coordination.features import features_of, other_python_of, require_lifecycle
@@ -270,6 +271,11 @@ class Schedule:
                 self._run.retry()
         self._run.send(backend_for(group).now())
 
+    @property
+    def _place(self) -> str:
+        return f"schedule/{self.name}"
+
+    @recorded(query=True)
     def next_run(self) -> datetime | None:
         """Return the next tick in UTC, or None if the schedule does not exist, is paused or has no more ticks."""
         if "paused" in self._run.status():

@@ -13,6 +13,7 @@ from functools import partial
 from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 from rayraft.client.handle import Handle, client_of, supports
+from rayraft.client.interception import recorded
 from rayraft.client.other_python import COMMAND_RESULT
 from rayraft.client.process_exit import ExitStage, call_at_exit, run_with_timeout
 from rayraft.client.uptime import uptime
@@ -303,6 +304,7 @@ class TaskSource(Primitive, Generic[TaskT]):
         self.give_back_brought()
         return (yield from super()._summary())
 
+    @recorded(query=True)
     @sync_and_async
     def workers(self) -> WaitGenerator[list[str]]:
         """Return the processes that hold an unfinished job or part."""
@@ -322,6 +324,7 @@ class TaskSource(Primitive, Generic[TaskT]):
         if not self.knows_failures:
             raise unsupported_error(self._coordinator, feature)
 
+    @recorded(query=True)
     @sync_and_async
     def failed(self) -> WaitGenerator[list[Failure]]:
         """Return the dead-lettered tasks, followed by those that are waiting out a backoff."""
@@ -330,12 +333,14 @@ class TaskSource(Primitive, Generic[TaskT]):
         failures = yield from list_failures(self._coordinator, self._place, sys.maxsize)
         return [Failure(*each) for each in failures.get(self._place, ())]
 
+    @recorded()
     @sync_and_async
     def retry(self, *ids: Any) -> WaitGenerator[int]:
         """Retry the tasks with these IDs now, or by default all failed tasks. Return how many were found."""
         self._require_failure_tracking("retry()")
         return (yield LazyCall(self._coordinator.retry, self._place, self._sealed("retry", ids)))  # type: ignore[no-any-return]
 
+    @recorded()
     @sync_and_async
     def cancel(self, *ids: Any) -> WaitGenerator[int]:
         """Cancel the tasks with these IDs. Return how many were found.

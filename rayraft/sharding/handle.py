@@ -27,6 +27,7 @@ from rayraft.client.handle import (
     timeout_of,
 )
 from rayraft.client.hints import reject_await
+from rayraft.client.interception import caller_interceptor, workflow_scope
 from rayraft.client.redirect import SplittableCall
 from rayraft.client.results import Packet, Result, is_retrieved, unlogged
 from rayraft.errors import BadCall, CommandFailed, CommandTimeout
@@ -164,6 +165,8 @@ class ShardedHandle(Handle):
 
     def batch(self) -> ShardedBatch:  # type: ignore[override]
         """Return a `Batch`. All its keys must be in one shard, unless the handle has ``chunked=True``."""
+        if workflow := caller_interceptor():
+            return workflow.batch(self)  # type: ignore[no-any-return]
         return ShardedBatch(self)
 
     def close(self) -> None:
@@ -239,6 +242,8 @@ class ShardedMethod:
 
     def remote(self, *args: Any, **kwargs: Any) -> Any:
         """Send the call and return its `Result` without waiting. A call to several shards returns `MergedResult`."""
+        if workflow_scope() is not None and (workflow := caller_interceptor()):
+            return workflow.send_method(self, self._handle._group, args, kwargs)
         if self._key_position >= len(args):
             return self._send_with_retry(args, kwargs)
         while True:
@@ -310,6 +315,8 @@ class ShardedMethod:
         """Send the call, wait for the reply, and return the result."""
         if running_loop() is not None:
             reject_await(sys._getframe(1), self._name)
+        if workflow_scope() is not None and (workflow := caller_interceptor()):
+            return workflow.call_method(self, self._handle._group, args, kwargs)
         if self._key_position >= len(args):
             return self._send_with_retry(args, kwargs, waits=True).result()
         while True:

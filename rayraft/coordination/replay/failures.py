@@ -55,6 +55,7 @@ class FailureTracker:
         self._unwinding: dict[int, ObservedFailure] = {}  # errors that have reached a ``finally`` block, by ``id``
         # Steps that would also have run without the error, and read-only calls.
         self._non_cleanup_keys: set[str] = set()
+        self.query_keys: set[str] = set()  # calls that only read a handle or a primitive
         self._reusable_steps: dict[bytes, list[HistoryEntry]] = {}  # unused spares, by call hash
         entries = history.entries
         used = Counter(
@@ -136,8 +137,9 @@ class FailureTracker:
         # A cancelled await of a step that succeeds anyway leaves nothing to repeat.
         dropped = [key for key in failed if key not in entries or not (entries[key].succeeded and entries[key].is_step)]
         dropped += [*followed, *(key for key in unseen if key not in self._history.unreplayed_keys)]
+        dropped += (reread := self._final_queries({*dropped}))
         dropped += [deadline for key in dropped if (deadline := key + DEADLINE_SUFFIX) in entries]
-        completed = [entries[key] for key in followed if _has_effect(entries[key])]
+        completed = [entries[key] for key in followed if _has_effect(entries[key]) and key not in reread]
         spares = [
             each._replace(key=f"{REUSABLE_STEP_PREFIX}{each.seq}:{each.key}")
             for each in completed
@@ -146,6 +148,16 @@ class FailureTracker:
         compensation = next((each.call for each in completed if each.key not in self._non_cleanup_keys), "")
         keys = dict.fromkeys(dropped)
         return RetryPlan(keys, [each for each in spares if each.key not in entries] + self.markers(keys), compensation)
+
+    def _final_queries(self, dropped: set[str]) -> dict[str, None]:
+        """Return the queries that no lasting entry depends on. What they read may have caused the failure."""
+        final: dict[str, None] = {}
+        for entry in sorted(self._history.entries.values(), key=lambda each: -each.seq):
+            if entry.key in self.query_keys:
+                final[entry.key] = None
+            elif _has_effect(entry) or not (entry.key in dropped or entry.key.startswith(UNPOSITIONED_PREFIXES)):
+                break
+        return final
 
     def markers(self, dropped: Collection[str]) -> list[HistoryEntry]:
         """Return entries that let a replay repeat these steps before it has reached the later ones that remain."""

@@ -14,7 +14,7 @@ from rayraft.client.handle import Handle
 from rayraft.client.waiting import WaitGenerator, current_task_or_thread, run_in_thread
 from rayraft.client.waiting import wait as take_steps
 from rayraft.coordination.features import features_of
-from rayraft.coordination.journal import CURRENT_WORKFLOW_SCOPE, RunCancelled, StopExecution
+from rayraft.coordination.journal import CURRENT_WORKFLOW_SCOPE, Branch, RunCancelled, StopExecution
 from rayraft.coordination.mailbox import RELEASE_WORKER_SLOT, Mailbox, request, request_many
 from rayraft.coordination.outcomes import (
     Outcome,
@@ -31,6 +31,7 @@ from rayraft.coordination.replay.execution import RunExecution, RunHost
 from rayraft.coordination.replay.failures import causes_of
 from rayraft.coordination.replay.identity import LegacyStepKeys
 from rayraft.coordination.replay.loop import replay_loops
+from rayraft.coordination.replay.objects import CallRecorder
 from rayraft.coordination.replay.remote import call_here
 from rayraft.coordination.replay.runtime import backend_for, workflow_runtime
 from rayraft.errors import BadCall, FlowStopped, LockLost, Unreadable
@@ -40,6 +41,8 @@ from rayraft.machine.coordination.runs import ARGUMENTS, NOTIFIED, RECORDING, RU
 log = logging.getLogger("rayraft")
 # How long a cancelled run waits for a child before it checks which children still clean up. The interval doubles.
 CLEANUP_CHECK_BACKOFF = 0.1, 5.0
+
+Branch.make_interceptor = CallRecorder
 
 
 class ContinueAsNew(BaseException):

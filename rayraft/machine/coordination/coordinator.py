@@ -18,7 +18,7 @@ from rayraft.machine.coordination.pools import CLOSED, SHARED_POOL
 from rayraft.machine.coordination.queues import Jobs
 from rayraft.machine.coordination.registry import KINDS, Places
 from rayraft.machine.coordination.retries import Retrying
-from rayraft.machine.coordination.runs import CANCELLED, RUNS, TIMED_OUT
+from rayraft.machine.coordination.runs import CANCELLED, DEDUPLICATED_COMMANDS, RUNS, TIMED_OUT
 from rayraft.machine.coordination.schedules import Definition, Schedules
 from rayraft.machine.coordination.workflows import Submission, Workflows
 from rayraft.machine.marks import command, marked_methods, query
@@ -723,6 +723,24 @@ class Coordinator(HandleMembers):
                 return self._settled(None)
             flows.record(ticket, key, call, mark, True, data)
         return self._settled(ticket in flows.taken)
+
+    @command
+    def call_from_run(self, ticket: str, key: str, digest: bytes, method: str, *args: Any) -> list[Any] | bool:
+        """Apply a command once for the history entry ``key``, and keep its reply until that entry is recorded.
+
+        Return the reply in a one-item list, or False if the calling worker no longer holds the run.
+        """
+        if method not in DEDUPLICATED_COMMANDS:
+            raise ValueError(f"method must be one of {', '.join(DEDUPLICATED_COMMANDS)}, not {method!r}")
+        flows = self._flows()
+        if ticket not in flows.taken:
+            return self._settled(False)
+        replies = flows.runs[flows.taken[ticket]].replies
+        if key in replies and replies[key][0] == digest:
+            return [replies[key][1]]
+        if (reply := getattr(self, method)(*args)) is not None:  # a queued request ends with its process
+            replies[key] = [digest, reply]
+        return [reply]
 
     @command
     def cancel_run(self, run: str, cleanup: bool) -> bool:

@@ -300,6 +300,7 @@ class Scheduling(Pooling):
             run.steps[key] = call, mark, well, data, run.since
             run.internal += key.startswith(INTERNAL)
             run.size += len(data)
+            run.replies.pop(key, None)
             run.again = (), True
         self.failures.pop(name, None)
         return True

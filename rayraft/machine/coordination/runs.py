@@ -28,6 +28,8 @@ STALE: Final = "stale"  # also a rejection: the submitting workflow has lost its
 NOTIFIED: Final = "+"  # the ticket suffix of workers that understand `Workflows.answer`
 RECORDED_CALLS: Final = 2  # the first generation of replay rules that `Run.generation` stores
 RECORDING: Final = f"g{RECORDED_CALLS}{NOTIFIED}"  # the ticket suffix of workers that know that generation
+# The commands that `Coordinator.call_from_run` applies.
+DEDUPLICATED_COMMANDS: Final = "put", "count_down", "meet", "retry", "drop", "forget", "resize"
 
 
 def known_generation(ticket: str) -> int:
@@ -73,6 +75,7 @@ class Run(Struct):
     attempts: dict[str, Sequence[Any]] = {}  # what its workers have reported about retried steps, by history key
     waits: Sequence[str] = ()  # what its current worker waits for
     generation: int = 0  # of its replay rules: that of the worker that began its history
+    replies: dict[str, Sequence[Any]] = {}  # the hash and reply of each applied but unrecorded call, by history key
 
     def can_execute(self, ticket: str) -> bool:
         """Return whether a worker knows the run's replay rules. An older one would repeat recorded calls."""

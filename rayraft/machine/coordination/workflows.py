@@ -274,6 +274,7 @@ class Workflows(Parenting, kw_only=True):
         run = self.runs[name]
         gone = {*read}
         run.return_messages([step[3] for key, step in run.steps.items() if key.startswith(MAIL) and key not in gone])
+        run.replies = {}
         run.keep_steps({ARGUMENTS: ("continue_as_new()", b"", True, arguments, now())})
         self._release_children(name, coord)
         for each in [*run.children]:
