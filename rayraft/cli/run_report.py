@@ -22,10 +22,20 @@ from rayraft.coordination.replay.history import (
     HISTORY_WARNING_BYTES,
     HistoryEntry,
 )
-from rayraft.coordination.replay.progress import TIME_FORMAT
 from rayraft.coordination.run_states import state_label
 from rayraft.errors import BadConfiguration
-from rayraft.machine.coordination.runs import CANCELLED, DONE, LEFT, RESTING, RUNS, TIMED_OUT, WAITING, WORKING, Run
+from rayraft.machine.coordination.runs import (
+    CANCELLED,
+    DONE,
+    LEFT,
+    RESTING,
+    RUNS,
+    TIME_FORMAT,
+    TIMED_OUT,
+    WAITING,
+    WORKING,
+    Run,
+)
 from rayraft.machine.paused_runs import describe_pause
 
 PREVIEW_BYTES: Final = 8 << 10  # of each step's pickle
@@ -60,8 +70,9 @@ def waits_of(status: dict[str, Any]) -> list[Wait]:
         return [Wait("a worker")]
     if state == LEFT:
         return [Wait("a client to request its result")]
-    waits = [Wait("a timer", status["until"])] if status["until"] is not None else []
-    waits += map(Wait.parse, status.get("waits_for", ()))
+    waits, until = [*map(Wait.parse, status.get("waits_for", ()))], status["until"]
+    if until is not None and all(each.until != until // 1 for each in waits):
+        waits.insert(0, Wait("a timer", until))
     if state == RESTING and not waits:  # an older coordinator does not report a wait for a message
         return [Wait("the end of its backoff after a crash" if status["error"] else MESSAGE)]
     if status.get("cleaning_up") and not (waits or status["doing"]):
@@ -161,8 +172,8 @@ class RunReport:
 
     def steps_in_flight(self) -> list[dict[str, Any]]:
         """Return the steps that are running or backing off. Call this after reading completed steps."""
-        is_executing = self.status["state"] == WORKING or self.status.get("cleaning_up")
-        retried = [_step_row(each[0], each) for each in self._pending_attempts] if is_executing else []
+        is_active = self.status["state"] in (WORKING, RESTING) or self.status.get("cleaning_up")
+        retried = [_step_row(each[0], each) for each in self._pending_attempts] if is_active else []
         calls = {row["step"] for row in retried}
         return retried + [_step_row(call, None) for call in self.status["doing"] if call not in calls]
 

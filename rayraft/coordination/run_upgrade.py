@@ -16,7 +16,7 @@ from rayraft.client.results import unlogged
 from rayraft.coordination.flow import hash_run_arguments
 from rayraft.coordination.outcomes import check_size
 from rayraft.coordination.replay.code import PackedCode, flag_as_archived, is_flagged_as_archived, pack_code
-from rayraft.coordination.replay.rebinding import CurrentFunction, Rebound
+from rayraft.coordination.replay.rebinding import CurrentFunction, PassedFunctions, Rebound
 from rayraft.coordination.replay.runtime import backend_for
 from rayraft.coordination.run_calls import run_calls
 from rayraft.errors import BadCall
@@ -46,6 +46,7 @@ class RunUpgrade:
         self._pools: dict[str, str] = {}  # by the hash of their modules
         self._moved: set[str] = set()
         self._skipped: dict[str, list[str]] = defaultdict(list)  # by reason
+        self._stale: dict[str, list[str]] = {}  # the functions in each run's arguments that keep their code
 
     def apply(self, names: Iterator[str]) -> int:
         """Move those of the runs that call the function, warn about any that cannot be moved, and return the count."""
@@ -55,8 +56,14 @@ class RunUpgrade:
             for name in batch:
                 self._skipped["another program keeps replacing its code. Try again"].append(name)
         for reason, runs in self._skipped.items():
-            listed = ", ".join(map(repr, runs[:LISTED_RUNS])) + (", ..." if len(runs) > LISTED_RUNS else "")
-            log.warning(f"{len(runs)} run(s) were not upgraded to {self._function.name} ({listed}): {reason}")
+            log.warning(f"{len(runs)} run(s) were not upgraded to {self._function.name} ({_listed(runs)}): {reason}")
+        if runs := [name for name, stale in self._stale.items() if stale and name in self._moved]:
+            functions = sorted({each for name in runs for each in self._stale[name]})
+            log.warning(
+                f"{len(runs)} upgraded run(s) ({_listed(runs)}) keep the old code of {_listed(functions)} in their "
+                "arguments. A function is replaced only if it is defined at the top level of an imported module or "
+                "class, and was not passed to continue_as_new. Have the workflow refer to it by name instead"
+            )
         return len(self._moved)
 
     def _prepare_all(self, names: list[str]) -> Iterator[_Replacement]:
@@ -79,6 +86,7 @@ class RunUpgrade:
                 packed = self._pack(code, rebound, has_history=bool(history))
                 arguments = packed.classes.loads(history[ARGUMENTS][3]) if ARGUMENTS in history else rebound.call[1:]
                 _check_arguments(rebound.call[0], *arguments)
+                self._stale[name] = _stored_functions(arguments) if ARGUMENTS in history else rebound.stale_functions
                 signature = hash_run_arguments(rebound.call) if rebound.moved_classes else b""
             except Exception as error:
                 self._skip(name, error)
@@ -132,6 +140,16 @@ class RunUpgrade:
 
     def _is_started(self, name: str) -> bool:
         return bool(self._group.runs(name, exact=True).get(name, {}).get("kept"))
+
+
+def _listed(names: list[str]) -> str:
+    return ", ".join(map(repr, names[:LISTED_RUNS])) + (", ..." if len(names) > LISTED_RUNS else "")
+
+
+def _stored_functions(arguments: Any) -> list[str]:
+    """Return the functions whose code is part of the history, which an upgrade does not change."""
+    functions = PassedFunctions(arguments)
+    return functions.replaced + functions.stale
 
 
 def _check_arguments(function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:

@@ -36,10 +36,11 @@ def _is_idle(flows: Workflows, run: RunExecution, now: float) -> bool:
         return False
     if min(timer_deadlines(run), default=now + 1) <= now:
         return False
-    if run.steps.retry_times:  # during a backoff, the other steps may be waiting for the retried step
+    waits = {*run.suspender.waits}
+    if {*run.steps.retry_times} - waits:
         return True
-    if any(operation.kind != WAIT for operation in operations.values()):
-        return False
+    if any(operation.kind != WAIT and key not in waits for key, operation in operations.items()):
+        return bool(run.steps.retry_times)  # during a backoff, the other steps may be waiting for the retried step
     awaited = {key: name for key, name in [*run.children.awaited.items()] if key not in run.history.entries}
     if not all(_is_in_progress(flows, name) for key, name in awaited.items() if key in operations):
         return False

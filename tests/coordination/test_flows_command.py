@@ -262,15 +262,14 @@ def test_control_characters_and_markup_are_escaped_in_the_output(coord: rayraft.
 
 def test_a_step_that_backs_off_shows_its_attempt_and_next_retry(coord: rayraft.Handle) -> None:
     run = rayraft.Flow(coord, "run", lambda: charge("visa")).start()
-    working = Thread(lambda: work_once(coord))
-    until(lambda: waits_for("run")[:1] not in ([], ["a worker"]))
+    work_once(coord)
     [row] = steps_of("run", "--in-flight")
     assert (row["step"], row["attempt"], row["error"]) == ("charge('visa')", 1, "ConnectionError: the bank is down")
     assert waits_for("run") == [f"attempt 2 of charge('visa') at {format_time(row['next_retry'])}"]
     assert "backing off" in flows("steps", "coord", "run").output
     assert steps_of("run") == []
     assert cancel_run(coord, CancelAction("coord", '"run"')) == "'run' cancelled"
-    working.result()
+    work_once(coord)
     assert (run.status()["state"], waits_for("run")) == ("cancelled", [])
 
 

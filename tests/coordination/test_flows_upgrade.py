@@ -336,3 +336,27 @@ def test_workflow_upgrade_raises_if_the_coordinator_version_is_too_old() -> None
         group.commands -= {"delete_run"}
         with group.connect() as coord, pytest.raises(rayraft.BadConfiguration, match="earlier version"):
             Flows(coord).upgrade(len)
+
+
+@pytest.mark.long
+def test_step_that_is_backing_off_gets_the_new_code(app: Deployment) -> None:
+    source = SHOP + "def deliver(): return rayraft.step(check, retries=1, interval_seconds=3000)('tea')"
+    app.suspend("run", app.module("v1", source).deliver)
+    assert app.runs.upgrade(app.module("v2", source).deliver) == 1
+    assert app.finish("run") == "tea"
+
+
+@pytest.mark.long
+def test_functions_in_the_arguments_are_upgraded_or_named_in_a_warning(
+    app: Deployment, caplog: pytest.LogCaptureFixture
+) -> None:
+    source = SHOP + (
+        "def plain(what): return 'VERSION', what\n"
+        "def pipeline(stages, shop): return [each()[0] for each in (*stages.values(), shop.city)]"
+    )
+    old = app.module("v1", source)
+    stages = {"step": partial(old.note, 1), "method": partial(old.Shop("").sell, 1), "closure": old.make("Ann")}
+    app.postpone("run", old.pipeline, stages, old.Shop(partial(old.plain, 1)))
+    assert app.runs.upgrade(app.module("v2", source).pipeline) == 1
+    assert app.finish("run") == ["v2", "v2", "v1", "v2"]
+    assert "keep the old code of 'make.<locals>.serve' in" in caplog.text

@@ -1,4 +1,4 @@
-"""Executes a run's steps inline or remotely, applies retries and timeouts, and records the outcomes."""
+"""Executes a run's steps inline or remotely, applies timeouts, and records the outcomes."""
 
 from __future__ import annotations
 
@@ -6,13 +6,11 @@ import asyncio
 import contextvars
 import inspect
 import sys
-import traceback
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from contextlib import nullcontext, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from rayraft.client.uptime import uptime
 from rayraft.client.waiting import SyncOrAsync, Waitable, WaitGenerator, run_in_thread, wait_async
 from rayraft.client.waiting import wait as take_steps
 from rayraft.coordination.journal import CURRENT_WORKFLOW_SCOPE, Branch, StopExecution, ThisStep
@@ -28,7 +26,7 @@ from rayraft.coordination.outcomes import (
     spill,
     spilled_files,
 )
-from rayraft.coordination.replay.activity import StepAttempt
+from rayraft.coordination.replay.attempts import StepRetrier, stored_attempts
 from rayraft.coordination.replay.changes import ArgumentMutationTracker, Patch, UnreplayableMutation
 from rayraft.coordination.replay.classes import Classes
 from rayraft.coordination.replay.execution import HistorySlot
@@ -43,68 +41,13 @@ from rayraft.coordination.replay.recording import EFFECT, STEP
 from rayraft.coordination.replay.remote import RemoteCall, attempt_in_this_thread, launch_step, timed_out
 from rayraft.coordination.replay.results import RecordedResult, StepResult, entry_future, load_outcome
 from rayraft.coordination.replay.runtime import workflow_runtime
-from rayraft.errors import BadCall, FlowStopped, NonRetryableError
 from rayraft.machine.arguments import PLAIN_TYPES
 from rayraft.machine.code.unpickling import LOADS_OVERRIDE
-from rayraft.machine.coordination.retries import LONGEST_REST, backoff
 
 if TYPE_CHECKING:
     from rayraft.coordination.steps import StepFunction
 
-MAX_STEP_CRASHES: Final = 3  # crashes of a remote step's process that are tolerated before the step fails
-MAX_ERROR_TEXT: Final = 500  # characters in a `StepAttempt`
 NO_MUTATION_TRACKING: Final = nullcontext()
-
-
-def _run_with_retries(
-    step: StepFunction[Any, Any],
-    claim: HistorySlot,
-    attempt: Callable[[ThisStep], Waitable],
-    may_start: Callable[[], Any],
-) -> WaitGenerator[Outcome]:
-    """Attempt a step until it succeeds or may not be retried.
-
-    In a cancelled run, each attempt first waits for the result of ``may_start()``.
-    """
-    run, failures, crashes, error_text = claim.branch.run, 0, 0, ""
-    is_cancelled = partial(run.cancellation.is_undelivered, claim.branch)
-    while True:
-        if run.cancellation.reason and not (yield may_start()):
-            return Outcome(error=asyncio.CancelledError())
-        run.raise_if_stopped()
-        if (number := claim.attempt + failures + crashes) > 1:
-            run.steps.attempts[claim.key] = StepAttempt(claim.call, number, error_text, None)
-        run.steps.running[claim.key] = claim.call, uptime()
-        try:
-            outcome: Outcome = yield attempt(ThisStep(run.name, claim.call, number, run.fence))
-        finally:
-            del run.steps.running[claim.key]
-        if (error := outcome.error) is None:
-            return outcome
-        if run.is_crash(error) and outcome.data is None:
-            raise run.stop_as_crashed(error)
-        error_text = "".join(traceback.format_exception_only(error)).strip()[:MAX_ERROR_TEXT]
-        failed = run.steps.attempts[claim.key] = StepAttempt(claim.call, number, error_text, None)
-        if not isinstance(error, Exception) or isinstance(error, (BadCall, NonRetryableError, *step.non_retryable)):
-            return outcome
-        crashes += isinstance(error, FlowStopped)
-        failures += not isinstance(error, FlowStopped)
-        if failures > step.retries or crashes > max(MAX_STEP_CRASHES, step.retries):
-            return outcome
-        if step.interval_seconds is None:
-            delay = backoff(failures + crashes)
-        else:
-            longest = max(LONGEST_REST, step.interval_seconds)
-            delay = min(longest, step.interval_seconds * step.backoff_rate ** min(failures + crashes - 1, 100))
-        if delay:
-            until = run.steps.retry_times[claim.key] = run.backend.now() + delay
-            run.steps.attempts[claim.key] = failed._replace(next_retry=until)
-            try:
-                in_thread = partial(run.wait, claim.branch, is_cancelled, until=until)
-                yield SyncOrAsync(in_thread, partial(run.backend.sleep_until, until))
-            finally:
-                del run.steps.retry_times[claim.key]
-                run.steps.attempts[claim.key] = failed
 
 
 def history_entry_for_outcome(
@@ -241,10 +184,19 @@ class InlineStepCall:
                 if self._mutation_tracker is None
                 else run.implicit_inputs.link_mutation_tracker(self._mutation_tracker)
             ):
-                outcome = take_steps(_run_with_retries(self._step, claim, self._attempt, self._may_start))
+                outcome = take_steps(self._attempts())
                 entry = self._make_history_entry(outcome)
             run.recorder.record(entry)
         return self._deliver_outcome(claim.branch).get()
+
+    def _attempts(self) -> WaitGenerator[Outcome]:
+        return StepRetrier(self._step, self._history_slot, self._may_suspend).run(self._attempt, self._may_start)
+
+    def _may_suspend(self) -> bool:
+        """Return whether a replay can resume a backoff. It cannot repeat what failed attempts did to the arguments."""
+        if (loop := asyncio._get_running_loop()) is not None and loop not in self._run.branches.event_loops:
+            return False
+        return self._mutation_tracker is None or not self._mutation_tracker.changes()
 
     def _attempt(self, this: ThisStep) -> Waitable:
         attempt = partial(attempt_in_this_thread, self._step.function, self._args, self._kwargs, this)
@@ -305,6 +257,7 @@ class InlineStepCall:
             raise run.stop_execution()
         outcome = self._deliver_outcome(branch, *filter(None, [cause]))
         if cancelled is None:
+            self._check_replayed_cancellation(branch, outcome)
             branch.is_cleanup |= bool(run.cancellation.errors) and isinstance(outcome.error, asyncio.CancelledError)
             return outcome.get()
         if (
@@ -315,6 +268,14 @@ class InlineStepCall:
             return outcome.get()
         run.failures.record_failure(cancelled, branch, claim.key, *filter(None, [cause]))
         raise cancelled
+
+    def _check_replayed_cancellation(self, branch: Branch, outcome: Outcome) -> None:
+        """Halt if the main task was cancelled during this step, but not in this replay. Nothing would catch that."""
+        entry = self._history_slot.entry
+        if entry is None or branch.is_task or self._run.cancellation.reason:
+            return
+        if entry.flags & FLAG_CANCELLED_DURING_STEP and isinstance(outcome.error, asyncio.CancelledError):
+            raise self._run.halt_on_mismatch(entry, "does not cancel it")
 
     async def _attempt_async(self, this: ThisStep) -> Outcome:
         task, timeout, expired = asyncio.current_task(), self._step.timeout, []
@@ -356,11 +317,11 @@ class _AsyncStepTask:
         if self._is_finished:
             return
         call = self._call
-        work = wait_async(_run_with_retries(call._step, call._history_slot, call._attempt, call._may_start))
+        work = wait_async(call._attempts())
         self._task = self._context.run(asyncio.ensure_future, work)
         self._task.add_done_callback(self._on_task_done, context=self._context)
         if self._loop is not None:
-            self._loop.running_steps += 1
+            self._loop.step_tasks[self._task] = call._history_slot.key
 
     def cancel(self) -> None:
         if self._task is None and not self._is_finished:
@@ -371,7 +332,7 @@ class _AsyncStepTask:
 
     def _on_task_done(self, task: asyncio.Task[Outcome]) -> None:
         if self._loop is not None:
-            self._loop.running_steps -= 1
+            del self._loop.step_tasks[task]
         if task.cancelled():
             self._finish(Outcome(error=asyncio.CancelledError()))
         elif task.exception() is None:
@@ -401,7 +362,8 @@ class _AsyncStepTask:
 
 def call_remotely(step: StepFunction[Any, Any], claim: HistorySlot, args: Any, kwargs: Any) -> StepResult:
     run, result = claim.branch.run, RecordedResult(claim)
-    run.cancellation.raise_before_call(claim)
+    if stored_attempts(step, claim) is None:  # otherwise the workflow has already been past this call
+        run.cancellation.raise_before_call(claim)
     if claim.entry is None:
         call = RemoteCall.capture(step, args, kwargs, run.classes, run.backend)
         is_cleanup = run.cancellation.is_cleanup(claim.branch)
@@ -419,7 +381,7 @@ async def _remote_entry(call: RemoteCall, claim: HistorySlot, result: RecordedRe
     ready = await _resolve_dependencies(call)
     if isinstance(ready, RemoteCall):
         attempt: Any = partial(launch_step, ready)
-        ready = await wait_async(_run_with_retries(call.step, claim, attempt, may_start))
+        ready = await wait_async(StepRetrier(call.step, claim, lambda: True).run(attempt, may_start))
     make_entry = partial(history_entry_for_outcome, claim, ready, call.step.spill_dir)
     may_write_file = ready.error is not None and call.step.spill_dir is not None
     entry, outcome = await run_in_thread(make_entry).with_timeout(None) if may_write_file else make_entry()

@@ -56,7 +56,7 @@ from rayraft.coordination.replay.rules import ORIGINAL, OWNED_CHILDREN
 from rayraft.coordination.replay.runtime import backend_for, workflow_runtime
 from rayraft.coordination.replay.suspension import Suspender
 from rayraft.errors import FlowStopped
-from rayraft.machine.coordination.runs import CANCELLED, MISMATCH
+from rayraft.machine.coordination.runs import BACKOFF, CANCELLED, MISMATCH
 from rayraft.machine.digest_content import ContentTracker
 
 log = logging.getLogger("rayraft")
@@ -307,6 +307,7 @@ class RunExecution(Holding):
         if history.unreplayed_keys:
             history.unreplayed_keys.pop(key, None)
             history.unreplayed_keys.pop(WAIT_PREFIX + key, None)
+            history.unreplayed_keys.pop(BACKOFF + key, None)
         if (
             entry is None
             and branch is not scope

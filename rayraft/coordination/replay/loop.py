@@ -11,6 +11,7 @@ import asyncio
 import contextvars
 import heapq
 import itertools
+import math
 import signal
 import socket
 import sys
@@ -28,12 +29,17 @@ from rayraft.coordination.journal import CURRENT_WORKFLOW_SCOPE, Branch, RunCanc
 from rayraft.coordination.replay.gate import POLL_SECONDS
 from rayraft.coordination.replay.history import HistoryEntry
 from rayraft.coordination.replay.runtime import workflow_runtime
+from rayraft.coordination.replay.suspension import Suspension
 from rayraft.machine.coordination.runs import CANCELLATION
 
 if TYPE_CHECKING:
     from rayraft.coordination.replay.execution import RunExecution
 
 MAX_BUSY_ITERATIONS: Final = 200  # iterations after which a function that polls with sleep(0) counts as idle
+LONG_SLEEP_SECONDS: Final = 1.0  # a shorter ``asyncio.sleep`` never suspends the run
+_SLEEP: Final = "asyncio.tasks", "sleep"
+_ANYIO_DEADLINE_CHECK: Final = "anyio._backends._asyncio", "_timeout"
+_STEP_WAIT: Final = "rayraft.coordination.replay.calls", "call_async"
 _TASK_WAIT_FUNCTIONS: Final = frozenset({"_wait", "wait_for", "_cancel_and_wait", "__aexit__"})
 _REPLAYED_WAIT_MODULES: Final = frozenset({"asyncio.locks", "asyncio.queues", "rayraft.coordination.replay.calls"})
 
@@ -104,7 +110,8 @@ class ReplayLoop(asyncio.SelectorEventLoop):
         self.jobs: set[Branch] = set()  # the branches of unfinished ``run_in_executor`` calls
         self._recheck_timer: asyncio.TimerHandle | None = None
         self._clock_skew = 0.0
-        self.running_steps = 0
+        self.step_tasks: dict[asyncio.Task[Any], str] = {}  # the tasks that run async steps, with their keys
+        self._long_sleeps: set[Any] = set()  # their futures
         self.is_propagating_cancellation = False  # from the run's cancellation until the tasks are idle again
         self.tasks_cancelled_at_call: set[Any] = set()  # during that time
         self._cleanup_keys: set[str] = set()  # the cleanup steps in flight
@@ -237,7 +244,27 @@ class ReplayLoop(asyncio.SelectorEventLoop):
 
     def time(self) -> float:
         """Return the monotonic time. Only the workflow sees it advance when a replay fires a timer early."""
-        return super().time() + self._caller_skew()
+        if not isinstance(CURRENT_WORKFLOW_SCOPE.get(), Branch):
+            return super().time()
+        caller = sys._getframe(1)
+        if _function_of(caller) == _ANYIO_DEADLINE_CHECK and _function_of(caller.f_back)[0] != __name__:
+            return self._time_for_deadline(caller.f_locals["self"].deadline)
+        return super().time() + self._clock_skew
+
+    def _time_for_deadline(self, deadline: float) -> float:
+        """Return a time on the same side of a deadline in every replay. anyio sets no timer for one that has passed."""
+        branch, run, now = self._calling_branch(), self._run, super().time() + self._clock_skew
+        if branch is None or run.stop_exception is not None or not run.history.rules.records_expired_scopes:
+            return now
+        key, entry = run.next_decision(branch)
+        if entry is None and now >= deadline and not run.history.first_unreplayed_seq():
+            entry = run.recorder.record(HistoryEntry(key, "expired"))
+        if entry is None or entry.call != "expired":
+            return min(now, deadline - 1e-6)
+        self._clock_skew += max(0.0, deadline - now)
+        self.last_timeout_key = key
+        run.failures.record_failure(None, branch, key)
+        return max(now, deadline)
 
     def _caller_skew(self) -> float:
         return self._clock_skew if self._clock_skew and isinstance(CURRENT_WORKFLOW_SCOPE.get(), Branch) else 0.0
@@ -252,9 +279,18 @@ class ReplayLoop(asyncio.SelectorEventLoop):
         key, _ = run.next_decision(branch)
         run.suspender.timer_deadlines[key] = until = run.deadline_for(key, when - self.time())
         timer = _Timer(when, callback, args, self, context)
+        is_long_sleep = _function_of(caller) == _SLEEP and LONG_SLEEP_SECONDS < when - self.time() < math.inf
+        if is_long_sleep and run.history.rules.suspends_asyncio_sleep:
+            run.suspender.waits[key] = Suspension(until)
+            self._long_sleeps.add(args[0])
+
+        def unregister() -> None:
+            run.suspender.timer_deadlines.pop(key, None)
+            if run.suspender.waits.pop(key, None) is not None:
+                self._long_sleeps.remove(args[0])
 
         def deliver() -> None:
-            del run.suspender.timer_deadlines[key]
+            unregister()
             self._clock_skew = max(self._clock_skew, when - time.monotonic() + 1e-6)
             if caller_name != "sleep":
                 self.last_timeout_key = key
@@ -262,7 +298,7 @@ class ReplayLoop(asyncio.SelectorEventLoop):
             context.run(callback, *args)
 
         def cancel() -> None:
-            run.suspender.timer_deadlines.pop(key, None)
+            unregister()
             disarm()
 
         caller_name, timer.on_cancel = caller.f_code.co_name, cancel
@@ -462,7 +498,7 @@ class ReplayLoop(asyncio.SelectorEventLoop):
             self.last_timeout_key = ""
             self._wake()
             heapq.heappop(self._deliverable_waiters)[2].deliver()
-        elif not self._deliverable_waiters and not self.running_steps:
+        elif not self._deliverable_waiters and all(key in run.suspender.waits for key in self.step_tasks.values()):
             self._on_idle(version)
 
     def _deliver_cancellation(self, seq: int, *, is_live: bool) -> bool:
@@ -503,7 +539,7 @@ class ReplayLoop(asyncio.SelectorEventLoop):
             if self._deliverable_waiters or self._newly_committed_entries or not gate.unreplayed:
                 return False
             gate.admit_into_gaps()
-            if self.running_steps or any(key and key not in gate.held for _, key in self._after_replay_callbacks):
+            if self.step_tasks or any(key and key not in gate.held for _, key in self._after_replay_callbacks):
                 return False
             if history.has_gaps and gate.waits_for_others(self._branch) and not gate.held:
                 return False
@@ -537,7 +573,7 @@ class ReplayLoop(asyncio.SelectorEventLoop):
 
     @staticmethod
     def _awaits_timer(task: asyncio.Task[Any]) -> bool:
-        return getattr(task, "_fut_waiter", None) is not None and _waiting_frame(task) == ("asyncio.tasks", "sleep")
+        return getattr(task, "_fut_waiter", None) is not None and _waiting_frame(task) == _SLEEP
 
     def _recheck_after(self, seconds: float) -> None:
         if self._recheck_timer is not None:
@@ -562,11 +598,13 @@ class ReplayLoop(asyncio.SelectorEventLoop):
                     run.suspender.suspend()
 
     def _is_suspendable(self, task: asyncio.Task[Any]) -> bool:
-        """Return whether a task waits for `rayraft.sleep`, `rayraft.receive` or other tasks."""
+        """Return whether a task waits for a sleep, a message, a step's backoff or other tasks."""
         awaited = getattr(task, "_fut_waiter", None)  # without this attribute, the run keeps its thread
         if awaited in self._keys_by_future:
             return self._keys_by_future[awaited] in self._run.suspender.waits
-        return _waits_for_tasks(task)
+        if task in self.step_tasks:
+            return self.step_tasks[task] in self._run.suspender.waits
+        return awaited in self._long_sleeps or _waiting_frame(task) == _STEP_WAIT or _waits_for_tasks(task)
 
     def _abort(self) -> None:
         """Raise `StopExecution` in each task that waits for the history, and cancel those that wait for anything
@@ -587,7 +625,10 @@ def _waiting_frame(task: asyncio.Task[Any]) -> tuple[str, str]:
     inner: Any = task.get_coro()
     while hasattr(getattr(inner, "cr_await", None), "cr_frame"):
         inner = inner.cr_await
-    frame = getattr(inner, "cr_frame", None)
+    return _function_of(getattr(inner, "cr_frame", None))
+
+
+def _function_of(frame: FrameType | None) -> tuple[str, str]:
     return ("", "") if frame is None else (frame.f_globals.get("__name__", ""), frame.f_code.co_name)
 
 

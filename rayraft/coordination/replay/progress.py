@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from rayraft.client.results import unlogged
 from rayraft.client.uptime import uptime
+from rayraft.machine.coordination.runs import TIME_FORMAT
 
 if TYPE_CHECKING:
     from rayraft.client.results import Result
@@ -15,7 +16,6 @@ if TYPE_CHECKING:
 
 MAX_LISTED: Final = 10  # steps, and waits of each kind
 MAX_ATTEMPTS_PER_REPORT: Final = 2000
-TIME_FORMAT: Final = " at %Y-%m-%dT%H:%M:%SZ"  # ends the description of a wait that has a time
 
 
 class ProgressReporter:
@@ -70,7 +70,9 @@ def _describe_waits(run: RunExecution) -> list[str]:
         if each.next_retry is not None
     )
     pauses = run.suspender.waits.copy()
-    deadlines = {key: each.until for key, each in pauses.items() if each.until is not None}
+    deadlines = {
+        key: each.until for key, each in pauses.items() if each.until is not None and key not in run.steps.attempts
+    }
     timers = sorted((run.suspender.timer_deadlines | deadlines).values())
     awaited = {key: name for key, name in run.children.awaited.copy().items() if key not in run.history.entries}
     names = [name for key, name in awaited.items() if key in run.recorder.operations]

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import inspect
+import io
+import pickle
 import pkgutil
 import sys
 from collections.abc import Callable, Iterator
@@ -17,6 +19,7 @@ from rayraft.coordination.replay.code import Call, pack_code
 from rayraft.coordination.replay.identity import call_hash
 from rayraft.coordination.steps import StepFunction
 from rayraft.errors import BadCall
+from rayraft.machine.arguments import PICKLE_PROTOCOL, ValuePickler
 from rayraft.machine.code import cloudpickle_private
 from rayraft.machine.code.former_names import classes_by_former_name
 from rayraft.machine.code.modules import MAIN_MODULE
@@ -27,6 +30,7 @@ class Rebound(NamedTuple):
     call: Call
     classes: Classes  # the stored classes that have no current version
     moved_classes: list[str]  # the stored names of the classes that now have another name
+    stale_functions: list[str]  # the functions in the arguments that have no current version
 
 
 class CurrentFunction:
@@ -55,7 +59,8 @@ class CurrentFunction:
         stored, args, kwargs = unpickler.load()
         if not self._replaces(_definition(stored)):
             return None
-        return Rebound((self._bind_like(stored), args, kwargs), classes, unpickler.moved_classes)
+        functions = PassedFunctions((self._bind_like(stored), args, kwargs), self._function)
+        return Rebound(functions.updated(), classes, unpickler.moved_classes, functions.stale)
 
     def _replaces(self, stored: Any) -> bool:
         if stored is self._function or _imported(stored.__module__, stored.__qualname__) is self._function:
@@ -110,6 +115,52 @@ class CurrentFunction:
         return found if isinstance(found, type) else None
 
 
+class PassedFunctions(ValuePickler):
+    """Finds the functions in a value, wherever they are nested. A step keeps its options, which may be the caller's."""
+
+    def __init__(self, value: Any, workflow: Any = None) -> None:
+        self._stream = io.BytesIO()
+        super().__init__(self._stream, PICKLE_PROTOCOL)
+        self._value, self._workflow = value, workflow
+        self._definitions: list[Any] = []
+        self.replaced: list[str] = []
+        self.stale: list[str] = []  # those without a current version
+        self.dump(value)
+
+    def persistent_id(self, obj: Any) -> int | None:
+        if obj is not self._workflow and not issubclass(type(obj), (FunctionType, type, ModuleType)):
+            return None
+        if obj is not self._workflow and type(obj) is FunctionType and (current := _current_version(obj)) is not obj:
+            (self.stale if current is None else self.replaced).append(obj.__qualname__)
+            obj = current or obj
+        self._definitions.append(obj)
+        return len(self._definitions) - 1
+
+    def updated(self) -> Any:
+        """Return the value with the current version of each function that has one."""
+        definitions = self._definitions
+
+        class DefinitionUnpickler(pickle.Unpickler):
+            def persistent_load(self, pid: int) -> Any:
+                return definitions[pid]
+
+        return DefinitionUnpickler(io.BytesIO(self._stream.getvalue())).load() if self.replaced else self._value
+
+
+def _current_version(stored: FunctionType) -> Any:
+    """Return this process's version of a function, or None. Its decorators' wrappers all have the same name."""
+
+    def layer(function: FunctionType) -> Any:
+        captured = _own_closure(function) if hasattr(function, "__wrapped__") else ()
+        return function.__code__.co_name, [(name, _identity(value)) for name, value in captured]
+
+    def matches(function: Any) -> bool:
+        return function is stored or (type(function) is FunctionType and layer(function) == layer(stored))
+
+    found = inspect.unwrap(_imported(stored.__module__, stored.__qualname__), stop=matches)
+    return found if matches(found) else None
+
+
 def _definition(function: Any) -> Any:
     """Return the function that defines what a callable does."""
     while isinstance(function, partial):
@@ -137,7 +188,11 @@ def _file_stem(function: Any) -> str:
 
 
 def _closure(function: Any) -> Iterator[tuple[str, Any]]:
-    if type(function := inspect.unwrap(function)) is FunctionType:
+    return _own_closure(inspect.unwrap(function))
+
+
+def _own_closure(function: Any) -> Iterator[tuple[str, Any]]:
+    if type(function) is FunctionType:
         values = map(cloudpickle_private.get_cell_contents, function.__closure__ or ())
         yield from zip(function.__code__.co_freevars, values, strict=True)
 

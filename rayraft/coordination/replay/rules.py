@@ -26,3 +26,4 @@ class HistoryRules:
         self.records_calls: Final = generation >= RECORDED_CALLS  # to handles and primitives
         self.durable_backoff: Final = generation >= RECORDED_CALLS
         self.suspends_asyncio_sleep: Final = generation >= RECORDED_CALLS
+        self.records_expired_scopes: Final = generation >= RECORDED_CALLS  # of anyio

@@ -14,6 +14,7 @@ from rayraft.machine.coordination.indexes import SortedNames, TicketIndex, witho
 from rayraft.machine.coordination.places import process_of
 from rayraft.machine.coordination.pools import DISPATCHER, SHARED_POOL, Pool, Pooling
 from rayraft.machine.coordination.runs import (
+    BACKOFF,
     CANCELLED,
     DONE,
     FAILED,
@@ -295,6 +296,9 @@ class Scheduling(Pooling):
             return False
         name = self.taken[ticket]
         run = self.runs[name]
+        if key.startswith(BACKOFF):  # not progress: a retry that kills each worker must still reach `DEATHS`
+            run.store_backoff(key, (call, mark, well, data, now()))
+            return True
         run.since, run.begun, run.former = now(), 1, b""
         if key not in run.steps:
             run.steps[key] = call, mark, well, data, run.since

@@ -5,6 +5,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections import deque
 from collections.abc import Iterable, Sequence
+from datetime import datetime, timezone
 from itertools import islice
 from typing import Any, Final, TypeAlias
 
@@ -21,6 +22,9 @@ PAGE: Final = 8 << 20  # bytes of results per response
 INTERNAL, CANCELLATION, ARGUMENTS, MAIL = "~", "~cancel", "~arguments", "~message:"
 # With the key of an entry appended, this marks the keys in `Run.again` as those of a mismatch at that entry.
 MISMATCH: Final = "~mismatch:"
+# With the key of a step appended, the entry that counts its attempts. Unlike other entries, it is overwritten.
+BACKOFF: Final = "~backoff:"
+TIME_FORMAT: Final = " at %Y-%m-%dT%H:%M:%SZ"  # ends the description of a wait that has a time
 REQUESTED, TIMED_OUT, BY_PARENT = "requested", "timeout", "parent"  # cancellation reasons
 # Why a submission is rejected: the run has different arguments, or the caller must compare them or send its modules.
 CONFLICT, UNSIGNED, NO_MODULES = "conflict", "unsigned", "no modules"
@@ -96,13 +100,30 @@ class Run(Struct):
             self.mail.insert(0, message)
 
     def keep_steps(self, steps: dict[str, Step]) -> None:
-        """Replace the run's history of recorded steps."""
+        """Replace the run's history. Dropped steps, and those of an ended run, count attempts anew."""
+        reset = {BACKOFF + key for key in self.steps if key not in steps}
+        if self.outcome is not None:
+            reset = {key for key in steps if key.startswith(BACKOFF)}
+        steps = {key: step for key, step in steps.items() if key not in reset}
         if self.children:
             dropped = [at for at, key in enumerate(self.steps) if key not in steps]
             self.children = {name: at and at - bisect_left(dropped, at) for name, at in self.children.items()}
         self.steps, self.internal = steps, sum(key.startswith(INTERNAL) for key in steps)
         self.size = sum(len(step[3]) for step in steps.values())
         self.attempts = {key: each for key, each in self.attempts.items() if key in steps}
+
+    def store_backoff(self, key: str, step: Step) -> None:
+        previous, self.steps[key] = self.steps.get(key), step
+        self.internal += previous is None
+        self.size += len(step[3]) - (len(previous[3]) if previous else 0)
+
+    def pending_retries(self) -> list[str]:
+        """Describe the next attempt of each step that is backing off."""
+        return [
+            f"attempt {attempt + 1} of {call}{datetime.fromtimestamp(due, timezone.utc):{TIME_FORMAT}}"
+            for key, (call, attempt, _, due) in self.attempts.items()
+            if due is not None and key not in self.steps
+        ]
 
     def replace_code(self, code: bytes, revision: int) -> None:
         self.code, self.former, self.revision = code, (self.former or self.code) if self.steps else b"", revision

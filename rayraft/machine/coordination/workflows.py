@@ -37,6 +37,7 @@ if TYPE_CHECKING:
 
 INLINE_CODE: Final = 32 << 10  # bytes of code that are sent along with a new run, which saves its worker a query
 EXPIRE_AT_ONCE: Final = 1000  # runs per command
+LISTED_RETRIES: Final = 10  # in a status
 LISTED_AWAITED_RUNS: Final = 10  # in a status
 
 
@@ -464,6 +465,8 @@ class Workflows(Parenting, kw_only=True):
         waits = [*run.waits, *(f"run {each!r}" for each in islice(run.awaits, LISTED_AWAITED_RUNS))]
         if len(run.awaits) > LISTED_AWAITED_RUNS:
             waits.append(f"{len(run.awaits) - LISTED_AWAITED_RUNS} more runs")
+        if name in self.resting and not run.cancel:
+            waits += run.pending_retries()[:LISTED_RETRIES]
         if run.held_by:
             waits.append(f"the retry of its parent {run.held_by!r}")
         if self._lacks_capable_worker(name):

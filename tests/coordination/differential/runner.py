@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import inspect
+import json
 import pickle
 import random
 import sys
@@ -22,8 +23,9 @@ import pytest
 import rayraft
 from rayraft.client.waiting import run_in_thread
 from rayraft.coordination.replay import execution, recording, remote, suspension, worker
+from rayraft.coordination.replay.attempts import AttemptCount
 from rayraft.coordination.replay.runtime import workflow_runtime
-from rayraft.machine.coordination.runs import RUNS
+from rayraft.machine.coordination.runs import BACKOFF, RUNS
 from tests.coordination.differential import plain
 from tests.coordination.differential.programs import Generator
 from tests.coordination.differential.world import WAIT_TIMEOUT, Effect, world
@@ -98,7 +100,12 @@ class Faults:
                 self._struck.add(place)
                 return self._crash(run)
             written = yield from write(recorder, entry)
-            if written is not None and entry.succeeded:
+            if entry.key.startswith(BACKOFF):  # it precedes each retry, so crashing every time would prevent them all
+                count = AttemptCount(*json.loads(entry.data))
+                if (retry := (place, count.failures, count.next_retry)) in self._struck:
+                    return written
+                self._struck.add(retry)
+            elif written is not None and entry.succeeded:
                 self._calls.append(entry.call)
             if written is not None and self._random.random() < self._chance:
                 self._crash(run)
