@@ -25,7 +25,7 @@ from rayraft.cli.common import (
     subcommands,
 )
 from rayraft.cli.connection import CaFileOption, NameOrUrlArgument, TokenFileOption, connected
-from rayraft.cli.run_report import RunReport, RunRow, Wait, history_warning
+from rayraft.cli.run_report import RunReport, RunRow, Wait, run_warning
 from rayraft.client.handle import Handle, supports_query
 from rayraft.coordination.flow import Flow
 from rayraft.coordination.flows import FINISHED_STATES, STATES, Flows
@@ -130,13 +130,13 @@ def list_runs(
     else:
         print_table(RUN_TABLE_COLUMNS, [RunRow.from_summary(run, facts).cells() for run, facts in listing.items()])
     for run, status in listing.items():
-        _warn_about_history(run, status)
+        _warn_about_run(run, status)
     if note:
         typer.echo(note, err=True)
 
 
-def _warn_about_history(run: str, status: dict[str, Any]) -> None:
-    if warning := history_warning(status):
+def _warn_about_run(run: str, status: dict[str, Any]) -> None:
+    if warning := run_warning(status):
         typer.echo(f"warning: {printable(run)}: {warning}", err=True)
 
 
@@ -166,7 +166,7 @@ def steps(
     else:
         lines = [*map(_format_step, rows + report.steps_in_flight())] or [f"{run} has no completed steps"]
         typer.echo("\n".join(map(printable, [*lines, "", *_format_status(run, report)])))
-    _warn_about_history(run, report.status)
+    _warn_about_run(run, report.status)
 
 
 def _format_step(row: dict[str, Any]) -> str:

@@ -27,6 +27,7 @@ from rayraft.errors import BadConfiguration
 from rayraft.machine.coordination.runs import (
     CANCELLED,
     DONE,
+    FAILED,
     LEFT,
     RESTING,
     RUNS,
@@ -80,7 +81,14 @@ def waits_of(status: dict[str, Any]) -> list[Wait]:
     return waits
 
 
-def history_warning(status: dict[str, Any]) -> str:
+def run_warning(status: dict[str, Any]) -> str:
+    has_ended = status["state"] in (DONE, FAILED, CANCELLED) and not status.get("cleaning_up")
+    unread = status.get("unread_messages") if has_ended else 0
+    warnings = _history_warning(status), f"it ended with {unread:,} unread message(s)" if unread else ""
+    return "; ".join(filter(None, warnings))
+
+
+def _history_warning(status: dict[str, Any]) -> str:
     if (size := status.get("history_bytes", 0) + status["steps"] * ENTRY_OVERHEAD_BYTES) < HISTORY_WARNING_BYTES:
         return ""
     return (
@@ -131,7 +139,7 @@ class RunRow(NamedTuple):
             who = summary["paused"]
         elif summary.get("environment_replaced"):
             who = f"{who} (not in its original runtime environment)".lstrip()
-        since, until, warning = summary["since"], summary["until"], history_warning(summary)
+        since, until, warning = summary["since"], summary["until"], run_warning(summary)
         return cls(
             run, state_label(state), since, until, summary["steps"], printable(at), printable(who), waits, warning
         )

@@ -48,7 +48,6 @@ from rayraft.coordination.replay.children import (
 )
 from rayraft.coordination.replay.classes import Classes
 from rayraft.coordination.replay.code import (
-    NO_STORED_CODE,
     Call,
     PackedCode,
     flag_as_archived,
@@ -77,12 +76,14 @@ from rayraft.machine.coordination.runs import (
     INTERNAL,
     MAIL,
     NO_MODULES,
+    NO_STORED_CODE,
     RUNS,
     STALE,
     TIMED_OUT,
     UNSIGNED,
     Step,
 )
+from rayraft.machine.coordination.schedules import RUN_PREFIX
 from rayraft.machine.coordination.workflows import Submission
 from rayraft.machine.digest import digest_of
 from rayraft.machine.digest_content import content_of
@@ -521,7 +522,10 @@ class Flow(Primitive):
 
     @sync_and_async
     def send(self, message: Any) -> WaitGenerator[None]:
-        """Send a message to the run. The message is queued until the workflow calls `rayraft.receive`."""
+        """Send a message to the run. The message is queued until the workflow calls `rayraft.receive`.
+
+        If the run ends first, its `status` counts the message under ``unread_messages``.
+        """
         scope = CURRENT_WORKFLOW_SCOPE.get()
         data = scope.run.classes.dumps(message, portable=True) if isinstance(scope, Branch) else pickle_value(message)
         check_size(self._coordinator, "the message", data)
@@ -536,6 +540,8 @@ class Flow(Primitive):
                 raise rejection
 
         group = self._coordinator
+        if self.name.startswith(RUN_PREFIX) and features_of(group).schedules:
+            log.warning("the message to %r is discarded, because a schedule reads none: send it to a run", self.name)
         if isinstance(scope, Branch) and is_same_group(scope.run.coordinator, group) and features_of(group).lifecycle:
             yield from send_from_run(scope, self, data, rejection)
         else:
@@ -562,7 +568,11 @@ class Flow(Primitive):
         `rayraft.restore` has copied from an archive also has ``paused``, with the reason, until `retry` or
         `Flows.resume` resumes it.
         """
-        return (yield from perform_recorded_operation(self, "status", self._status, has_effect=False))  # type: ignore[no-any-return]
+        scope = CURRENT_WORKFLOW_SCOPE.get()
+        status: dict[str, Any] = yield from perform_recorded_operation(self, "status", self._status, has_effect=False)
+        if isinstance(scope, Branch) and status["state"] in (FAILED, CANCELLED):
+            scope.run.failures.polled_runs.add(self.name)
+        return status
 
     def _status(self) -> WaitGenerator[dict[str, Any]]:
         statuses = yield LazyCall((yield from self._flushed_handle()).runs, self.name, exact=True)
@@ -593,8 +603,9 @@ class Flow(Primitive):
         """Resume a failed, cancelled or paused run. For any other run, change nothing and return False.
 
         Failed steps are repeated, but completed steps are not. If ``step`` is a step number from `rayraft flows steps`,
-        that step and all later ones are repeated. The children that they created are terminated and deleted, and the
-        messages that the run received from then on are discarded.
+        that step and all later ones are repeated. The children that they created are deleted, and the messages that the
+        run received from then on are discarded. This raises BadCall while such a child is unfinished, or a cleanup is
+        pending.
         """
         if step is not None and (type(step) is not int or step < 1):
             raise BadCall(f"step must be a positive integer, as shown by `rayraft flows steps`, not {step!r}")
@@ -635,7 +646,8 @@ class Flow(Primitive):
     def forget(self) -> WaitGenerator[bool]:
         """Delete the run so that its name can be reused.
 
-        Return False if the run is unknown or executing, or if another run that is not done has it as a child.
+        Return False if the run is unknown or executing, if it is a child that is cleaning up, or if another run that is
+        not done has it as a child. Any other unfinished run is deleted without its cleanup, with a warning.
         """
         forgetting = partial(self._forget, current_run_name())
         forgotten: bool = yield from perform_recorded_operation(self, "forget", forgetting)
@@ -644,7 +656,10 @@ class Flow(Primitive):
 
     def _forget(self, caller: str) -> WaitGenerator[bool]:
         files = spilled_files(entry[3] for _, entry in (yield from self._history()))
+        status = yield from self._status()
         response = yield from run_calls(self._coordinator).delete(self.name, caller)
+        if response is True:
+            _warn_of_deleted_work(self.name, status)
         if isinstance(response, str):
             log.warning(
                 f"the run {self.name!r} is kept, because {response!r} may still need its result. Forget that run "
@@ -662,6 +677,15 @@ class Flow(Primitive):
         while (page := (yield LazyCall(self._coordinator.run, self.name, len(history)))) and page[-1]:
             history += page[-1]
         return history
+
+
+def _warn_of_deleted_work(name: str, status: dict[str, Any]) -> None:
+    if status.get("cleaning_up") or (status.get("steps") and status["state"] not in (DONE, FAILED, CANCELLED)):
+        log.warning(
+            "the run %r was deleted without its cleanup: to run that, cancel() and wait for result() first", name
+        )
+    if status["state"] != DONE and (unread := status.get("unread_messages")):
+        log.warning("the run %r was deleted with %d unread message(s)", name, unread)
 
 
 def count_entries_before_step(history: list[tuple[str, Step]], step: int) -> int | None:
@@ -705,7 +729,8 @@ def continue_as_new(*args: Any, **kwargs: Any) -> NoReturn:
     """Restart the current run with these arguments and an empty history.
 
     This keeps the history of an endless loop from growing. The workflow unwinds as it would for a ``return``. The run
-    keeps its name, its unread messages and its children.
+    keeps its name, its unread messages and its children. A child's name is still executed only once: reusing it returns
+    the old outcome. Put a counter in the name, or `Flow.forget` the child first.
     """
     scope = CURRENT_WORKFLOW_SCOPE.get()
     if not isinstance(scope, Branch):

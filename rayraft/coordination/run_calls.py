@@ -10,7 +10,8 @@ from typing import Any
 from rayraft.client.handle import Handle
 from rayraft.client.waiting import LazyCall, WaitGenerator
 from rayraft.coordination.features import features_of
-from rayraft.machine.coordination.runs import RUNS
+from rayraft.errors import BadCall
+from rayraft.machine.coordination.runs import DONE, RUNS
 from rayraft.machine.coordination.workflows import Submission
 
 
@@ -30,7 +31,21 @@ class RunCalls:
         return bool((yield LazyCall(self._group.cancel_run, name, cleanup)))
 
     def rewind(self, name: str, entries: int) -> WaitGenerator[bool]:
-        return bool((yield LazyCall(self._group.rewind_run, name, entries)))
+        """Rewind a run. Raise BadCall if that would skip a cleanup."""
+        group = self._group
+        while not (yield LazyCall(group.rewind_run, name, entries)):
+            if not features_of(group).holdings:
+                return False
+            if blockers := (yield LazyCall(group.rewind_blockers, name, entries)):
+                names = ", ".join(map(repr, blockers[:5])) + f" and {len(blockers) - 5} more" * (len(blockers) > 5)
+                raise BadCall(
+                    f"rewinding {name!r} would skip the cleanup of {names}. Let each of these runs finish, or cancel() "
+                    "it and wait for its result(), or terminate() it to skip its cleanup. Then rewind again"
+                )
+            record = yield from self.outcome(name)
+            if not (record and record[0]) or record[0][0] == DONE:  # otherwise the last cleanup has just ended
+                return False
+        return True
 
     def delete(self, name: str, caller: str) -> WaitGenerator[Any]:
         """Delete a run. Return whether it was deleted, or the name of a run other than ``caller`` that needs it."""

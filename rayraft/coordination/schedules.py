@@ -166,6 +166,8 @@ class Schedule:
     ) -> Schedule:
         """Create the schedule, or update its expression, options, code and arguments. Return the schedule.
 
+        This also resumes a schedule whose run was cancelled, with a warning.
+
         Args:
             timezone: An IANA time zone. Daylight saving time is handled as in Debian's cron.
             missed: What to do with ticks that passed while the cluster was down. ``"latest"`` starts the last one,
@@ -190,6 +192,11 @@ class Schedule:
         status = self._run.status()
         if "paused" in status:
             log.warning(f"the schedule {self.name!r} stays paused until Flow(coordinator, {self._run.name!r}).retry()")
+        elif status["state"] == CANCELLED:
+            log.warning(
+                f"start() resumes the stopped schedule {self.name!r}. To keep it stopped, remove this call and repeat "
+                f"Flow(coordinator, {self._run.name!r}).cancel()"
+            )
         if features_of(self._coordinator).schedules:
             wait(perform_recorded_operation(self._run, "start", lambda: self._set_timer(scheduler, status)))
         else:

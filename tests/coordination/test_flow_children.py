@@ -360,6 +360,9 @@ def test_rewind_deletes_children_started_after_the_target_step(coord: Handle, de
 
     run = Flow(coord, "main", main).start()
     drain(coord)
+    with pytest.raises(BadCall, match="would skip the cleanup of 'reminder'"):
+        run.retry(step=3)
+    Flow(coord, "reminder").terminate()
     assert run.retry(step=3)
     assert states(coord).keys() == {"main", "earlier"}
     drain(coord)

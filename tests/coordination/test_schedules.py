@@ -283,9 +283,9 @@ def test_updating_a_schedule_right_after_an_outage_does_not_lose_the_missed_tick
     assert world.ticks() == ["09:00", "10:00", "11:00" if cron[0] == "0" else "10:30"]
 
 
-@pytest.mark.parametrize(("resume", "expected"), [("retry", ["10:00", "11:00"]), ("start", ["11:00"])])
+@pytest.mark.parametrize("resume", ["retry", "start"])
 def test_cancelled_schedule_starts_no_runs_until_it_is_retried_or_restarted(
-    world: World, resume: str, expected: list[str]
+    world: World, resume: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     schedule, run = world.start(), Flow(world.coord, "schedule:report")
     assert run.cancel()
@@ -293,7 +293,8 @@ def test_cancelled_schedule_starts_no_runs_until_it_is_retried_or_restarted(
     assert (run.status()["state"], schedule.next_run(), world.ticks()) == ("cancelled", None, [])
     assert run.retry() if resume == "retry" else schedule.start()
     world.advance(HOUR)
-    assert world.ticks() == expected
+    assert world.ticks() == ["11:00"]
+    assert ("resumes the stopped schedule" in caplog.text) == (resume == "start")
 
 
 def test_cancelled_schedule_is_not_deleted_when_the_retention_period_ends(world: World) -> None:

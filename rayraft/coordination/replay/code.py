@@ -28,7 +28,6 @@ from rayraft.machine.code.modules import (
 )
 
 Call: TypeAlias = tuple[Callable[..., Any], tuple[Any, ...], dict[str, Any]]
-NO_STORED_CODE: Final = b"-"  # placeholder for a function that only its own process can run
 _MODULES_TRAILER: Final = b"\0modules"  # follows the pickle and the hash of its modules; pickle ignores trailing bytes
 _ARCHIVED_FLAG: Final = b"\0archived"  # directly follows the pickle of a run with durability="archive"
 _DIGEST_LENGTH: Final = 12  # hexadecimal digits

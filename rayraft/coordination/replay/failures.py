@@ -53,6 +53,7 @@ class FailureTracker:
         self._history = history
         self._observed_failures: dict[object, ObservedFailure] = {}
         self._unwinding: dict[int, ObservedFailure] = {}  # errors that have reached a ``finally`` block, by ``id``
+        self.polled_runs: set[str] = set()  # the runs that `Flow.status` has shown as failed or cancelled
         # Steps that would also have run without the error, and read-only calls.
         self._non_cleanup_keys: set[str] = set()
         self.query_keys: set[str] = set()  # calls that only read a handle or a primitive

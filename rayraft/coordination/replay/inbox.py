@@ -106,6 +106,10 @@ class Inbox:
     def holds_unread(self) -> bool:
         return bool(self._unread)
 
+    @property
+    def unread_count(self) -> int:
+        return len(self._unread)
+
     def has_unread(self) -> WaitGenerator[bool]:
         """Return whether a message is unread, including one that was fetched for a cancelled `receive` call."""
         return self.holds_unread or (yield from self._fetch(0.0))

@@ -26,7 +26,8 @@ from rayraft.coordination.outcomes import (
     traceback_of,
 )
 from rayraft.coordination.replay.classes import Classes
-from rayraft.coordination.replay.code import NO_STORED_CODE, Call, flag_as_archived
+from rayraft.coordination.replay.code import Call, flag_as_archived
+from rayraft.coordination.replay.ending import end_as_done, end_as_failed
 from rayraft.coordination.replay.execution import RunExecution, RunHost
 from rayraft.coordination.replay.failures import causes_of
 from rayraft.coordination.replay.identity import LegacyStepKeys
@@ -36,7 +37,7 @@ from rayraft.coordination.replay.remote import call_here
 from rayraft.coordination.replay.runtime import backend_for, workflow_runtime
 from rayraft.errors import BadCall, FlowStopped, LockLost, Unreadable
 from rayraft.machine.coordination.retries import MAX_ERROR
-from rayraft.machine.coordination.runs import ARGUMENTS, NOTIFIED, RECORDING, RUNS
+from rayraft.machine.coordination.runs import ARGUMENTS, NO_STORED_CODE, NOTIFIED, RECORDING, RUNS
 
 log = logging.getLogger("rayraft")
 # How long a cancelled run waits for a child before it checks which children still clean up. The interval doubles.
@@ -204,7 +205,7 @@ def _report_outcome(run: RunExecution, outcome: Outcome) -> Outcome | None:
             data = check_size(group, f"the result of {run.name!r}", pack(run.name, outcome.value, None, dumps))
         except BadCall as error:
             return _report_failure(run, error)
-        state = take_steps(run.recorder.send(group.end_run, True, data))
+        state = end_as_done(run, data)
         run.mark_released()
         if state is True:
             remove_files(spilled_files(entry.data for entry in run.history.entries.values()))
@@ -242,7 +243,7 @@ def _report_failure(run: RunExecution, error: BaseException) -> Outcome | None:
     )
     dumps, outer = partial(run.classes.dumps, portable=True), run.host.exception_being_handled
     data, is_whole = pack_run_error(run.coordinator, run.name, stored, dumps, outer, args)
-    state = take_steps(run.recorder.send(run.coordinator.end_run, False, data, *args))
+    state = end_as_failed(run, data, args)
     run.mark_released()
     # A parent that sees the error itself must not record a substitute.
     return Outcome(error=error, data=data if is_whole and stored is error else None) if state is True else None

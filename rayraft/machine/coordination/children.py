@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
 from rayraft.machine.coordination.flows import Scheduling
-from rayraft.machine.coordination.runs import DONE, LEFT
+from rayraft.machine.coordination.runs import CANCELLED, DONE, LEFT, NO_STORED_CODE
 
 if TYPE_CHECKING:
     from rayraft.machine.coordination.coordinator import Coordinator
@@ -54,6 +54,7 @@ class Parenting(Scheduling):
     def forget(self, name: str, steps: int | None, coord: Coordinator) -> bool:
         run = self.runs.get(name)
         if steps is None and run is not None and not run.ticket:
+            self._adopt_orphans(name, coord)
             self.drop(name, coord)  # wakes the runs that wait for it
             for each in [*run.children]:
                 self._unlink(name, each)
@@ -102,9 +103,48 @@ class Parenting(Scheduling):
 
     def _conclude(self, name: str, state: str, outcome: bytes, coord: Coordinator) -> None:
         self.interrupt_waits(name)
+        # A cancellation that is under way decides what becomes of the children that it has marked.
+        self._adopt_orphans(name, coord, [each for each in self.runs[name].children if self.runs[each].cancel])
         super()._conclude(name, state, outcome, coord)
         self._release_children(name, coord)
         self._wake_dependents(name, coord)
+
+    # --- children that their parent no longer executes ----------------------------------------------------------------
+
+    def orphans(self, name: str) -> list[str]:
+        """Return the unfinished children that were never started, so that only this run would execute them."""
+        return [each for each in self._created_by(name) if not (self.runs[each].kept or self.runs[each].outcome)]
+
+    def _adopt_orphans(self, name: str, coord: Coordinator, excluded: Sequence[str] = ()) -> None:
+        """Hand a run's `orphans` to the worker pool that executes the run, if there is one."""
+        if not self.runs[name].children or not (orphans := self.orphans(name)):
+            return
+        ancestors, skipped = self._family([name], self._creators), {*excluded}
+        started = next((each for each in ancestors if self.runs[each].kept and self.state(each) != DONE), None)
+        if started is None:
+            return
+        for each in orphans:
+            if each not in skipped and not self.runs[each].code.startswith(NO_STORED_CODE):
+                self.plan(each, b"", True, 0.0, coord, self.pool_of(started), False)
+
+    def _creators(self, name: str) -> list[str]:
+        run = self.runs[name]
+        return [each for each in run.dependents if each == run.parent or self.runs[each].children[name] is not None]
+
+    # --- cleanup that a rewind would skip -----------------------------------------------------------------------------
+
+    def _created_since(self, name: str, entries: int) -> list[str]:
+        children = self.runs[name].children
+        return [each for each, position in children.items() if position is not None and position >= entries]
+
+    def _has_failed_cleanup(self, name: str) -> bool:
+        return self.state(name) == CANCELLED and bool(self.failures.get(name, (0, ""))[1])
+
+    def rewind_blockers(self, name: str, entries: int) -> list[str]:
+        """Return the runs that have begun and not cleaned up, and that a rewind would interrupt or delete."""
+        later = [each for each in self._family(self._created_since(name, entries), self._created_by) if each != name]
+        pending = [each for each in later if self.runs[each].outcome is None or self._has_failed_cleanup(each)]
+        return [each for each in pending if self.runs[each].token] + ([name] if self.runs[name].is_cleaning_up else [])
 
     # --- holding a retried child until its parent has supplied the current code ---------------------------------------
 

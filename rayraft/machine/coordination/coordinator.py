@@ -703,9 +703,14 @@ class Coordinator(HandleMembers):
         again: Sequence[str] = (),
         always: bool = True,
         children: Sequence[str] | None = None,
-    ) -> bool | str:
+        observed_failures: Sequence[str] | None = None,
+        unread: int | None = None,
+    ) -> bool | str | list[Any]:
         """Record a run's outcome, and the steps and ``children`` to repeat on a retry. See `Workflows.finish`."""
-        return self._settled(self._flows().finish(ticket, well, data, error, (again, always), children, self))
+        flows, outcome = self._flows(), (well, data, error, (again, always), children)
+        if unread is None:
+            return self._settled(flows.finish(ticket, *outcome, self))
+        return self._settled(flows.finish_with_report(ticket, outcome, observed_failures, unread, self))
 
     @command
     def continue_run(self, ticket: str, arguments: bytes, read: Sequence[str]) -> bool:
@@ -755,6 +760,12 @@ class Coordinator(HandleMembers):
     def rewind_run(self, run: str, entries: int) -> bool:
         """Retry a failed or canceled run, keeping only its first history entries. Other runs are unaffected."""
         return self._settled(self._flows().rewind(run, entries, self))
+
+    @query
+    def rewind_blockers(self, run: str, entries: int) -> list[str]:
+        """Return the runs whose pending cleanup makes `rewind_run` refuse."""
+        flows = self._places.get(RUNS)
+        return flows.rewind_blockers(run, entries) if isinstance(flows, Workflows) and run in flows.runs else []
 
     @command
     def forget_runs(self, runs: Sequence[str], state: str, caller: str = "") -> int:

@@ -373,6 +373,7 @@ class Scheduling(Pooling):
         run.again = again
         if well:
             self.failures.pop(name, None)
+            run.unread = run.count_unread()
             run.steps, run.internal, run.size, run.attempts = {}, 0, 0, {}
             run.mail, run.code, run.former, run.modules = [], b"", b"", ()
             self._assign(name, SHARED_POOL)
@@ -381,6 +382,8 @@ class Scheduling(Pooling):
 
     def _conclude(self, name: str, state: str, outcome: bytes, coord: Coordinator) -> None:
         self.runs[name].outcome = state, outcome
+        if state != DONE:  # otherwise `end` has counted and discarded them
+            self.runs[name].unread = self.runs[name].count_unread()
         for ticket in [*self.runs[name].askers]:
             self._dismiss(ticket, False, coord)
 
@@ -454,7 +457,8 @@ class Scheduling(Pooling):
         names = [name for name in names if name in self.runs] if names else self._failed()
         found = [name for name in names if self._has_failed(name) or self.state(name) == CANCELLED]
         for name in found:
-            self._try_again(name, coord, told=True)
+            if self._has_failed(name) or self.state(name) == CANCELLED:  # not retried with its parent meanwhile
+                self._try_again(name, coord, told=True)
         return len(found)
 
     def drop(self, name: Any, coord: Coordinator) -> bool:
@@ -502,6 +506,7 @@ class Scheduling(Pooling):
             "failures": times,
             "error": error,
             "until": run.until if name in self.resting else None,
+            "unread_messages": run.unread if run.outcome else len(run.mail),
             "kept": run.kept,
             "environment": self.pool_of(name),
             "environment_replaced": name in self.displaced,

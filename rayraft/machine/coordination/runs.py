@@ -17,6 +17,7 @@ Step: TypeAlias = tuple[str, bytes, bool, bytes, float]
 WORKING, WAITING, LEFT, RESTING = "working", "waiting", "left", "resting"
 DONE, FAILED, CANCELLED = "done", "failed", "cancelled"
 RUNS: Final = "flow/runs"  # the name of the primitive that holds all runs
+NO_STORED_CODE: Final = b"-"  # placeholder for a function that only its own process can run
 PAGE: Final = 8 << 20  # bytes of results per response
 # Keys of history entries that are not steps: timers, messages and other decisions that a replay must repeat.
 INTERNAL, CANCELLATION, ARGUMENTS, MAIL = "~", "~cancel", "~arguments", "~message:"
@@ -80,6 +81,9 @@ class Run(Struct):
     waits: Sequence[str] = ()  # what its current worker waits for
     generation: int = 0  # of its replay rules: that of the worker that began its history
     replies: dict[str, Sequence[Any]] = {}  # the hash and reply of each applied but unrecorded call, by history key
+    unread: int = 0  # how many messages it had not received when it ended
+    # The runs whose failure it had seen when it failed. None if its worker has not reported them.
+    observed_failures: Sequence[str] | None = None
 
     def can_execute(self, ticket: str) -> bool:
         """Return whether a worker knows the run's replay rules. An older one would repeat recorded calls."""
@@ -136,6 +140,13 @@ class Run(Struct):
     @property
     def is_cleaning_up(self) -> bool:
         return bool(self.cancel) and self.outcome is None
+
+    def count_unread(self) -> int:
+        """Count the queued messages, and those in the history that no `receive` call refers to."""
+        fetched = {key.encode() for key in self.steps if key.startswith(MAIL)} if self.internal else set()
+        if fetched:
+            fetched -= {data for call, _, _, data, _ in self.steps.values() if call == "receive()"}
+        return len(self.mail) + len(fetched)
 
     def cancellations(self) -> list[str]:
         """Return the keys of the entries that record where the workflow observed its cancellation."""

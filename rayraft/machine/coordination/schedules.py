@@ -141,6 +141,13 @@ class Schedules(Workflows, kw_only=True):
             self.schedules.pop(name, None)
         return is_forgotten
 
+    def _retry_one(self, name: str, coord: Coordinator, *, told: bool) -> None:
+        """Resume a stopped schedule from now on, as `set_schedule` does."""
+        if (schedule := self.schedules.get(name)) is not None:
+            since = int(max(self.ahead, self.clock_offset) + now())
+            schedule.expressions, self.has_new_expressions = [(since, schedule.expressions[-1][1])], True
+        super()._retry_one(name, coord, told=told)
+
     def _outlives_retention(self, name: str) -> bool:
         return name in self.schedules or super()._outlives_retention(name)
 

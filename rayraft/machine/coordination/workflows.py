@@ -221,6 +221,7 @@ class Workflows(Parenting, kw_only=True):
         if not self.pause(ticket, until, listens, coord):
             return False
         self._release_children(name, coord)
+        self._adopt_orphans(name, coord, awaited)
         if self.runs[name].cancel and not ticket.endswith(NOTIFIED):
             self.drop(name, coord)
         elif self.runs[name].cancel and not knows_cancel:
@@ -248,6 +249,7 @@ class Workflows(Parenting, kw_only=True):
             return False
         run = self.runs[name]
         self._release_children(name, coord)
+        self._adopt_orphans(name, coord)
         run.again_children = children or ()
         if children is not None:
             run.former = b""
@@ -267,6 +269,21 @@ class Workflows(Parenting, kw_only=True):
             self._try_again(name, coord, told=True)
         return CANCELLED if ticket.endswith(NOTIFIED) else False
 
+    def finish_with_report(
+        self, ticket: str, outcome: Sequence[Any], observed: Sequence[str] | None, unread: int, coord: Coordinator
+    ) -> bool | str | list[Any]:
+        """Call `finish`. If the run leaves unread messages or `orphans`, return the response in a list with both.
+
+        Only the worker knows how many messages in the history are ``unread``, because a receiver can be canceled.
+        """
+        if (name := self.taken.get(ticket)) is None:
+            return False
+        run, (well, data, error, again, children) = self.runs[name], outcome
+        run.observed_failures, unread = observed, unread + len(run.mail)
+        response = self.finish(ticket, well, data, error, again, children, coord)
+        run.unread, orphans = unread, self.orphans(name)
+        return [response, unread, orphans] if run.outcome and (unread or orphans) else response
+
     def continue_as_new(self, ticket: str, arguments: bytes, read: Sequence[str], coord: Coordinator) -> bool:
         """Replace a run's history with its next arguments. Messages that were not ``read`` stay queued."""
         if ticket not in self.taken:
@@ -278,6 +295,7 @@ class Workflows(Parenting, kw_only=True):
         run.replies = {}
         run.keep_steps({ARGUMENTS: ("continue_as_new()", b"", True, arguments, now())})
         self._release_children(name, coord)
+        self._adopt_orphans(name, coord)
         for each in [*run.children]:
             run.children[each] = None  # no rewind reaches the call that created it
             if all(self.runs[member].outcome for member in self._family([each], self._children)):
@@ -317,8 +335,11 @@ class Workflows(Parenting, kw_only=True):
     def cancel(self, name: str, cleanup: bool, coord: Coordinator, reason: str = REQUESTED) -> bool:
         """Cancel a run and its unfinished descendants. Without ``cleanup`` their functions do not run again."""
         run = self.runs.get(name)
-        if cleanup and run is not None and self.state(name) == CANCELLED and self.failures.get(name, (0, ""))[1]:
-            self._retry_cleanup(name, coord)
+        if run is not None and self._has_failed_cleanup(name):
+            if cleanup:
+                self._retry_cleanup(name, coord)
+            else:
+                self._clear(name)
             return True
         if run is None or self.state(name) in (DONE, CANCELLED) or (cleanup and self.shown_state(name) == CANCELLED):
             return False
@@ -365,13 +386,14 @@ class Workflows(Parenting, kw_only=True):
         return len(pending) + super().retry(names, items, coord)
 
     def _try_again(self, name: str, coord: Coordinator, *, told: bool) -> None:
-        """Retry a run, with the children that made it fail and those that were canceled with it."""
+        """Retry a run, with the children that made or would make it fail, and those that were canceled with it."""
         family = {name: ""}  # with the parent that holds each
         for member in (queue := [name]):  # grows during iteration
             run = self.runs[member]
             if run.outcome is not None and run.outcome[0] == DONE:
                 causes = []
             elif told or member != name or run.again[1]:
+                run.again_children = [*run.again_children, *self._unobserved_failures(member)]
                 causes = [each for each in run.again_children if self._is_retried_with_parent(each, told=told)]
             else:
                 continue
@@ -391,6 +413,15 @@ class Workflows(Parenting, kw_only=True):
                 self.runs[member].held_by = family[member]
                 self._retry_one(member, coord, told=told)
 
+    def _unobserved_failures(self, name: str) -> list[str]:
+        """Return the children that have failed or timed out without the run having seen it."""
+        run = self.runs[name]
+        if run.observed_failures is None:
+            return []
+        known = {*run.observed_failures, *run.again_children}
+        children = (each for each in self._created_since(name, 0) if each not in known)
+        return [each for each in children if self.state(each) == FAILED or self.runs[each].cancel == TIMED_OUT]
+
     def _is_retried_with_parent(self, name: str, *, told: bool) -> bool:
         """Return whether a run that made its parent fail is retried too.
 
@@ -408,7 +439,7 @@ class Workflows(Parenting, kw_only=True):
             run.resumes = bool(run.ticket or run.cancellations())
             run.cancel = run.cancel if run.resumes else ""
             return
-        told = told or bool(run.cancel)
+        told, run.observed_failures = told or bool(run.cancel), None
         run.resumes = bool(run.cancel and {*run.cancellations()} - {*run.again[0]})
         run.cancel = run.cancel if run.resumes else ""
         self.finished.pop(name, None)
@@ -421,9 +452,9 @@ class Workflows(Parenting, kw_only=True):
         run = self.runs.get(name)
         if run is None or not (self._has_failed(name) or self.shown_state(name) == CANCELLED):
             return False
-        if run.is_cleaning_up:
-            self.drop(name, coord)
-        later = [each for each, position in run.children.items() if position is not None and position >= entries]
+        if self.rewind_blockers(name, entries):
+            return False
+        later = self._created_since(name, entries)
         for each in later:
             self._unlink(name, each)
         later = [each for each in self._family(later, self._created_by) if each != name]
@@ -477,6 +508,8 @@ class Workflows(Parenting, kw_only=True):
 
     def forget(self, name: str, steps: int | None, coord: Coordinator) -> bool:
         if steps is None and self.is_in(name, [CANCELLED]):
+            if self.runs[name].is_cleaning_up and self.runs[name].parent:
+                return False
             self.drop(name, coord)
         if not super().forget(name, steps, coord):
             return False

@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 
 import rayraft
+from rayraft.coordination.flow import count_entries_before_step
 from rayraft.coordination.replay import suspension
 from rayraft.machine.coordination.runs import CANCELLED, DONE, FAILED, INTERNAL, Run
 from tests.coordination.differential.families import plain
@@ -340,6 +341,10 @@ class Case:
         if self._random.random() < 0.7:
             self._ledger.corrected = label
         self._note(f"rewind to {label}")
+        run = self._flow(ROOT)
+        entries = count_entries_before_step([*history.items()], numbers[label])
+        while blockers := run._coordinator.rewind_blockers(ROOT, entries):
+            self._flow(blockers[0]).terminate()
         self._ledger.rewind({each for each in family.places if family.place_in_root(each).number >= first})
         self._retry(ROOT, numbers[label])
 
