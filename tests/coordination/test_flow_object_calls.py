@@ -108,8 +108,7 @@ def test_a_retry_repeats_only_the_final_queries(coord: Any, kv: Any) -> None:
     with pytest.raises(ValueError, match="not approved"):
         run.result()
     kv.put_many({"approved": True, "by": 5})
-    run.retry()
-    assert run.result() == 1
+    assert Flow(coord, "run", require_approval, kv).result() == 1
 
 
 def next_tick(coord: Any) -> Any:

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from rayraft.client.handle import Handle, Method, group_of, is_same_group, supports
+from rayraft.client.handle import Handle, Method, is_same_group, supports
 from rayraft.client.waiting import LazyCall, WaitGenerator
-from rayraft.machine.arguments import seal_argument
 from rayraft.machine.coordination.runs import DEDUPLICATED_COMMANDS
 
 if TYPE_CHECKING:
@@ -35,13 +34,7 @@ def _wait_for(claim: HistorySlot, awaited: Any, may_wait: bool) -> WaitGenerator
     if not is_same_group(handle := Handle(*method._settings), run.coordinator):
         return (yield awaited)
     command = (handle if supports(handle, "call_from_run") else run.coordinator).call_from_run
-    sealed = group_of(handle).sealed.get(name, {})
-    args = (
-        claim.key,
-        claim.hash,
-        name,
-        *(seal_argument(name, at, each, sealed) for at, each in enumerate(awaited._args)),
-    )
+    args = claim.key, claim.hash, name, *awaited._args
     if not may_wait:
         response = yield from run.recorder.send(command, *args)
     elif not (response := (yield LazyCall(command, run.ticket, *args))):  # a queued request must not be sent twice
