@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import threading
-from typing import Any
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING, Any, NamedTuple
 
+from rayraft.client.handle import Handle
 from rayraft.client.interrupts import wait_for
 from rayraft.client.uptime import uptime
 from rayraft.client.waiting import LazyCall, WaitGenerator, sync_and_async
@@ -12,8 +15,28 @@ from rayraft.coordination.mailbox import Mailbox
 from rayraft.errors import LockLost
 from rayraft.parameters import Duration, normalize_arguments, to_seconds
 
+if TYPE_CHECKING:
+    from rayraft.coordination.replay.grants import RunGrant
+
 MAX_CLOCK_DRIFT = 0.01  # the fraction by which this machine's clock may run slower than the leader's
 NO_EXPIRY = float("inf")
+
+
+class HoldingRequest(NamedTuple):
+    """A workflow's request for a lock or job."""
+
+    coordinator: Handle
+    command: str
+    place: str
+    arguments: Callable[[bool], tuple[Any, ...]]  # those after the ticket, given whether the request may wait
+    timeout: float | None
+    ttl: float | None
+    prepare: Callable[[], WaitGenerator[None]] | None = None  # precedes the request, and is not replayed
+    seal_ids: Callable[[list[Any]], list[Any]] = list
+
+    @property
+    def is_lock(self) -> bool:
+        return self.command == "acquire"
 
 
 class OwnershipLostEvent(threading.Event):
@@ -24,10 +47,14 @@ class OwnershipLostEvent(threading.Event):
         self._holding = holding
 
     def is_set(self) -> bool:
-        return super().is_set() or self._holding.is_lost
+        return self._holding.is_lost or (self._holding._grant is None and super().is_set())
 
     @normalize_arguments
     def wait(self, timeout: Duration | None = None, *, timeout_s: Duration | None = None) -> bool:
+        grant = self._holding._grant
+        return self._wait(timeout) if grant is None else grant.observe("lost.wait", partial(self._wait, timeout))
+
+    def _wait(self, timeout: Duration | None) -> bool:
         end = NO_EXPIRY if timeout is None else uptime() + to_seconds(timeout)
         while not self.is_set() and (left := end - uptime()) > 0:
             # The deadline may be extended during the wait.
@@ -43,19 +70,25 @@ class Holding:
     1. A holding ends exactly once: it is released, finished or lost.
     2. A holding is released when it is garbage collected.
     3. It stays with the process that acquired it. In a forked child it is lost, and releasing it does nothing.
+    4. One that a workflow function acquires belongs to the run instead, and delegates to a `RunGrant`.
     """
 
-    __slots__ = ("__weakref__", "_lost", "_mailbox", "ended", "ticket", "ttl", "until", "was_lost")
+    __slots__ = ("__weakref__", "_grant", "_lost", "_mailbox", "ended", "ticket", "ttl", "until", "was_lost")
 
     def __init__(self, mailbox: Mailbox, ticket: str, ttl: float | None, requested_at: float) -> None:
         """Count the TTL from ``requested_at``, which is conservative: the group starts counting later."""
         self._mailbox = mailbox
+        self._grant: RunGrant | None = None
         self.ticket = ticket
         self.ttl = ttl
         self.ended = self.was_lost = False
         self._lost: OwnershipLostEvent | None = None
         self._start_ttl(requested_at)
         mailbox.track_holding(self)
+
+    def _delegate_to(self, grant: RunGrant) -> None:
+        self._mailbox.untrack_holding(self.ticket)
+        self._grant = grant
 
     def _start_ttl(self, start: float) -> None:
         self.until = NO_EXPIRY if self.ttl is None else start + self.ttl * (1 - MAX_CLOCK_DRIFT)
@@ -72,12 +105,16 @@ class Holding:
     @property
     def sure_until(self) -> float:
         """The time, on the `uptime` clock, until which this process is guaranteed to keep the lock, job or run."""
+        if self._grant is not None:
+            return self._grant.sure_until
         return min(self.until, self._mailbox.lease.expires_at)
 
     @property
     def is_lost(self) -> bool:
         if self._mailbox.is_inherited:
             return True
+        if (grant := self._grant) is not None:
+            return grant.observe("lost", lambda: grant.is_lost)
         if not self.was_lost and not self.ended and self._mailbox.lease.is_expired():
             self.lose()  # the loss is permanent, because the holder may already have stopped its work
             self._mailbox.release_later(self.ticket)
@@ -86,7 +123,7 @@ class Holding:
     @property
     def is_over(self) -> bool:
         """Whether the holding was released or lost."""
-        return self.ended or self.is_lost
+        return self.ended or (self._grant or self).is_lost
 
     @property
     def in_a_loop(self) -> bool:
@@ -106,7 +143,10 @@ class Holding:
         if self.ended:
             return
         self.ended = True
-        self._mailbox.post_command(command, self.ticket, *args)
+        if self._grant is None or self._mailbox.is_inherited:
+            self._mailbox.post_command(command, self.ticket, *args)
+        else:
+            self._grant.release(command, *args)
 
     def __del__(self) -> None:
         if not getattr(self, "ended", True):
@@ -118,7 +158,11 @@ class Holding:
         if self.ttl is None:
             return
         requested_at = uptime()
-        if self.is_over or not (yield LazyCall(self._mailbox.coordinator.renew, self.ticket, self.ttl)):
+        if self._grant is not None:
+            is_renewed = self._grant.observe("renew", self._grant.restart_ttl)
+        else:
+            is_renewed = not self.is_over and (yield LazyCall(self._mailbox.coordinator.renew, self.ticket, self.ttl))
+        if not is_renewed:
             self.lose()
             raise LockLost(
                 f"the TTL of {self.ttl} s expired before it was renewed, so another process may have taken over"

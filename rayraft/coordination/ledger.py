@@ -120,10 +120,9 @@ class Progress(TaskSource[Part]):
     def _take_command_arguments(self, wait: bool, *finished: str) -> tuple[Any, ...]:
         return self._ttl, [*finished], *((wait, self._attempts, self._items) if self.knows_failures else ())
 
-    def _next_task(self, limit: float | None) -> WaitGenerator[Part | None]:
+    def _prepare(self) -> WaitGenerator[None]:
         if self._new is not None:
             yield from self.plan.generator()
-        return (yield from super()._next_task(limit))
 
     def _next_for_iteration(self) -> WaitGenerator[Part | None]:
         part = yield from self._next_task(None)

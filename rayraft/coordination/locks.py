@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import logging
+from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
 from rayraft.client.handle import Handle, supports
@@ -10,34 +12,54 @@ from rayraft.client.interception import recorded
 from rayraft.client.uptime import uptime
 from rayraft.client.waiting import LazyCall, WaitGenerator, current_task_or_thread, sync_and_async, wait, wait_async
 from rayraft.client.watch import Watch, watch
-from rayraft.coordination.held import Holding
-from rayraft.coordination.mailbox import Mailbox, request
+from rayraft.coordination.held import Holding, HoldingRequest
+from rayraft.coordination.journal import recording_branch
+from rayraft.coordination.mailbox import Mailbox, request, run_in_background
 from rayraft.coordination.payloads import seal_payload
 from rayraft.coordination.primitive import Primitive, check_timeout, check_ttl
 from rayraft.errors import BadCall, LockLost
 from rayraft.parameters import Duration, normalize_arguments
 
+log = logging.getLogger("rayraft")
+
 
 class Held(Holding):
     """A lock, semaphore permits or an election's leadership that this process holds.
 
-    It is released by `release`, at the end of a ``with`` block, on garbage collection, and when the process exits for
-    any reason.
+    It is released by `release`, at the end of a ``with`` block, when the process exits for any reason, and with a
+    warning on garbage collection. In a workflow function, it belongs to the run instead of the process.
 
     Attributes:
-        token: A fencing token that is greater than the token of every previous holder.
-        fence: The name of the lock together with the token, for ``handle.options(fence=...)``.
         lost: A `threading.Event` that is set when another process may hold the lock.
     """
 
-    __slots__ = ("fence", "place", "token")
+    __slots__ = ("_is_returned", "_token", "place")
 
     def __init__(
         self, coordinator: Handle, place: str, ticket: str, token: int, ttl: float | None, since: float
     ) -> None:
         super().__init__(Mailbox.for_handle(coordinator), ticket, ttl, since)
-        self.place, self.token = place, token
-        self.fence = f"{coordinator.name}/{place}:{token}"
+        self.place, self._token = place, token
+        self._is_returned = False  # to the application, so that dropping it deserves a warning
+
+    @property
+    def token(self) -> int:
+        """A fencing token that is greater than the token of every previous holder."""
+        return self._token if self._grant is None else self._grant.current_token(self._token)
+
+    @property
+    def fence(self) -> str:
+        """The name of the lock together with the token, for ``handle.options(fence=...)``."""
+        return f"{self._mailbox.coordinator.name}/{self.place}:{self.token}"
+
+    def __del__(self) -> None:
+        if getattr(self, "_is_returned", False) and not self.ended and not self._mailbox.is_inherited:
+            message = (
+                "%r is released because its Held object was garbage collected, so another process can acquire it. "
+                "Use `with lock:`, or keep the result, as in `if held := lock.acquire():`, and call held.release()"
+            )
+            run_in_background(partial(log.warning, message, self.place))  # a finalizer must not take locks
+        super().__del__()
 
     def release(self) -> None:
         """Release the lock to the next waiter. Do nothing if it is already released or lost."""
@@ -94,11 +116,18 @@ class _LockBase(Primitive):
         def make(ticket: str, token: int | None) -> Held | None:
             return Held(self._coordinator, self._place, ticket, token, self._ttl, since) if token else None
 
+        if (scope := recording_branch()) is not None:
+            wish = self._size, amount, self._ttl, value
+            asked = HoldingRequest(
+                self._coordinator, "acquire", self._place, lambda wait: (wait, *wish), timeout, self._ttl
+            )
+            return (yield from scope.run.holdings.acquire(scope, asked, make))
         held: Held | None = yield from request(
             self._coordinator, "acquire", self._place, timeout, timeout != 0, make=make, **options
         )
         if held is not None:
             yield from held.catch_up(since)
+            held._is_returned = True
         return held
 
     def _enter(self) -> WaitGenerator[Held]:
@@ -293,7 +322,10 @@ class Election(_LockBase):
         Calls to `lead` that are waiting in this process on the same handle return None. If this process is the leader
         through that handle, its ``lost`` event is set.
         """
-        Mailbox.for_handle(self._coordinator).withdraw(self._place)
+        if (scope := recording_branch()) is not None:
+            scope.run.holdings.withdraw(self._place)
+        else:
+            Mailbox.for_handle(self._coordinator).withdraw(self._place)
 
     @recorded(query=True)
     @sync_and_async

@@ -37,6 +37,7 @@ from rayraft.errors import (
 )
 from rayraft.machine.calls import decode_results, encode_call
 from rayraft.machine.code.portable import first_string
+from rayraft.machine.coordination.holdings import RUN_OWNER
 from rayraft.machine.feed import POLL_FROM_CURRENT_POSITION, Poll, PollResponse
 from rayraft.machine.spare_polls import spare_poll
 from rayraft.per_process import PerProcess, current_process, per_process_lock
@@ -261,9 +262,10 @@ class Mailbox:
         if isinstance(self.error, ArchiveFenced):  # the refusal overtook the grant
             self._mark_lost(holding.ticket)
 
-    def untrack_holding(self, ticket: str) -> None:
-        """Stop sending loss notifications for the lock, job or run with this request ID, which is being released."""
-        self._holdings.pop(ticket, None)
+    def untrack_holding(self, ticket: str, holding: Holding | None = None) -> None:
+        """Stop sending loss notifications for this request ID, unless another object has replaced ``holding``."""
+        if holding is None or self._holdings.get(ticket) is weakref.ref(holding):
+            self._holdings.pop(ticket, None)
 
     def _revoke(self, ticket: str) -> None:
         """Release the lock, job or run with this request ID, and notify its holder of the loss."""
@@ -393,7 +395,7 @@ class Mailbox:
 
     def post_command(self, method: str, ticket: str, *args: Any) -> None:
         """Send a fire-and-forget command, batched with the next command if one follows immediately."""
-        if self.is_inherited:
+        if self.is_inherited or ticket.startswith(RUN_OWNER):  # a run's holdings outlive this process
             return
         self.untrack_holding(ticket)
         timeout_s = self._timeout_s if method == "finish" else min(self._timeout_s, MIN_REPLY_TIMEOUT_SECONDS)

@@ -18,7 +18,8 @@ from rayraft.client.other_python import COMMAND_RESULT
 from rayraft.client.process_exit import ExitStage, call_at_exit, run_with_timeout
 from rayraft.client.uptime import uptime
 from rayraft.client.waiting import LazyCall, WaitGenerator, sync_and_async, wait, wait_async
-from rayraft.coordination.held import Holding
+from rayraft.coordination.held import Holding, HoldingRequest
+from rayraft.coordination.journal import recording_branch
 from rayraft.coordination.mailbox import Mailbox, request, run_in_background
 from rayraft.coordination.payloads import list_failures, seal_ids
 from rayraft.coordination.primitive import Primitive, check_ttl, unsupported_error
@@ -71,6 +72,8 @@ class Task(Holding):
         if self.ended or self._mailbox.is_inherited:
             return False
         self.ended = True
+        if self._grant is not None:
+            return self._grant.release("finish")
         finished: bool = yield from self._source.finish(self.ticket)
         return finished
 
@@ -89,7 +92,9 @@ class Task(Holding):
 
     def finish_steps(self) -> WaitGenerator[None]:
         """Mark the task as done and wait until that is committed."""
-        if not (self.ended or self._mailbox.is_inherited):
+        if self._grant is not None:
+            self._end("finish")
+        elif not (self.ended or self._mailbox.is_inherited):
             self.ended = True
             yield from self._source.finish_and_go_on(self.ticket, self._worker)
 
@@ -156,8 +161,25 @@ class TaskSource(Primitive, Generic[TaskT]):
 
     # --- taking tasks -------------------------------------------------------------------------------------------------
 
+    def _prepare(self) -> WaitGenerator[None]:
+        """Send what the coordinator needs before it can hand out a task."""
+        yield from ()
+
     def _next_task(self, limit: float | None) -> WaitGenerator[TaskT | None]:
         """Return a task, or None if none arrives within ``limit`` seconds or none remain."""
+        if (scope := recording_branch()) is not None:
+            asked = HoldingRequest(
+                self._coordinator,
+                self.command,
+                self._place,
+                self._take_command_arguments,
+                limit,
+                self._ttl,
+                self._prepare,
+                partial(self._sealed, "take"),
+            )
+            return (yield from scope.run.holdings.acquire(scope, asked, partial(self._make_task, uptime())))
+        yield from self._prepare()
         since = uptime()
         self._should_prefetch = since - self._ended_at < PREFETCH_SECONDS
         while (prefetched := self._claim_prefetched()) is not None:

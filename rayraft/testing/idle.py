@@ -34,6 +34,8 @@ def _is_idle(flows: Workflows, run: RunExecution, now: float) -> bool:
     record, operations = flows.runs[run.name], {**run.recorder.operations}
     if record.cancel != run.cancellation.reason or _has_undelivered_message(record, run):
         return False
+    if any(key not in record.requests for wait in [*run.suspender.waits.values()] for key in wait.requests):
+        return False
     if min(timer_deadlines(run), default=now + 1) <= now:
         return False
     waits = {*run.suspender.waits}

@@ -40,6 +40,7 @@ from rayraft.coordination.replay.history import (
     History,
     HistoryEntry,
 )
+from rayraft.coordination.replay.holdings import RunHoldings
 from rayraft.coordination.replay.identity import (
     NO_RECEIVER,
     CallHash,
@@ -121,6 +122,7 @@ class RunExecution(Holding):
         self.implicit_inputs = ImplicitStepInputs()
         self.host = RunHost()
         self.recorder, self.suspender, self.cancellation = Recorder(self), Suspender(self), Cancellation(self, cancel)
+        self.holdings = RunHoldings(self, mailbox)
         self.stop_exception: StopExecution | None = None
         self.backend = backend_for(mailbox.coordinator)
         self._inbox: Inbox | None = None
@@ -450,7 +452,12 @@ class RunExecution(Holding):
     def wait_markers(self) -> list[HistoryEntry]:
         """Return an entry that shows `rayraft.patched` how far the run has come, if its latest wait has left none."""
         key = next(
-            (key for key, wait in reversed([*self.suspender.waits.items()]) if wait.awaits_message or wait.runs), ""
+            (
+                key
+                for key, wait in reversed([*self.suspender.waits.items()])
+                if wait.awaits_message or wait.runs or key in wait.requests
+            ),
+            "",
         )
         is_marked = key in ("", self._marked_wait) or WAIT_PREFIX + key in self.history.entries
         if is_marked or not self.history.rules.marks_waits or self.gate.unreplayed:

@@ -9,6 +9,7 @@ from typing import Final, NamedTuple
 
 from rayraft.client.waiting import WaitableFuture
 from rayraft.coordination.replay.rules import ORIGINAL, OWNED_CHILDREN, HistoryRules
+from rayraft.machine.coordination.holdings import HOLDING
 from rayraft.machine.coordination.runs import ARGUMENTS, INTERNAL, MAIL, RECORDED_CALLS, Step
 
 # Entry flags. These values are stored.
@@ -26,7 +27,8 @@ REUSABLE_STEP_PREFIX: Final = f"{INTERNAL}spare:"
 # Key prefixes of markers. They are followed by the key of a step that a retry drops although later steps remain, by the
 # key of a pending wait for a message or a run, and by the name given to `rayraft.patched`.
 DROPPED_STEP_PREFIX, WAIT_PREFIX, PATCH_PREFIX = f"{INTERNAL}dropped:", f"{INTERNAL}waiting:", f"{INTERNAL}patch:"
-UNPOSITIONED_PREFIXES: Final = REUSABLE_STEP_PREFIX, DROPPED_STEP_PREFIX, PATCH_PREFIX  # a replay need not reach these
+# A replay need not reach these.
+UNPOSITIONED_PREFIXES: Final = HOLDING, REUSABLE_STEP_PREFIX, DROPPED_STEP_PREFIX, PATCH_PREFIX
 # The size of a history is that of its entries' data, plus an estimate for each entry's key, call and header.
 HISTORY_WARNING_BYTES, HISTORY_LIMIT_BYTES, ENTRY_OVERHEAD_BYTES = 64 << 20, 256 << 20, 200
 NO_HASH: Final = bytes(8)

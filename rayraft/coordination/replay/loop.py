@@ -543,7 +543,7 @@ class ReplayLoop(asyncio.SelectorEventLoop):
                 return False
             if history.has_gaps and gate.waits_for_others(self._branch) and not gate.held:
                 return False
-            if self._sleeps_before_replaying():
+            if self._run.holdings.is_reacquiring or self._sleeps_before_replaying():
                 return False
             if not gate.held and not self._after_replay_callbacks:
                 return not self._run.cancellation.reason

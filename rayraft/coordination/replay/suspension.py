@@ -19,11 +19,12 @@ REPLAY_STEPS_PER_SECOND: Final = 100  # A long history extends that wait, becaus
 
 
 class Suspension(NamedTuple):
-    """A wait that needs no process: for a wall-clock time, a message or another run, whichever comes first."""
+    """A wait that needs no process: for a wall-clock time, a message, another run, a lock or a job."""
 
     until: float | None
     awaits_message: bool = False
     runs: tuple[str, ...] = ()
+    requests: tuple[str, ...] = ()  # for locks and jobs, by history key
 
 
 class Suspender:
@@ -55,6 +56,7 @@ class Suspender:
             self._run.branches.in_executors
             or any(thread.is_alive() for thread in [*self._run.branches.user_threads])
             or not self._run.history.is_settled
+            or self._run.holdings.needs_process
             or (pause.awaits_message and self._run.inbox.holds_unread)  # it would be resumed at once
         )
         if (
@@ -65,19 +67,20 @@ class Suspender:
             return max(grace_period, 0.01)
         if pause.until is not None and pause.until - self._run.backend.now() <= grace_period:
             return max(grace_period, 0.01)
-        return idle_since + grace_period - time.monotonic() if pause.awaits_message else 0.0
+        return idle_since + grace_period - time.monotonic() if pause.awaits_message or pause.requests else 0.0
 
     def _next_suspension(self) -> Suspension:
         pauses = [*self.waits.values()]
         times = [*self.timer_deadlines.values(), *(each.until for each in pauses if each.until is not None)]
         runs = tuple(dict.fromkeys(name for each in pauses for name in each.runs))
-        return Suspension(min(times, default=None), any(each.awaits_message for each in pauses), runs)
+        requests = tuple(key for each in pauses for key in each.requests)
+        return Suspension(min(times, default=None), any(each.awaits_message for each in pauses), runs, requests)
 
     def suspend(self) -> StopExecution:
         """Return the exception that suspends the run, freeing its process until its next pause ends."""
         pause, deadlines, last_seq = self._next_suspension(), {**self.timer_deadlines}, self._run.history.last_seq
         extra: list[object] = [bool(self._run.cancellation.reason)] if self._run.features.lifecycle else []
-        extra += [pause.runs] if pause.runs else []
+        extra += [pause.runs, pause.requests] if pause.requests else [pause.runs] if pause.runs else []
         markers = self._run.wait_markers()
 
         def then() -> WaitGenerator[None]:

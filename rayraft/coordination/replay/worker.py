@@ -125,6 +125,7 @@ def execute_run(
             return None
     finally:
         run.abandon()
+        run.holdings.close()
 
 
 def _execute(run: RunExecution, call: Call | None) -> Outcome:
@@ -237,7 +238,7 @@ def _report_failure(run: RunExecution, error: BaseException) -> Outcome | None:
     children = [name for key, name in run.children.awaited.items() if key in plan.dropped_keys]
     args = (
         text,
-        [*plan.dropped_keys],
+        [*plan.dropped_keys, *run.holdings.ends_caused_by(error)],
         not plan.compensation,
         *([children] if features_of(run.coordinator).lifecycle else []),
     )

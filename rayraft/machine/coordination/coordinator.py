@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from rayraft.machine.calls import freeze_result
 from rayraft.machine.coordination.barriers import BarrierState, LatchState
+from rayraft.machine.coordination.holdings import RUN_OWNER, RunTickets
 from rayraft.machine.coordination.ledgers import SHARED, Ledger
 from rayraft.machine.coordination.locks import Line, Wish
 from rayraft.machine.coordination.part_keys import part_key
@@ -45,7 +46,7 @@ class Coordinator(HandleMembers):
     # A "place" is a named primitive, such as a lock or a queue.
     # 1. A primitive without state is deleted.
     # 2. Every ticket that waits or holds something is registered with its process, and each such process has one exit
-    #    callback.
+    #    callback. A workflow run takes the place of the process in its own tickets, and has no callback.
     # 3. A waiting ticket gets exactly one response or withdraws. After that, it is notified only of a loss.
     # 4. A primitive with delayed work has one timer, for the earliest deadline.
     # 5. Stored data refers to the four attributes, `_wake`, `_time_over` and `_process_ended`. Never rename them.
@@ -110,7 +111,9 @@ class Coordinator(HandleMembers):
         tickets = self._tickets.get(process)
         if tickets is None:
             tickets = self._tickets[process] = {}
-            self._ends[process] = after_end(process, self._process_ended, process)
+            self._ends[process] = (
+                0 if process.startswith(RUN_OWNER) else after_end(process, self._process_ended, process)
+            )
         tickets[ticket] = name, 0
 
     def begin(self, ticket: str, ttl: float | None) -> None:
@@ -134,7 +137,11 @@ class Coordinator(HandleMembers):
 
     def tell(self, ticket: str, answer: Any) -> None:
         """Send a client the result of its request (``ticket``). None means that it lost its lock or job."""
-        emit(f"@{process_of(ticket)}", [ticket, answer])
+        if ticket.startswith(RUN_OWNER):
+            run, _, key = ticket.removeprefix(RUN_OWNER).rpartition("#")
+            RunTickets(self._flows(), run, self).notify(key, answer)
+        else:
+            emit(f"@{process_of(ticket)}", [ticket, answer])
 
     def _where(self, ticket: str) -> str:
         """Return the name of the lock, queue or other primitive that a request belongs to, or "" if it is unknown."""
@@ -689,9 +696,28 @@ class Coordinator(HandleMembers):
         clock: float,
         knows_cancel: bool = False,
         awaited: Sequence[str] = (),
+        requests: Sequence[str] = (),
     ) -> bool:
-        """Suspend a run until a wall-clock time, until a message arrives, or until one of the ``awaited`` runs ends."""
-        return self._settled(self._flows(clock).suspend(ticket, until, listens, knows_cancel, awaited, self))
+        """Suspend a run until a time, a message, the end of an ``awaited`` run, or a grant for its ``requests``."""
+        flows = self._flows(clock)
+        run = flows.taken.get(ticket, "")
+        if is_suspended := flows.suspend(ticket, until, listens, knows_cancel, awaited, self):
+            RunTickets(flows, run, self).suspend({*requests})
+        return self._settled(is_suspended)
+
+    @command
+    def request_in_run(self, ticket: str, *request: Any) -> list[Any] | bool:
+        """Request a lock or job for a run. Return the response of `RunTickets.request` and the cancellation reason."""
+        flows = self._flows()
+        if (run := flows.taken.get(ticket)) is None:
+            return self._settled(False)
+        return self._settled([RunTickets(flows, run, self).request(*request), flows.runs[run].cancel])
+
+    @command
+    def release_in_run(self, ticket: str, *release: Any) -> bytes | bool:
+        """Release a run's lock or job and record that, atomically. See `RunTickets.release`."""
+        flows = self._flows()
+        return self._settled(ticket in flows.taken and RunTickets(flows, flows.taken[ticket], self).release(*release))
 
     @command
     def end_run(
@@ -899,6 +925,9 @@ class Coordinator(HandleMembers):
             place = self._places[name]
             assert not place.is_idle, f"1: {name} has something to remember"
             place.check()
+        if isinstance(flows := self._places.get(RUNS), Workflows):
+            for run in flows.runs:
+                RunTickets(flows, run, self).check()
         assert self._alarms.keys() <= {*self._places}, "4: only places have rests that end"
         assert self._tickets.keys() == self._ends.keys(), "2: each process has one call ordered"
         assert all(self._tickets.values()), "2: and a ticket"

@@ -150,6 +150,15 @@ class Ledger(PartValues):
             if not self.todo[name]:
                 del self.todo[name]
 
+    def move_to_front(self, name: Any, ticket: str) -> bool:
+        key, _ = key_and_value(name)
+        if self._end_own_backoff(key, ticket):
+            self._come_back(key)
+        lists = [todo for todo in self.todo.values() if key in todo]
+        for todo in lists:
+            todo.move_to_end(key, last=False)
+        return bool(lists)
+
     def _come_back(self, key: Hashable, *, first: bool = False) -> None:
         begun, lists = self.away.pop(key)
         for name in lists:

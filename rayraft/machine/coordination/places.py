@@ -45,6 +45,10 @@ class NamedPlace(Struct):
         """Cancel a waiting request, or release the lock or job that it holds to the next waiter."""
         raise NotImplementedError
 
+    def move_to_front(self, name: Any, ticket: str) -> bool:
+        """Make a job the one that ``ticket`` takes next, which it must do at once. Return False if it is gone."""
+        return False
+
     def summary(self) -> dict[str, Any]:
         """Return a user-facing summary."""
         raise NotImplementedError

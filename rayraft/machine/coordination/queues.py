@@ -153,6 +153,14 @@ class Jobs(Retrying):
         coord.end(ticket)
         return [value, attempt + 1]
 
+    def move_to_front(self, name: Any, ticket: str) -> bool:
+        number = self._number(name)
+        if number is None or not (self._end_own_backoff(number, ticket) or number in self.order):
+            return False
+        if self.order[:1] != [number]:  # it is a heap again once its root is popped
+            self.order = [number, *sorted(each for each in self.order if each != number)]
+        return True
+
     def _hand_out(self, coord: Coordinator) -> None:
         while self.takers and self.order:
             ticket = next(iter(self.takers))

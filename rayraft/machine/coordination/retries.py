@@ -81,6 +81,15 @@ class Retrying(NamedPlace, kw_only=True):  # kw_only puts these fields after tho
             del self.resting[item]
             yield item
 
+    def _end_own_backoff(self, item: Any, ticket: str) -> bool:
+        """End an item's backoff or dead-letter status if the owner of ``ticket`` caused it. Return whether it did."""
+        if item not in self.failures or self.failures[item][2] != process_of(ticket):
+            return False
+        was_set_back = item in self.resting or item in self.aside
+        self.resting.pop(item, None)
+        self.aside.pop(item, None)
+        return was_set_back
+
     def _clear(self, item: Any) -> None:
         """Clear an item's backoff, dead-letter status and failure record."""
         self.resting.pop(item, None)

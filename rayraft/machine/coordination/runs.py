@@ -12,6 +12,8 @@ from typing import Any, Final, TypeAlias
 from msgspec import Struct
 from msgspec.structs import astuple, replace
 
+from rayraft.machine.coordination.holdings import reopen_holdings
+
 # (call description, call hash, whether it succeeded, result or error, completion time)
 Step: TypeAlias = tuple[str, bytes, bool, bytes, float]
 WORKING, WAITING, LEFT, RESTING = "working", "waiting", "left", "resting"
@@ -84,6 +86,7 @@ class Run(Struct):
     unread: int = 0  # how many messages it had not received when it ended
     # The runs whose failure it had seen when it failed. None if its worker has not reported them.
     observed_failures: Sequence[str] | None = None
+    requests: dict[str, str] = {}  # the locks and queues that it waits for, by history key
 
     def can_execute(self, ticket: str) -> bool:
         """Return whether a worker knows the run's replay rules. An older one would repeat recorded calls."""
@@ -105,6 +108,7 @@ class Run(Struct):
 
     def keep_steps(self, steps: dict[str, Step]) -> None:
         """Replace the run's history. Dropped steps, and those of an ended run, count attempts anew."""
+        steps = reopen_holdings(self.steps, steps)
         reset = {BACKOFF + key for key in self.steps if key not in steps}
         if self.outcome is not None:
             reset = {key for key in steps if key.startswith(BACKOFF)}

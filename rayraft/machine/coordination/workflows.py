@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from rayraft.machine.coordination.children import Parenting
 from rayraft.machine.coordination.flows import FAR
+from rayraft.machine.coordination.holdings import RunTickets
 from rayraft.machine.coordination.runs import (
     ARGUMENTS,
     BY_PARENT,
@@ -290,6 +291,7 @@ class Workflows(Parenting, kw_only=True):
             return False
         name = self._take_back(ticket, coord)
         run = self.runs[name]
+        RunTickets(self, name, coord).release_all()
         gone = {*read}
         run.return_messages([step[3] for key, step in run.steps.items() if key.startswith(MAIL) and key not in gone])
         run.replies = {}
@@ -316,6 +318,7 @@ class Workflows(Parenting, kw_only=True):
             cancel(run.timer)
         run.timer, run.resumes = 0, False
         super()._conclude(name, state, outcome, coord)
+        RunTickets(self, name, coord).release_all(f"the run {name!r} has failed" if state == FAILED else "")
         if self.retention is not None:
             self.finished.pop(name, None)
             self.finished[name] = now()
@@ -349,6 +352,7 @@ class Workflows(Parenting, kw_only=True):
             self.runs[member].cancel = self.runs[member].cancel or (reason if member == name else BY_PARENT)
             self.runs[member].resumes = False
             self.runs[member].held_by = ""  # or its parent's end would start it
+            RunTickets(self, member, coord).interrupt()
         for member in family:
             run = self.runs[member]
             # Its workflow function has started.
@@ -498,6 +502,7 @@ class Workflows(Parenting, kw_only=True):
             waits.append(f"{len(run.awaits) - LISTED_AWAITED_RUNS} more runs")
         if name in self.resting and not run.cancel:
             waits += run.pending_retries()[:LISTED_RETRIES]
+        waits += ["{} {!r}".format(*place.split("/", 1)) for place in dict.fromkeys(run.requests.values())]
         if run.held_by:
             waits.append(f"the retry of its parent {run.held_by!r}")
         if self._lacks_capable_worker(name):
@@ -515,6 +520,8 @@ class Workflows(Parenting, kw_only=True):
             return False
         if steps is None:
             self.finished.pop(name, None)
+        else:
+            RunTickets(self, name, coord).release_all()
         return True
 
     def retain(self, seconds: float | None, coord: Coordinator) -> None:

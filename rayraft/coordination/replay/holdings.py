@@ -1,0 +1,229 @@
+"""Acquires locks and jobs for a run, so that they outlive its executions and a replay never acquires them twice."""
+
+from __future__ import annotations
+
+import queue
+import sys
+import weakref
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+from rayraft.client.waiting import SyncOrAsync, WaitGenerator, wait_async
+from rayraft.client.waiting import wait as take_steps
+from rayraft.coordination.held import Holding, HoldingRequest
+from rayraft.coordination.journal import Branch
+from rayraft.coordination.outcomes import pack_error
+from rayraft.coordination.replay.failures import causes_of
+from rayraft.coordination.replay.grants import RunGrant
+from rayraft.coordination.replay.history import HistoryEntry
+from rayraft.coordination.replay.identity import call_hash
+from rayraft.coordination.replay.recording import WAIT
+from rayraft.coordination.replay.results import RecordedResult, entry_future
+from rayraft.coordination.replay.suspension import Suspension
+from rayraft.machine.coordination.holdings import HOLDING, INTERRUPTED, WITHDRAWN, are_sequential
+from rayraft.machine.digest_content import content_of
+
+if TYPE_CHECKING:
+    from rayraft.coordination.mailbox import Mailbox
+    from rayraft.coordination.replay.execution import HistorySlot, RunExecution
+
+_REACQUIRE: Final = "reacquire"
+HoldingT = TypeVar("HoldingT", bound=Holding)
+
+
+def _job_hash(job: list[Any]) -> bytes:
+    """Identify a job by its value as well as its ID, because an empty queue restarts its numbers."""
+    return call_hash("", (job[0], *job[2:]), {}, convert=content_of).hash
+
+
+class RunHoldings:
+    """The locks and jobs that one execution has requested.
+
+    The response to a request is a history entry. A replay passes a recorded grant only if the history also has its end
+    record, or the run holds it. Otherwise the run has been retried, and acquires it again.
+    """
+
+    def __init__(self, run: RunExecution, mailbox: Mailbox) -> None:
+        self._run, self._mailbox = run, mailbox
+        self._open: dict[RunGrant, None] = {}
+        self._dropped: dict[str, list[RunGrant]] = {}  # those whose `Holding` was garbage collected, by primitive
+        self._released_by: dict[str, BaseException] = {}  # the errors that ended critical sections, by end record
+        self._reacquisitions: dict[str, list[HistoryEntry]] | None = None  # by end record
+
+    @property
+    def needs_process(self) -> bool:
+        """Whether the run has a request in flight, or holds something of another coordinator."""
+        return any(grant.foreign or not (grant.holding or grant.is_queued) for grant in [*self._open])
+
+    @property
+    def is_reacquiring(self) -> bool:
+        """Whether the replay waits for a lock."""
+        return any(key.startswith(HOLDING) for key in [*self._run.recorder.operations])
+
+    def acquire(
+        self, scope: Branch, request: HoldingRequest, make: Callable[[str, Any], HoldingT | None]
+    ) -> WaitGenerator[HoldingT | None]:
+        """Return ``make(ticket, response)``, or None if nothing is granted. An empty queue raises `queue.Empty`."""
+        run, response = self._run, INTERRUPTED
+        for grant in self._dropped.pop(request.place, ()):  # or the run would wait for itself
+            grant.release("leave")
+        while response == INTERRUPTED:
+            claim = run.claim_history_slot(scope, request.command, (request.place,), {}, has_effect=False)
+            grant = RunGrant(run, self._mailbox, claim.key, request)
+            self._open[grant] = None
+            response = yield from self._await_response(claim, grant)
+            if grant.end == WITHDRAWN:
+                response = INTERRUPTED
+            elif response and response != INTERRUPTED and claim.entry is not None:
+                if request.is_lock:
+                    yield from self._resume_lock(claim, grant, response)
+                else:
+                    response = self._resume_job(claim, grant, response)
+            if not response or response == INTERRUPTED:
+                self._close(grant)
+        if (holding := make(f"{grant.ticket}/view", response)) is not None:
+            holding._delegate_to(grant)
+            grant.holding = weakref.ref(holding, lambda _: self._on_dropped(grant))
+        return holding
+
+    def _await_response(self, claim: HistorySlot, grant: RunGrant) -> WaitGenerator[Any]:
+        run, timeout, result = self._run, grant.request.timeout, RecordedResult(claim)
+        timer, _ = run.next_decision(claim.branch)
+        until = None if timeout is None else run.deadline_for(timer, timeout)
+        try:
+            run.cancellation.raise_before_call(claim)
+            if claim.entry is None:
+                is_cleanup = run.cancellation.is_cleanup(claim.branch) or run.cancellation.has_returned
+                run.recorder.start(claim.key, WAIT, self._response_entry(claim, grant, until, is_cleanup))
+                if until is not None:
+                    run.suspender.timer_deadlines[timer] = until
+                self._allow_suspension(claim.key, grant)
+            return (yield result)
+        except BaseException as error:
+            if result.outcome is None:
+                if (operation := run.recorder.operations.get(claim.key)) is not None:
+                    operation.cancel()
+                grant.release("put_back")
+                raise
+            self._close(grant)
+            run.failures.record_failure(None, claim.branch, claim.key, timer)  # a retry gets a new deadline
+            if isinstance(error, queue.Empty) and grant.request.is_lock:
+                return None
+            raise
+        finally:
+            run.suspender.waits.pop(claim.key, None)
+            run.suspender.timer_deadlines.pop(timer, None)
+
+    def _allow_suspension(self, key: str, grant: RunGrant) -> None:
+        if not grant.is_foreign:
+            self._run.suspender.waits[key] = Suspension(None, requests=(grant.key,))
+
+    async def _response_entry(
+        self, claim: HistorySlot, grant: RunGrant, until: float | None, is_cleanup: bool
+    ) -> HistoryEntry:
+        try:
+            if grant.request.prepare is not None:
+                await wait_async(grant.request.prepare())
+            response = await wait_async(grant.obtain(until, is_cleanup=is_cleanup))
+        except Exception as error:
+            return claim.make_entry(False, pack_error(error))
+        if not response and until is not None:  # a failure, so that a retry waits again
+            return claim.make_entry(False, pack_error(queue.Empty()))
+        return claim.make_entry(True, self._run.classes.dumps(response))
+
+    # --- replaying a grant --------------------------------------------------------------------------------------------
+
+    def _resume_lock(self, claim: HistorySlot, grant: RunGrant, token: int) -> WaitGenerator[None]:
+        """Wait until the run holds the lock, unless the whole critical section is only replayed."""
+        run = self._run
+        grant.tokens = [run.classes.loads(entry.data) for entry in self._reacquisitions_of(grant)]
+        if grant.end or (current := take_steps(grant.poll())) == INTERRUPTED:
+            return
+        if current == (grant.tokens[-1][1] if grant.tokens else token):
+            return
+        key = f"{HOLDING}{grant.key}#{run.fence.rpartition(':')[2]}"
+        last_step = next((each for each in reversed([*run.gate.unreplayed]) if are_sequential(each, grant.key)), "")
+
+        def make_entry(response: Any) -> HistoryEntry:
+            grant.tokens.append((last_step, response if response and response != INTERRUPTED else token))
+            return HistoryEntry(key, _REACQUIRE, data=run.classes.dumps(grant.tokens[-1]))
+
+        async def reacquire() -> HistoryEntry:
+            return make_entry(await wait_async(grant.obtain(None, is_cleanup=True)))
+
+        if current:
+            run.recorder.record(make_entry(current))
+            return
+        # A cancellation does not interrupt this wait, because the cleanup of the critical section needs the lock too.
+        run.recorder.start(key, WAIT, reacquire())
+        self._allow_suspension(key, grant)
+        try:
+            in_thread = partial(run.wait, claim.branch, lambda: key in run.history.entries, may_suspend=True)
+            yield SyncOrAsync(in_thread, partial(entry_future, run, key))
+            run.raise_if_stopped()
+        except BaseException:
+            grant.release("leave")
+            raise
+        finally:
+            run.suspender.waits.pop(key, None)
+
+    def _reacquisitions_of(self, grant: RunGrant) -> list[HistoryEntry]:
+        with self._run.history.lock:
+            if self._reacquisitions is None:
+                self._reacquisitions = {}
+                for key, entry in self._run.history.entries.items():
+                    if key.startswith(HOLDING) and entry.call == _REACQUIRE:
+                        self._reacquisitions.setdefault(key.partition("#")[0], []).append(entry)
+            return self._reacquisitions.get(HOLDING + grant.key, [])
+
+    def _resume_job(self, claim: HistorySlot, grant: RunGrant, job: list[Any]) -> Any:
+        """Return the recorded job if the run holds it or can take it again, or `INTERRUPTED` to take another."""
+        run = self._run
+        if grant.end:
+            return job
+        ids = grant.request.seal_ids(job[2:] or job[:1])  # a job's ID, or a part's key
+        current = take_steps(grant.obtain(0.0, is_cleanup=True, job=ids))
+        if current == INTERRUPTED or (current and _job_hash(current) == _job_hash(job)):
+            return job
+        if not any(are_sequential(key, grant.key) for key in [*run.gate.unreplayed]):
+            grant.release("put_back")
+            return INTERRUPTED
+        take_steps(run.recorder.call_with_retries(run.coordinator.put_back, grant.ticket))
+        raise run.halt(
+            f"the run {run.name!r} no longer holds its job from {grant.request.place!r}, and cannot take it again: "
+            "another worker has taken it, or it was cancelled. run.retry() takes the next job instead, and repeats "
+            "all later steps",
+            [claim.key, *run.history.unreplayed_keys],
+        )
+
+    # --- releasing ----------------------------------------------------------------------------------------------------
+
+    def _on_dropped(self, grant: RunGrant) -> None:
+        if grant in self._open:
+            self._dropped.setdefault(grant.request.place, []).append(grant)
+
+    def withdraw(self, place: str) -> None:
+        """End the run's waits for a primitive, and release its holdings there."""
+        for grant in [*self._open]:
+            if grant.request.place == place:
+                grant.withdraw()
+
+    def on_release(self, grant: RunGrant) -> None:
+        self._close(grant)
+        if (error := sys.exc_info()[1]) is not None:
+            self._released_by[HOLDING + grant.key] = error
+
+    def ends_caused_by(self, error: BaseException) -> list[str]:
+        """Return the keys of the end records that a retry after this error must drop."""
+        causes = {id(each) for each in causes_of(error)}
+        return [key for key, cause in self._released_by.items() if id(cause) in causes]
+
+    def _close(self, grant: RunGrant) -> None:
+        self._open.pop(grant, None)
+        grant.close()
+
+    def close(self) -> None:
+        """Free what belongs to this process. The run keeps its holdings."""
+        for grant in [*self._open]:
+            self._close(grant)

@@ -1,0 +1,162 @@
+"""The locks and jobs that belong to workflow runs instead of processes.
+
+A run's ticket consists of its name and the history key of the request, so every execution uses the same ticket. When
+a holding ends, the same command adds an end record to the history.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from typing import TYPE_CHECKING, Any, Final
+
+from rayraft.machine.coordination.places import process_of
+from rayraft.machine.moment import emit, now
+
+if TYPE_CHECKING:
+    from rayraft.machine.coordination.coordinator import Coordinator
+    from rayraft.machine.coordination.runs import Run, Step
+    from rayraft.machine.coordination.workflows import Workflows
+
+RUN_OWNER: Final = "run "  # with a run's name, replaces the process in a ticket
+# Followed by the key of a request, the key of its end record. With ``#TOKEN`` appended, that of a reacquisition.
+HOLDING: Final = "~holding:"
+_LOSS: Final = "#lost"  # appended instead, marks a holding that has expired or was revoked
+# The data of an end record. ``WITHDRAWN`` means that the workflow has not used the grant, if there was one.
+UNLOCKED, REQUEUED, FINISHED, WITHDRAWN, LOST = b"unlocked", b"requeued", b"finished", b"withdrawn", b"lost"
+INTERRUPTED: Final = "interrupted"  # the response to a request that was withdrawn, or that a cancellation overtook
+
+
+def run_ticket(name: str, key: str) -> str:
+    return f"{RUN_OWNER}{name}#{key}"
+
+
+def are_sequential(key: str, other: str) -> bool:
+    """Return whether two history keys are in the same branch, or in a branch and its descendant."""
+    first, second = (each.lstrip("~").partition(":")[0] + "/" for each in (key, other))
+    return first.startswith(second) or second.startswith(first)
+
+
+def reopen_holdings(before: dict[str, Step], kept: dict[str, Step]) -> dict[str, Step]:
+    """Return the entries that a retry keeps, without the end records of critical sections that it may re-enter."""
+    records = [key for key in before if key.startswith(HOLDING)]
+    if not records:
+        return kept
+    positions, keys = {key: at for at, key in enumerate(before)}, {*kept}
+    dropped = [key for key in before if key not in kept]
+    last_step = max((positions.get(key, 0) for key in kept if not key.startswith("~")), default=0)
+    for record in records:
+        request, _, token = record.removeprefix(HOLDING).partition("#")
+        if request not in kept or record.endswith(_LOSS):
+            keys.discard(record)
+        elif before[record][3] in (FINISHED, WITHDRAWN):  # neither can be undone
+            keys.add(record)
+        elif not token:
+            start, end = positions[request], positions[record]
+            # An edit may extend the last critical section.
+            is_open = before[record][3] == UNLOCKED and last_step < end
+            if is_open or any(start < positions[key] < end and are_sequential(key, request) for key in dropped):
+                keys.discard(record)
+    return {key: step for key, step in (before | kept).items() if key in keys}
+
+
+class RunTickets:
+    """A view of the tickets of one run.
+
+    1. ``Run.requests`` lists exactly the run's waiting tickets.
+    2. A finished run has no tickets.
+    """
+
+    def __init__(self, flows: Workflows, name: str, coord: Coordinator) -> None:
+        self._flows, self._name, self._coord = flows, name, coord
+        self._run: Run = flows.runs[name]
+
+    def _keys(self) -> list[str]:
+        return [ticket.rpartition("#")[2] for ticket in self._coord._tickets.get(RUN_OWNER + self._name, ())]
+
+    def request(
+        self, key: str, command: str, place: str, args: Sequence[Any], wait: bool, is_cleanup: bool, job: Sequence[Any]
+    ) -> Any:
+        """Send ``command`` with the run's ticket, unless that ticket already waits or holds. Return the response.
+
+        If ``job`` contains an ID, take that job or none.
+        """
+        coord, ticket = self._coord, run_ticket(self._name, key)
+        if HOLDING + key in self._run.steps or self._is_lost(key) or (self._run.cancel and not is_cleanup):
+            self._put_back(key)
+            return INTERRUPTED
+        if coord._where(ticket) == place:
+            response = coord._places[place].answer(ticket)
+        else:
+            self._put_back(key)  # an edit has changed the request
+            if job and not ((source := coord._places.get(place)) and source.move_to_front(job[0], ticket)):
+                return False
+            response = getattr(coord, command)(place, ticket, *args)
+        if response is None and not wait:
+            self._put_back(key)
+            return False
+        if response is None:
+            self._run.requests[key] = place
+        return response
+
+    def release(self, key: str, end: bytes, command: str, args: Sequence[Any]) -> bytes:
+        """End a request with ``command``, and return the data of its end record."""
+        self._run.requests.pop(key, None)
+        getattr(self._coord, command)(run_ticket(self._name, key), *args)
+        return self._record_end(key, LOST if end != WITHDRAWN and self._is_lost(key) else end)
+
+    def _is_lost(self, key: str) -> bool:
+        return HOLDING + key + _LOSS in self._run.steps
+
+    def _record_end(self, key: str, end: bytes) -> bytes:
+        run = self._run
+        if HOLDING + key not in run.steps:
+            run.steps[HOLDING + key] = "release", b"", True, end, now()
+            run.internal, run.size = run.internal + 1, run.size + len(end)
+        return run.steps[HOLDING + key][3]
+
+    def _put_back(self, key: str) -> None:
+        self._run.requests.pop(key, None)
+        self._coord.put_back(run_ticket(self._name, key))
+
+    def notify(self, key: str, response: Any) -> None:
+        """Tell the run's worker that a request was answered or lost, or resume the run if it waits for that."""
+        run = self._run
+        run.requests.pop(key, None)
+        if response is None:
+            self._record_end(key + _LOSS, LOST)
+        if run.ticket:
+            emit(f"@{process_of(run.ticket)}", [run_ticket(self._name, key), None if response is None else True])
+        elif response is not None and self._name not in self._flows.failures:
+            self._flows._wake_now(self._name, self._coord)
+
+    def interrupt(self) -> None:
+        """Withdraw the waiting requests of a cancelled run."""
+        for key in reversed([*self._run.requests]):
+            self._put_back(key)
+            if self._run.ticket:
+                self.notify(key, INTERRUPTED)
+
+    def suspend(self, awaited: Collection[str]) -> None:
+        """Withdraw the requests that an edit has removed. Resume the run if an ``awaited`` one has been answered."""
+        for key in self._keys():
+            if key not in self._run.steps and key not in awaited:
+                self._put_back(key)
+        if any(key not in self._run.requests for key in awaited):
+            self._flows._wake_now(self._name, self._coord)
+
+    def release_all(self, error: str = "") -> None:
+        """Release everything. With ``error``, the attempts of the run's jobs count as failures."""
+        self.interrupt()  # first, or these requests would be granted what the others release
+        for key in self._keys():
+            if key not in self._run.steps and self._run.code:  # a run that is done has neither history nor code
+                self._put_back(key)
+            elif error:
+                self._coord._lose(run_ticket(self._name, key), error)
+            else:
+                self._coord.leave(run_ticket(self._name, key))
+
+    def check(self) -> None:
+        answered = self._coord.answers([run_ticket(self._name, key) for key in self._keys()])
+        waiting = {key for key in self._keys() if run_ticket(self._name, key) not in answered}
+        assert self._run.requests.keys() == waiting, "1: the run knows what it waits for"
+        assert self._run.outcome is None or not self._keys(), "2: a finished run holds nothing"

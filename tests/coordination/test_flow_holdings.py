@@ -1,0 +1,286 @@
+"""Locks and jobs that a workflow function acquires belong to its run."""
+
+# ruff: noqa: F811
+from __future__ import annotations
+
+import asyncio
+import queue
+from typing import Any
+
+import pytest
+
+import rayraft
+from rayraft import Flow, Lock, Progress, Queue
+from rayraft.client.handle import Handle
+from rayraft.client.waiting import WaitableFuture
+from rayraft.coordination.mailbox import run_in_background
+from rayraft.coordination.replay.execution import current_branch
+from rayraft.testing import Sandbox
+from tests.coordination.support import Solo
+from tests.coordination.workflow_support import anew, coord, crash, do, drain, kept, log, serve  # noqa: F401
+
+
+def own() -> Handle:
+    return current_branch().run.coordinator
+
+
+@rayraft.step
+def fragile(what: Any) -> None:
+    if log.crash == "fragile":
+        raise ValueError("broken")
+    log.do(what)
+
+
+def guarded() -> None:
+    with Lock(own(), "a") as held:
+        do(held.token)
+        rayraft.receive()
+        held.check()
+        fragile(held.token)
+    rayraft.receive()
+
+
+async def guarded_async() -> None:
+    async with Lock(own(), "a") as held:
+        do(held.token)
+        await rayraft.receive.remote()
+        held.check()
+        fragile(held.token)
+    await rayraft.receive.remote()
+
+
+def started(coord: Handle, name: str, *call: Any) -> Flow:
+    run = Flow(coord, name, *call).start()
+    serve(coord)
+    return run
+
+
+def holders(coord: Handle) -> list[str]:
+    return [each.process for each in Lock(coord, "a").holders()]
+
+
+@pytest.mark.parametrize("function", [guarded, guarded_async])
+def test_lock_survives_suspension_and_passes_to_a_suspended_waiter(coord: Handle, group: Solo, function: Any) -> None:
+    first, second = started(coord, "first", function), started(coord, "second", function)
+    [token] = log.take()
+    assert (holders(coord), second.status()["waits_for"]) == (["run first"], ["lock 'a'"])
+    group.do(lambda: group.object.check())
+    first.send(None)
+    serve(coord)
+    assert (log.take(), holders(coord)) == ([token], ["run second"])
+    first.send(None)
+    drain(coord)
+    assert (first.status()["state"], holders(coord)) == ("done", ["run second"])
+    assert log == [Lock(coord, "a").holders()[0].token]
+
+
+def test_lock_and_job_survive_a_crash(coord: Handle) -> None:
+    def work() -> int:
+        with Lock(own(), "a") as held, Queue(own(), "q").take() as job:
+            do(job.value)
+            return held.token
+
+    jobs, run = Queue(coord, "q"), Flow(coord, "r", work)
+    jobs.put_many("xy")
+    crash(run, "x")
+    [holder] = Lock(coord, "a").holders()
+    assert (run.result(), log, jobs.qsize(), jobs.taken(), holders(coord)) == (holder.token, ["x"], 1, 0, [])
+
+
+def never_releases() -> None:
+    if Lock(own(), "a").acquire() and Queue(own(), "q").take():
+        how = rayraft.receive()
+        assert how != "fail"
+        if how == "continue":
+            rayraft.continue_as_new()
+
+
+@pytest.mark.parametrize("how", ["return", "fail", "continue", "cancel", "kill", "forget"])
+def test_everything_is_released_when_the_run_ends(coord: Handle, how: str) -> None:
+    (jobs := Queue(coord, "q")).put("x")
+    run = started(coord, "r", never_releases)
+    assert (holders(coord), jobs.taken()) == (["run r"], 1)
+    if how in ("kill", "forget"):
+        run.forget() if how == "forget" else coord.cancel_run("r", False)
+    else:
+        run.cancel() if how == "cancel" else run.send(how)
+        serve(coord)
+    assert (holders(coord), jobs.qsize()) == ([], 1)
+
+
+@pytest.mark.parametrize("function", [guarded, guarded_async])
+@pytest.mark.parametrize("how", ["fail", "rewind", "cancel", "kill"])
+def test_retry_waits_for_the_lock_and_gets_a_new_token(coord: Handle, function: Any, how: str) -> None:
+    run = started(coord, "r", function)
+    log.crash = "fragile"
+    coord.cancel_run("r", how == "cancel") if how in ("cancel", "kill") else run.send(None)
+    drain(coord)
+    log.crash = None
+    log.clear()
+    with Lock(coord, "a").acquire(blocking=False) as other:
+        assert run.retry(step=3) if how == "rewind" else run.retry(), run.status()
+        if how != "fail":
+            run.send(None)
+        serve(coord)
+        assert (log, run.status()["waits_for"]) == ([], ["lock 'a'"])
+    serve(coord)
+    run.send(None)
+    drain(coord)
+    [token] = log
+    assert (token > other.token, run.status()["state"]) == (True, "done")
+
+
+def consume() -> None:
+    try:
+        do(Queue(own(), "q").get())
+    finally:
+        do("cleanup")
+
+
+async def consume_async() -> None:
+    try:
+        do(await Queue(own(), "q").get.remote())
+    finally:
+        do("cleanup")
+
+
+@pytest.mark.parametrize("function", [consume, consume_async])
+@pytest.mark.parametrize("is_granted", [False, True])
+def test_cancelled_run_stops_waiting_and_takes_nothing(coord: Handle, function: Any, is_granted: bool) -> None:
+    run, jobs = started(coord, "r", function), Queue(coord, "q")
+    if is_granted:
+        jobs.put("x", id="x")
+    run.cancel()
+    jobs.put("x", id="x")
+    serve(coord)
+    assert (log, jobs.qsize()) == (["cleanup"], 1)
+    run.retry()
+    drain(coord)
+    assert (log, jobs.qsize(), run.status()["state"]) == (["cleanup", "x"], 0, "done")
+
+
+def test_timeouts_are_replayed(coord: Handle) -> None:
+    async def impatient() -> None:
+        assert Lock(own(), "a").acquire(timeout=0.01) is None
+        with pytest.raises(queue.Empty):
+            Queue(own(), "q").get_nowait()
+        with pytest.raises(asyncio.TimeoutError):
+            await asyncio.wait_for(Queue(own(), "q").get.remote(), 0.01)
+        do("end")
+
+    run, jobs = Flow(coord, "r", impatient), Queue(coord, "q")
+    with Lock(coord, "a"):
+        crash(run, "end")
+    jobs.put("x")
+    run.result()
+    assert jobs.take(block=False).attempt == 1
+
+
+def test_tasks_of_one_run_exclude_each_other(coord: Handle) -> None:
+    async def one(number: int) -> None:
+        async with Lock(own(), "a"):
+            do(number)
+            await rayraft.receive.remote()
+            do(number)
+
+    async def three() -> None:
+        await asyncio.gather(*map(one, range(3)))
+
+    run = Flow(coord, "r", three).start()
+    for _ in range(3):
+        drain(coord)
+        run.send(None)
+    drain(coord)
+    assert (log, run.status()["state"]) == ([0, 0, 1, 1, 2, 2], "done")
+
+
+def process(kind: str) -> None:
+    source = Queue(own(), "q", attempts=1) if kind == "queue" else Progress(own(), "p", items="xy")
+    with source.take() as job:
+        fragile(do(job.value if kind == "queue" else job.key))
+
+
+@pytest.mark.parametrize("kind", ["queue", "progress"])
+def test_retry_takes_the_same_job_again(coord: Handle, kind: str) -> None:
+    Queue(coord, "q").put_many("xy")
+    log.crash = "fragile"
+    run = started(coord, "r", process, kind)
+    log.crash = None
+    run.retry()
+    serve(coord)
+    assert (log, run.status()["state"]) == (["x", "x"], "done")
+    assert not Queue(coord, "q").failed()
+
+
+def test_retry_stops_if_its_job_is_gone(coord: Handle) -> None:
+    (jobs := Queue(coord, "q")).put("x")
+    log.crash = "fragile"
+    run = started(coord, "r", process, "queue")
+    log.crash = None
+    jobs.cancel(1)
+    jobs.put("y")  # also number 1
+    run.retry()
+    with pytest.raises(rayraft.FlowStopped, match="no longer holds its job from 'queue/q'"):
+        serve(coord)
+    run.retry()
+    serve(coord)
+    assert (log, jobs.qsize()) == (["x", "y", "y"], 0)
+
+
+def test_job_that_is_cancelled_during_a_suspension_is_lost(coord: Handle) -> None:
+    def work() -> list[bool]:
+        job = Queue(own(), "q").take()
+        before = job.lost.is_set()
+        rayraft.receive()
+        return [before, job.lost.is_set(), job.done()]
+
+    Queue(coord, "q").put("x", id="x")
+    run = started(coord, "r", work)
+    Queue(coord, "q").cancel("x")
+    run.send(None)
+    serve(coord)
+    assert run.result() == [False, True, False]
+
+
+def test_step_can_finish_the_job_of_its_run(coord: Handle) -> None:
+    @rayraft.step
+    def finish(job: Any) -> bool:
+        return job.done()
+
+    def work() -> None:
+        for part in Progress(own(), "p", items="xy"):
+            with part:
+                assert finish(part)
+            do(part.key)
+
+    crash(run := Flow(coord, "r", work), "y")
+    run.result()
+    assert log == ["x", "y"]
+
+
+@pytest.mark.long
+def test_holdings_of_another_coordinator_keep_the_run_in_its_process() -> None:
+    def work(other: Handle) -> Any:
+        value = Queue(other, "q").get()
+        with Lock(other, "a") as held:
+            token = do(held.token)
+            rayraft.sleep(hours=1)
+            assert Lock(other, "a").holders()[0].token == token
+        rayraft.sleep(hours=1)
+        return value
+
+    with Sandbox() as sandbox:
+        group, other = sandbox.start(rayraft.Coordinator), sandbox.start(rayraft.Coordinator, name="other")
+        Queue(other, "q").put_many("xy")
+        run = Flow(group, "r", work, other).start()
+        sandbox.advance(3 * 3600)
+        assert (run.result(timeout=30), Queue(other, "q").qsize(), holders(other)) == ("x", 1, [])
+
+
+def test_dropped_lock_is_released_with_a_warning(coord: Handle, caplog: pytest.LogCaptureFixture) -> None:
+    assert bool(Lock(coord, "nightly").acquire(blocking=False))
+    Lock(coord, "nightly").acquire(timeout=30).release()
+    logged = WaitableFuture()
+    run_in_background(lambda: logged.resolve(None))
+    logged.result(30)
+    assert [each.levelname for each in caplog.records if "lock/nightly" in each.message] == ["WARNING"]
