@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextvars
 from concurrent.futures import CancelledError
 
 import pytest
@@ -21,7 +22,7 @@ pytestmark = pytest.mark.usefixtures("kept")
 def cancel_this_run() -> None:
     """Let a cancellation arrive between two calls. This is not a step, so it leaves no entry to replay."""
     run = current_branch().run
-    run.coordinator.cancel_run(run.name, True)
+    contextvars.Context().run(run.coordinator.cancel_run, run.name, True)
     until(lambda: run.cancellation.reason)
 
 
