@@ -55,7 +55,7 @@ from rayraft.coordination.replay.code import (
     pack_code_as_source,
 )
 from rayraft.coordination.replay.execution import RunExecution
-from rayraft.coordination.replay.identity import NO_RECEIVER, call_hash, stable_content
+from rayraft.coordination.replay.identity import NO_RECEIVER, Receiver, call_hash, stable_content
 from rayraft.coordination.replay.results import StepResult
 from rayraft.coordination.replay.runtime import backend_for, workflow_runtime
 from rayraft.coordination.replay.worker import ContinueAsNew, acquire_run, execute_run
@@ -214,13 +214,13 @@ class Flow(Primitive):
         """
         limit = check_timeout(timeout)
         if isinstance(scope := CURRENT_WORKFLOW_SCOPE.get(), Branch):
-            return (yield from child_result(scope, self, limit))
+            return (yield from child_result(scope, ChildFlow(self), limit))
         return (yield from self._run_to_completion(Timeouts(limit, timeout_of(self._coordinator)), None))
 
     def _future(self) -> StepResult:
         """Return a future for the result, for use with `rayraft.wait` and similar functions."""
         if isinstance(scope := CURRENT_WORKFLOW_SCOPE.get(), Branch):
-            return ChildResult.of(scope, self).start()
+            return ChildResult.of(scope, ChildFlow(self)).start()
         future = StepResult(f"the run {self.name!r}")
         finishing = wait_async(self._run_to_completion(Timeouts(None, timeout_of(self._coordinator)), None))
         workflow_runtime.submit(finishing).add_done_callback(lambda done: future.arrival.compute(done.result))
@@ -316,7 +316,12 @@ class Flow(Primitive):
     ) -> WaitGenerator[Outcome | None]:
         """Execute the run in this process. With a timeout, use another thread, which outlives the timeout."""
         # A suspended child resumes in its parent's replay, but its cleanup after a cancellation needs its stored code.
-        may_suspend = parent is not None and parent.may_suspend(self) and not self._is_detached and has_code(code.data)
+        may_suspend = (
+            parent is not None
+            and parent.may_suspend(self._coordinator)
+            and not self._is_detached
+            and has_code(code.data)
+        )
         working = partial(
             execute_run, run, self._function, code.classes.copy() if self._function else None, on_worker=may_suspend
         )
@@ -380,7 +385,7 @@ class Flow(Primitive):
         """
         check_delay(delay := seconds_until(delay, backend_for(self._coordinator)))
         if isinstance(scope := CURRENT_WORKFLOW_SCOPE.get(), Branch):
-            yield from start_child(scope, self, delay)
+            yield from start_child(scope, ChildFlow(self), delay)
         else:
             yield from self._start(*self._pack_code(None, required=True), delay, None)
         self._is_fresh, self._is_started = False, True
@@ -457,7 +462,7 @@ class Flow(Primitive):
     ) -> WaitGenerator[Any]:
         """Call ``send(code, submission)`` until the coordinator accepts it. Omit the code if arguments conflict."""
         group, data = self._coordinator, code.data
-        submitter = parent.run.ticket if parent is not None and parent.shares_group(self) else ""
+        submitter = parent.run.ticket if parent is not None and parent.shares_group(self._coordinator) else ""
         submission = Submission(signature, False, self._timeout, submitter, self._is_detached, code.modules.digest)
         submission = submission._replace(is_cleanup=parent is not None and parent.is_cleanup)
         response = UNSIGNED if data and not features_of(group).lifecycle else None
@@ -686,6 +691,37 @@ def _warn_of_deleted_work(name: str, status: dict[str, Any]) -> None:
         )
     if status["state"] != DONE and (unread := status.get("unread_messages")):
         log.warning("the run %r was deleted with %d unread message(s)", name, unread)
+
+
+class ChildFlow:
+    """What a parent's execution may do with a `Flow`, whose own public names belong to users."""
+
+    def __init__(self, reference: Flow) -> None:
+        self.reference, self.name = reference, reference.name
+        self.coordinator, self.call = reference._coordinator, reference._function
+
+    @property
+    def is_inline(self) -> bool:
+        """Whether waiting for the run executes it in this process."""
+        return self.call is not None and not self.reference._is_started
+
+    @property
+    def started_arguments(self) -> Receiver | None:
+        """The hash of the arguments as they were at `Flow.start`, or None before it."""
+        return self.reference._arguments_hash if self.reference._is_started else None
+
+    def remember_arguments(self, arguments: Receiver) -> None:
+        self.reference._arguments_hash = arguments
+
+    def pack_code(self, parent: RunExecution) -> None:
+        self.reference._pack_code(parent, required=False)
+
+    def submission(self, delay: float, parent: ParentCall) -> Callable[[], WaitGenerator[None]]:
+        """Pack the code now, and return an idempotent operation that starts the run."""
+        return partial(self.reference._start, *self.reference._pack_code(parent.run, required=True), delay, parent)
+
+    def run_to_completion(self, parent: ChildResult) -> WaitGenerator[Outcome]:
+        return self.reference._run_to_completion(Timeouts(None, timeout_of(self.coordinator)), parent)
 
 
 def count_entries_before_step(history: list[tuple[str, Step]], step: int) -> int | None:

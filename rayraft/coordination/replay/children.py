@@ -7,11 +7,10 @@ import contextvars
 from collections.abc import Callable
 from concurrent.futures import CancelledError
 from contextlib import suppress
-from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from rayraft.client.handle import is_same_group, timeout_of
-from rayraft.client.waiting import SyncOrAsync, Timeouts, WaitGenerator, wait_async
+from rayraft.client.handle import Handle, is_same_group
+from rayraft.client.waiting import SyncOrAsync, WaitGenerator, wait_async
 from rayraft.client.waiting import wait as take_steps
 from rayraft.coordination.journal import CURRENT_WORKFLOW_SCOPE, Branch
 from rayraft.coordination.outcomes import Outcome, pack_error
@@ -26,7 +25,7 @@ from rayraft.machine.arguments import pickle_value
 from rayraft.parameters import Duration, normalize_arguments
 
 if TYPE_CHECKING:
-    from rayraft.coordination.flow import Flow
+    from rayraft.coordination.flow import ChildFlow, Flow
 
 
 class ParentCall(NamedTuple):
@@ -40,12 +39,12 @@ class ParentCall(NamedTuple):
         run = claim.branch.run
         return cls(run, bool(run.cancellation.reason) and not run.cancellation.is_undelivered(claim.branch))
 
-    def shares_group(self, flow: Flow) -> bool:
-        return is_same_group(flow._coordinator, self.run.coordinator)
+    def shares_group(self, group: Handle) -> bool:
+        return is_same_group(group, self.run.coordinator)
 
-    def may_suspend(self, flow: Flow) -> bool:
+    def may_suspend(self, group: Handle) -> bool:
         """Return whether the coordinator can resume the workflow when the other run ends."""
-        return self.run.host.is_worker and self.run.features.ownership and self.shares_group(flow)
+        return self.run.host.is_worker and self.run.features.ownership and self.shares_group(group)
 
 
 def _claim_history_slot(
@@ -61,11 +60,11 @@ def _claim_history_slot(
     return claim
 
 
-def _hash_arguments(run: RunExecution, flow: Flow) -> Receiver:
+def _hash_arguments(run: RunExecution, flow: ChildFlow) -> Receiver:
     is_schedule = run.name.startswith("schedule:")  # an update changes the arguments of the runs that it has started
-    if flow._function is None or not run.history.rules.hashes_child_arguments or is_schedule:
+    if flow.call is None or not run.history.rules.hashes_child_arguments or is_schedule:
         return NO_RECEIVER
-    _, args, kwargs = flow._function
+    _, args, kwargs = flow.call
     return Receiver.of(lambda convert: call_hash("", args, dict(sorted(kwargs.items())), convert=convert).hash.hex())
 
 
@@ -100,19 +99,19 @@ def perform_recorded_operation(
     return (yield RecordedResult(claim))
 
 
-def start_child(scope: Branch, flow: Flow, delay: float) -> WaitGenerator[None]:
+def start_child(scope: Branch, flow: ChildFlow, delay: float) -> WaitGenerator[None]:
     """Start a child. A replay submits it again only if it was retried with its parent, to supply the current code."""
     run = scope.run
-    flow._arguments_hash = _hash_arguments(run, flow)
-    claim = _claim_history_slot(scope, flow, "start", arguments=flow._arguments_hash)
+    flow.remember_arguments(arguments := _hash_arguments(run, flow))
+    claim = _claim_history_slot(scope, flow.reference, "start", arguments=arguments)
     call = ParentCall.of(claim)
 
     def submission() -> WaitGenerator[None]:
-        return _until_answered(partial(flow._start, *flow._pack_code(run, required=True), delay, call))
+        return _until_answered(flow.submission(delay, call))
 
     if claim.entry is None:
         _record(claim, submission())
-    elif run.features.ownership and call.shares_group(flow):
+    elif run.features.ownership and call.shares_group(flow.coordinator):
         if run.children.held is None:
             run.children.held = {*take_steps(run.recorder.call_with_retries(run.coordinator.held_children, run.name))}
         if flow.name in run.children.held:
@@ -153,25 +152,29 @@ class _UninterruptibleResult(RecordedResult):
 class ChildResult(RecordedResult):
     """The future for the outcome of another run."""
 
-    def __init__(self, scope: Branch, flow: Flow) -> None:
-        arguments = flow._arguments_hash if flow._is_started else _hash_arguments(scope.run, flow)
-        claim = _claim_history_slot(scope, flow, "result", has_effect=flow._function is not None, arguments=arguments)
+    def __init__(self, scope: Branch, flow: ChildFlow) -> None:
+        arguments = flow.started_arguments or _hash_arguments(scope.run, flow)
+        claim = _claim_history_slot(
+            scope, flow.reference, "result", has_effect=flow.call is not None, arguments=arguments
+        )
         super().__init__(claim)
         self._history_slot, self._flow, self.parent_call = claim, flow, ParentCall.of(claim)
         self._is_in_background = False
-        if self.parent_call.shares_group(flow):
+        if self.parent_call.shares_group(flow.coordinator):
             self.run.children.awaited[self.key] = flow.name
-        if claim.entry is None and not flow._is_started:
-            flow._pack_code(self.run, required=False)
+        if claim.entry is None and flow.is_inline:
+            flow.pack_code(self.run)
 
     @classmethod
-    def of(cls, scope: Branch, flow: Flow) -> ChildResult:
+    def of(cls, scope: Branch, flow: ChildFlow) -> ChildResult:
         """Return the future for a run. All waits share one history entry until the workflow has read the outcome."""
         if not scope.run.history.rules.shares_child_waits:
             return cls(scope, flow)
-        if (result := scope.run.branches.current(scope, flow.name.encode).child_results.get(id(flow))) is None:
+        if (
+            result := scope.run.branches.current(scope, flow.name.encode).child_results.get(id(flow.reference))
+        ) is None:
             result = cls(scope, flow)
-            result._history_slot.branch.child_results[id(flow)] = result
+            result._history_slot.branch.child_results[id(flow.reference)] = result
         return result
 
     def deliver(self, branch: Branch | None) -> Outcome:
@@ -180,15 +183,13 @@ class ChildResult(RecordedResult):
 
     def _unshare(self) -> None:
         shared = self._history_slot.branch.child_results
-        if shared.get(id(self._flow)) is self:
-            del shared[id(self._flow)]
+        if shared.get(id(self._flow.reference)) is self:
+            del shared[id(self._flow.reference)]
 
     def _run_child(self) -> WaitGenerator[Outcome]:
         run, flow = self.run, self._flow
         try:
-            outcome: Outcome = yield from _until_answered(
-                lambda: flow._run_to_completion(Timeouts(None, timeout_of(flow._coordinator)), self)
-            )
+            outcome: Outcome = yield from _until_answered(lambda: flow.run_to_completion(self))
         except BadCall as error:
             return Outcome(error=error)
         if isinstance(outcome.error, CancelledError) and not run.cancellation.reason:
@@ -200,7 +201,7 @@ class ChildResult(RecordedResult):
     def wait_in_line(self, acquire: Callable[..., WaitGenerator[Any]]) -> WaitGenerator[Any]:
         """Return the response to ``acquire(on_queued=...)``. The workflow may be suspended while that is queued."""
         run = self.run
-        if not self.parent_call.may_suspend(self._flow):
+        if not self.parent_call.may_suspend(self._flow.coordinator):
             return (yield from acquire())
 
         def on_queued() -> None:
@@ -244,7 +245,7 @@ class ChildResult(RecordedResult):
 
     def _history_entry_for(self, outcome: Outcome) -> HistoryEntry:
         entry, outcome = history_entry_for_outcome(self._history_slot, outcome)
-        self.outcome = outcome if self._flow._function is not None and not self._flow._is_started else None
+        self.outcome = outcome if self._flow.is_inline else None
         return entry
 
     def _is_cascaded_cancellation(self, outcome: Outcome) -> bool:
@@ -272,7 +273,7 @@ class ChildResult(RecordedResult):
         """Wait for the child in this thread, executing it here if it was not started on Ray's workers."""
         run, claim, flow = self.run, self._history_slot, self._flow
         is_shared = self._is_in_background
-        is_inline = flow._function is not None and not flow._is_started and not is_shared
+        is_inline = flow.is_inline and not is_shared
         if claim.entry is None and timeout is None and is_inline:
             run.gate.block(claim)
             context = contextvars.copy_context()
@@ -322,7 +323,7 @@ class ChildResult(RecordedResult):
             operation.cancel()
 
 
-def child_result(scope: Branch, flow: Flow, timeout: float | None) -> WaitGenerator[Outcome]:
+def child_result(scope: Branch, flow: ChildFlow, timeout: float | None) -> WaitGenerator[Outcome]:
     result = ChildResult.of(scope, flow)
     outcome: Outcome = yield SyncOrAsync(lambda: result.wait_blocking(timeout), lambda: result.wait_in_task(timeout))
     return outcome

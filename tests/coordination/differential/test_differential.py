@@ -123,7 +123,7 @@ def messages_are_sent_again(patch: pytest.MonkeyPatch) -> str:
 
 def failed_children_are_retried(patch: pytest.MonkeyPatch) -> str:
     def here(self: Any, timeout: Any) -> Any:
-        return take_steps(self._flow._run_to_completion(children.Timeouts(None, 30), None))
+        return take_steps(self._flow.run_to_completion(None))
 
     patch.setattr(children.ChildResult, "wait_blocking", here)
     return "0).result()\n    except Declined"
