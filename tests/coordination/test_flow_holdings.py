@@ -11,10 +11,12 @@ import pytest
 
 import rayraft
 from rayraft import Flow, Lock, Progress, Queue
-from rayraft.client.handle import Handle
+from rayraft.client.handle import Handle, client_of
 from rayraft.client.waiting import WaitableFuture
 from rayraft.coordination.mailbox import run_in_background
 from rayraft.coordination.replay.execution import current_branch
+from rayraft.machine.calls import encode_call
+from rayraft.machine.paused_runs import PAUSE_RUNS
 from rayraft.testing import Sandbox
 from tests.coordination.support import Solo
 from tests.coordination.workflow_support import anew, coord, crash, do, drain, kept, log, serve  # noqa: F401
@@ -275,6 +277,42 @@ def test_holdings_of_another_coordinator_keep_the_run_in_its_process() -> None:
         run = Flow(group, "r", work, other).start()
         sandbox.advance(3 * 3600)
         assert (run.result(timeout=30), Queue(other, "q").qsize(), holders(other)) == ("x", 1, [])
+
+
+@pytest.mark.long
+def test_timeouts_and_ttls_expire_during_a_suspension() -> None:
+    def work(group: Handle) -> list[Any]:
+        missed = Lock(group, "a").acquire(timeout=600)
+        with rayraft.Election(group, "e", ttl=100).lead("me") as held:
+            for _ in range(2):
+                rayraft.sleep(60)
+                held.renew()
+            rayraft.sleep(200)
+            return [missed, held.lost.is_set()]
+
+    with Sandbox() as sandbox:
+        group = sandbox.start(rayraft.Coordinator)
+        Flow(group, "holder", guarded).start(timeout=3600)
+        sandbox.advance(1)
+        run = Flow(group, "r", work, group).start()
+        sandbox.advance(1000)
+        assert (run.result(timeout=30), holders(group)) == ([None, True], ["run holder"])
+        sandbox.advance(3600)
+        assert holders(group) == []
+
+
+def test_grant_does_not_resume_a_paused_run(coord: Handle) -> None:
+    run = started(coord, "r", consume)
+    client_of(coord).command_soon(encode_call(PAUSE_RUNS, (), {}), 30).result()
+    Queue(coord, "q").put("x")
+    assert "paused" in run.status()
+
+
+def test_run_does_not_wait_for_a_lock_that_it_has_dropped(coord: Handle) -> None:
+    def work() -> list[bool]:
+        return [bool(Lock(own(), "a").acquire(blocking=False)) for _ in range(2)]
+
+    assert Flow(coord, "r", work).result() == [True, True]
 
 
 def test_dropped_lock_is_released_with_a_warning(coord: Handle, caplog: pytest.LogCaptureFixture) -> None:

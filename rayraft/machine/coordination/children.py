@@ -85,9 +85,9 @@ class Parenting(Scheduling):
             self._offer(name, coord)
 
     def interrupt_waits(self, name: str) -> bool:
-        """Keep other runs from resuming this one. Return whether any could have."""
+        """Keep other runs from resuming this one. Return whether any could have, or a lock or job."""
         run = self.runs[name]
-        was_waiting, run.awaits, run.held_by = bool(run.awaits or run.held_by), {}, ""
+        was_waiting, run.awaits, run.held_by = bool(run.awaits or run.held_by or run.requests), {}, ""
         return was_waiting
 
     def _offer(self, name: str, coord: Coordinator) -> None:

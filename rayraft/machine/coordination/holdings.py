@@ -126,7 +126,8 @@ class RunTickets:
             self._record_end(key + _LOSS, LOST)
         if run.ticket:
             emit(f"@{process_of(run.ticket)}", [run_ticket(self._name, key), None if response is None else True])
-        elif response is not None and self._name not in self._flows.failures:
+        elif response is not None and self._name not in self._flows.failures and not run.doing:
+            # Without a worker, only a paused run has ``doing``. One that has crashed resumes after its backoff.
             self._flows._wake_now(self._name, self._coord)
 
     def interrupt(self) -> None:
