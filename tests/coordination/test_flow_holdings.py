@@ -292,7 +292,7 @@ def test_timeouts_and_ttls_expire_during_a_suspension() -> None:
 
     with Sandbox() as sandbox:
         group = sandbox.start(rayraft.Coordinator)
-        Flow(group, "holder", guarded).start(timeout=3600)
+        Flow(group, "holder", guarded).options(timeout=3600).start()
         sandbox.advance(1)
         run = Flow(group, "r", work, group).start()
         sandbox.advance(1000)

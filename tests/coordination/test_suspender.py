@@ -11,6 +11,7 @@ from rayraft.coordination.replay.suspension import Suspender, Suspension
 
 def test_run_that_awaits_a_message_is_not_suspended_while_it_holds_an_unread_one() -> None:
     run = Mock(branches=ActiveBranches(Mock()), history=Mock(entries={}), recorder=Mock(operations={}))
+    run.holdings.needs_process = False
     suspender = Suspender(run)
     suspender.waits["receive"] = Suspension(None, awaits_message=True)
     run.inbox.holds_unread = True
