@@ -153,6 +153,54 @@ def flaky(label: str, is_fatal: bool) -> str:
     return label
 
 
+def _connect(label: str, failures: float) -> str:
+    if world.attempt(label) <= failures:
+        raise ConnectionError(label)
+    world.effect(label)
+    return label
+
+
+@rayraft.step(retries=2, interval_seconds=world.long_pause)
+def connect(label: str, failures: float) -> str:
+    return _connect(label, failures)
+
+
+@rayraft.step(retries=2, interval_seconds=world.long_pause)
+async def connect_later(label: str, failures: float) -> str:
+    await asyncio.sleep(0)
+    return _connect(label, failures)
+
+
+def lock(name: str) -> rayraft.Lock:
+    return rayraft.Lock(world.coordinator, name)
+
+
+def permits(name: str) -> rayraft.Semaphore:
+    return rayraft.Semaphore(world.coordinator, name, 2)
+
+
+def jobs(name: str, attempts: int | None = None) -> rayraft.Queue:
+    return rayraft.Queue(world.coordinator, name, attempts=attempts)
+
+
+@rayraft.step
+def check_holders(label: str, name: str, tokens: list[int], is_semaphore: bool = False) -> None:
+    """Ask the coordinator, not the history. A lock that was lost and acquired again has another token."""
+    holders = (permits if is_semaphore else lock)(name).holders()
+    world.effect(label, "as expected" if [each.token for each in holders] == tokens else "wrong holders")
+
+
+@rayraft.step
+def count_jobs(label: str, name: str) -> None:
+    world.effect(label, (jobs(name).qsize(), jobs(name).taken()))
+
+
+@rayraft.step
+def block(label: str, place: str) -> None:
+    world.effect(label)
+    world.actions["block"](place)
+
+
 @rayraft.step
 def held(label: str) -> str:
     assert world.gate(label).wait(WAIT_TIMEOUT)
@@ -192,6 +240,12 @@ def act(label: str, action: str) -> None:
 def child(label: str, kind: int | None) -> Any:
     found = judge(f"{label} a", 1)
     return found if kind is None else fail(f"{label} b", kind)
+
+
+def guarded_child(label: str, name: str, token: int) -> Any:
+    rayraft.sleep(0.002)
+    check_holders(f"{label} a", name, [token])
+    return lock(name).acquire(timeout=0), jobs(label).put(1)
 
 
 def doomed_child(label: str, action: str) -> None:

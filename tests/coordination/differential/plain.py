@@ -10,8 +10,11 @@ from concurrent import futures
 from functools import partial
 from typing import Any
 
+from tests.coordination.differential import plain_objects
+from tests.coordination.differential.plain_objects import Both
 from tests.coordination.differential.world import world
 
+Lock, Semaphore, Queue = plain_objects.Lock, plain_objects.Semaphore, plain_objects.Queue
 pool = futures.ThreadPoolExecutor(64)
 _tasks: list[futures.Future[Any]] = []
 
@@ -52,6 +55,8 @@ class Step:
         retries, non_retryable, timeout = self.options
         if timeout is not None:
             return Future(pool.submit(self.function, *args)).result(timeout)
+        if retries and inspect.iscoroutinefunction(self.function):
+            return asyncio.to_thread(Step(lambda: asyncio.run(self.function(*args)), *self.options))
         for _ in range(retries):
             try:
                 return self.function(*args)
@@ -77,7 +82,7 @@ def join() -> None:
     _tasks.clear()
 
 
-def step(function: Any = None, **options: Any) -> Any:
+def step(function: Any = None, interval_seconds: float = 0, **options: Any) -> Any:
     return partial(Step, **options) if function is None else Step(function)
 
 
@@ -94,17 +99,6 @@ def wait_first(steps: list[Future]) -> Future:
     return next(as_completed(steps))
 
 
-class Both:
-    def __init__(self, function: Any) -> None:
-        self.function = function
-
-    def __call__(self, *args: Any) -> Any:
-        return self.function(*args)
-
-    async def remote(self, *args: Any) -> Any:
-        return await asyncio.to_thread(self.function, *args)
-
-
 def _receive(timeout: float | None = None) -> Any:
     if world.outbox:
         return world.outbox.pop(0)
@@ -114,6 +108,9 @@ def _receive(timeout: float | None = None) -> Any:
 class Flow:
     def __init__(self, coordinator: Any, name: str, function: Any = None, *args: Any) -> None:
         self.result, self.send = Both(lambda: function(*args)), Both(world.actions["sink"])
+
+    def start(self) -> Flow:
+        return self
 
 
 class Continue(BaseException):

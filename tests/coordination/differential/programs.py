@@ -71,6 +71,68 @@ IN_TASKS = [
     "await rayraft.Flow(world.coordinator, 'sink').send.remote(@)",
     "{coroutine}\n{second}\nout.append(await asyncio.gather({name}(), {name}b()))",
 ]
+# For any function. ``{await_}``, ``{remote}`` and ``{async_}`` are empty outside of a coroutine.
+LOCKS = [
+    "{async_}with lock(@) as grant:\n    {name} = grant.token\n{block}\n    check_holders(@ + 'a', @, [{name}])\n"
+    "check_holders(@ + 'b', @, [])",
+    "{async_}with lock(@) as grant:\n    world.agree(@, token := grant.token)\n    {pause}\n"
+    "    check_holders(@ + 'a', @, [token])\nout.append({await_}lock(@).locked{remote}())",
+    "{async_}with lock(@) as grant:\n"
+    "    run = rayraft.Flow(world.coordinator, @, guarded_child, @, @, grant.token)\n"
+    "    out.append({await_}(run.start() if {0} % 2 and world.has_workers else run).result{remote}())",
+    "grant = {await_}lock(@).acquire{remote}()\nout.append({await_}lock(@).acquire{remote}(timeout={0} % 2 / 500))\n"
+    "grant.release()\nwith {await_}lock(@).acquire{remote}() as second:\n"
+    "    check_holders(@ + 'a', @, [second.token])\nout.append(second.token > grant.token)",
+    "try:\n    {async_}with lock(@):\n        fail(@, 0)\nexcept Declined:\n    check_holders(@ + 'a', @, [])",
+    "block(@, 'lock/' + @)\n{async_}with lock(@) as grant:\n    check_holders(@ + 'a', @, [grant.token])",
+    "grants = [{await_}permits(@).acquire{remote}(timeout=0) for _ in range(3)]\nout.append(grants[2])\n"
+    "token = grants[1].token\ngrants[0].release()\n{pause}\ncheck_holders(@ + 'a', @, [token], True)\n"
+    "grants[1].release()",
+]
+QUEUES = [
+    "out.append(({await_}jobs(@).qsize{remote}(), {await_}jobs(@).put{remote}({0}), jobs(@).qsize()))",
+    "jobs(@).put_many([Cart([{0}]), 1])\n{async_}with {await_}jobs(@).take{remote}() as {name}:\n{block}\n"
+    "    count_jobs(@ + 'a', @)\nout.append(({name}.value == Cart([{0}]), {name}.attempt))",
+    "jobs(@).put({0})\njob = {await_}jobs(@).take{remote}()\n{pause}\ncount_jobs(@ + 'a', @)\n"
+    "out.append((job.value, job.attempt, {await_}job.done{remote}()))",
+    "jobs(@).put_many([1, 2])\nfor _ in range(2):\n    try:\n"
+    "        {async_}with {await_}jobs(@, 1 + {0} % 3).take{remote}() as job:\n            raise Declined(1)\n"
+    "    except Declined:\n        out.append((job.value, job.attempt))",
+    "jobs(@).put_many([1, 2])\njobs(@).take().requeue()\nout.append({await_}jobs(@).get{remote}())",
+    "try:\n    {await_}jobs(@).take{remote}(timeout={0} % 2 / 500)\nexcept queue.Empty:\n"
+    "    out.append(jobs(@).put('after the timeout'))",
+    "block(@, 'queue/' + @)\n{async_}with {await_}jobs(@).take{remote}() as job:\n"
+    "    out.append((job.value, job.attempt))",
+]
+CALLS = [
+    "out.append([{await_}world.bank.deposit{remote}(@ + each, @, 1 + {0}) for each in 'ab'])",
+    "out.append({await_}world.bank.balance{remote}(@))\nworld.bank.deposit(@, @, 1)\n{pause}\n"
+    "out.append(world.bank.balance(@))",
+    "try:\n    {await_}world.bank.deposit{remote}(@, @, -1)\nexcept ValueError as error:\n"
+    "    out.append((str(error), world.bank.deposit(@ + 'a', @, 1)))",
+]
+TIMERS = [
+    "{pause}",
+    "out.append({connect}(@, 1 + {0} % 2))",
+    "try:\n    {connect}(@ + 'down', float('inf'))\nexcept ConnectionError as error:\n    out.append(str(error))",
+]
+CONCURRENT_CALLS = [
+    "async def enter(label):\n    async with lock(@) as grant:\n        await echo_later(label)\n"
+    "        check_holders(label + 'a', @, [grant.token])\nawait asyncio.gather(enter(@ + 'x'), enter(@ + 'y'))",
+    "balances = await asyncio.gather(*[world.bank.deposit.remote(@ + each, @, 1) for each in 'abc'])\n"
+    "world.agree(@, balances)\nout.append(sorted(balances))",
+]
+PAUSES = {
+    False: ["rayraft.sleep(world.long_pause)"],
+    True: ["await rayraft.sleep.remote(world.long_pause)", "await asyncio.sleep(world.long_pause)"],
+}
+RETRIED_STEPS = {False: ["connect"], True: ["await connect_later", "await connect.remote"]}
+# What the function holds when it reaches its ending.
+HOLDINGS = [
+    "with lock(@):\n{ending}",
+    "kept = lock(@).acquire()\nif kept:\n{ending}",
+    "jobs(@).put(1)\nkept = jobs(@).take()\nif kept:\n{ending}",
+]
 # Only the function itself receives, so that each message has one possible receiver.
 MESSAGES = {
     False: [
@@ -84,7 +146,7 @@ MESSAGES = {
     ],
 }
 ENDINGS = {
-    "return": "",
+    "return": "pass",
     "fail": "try:\n    fail(@, 0)\nexcept Declined:\n    echo(@ + 'refund')\n    raise",
     "fail through finally": "try:\n    fail(@, 1)\nfinally:\n    echo(@ + 'cleanup')",
     "cancel": "try:\n    act(@, 'cancel')\n    {receive}\nfinally:\n    echo(@ + 'cleanup', len(out))",
@@ -94,6 +156,8 @@ ENDINGS = {
 }
 PROLOGUE = "out, data, shop, batch, pending, steps = [], new_data(), Shop(2), [], [], 0"
 HEADER = """
+import queue
+
 def passing(error):
     if type(error).__name__ in ("Stop", "RunCancelled", "CancelledError"):
         raise error
@@ -115,6 +179,8 @@ class Generator:
             receive="await rayraft.receive.remote()" if is_async else "rayraft.receive()",
             child=f"await {child}.remote()" if is_async else f"{child}()",
         )
+        if self._random.random() < 0.3:
+            ending = self._random.choice(HOLDINGS).format(ending=_indent(ending))
         body = self._body(is_async, 0, 4)
         self.source = (
             f"{HEADER}\n{'async ' * is_async}def workflow(before=None):\n    lap = 'second ' if before else ''\n"
@@ -130,8 +196,17 @@ class Generator:
 
     def _statement(self, is_async: bool, depth: int, receives: bool) -> str:
         choices = ANYWHERE + (IN_TASKS if is_async else IN_THREADS) + 2 * (MESSAGES[is_async] if receives else [])
-        template = self._random.choice([each for each in choices if depth < 2 or not ("{b" in each or "{c" in each)])
-        parts = {"name": (name := f"task{next(self._labels)}")}
+        choices += LOCKS + QUEUES + CALLS + TIMERS + CONCURRENT_CALLS * is_async
+        flat = [each for each in choices if "{block}" not in each and "{coroutine}" not in each]
+        template = self._random.choice(choices if depth < 2 else flat)
+        parts = {
+            "name": (name := f"task{next(self._labels)}"),
+            "await_": "await " * is_async,
+            "async_": "async " * is_async,
+            "remote": ".remote" * is_async,
+            "pause": self._random.choice(PAUSES[is_async]),
+            "connect": self._random.choice(RETRIED_STEPS[is_async]),
+        }
         if "{block}" in template:
             parts["block"] = _indent(self._block(is_async, depth + 1, 2, receives))
         for part, suffix in (("coroutine", ""), ("second", "b")):

@@ -14,9 +14,10 @@ from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import CancelledError
 from functools import cache, partial
+from itertools import pairwise
 from pathlib import Path
 from types import ModuleType
-from typing import Any
+from typing import Any, NamedTuple
 
 import pytest
 
@@ -25,10 +26,18 @@ from rayraft.client.waiting import run_in_thread
 from rayraft.coordination.replay import execution, recording, remote, suspension, worker
 from rayraft.coordination.replay.attempts import AttemptCount
 from rayraft.coordination.replay.runtime import workflow_runtime
+from rayraft.machine.coordination.flows import DRIFT
 from rayraft.machine.coordination.runs import BACKOFF, RUNS
-from tests.coordination.differential import plain
+from tests.coordination.differential import plain, plain_objects
+from tests.coordination.differential.objects import (
+    Bank,
+    CrashableCoordinator,
+    Rival,
+    end_worker_process,
+    take_leftovers,
+)
 from tests.coordination.differential.programs import Generator
-from tests.coordination.differential.world import WAIT_TIMEOUT, Effect, world
+from tests.coordination.differential.world import LONG_PAUSE, WAIT_TIMEOUT, Effect, world
 from tests.coordination.support import Solo, Thread, solo
 
 LIBRARY = Path(__file__).with_name("library.py")
@@ -37,6 +46,17 @@ MODULE = "users_workflows"
 MODES = "every point", "at random", "in the program"
 RUN_TIMEOUT = 1e5
 MAX_EXECUTIONS = 1000  # of a run and its children; more is a livelock
+
+
+class FinalState(NamedTuple):
+    outcome: Any
+    messages: Counter[str]
+    balances: dict[str, int]
+    leftovers: dict[str, Any]  # in locks and queues
+
+
+def modes_for(seed: int) -> tuple[str, ...]:
+    return MODES[0], MODES[1 + seed % 2]
 
 
 @cache
@@ -64,10 +84,12 @@ def outcome_of(call: Any) -> Any:
         return "raises", type(error).__name__, str(error)
 
 
-def run_plainly(program: Generator) -> tuple[Any, list[Effect], list[str]]:
+def run_plainly(program: Generator) -> tuple[FinalState, list[Effect]]:
     sink: list[str] = []
     world.reset()
-    world.actions = {"sink": sink.append} | dict.fromkeys(("posted", "cancel", "expire"), lambda: None)
+    world.coordinator, world.bank = plain_objects.Coordinator(), plain_objects.Handle(Bank())
+    world.actions = {"sink": sink.append, "block": world.coordinator.block}
+    world.actions |= dict.fromkeys(("posted", "cancel", "expire"), lambda: None)
     workflow = load(program.source, is_plain=True)
 
     def call(*args: Any) -> Any:
@@ -80,7 +102,7 @@ def run_plainly(program: Generator) -> tuple[Any, list[Effect], list[str]]:
 
     outcome = outcome_of(call)
     plain.join()
-    return outcome, world.effects, sink
+    return FinalState(outcome, Counter(sink), world.bank.close_accounts(), world.coordinator.leftovers()), world.effects
 
 
 class Faults:
@@ -88,18 +110,21 @@ class Faults:
 
     def __init__(self, patch: pytest.MonkeyPatch) -> None:
         self.completed: dict[str, str] = {}  # by execution: the calls that were recorded as completed when it began
+        self.arrivals: dict[str, int] = {}  # by request: how often it had reached the bank when it was recorded
         self.crashes = 0
         self.execution_began_at = time.monotonic()
         self._chance, self._random, self._calls, self._struck = 0.0, random.Random(), list[str](), set[Any]()
-        write, init = recording.Recorder.write, execution.RunExecution.__init__
+        write, send, init = recording.Recorder.write, recording.Recorder.send, execution.RunExecution.__init__
 
         def crashing_write(recorder: Any, entry: Any) -> Any:
             run = recorder._run
-            place = run.name, entry.key, entry.call
-            if place not in self._struck and self._random.random() < self._chance:
-                self._struck.add(place)
+            place = run.name, entry.key.partition("#")[0], entry.call  # a reacquisition appends its execution
+            if self._strikes_once(place):
                 return self._crash(run)
             written = yield from write(recorder, entry)
+            if written is not None and entry.call.startswith("bank.deposit("):
+                request = entry.call.split("'")[1]
+                self.arrivals.setdefault(request, world.commands[request])
             if entry.key.startswith(BACKOFF):  # it precedes each retry, so crashing every time would prevent them all
                 count = AttemptCount(*json.loads(entry.data))
                 if (retry := (place, count.failures, count.next_retry)) in self._struck:
@@ -112,17 +137,34 @@ class Faults:
                 return None
             return written
 
+        def crashing_send(recorder: Any, method: Any, *args: Any) -> Any:
+            """Crash around the release of a lock or job, whose entry the coordinator writes."""
+            run, is_release = recorder._run, getattr(method, "_name", "") == "release_in_run"
+            if is_release and self._strikes_once((run.name, args[0], "before its release")):
+                return self._crash(run)
+            response = yield from send(recorder, method, *args)
+            if is_release and self._strikes_once((run.name, args[0], "after its release")):
+                return self._crash(run)
+            return response
+
         def noting_init(run: Any, *args: Any) -> None:
             init(run, *args)
             self.completed[run.fence] = " ".join(self._calls)
             self.execution_began_at = time.monotonic()
 
         patch.setattr(recording.Recorder, "write", crashing_write)
+        patch.setattr(recording.Recorder, "send", crashing_send)
         patch.setattr(execution.RunExecution, "__init__", noting_init)
 
     def reset(self, seed: int, chance: float) -> None:
         self._chance, self._random, self._calls, self._struck = chance, random.Random(seed), [], set()
         self.completed, self.execution_began_at = {}, time.monotonic()
+        self.arrivals, self.crashes = {}, 0
+
+    def _strikes_once(self, place: Any) -> bool:
+        if strikes := place not in self._struck and self._random.random() < self._chance:
+            self._struck.add(place)
+        return strikes
 
     def _crash(self, run: Any) -> None:
         self.crashes += 1
@@ -137,7 +179,8 @@ async def launch(call: remote.RemoteCall, this: Any) -> Any:
 
 @contextlib.contextmanager
 def harness() -> Iterator[Harness]:
-    with pytest.MonkeyPatch.context() as patch, solo() as group:
+    with pytest.MonkeyPatch.context() as patch, solo(CrashableCoordinator) as group, solo(Bank, "bank") as bank:
+        patch.setattr(workflow_runtime.backend, "now", world.now)
         patch.setattr(workflow_runtime.backend, "has_cluster", lambda: True)
         patch.setattr(workflow_runtime.backend, "launch_step", launch)
         patch.setattr(workflow_runtime.backend, "ensure_workers", lambda *_: "")
@@ -145,29 +188,34 @@ def harness() -> Iterator[Harness]:
         patch.setattr(suspension, "SUSPEND_AFTER_SECONDS", 0.0)
         patch.setattr(suspension, "REPLAY_STEPS_PER_SECOND", 1e9)
         try:
-            yield Harness(group, Faults(patch))
+            yield Harness(group, bank, Faults(patch))
         finally:
             world.open_all()
             sys.modules.pop(MODULE, None)
 
 
 class Harness:
-    def __init__(self, group: Solo, faults: Faults) -> None:
+    def __init__(self, group: Solo, bank: Solo, faults: Faults) -> None:
         self.preloaded_group, self.faults, self.coord = group, faults, group.connect()
+        self._bank = bank.connect()
 
     def validate(self, seed: int, modes: tuple[str, ...] = MODES) -> None:
         program = Generator(seed)
-        expected, effects, sink = run_plainly(program)
+        expected, effects = run_plainly(program)
         for mode in modes:
             about = f"seed {seed}, {mode}:\n{program.source}"
             self.faults.reset(seed, 1.0 if mode == "every point" else 0.15)
-            thread = Thread(partial(self._run, program, mode, seed, about))
+            rival = Rival(self.coord)
+            thread = Thread(partial(self._run, program, rival, mode, seed, about))
             while thread.is_alive():  # the thread cannot check while an execution blocks it
                 self._fail_if_stuck(about)
-                thread.join(0.1)
-            assert thread.result() == (expected, Counter(sink)), about
+                rival.unblock_waiters()
+                thread.join(0.02)
+            assert (found := thread.result()) == expected, f"{found} is not {expected}; {about}"
             assert not world.disagreements, about
             self._compare_effects(effects, program, about)
+            self._check_commands(about)
+            self._check_backoffs(about)
 
     def _fail_if_stuck(self, about: str) -> None:
         """Detect a hang or a livelock. The total duration shows neither, because it depends on the machine's load."""
@@ -181,15 +229,22 @@ class Harness:
         self.preloaded_group.pass_time(2 * RUN_TIMEOUT)
         self.preloaded_group.resume_clock()  # the generated programs sleep in real time
 
-    def _run(self, program: Generator, mode: str, seed: int, about: str) -> Any:
+    def _skip_long_pause(self) -> None:
+        """Advance the clock to the next wake-up time if every unfinished run is suspended."""
+        runs = [run for name, run in self.coord.runs("").items() if name != "sink"]
+        pause = min((run["until"] - world.now() for run in runs if run["until"]), default=0.0)
+        if pause > DRIFT and not any(run["state"] in ("waiting", "working") for run in runs):
+            world.skipped_seconds += pause
+
+    def _run(self, program: Generator, rival: Rival, mode: str, seed: int, about: str) -> FinalState:
         coord, is_started = self.coord, mode != "in the program"
         world.open_all()
         world.reset(self.faults.completed)
-        world.coordinator = coord
+        world.coordinator, world.bank, world.has_workers = coord, self._bank, is_started
         for name, _ in rayraft.Flows(coord).list():
             coord.cancel_run(name, False)
             coord.forget_run(name)
-        coord.begin_run("sink", b"code", time.time(), 9e7)
+        coord.begin_run("sink", b"code", world.now(), 9e7)
 
         def send() -> None:
             while world.outbox:
@@ -199,6 +254,7 @@ class Harness:
             "posted": (lambda: None) if is_started else send,
             "cancel": lambda: coord.cancel_run("main", True),
             "expire": self._expire_run,
+            "block": rival.block,
         }
 
         def new_flow() -> rayraft.Flow:
@@ -211,7 +267,9 @@ class Harness:
                 if (run := worker.take_run_from_shared_pool(coord, 0.05)) is not None:
                     with contextlib.suppress(rayraft.FlowStopped):
                         worker.execute_run(run)
+                    end_worker_process(coord)
                 send()
+                self._skip_long_pause()
                 if (restart := restart - 1) == 0 and coord.run_outcome("main")[0] is None:
                     new_flow().start()
             return outcome_of(flow.result)
@@ -223,13 +281,28 @@ class Harness:
             assert finish(rayraft.Flow(coord, "main")) == outcome, "and so does a retry"
         mail = self.preloaded_group.do(lambda: [*self.preloaded_group.object._places[RUNS].runs["sink"].mail])
         self.preloaded_group.do(self.preloaded_group.object.check)
-        return outcome, Counter(map(pickle.loads, mail))
+        return FinalState(outcome, Counter(map(pickle.loads, mail)), self._bank.close_accounts(), take_leftovers(coord))
+
+    def _check_commands(self, about: str) -> None:
+        """Every command is recorded, and only a crash before that repeats it."""
+        for request, count in world.commands.items():
+            assert count == self.faults.arrivals.get(request), f"a replay sends {request} again; {about}"
+            assert count <= 1 + self.faults.crashes, f"{request} is repeated without a crash; {about}"
+
+    def _check_backoffs(self, about: str) -> None:
+        """A step that always fails waits out each of its two backoffs once, however often the run crashes."""
+        for label, attempts in world.attempts.items():
+            numbers = [each.number for each in attempts]
+            assert numbers == sorted(numbers), f"{label} forgot an attempt: {numbers}; {about}"
+            if label.endswith("down") and world.has_workers:
+                gaps = [(later.at - earlier.at) // LONG_PAUSE for earlier, later in pairwise(attempts)]
+                assert [*filter(None, gaps)] == [1, 2], f"{label} has the wrong backoffs: {gaps}; {about}"
 
     def _compare_effects(self, expected: list[Effect], program: Generator, about: str) -> None:
         """They are those of the plain run. Only a step that was in flight at a crash is repeated, and it knows that."""
         effects = [*world.effects]
         found, wanted = ({each[:2] for each in side if "optional" not in each.label} for side in (effects, expected))
-        assert found == wanted, about
+        assert found == wanted, f"the effects differ in {found ^ wanted}; {about}"
         for label in {each.label for each in effects}:
             executions = [each for each in effects if each.label == label]
             assert len({each.execution for each in executions}) == len(executions), f"{label} twice; {about}"

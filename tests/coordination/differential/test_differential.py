@@ -14,13 +14,15 @@ import pytest
 from rayraft.client.waiting import wait as take_steps
 from rayraft.coordination import outcomes
 from rayraft.coordination.journal import Branch
-from rayraft.coordination.replay import calls, children, loop, remote
+from rayraft.coordination.replay import attempts, calls, children, loop, objects, remote
 from rayraft.coordination.replay.changes import ArgumentMutationTracker
 from rayraft.coordination.replay.classes import Classes
 from rayraft.coordination.replay.failures import FailureTracker
 from rayraft.coordination.replay.recording import Recorder
+from rayraft.machine.coordination.holdings import RunTickets
 from tests.coordination.differential.programs import Generator
-from tests.coordination.differential.runner import MODES, harness
+from tests.coordination.differential.runner import MODES, harness, modes_for
+from tests.coordination.support import Thread
 
 FIRST, END = map(int, os.environ.get("RAYRAFT_WORKFLOW_SEEDS", "0:10000").split(":"))
 CHUNK = 250
@@ -29,7 +31,7 @@ CHUNK = 250
 def check(seeds: range) -> None:
     with harness() as workflows:
         for seed in seeds:
-            workflows.validate(seed, (MODES[0], MODES[1 + seed % 2]))
+            workflows.validate(seed, modes_for(seed))
 
 
 def test_generated_workflows_behave_like_plain_functions_despite_crashes() -> None:
@@ -129,6 +131,43 @@ def failed_children_are_retried(patch: pytest.MonkeyPatch) -> str:
     return "0).result()\n    except Declined"
 
 
+def replays_repeat_commands(patch: pytest.MonkeyPatch) -> str:
+    block = objects.CallResult.block
+
+    def repeating(self: Any) -> Any:
+        if self._claim.entry is not None and self._claim.entry.succeeded and self._call.name == "bank.deposit":
+            Thread(lambda: take_steps(self._operation())).result()
+        return block(self)
+
+    patch.setattr(objects.CallResult, "block", repeating)
+    return "bank.deposit("
+
+
+def crashes_repeat_puts(patch: pytest.MonkeyPatch) -> str:
+    patch.setattr(objects, "deduplicated", lambda claim, steps, may_wait: steps)
+    return ".qsize"
+
+
+def suspensions_drop_locks(patch: pytest.MonkeyPatch) -> str:
+    suspend = RunTickets.suspend
+    patch.setattr(RunTickets, "suspend", lambda self, keys: suspend(self, keys) if keys else self.release_all())
+    return "grant.token)\n        rayraft.sleep"
+
+
+def finished_runs_keep_locks(patch: pytest.MonkeyPatch) -> str:
+    patch.setattr(RunTickets, "release_all", lambda *_: None)
+    patch.setattr(RunTickets, "check", lambda _: None)
+    return "kept = lock"
+
+
+def resumed_steps_skip_their_backoff(patch: pytest.MonkeyPatch) -> str:
+    stored = attempts.stored_attempts
+    patch.setattr(
+        attempts, "stored_attempts", lambda *args: (count := stored(*args)) and count._replace(next_retry=None)
+    )
+    return "'down'"
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     "plant",
@@ -143,6 +182,11 @@ def failed_children_are_retried(patch: pytest.MonkeyPatch) -> str:
         races_are_not_replayed,
         messages_are_sent_again,
         failed_children_are_retried,
+        replays_repeat_commands,
+        crashes_repeat_puts,
+        suspensions_drop_locks,
+        finished_runs_keep_locks,
+        resumed_steps_skip_their_backoff,
     ],
 )
 def test_differential_check_detects_a_planted_workflow_bug(

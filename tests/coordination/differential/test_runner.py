@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import threading
-import time
 from types import SimpleNamespace
 from typing import Any
 
@@ -14,13 +13,13 @@ from tests.coordination.differential import runner
 from tests.coordination.differential.runner import MODES, harness
 from tests.coordination.differential.world import WAIT_TIMEOUT
 
-SEED = 150  # a cancelled parent that takes about 13 executions
+SEED = 7  # a cancelled parent that takes many executions
 
 
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
     """Give the runner a clock that only the test advances."""
-    clock = SimpleNamespace(now=0.0, monotonic=lambda: clock.now, time=time.time)
+    clock = SimpleNamespace(now=0.0, monotonic=lambda: clock.now)
     monkeypatch.setattr(runner, "time", clock)
     return clock
 

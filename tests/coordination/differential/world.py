@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import random
 import threading
-from collections import defaultdict
+import time
+from collections import Counter, defaultdict
 from collections.abc import Callable, Container
 from typing import Any, NamedTuple
 
 import rayraft
 
 WAIT_TIMEOUT = 20.0
+SHORT_PAUSE = 0.002
+LONG_PAUSE = 100.0  # beyond WAIT_TIMEOUT, so a run that keeps its worker for that long counts as stuck
 
 
 class Effect(NamedTuple):
@@ -20,8 +23,18 @@ class Effect(NamedTuple):
     execution: str
 
 
+class Attempt(NamedTuple):
+    number: int
+    at: float
+
+
 class World:
     """There is one, and workflows refer to it by name wherever they are pickled to."""
+
+    skipped_seconds = 0.0
+
+    def now(self) -> float:
+        return time.time() + self.skipped_seconds
 
     def reset(self, executions: Container[str] = ()) -> None:
         """Begin a run. ``executions`` will hold the fences of its executions, of which a plain run has none."""
@@ -30,11 +43,20 @@ class World:
         self.outbox: list[str] = []
         self.disagreements: list[Any] = []
         self.coordinator: Any = None
-        self.actions: dict[str, Callable[[], Any]] = {}
+        self.bank: Any = None
+        self.commands: Counter[str] = Counter()  # how often each request has reached the bank
+        self.has_workers = False
+        self.attempts: dict[str, list[Attempt]] = defaultdict(list)
+        self.actions: dict[str, Callable[..., Any]] = {}
         self._posted: set[str] = set()
         self._failures: dict[str, int] = defaultdict(int)
         self._seen: dict[str, Any] = {}
         self._gates: dict[str, threading.Event] = {}
+
+    @property
+    def long_pause(self) -> float:
+        """The duration of sleeps and backoffs. Only a worker suspends a run, and only then does the clock skip."""
+        return LONG_PAUSE if self.has_workers else SHORT_PAUSE
 
     def __reduce__(self) -> str:
         return "world"
@@ -55,6 +77,12 @@ class World:
         self._attempt_and_execution()
         self._failures[label] += 1
         return self._failures[label] <= times
+
+    def attempt(self, label: str) -> int:
+        """Note an attempt of a step that backs off, and return its number."""
+        number, execution = self._attempt_and_execution()
+        self.attempts[label].append(Attempt(number, self.now()))
+        return number if execution else len(self.attempts[label])
 
     def post(self, message: str) -> None:
         if message not in self._posted:
