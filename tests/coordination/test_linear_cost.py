@@ -11,12 +11,14 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from math import inf
 from typing import Any
 
 import pytest
 
 from rayraft.machine.coordination.coordinator import Coordinator
 from rayraft.machine.coordination.indexes import SortedNames
+from rayraft.machine.coordination.retries import WAKE_AT_ONCE
 from rayraft.machine.coordination.runs import RUNS
 from rayraft.machine.coordination.workflows import Submission
 from rayraft.machine.moment import APPLY_CONTEXT, now
@@ -33,8 +35,10 @@ def workload(function: Workload) -> Workload:
     return function
 
 
-def pass_a_minute() -> None:
+def pass_a_minute(coord: Any, place: str) -> None:
     APPLY_CONTEXT.time = (APPLY_CONTEXT.time or 0) + 61_000
+    while coord._alarms.get(place, (inf,))[0] <= now():
+        coord._wake(place)
 
 
 @workload
@@ -62,8 +66,7 @@ def waiting_producers(coord: Any, items: list[str]) -> None:
 @workload
 def delayed_and_failed_jobs(coord: Any, items: list[str]) -> None:
     coord.put(QUEUE, OTHER, items, delay=1)
-    pass_a_minute()
-    coord._wake(QUEUE)
+    pass_a_minute(coord, QUEUE)
     assert all(coord.take(QUEUE, each, attempts=1) and coord.fail(each, "error") for each in items)
     assert len(coord.sealed_failures("", len(items), True)[QUEUE]) == coord.retry(QUEUE) == len(items)
 
@@ -128,7 +131,7 @@ def execute_list_and_expire_runs(coord: Any, items: list[str]) -> None:
         assert coord.end_run(each, True, b"")
     while page := coord.list_runs("", (), after, 5):
         after = max(page)
-    pass_a_minute()
+    pass_a_minute(coord, RUNS)
     while coord.run_outcome(items[-1]):
         coord.runs_expired()
 
@@ -139,8 +142,7 @@ def idle_workers_and_sleeping_runs(coord: Any, items: list[str]) -> None:
     for each in items:
         coord.serve_pool(RUNS, each, "pool", now(), generation)
         coord.begin_run(each, b"code", now(), 1)
-    pass_a_minute()
-    coord._wake(RUNS)
+    pass_a_minute(coord, RUNS)
     assert coord.count_runs("") == {"waiting": len(items)}
 
 
@@ -169,9 +171,8 @@ def schedules(coord: Any, items: list[str]) -> None:
     for each in items:
         coord.set_schedule(each, b"code", now(), "", (EVERY_MINUTE, b"", b"", "all", "allow", ()), b"", ())
         coord.report_clock(now())
-    pass_a_minute()
-    while not coord.run_outcome(f"{items[-1]}/1970-01-01T00:01:00Z"):
-        coord._wake(RUNS)
+    pass_a_minute(coord, RUNS)
+    assert coord.run_outcome(f"{items[-1]}/1970-01-01T00:01:00Z")
 
 
 @contextmanager
@@ -217,6 +218,16 @@ def test_cost_is_linear(name: str, count: int) -> None:
     assert cost(name, 10 * count) <= 12 * cost(name, count)
 
 
+def test_simultaneous_deadlines_are_spread_over_several_commands() -> None:
+    with applying(WAKE_AT_ONCE + 1) as (coord, items):
+        coord.put(QUEUE, OTHER, items, delay=1)
+        APPLY_CONTEXT.time = 3000
+        coord._wake(QUEUE)
+        assert coord.look(QUEUE)["size"] == WAKE_AT_ONCE
+        pass_a_minute(coord, QUEUE)
+        assert coord.look(QUEUE)["size"] == len(items)
+
+
 def test_sorted_names_follow_changes_between_listings() -> None:
     names = SortedNames({f"a{number}": 0 for number in range(100)})
     for number in range(300):
@@ -229,7 +240,7 @@ class TimedCalls:
     """Forwards calls to a coordinator, and keeps the CPU time and name of the longest."""
 
     def __init__(self, coord: Coordinator) -> None:
-        self._coord, self.longest = coord, (0.0, "")
+        self._coord, self._alarms, self.longest = coord, coord._alarms, (0.0, "")
 
     def __getattr__(self, name: str) -> Any:
         def call(*args: Any, **kwargs: Any) -> Any:

@@ -154,10 +154,10 @@ def test_lock_and_job_are_released_if_leader_and_holder_die_together(coord: rayr
 def test_canceling_100_000_jobs_causes_no_election(coord: rayraft.Handle) -> None:
     jobs, ids = rayraft.Queue(coord, "campaign"), [f"mail {number}" for number in range(100_000)]
     assert jobs.empty()
-    term = max(node.term for node in coord.cluster.status().values())
+    term = max(node.replica.term for node in coord.cluster.status().values())
     assert jobs.put_many(ids, ids=ids) == jobs.cancel(*ids) == len(ids)
     assert jobs.empty()
-    assert max(node.term for node in coord.cluster.status().values()) == term
+    assert max(node.replica.term for node in coord.cluster.status().values()) == term
 
 
 def test_restarted_group_releases_only_the_locks_of_dead_processes(start_group: Start) -> None:

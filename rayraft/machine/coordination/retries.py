@@ -13,6 +13,7 @@ if TYPE_CHECKING:
     from rayraft.machine.coordination.coordinator import Coordinator
 
 AT_ONCE: Final = 2  # this many failures are treated as transient and retried immediately
+WAKE_AT_ONCE: Final = 1000  # items per command, so that many simultaneous deadlines do not block the group
 FIRST_REST, LONGEST_REST = 0.25, 600.0  # backoff bounds in seconds; each backoff doubles the previous one
 # An error keeps its last MAX_ERROR characters. Once MANY items have failed, it keeps MAX_LINE of its last line.
 MAX_ERROR, MAX_LINE, MANY = 2_000, 200, 1_000
@@ -75,8 +76,10 @@ class Retrying(NamedPlace, kw_only=True):  # kw_only puts these fields after tho
         heappush(self.deadlines, (due, self.rests, item))
 
     def _rested(self) -> Iterator[Any]:
-        """Remove and yield the items whose delay has elapsed."""
-        while (due := self.next_deadline) is not None and due <= now():
+        """Remove and yield up to `WAKE_AT_ONCE` items whose delay has elapsed. The next timer continues."""
+        for _ in range(WAKE_AT_ONCE):
+            if (due := self.next_deadline) is None or due > now():
+                return
             item = heappop(self.deadlines)[2]
             del self.resting[item]
             yield item
