@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import sys
 import time
 import traceback
@@ -29,4 +30,5 @@ def main(first: int, count: int) -> int:
 
 
 if __name__ == "__main__":
+    logging.getLogger("rayraft").setLevel(logging.CRITICAL)  # many cases fail on purpose
     sys.exit(main(*map(int, sys.argv[1:])))

@@ -35,12 +35,12 @@ def check(seeds: range) -> None:
 
 
 def test_generated_workflows_behave_like_plain_functions_despite_crashes() -> None:
-    check(range(40))
+    check(range(24))
 
 
 @pytest.mark.slow
 def test_more_generated_workflows_behave_like_plain_functions_despite_crashes() -> None:
-    check(range(40, 400))
+    check(range(24, 400))
 
 
 @pytest.mark.slow
@@ -124,8 +124,11 @@ def messages_are_sent_again(patch: pytest.MonkeyPatch) -> str:
 
 
 def failed_children_are_retried(patch: pytest.MonkeyPatch) -> str:
+    wait = children.ChildResult.wait_blocking
+
     def here(self: Any, timeout: Any) -> Any:
-        return take_steps(self._flow.run_to_completion(None))
+        may_fail = self._flow.call[0].__name__ == "child"  # the others would hang
+        return take_steps(self._flow.run_to_completion(None)) if may_fail else wait(self, timeout)
 
     patch.setattr(children.ChildResult, "wait_blocking", here)
     return "0).result()\n    except Declined"
