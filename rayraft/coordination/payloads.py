@@ -61,11 +61,9 @@ def list_failures(
     coordinator: Handle, prefix: str, limit: int, *, values: bool = True
 ) -> WaitGenerator[dict[str, list[list[Any]]]]:
     """Return `Coordinator.failed`, with an `UnreadableValue` for each value that cannot be unpickled."""
-    listing: dict[str, list[list[Any]]]
     if not supports_query(coordinator, "sealed_failures"):
         omits_values = not values and supports(coordinator, "delete_run")
-        listing = yield LazyCall(coordinator.failed, prefix, limit, *([False] if omits_values else []))
-        return listing
+        return dict((yield LazyCall(coordinator.failed, prefix, limit, *([False] if omits_values else []))))
     listing = yield LazyCall(coordinator.sealed_failures, prefix, limit, values)
     return {
         place: [[_decode(coordinator, id, key), _decode(coordinator, value), *rest] for key, id, value, *rest in rows]

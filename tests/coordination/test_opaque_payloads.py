@@ -144,3 +144,17 @@ def test_ledger_keyed_by_parts_is_migrated() -> None:
 def test_part_keys_never_change() -> None:
     red = "__rayraft_instance__", __name__, "Color", "RED"
     assert part_key(Mail(Pair(Name.ANN, Color.RED))) == ("__rayraft_instance__", __name__, "Mail", (("ann", red),))
+
+
+def test_key_of_a_part_omits_the_attributes_that_its_equality_ignores() -> None:
+    class File:
+        def __init__(self, path: str, listed_at: int) -> None:
+            self.path, self.listed_at = path, listed_at
+
+        def __eq__(self, other: object) -> bool:
+            return isinstance(other, File) and self.path == other.path
+
+        def __hash__(self) -> int:
+            return 0
+
+    assert part_key(File("a", 1)) == part_key(File("a", 2)) != part_key(File("b", 1))

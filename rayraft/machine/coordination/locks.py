@@ -108,7 +108,7 @@ class Line(NamedPlace):
         size, free, holding, waiting, *resized = values
         holding = {ticket: Turn(Wish(*wish), token, since) for ticket, (*wish, token, since) in holding.items()}
         waiting = {ticket: Wish(*wish) for ticket, wish in waiting.items()}
-        return cls(size, free, holding, waiting, bool(resized))
+        return cls(size, free, holding, waiting, bool(resized))  # type: ignore[arg-type]
 
     @property
     def is_idle(self) -> bool:

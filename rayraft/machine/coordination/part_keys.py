@@ -28,7 +28,7 @@ def part_key(part: Any) -> Any:
 
     A part that equals a standard value, such as a named tuple, has that value as its key.
     """
-    kind = type(part)
+    kind: Any = type(part)
     if kind in _OWN_KEY or (kind in (datetime, time) and (part.tzinfo is None or type(part.tzinfo) is timezone)):
         return part
     for container in tuple, frozenset:
@@ -55,7 +55,23 @@ def _content(part: Any) -> Hashable:
         return part.name or digest_of(part.value)  # a combination of flags may have no name
     if is_dataclass(part) and not isinstance(part, type) and part.__dataclass_params__.eq:  # type: ignore[attr-defined]
         return tuple([part_key(getattr(part, field.name)) for field in fields(part) if field.compare])
-    return digest_of(part)
+    compared = dict(getattr(part, "__dict__", ()))
+    if hasattr(part, "__del__") or not _equals_copy(part, compared):
+        return digest_of(part)
+    for name in sorted(compared):
+        if _equals_copy(part, fewer := {key: value for key, value in compared.items() if key != name}):
+            compared = fewer
+    return digest_of(sorted(compared.items()))
+
+
+def _equals_copy(part: Any, attributes: dict[str, Any]) -> bool:
+    """Return whether these attributes are all that the part's ``__eq__`` needs."""
+    try:
+        copy = object.__new__(type(part))
+        vars(copy).update(attributes)
+        return bool(copy == part and part == copy and hash(copy) == hash(part))
+    except Exception:
+        return False
 
 
 def lacks_value(key: Any) -> bool:
