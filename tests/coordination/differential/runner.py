@@ -292,8 +292,9 @@ class Harness:
     def _check_backoffs(self, about: str) -> None:
         """A step that always fails waits out each of its two backoffs once, however often the run crashes."""
         for label, attempts in world.attempts.items():
-            numbers = [each.number for each in attempts]
-            assert numbers == sorted(numbers), f"{label} forgot an attempt: {numbers}; {about}"
+            # Until a failure is stored, the number counts the executions since the latest entry of any task.
+            numbers = [each.number for each in attempts if each.at - attempts[0].at >= LONG_PAUSE]
+            assert numbers == sorted({*numbers}), f"{label} forgot an attempt: {numbers}; {about}"
             if label.endswith("down") and world.has_workers:
                 gaps = [(later.at - earlier.at) // LONG_PAUSE for earlier, later in pairwise(attempts)]
                 assert [*filter(None, gaps)] == [1, 2], f"{label} has the wrong backoffs: {gaps}; {about}"
