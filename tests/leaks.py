@@ -20,6 +20,7 @@ import pytest
 
 from rayraft.client.client import Client, live_clients
 from rayraft.machine.code.former_names import classes_by_former_name
+from rayraft.machine.code.modules import restoring_overlay
 from rayraft.machine.code.unpickling import _canonical_classes
 from tests.support import HANG_TIMEOUT
 
@@ -119,7 +120,7 @@ def pytest_runtest_call(item: pytest.Item) -> Generator[None, None, None]:
 
 @pytest.fixture(scope="module", autouse=True)
 def _isolate_module() -> Iterator[None]:
-    with _isolated("module") as before:
+    with _isolated("module") as before, restoring_overlay():  # a node in this process installs its stored modules
         yield
         _module_fixtures.clear()
         for client in before.new_clients():

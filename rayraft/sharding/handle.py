@@ -243,7 +243,7 @@ class ShardedMethod:
     def remote(self, *args: Any, **kwargs: Any) -> Any:
         """Send the call and return its `Result` without waiting. A call to several shards returns `MergedResult`."""
         if workflow_scope() is not None and (workflow := caller_interceptor()):
-            return workflow.send_method(self, self._handle._group, args, kwargs)
+            return workflow.send_method(self, group_of(self._handle), args, kwargs)
         if self._key_position >= len(args):
             return self._send_with_retry(args, kwargs)
         while True:
@@ -316,7 +316,7 @@ class ShardedMethod:
         if running_loop() is not None:
             reject_await(sys._getframe(1), self._name)
         if workflow_scope() is not None and (workflow := caller_interceptor()):
-            return workflow.call_method(self, self._handle._group, args, kwargs)
+            return workflow.call_method(self, group_of(self._handle), args, kwargs)
         if self._key_position >= len(args):
             return self._send_with_retry(args, kwargs, waits=True).result()
         while True:

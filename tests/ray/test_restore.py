@@ -49,7 +49,7 @@ def backup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 def started(monkeypatch: pytest.MonkeyPatch) -> list[type]:
     classes: list[type] = []
 
-    def start(options: StartOptions, _: int | None) -> Any:
+    def start(options: StartOptions, *_: object) -> Any:
         classes.append(options.cls)
         return SimpleNamespace(close=lambda: None, cluster=SimpleNamespace(found=None))
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import random
 import shutil
+import threading
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -21,6 +22,7 @@ from rayraft.storage.rocks import RocksLogStore
 from rayraft.storage.snapshots import FileSnapshotStore
 from tests.disks.support import Order, node_on
 from tests.storage.test_recovery import disk, reopen
+from tests.support import until
 
 
 def payload(index: int) -> bytes:
@@ -56,6 +58,7 @@ class RunningNode:
             self.snapshots.save(meta, lambda file: file.write(b"state"))
         self.log.compact(meta, meta.index + 1)
         self.snapshots.discard_except(meta)
+        until(lambda: not any(thread.name == "rayraft-discard" for thread in threading.enumerate()))
 
     def copy(self, pattern: str = "**/*") -> None:
         for path in filter(Path.is_file, self.directory.glob(pattern)):
