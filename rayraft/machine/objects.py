@@ -70,7 +70,7 @@ from rayraft.machine.marks import query as query
 from rayraft.machine.moment import APPLY_CONTEXT, QUERY_TIME
 from rayraft.machine.outcomes import TIMER_POSITION, OutcomeRecorder
 from rayraft.machine.oversized import CALLS_PER_SIZE_CHECK, ResultSizeBudget, UncopiedResult
-from rayraft.machine.paused_runs import COUNT_PAUSED_RUNS, bind_pause_commands, count_paused_runs
+from rayraft.machine.paused_runs import COUNT_PAUSED_RUNS, bind_pause_commands, count_paused_runs, is_coordinator
 from rayraft.machine.query_guard import QueryGuard, attribute_digests
 from rayraft.machine.recursion import dump, dump_object, dumps, has_deep_stack, is_recursion_error, with_deep_stack
 from rayraft.machine.requests import pack_calls, view_calls
@@ -195,6 +195,7 @@ class ObjectMachine:
 
     def _use_class(self, loaded: LoadedClass, upgraded: Upgraded) -> None:
         self._marked_methods = marked_methods(loaded.cls)
+        self.has_bulk_commands = is_coordinator(loaded.cls)
         # The route of each method, for a sharded object.
         self.routes = {
             name: route for name, mark in self._marked_methods.items() if (route := method_route(mark)) is not None

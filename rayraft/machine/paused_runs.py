@@ -37,12 +37,13 @@ def describe_pause(status: Mapping[str, Any]) -> dict[str, Any]:
     return {**status, "doing": []} | ({"paused": PAUSED.removeprefix("paused: ")} if is_paused else {})
 
 
+def is_coordinator(cls: type) -> bool:
+    return any(base.__name__ == "Coordinator" and base.__module__.startswith("rayraft.") for base in cls.__mro__)
+
+
 def workflows_of(obj: Any) -> Any:
     """Return the runs of a coordinator, or None if it has none or ``obj`` is another kind of object."""
-    is_coordinator = any(
-        cls.__name__ == "Coordinator" and cls.__module__.startswith("rayraft.") for cls in type(obj).__mro__
-    )
-    return obj._places.get(_RUNS) if is_coordinator else None
+    return obj._places.get(_RUNS) if is_coordinator(type(obj)) else None
 
 
 def _is_paused(flows: Any, name: str) -> bool:

@@ -74,6 +74,10 @@ class StateMachine(Protocol):
         """The latest log time in ms, which is the same on every replica."""
 
     @property
+    def has_bulk_commands(self) -> bool:
+        """Whether a small command may do work for every item of the state, and is known to terminate."""
+
+    @property
     def description(self) -> MachineDescription: ...
 
     @property

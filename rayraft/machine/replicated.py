@@ -94,6 +94,10 @@ class ReplicatedMachine:
         self._leader_versions: tuple[int, dict[str, str]] | None = None  # with the leader's term
         self._changes: dict[str, str] | None = None  # a cache of how ``environment`` differs from those
 
+    @property
+    def has_bulk_commands(self) -> bool:
+        return self.machine.has_bulk_commands
+
     def record_outcomes(self, read_environment: Callable[[], InstalledPackages]) -> None:
         """Set ``environment`` and ``recorder`` as soon as the class is a user's. rayraft's own use no packages."""
         self._read_environment = read_environment

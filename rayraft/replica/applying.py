@@ -78,7 +78,10 @@ class EntryApplier:
         try:
             usual = index != notes.suspect and index < self._log.repairs.lowest_target_index
             apply = self._machine.apply if usual else self._apply_crashed_or_repaired_entry
-            outcome = self._keepalive.run(apply, entry) if self._machine.fragments.received else apply(entry)
+            if self._machine.fragments.received:
+                outcome = self._keepalive.run(apply, entry)
+            else:
+                outcome = self._keepalive.watch(apply, entry) if self._machine.has_bulk_commands else apply(entry)
         except Exception:  # the process survived, so this does not count as a crash
             self._crash_marker.record_handled_error()
             raise

@@ -36,10 +36,14 @@ class Keepalive:
 
     def run(self, work: Callable[..., Value], *args: Any) -> Value:
         self.has_run = True
+        return self.watch(work, *args)
+
+    def watch(self, work: Callable[..., Value], *args: Any) -> Value:
+        """Like `run`, for work that is usually short: invariant 3 applies only if it turns out to be long."""
         return work(*args) if self._standby is None else self._standby.run(self._send_until_done, work, *args)
 
     def _send_until_done(self, call: UserCall) -> None:
-        config = self._raft.config
+        config, self.has_run = self._raft.config, True
         deadline = self._clock() + MAX_ELECTION_TIMEOUTS * config.election_timeout
         while not call.has_ended() and self._clock() < deadline:
             self._send(self._messages())

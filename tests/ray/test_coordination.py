@@ -9,6 +9,7 @@ import signal
 import socket
 import subprocess
 import sys
+import time
 from collections.abc import Callable, Iterable
 from functools import partial
 from pathlib import Path
@@ -151,13 +152,29 @@ def test_lock_and_job_are_released_if_leader_and_holder_die_together(coord: rayr
         ray.get(task)
 
 
-def test_canceling_100_000_jobs_causes_no_election(coord: rayraft.Handle) -> None:
+@pytest.mark.long
+def test_bulk_commands_cause_no_election(start_group: Start) -> None:
+    coord = start_group(rayraft.Coordinator, "bulk")
     jobs, ids = rayraft.Queue(coord, "campaign"), [f"mail {number}" for number in range(100_000)]
     assert jobs.empty()
-    term = max(node.replica.term for node in coord.cluster.status().values())
+    term = coord.cluster.leader_report(WAIT_TIMEOUT)[1].term
     assert jobs.put_many(ids, ids=ids) == jobs.cancel(*ids) == len(ids)
     assert jobs.empty()
-    assert max(node.replica.term for node in coord.cluster.status().values()) == term
+    assert coord.cluster.leader_report(WAIT_TIMEOUT)[1].term == term
+
+
+@pytest.mark.long
+def test_small_command_that_outlasts_the_election_timeout_causes_no_election(start_group: Start) -> None:
+    class Busy(rayraft.Coordinator):
+        @rayraft.command
+        def sweep(self) -> None:
+            time.sleep(5)
+
+    coord = start_group(Busy, "busy", settings=rayraft.Settings(election_timeout=1.0))
+    term = coord.cluster.leader_report(WAIT_TIMEOUT)[1].term
+    coord.sweep()
+    assert rayraft.Queue(coord, "jobs").empty()
+    assert coord.cluster.leader_report(WAIT_TIMEOUT)[1].term == term
 
 
 def test_restarted_group_releases_only_the_locks_of_dead_processes(start_group: Start) -> None:
