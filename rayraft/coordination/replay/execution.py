@@ -235,20 +235,27 @@ class RunExecution(Holding):
         self.abandon()
         return error
 
-    def halt(self, why: str, retry_keys: list[str], *, is_mismatch: bool = False) -> StopExecution:
+    def halt(
+        self, why: str, retry_keys: list[str], *, is_mismatch: bool = False, unreadable: str = ""
+    ) -> StopExecution:
         """Fail the run with FlowStopped and return the exception to raise.
 
-        The entries in ``retry_keys`` are dropped only by `Flow.retry`.
+        The entries in ``retry_keys`` are dropped only by `Flow.retry`. After a mismatch, or an outcome that
+        ``unreadable`` identifies, the retry drops them only if its replay halts for the same cause.
         """
 
         def then() -> WaitGenerator[None]:
             error = FlowStopped(why)
             for marker in [] if is_mismatch else self.failures.markers(retry_keys):
                 yield from self.recorder.commit(self.history.assign_seq(marker), None)
-            keys = [*retry_keys, MISMATCH + retry_keys[0]] if is_mismatch else retry_keys
+            cause = retry_keys[0] if is_mismatch else unreadable
+            keys = [*retry_keys, MISMATCH + cause] if cause else retry_keys
             reply = yield from self.recorder.send(self.coordinator.end_run, False, pack_error(error), why, keys, False)
             if reply != CANCELLED or self.cancellation.reason:  # otherwise a retry has dropped the entries
                 raise error
+            if unreadable:
+                call = self.history.entries[retry_keys[0]].call
+                log.warning("retrying %r discarded the outcome of %s, which is still unreadable", self.name, call)
 
         return self.stop_execution(then())
 

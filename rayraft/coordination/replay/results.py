@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import heapq
 import time
+import zlib
 from asyncio import _get_running_loop as running_loop
 from collections.abc import Callable, Coroutine, Generator, Iterator, Sequence
 from concurrent import futures
@@ -180,11 +181,15 @@ def load_outcome(run: RunExecution, entry: HistoryEntry, loads: Callable[[bytes]
         with run.classes.active():
             value = (loads or run.classes.loads)(read_spilled(data))
     except Unreadable as error:
-        advice = "Fix that and start the run again, or repeat the step with run.retry()"
+        is_message = entry.flags & FLAG_RECEIVED_MESSAGE
+        effect = "discards the message" if is_message else "repeats the step"
+        advice = f"Fix that and start the run again. Otherwise, run.retry() {effect}"
         why = f"the outcome of {entry.call} in the run {run.name!r} cannot be read: {error}. {advice}"
-        raise run.halt(
-            why, [entry.key, *([entry.data.decode()] if entry.flags & FLAG_RECEIVED_MESSAGE else [])]
-        ) from error
+        keys = [entry.key, entry.data.decode()] if is_message else [entry.key]
+        progress = sum(each.is_step for each in [*run.history.entries.values()])  # a retry covers no later halt
+        # The coordinator never drops a cancelled run's entries after a second halt, so its retry must do so at once.
+        identity = "" if run.cancellation.reason else f"{entry.key}#{progress}#{zlib.crc32(data)}"
+        raise run.halt(why, keys, unreadable=identity) from error
     return Outcome(value) if entry.succeeded else Outcome(error=value)
 
 
