@@ -6,6 +6,7 @@ import asyncio
 import time
 from collections.abc import Iterator
 from concurrent.futures import CancelledError
+from datetime import datetime
 from typing import Any
 
 import pytest
@@ -149,7 +150,7 @@ def test_a_watch_resumes_after_its_recorded_changes(coord: Any, kv: Any) -> None
 
 
 def stamp(kv: Any, method: str) -> None:
-    getattr(kv, method)("at", time.time())
+    getattr(kv, method)("at", time.monotonic_ns())
 
 
 def test_only_the_value_of_a_put_may_differ_on_replay(coord: Any, kv: Any) -> None:
@@ -159,6 +160,18 @@ def test_only_the_value_of_a_put_may_differ_on_replay(coord: Any, kv: Any) -> No
     run.forget()
     with pytest.raises(rayraft.FlowStopped, match="increment"):
         crashed_after(coord, stamp, kv, "increment").result()
+
+
+def report(coord: Any) -> None:
+    log.append("report")
+    execution = log.count("report")
+    Queue(coord, "reports").put({"at": 1.8e9 + execution, "seen": [datetime(2027, 1, 1, microsecond=execution)]})
+
+
+def test_timestamps_in_arguments_may_differ_on_replay(coord: Any) -> None:
+    crashed_after(coord, report, coord).result()
+    reports = Queue(coord, "reports")
+    assert (log.count("report"), reports.qsize(), reports.get()["at"]) == (2, 1, 1.8e9 + 1)
 
 
 def use_primitives(coord: Any) -> Any:

@@ -6,7 +6,9 @@ import asyncio
 import copy
 from collections.abc import Callable, Generator
 from contextlib import suppress
+from datetime import datetime
 from functools import partial
+from operator import is_
 from typing import TYPE_CHECKING, Any
 
 from rayraft.client.handle import Group, Handle
@@ -25,6 +27,9 @@ from rayraft.errors import CommandTimeout
 
 if TYPE_CHECKING:
     from rayraft.coordination.replay.execution import HistorySlot
+
+# These decide the hashes in stored histories, so they must not change.
+_UNIX_TIME_RANGE, _TIMESTAMP_DEPTH = (1e9, 1e10), 3
 
 
 class CallRecorder:
@@ -65,8 +70,9 @@ class CallResult(RecordedResult):
         run = scope.run
         self._call, self._is_abandoned = call, False
         self._retrieved = set()
+        args, kwargs = _without_timestamps(call.args), _without_timestamps({**call.kwargs})
         self._claim: HistorySlot = run.claim_history_slot(
-            scope, call.name, call.args, {**call.kwargs}, is_step=False, has_effect=not call.is_query
+            scope, call.name, args, kwargs, is_step=False, has_effect=not call.is_query
         )
         super().__init__(self._claim)
         if call.is_query:
@@ -209,6 +215,20 @@ class CallResult(RecordedResult):
 
     def __repr__(self) -> str:
         return f"<rayraft Result of {self.call}>"
+
+
+def _without_timestamps(value: Any, depth: int = _TIMESTAMP_DEPTH) -> Any:
+    """Mask the results of ``time.time()`` and ``datetime.now()``, which differ in each replay of the same call."""
+    kind, (earliest, latest) = type(value), _UNIX_TIME_RANGE
+    if (kind is float and earliest <= value < latest) or (kind is datetime and value.microsecond):
+        return "<timestamp>"
+    if not depth or kind not in (tuple, list, dict):
+        return value
+    items = value.values() if kind is dict else value
+    masked = [_without_timestamps(item, depth - 1) for item in items]
+    if all(map(is_, masked, items)):
+        return value
+    return dict(zip(value, masked, strict=True)) if kind is dict else kind(masked)
 
 
 def _snapshot(argument: Any) -> Any:
