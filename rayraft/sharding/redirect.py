@@ -11,7 +11,7 @@ from functools import partial
 from rayraft.backoff import Backoff
 from rayraft.client.client import CLOSED_MESSAGE, Client
 from rayraft.client.durability import ARCHIVE, QUORUM
-from rayraft.client.handle import Handle, group_of, provider_of
+from rayraft.client.handle import Handle, client_of, group_of, provider_of
 from rayraft.client.interrupts import wait_for
 from rayraft.client.node_errors import NodeFailureReason
 from rayraft.client.reads import LINEARIZABLE
@@ -146,6 +146,7 @@ class RedirectedHandle(ShardedHandle):
 
     def _shard_handle(self, routing: Routing, number: int) -> Handle:
         origin, shard = self._origin, routing.handles[number]
+        client_of(shard, origin.timeout_s)  # otherwise only the copy keeps the client open, and it closes with the copy
         access = copy.copy(provider_of(shard))
         access.owner = origin.access.owner  # closing a pooled handle fails its own calls and no others
         access = access.with_durability(origin.access.durability)
