@@ -66,6 +66,7 @@ from rayraft.machine.arguments import pickle_value
 from rayraft.machine.code.portable import find_code, load_with_stubs
 from rayraft.machine.code.unpickling import loads_result
 from rayraft.machine.coordination.flows import DEATHS
+from rayraft.machine.coordination.holdings import FINISHED, HOLDING
 from rayraft.machine.coordination.pools import CLOSED, SHARED_POOL
 from rayraft.machine.coordination.runs import (
     ARGUMENTS,
@@ -643,6 +644,14 @@ class Flow(Primitive):
             log.warning(
                 "rewinding %r discarded %d message(s) that it had received: send them again", self.name, messages
             )
+        if rewound and (jobs := _finished_jobs(dict(history[keep_count:]))):
+            log.warning(
+                "rewinding %r does not return the %d job(s) that it had finished or removed with get(), from %s: put "
+                "them again if they are still needed",
+                self.name,
+                len(jobs),
+                ", ".join(sorted({*jobs})),
+            )
         needed = spilled_files(entry[3] for _, entry in history[:keep_count])
         remove_files({*spilled_files(entry[3] for _, entry in history[keep_count:])} - {*needed} if rewound else ())
         return rewound
@@ -682,6 +691,11 @@ class Flow(Primitive):
         while (page := (yield LazyCall(self._coordinator.run, self.name, len(history)))) and page[-1]:
             history += page[-1]
         return history
+
+
+def _finished_jobs(entries: dict[str, Step]) -> list[str]:
+    """Return the calls among ``entries`` that took a job which the run has acknowledged since."""
+    return [step[0] for key, step in entries.items() if (end := entries.get(HOLDING + key)) and end[3] == FINISHED]
 
 
 def _warn_of_deleted_work(name: str, status: dict[str, Any]) -> None:

@@ -322,3 +322,17 @@ def test_dropped_lock_is_released_with_a_warning(coord: Handle, caplog: pytest.L
     run_in_background(lambda: logged.resolve(None))
     logged.result(30)
     assert [each.levelname for each in caplog.records if "lock/nightly" in each.message] == ["WARNING"]
+
+
+def consume_one() -> None:
+    fragile(Queue(own(), "orders").get())
+
+
+def test_rewind_reports_the_jobs_that_it_does_not_return(coord: Handle, caplog: pytest.LogCaptureFixture) -> None:
+    Queue(coord, "orders").put("x")
+    log.crash = "fragile"
+    with pytest.raises(ValueError, match="broken"):
+        (run := Flow(coord, "run", consume_one)).result()
+    assert run.retry(step=1)
+    assert "does not return the 1 job(s)" in caplog.text
+    assert "queue/orders" in caplog.text
