@@ -311,7 +311,9 @@ def small_ones_overtake(patch: pytest.MonkeyPatch) -> None:
     def mutant(self: Line, ticket: str, wish: Any, wait: bool, desk: Any) -> int | None:
         waiting, self.waiting = self.waiting, {}
         token = enter(self, ticket, wish, wait, desk)
-        self.waiting = waiting | self.waiting
+        if token is None:
+            waiting[ticket] = wish
+        self.waiting = waiting
         return token
 
     patch.setattr(Line, "enter", mutant)

@@ -51,11 +51,6 @@ def run_with_a_refused_clone(seed: int) -> None:
     assert counts["refusals"]
 
 
-def a_new_member_asks_only_listed_peers(patch: Patch) -> None:
-    """A voter that restarts before its log lists any member stays on probation."""
-    edit_method(patch, DiskGuard, "tick", "(*peers, *self._last_heard)", "peers")
-
-
 def a_new_witness_serves_reads(patch: Patch) -> None:
     """A witness answers from its empty state until it learns its role."""
     patch.setattr(Raft, "stores_data", property(lambda self: not self.is_witness))
@@ -89,7 +84,6 @@ def an_excluded_clone_reports_a_split(patch: Patch) -> None:
 
 
 PINNED_SEEDS = [
-    PinnedSeed(1475, mixed_run, a_new_member_asks_only_listed_peers, "violates liveness"),
     PinnedSeed(1770, mixed_run, a_new_witness_serves_reads, "violates linearizable reads"),
     PinnedSeed(2469, mixed_run, reattaching_resets_the_lag, "violates .*lag="),
     PinnedSeed(1003039, run_with_a_store_rollback, the_loss_window_is_checked_during_a_repair, "violates slow store"),

@@ -77,7 +77,8 @@ def everything(kv_url: str, coordinator_url: str) -> None:
     assert rayraft.Flow(coord, "async", workflow).result(30) == 8
     for command in (["locks"], ["flows", "list"]):
         assert run_command([*command, coordinator_url]).exit_code == 0
-    assert rayraft.Lock(coord, "held at exit").acquire()
+    everything.held = rayraft.Lock(coord, "held at exit").acquire()
+    assert everything.held
 
 
 def without_nodes() -> None:
