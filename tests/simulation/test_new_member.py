@@ -36,7 +36,16 @@ def test_new_member_asks_the_nodes_that_contact_it(is_planted: bool, monkeypatch
     run(group, 8)
     group.processes[:] = [process for process in group.processes if process.node != 3]
     group.machines[3] = Machine()  # after a reboot, its host cannot vouch for the disk
+    monkeypatch.setattr(
+        "tests.simulation.wrong_disks.DiskGuard",
+        lambda raft, *args, **kwargs: DiskGuard(WithoutMembers(raft), *args, **kwargs),
+    )
     group.start(3)
     guard = group.processes[-1].guard
-    guard._raft = WithoutMembers(guard._raft)
+
+    def lose_gossip(node: int, stamp: Any, report: Any) -> None:
+        if report.in_reply_to == guard._incarnation:
+            DiskGuard._on_report(guard, node, stamp, report)
+
+    guard._on_report = lose_gossip  # it would prompt a request too
     assert (3 in run(group, 12)) is not is_planted
