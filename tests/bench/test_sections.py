@@ -151,7 +151,7 @@ def test_report_warns_of_high_cpu_steal(monkeypatch: pytest.MonkeyPatch, stolen:
 
 def test_benchmark_runs_without_kernel_cpu_statistics(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     report = Report.of(Plan())
-    monkeypatch.setattr("rayraft.lab.bench.report.metrics.Path", lambda _: tmp_path / "hidden")
+    monkeypatch.setattr("rayraft.lab.cpu.Path", lambda _: tmp_path / "hidden")
     run_sections(Plan(), {"kills": lambda plan, stage: FAILOVER}, Console(file=io.StringIO()), report=report)
     assert report.sections == {"kills": FAILOVER}
     assert not report.steal_warning
