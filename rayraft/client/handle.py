@@ -15,7 +15,7 @@ from rayraft.client.config import ClientConfig, check_timeout
 from rayraft.client.durability import ARCHIVE, QUORUM, check_durability
 from rayraft.client.hints import cannot_set_attribute_error, not_a_container_error, reject_await
 from rayraft.client.identity import this_process
-from rayraft.client.interception import caller_interceptor, workflow_scope
+from rayraft.client.interception import caller_interceptor, current_interceptor, workflow_scope
 from rayraft.client.provider import DEFAULT_TIMEOUT_S as DEFAULT_TIMEOUT_S
 from rayraft.client.provider import ClientProvider as ClientProvider
 from rayraft.client.reads import LINEARIZABLE, Reads
@@ -343,7 +343,8 @@ def _fence_string(lock: Any) -> str:
     fence = getattr(lock, "fence", lock)
     if not isinstance(fence, str) or not fence.rpartition(":")[2].isdecimal():
         raise BadConfiguration(f"fence must be a lock that this process holds, or its fence string, not {lock!r}")
-    return fence
+    workflow = current_interceptor()
+    return fence if workflow is None else workflow.latest_fence(fence)
 
 
 def _call_encoder(fence: str) -> Callable[..., bytes]:

@@ -49,6 +49,8 @@ class Interceptor(Protocol):
 
     def batch(self, handle: Any) -> Any: ...
 
+    def latest_fence(self, fence: str) -> str: ...
+
 
 def current_interceptor() -> Interceptor | None:
     """Return None in a step, outside a run, and in a run that began before calls were recorded."""

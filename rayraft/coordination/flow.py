@@ -38,6 +38,7 @@ from rayraft.coordination.outcomes import Outcome, check_size, remove_files, spi
 from rayraft.coordination.paused import resume_paused
 from rayraft.coordination.pauses import seconds_until
 from rayraft.coordination.primitive import Primitive, check_delay, check_timeout, unsupported_error
+from rayraft.coordination.removed_jobs import report_removed_jobs, warn_of_removed_jobs
 from rayraft.coordination.replay.children import (
     ChildResult,
     ParentCall,
@@ -66,7 +67,7 @@ from rayraft.machine.arguments import pickle_value
 from rayraft.machine.code.portable import find_code, load_with_stubs
 from rayraft.machine.code.unpickling import loads_result
 from rayraft.machine.coordination.flows import DEATHS
-from rayraft.machine.coordination.holdings import FINISHED, HOLDING
+from rayraft.machine.coordination.holdings import FINISHED, HOLDING, removals
 from rayraft.machine.coordination.pools import CLOSED, SHARED_POOL
 from rayraft.machine.coordination.runs import (
     ARGUMENTS,
@@ -602,6 +603,8 @@ class Flow(Primitive):
     def _cancel(self, *, cleanup: bool) -> WaitGenerator[bool]:
         cancelled = yield from run_calls(self._coordinator).cancel(self.name, cleanup)
         yield from self._restore_workers()
+        if cancelled:
+            yield from report_removed_jobs(self._coordinator, self.name)
         return cancelled
 
     @sync_and_async
@@ -669,11 +672,13 @@ class Flow(Primitive):
         return forgotten
 
     def _forget(self, caller: str) -> WaitGenerator[bool]:
-        files = spilled_files(entry[3] for _, entry in (yield from self._history()))
+        history = dict((yield from self._history()))
+        files = spilled_files(entry[3] for entry in history.values())
         status = yield from self._status()
         response = yield from run_calls(self._coordinator).delete(self.name, caller)
         if response is True:
             _warn_of_deleted_work(self.name, status)
+            warn_of_removed_jobs(self.name, removals(history), is_deleted=True)
         if isinstance(response, str):
             log.warning(
                 f"the run {self.name!r} is kept, because {response!r} may still need its result. Forget that run "

@@ -33,10 +33,15 @@ class HoldingRequest(NamedTuple):
     ttl: float | None
     prepare: Callable[[], WaitGenerator[None]] | None = None  # precedes the request, and is not replayed
     seal_ids: Callable[[list[Any]], list[Any]] = list
+    removes: bool = False  # whether the job is acknowledged before it is processed
 
     @property
     def is_lock(self) -> bool:
         return self.command == "acquire"
+
+
+def format_fence(coordinator: Handle, place: str, token: int) -> str:
+    return f"{coordinator.name}/{place}:{token}"
 
 
 class OwnershipLostEvent(threading.Event):

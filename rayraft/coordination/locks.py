@@ -12,7 +12,7 @@ from rayraft.client.interception import recorded
 from rayraft.client.uptime import uptime
 from rayraft.client.waiting import LazyCall, WaitGenerator, current_task_or_thread, sync_and_async, wait, wait_async
 from rayraft.client.watch import Watch, watch
-from rayraft.coordination.held import Holding, HoldingRequest
+from rayraft.coordination.held import Holding, HoldingRequest, format_fence
 from rayraft.coordination.journal import recording_branch
 from rayraft.coordination.mailbox import Mailbox, request, run_in_background
 from rayraft.coordination.payloads import seal_payload
@@ -50,7 +50,7 @@ class Held(Holding):
     @property
     def fence(self) -> str:
         """The name of the lock together with the token, for ``handle.options(fence=...)``."""
-        return f"{self._mailbox.coordinator.name}/{self.place}:{self.token}"
+        return format_fence(self._mailbox.coordinator, self.place, self.token)
 
     def __del__(self) -> None:
         if getattr(self, "_is_returned", False) and not self.ended and not self._mailbox.is_inherited:

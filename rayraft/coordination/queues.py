@@ -181,7 +181,7 @@ class Queue(TaskSource[Job]):
         ``durability="archive"``, this method returns only once the removal is archived, even if that exceeds
         ``timeout``.
         """
-        job = yield from self._next_task(check_timeout(timeout) if block else 0)
+        job = yield from self._next_task(check_timeout(timeout) if block else 0, removes=True)
         if job is None:
             raise queue.Empty
         if waits_for_archive(self._coordinator):

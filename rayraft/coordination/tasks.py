@@ -165,7 +165,7 @@ class TaskSource(Primitive, Generic[TaskT]):
         """Send what the coordinator needs before it can hand out a task."""
         yield from ()
 
-    def _next_task(self, limit: float | None) -> WaitGenerator[TaskT | None]:
+    def _next_task(self, limit: float | None, *, removes: bool = False) -> WaitGenerator[TaskT | None]:
         """Return a task, or None if none arrives within ``limit`` seconds or none remain."""
         if (scope := recording_branch()) is not None:
             asked = HoldingRequest(
@@ -177,6 +177,7 @@ class TaskSource(Primitive, Generic[TaskT]):
                 self._ttl,
                 self._prepare,
                 partial(self._sealed, "take"),
+                removes,
             )
             return (yield from scope.run.holdings.acquire(scope, asked, partial(self._make_task, uptime())))
         yield from self._prepare()

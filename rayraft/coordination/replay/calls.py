@@ -232,6 +232,8 @@ class InlineStepCall:
         if loop is None and not self._is_cleanup:  # no loop delivers the cancellation
             run.cancellation.raise_before_call(claim)
         if claim.entry is None:
+            if self._is_cleanup:
+                run.holdings.require_locks()
             self._history_entry_flags |= FLAG_CONCURRENT_MUTATIONS if loop is None or loop.has_other_tasks else 0
             if self._mutation_tracker is not None:
                 self._mutation_tracker.is_shared = run.implicit_inputs.is_shared(self._mutation_tracker)

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 from asyncio import _get_running_loop as running_loop
-from typing import TYPE_CHECKING
+from collections.abc import Awaitable
+from typing import TYPE_CHECKING, Any
 
 from rayraft.client.waiting import WaitableFuture
 from rayraft.coordination.journal import Branch, RunCancelled
@@ -27,6 +29,7 @@ class Cancellation:
         # True if the function returned first, and False if the cancellation was raised first.
         self.is_too_late = WaitableFuture()
         self._has_returned = False
+        self._waiters: list[WaitableFuture] = []
         self._latest_seq = 0  # of the recorded cancellations that this execution has raised
 
     @property
@@ -44,6 +47,21 @@ class Cancellation:
         self.reason = reason
         self._run.host.release_slot()  # the run's current step may hang
         self._run.history.notify()
+        for waiter in [*self._waiters]:
+            waiter.resolve(None)
+
+    async def until_requested(self, work: Awaitable[Any]) -> Any:
+        """Return the result of ``work``, or cancel it and return None once the run is cancelled."""
+        task, ended = asyncio.ensure_future(work), WaitableFuture()
+        task.add_done_callback(lambda _: ended.resolve(None))
+        self._waiters.append(ended)
+        try:
+            if not self.reason:
+                await ended
+            return task.result() if task.done() else None
+        finally:
+            self._waiters.remove(ended)
+            task.cancel()
 
     def is_undelivered(self, branch: Branch) -> bool:
         """Return whether the run is cancelled, but this thread or task has not seen that or started cleaning up."""
@@ -69,6 +87,8 @@ class Cancellation:
         if self.reason:
             is_live = claim.entry is None and claim.key not in self._run.gate.held and self.is_undelivered(claim.branch)
             self.raise_at(claim.branch, claim.key, is_live=is_live)
+            if claim.entry is None:
+                self._run.holdings.require_locks()
 
     def occurs_at(self, branch: Branch, position: str, *, is_live: bool) -> bool:
         if branch.is_cancelled:

@@ -6,6 +6,7 @@ import logging
 from typing import TYPE_CHECKING, Any
 
 from rayraft.client.waiting import wait as take_steps
+from rayraft.coordination.removed_jobs import warn_of_removed_jobs
 
 if TYPE_CHECKING:
     from rayraft.coordination.replay.execution import RunExecution
@@ -24,6 +25,8 @@ def end_as_failed(run: RunExecution, error: bytes, retry_plan: tuple[Any, ...]) 
     """Like `end_as_done`. ``retry_plan`` holds the arguments of `Coordinator.end_run` that follow the error."""
     if not run.features.holdings:
         return take_steps(run.recorder.send(run.coordinator.end_run, False, error, *retry_plan))
+    if run.cancellation.reason:
+        warn_of_removed_jobs(run.name, run.holdings.removals)
     return _end(run, False, error, *retry_plan, _observed_failures(run))
 
 

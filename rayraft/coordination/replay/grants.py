@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
-from rayraft.client.handle import is_same_group
+from rayraft.client.handle import is_same_group, supports
 from rayraft.client.uptime import uptime
 from rayraft.client.waiting import WaitableFuture, WaitGenerator
 from rayraft.client.waiting import wait as take_steps
@@ -71,7 +71,7 @@ class RunGrant(Holding):
         """
         backend = self._run.backend
         if self.is_foreign:
-            return (yield from self._obtain_foreign(None if until is None else until - backend.now(), is_cleanup))
+            return (yield from self._obtain_foreign(None if until is None else until - backend.now(), is_cleanup, job))
         while True:
             wait = not self._is_withdrawn and (until is None or backend.now() < until)
             try:
@@ -106,7 +106,7 @@ class RunGrant(Holding):
         self.was_lost |= response == INTERRUPTED
         return response
 
-    def _obtain_foreign(self, timeout: float | None, is_cleanup: bool) -> WaitGenerator[Any]:
+    def _obtain_foreign(self, timeout: float | None, is_cleanup: bool, job: Sequence[Any] = ()) -> WaitGenerator[Any]:
         request, since = self.request, uptime()
 
         def make(ticket: str, response: Any) -> Any:
@@ -115,9 +115,10 @@ class RunGrant(Holding):
             return response
 
         limit = None if timeout is None else max(0.0, timeout)
-        response = yield from request_for_process(
-            request.coordinator, request.command, request.place, limit, *request.arguments(limit != 0), make=make
-        )
+        command, args = request.command, request.arguments(limit != 0)
+        if job and supports(request.coordinator, "retake"):  # an earlier version can only grant its first job
+            command, args = "retake", (command, job, args)
+        response = yield from request_for_process(request.coordinator, command, request.place, limit, *args, make=make)
         if self.foreign is not None:
             if self._is_released or (self._run.cancellation.reason and not is_cleanup):
                 self.foreign._end("put_back")

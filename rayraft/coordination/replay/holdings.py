@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from rayraft.client.waiting import SyncOrAsync, WaitGenerator, wait_async
 from rayraft.client.waiting import wait as take_steps
-from rayraft.coordination.held import Holding, HoldingRequest
+from rayraft.coordination.held import Holding, HoldingRequest, format_fence
 from rayraft.coordination.journal import Branch
 from rayraft.coordination.outcomes import pack_error
 from rayraft.coordination.replay.failures import causes_of
@@ -21,7 +21,15 @@ from rayraft.coordination.replay.identity import call_hash
 from rayraft.coordination.replay.recording import WAIT
 from rayraft.coordination.replay.results import RecordedResult, entry_future
 from rayraft.coordination.replay.suspension import Suspension
-from rayraft.machine.coordination.holdings import HOLDING, INTERRUPTED, WITHDRAWN, are_sequential
+from rayraft.machine.coordination.holdings import (
+    FINISHED,
+    HOLDING,
+    INTERRUPTED,
+    NEEDED_BY_CLEANUP,
+    REMOVAL,
+    WITHDRAWN,
+    are_sequential,
+)
 from rayraft.machine.digest_content import content_of
 
 if TYPE_CHECKING:
@@ -37,11 +45,16 @@ def _job_hash(job: list[Any]) -> bytes:
     return call_hash("", (job[0], *job[2:]), {}, convert=content_of).hash
 
 
+def _removal_call(request: HoldingRequest) -> str:
+    return f"{REMOVAL}{request.place!r})"
+
+
 class RunHoldings:
     """The locks and jobs that one execution has requested.
 
     The response to a request is a history entry. A replay passes a recorded grant only if the history also has its end
-    record, or the run holds it. Otherwise the run has been retried, and acquires it again.
+    record, or the run holds it. Otherwise the run has been retried, and acquires it again. A cancelled run skips the
+    wait for a lock, but starts no call in a critical section that it has entered that way.
     """
 
     def __init__(self, run: RunExecution, mailbox: Mailbox) -> None:
@@ -50,6 +63,10 @@ class RunHoldings:
         self._dropped: dict[str, list[RunGrant]] = {}  # those whose `Holding` was garbage collected, by primitive
         self._released_by: dict[str, BaseException] = {}  # the errors that ended critical sections, by end record
         self._reacquisitions: dict[str, list[HistoryEntry]] | None = None  # by end record
+        self._latest_fences: dict[str, str] = {}  # of the reacquired locks, by each of their earlier fences
+        self._skipped: dict[RunGrant, None] = {}  # the open locks that a cancelled run has not reacquired
+        self._reacquiring: dict[RunGrant, None] = {}
+        self.removals: dict[str, int] = {}  # the number of jobs that `Queue.get` has returned, by call
 
     @property
     def needs_process(self) -> bool:
@@ -61,6 +78,15 @@ class RunHoldings:
         """Whether the replay waits for a lock."""
         return any(key.startswith(HOLDING) for key in [*self._run.recorder.operations])
 
+    @property
+    def postpones_cancellation(self) -> bool:
+        """Whether a task must get past a reacquisition first, so that its cleanup follows its recorded steps.
+
+        It cannot if another task of the run has the lock, because only the cancellation makes that task release it.
+        """
+        held = {each.request.place for each in [*self._open] if each.holding and each not in self._skipped}
+        return any(each.request.place not in held for each in [*self._reacquiring])
+
     def acquire(
         self, scope: Branch, request: HoldingRequest, make: Callable[[str, Any], HoldingT | None]
     ) -> WaitGenerator[HoldingT | None]:
@@ -70,6 +96,8 @@ class RunHoldings:
             grant.release("leave")
         while response == INTERRUPTED:
             claim = run.claim_history_slot(scope, request.command, (request.place,), {}, has_effect=False)
+            if request.removes:
+                claim = claim._replace(call=_removal_call(request))
             grant = RunGrant(run, self._mailbox, claim.key, request)
             self._open[grant] = None
             response = yield from self._await_response(claim, grant)
@@ -135,29 +163,45 @@ class RunHoldings:
     # --- replaying a grant --------------------------------------------------------------------------------------------
 
     def _resume_lock(self, claim: HistorySlot, grant: RunGrant, token: int) -> WaitGenerator[None]:
-        """Wait until the run holds the lock, unless the whole critical section is only replayed."""
+        grant.tokens = [self._run.classes.loads(entry.data) for entry in self._reacquisitions_of(grant)]
+        yield from self._reacquire(claim, grant, grant.tokens[-1][1] if grant.tokens else token)
+        for each in (token, *(earlier for _, earlier in grant.tokens))[:-1]:
+            fence = partial(format_fence, grant.request.coordinator, grant.request.place)
+            self._latest_fences[fence(each)] = fence(grant.tokens[-1][1])
+
+    def latest_fence(self, fence: str) -> str:
+        """Return the fence that the same ``acquire`` has had since the last retry. Any other fence is unchanged."""
+        return self._latest_fences.get(fence, fence)
+
+    def _reacquire(self, claim: HistorySlot, grant: RunGrant, token: int) -> WaitGenerator[None]:
+        """Wait until the run holds the lock, unless the critical section is only replayed or the run is cancelled."""
         run = self._run
-        grant.tokens = [run.classes.loads(entry.data) for entry in self._reacquisitions_of(grant)]
-        if grant.end or (current := take_steps(grant.poll())) == INTERRUPTED:
-            return
-        if current == (grant.tokens[-1][1] if grant.tokens else token):
+        if grant.end or (current := take_steps(grant.poll())) in (INTERRUPTED, token):
             return
         key = f"{HOLDING}{grant.key}#{run.fence.rpartition(':')[2]}"
         last_step = next((each for each in reversed([*run.gate.unreplayed]) if are_sequential(each, grant.key)), "")
+        is_needed = HOLDING + grant.key + NEEDED_BY_CLEANUP in run.history.entries
 
         def make_entry(response: Any) -> HistoryEntry:
             grant.tokens.append((last_step, response if response and response != INTERRUPTED else token))
             return HistoryEntry(key, _REACQUIRE, data=run.classes.dumps(grant.tokens[-1]))
 
         async def reacquire() -> HistoryEntry:
-            return make_entry(await wait_async(grant.obtain(None, is_cleanup=True)))
+            obtaining = wait_async(grant.obtain(None, is_cleanup=True))
+            response = await (obtaining if is_needed else run.cancellation.until_requested(obtaining))
+            if not response and run.cancellation.reason and not is_needed:
+                self._skipped[grant] = None
+            return make_entry(response)
 
         if current:
             run.recorder.record(make_entry(current))
             return
-        # A cancellation does not interrupt this wait, because the cleanup of the critical section needs the lock too.
+        if run.cancellation.reason and not is_needed:
+            self._skipped[grant] = None
+            return
         run.recorder.start(key, WAIT, reacquire())
         self._allow_suspension(key, grant)
+        self._reacquiring[grant] = None
         try:
             in_thread = partial(run.wait, claim.branch, lambda: key in run.history.entries, may_suspend=True)
             yield SyncOrAsync(in_thread, partial(entry_future, run, key))
@@ -166,7 +210,15 @@ class RunHoldings:
             grant.release("leave")
             raise
         finally:
+            del self._reacquiring[grant]
             run.suspender.waits.pop(key, None)
+
+    def require_locks(self) -> None:
+        """Before a cleanup call, restart the execution if it has skipped a lock. The next replay waits for that."""
+        if skipped := [*self._skipped]:
+            for grant in skipped:
+                self._run.recorder.record(HistoryEntry(HOLDING + grant.key + NEEDED_BY_CLEANUP, "cleanup"))
+            raise self._run.stop_execution()
 
     def _reacquisitions_of(self, grant: RunGrant) -> list[HistoryEntry]:
         with self._run.history.lock:
@@ -192,8 +244,8 @@ class RunHoldings:
         take_steps(run.recorder.call_with_retries(run.coordinator.put_back, grant.ticket))
         raise run.halt(
             f"the run {run.name!r} no longer holds its job from {grant.request.place!r}, and cannot take it again: "
-            "another worker has taken it, or it was cancelled. run.retry() takes the next job instead, and repeats "
-            "all later steps",
+            "another worker has it, or it is done, cancelled or backing off. run.retry() takes the next job instead, "
+            "and repeats all later steps",
             [claim.key, *run.history.unreplayed_keys],
         )
 
@@ -211,6 +263,9 @@ class RunHoldings:
 
     def on_release(self, grant: RunGrant) -> None:
         self._close(grant)
+        if grant.request.removes and grant.end == FINISHED:
+            call = _removal_call(grant.request)
+            self.removals[call] = self.removals.get(call, 0) + 1
         if (error := sys.exc_info()[1]) is not None:
             self._released_by[HOLDING + grant.key] = error
 
@@ -221,6 +276,7 @@ class RunHoldings:
 
     def _close(self, grant: RunGrant) -> None:
         self._open.pop(grant, None)
+        self._skipped.pop(grant, None)
         grant.close()
 
     def close(self) -> None:

@@ -508,6 +508,7 @@ class ReplayLoop(asyncio.SelectorEventLoop):
         if (
             self._main_task is None
             or self._main_task.done()
+            or run.holdings.postpones_cancellation
             or (entry is None and (not is_live or self._deliverable_waiters))
         ):
             return False

@@ -54,6 +54,9 @@ class CallRecorder:
     def batch(self, handle: Handle) -> RecordedBatch:
         return RecordedBatch(handle)
 
+    def latest_fence(self, fence: str) -> str:
+        return self._scope.run.holdings.latest_fence(fence)
+
 
 def _method_call(method: Any, group: Group, args: tuple[Any, ...], kwargs: dict[str, Any]) -> ObjectCall:
     name = method._name

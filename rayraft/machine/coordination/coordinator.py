@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from rayraft.machine.calls import freeze_result
 from rayraft.machine.coordination.barriers import BarrierState, LatchState
-from rayraft.machine.coordination.holdings import RUN_OWNER, RunTickets
+from rayraft.machine.coordination.holdings import RUN_OWNER, RunTickets, removals
 from rayraft.machine.coordination.ledgers import SHARED, Ledger
 from rayraft.machine.coordination.locks import Line, Wish
 from rayraft.machine.coordination.part_keys import part_key
@@ -718,6 +718,23 @@ class Coordinator(HandleMembers):
         """Release a run's lock or job and record that, atomically. See `RunTickets.release`."""
         flows = self._flows()
         return self._settled(ticket in flows.taken and RunTickets(flows, flows.taken[ticket], self).release(*release))
+
+    @command
+    def retake(self, name: str, ticket: str, method: str, job: Sequence[Any], args: Sequence[Any]) -> Any:
+        """Call `take` or `work` for the job whose ID is ``job[0]``. Return False if that job is not available."""
+        source = self._places.get(name)
+        if source is None or not source.move_to_front(job[0], ticket):
+            return False
+        return getattr(self, method)(name, ticket, *args)
+
+    @query
+    def removed_jobs(self, name: str) -> dict[str, dict[str, int]]:
+        """Return the `removals` of a canceled run and of its canceled descendants, by run."""
+        flows = self._places.get(RUNS)
+        if not isinstance(flows, Workflows) or name not in flows.runs:
+            return {}
+        family = (each for each in flows._family([name], flows._children) if flows.runs[each].cancel)
+        return {each: counts for each in family if (counts := removals(flows.runs[each].steps))}
 
     @command
     def end_run(

@@ -21,6 +21,8 @@ RUN_OWNER: Final = "run "  # with a run's name, replaces the process in a ticket
 # Followed by the key of a request, the key of its end record. With ``#TOKEN`` appended, that of a reacquisition.
 HOLDING: Final = "~holding:"
 _LOSS: Final = "#lost"  # appended instead, marks a holding that has expired or was revoked
+NEEDED_BY_CLEANUP: Final = "#cleanup"  # appended instead, marks a lock that a cancelled run must reacquire
+REMOVAL: Final = "get("  # begins the call of a request by `Queue.get`
 # The data of an end record. ``WITHDRAWN`` means that the workflow has not used the grant, if there was one.
 UNLOCKED, REQUEUED, FINISHED, WITHDRAWN, LOST = b"unlocked", b"requeued", b"finished", b"withdrawn", b"lost"
 INTERRUPTED: Final = "interrupted"  # the response to a request that was withdrawn, or that a cancellation overtook
@@ -46,7 +48,7 @@ def reopen_holdings(before: dict[str, Step], kept: dict[str, Step]) -> dict[str,
     last_step = max((positions.get(key, 0) for key in kept if not key.startswith("~")), default=0)
     for record in records:
         request, _, token = record.removeprefix(HOLDING).partition("#")
-        if request not in kept or record.endswith(_LOSS):
+        if request not in kept or record.endswith((_LOSS, NEEDED_BY_CLEANUP)):
             keys.discard(record)
         elif before[record][3] in (FINISHED, WITHDRAWN):  # neither can be undone
             keys.add(record)
@@ -57,6 +59,15 @@ def reopen_holdings(before: dict[str, Step], kept: dict[str, Step]) -> dict[str,
             if is_open or any(start < positions[key] < end and are_sequential(key, request) for key in dropped):
                 keys.discard(record)
     return {key: step for key, step in (before | kept).items() if key in keys}
+
+
+def removals(steps: dict[str, Step]) -> dict[str, int]:
+    """Count the jobs that a history has removed with `Queue.get`, by call. Only the history has their values."""
+    counts: dict[str, int] = {}
+    for key, (call, *_) in steps.items():
+        if call.startswith(REMOVAL) and (end := steps.get(HOLDING + key)) and end[3] == FINISHED:
+            counts[call] = counts.get(call, 0) + 1
+    return counts
 
 
 class RunTickets:
@@ -88,9 +99,10 @@ class RunTickets:
             response = coord._places[place].answer(ticket)
         else:
             self._put_back(key)  # an edit has changed the request
-            if job and not ((source := coord._places.get(place)) and source.move_to_front(job[0], ticket)):
-                return False
-            response = getattr(coord, command)(place, ticket, *args)
+            if job:
+                response = coord.retake(place, ticket, command, job, args)
+            else:
+                response = getattr(coord, command)(place, ticket, *args)
         if response is None and not wait:
             self._put_back(key)
             return False

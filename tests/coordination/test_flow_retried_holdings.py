@@ -1,0 +1,199 @@
+"""What a retry, a crash or a cancellation does to the fences, locks and jobs of a run."""
+
+# ruff: noqa: F811
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+import rayraft
+from rayraft import Flow, Lock, Progress, Queue
+from rayraft.client.handle import Handle
+from rayraft.coordination.replay import suspension
+from rayraft.testing import Sandbox
+from tests.coordination.test_flow_holdings import fragile, holders, own, started
+from tests.coordination.workflow_support import Thread, anew, coord, crash, do, do_async, drain, kept, log  # noqa: F401
+from tests.support import until
+
+
+def fail(run: Flow) -> Flow:
+    log.crash = "fragile"
+    with pytest.raises(ValueError, match="broken"):
+        run.result()
+    log.crash = None
+    return run
+
+
+def fail_on_worker(coord: Handle, *call: Any) -> Flow:
+    log.crash = "fragile"
+    return fail(started(coord, "r", *call))
+
+
+@rayraft.step
+def write(store: Handle, key: str) -> None:
+    store.put(key, 1)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("as_string", [False, True])
+def test_saved_fenced_handle_gets_the_new_token_of_its_own_acquire(as_string: bool) -> None:
+    def work(store: Handle) -> None:
+        with Lock(own(), "a") as earlier:
+            do("earlier")
+        with Lock(own(), "a") as held:
+            fenced = store.options(fence=held.fence if as_string else held)
+            put = fenced.put
+            write(fenced, "before")
+            fragile("x")
+            put("method", 1)
+            write(fenced, "step")
+            with fenced.batch() as batch:
+                batch.put("batch", 1)
+            with pytest.raises(rayraft.StaleFence):
+                store.options(fence=earlier).put("stale", 1)
+
+    with Sandbox() as sandbox:
+        group, store = sandbox.start(rayraft.Coordinator), sandbox.start(rayraft.KeyValue)
+        for _ in range(2):
+            fail(Flow(group, "r", work, store))
+            with Lock(group, "a") as other:
+                (outside := store.options(fence=other)).put("other", 1)
+        Flow(group, "r", work, store).result()
+        with pytest.raises(rayraft.StaleFence):
+            outside.put("stale", 1)
+        assert [store.get(key) for key in ("method", "step", "batch", "stale")] == [1, 1, 1, None]
+
+
+def section(cleans_inside: bool, other: Handle | None = None) -> None:
+    try:
+        with Lock(other or own(), "a"):
+            try:
+                fragile(do("work"))
+            except BaseException as error:
+                if cleans_inside and not isinstance(error, ValueError):
+                    do("inside")
+                raise
+    except BaseException as error:
+        if not isinstance(error, ValueError):
+            do("outside")
+        raise
+
+
+async def section_async(cleans_inside: bool) -> None:
+    try:
+        async with Lock(own(), "a"):
+            try:
+                fragile(await do_async("work"))
+            except BaseException as error:
+                if cleans_inside and not isinstance(error, ValueError):
+                    await do_async("inside")
+                raise
+    except BaseException as error:
+        if not isinstance(error, ValueError):
+            await do_async("outside")
+        raise
+
+
+@pytest.mark.parametrize("function", [section, section_async])
+@pytest.mark.parametrize("is_suspended", [True, False])
+def test_cancelled_run_stops_waiting_to_reacquire(
+    coord: Handle, function: Any, is_suspended: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(suspension, "SUSPEND_AFTER_SECONDS", 0.0 if is_suspended else 1000.0)
+    run, lock = fail_on_worker(coord, function, False), Lock(coord, "a")
+    with lock:
+        run.retry()
+        serving = Thread(lambda: drain(coord))
+        until(lambda: lock.waiting() and not (is_suspended and serving.is_alive()))
+        run.cancel()
+        until(lambda: not serving.is_alive())
+        drain(coord)
+        assert (log.take(), lock.waiting()) == (["work", "outside"], [])
+        assert not run.status().get("cleaning_up")
+        monkeypatch.setattr(suspension, "SUSPEND_AFTER_SECONDS", 0.0)
+        run.retry()
+        drain(coord)
+        assert (log, lock.waiting()) == ([], ["run r"])
+    drain(coord)
+    assert (log, run.status()["state"]) == (["work"], "done")
+
+
+@pytest.mark.parametrize("function", [section, section_async])
+def test_cleanup_in_a_critical_section_waits_for_the_lock(coord: Handle, function: Any) -> None:
+    run, lock = fail_on_worker(coord, function, True), Lock(coord, "a")
+    with lock:
+        run.retry()
+        drain(coord)
+        run.cancel()
+        drain(coord)
+        assert (log.take(), lock.waiting()) == (["work"], ["run r"])
+    drain(coord)
+    assert (log, holders(coord)) == (["inside", "outside"], [])
+
+
+@pytest.mark.long
+def test_cancelled_run_stops_waiting_to_reacquire_from_another_coordinator() -> None:
+    with Sandbox() as sandbox:
+        group, other = sandbox.start(rayraft.Coordinator), sandbox.start(rayraft.Coordinator, name="other")
+        log.crash = "fragile"
+        run, lock = fail(Flow(group, "r", section, False, other).start()), Lock(other, "a")
+        with lock:
+            run.retry()
+            until(lock.waiting)
+            run.cancel()
+            until(lambda: not run.status().get("cleaning_up") and not lock.waiting())
+        assert (log, holders(other)) == (["work", "outside"], [])
+
+
+def get_and_wait() -> Any:
+    with Queue(own(), "orders").take():
+        do("processed")
+    value = Queue(own(), "orders").get()
+    rayraft.receive()
+    return value
+
+
+@pytest.mark.parametrize("how", ["cancel", "terminate", "forget", "worker"])
+def test_cancellation_reports_the_values_from_get(coord: Handle, how: str, caplog: pytest.LogCaptureFixture) -> None:
+    Queue(coord, "orders").put_many("xy")
+    run = started(coord, "r", get_and_wait)
+    if how == "worker":  # as after a timeout, which has no caller
+        coord.cancel_run("r", True)
+        drain(coord)
+    else:
+        assert getattr(run, how)()
+    assert "does not return the 1 job(s) that it removed with get('queue/orders')" in caplog.text
+    if how != "forget":
+        drain(coord)
+        run.retry()
+        run.send(None)
+        drain(coord)
+        assert run.result() == "y"
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("kind", ["queue", "progress"])
+@pytest.mark.parametrize("how", ["crash", "retry", "taken"])
+def test_job_of_another_coordinator_is_retaken_from_any_position(kind: str, how: str) -> None:
+    def work(source: Any) -> None:
+        with source.take() as job:
+            do(job.value if kind == "queue" else job.key)
+            fragile("end")
+
+    with Sandbox() as sandbox:
+        group, other = sandbox.start(rayraft.Coordinator), sandbox.start(rayraft.Coordinator, name="other")
+        Queue(other, "q").put_many("xy")
+        source = Queue(other, "q") if kind == "queue" else Progress(other, "p", items="xy")
+        first, run = source.take(), Flow(group, "r", work, source)
+        fail(run) if how == "retry" else crash(run, "end")
+        second = source.take() if how == "taken" else None
+        other.put_back(first.ticket)
+        if second is None:
+            Flow(group, "r", work, source).result()
+        else:
+            with pytest.raises(rayraft.FlowStopped, match="no longer holds its job"):
+                run.result()
+        assert log == (["y", "end"] if second is None else ["y"])
+        with source.take() as left:
+            assert (left.value if kind == "queue" else left.key, left.attempt) == ("x", 1)
