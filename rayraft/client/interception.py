@@ -32,7 +32,6 @@ class ObjectCall(NamedTuple):
     kwargs: Mapping[str, Any] = MappingProxyType({})
     is_query: bool = False
     may_wait: bool = False  # for another process, so a cancellation interrupts it
-    checks_arguments: bool = True  # if False, a replay compares only the name
     on_success: Callable[[], None] = lambda: None  # updates the local object, also on replay
 
 

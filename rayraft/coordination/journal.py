@@ -85,6 +85,10 @@ class Branch:
         """Records its calls to handles and primitives. See `rayraft.client.interception`."""
         return self.make_interceptor(self) if self.run.history.rules.records_calls else None
 
+    @property
+    def upcoming_step_key(self) -> str:
+        return f"{self.path}:{self._step_count + 1}"
+
     def next_step_key(self) -> str:
         self._step_count += 1
         self._decision_count = self._children = 0

@@ -149,19 +149,6 @@ def test_a_watch_resumes_after_its_recorded_changes(coord: Any, kv: Any) -> None
     assert run.result() == [1, 2, 3]
 
 
-def stamp(kv: Any, method: str) -> None:
-    getattr(kv, method)("at", time.monotonic_ns())
-
-
-def test_only_the_value_of_a_put_may_differ_on_replay(coord: Any, kv: Any) -> None:
-    run, first = crashed_after(coord, stamp, kv, "put"), kv.get("at")
-    run.result()
-    assert kv.get("at") == first
-    run.forget()
-    with pytest.raises(rayraft.FlowStopped, match="increment"):
-        crashed_after(coord, stamp, kv, "increment").result()
-
-
 def report(coord: Any) -> None:
     log.append("report")
     execution = log.count("report")

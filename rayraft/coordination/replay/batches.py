@@ -6,7 +6,7 @@ from collections.abc import Callable
 from hashlib import blake2b
 from typing import Any
 
-from rayraft.client.handle import Group, Handle, group_of
+from rayraft.client.handle import Handle, group_of
 from rayraft.client.interception import ObjectCall, as_operation, intercepted
 from rayraft.client.results import Packet, Reply, Result
 from rayraft.client.waiting import wait
@@ -14,11 +14,6 @@ from rayraft.coordination.replay.identity import HASH_BYTES, call_hash
 from rayraft.errors import BadCall
 from rayraft.machine.calls import Raised
 from rayraft.machine.digest_content import content_of
-
-
-def is_overwrite(group: Group, method: str, args: tuple[Any, ...]) -> bool:
-    """Return whether a call is `KeyValue.put`. Its key identifies it, so that its value may be a timestamp."""
-    return method == "put" and {"get_many", "scan"} <= group.queries and bool(args)
 
 
 class BatchedResult(Result[Any]):
@@ -35,7 +30,7 @@ class RecordedBatch:
         self._sent: list[Result] = []
         self._delivered = Packet(collecting=True)  # completes with the recorded outcomes
         self._hash = blake2b(digest_size=HASH_BYTES)
-        self._identity = self._hash.copy()  # covers only what a replay must repeat
+        self._identity = self._hash.copy()  # covers only the method names, which a replay must repeat
 
     def __enter__(self) -> RecordedBatch:
         self._batch.__enter__()
@@ -45,7 +40,7 @@ class RecordedBatch:
         if error is not None or not self._sent:
             return
         name = f"{self._group.name}.batch[{self._identity.hexdigest()}]"
-        call = ObjectCall(name, as_operation(lambda _: self._send()), (self._hash.hexdigest(),), checks_arguments=False)
+        call = ObjectCall(name, as_operation(lambda _: self._send()), (self._hash.hexdigest(),))
         self._delivered.collecting = False
         try:
             outcomes = wait(intercepted(call))
@@ -74,8 +69,7 @@ class RecordedBatch:
             if not self._delivered.collecting:
                 raise BadCall("this batch was already sent: start another with `with handle.batch() as batch:`")
             self._sent.append(sent := collect(*args, **kwargs))
-            checked = (args[:1], {}) if is_overwrite(self._group, name, args) else (args, kwargs)
-            self._identity.update(call_hash(name, *checked, convert=content_of).hash)
+            self._identity.update(f"{name},".encode())
             self._hash.update(call_hash(name, args, kwargs, convert=content_of).hash)
             self._delivered.add(sent._packet.calls[sent._position], 0.0)
             return BatchedResult(self._delivered, len(self) - 1, 0.0)

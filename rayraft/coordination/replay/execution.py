@@ -52,6 +52,7 @@ from rayraft.coordination.replay.identity import (
     thread_hash,
 )
 from rayraft.coordination.replay.inbox import Inbox
+from rayraft.coordination.replay.queries import QueryMatcher
 from rayraft.coordination.replay.recording import EFFECT, STEP, WAIT, Recorder
 from rayraft.coordination.replay.rules import ORIGINAL, OWNED_CHILDREN
 from rayraft.coordination.replay.runtime import backend_for, workflow_runtime
@@ -160,6 +161,7 @@ class RunExecution(Holding):
     def _set_history(self, history: History) -> None:
         self.history, self.failures = history, FailureTracker(history)
         self.gate = ReplayGate(history, self.branches, self)
+        self._queries = QueryMatcher(history)
 
     def apply_stored_durability(self) -> None:
         """Switch to ``durability="archive"`` if the run was submitted with it, whichever handle acquired the run."""
@@ -285,6 +287,8 @@ class RunExecution(Holding):
         receiver: Receiver = NO_RECEIVER,
         is_step: bool = True,
         has_effect: bool = True,
+        is_query: bool = False,
+        checks_arguments: bool = True,
     ) -> HistorySlot:
         """Assign a call its key and look up its outcome. Raise `StopExecution` if the history has a different call
         there.
@@ -298,7 +302,10 @@ class RunExecution(Holding):
         history, text = self.history, format_call(name, args, kwargs)
         hashed = self._hash_call(name, receiver, args, kwargs)
         branch = self.branches.current(scope, lambda: hashed.hash + thread_hash([*args, *kwargs.values()], function))
-        if not history.has_legacy_keys:
+        if is_query:
+            key = self._queries.next_key(branch, name, hashed.hash)
+        elif not history.has_legacy_keys:
+            self._queries.before_step(branch)
             key = branch.next_step_key()
         elif is_step:
             key, digest = LegacyStepKeys.next(name, args, kwargs)
@@ -307,7 +314,7 @@ class RunExecution(Holding):
             key = branch.next_decision_key()
         entry = history.entries.get(key)
         is_unchecked = (
-            entry is not None and entry.flags & FLAG_SKIP_ARGUMENT_CHECK and entry.call.startswith(f"{name}(")
+            entry and (not checks_arguments or entry.flags & FLAG_SKIP_ARGUMENT_CHECK) and entry.is_call_to(name)
         )
         if entry is not None and entry.hash != hashed.hash and not is_unchecked:
             difference = " on an object with different attributes" if is_step else " with different arguments"

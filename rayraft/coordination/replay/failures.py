@@ -60,7 +60,7 @@ class FailureTracker:
         self._reusable_steps: dict[bytes, list[HistoryEntry]] = {}  # unused spares, by call hash
         entries = history.entries
         used = Counter(
-            entry.hash for entry in entries.values() if entry.flags & FLAG_REUSED_AFTER_RETRY and entry.is_step
+            entry.hash for entry in entries.values() if entry.flags & FLAG_REUSED_AFTER_RETRY and entry.is_call
         )
         for spare in [entry for key, entry in entries.items() if key.startswith(REUSABLE_STEP_PREFIX)]:
             seq, key = _reusable_step_origin(spare)
@@ -123,7 +123,7 @@ class FailureTracker:
             later = (key for key in failure.branch.dependent_keys_after(failure.event_number) if key in entries)
             if is_cause(failure):
                 followed |= dict.fromkeys(later)
-            elif any(entries[key].is_step and key not in cleanup for key in later):
+            elif any(entries[key].is_call and key not in cleanup for key in later):
                 continue
             failed |= dict.fromkeys(failure.history_keys)
         if is_cancelled:
@@ -136,7 +136,7 @@ class FailureTracker:
         seen = {key for failure in failures for key in failure.history_keys}
         unseen = [key for key, entry in entries.items() if not (entry.succeeded or key in seen)]
         # A cancelled await of a step that succeeds anyway leaves nothing to repeat.
-        dropped = [key for key in failed if key not in entries or not (entries[key].succeeded and entries[key].is_step)]
+        dropped = [key for key in failed if key not in entries or not (entries[key].succeeded and entries[key].is_call)]
         dropped += [*followed, *(key for key in unseen if key not in self._history.unreplayed_keys)]
         dropped += (reread := self._final_queries({*dropped}))
         dropped += [deadline for key in dropped if (deadline := key + DEADLINE_SUFFIX) in entries]
@@ -154,7 +154,7 @@ class FailureTracker:
         """Return the queries that no lasting entry depends on. What they read may have caused the failure."""
         final: dict[str, None] = {}
         for entry in sorted(self._history.entries.values(), key=lambda each: -each.seq):
-            if entry.key in self.query_keys:
+            if entry.is_query or entry.key in self.query_keys:
                 final[entry.key] = None
             elif _has_effect(entry) or not (entry.key in dropped or entry.key.startswith(UNPOSITIONED_PREFIXES)):
                 break
@@ -175,6 +175,8 @@ class FailureTracker:
 
 
 def _has_effect(entry: HistoryEntry) -> bool:
+    if entry.is_query:  # later steps may depend on its result
+        return entry.succeeded and bool(entry.data)
     is_deadline = entry.call.startswith(("sleep(", "receive(")) and entry.call != "receive()"
     return entry.succeeded and entry.is_step and not entry.flags & FLAG_RECEIVED_MESSAGE and not is_deadline
 

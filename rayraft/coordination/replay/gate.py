@@ -12,6 +12,7 @@ from rayraft.client.waiting import WaitableFuture
 from rayraft.coordination.journal import THREAD_BRANCH_PREFIX, Branch, StopExecution
 from rayraft.coordination.replay.activity import ActiveBranches
 from rayraft.coordination.replay.history import DROPPED_STEP_PREFIX, History, HistoryEntry
+from rayraft.machine.coordination.runs import QUERY
 
 if TYPE_CHECKING:
     from rayraft.coordination.replay.execution import HistorySlot
@@ -57,8 +58,13 @@ class ReplayGate:
             self.unreplayed.pop(claim.key, None)
             if not self.unreplayed:
                 self.release(["", *self.held])
+            elif claim.key.startswith(QUERY) and not self._follows_held_call(claim.branch):
+                return  # it has no side effect, and the replay may need its result to go on
             elif claim.entry is None and (running_loop() is None or running_loop() in self._branches.event_loops):
                 self.held[claim.key] = claim  # other event loops do not replay the order of their tasks
+
+    def _follows_held_call(self, branch: Branch) -> bool:
+        return any(f"{branch.path}/".startswith(f"{each.branch.path}/") for each in self.held.values())
 
     def release(self, keys: Iterable[str]) -> None:
         with self._history.lock:

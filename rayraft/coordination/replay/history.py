@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 from rayraft.client.waiting import WaitableFuture
 from rayraft.coordination.replay.rules import ORIGINAL, OWNED_CHILDREN, HistoryRules
 from rayraft.machine.coordination.holdings import HOLDING
-from rayraft.machine.coordination.runs import ARGUMENTS, INTERNAL, MAIL, RECORDED_CALLS, Step
+from rayraft.machine.coordination.runs import ARGUMENTS, INTERNAL, MAIL, QUERY, RECORDED_CALLS, Step
 
 # Entry flags. These values are stored.
 FLAG_REFERS_TO_ARGUMENTS: Final = 1  # the data refers to the step's arguments or contains changes to them
@@ -61,6 +61,18 @@ class HistoryEntry(NamedTuple):
     @property
     def is_step(self) -> bool:
         return not self.key.startswith(INTERNAL)
+
+    @property
+    def is_query(self) -> bool:
+        """Whether it is a query to a handle or primitive. Its data is empty if the result could not be stored."""
+        return self.key.startswith(QUERY)
+
+    @property
+    def is_call(self) -> bool:
+        return self.is_step or self.is_query
+
+    def is_call_to(self, name: str) -> bool:
+        return self.call.startswith((f"{name}(", f"{name}["))  # an earlier version appended the key of a ``put``
 
 
 class History:

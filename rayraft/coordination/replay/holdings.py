@@ -238,7 +238,8 @@ class RunHoldings:
         current = take_steps(grant.obtain(0.0, is_cleanup=True, job=ids))
         if current == INTERRUPTED or (current and _job_hash(current) == _job_hash(job)):
             return job
-        if not any(are_sequential(key, grant.key) for key in [*run.gate.unreplayed]):
+        queries = [key for key in [*run.history.unreplayed_keys] if run.history.entries[key].is_query]
+        if not any(are_sequential(key, grant.key) for key in [*run.gate.unreplayed, *queries]):
             grant.release("put_back")
             return INTERRUPTED
         take_steps(run.recorder.call_with_retries(run.coordinator.put_back, grant.ticket))

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import copy
+import logging
 from collections.abc import Callable, Generator
 from contextlib import suppress
-from datetime import datetime
 from functools import partial
-from operator import is_
 from typing import TYPE_CHECKING, Any
 
 from rayraft.client.handle import Group, Handle
@@ -16,11 +15,11 @@ from rayraft.client.interception import ObjectCall, as_operation
 from rayraft.client.unretrieved import ErrorTracker
 from rayraft.client.waiting import SyncOrAsync, Waitable, WaitableFuture, WaitGenerator, wait, wait_async
 from rayraft.coordination.journal import CURRENT_WORKFLOW_SCOPE, Branch
-from rayraft.coordination.outcomes import Outcome
-from rayraft.coordination.replay.batches import RecordedBatch, is_overwrite
+from rayraft.coordination.outcomes import Outcome, pack
+from rayraft.coordination.replay.batches import RecordedBatch
 from rayraft.coordination.replay.calls import history_entry_for_outcome
-from rayraft.coordination.replay.deduplication import deduplicated
-from rayraft.coordination.replay.history import FLAG_SKIP_ARGUMENT_CHECK, HistoryEntry
+from rayraft.coordination.replay.deduplication import deduplicated, warn_of_changed_arguments
+from rayraft.coordination.replay.history import HistoryEntry
 from rayraft.coordination.replay.recording import EFFECT, WAIT
 from rayraft.coordination.replay.results import RecordedResult
 from rayraft.errors import CommandTimeout
@@ -28,8 +27,7 @@ from rayraft.errors import CommandTimeout
 if TYPE_CHECKING:
     from rayraft.coordination.replay.execution import HistorySlot
 
-# These decide the hashes in stored histories, so they must not change.
-_UNIX_TIME_RANGE, _TIMESTAMP_DEPTH = (1e9, 1e10), 3
+log = logging.getLogger("rayraft")
 
 
 class CallRecorder:
@@ -60,9 +58,6 @@ class CallRecorder:
 
 def _method_call(method: Any, group: Group, args: tuple[Any, ...], kwargs: dict[str, Any]) -> ObjectCall:
     name = method._name
-    if is_overwrite(group, name, args):
-        put = as_operation(method)
-        return ObjectCall(f"{group.name}.put[{args[0]!r}]", put, args, kwargs, checks_arguments=False)
     return ObjectCall(f"{group.name}.{name}", as_operation(method), args, kwargs, name in group.queries)
 
 
@@ -73,11 +68,19 @@ class CallResult(RecordedResult):
         run = scope.run
         self._call, self._is_abandoned = call, False
         self._retrieved = set()
-        args, kwargs = _without_timestamps(call.args), _without_timestamps({**call.kwargs})
         self._claim: HistorySlot = run.claim_history_slot(
-            scope, call.name, args, kwargs, is_step=False, has_effect=not call.is_query
+            scope,
+            call.name,
+            call.args,
+            {**call.kwargs},
+            is_step=False,
+            has_effect=not call.is_query,
+            is_query=call.is_query,
+            checks_arguments=False,
         )
         super().__init__(self._claim)
+        if (entry := self._claim.entry) is not None and entry.hash != self._claim.hash:
+            warn_of_changed_arguments(self._claim, entry.call)
         if call.is_query:
             run.failures.query_keys.add(self.key)
         run.cancellation.raise_before_call(self._claim)
@@ -157,7 +160,7 @@ class CallResult(RecordedResult):
     def _operation(self) -> WaitGenerator[Any]:
         call = self._call
         steps = call.operation(*call.args, **call.kwargs)
-        return (yield from steps if call.is_query else deduplicated(self._claim, steps, may_wait=call.may_wait))
+        return (yield from steps if call.is_query else deduplicated(self._claim, call, steps))
 
     # --- recording ----------------------------------------------------------------------------------------------------
 
@@ -181,10 +184,13 @@ class CallResult(RecordedResult):
 
     def _entry_for(self, outcome: Outcome) -> HistoryEntry:
         entry, self.outcome = history_entry_for_outcome(self._claim, outcome)
+        if entry.is_query and outcome.error is None and not entry.succeeded:
+            log.warning("a replay of the run %r will repeat a query, because %s", self.run.name, self.outcome.error)
+            entry, self.outcome = self._claim.make_entry(True, b""), outcome
         if isinstance(error := self.outcome.error, Exception):
             name = self._call.name
             self._tracker = ErrorTracker((0,), self._retrieved, lambda _: (name, error))
-        return entry if self._call.checks_arguments else entry._replace(flags=FLAG_SKIP_ARGUMENT_CHECK)
+        return entry
 
     # --- waiting ------------------------------------------------------------------------------------------------------
 
@@ -193,6 +199,12 @@ class CallResult(RecordedResult):
             return (yield from super().__await__())
         finally:
             self._stop_waiting()
+
+    async def stored(self) -> Outcome:
+        stored = await super().stored()
+        if stored.data or self.outcome is None:
+            return stored
+        return Outcome(data=pack(self.call, self.outcome.value, dumps=self.run.classes.dumps))
 
     def _stop_waiting(self) -> None:
         if self._call.may_wait and (operation := self.run.recorder.operations.get(self.key)) is not None:
@@ -218,20 +230,6 @@ class CallResult(RecordedResult):
 
     def __repr__(self) -> str:
         return f"<rayraft Result of {self.call}>"
-
-
-def _without_timestamps(value: Any, depth: int = _TIMESTAMP_DEPTH) -> Any:
-    """Mask the results of ``time.time()`` and ``datetime.now()``, which differ in each replay of the same call."""
-    kind, (earliest, latest) = type(value), _UNIX_TIME_RANGE
-    if (kind is float and earliest <= value < latest) or (kind is datetime and value.microsecond):
-        return "<timestamp>"
-    if not depth or kind not in (tuple, list, dict):
-        return value
-    items = value.values() if kind is dict else value
-    masked = [_without_timestamps(item, depth - 1) for item in items]
-    if all(map(is_, masked, items)):
-        return value
-    return dict(zip(value, masked, strict=True)) if kind is dict else kind(masked)
 
 
 def _snapshot(argument: Any) -> Any:

@@ -776,7 +776,8 @@ class Coordinator(HandleMembers):
     def call_from_run(self, ticket: str, key: str, digest: bytes, method: str, *args: Any) -> list[Any] | bool:
         """Apply a command once for the history entry ``key``, and keep its reply until that entry is recorded.
 
-        Return the reply in a one-item list, or False if the calling worker no longer holds the run.
+        Return the reply in a list, or False if the calling worker no longer holds the run. The first 8 bytes of
+        ``digest`` identify the call. If the rest has changed, the original digest follows the reply.
         """
         if method not in DEDUPLICATED_COMMANDS:
             raise ValueError(f"method must be one of {', '.join(DEDUPLICATED_COMMANDS)}, not {method!r}")
@@ -784,8 +785,8 @@ class Coordinator(HandleMembers):
         if ticket not in flows.taken:
             return self._settled(False)
         replies = flows.runs[flows.taken[ticket]].replies
-        if key in replies and replies[key][0] == digest:
-            return [replies[key][1]]
+        if key in replies and replies[key][0][:8] == digest[:8]:
+            return [replies[key][1]] if replies[key][0] == digest else [replies[key][1], replies[key][0]]
         if (reply := getattr(self, method)(*args)) is not None:  # a queued request ends with its process
             replies[key] = [digest, reply]
         return [reply]

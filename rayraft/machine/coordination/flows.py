@@ -20,6 +20,7 @@ from rayraft.machine.coordination.runs import (
     FAILED,
     INTERNAL,
     LEFT,
+    QUERY,
     RESTING,
     WAITING,
     WORKING,
@@ -299,7 +300,9 @@ class Scheduling(Pooling):
         if key.startswith(BACKOFF):  # not progress: a retry that kills each worker must still reach `DEATHS`
             run.store_backoff(key, (call, mark, well, data, now()))
             return True
-        run.since, run.begun, run.former = now(), 1, b""
+        run.since, run.begun = now(), 1
+        if not key.startswith(QUERY):  # new code may send a query before its replay is known to match
+            run.former = b""
         if key not in run.steps:
             run.steps[key] = call, mark, well, data, run.since
             run.internal += key.startswith(INTERNAL)

@@ -23,6 +23,7 @@ NO_STORED_CODE: Final = b"-"  # placeholder for a function that only its own pro
 PAGE: Final = 8 << 20  # bytes of results per response
 # Keys of history entries that are not steps: timers, messages and other decisions that a replay must repeat.
 INTERNAL, CANCELLATION, ARGUMENTS, MAIL = "~", "~cancel", "~arguments", "~message:"
+QUERY: Final = "~~"  # key prefix of a workflow's queries; as in a decision's key, the branch's path follows the tildes
 # With the key of an entry appended, this marks the keys in `Run.again` as those of a mismatch at that entry.
 MISMATCH: Final = "~mismatch:"
 # With the key of a step appended, the entry that counts its attempts. Unlike other entries, it is overwritten.

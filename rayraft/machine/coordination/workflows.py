@@ -24,6 +24,7 @@ from rayraft.machine.coordination.runs import (
     MISMATCH,
     NO_MODULES,
     NOTIFIED,
+    QUERY,
     REQUESTED,
     STALE,
     TIMED_OUT,
@@ -371,7 +372,9 @@ class Workflows(Parenting, kw_only=True):
     def _retry_cleanup(self, name: str, coord: Coordinator) -> None:
         """Execute a cleanup again after it has failed. Only its last step is repeated, if that step raised."""
         run = self.runs[name]
-        last = next((key for key in reversed(run.steps) if key.startswith(CANCELLATION) or key[:1] != INTERNAL), "")
+        last = next(
+            (key for key in reversed(run.steps) if key.startswith((CANCELLATION, QUERY)) or key[:1] != INTERNAL), ""
+        )
         if run.cancellations() and not run.steps[last][2]:
             run.keep_steps({key: step for key, step in run.steps.items() if key != last})
         run.outcome, run.again = None, ((), True)
