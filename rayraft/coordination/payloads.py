@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Hashable, Iterable
 from dataclasses import dataclass, field
+from itertools import product
 from typing import Any
 
 from rayraft.client.handle import Handle, client_of, supports, supports_query
@@ -11,7 +12,8 @@ from rayraft.client.waiting import LazyCall, WaitGenerator
 from rayraft.errors import Unreadable
 from rayraft.machine.arguments import seal_argument
 from rayraft.machine.calls import unwrap_result
-from rayraft.machine.coordination.part_keys import SEALED_PART, part_key
+from rayraft.machine.code.former_names import former_names
+from rayraft.machine.coordination.part_keys import SEALED_PART, class_name, part_key
 from rayraft.machine.digest import digest_of
 
 
@@ -41,12 +43,19 @@ def seal_ids(coordinator: Handle, method: str, place: str, ids: Iterable[Any]) -
     def seal(each: Any) -> Any:
         if type(each) is UnreadableValue:
             return each.key
-        key = part_key(each)
+        classes: dict[type, tuple[str, str]] = {}
+        key = part_key(each, lambda kind: classes.setdefault(kind, class_name(kind)))
         if key is each or not place.startswith("progress/"):
             return key
-        return SEALED_PART, key, seal_payload(coordinator, method, each)
+        return SEALED_PART, key, seal_payload(coordinator, method, each), *_former_keys(each, [*classes])
 
     return [seal(each) for each in ids]
+
+
+def _former_keys(part: Any, classes: list[type]) -> list[Hashable]:
+    """Return the keys that a part had before any of the classes in its key were renamed."""
+    _, *namings = product(*([class_name(kind), *former_names([kind])] for kind in classes))
+    return [part_key(part, dict(zip(classes, names, strict=True)).__getitem__) for names in namings]
 
 
 def _decode(coordinator: Handle, frozen: Any, key: Hashable = None) -> Any:

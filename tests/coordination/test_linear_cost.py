@@ -121,6 +121,29 @@ def cancel_taken_parts(coord: Any, items: list[str]) -> None:
 
 
 @workload
+def disjoint_work_lists(coord: Any, items: list[str]) -> None:
+    for each in items:
+        coord.plan(LEDGER, [each], each, 1)
+    assert all(coord.work(LEDGER, each) == [each, 1] for each in items)
+    assert all(coord.work(LEDGER, f"idle {each}", items=each) is None for each in items)
+    assert all(coord.counts(LEDGER, each)["doing"] == 1 for each in items)
+    assert all(coord.fail(each, "error") and coord.finish(f"idle {each}") for each in items)
+    assert coord.retry(LEDGER, items) == coord.drop(LEDGER, items[::-1]) == len(items)
+
+
+@workload
+def overlapping_work_lists(coord: Any, items: list[str]) -> None:
+    coord.plan(LEDGER, ["held"])
+    coord.work(LEDGER, OTHER)
+    for each in items:
+        coord.plan(LEDGER, [each, "held", "pending"], each, 3)
+    assert all(coord.work(LEDGER, each, items=each) and coord.finish(each) for each in items)
+    assert coord.drop(LEDGER, ["pending"])
+    assert all(coord.work(LEDGER, each, items=each) is None for each in items)
+    assert coord.finish(OTHER)
+
+
+@workload
 def execute_list_and_expire_runs(coord: Any, items: list[str]) -> None:
     generation, after = coord.open_pool("pool", now()), ""
     coord.retain_runs(1)

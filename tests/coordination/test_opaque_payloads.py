@@ -127,6 +127,34 @@ def test_parts_keep_their_types_and_equality(processes: Processes) -> None:
     assert work.take().key is Color.RED
 
 
+def test_parts_keep_their_state_when_their_classes_are_renamed(
+    processes: Processes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("rayraft.machine.code.former_names.classes_by_former_name", {})
+
+    @rayraft.renamed_from("unused.Note", f"{__name__}.Mail")
+    @dataclass(frozen=True)
+    class RenamedMail:
+        to: Any
+
+    @rayraft.renamed_from(f"{__name__}.Color")
+    class RenamedColor(Enum):
+        RED = 1
+
+    _, coord = processes.new()
+    old = rayraft.Progress(coord, "parts", [Mail(Color.RED), (1, Mail(RenamedColor.RED)), Mail("held"), Mail("todo")])
+    assert all(old.take().done() for _ in range(2))
+    red, *others = map(RenamedMail, [RenamedColor.RED, "held", "todo", "new"])
+    new = rayraft.Progress(coord, "parts", [red, (1, red), *others])
+    held = old.take()
+    assert new.counts() == {"todo": 2, "doing": 1, "done": 2}
+    assert held.done()
+    assert [part.key for part in new if part.done()] == others[1:]
+    assert old.take() is None
+    assert new.retry(red) == 1
+    assert new.take().key == red
+
+
 def test_ledger_keyed_by_parts_is_migrated() -> None:
     done, held, pending, failed = map(Mail, "abcd")
     away = {held: (1, ("",)), failed: (1, ("",))}

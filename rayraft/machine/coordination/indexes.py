@@ -28,10 +28,13 @@ class TicketIndex(MutableMapping[str, Value]):
         for ticket, value in values.items():
             self[ticket] = value
 
+    def heads(self, groups: Iterable[Hashable]) -> list[tuple[int, str]]:
+        """Return the arrival number and ticket of the oldest member of each of these groups."""
+        return [next(iter(self.groups[group].items()))[::-1] for group in groups if group in self.groups]
+
     def oldest(self, groups: Iterable[Hashable]) -> str | None:
         """Return the oldest ticket in any of these groups."""
-        heads = [next(iter(self.groups[group].items())) for group in groups if group in self.groups]
-        return min(heads, key=lambda head: head[1])[0] if heads else None
+        return min(heads)[1] if (heads := self.heads(groups)) else None
 
     def __setitem__(self, ticket: str, value: Value) -> None:
         if ticket in self._values:

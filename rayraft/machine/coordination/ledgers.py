@@ -4,20 +4,21 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Hashable, Sequence
+from heapq import heappop, heappush
 from itertools import chain
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from rayraft.machine.coordination.indexes import TicketIndex, without_indexes
-from rayraft.machine.coordination.part_keys import key_and_value, lacks_value, part_key
+from rayraft.machine.coordination.part_keys import keys_and_value, lacks_value, part_key
 from rayraft.machine.coordination.places import process_of
 from rayraft.machine.coordination.retries import Retrying
+from rayraft.machine.coordination.work_lists import ListNames, Todo, WorkLists
 
 if TYPE_CHECKING:
     from rayraft.machine.coordination.coordinator import Coordinator
 
 Part: TypeAlias = tuple[Hashable, int]  # (key, attempt count)
-Todo: TypeAlias = "OrderedDict[Hashable, int]"  # key -> attempt count; a plain dict is slow to pop from the front
 SHARED: Final = ""  # the default work list, also used for parts that are added individually
 Worker: TypeAlias = tuple[float | None, str | None, int | None]  # (TTL, work list, failure limit)
 PATIENCE: Final = 8  # failures after which workers stop waiting for a part, though it is still retried
@@ -37,7 +38,7 @@ class PartValues(Retrying, kw_only=True):
         return value, value
 
 
-class Ledger(PartValues):
+class Ledger(PartValues, dict=True):
     """The parts of one batch job.
 
     Each client has a work list of the parts that it needs done. Several lists can exist at once.
@@ -54,58 +55,67 @@ class Ledger(PartValues):
     done: dict[Hashable, str | None] = {}  # part -> one of the lists that contained it
     todo: dict[str, Todo] = {}  # by list
     workers: TicketIndex[Worker] = {}  # type: ignore[assignment]  # waiting workers
-    away: dict[Hashable, tuple[int, tuple[str, ...]]] = {}  # neither pending nor done: (attempt count, lists)
+    away: dict[Hashable, tuple[int, ListNames]] = {}  # neither pending nor done: (attempt count, lists)
     replaced: dict[str, None] = {}  # superseded lists
     sizes: dict[str, int] = {}  # the number of parts in each list
 
     def __post_init__(self) -> None:
         self.doing, self.workers = TicketIndex(itemgetter(0), self.doing), TicketIndex(itemgetter(1), self.workers)
+        self.todo = {name: OrderedDict(todo) for name, todo in self.todo.items()}
+        self.away = {key: (begun, dict.fromkeys(lists)) for key, (begun, lists) in self.away.items()}
+        self._index = self._build_index()
+
+    def _build_index(self) -> WorkLists:
+        index = WorkLists(self.todo, self.replaced, self.sizes)
+        for key, (_, lists) in self.away.items():
+            index.mark(key, lists, away=True, awaited=self._is_awaited(key))
+        return index
+
+    def _key_and_value(self, sent: Any) -> tuple[Hashable, Any]:
+        """Return the key of a part from a client, and its value. A known part keeps its key when a class is renamed."""
+        keys, value = keys_and_value(sent)
+        if len(keys) == 1:
+            return keys[0], value
+        known = (key for parts in (self.done, self.away, self._index.pending) for key in keys if key in parts)
+        return next(known, keys[0]), value
 
     # --- work lists ---------------------------------------------------------------------------------------------------
 
     def plan(self, keys: list[Hashable], name: str, size: int | None, coord: Coordinator) -> None:
         """Add a batch job's unfinished work items to a work list. For a new list, ``size`` is its total length."""
-        todo = self.todo.setdefault(name, OrderedDict())
-        self.replaced.pop(name, None)
-        others = {each for each in self._lists(None) if each != name} if size is not None else set()
-        added = 0
-        for key, value in map(key_and_value, keys):
-            if key not in self.done:
-                self._keep_value(key, value)
-            if others:
-                shared = {each for each in others if self._has(each, key)}
-                self.replaced.update(dict.fromkeys(sorted(shared)))
-                others -= shared
+        index, added = self._index, 0
+        index.make_current(name)
+        for key, value in map(self._key_and_value, keys):
+            lists = self._lists_with(key)
+            if lists and size is not None:
+                for each in sorted((lists.keys() & index.current) - {name}):
+                    index.supersede(each)
+            if key in self.done:
+                continue
+            self._keep_value(key, value)
+            if name in lists:
+                continue
+            added += 1
             if key in self.away:
-                begun, lists = self.away[key]
-                if name not in lists:
-                    self.away[key] = begun, (*lists, name)
-                    added += 1
-            elif key not in self.done and key not in todo:
-                todo[key] = next((each[key] for each in self.todo.values() if key in each), 0)
-                added += 1
+                lists[name] = None
+                index.mark(key, [name], away=True, awaited=self._is_awaited(key))
+            else:
+                index.append(key, name, self.todo[next(iter(lists))][key] if lists else 0)
         self.sizes[name] = self.sizes.get(name, 0) + added if size is None else size
-        if not todo:
-            del self.todo[name]
         self._hand_out(coord)
 
-    def _has(self, name: str, key: Hashable) -> bool:
-        return (
-            key in self.todo.get(name, ())
-            or (key in self.done and (self.done[key] or SHARED) == name)
-            or (key in self.away and name in self.away[key][1])
-        )
+    def _lists_with(self, key: Hashable) -> ListNames:
+        if key in self.done:
+            return {self.done[key] or SHARED: None}
+        return self.away[key][1] if key in self.away else self._index.pending.get(key, {})
 
-    def _lists(self, name: str | None) -> list[str]:
+    def _lists(self, name: str | None) -> set[str]:
         """Return the work lists that a worker takes items from: ``name``, or all current lists if it is None."""
-        return [name] if name is not None else [each for each in self.sizes if each not in self.replaced]
+        return self._index.current if name is None else {name}
 
-    def _awaited(self, name: str | None) -> bool:
-        """Return whether a worker may still get a work item, from the given work list or from any list."""
-        lists = {*self._lists(name)}
-        held = (key for key, _ in self.doing.values())
-        backing_off = (key for key in self.resting if self.failures[key][0] < PATIENCE)
-        return any(not lists.isdisjoint(self.away[key][1]) for key in chain(held, backing_off))
+    def _is_awaited(self, key: Hashable) -> bool:
+        """Return whether workers wait for a part that is neither pending nor done."""
+        return key not in self.aside and (key not in self.resting or self.failures[key][0] < PATIENCE)
 
     # --- taking parts -------------------------------------------------------------------------------------------------
 
@@ -124,14 +134,14 @@ class Ledger(PartValues):
         worker = ttl, name, limit
         if (part := self._give(ticket, worker, coord)) is not None:
             return part
-        if not wait or not self._awaited(name):
+        if not wait or not self._index.is_awaited(name):
             return False
         self.workers[ticket] = worker
         return None
 
     def _give(self, ticket: str, worker: Worker, coord: Coordinator) -> list[Any] | None:
         ttl, name, limit = worker
-        todo = next((self.todo[each] for each in self._lists(name) if each in self.todo), None)
+        todo = self._index.next_todo(name)
         if todo is None:
             return None
         key, begun = next(iter(todo.items()))
@@ -143,43 +153,42 @@ class Ledger(PartValues):
         return [self.values.get(key, key), begun + 1]
 
     def _take_out(self, key: Hashable, begun: int) -> None:
-        lists = tuple([name for name, todo in self.todo.items() if key in todo])
+        lists = self._index.remove(key)
         self.away[key] = begun, lists
-        for name in lists:
-            del self.todo[name][key]
-            if not self.todo[name]:
-                del self.todo[name]
+        self._index.mark(key, lists, away=True, awaited=True)
 
     def move_to_front(self, name: Any, ticket: str) -> bool:
-        key, _ = key_and_value(name)
+        key, _ = self._key_and_value(name)
         if self._end_own_backoff(key, ticket):
             self._come_back(key)
-        lists = [todo for todo in self.todo.values() if key in todo]
-        for todo in lists:
-            todo.move_to_end(key, last=False)
+        lists = self._index.pending.get(key, {})
+        for each in lists:
+            self.todo[each].move_to_end(key, last=False)
         return bool(lists)
 
     def _come_back(self, key: Hashable, *, first: bool = False) -> None:
         begun, lists = self.away.pop(key)
+        self._index.mark(key, lists, away=False, awaited=False)
         for name in lists:
-            todo = self.todo.setdefault(name, OrderedDict())
-            todo[key] = begun
+            self._index.append(key, name, begun)
             if first:
-                todo.move_to_end(key, last=False)
+                self.todo[name].move_to_end(key, last=False)
 
     def _hand_out(self, coord: Coordinator) -> None:
         """Give each waiting worker a work item, or notify it that none remain."""
+        changed, self._index.changed = self._index.changed, set()
         if not self.workers:
             return
-        lists = {*self.workers.groups}  # those whose workers may get an answer
-        while (ticket := self.workers.oldest(lists)) is not None:
-            worker = self.workers[ticket]
+        heads = sorted(self.workers.heads([None, *changed]))
+        while heads:
+            _, ticket = heappop(heads)
+            _, name, _ = worker = self.workers[ticket]
             if (part := self._give(ticket, worker, coord)) is not None:
                 del self.workers[ticket]
                 coord.tell(ticket, part)
-                continue
-            lists.remove(name := worker[1])
-            if not self._awaited(name):
+                for head in self.workers.heads([name]):
+                    heappush(heads, head)
+            elif not self._index.is_awaited(name):
                 for each in [*self.workers.groups[name]]:
                     del self.workers[each]
                     coord.tell(each, False)
@@ -200,7 +209,8 @@ class Ledger(PartValues):
 
     def _mark_done(self, key: Hashable) -> None:
         _, lists = self.away.pop(key)
-        self.done[key] = lists[0]
+        self._index.mark(key, lists, away=False, awaited=False)
+        self.done[key] = next(iter(lists))
         self.values.pop(key, None)
         self.failures.pop(key, None)
 
@@ -211,6 +221,8 @@ class Ledger(PartValues):
                 self.away[key] = times - 1, self.away[key][1]
             if error is None or self._set_back(key, ticket, error):
                 self._come_back(key, first=not begun)
+            elif not self._is_awaited(key):
+                self._index.mark(key, self.away[key][1], away=True, awaited=False)
         self.limits.pop(ticket, None)
         self.workers.pop(ticket, None)
         coord.end(ticket)
@@ -225,7 +237,7 @@ class Ledger(PartValues):
 
     def drop(self, key: Hashable, coord: Coordinator) -> bool:
         """Skip a work item by marking it as done, and notify its worker. Return whether it was unfinished."""
-        key, _ = key_and_value(key)
+        key, _ = self._key_and_value(key)
         if key in self.away:
             self._clear(key)
             for ticket in [*self.doing.groups.get(key, ())]:
@@ -233,7 +245,7 @@ class Ledger(PartValues):
                 self.limits.pop(ticket, None)
                 coord.tell(ticket, None)
                 coord.end(ticket)
-        elif any(key in todo for todo in self.todo.values()):
+        elif key in self._index.pending:
             self._take_out(key, 0)
         else:
             return False
@@ -247,13 +259,15 @@ class Ledger(PartValues):
         Without ``keys``, requeue all failed parts. ``name`` is the caller's work list.
         """
         found = 0
-        for key, value in map(key_and_value, keys or self._failed()):
+        for key, value in map(self._key_and_value, keys or self._failed()):
             if key in self.done and not (value is key and lacks_value(key)):
                 self._keep_value(key, value)
                 lists = dict.fromkeys([self.done.pop(key) or SHARED, name or SHARED])
-                self.away[key] = 0, tuple(lists)
+                self.away[key] = 0, lists
                 for each in lists:
-                    self.sizes.setdefault(each, 0)
+                    if each not in self.sizes:
+                        self.sizes[each] = 0
+                        self._index.make_current(each)
             elif key not in self.resting and key not in self.aside:
                 continue
             self._clear(key)
@@ -271,9 +285,9 @@ class Ledger(PartValues):
 
     def counts(self, name: str | None) -> dict[str, int]:
         """Return the number of work items in each state, for one work list or for all current lists."""
-        lists = {*self._lists(name)}
+        lists = self._lists(name)
         todo = {key for each in lists for key in self.todo.get(each, ())}
-        away = [key for key, (_, own) in self.away.items() if not lists.isdisjoint(own)]
+        away = {key for each in lists for key in self._index.away.get(each, ())}
         resting, aside = (sum(key in state for key in away) for state in (self.resting, self.aside))
         # A held part counts even if its list is superseded.
         doing = len(self.doing) if name is None else len(away) - resting - aside
@@ -286,7 +300,10 @@ class Ledger(PartValues):
 
     def dump(self) -> tuple[Any, ...]:
         todo = {name: dict(todo) for name, todo in self.todo.items()}
-        return without_indexes(todo if each is self.todo else each for each in super().dump())
+        away = {key: (begun, tuple(lists)) for key, (begun, lists) in self.away.items()}
+        return without_indexes(
+            todo if each is self.todo else away if each is self.away else each for each in super().dump()
+        )
 
     @classmethod
     def load(cls, values: tuple[Any, ...]) -> Ledger:
@@ -299,7 +316,6 @@ class Ledger(PartValues):
         made: Ledger = super().load(values)
         if len(values) <= cls.__struct_fields__.index("values"):
             made._replace_parts_with_keys()
-        made.todo = {name: OrderedDict(todo) for name, todo in made.todo.items()}
         return made
 
     def _replace_parts_with_keys(self) -> None:
@@ -316,11 +332,12 @@ class Ledger(PartValues):
         def by_key(parts: dict[Any, Any]) -> Any:
             return {keys[part]: value for part, value in parts.items()}
 
-        self.todo = {name: by_key(todo) for name, todo in self.todo.items()}
+        self.todo = {name: OrderedDict(by_key(todo)) for name, todo in self.todo.items()}
         for field in "done", "away", "aside", "failures", "resting":
             setattr(self, field, by_key(getattr(self, field)))
         self.deadlines = [(due, turn, keys.get(part)) for due, turn, part in self.deadlines]
         self.doing.update({ticket: (keys[part], begun) for ticket, (part, begun) in self.doing.items()})
+        self._index = self._build_index()
 
     def check(self) -> None:
         super().check()
@@ -330,6 +347,7 @@ class Ledger(PartValues):
         assert len(todo | self.away.keys() | self.done.keys()) == len(todo) + len(self.away) + len(self.done), "1: one"
         assert self.values.keys() <= todo | self.away.keys(), "5: only unfinished parts have values"
         assert all(self.todo.values()), "2: no list without a part"
+        self._index.check(self._build_index())
         for _, name, _ in self.workers.values():
-            assert self._awaited(name), "3: for a reason"
+            assert self._index.is_awaited(name), "3: for a reason"
             assert not any(each in self.todo for each in self._lists(name)), "3: nobody waits for what is there"

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable
+from collections.abc import Callable, Hashable, Sequence
 from dataclasses import fields, is_dataclass
 from datetime import date, datetime, time, timedelta, timezone
 from decimal import Decimal
@@ -14,7 +14,8 @@ from uuid import UUID
 
 from rayraft.machine.digest import digest_of
 
-SEALED_PART: Final = "__rayraft_part__"  # a client sends (SEALED_PART, key, sealed part) for a part that is not its key
+# A client sends (SEALED_PART, key, sealed part, *former keys) for a part that is not its key.
+SEALED_PART: Final = "__rayraft_part__"
 _INSTANCE: Final = "__rayraft_instance__"
 _OWN_KEY: Final = frozenset(
     {str, int, bytes, float, bool, type(None), complex, range}
@@ -23,7 +24,11 @@ _OWN_KEY: Final = frozenset(
 _BASE_VALUES: Final[dict[Any, Any]] = {str: str.__str__, int: int.__int__, float: float.__float__, bytes: bytes}
 
 
-def part_key(part: Any) -> Any:
+def class_name(kind: type) -> tuple[str, str]:
+    return kind.__module__.replace("__mp_main__", "__main__"), kind.__qualname__
+
+
+def part_key(part: Any, name_of: Callable[[type], tuple[str, str]] = class_name) -> Any:
     """Return a value of standard types that identifies a part: the part itself if it has only such types.
 
     A part that equals a standard value, such as a named tuple, has that value as its key.
@@ -33,12 +38,12 @@ def part_key(part: Any) -> Any:
         return part
     for container in tuple, frozenset:
         if isinstance(part, container) and kind.__eq__ is container.__eq__:
-            keys = [part_key(each) for each in part]
+            keys = [part_key(each, name_of) for each in part]
             is_own_key = kind is container and all(key is each for key, each in zip(keys, part, strict=True))
             return part if is_own_key else container(keys)
     if (standard := _standard_value(part)) is not None and standard == part:
         return standard
-    return _INSTANCE, kind.__module__.replace("__mp_main__", "__main__"), kind.__qualname__, _content(part)
+    return _INSTANCE, *name_of(kind), _content(part, name_of)
 
 
 def _standard_value(part: Any) -> Any:
@@ -50,11 +55,11 @@ def _standard_value(part: Any) -> Any:
     return next((convert(part) for base, convert in _BASE_VALUES.items() if isinstance(part, base)), None)
 
 
-def _content(part: Any) -> Hashable:
+def _content(part: Any, name_of: Callable[[type], tuple[str, str]]) -> Hashable:
     if isinstance(part, Enum):
         return part.name or digest_of(part.value)  # a combination of flags may have no name
     if is_dataclass(part) and not isinstance(part, type) and part.__dataclass_params__.eq:  # type: ignore[attr-defined]
-        return tuple([part_key(getattr(part, field.name)) for field in fields(part) if field.compare])
+        return tuple([part_key(getattr(part, field.name), name_of) for field in fields(part) if field.compare])
     compared = dict(getattr(part, "__dict__", ()))
     if hasattr(part, "__del__") or not _equals_copy(part, compared):
         return digest_of(part)
@@ -79,8 +84,8 @@ def lacks_value(key: Any) -> bool:
     return any(map(lacks_value, key)) if type(key) in (tuple, frozenset) else type(key) is str and key == _INSTANCE
 
 
-def key_and_value(sent: Any) -> tuple[Hashable, Any]:
-    """Return the key of a part from a client, and what its worker gets. Earlier clients do not seal their parts."""
-    if type(sent) is tuple and len(sent) == 3 and type(sent[0]) is str and sent[0] == SEALED_PART:
-        return sent[1], sent[2]
-    return part_key(sent), sent
+def keys_and_value(sent: Any) -> tuple[Sequence[Hashable], Any]:
+    """Return a part's current and former keys, and what its worker gets. Earlier clients do not seal their parts."""
+    if type(sent) is tuple and len(sent) >= 3 and type(sent[0]) is str and sent[0] == SEALED_PART:
+        return (sent[1], *sent[3:]), sent[2]
+    return (part_key(sent),), sent
