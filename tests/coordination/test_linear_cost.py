@@ -7,6 +7,7 @@ include the work inside built-in containers, most of which a count of executed l
 from __future__ import annotations
 
 import gc
+import pickle
 import sys
 import time
 from collections.abc import Callable, Iterator
@@ -19,7 +20,7 @@ import pytest
 from rayraft.machine.coordination.coordinator import Coordinator
 from rayraft.machine.coordination.indexes import SortedNames
 from rayraft.machine.coordination.retries import WAKE_AT_ONCE
-from rayraft.machine.coordination.runs import RUNS
+from rayraft.machine.coordination.runs import RECORDING, RUNS
 from rayraft.machine.coordination.workflows import Submission
 from rayraft.machine.moment import APPLY_CONTEXT, now
 from rayraft.machine.services import Services
@@ -170,6 +171,36 @@ def idle_workers_and_sleeping_runs(coord: Any, items: list[str]) -> None:
 
 
 @workload
+def sleeping_runs_with_skewed_clocks(coord: Any, items: list[str]) -> None:
+    for number, each in enumerate(items):
+        coord.begin_run(each, b"code", now() + number * 5 % 15, 30)
+    pass_a_minute(coord, RUNS)
+    assert coord.count_runs("") == {"waiting": len(items)}
+
+
+@workload
+def runs_of_mixed_pools(coord: Any, items: list[str]) -> None:
+    coord.open_pool("pool", now())
+    for each in items:
+        assert coord.begin_run(f"pooled {each}", b"code", now(), 0, "pool") is False
+        coord.begin_run(each, b"code", now())
+        assert coord.join_run(RUNS, each, "", now())[0] == each
+    coord.open_pool("replacement", now(), ["pool"])
+    assert all(coord.open_pool(each, now()) and not coord.displaced_runs(each) for each in items)
+
+
+@workload
+def workers_of_mixed_versions(coord: Any, items: list[str]) -> None:
+    generation = coord.open_pool("pool", now())
+    for each in items:
+        coord.begin_run(each, b"code", now(), 0, "pool")
+        assert coord.serve_pool(RUNS, each + RECORDING, "pool", now(), generation)
+    for each in items:
+        coord.leave(each + RECORDING)
+        assert coord.serve_pool(RUNS, each, "pool", now(), generation) is None
+
+
+@workload
 def cancel_retry_and_delete_children(coord: Any, items: list[str]) -> None:
     coord.join_run(RUNS, OTHER, "parent", now(), b"code")
     for each in items:
@@ -193,6 +224,15 @@ def messages_and_steps(coord: Any, items: list[str]) -> None:
 def schedules(coord: Any, items: list[str]) -> None:
     for each in items:
         coord.set_schedule(each, b"code", now(), "", (EVERY_MINUTE, b"", b"", "all", "allow", ()), b"", ())
+        coord.report_clock(now())
+    pass_a_minute(coord, RUNS)
+    assert coord.run_outcome(f"{items[-1]}/1970-01-01T00:01:00Z")
+
+
+@workload
+def schedules_with_skewed_clocks(coord: Any, items: list[str]) -> None:
+    for each in items:
+        coord.set_schedule(each, b"code", now() + 3600, "", (EVERY_MINUTE, b"", b"", "all", "allow", ()), b"", ())
         coord.report_clock(now())
     pass_a_minute(coord, RUNS)
     assert coord.run_outcome(f"{items[-1]}/1970-01-01T00:01:00Z")
@@ -249,6 +289,18 @@ def test_simultaneous_deadlines_are_spread_over_several_commands() -> None:
         assert coord.look(QUEUE)["size"] == WAKE_AT_ONCE
         pass_a_minute(coord, QUEUE)
         assert coord.look(QUEUE)["size"] == len(items)
+
+
+def test_sleeping_runs_follow_clock_corrections_after_a_restart() -> None:
+    with applying(0) as (original, _):
+        for name, delay in ("late", 500), ("second", 120), ("first", 110):
+            original.begin_run(name, b"code", now(), delay)
+        original.report_clock(now() + 10)
+        restarted = pickle.loads(pickle.dumps(original))
+        assert restarted.__getstate__() == original.__getstate__()
+        restarted.report_clock(now() + 100)
+        pass_a_minute(restarted, RUNS)
+        assert [*restarted._places[RUNS].line] == ["first", "second"]
 
 
 def test_sorted_names_follow_changes_between_listings() -> None:

@@ -13,9 +13,9 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 from rayraft.machine.calls import encode_call
 from rayraft.machine.coordination import ledgers, retries
 from rayraft.machine.coordination.coordinator import Coordinator
-from rayraft.machine.coordination.ledgers import Ledger
 from rayraft.machine.coordination.queues import Jobs
 from rayraft.machine.coordination.retries import Retrying
+from rayraft.machine.coordination.work_lists import WorkLists
 from rayraft.machine.feed import decode_value
 from rayraft.machine.moment import APPLY_CONTEXT
 from rayraft.machine.objects import FIRE_TIMER_COMMAND, ObjectMachine
@@ -376,7 +376,8 @@ def an_id_is_forgotten_when_it_is_done(patch: pytest.MonkeyPatch) -> None:
 
 
 def parts_of_other_lists_are_handed_out(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Ledger, "_lists", lambda self, name: [*self.sizes])
+    next_todo = WorkLists.next_todo
+    patch.setattr(WorkLists, "next_todo", lambda self, name: next_todo(self, None))
 
 
 @pytest.mark.slow

@@ -85,7 +85,7 @@ class Coordinator(HandleMembers):
     def _settle(self, name: str) -> None:
         """Delete a lock, queue or other primitive if it is empty, and schedule a timer for its earliest deadline."""
         place = self._places.get(name)
-        if isinstance(place, Retrying) and not place.deadlines and not self._alarms and not place.is_idle:
+        if isinstance(place, Retrying) and not (place.deadlines or place.resting or self._alarms) and not place.is_idle:
             return  # the common case
         self._places.tidy(name)
         place = self._places.get(name)
@@ -584,7 +584,7 @@ class Coordinator(HandleMembers):
     def displaced_runs(self, pool: str) -> int:
         """Return how many workflow runs were started in this worker pool but are now assigned to another."""
         flows = self._places.get(RUNS)
-        return [*flows.displaced.values()].count(pool) if isinstance(flows, Workflows) else 0
+        return len(flows.displaced.groups.get(pool, ())) if isinstance(flows, Workflows) else 0
 
     @query
     def lacks_workers(self, run: str) -> bool:

@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
-from collections import Counter, OrderedDict
+from collections import Counter
 from collections.abc import Iterator, Sequence
+from heapq import heappop, merge
 from itertools import islice
+from math import inf
+from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Final
 
 from msgspec import field
-from msgspec.structs import astuple
+from msgspec.structs import asdict, astuple
 
 from rayraft.machine.coordination.indexes import SortedNames, TicketIndex, without_indexes
 from rayraft.machine.coordination.places import process_of
 from rayraft.machine.coordination.pools import DISPATCHER, SHARED_POOL, Pool, Pooling
+from rayraft.machine.coordination.retries import WAKE_AT_ONCE
 from rayraft.machine.coordination.runs import (
     BACKOFF,
     CANCELLED,
@@ -21,12 +25,14 @@ from rayraft.machine.coordination.runs import (
     INTERNAL,
     LEFT,
     QUERY,
+    RECORDED_CALLS,
     RESTING,
     WAITING,
     WORKING,
     Run,
     known_generation,
 )
+from rayraft.machine.coordination.wakeups import WakeupHeap
 from rayraft.machine.moment import new_token, now
 
 if TYPE_CHECKING:
@@ -35,10 +41,11 @@ if TYPE_CHECKING:
 DEATHS: Final = 10  # consecutive worker crashes at one step before the run fails
 FAR: Final = 9e8  # seconds; effectively forever
 DRIFT: Final = 1.0  # seconds of clock drift tolerated before wake-up times are corrected
+GENERATIONS: Final = 0, RECORDED_CALLS  # the values of `Run.generation`
 FIRST_INDEX_FIELD: Final = Run.__struct_fields__.index("dependents")
 
 
-class Scheduling(Pooling):
+class Scheduling(Pooling, dict=True):
     """The workflow runs of a coordinator, by name.
 
     1. A run is held by one ticket, queued for a pool worker, unclaimed (`LEFT`), suspended or finished. Only a run that
@@ -51,15 +58,26 @@ class Scheduling(Pooling):
 
     ahead: float = 0.0  # wall-clock time minus log time, as last reported by a caller
     asking: dict[str, tuple[str, bool]] = {}  # ticket -> (the run it awaits, whether it can execute the run)
-    line: dict[str, None] = {}  # queued runs
+    line: TicketIndex[tuple[str, int]] = {}  # type: ignore[assignment]  # queued run -> (pool, generation of rules)
     listeners: dict[str, tuple[str, str, str, bytes]] = {}  # tickets that wait for a message, with the receiving step
     runs: SortedNames[Run] = field(default_factory=SortedNames)
     taken: dict[str, str] = {}  # ticket -> run
-    # Idle worker ticket -> pool; None is the shared pool.
-    workers: TicketIndex[str | None] = {}  # type: ignore[assignment]
+    workers: TicketIndex[tuple[str, int]] = {}  # type: ignore[assignment]  # the same for idle workers, by ticket
 
     def __post_init__(self) -> None:
-        self.line, self.workers = OrderedDict(self.line), TicketIndex(lambda pool: pool or SHARED_POOL, self.workers)
+        """Build the indexes from the stored form, which `dump` restores."""
+        super().__post_init__()
+        line = {name: (self.pool_of(name), self.runs[name].generation) for name in self.line}
+        workers: Any = {ticket: (key or SHARED_POOL, known_generation(ticket)) for ticket, key in self.workers.items()}
+        self.line, self.workers = TicketIndex(tuple, line), TicketIndex(tuple, workers)
+        self._executing = TicketIndex(str, self._executing_runs())
+        self._wakeups = WakeupHeap(self.resting)
+        turns = {name: turn for due, turn, name in sorted(self.deadlines) if self.resting.get(name) == due}
+        for name, turn in turns.items():
+            if (until := self._wakeup_time(name)) is not None:
+                self._wakeups.add(name, until, turn)
+        moved = {turn for _, turn, _ in self._wakeups}
+        self.deadlines = sorted(each for each in self.deadlines if each[1] not in moved)
 
     def state(self, name: str) -> str:
         run = self.runs[name]
@@ -145,10 +163,10 @@ class Scheduling(Pooling):
         """
         if key != SHARED_POOL and not self.is_current(key, generation):
             return False
-        line = self.pools[key].line if key in self.pools else (name for name in self.line if name not in self.assigned)
-        if (name := next((each for each in line if self.runs[each].can_execute(ticket)), None)) is not None:
+        known = known_generation(ticket)
+        if (name := self.line.oldest([(key, each) for each in GENERATIONS if each <= known])) is not None:
             return self._give(ticket, name, coord)
-        self.workers[ticket] = key or None
+        self.workers[ticket] = key, known
         return None
 
     def adopt(self, ticket: str, former: str, coord: Coordinator) -> list[Any] | bool:
@@ -167,7 +185,7 @@ class Scheduling(Pooling):
         run = self.runs[name]
         run.since = now()
         if run.kept:
-            ticket = next(filter(run.can_execute, self._idle_workers(self.pool_of(name))), None)
+            ticket = self.workers.oldest([(self.pool_of(name), each) for each in GENERATIONS if each >= run.generation])
         else:
             ticket = next((each for each in run.askers if self.asking[each][1] and run.can_execute(each)), None)
         if ticket is not None:
@@ -175,7 +193,7 @@ class Scheduling(Pooling):
             self._stop_asking(ticket)
             coord.tell(ticket, self._give(ticket, name, coord))
         elif run.kept:
-            self.line[name] = None
+            self.line[name] = self.pool_of(name), run.generation
             if name in self.assigned:
                 self.pools[self.assigned[name]].line[name] = None
 
@@ -191,6 +209,8 @@ class Scheduling(Pooling):
             run.generation = known_generation(ticket)
         run.ticket, run.token, run.since, run.begun = ticket, new_token(), now(), run.begun + 1
         self.taken[ticket] = name
+        if run.kept:
+            self._executing[name] = self.pool_of(name)
         self.limits[ticket] = DEATHS
         coord.begin(ticket, None)
         return self.answer(ticket) or []
@@ -203,7 +223,7 @@ class Scheduling(Pooling):
         The pool takes over the workflow runs of ``replaces``, and reclaims the runs that were started in it.
         """
         generation = self._open(key)
-        for name in [name for name, origin in self.displaced.items() if origin == key]:
+        for name in [*self.displaced.groups.get(key, ())]:
             self._move(name, key, coord)
         if lost := {*replaces} - {key}:
             for name in [name for name in self._unfinished() if self.pool_of(name) in lost]:
@@ -224,10 +244,10 @@ class Scheduling(Pooling):
         in_use = len(self.pools) > 1 if key == DISPATCHER else pool.size > 0
         # A run that idle workers have left queued needs newer ones, which the dispatcher starts once these exit.
         has_work = any(not self.runs[name].generation or now() - self.runs[name].since <= idle_s for name in pool.line)
-        if has_work or (if_empty and in_use) or now() - pool.last_active < idle_s or key in self._working_pools():
+        if has_work or (if_empty and in_use) or now() - pool.last_active < idle_s or key in self._executing.groups:
             return False
         horizon = now() + idle_s
-        if pool.size and any(due < horizon and self.pool_of(name) == key for name, due in self.resting.items()):
+        if pool.size and any(self.pool_of(name) == key and self._deadline(name) < horizon for name in self.resting):
             return False
         for ticket in [*self._idle_workers(key)]:
             del self.workers[ticket]
@@ -253,6 +273,8 @@ class Scheduling(Pooling):
         if is_queued:
             self._leave_line(name)
         self._assign(name, key)
+        if self.runs[name].ticket:
+            self._executing[name] = key
         if is_queued:
             self._offer(name, coord)
 
@@ -261,7 +283,8 @@ class Scheduling(Pooling):
         return [name for name, run in self.runs.items() if run.kept and self.state(name) != DONE]
 
     def _idle_workers(self, key: str) -> Iterator[str]:
-        return iter(self.workers.groups.get(key, ()))
+        groups = [self.workers.groups[key, each].items() for each in GENERATIONS if (key, each) in self.workers.groups]
+        return (ticket for ticket, _ in merge(*groups, key=itemgetter(1)))
 
     def _lacks_capable_worker(self, name: str) -> bool:
         """Return whether a run is ready, but the workers that wait for it do not know its replay rules."""
@@ -269,15 +292,15 @@ class Scheduling(Pooling):
             return any(self._idle_workers(self.pool_of(name)))
         return self.state(name) == LEFT and any(self.asking[each][1] for each in self.runs[name].askers)
 
-    def _working_pools(self) -> Iterator[str]:
-        return (self.pool_of(name) for name in self.taken.values() if self.runs[name].kept)
+    def _executing_runs(self) -> dict[str, str]:
+        return {name: self.pool_of(name) for name in self.taken.values() if self.runs[name].kept}
 
     def has_workers(self, key: str) -> bool:
-        return any(self._idle_workers(key)) or key in self._working_pools()
+        return key in self._executing.groups or any((key, each) in self.workers.groups for each in GENERATIONS)
 
     def pool_summaries(self) -> dict[str, dict[str, int]]:
         """Return each pool's generation, and how many runs, queued runs, running runs and idle workers it has."""
-        working, idle = Counter(self._working_pools()), Counter(self.workers.values())
+        working, idle = Counter(self._executing.values()), Counter(key for key, _ in self.workers.values())
         return {
             key: {
                 "generation": pool.generation,
@@ -346,10 +369,15 @@ class Scheduling(Pooling):
     def _suspend(self, name: str, until: float | None, listens: bool) -> None:
         run = self.runs[name]
         run.since, run.until, run.listens = now(), until, listens
-        self._rest(name, FAR if until is None else min(FAR, max(0.0, until - self.ahead - now())))
+        if until is None:
+            self._rest(name, FAR)
+        else:
+            self.rests += 1
+            self._wakeups.add(name, until, self.rests)
 
     def _take_back(self, ticket: str, coord: Coordinator) -> str:
         name = self.taken.pop(ticket)
+        self._executing.pop(name, None)
         self.limits.pop(ticket, None)
         run = self.runs[name]
         run.ticket, run.doing, run.waits, run.since = "", [], (), now()
@@ -416,11 +444,38 @@ class Scheduling(Pooling):
         """Correct the wake-up times of suspended runs, because log time pauses while all nodes are down."""
         if abs(clock - now() - self.ahead) > DRIFT:
             self.ahead = clock - now()
-            for name in [*self.resting]:
-                if self.runs[name].until is not None:
-                    self._suspend(name, self.runs[name].until, self.runs[name].listens)
-            valid = {name: (due, turn, name) for due, turn, name in self.deadlines if self.resting.get(name) == due}
-            self.deadlines = sorted(valid.values())
+        if len(self.deadlines) > 2 * len(self.resting):
+            valid = [each for each in sorted(self.deadlines, reverse=True) if self.resting.get(each[2]) == each[0]]
+            self.deadlines = sorted({each[2]: each for each in valid}.values())
+
+    def _wakeup_time(self, name: str) -> float | None:
+        """Return the time at which a suspended run resumes, if it follows the callers' clocks."""
+        return self.runs[name].until
+
+    def _deadline(self, name: str) -> float:
+        """Return the log time at which a suspended run resumes."""
+        run, due = self.runs[name], self.resting[name]
+        if due != inf or run.until is None:
+            return due
+        return run.since + min(FAR, max(0.0, run.until - self.ahead - run.since))
+
+    def _earliest(self) -> tuple[float, int, str] | None:
+        entries = [] if super().next_deadline is None else [self.deadlines[0]]
+        if (wakeup := self._wakeups.first()) is not None:
+            entries.append((self._deadline(wakeup[2]), *wakeup[1:]))
+        return min(entries, default=None)
+
+    @property
+    def next_deadline(self) -> float | None:
+        return None if (entry := self._earliest()) is None else entry[0]
+
+    def _rested(self) -> Iterator[str]:
+        for _ in range(WAKE_AT_ONCE):
+            if (entry := self._earliest()) is None or entry[0] > now():
+                return
+            if self.resting.pop(entry[2]) != inf:
+                heappop(self.deadlines)
+            yield entry[2]
 
     # --- user operations ----------------------------------------------------------------------------------------------
 
@@ -541,17 +596,24 @@ class Scheduling(Pooling):
         return {**self.counts(""), "kept": kept, "workers": workers}
 
     def dump(self) -> tuple[Any, ...]:
-        runs = {name: run.dump() for name, run in self.runs.items()}
-        pools = {key: without_indexes(astuple(pool)) for key, pool in self.pools.items()}
-        return without_indexes(
-            runs if each is self.runs else pools if each is self.pools else each for each in astuple(self)
-        )
+        resting = {name: self._deadline(name) for name in self.resting}
+        stored = {
+            "runs": {name: run.dump() for name, run in self.runs.items()},
+            "pools": {key: without_indexes(astuple(pool)) for key, pool in self.pools.items()},
+            "line": dict.fromkeys(self.line),
+            "workers": {ticket: key or None for ticket, (key, _) in self.workers.items()},
+            "resting": resting,
+            "deadlines": sorted([*self.deadlines, *((resting[name], turn, name) for _, turn, name in self._wakeups)]),
+        }
+        return without_indexes((asdict(self) | stored).values())
 
     @classmethod
     def load(cls, values: tuple[Any, ...]) -> Scheduling:
-        made: Scheduling = super().load(values)
-        lacks_indexes = any(len(run) <= FIRST_INDEX_FIELD for run in made.runs.values())  # type: ignore[arg-type]
-        made.runs = SortedNames({name: Run(*run) for name, run in made.runs.items()})  # type: ignore[misc]
+        fields = dict(zip(cls.__struct_fields__, values, strict=False))
+        lacks_indexes = any(len(run) <= FIRST_INDEX_FIELD for run in fields["runs"].values())
+        fields["runs"] = SortedNames({name: Run(*run) for name, run in fields["runs"].items()})
+        fields["resting"] = dict(fields.get("resting", ()))  # the wake-up heap changes it
+        made = cls(**fields)
         made.pools = {key: Pool(*pool) for key, pool in made.pools.items()}  # type: ignore[misc]
         if lacks_indexes:
             made.rebuild_indexes()
@@ -578,11 +640,15 @@ class Scheduling(Pooling):
             assert run.size == sum(len(step[3]) for step in run.steps.values())
             assert not (run.listens and run.mail and name in self.resting), "3: nor rests until it comes"
             assert not run.ticket or run.can_execute(run.ticket), "5: its worker knows its rules"
-        for name in self.line:
+        for name, group in self.line.items():
+            assert group == (self.pool_of(name), self.runs[name].generation), "4, 5: it waits for the right workers"
             idle = self._idle_workers(self.pool_of(name))
             assert not any(map(self.runs[name].can_execute, idle)), "2: a worker takes what waits"
         assert self.assigned.keys() <= {*self._unfinished()}, "4: only unfinished runs are in a pool"
-        assert all(self.generation_of(key) for key in self.workers.values() if key), "4: a closed pool has no workers"
+        assert all(self.generation_of(key) for key, _ in self.workers.values() if key), "4: no workers in a closed pool"
+        assert self._executing == self._executing_runs(), "4: each pool knows its executing runs"
+        self._wakeups.check()
+        assert all((due == inf) == (self._wakeup_time(name) is not None) for name, due in self.resting.items())
         for key, pool in self.pools.items():
             assert [*pool.line] == [name for name in self.line if self.pool_of(name) == key], "4: it has its own line"
         asking = {ticket: name for name, run in self.runs.items() for ticket in run.askers}

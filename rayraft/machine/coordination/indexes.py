@@ -49,6 +49,13 @@ class TicketIndex(MutableMapping[str, Value]):
         if not self.groups[group]:
             del self.groups[group]
 
+    def pop(self, ticket: str, *default: Any) -> Any:  # type: ignore[override]
+        if ticket not in self._values and default:  # the inherited method raises and catches, which is slow
+            return default[0]
+        value = self._values[ticket]
+        del self[ticket]
+        return value
+
     def __getitem__(self, ticket: str) -> Value:
         return self._values[ticket]
 

@@ -7,6 +7,7 @@ from typing import Final
 
 from msgspec import Struct
 
+from rayraft.machine.coordination.indexes import TicketIndex
 from rayraft.machine.coordination.retries import Retrying
 from rayraft.machine.moment import new_token, now
 
@@ -38,8 +39,11 @@ class Pooling(Retrying, kw_only=True):
     """
 
     assigned: dict[str, str] = {}  # the pool of each unfinished run outside the shared pool
-    displaced: dict[str, str] = {}  # the pool that a run was started in
+    displaced: TicketIndex[str] = {}  # type: ignore[assignment]  # the pool that a run was started in
     pools: dict[str, Pool] = {}
+
+    def __post_init__(self) -> None:
+        self.displaced = TicketIndex(str, self.displaced)
 
     def pool_of(self, name: str) -> str:
         return self.assigned.get(name, SHARED_POOL)

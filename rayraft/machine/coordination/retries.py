@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Hashable, Iterator, Sequence
 from heapq import heappop, heappush
+from math import inf
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from rayraft.machine.coordination.places import NamedPlace, process_of
@@ -31,7 +32,7 @@ class Retrying(NamedPlace, kw_only=True):  # kw_only puts these fields after tho
 
     1. Work that has failed more than `AT_ONCE` times backs off exponentially (``resting``), and other work goes first.
     2. Work that reaches its worker's failure limit is dead-lettered (``aside``) until it is retried or dropped.
-    3. Every delayed item has an entry in ``deadlines``.
+    3. Every delayed item with a finite deadline has an entry in ``deadlines``.
     """
 
     aside: dict[Any, None] = {}
@@ -125,4 +126,4 @@ class Retrying(NamedPlace, kw_only=True):  # kw_only puts these fields after tho
         assert not self.aside.keys() & self.resting.keys(), "2: set aside, or at rest"
         assert self.aside.keys() <= self.failures.keys(), "2: for a reason"
         deadlines = {(item, due) for due, _, item in self.deadlines}
-        assert self.resting.items() <= deadlines, "3: each rest has its end"
+        assert all(due == inf for _, due in self.resting.items() - deadlines), "3: each rest has its end"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Sequence
+from heapq import heappop, heappush
 from math import inf
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -70,7 +71,19 @@ class Schedules(Workflows, kw_only=True):
     schedules: dict[str, ScheduleState] = {}
     clock_offset: float = 0.0  # the workers' wall-clock time minus log time
     reported_offset: float = 0.0  # the same, according to the last report alone
-    has_new_expressions: bool = False  # whether a doubtful clock has dated an expression since that report
+    has_new_expressions: bool = False  # whether the next report must revisit all schedules, as after the first
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        self._dated: list[tuple[int, str]] = []  # a max-heap by the time of the last expression, with stale entries
+
+    def _index_dates(self) -> None:
+        self._dated = sorted((-schedule.expressions[-1][0], name) for name, schedule in self.schedules.items())
+
+    def _index_date(self, name: str) -> None:
+        heappush(self._dated, (-self.schedules[name].expressions[-1][0], name))
+        if len(self._dated) > 2 * len(self.schedules):
+            self._index_dates()
 
     # --- definition ---------------------------------------------------------------------------------------------------
 
@@ -106,10 +119,9 @@ class Schedules(Workflows, kw_only=True):
             self.drop(name, coord)
             self.forget(name, None, coord)
         self.runs[name] = Run(code=code, kept=True, since=now(), doing=pause)
-        # The next report revisits every schedule, so ask for that only if this client's clock may need correcting.
-        is_ahead = schedule.expressions[-1][0] > self.clock_offset + now() + MAX_SKEW - 2 * DRIFT
-        self.has_new_expressions |= is_ahead or not self.schedules
+        self.has_new_expressions |= not self.schedules
         self.schedules[name] = schedule
+        self._index_date(name)
         self._assign(name, pool)
         self._add_modules(name, submission)
         if pause:
@@ -145,7 +157,8 @@ class Schedules(Workflows, kw_only=True):
         """Resume a stopped schedule from now on, as `set_schedule` does."""
         if (schedule := self.schedules.get(name)) is not None:
             since = int(max(self.ahead, self.clock_offset) + now())
-            schedule.expressions, self.has_new_expressions = [(since, schedule.expressions[-1][1])], True
+            schedule.expressions = [(since, schedule.expressions[-1][1])]
+            self._index_date(name)
         super()._retry_one(name, coord, told=told)
 
     def _outlives_retention(self, name: str) -> bool:
@@ -203,9 +216,8 @@ class Schedules(Workflows, kw_only=True):
         run.since, run.until = now(), None if tick is None else float(tick)
         self._rest(name, FAR if tick is None else min(FAR, max(CATCH_UP_PAUSE, tick - self.clock_offset - now())))
 
-    def _suspend(self, name: str, until: float | None, listens: bool) -> None:
-        if until is None or name not in self.schedules:
-            super()._suspend(name, until, listens)
+    def _wakeup_time(self, name: str) -> float | None:
+        return None if name in self.schedules else super()._wakeup_time(name)
 
     def report_clock(self, clock: float) -> None:
         """Record the wall-clock time of a worker, the dispatcher or the program that has restarted the group.
@@ -213,15 +225,23 @@ class Schedules(Workflows, kw_only=True):
         A report can be delayed but never early, so it takes two in a row to set the clock back.
         """
         offset, self.reported_offset = max(self.reported_offset, clock - now()), clock - now()
-        if abs(offset - self.clock_offset) <= DRIFT and not self.has_new_expressions:
-            return
-        self.clock_offset, self.has_new_expressions = offset, False
-        present = int(offset + now())
-        for name, schedule in self.schedules.items():
-            if schedule.expressions[-1][0] > present + MAX_SKEW:
-                schedule.expressions = [(min(since, present), cron) for since, cron in schedule.expressions]
+        names = self._correct_future_expressions(int(offset + now()))
+        if abs(offset - self.clock_offset) > DRIFT or self.has_new_expressions:
+            self.clock_offset, self.has_new_expressions, names = offset, False, [*self.schedules]
+        for name in names:
             if name in self.resting and not self.runs[name].doing:
                 self._wait_for_next_tick(name)
+
+    def _correct_future_expressions(self, present: int) -> list[str]:
+        """Move the expressions that a fast clock has dated back to the present. Return their schedules."""
+        names = []
+        while self._dated and -self._dated[0][0] > present + MAX_SKEW:
+            _, name = heappop(self._dated)
+            if (schedule := self.schedules.get(name)) and schedule.expressions[-1][0] > present + MAX_SKEW:
+                schedule.expressions = [(min(since, present), cron) for since, cron in schedule.expressions]
+                self._index_date(name)
+                names.append(name)
+        return sorted(names)  # stale entries must not affect the order
 
     # --- storage ------------------------------------------------------------------------------------------------------
 
@@ -233,6 +253,7 @@ class Schedules(Workflows, kw_only=True):
     def load(cls, values: tuple[Any, ...]) -> Any:
         made: Any = super().load(values)
         made.schedules = {name: ScheduleState(*schedule) for name, schedule in made.schedules.items()}
+        made._index_dates()
         return made
 
     def check(self) -> None:
