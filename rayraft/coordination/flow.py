@@ -677,7 +677,7 @@ class Flow(Primitive):
         status = yield from self._status()
         response = yield from run_calls(self._coordinator).delete(self.name, caller)
         if response is True:
-            _warn_of_deleted_work(self.name, status)
+            warn_of_deleted_work(self.name, status)
             warn_of_removed_jobs(self.name, removals(history), is_deleted=True)
         if isinstance(response, str):
             log.warning(
@@ -703,12 +703,12 @@ def _finished_jobs(entries: dict[str, Step]) -> list[str]:
     return [step[0] for key, step in entries.items() if (end := entries.get(HOLDING + key)) and end[3] == FINISHED]
 
 
-def _warn_of_deleted_work(name: str, status: dict[str, Any]) -> None:
+def warn_of_deleted_work(name: str, status: dict[str, Any]) -> None:
     if status.get("cleaning_up") or (status.get("steps") and status["state"] not in (DONE, FAILED, CANCELLED)):
         log.warning(
             "the run %r was deleted without its cleanup: to run that, cancel() and wait for result() first", name
         )
-    if status["state"] != DONE and (unread := status.get("unread_messages")):
+    if unread := status.get("unread_messages"):
         log.warning("the run %r was deleted with %d unread message(s)", name, unread)
 
 

@@ -9,7 +9,7 @@ from typing import Any, Final
 from rayraft.client.handle import Handle
 from rayraft.client.waiting import wait
 from rayraft.coordination.features import features_of, other_python_of, require_lifecycle
-from rayraft.coordination.flow import Flow
+from rayraft.coordination.flow import Flow, warn_of_deleted_work
 from rayraft.coordination.journal import CURRENT_WORKFLOW_SCOPE, Branch, current_run_name
 from rayraft.coordination.outcomes import remove_files, spilled_files
 from rayraft.coordination.paused import resume_paused
@@ -92,8 +92,8 @@ class Flows:
         """Move the runs of ``function`` that are not done to its current code, and return how many were moved.
 
         Each run keeps its arguments, including its ``self`` and those of a partial, and its history, state, timers and
-        messages. A run that is executing gets the code at its next replay. Started runs move to this process's runtime
-        environment. A run that cannot be moved keeps its code, and a warning gives the reason.
+        messages. A run that is executing gets the code at its next replay, and a warning names it. Started runs move to
+        this process's runtime environment. A run that cannot be moved keeps its code, and a warning gives the reason.
 
         Args:
             function: The workflow. Its runs are found by its module and name.
@@ -131,20 +131,23 @@ class Flows:
                     name: run for name, run in page if not run["cleaning_up"] and (not age or run["since"] <= before)
                 }
                 for each in FINISHED_STATES:
-                    steps = {name: run["steps"] for name, run in old.items() if run["state"] == each}
-                    deleted += (forgotten := self._forget(steps, each))
-                    kept += len(steps) - forgotten
+                    statuses = {name: run for name, run in old.items() if run["state"] == each}
+                    deleted += (forgotten := self._forget(statuses, each))
+                    kept += len(statuses) - forgotten
             count, is_final = count + deleted, not (deleted and kept and {*states} != {DONE})
         return count
 
-    def _forget(self, steps: dict[str, int], state: str) -> int:
-        """Delete runs unless their state has changed. Runs with steps may have spilled results to files."""
+    def _forget(self, statuses: dict[str, dict[str, Any]], state: str) -> int:
+        """Delete runs unless their state has changed. Those that may have spilled files or messages go one by one."""
         group, count = self._coordinator, 0
-        for name in filter(steps.get, steps):
+        separate = {name: run for name, run in statuses.items() if run["steps"] or run.get("unread_messages")}
+        for name, status in separate.items():
             files = spilled_files(entry[3] for _, entry in wait(Flow(group, name)._history()))
             count += (forgotten := run_calls(group).delete_many([name], state, current_run_name()))
-            remove_files(files if forgotten else ())
-        names = [name for name, number in steps.items() if not number]
+            if forgotten:
+                warn_of_deleted_work(name, status)
+                remove_files(files)
+        names = [name for name in statuses if name not in separate]
         return count + (run_calls(group).delete_many(names, state, current_run_name()) if names else 0)
 
     def set_retention(self, period: Duration | None) -> None:

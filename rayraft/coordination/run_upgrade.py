@@ -21,7 +21,7 @@ from rayraft.coordination.replay.runtime import backend_for
 from rayraft.coordination.run_calls import run_calls
 from rayraft.errors import BadCall
 from rayraft.machine.coordination.pools import CLOSED, SHARED_POOL
-from rayraft.machine.coordination.runs import ARGUMENTS, NO_MODULES
+from rayraft.machine.coordination.runs import ARGUMENTS, NO_MODULES, WORKING
 from rayraft.machine.coordination.workflows import Submission
 
 log = logging.getLogger("rayraft")
@@ -45,6 +45,7 @@ class RunUpgrade:
         self._group, self._function = group, CurrentFunction(function, any_script=bool(prefix))
         self._pools: dict[str, str] = {}  # by the hash of their modules
         self._moved: set[str] = set()
+        self._executing: set[str] = set()  # the moved runs whose process may have loaded the old code
         self._skipped: dict[str, list[str]] = defaultdict(list)  # by reason
         self._stale: dict[str, list[str]] = {}  # the functions in each run's arguments that keep their code
 
@@ -63,6 +64,12 @@ class RunUpgrade:
                 f"{len(runs)} upgraded run(s) ({_listed(runs)}) keep the old code of {_listed(functions)} in their "
                 "arguments. A function is replaced only if it is defined at the top level of an imported module or "
                 "class, and was not passed to continue_as_new. Have the workflow refer to it by name instead"
+            )
+        if runs := sorted(self._executing):
+            log.warning(
+                f"{len(runs)} upgraded run(s) ({_listed(runs)}) are executing, and may use the old code until their "
+                "next replay, even for the retries of a step. To switch now, call terminate() and then retry(), "
+                "which repeats the steps in flight"
             )
         return len(self._moved)
 
@@ -109,14 +116,21 @@ class RunUpgrade:
 
     def _replace(self, replacements: list[_Replacement]) -> list[str]:
         """Send the replacements, and return the runs that have changed since they were read."""
-        changed = []
+        changed, moved = [], []
         for each, reply in [(each, self._send(each)) for each in replacements]:
             response = reply.result()
             if response in (CLOSED, NO_MODULES):
                 response = self._resend(each)
             if response is True:
-                self._moved.add(each.name)
-            if response is not True or (not each.is_started and self._is_started(each.name)):  # it needs a pool
+                moved.append((each, unlogged(self._group.runs.remote(each.name, exact=True))))
+            else:
+                changed.append(each.name)
+        for each, statuses in moved:
+            status = statuses.result().get(each.name, {})
+            self._moved.add(each.name)
+            if status.get("state") == WORKING or (status.get("cleaning_up") and status["process"]):
+                self._executing.add(each.name)
+            if status.get("kept") and not each.is_started:  # it needs a pool
                 changed.append(each.name)
         return changed
 
@@ -137,9 +151,6 @@ class RunUpgrade:
         pool = self._pools[modules] if each.is_started else SHARED_POOL
         submission = run_calls(group).submission_arguments(Submission(each.signature, modules=modules, sources=sources))
         return unlogged(group.replace_run_code.remote(each.name, each.expected, each.code.data, pool, *submission))
-
-    def _is_started(self, name: str) -> bool:
-        return bool(self._group.runs(name, exact=True).get(name, {}).get("kept"))
 
 
 def _listed(names: list[str]) -> str:

@@ -14,6 +14,7 @@ from rayraft.client.handle import Handle
 from rayraft.errors import BadCall
 from rayraft.machine.coordination.runs import NO_STORED_CODE, RUNS
 from rayraft.machine.coordination.workflows import Submission
+from rayraft.testing import Sandbox
 from tests.coordination.test_flow_children import checked, refund, releasing, states, take  # noqa: F401
 from tests.coordination.workflow_support import anew, coord, do, drain, flow, kept, log  # noqa: F401
 
@@ -146,3 +147,22 @@ def test_one_retry_covers_every_child_whose_failure_the_parent_has_not_seen(coor
     drain(coord)
     assert [name for name, _ in Flows(coord).list(state="done")] == [*"abc", "main"]
     assert log == ["failed", "fixed", *["refund"] * 3]
+
+
+@pytest.mark.parametrize("how", ["retention", "forget"])
+def test_bulk_deletion_reports_unread_messages(how: str, caplog: pytest.LogCaptureFixture) -> None:
+    with Sandbox() as sandbox:
+        runs = Flows(group := sandbox.start(rayraft.Coordinator))
+        quiet, mailed = (Flow(group, name, int).start(delay=3600) for name in ("quiet", "mailed"))
+        mailed.send("hello")
+        quiet.cancel()
+        mailed.cancel()
+        if how == "forget":
+            assert runs.forget(state="cancelled") == 2
+        else:
+            runs.set_retention(60)
+            sandbox.advance(120)
+        assert not runs.counts()
+    (warning,) = (each for each in caplog.messages if "unread" in each)
+    assert "'mailed'" in warning
+    assert "1 unread message(s)" in warning

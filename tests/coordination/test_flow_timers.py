@@ -188,3 +188,21 @@ def test_replay_that_does_not_cancel_a_cancelled_step_names_it(sandbox: Sandbox)
     run = suspended(sandbox, main)
     sandbox.advance(hours=2)
     assert "do_async('late'), but the workflow now does not cancel it" in run.status()["error"]
+
+
+def test_long_asyncio_sleep_keeps_its_deadline_across_a_crash_before_any_suspension(sandbox: Sandbox) -> None:
+    async def work() -> None:
+        await do_async("first")
+        await do_async("second")
+
+    async def main() -> None:
+        await asyncio.gather(asyncio.sleep(3600), work())
+
+    coord = sandbox.start(rayraft.Coordinator)
+    crash(Flow(coord, "run", main), before="second")
+    sandbox.advance(minutes=40)
+    run = Flow(coord, "run", main).start()
+    sandbox.advance(minutes=15)
+    assert run.status()["state"] != "done"
+    sandbox.advance(minutes=10)
+    assert (run.status()["state"], log) == ("done", ["first", "second"])

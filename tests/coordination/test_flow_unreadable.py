@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from pathlib import Path
 from typing import Any
 
@@ -63,3 +64,43 @@ def test_retry_does_not_repeat_a_step_whose_result_is_readable_again(coord: Hand
         assert Flow(coord, "report").retry()
     Flow(coord, "report", report).result()
     assert log == ["export", "middle", "end"]
+
+
+@pytest.mark.parametrize("is_fixed", [True, False])
+@pytest.mark.parametrize("has_cleanup_begun", [True, False])
+def test_retry_of_a_cancelled_run_discards_only_what_is_still_unreadable(
+    coord: Handle, tmp_path: Path, is_fixed: bool, has_cleanup_begun: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    @step(spill_dir=tmp_path / "mount")
+    def export() -> bytes:
+        log.do("export")
+        return bytes(200_000)
+
+    def report() -> Any:
+        export()
+        try:
+            return receive()
+        except asyncio.CancelledError:
+            do("refund")
+            receive()
+            raise
+
+    (tmp_path / "mount").mkdir()
+    run = Flow(coord, "report", report).start()
+    drain(coord)
+    run.cancel()
+    if has_cleanup_begun:
+        drain(coord)
+        run.send("go")
+    (file,) = (each for each in tmp_path.rglob("*") if each.is_file())
+    file.rename(tmp_path / "away")
+    drain(coord)
+    assert "cannot be read" in run.status()["error"]
+    if is_fixed:
+        (tmp_path / "away").rename(file)
+    assert run.retry()
+    run.send("go")
+    drain(coord)
+    assert run.result() == "go"
+    assert (log.count("export"), log.count("refund")) == (1 if is_fixed else 2, has_cleanup_begun)
+    assert ("discarded the outcome of" in caplog.text) != is_fixed

@@ -360,3 +360,27 @@ def test_functions_in_the_arguments_are_upgraded_or_named_in_a_warning(
     assert app.runs.upgrade(app.module("v2", source).pipeline) == 1
     assert app.finish("run") == ["v2", "v2", "v1", "v2"]
     assert "keep the old code of 'make.<locals>.serve' in" in caplog.text
+
+
+@pytest.mark.long
+def test_upgrade_names_a_run_whose_backoff_cannot_suspend(app: Deployment, caplog: pytest.LogCaptureFixture) -> None:
+    source = """
+import rayraft
+
+@rayraft.step(retries=1, interval_seconds=600)
+def connect(ports):
+    ports.clear()
+    assert "VERSION" == "v2"
+    return "VERSION"
+
+def main(*ports): return connect([*ports])
+"""
+    old = app.module("v1", source)
+    app.suspend("suspended", old.main)
+    run = Flow(app.coord, "executing", old.main, 80).start()
+    app.sandbox.advance(60)
+    assert app.runs.upgrade(app.module("v2", source).main) == 2
+    assert "1 upgraded run(s) ('executing') are executing" in caplog.text
+    assert run.terminate()  # as the warning advises
+    assert run.retry()
+    assert run.result(WAIT_TIMEOUT) == app.finish("suspended") == "v2"

@@ -58,7 +58,7 @@ from rayraft.coordination.replay.rules import ORIGINAL, OWNED_CHILDREN
 from rayraft.coordination.replay.runtime import backend_for, workflow_runtime
 from rayraft.coordination.replay.suspension import Suspender
 from rayraft.errors import FlowStopped
-from rayraft.machine.coordination.runs import BACKOFF, CANCELLED, MISMATCH
+from rayraft.machine.coordination.runs import BACKOFF, CANCELLED, DISCARDED, MISMATCH
 from rayraft.machine.digest_content import ContentTracker
 
 log = logging.getLogger("rayraft")
@@ -253,7 +253,8 @@ class RunExecution(Holding):
             cause = retry_keys[0] if is_mismatch else unreadable
             keys = [*retry_keys, MISMATCH + cause] if cause else retry_keys
             reply = yield from self.recorder.send(self.coordinator.end_run, False, pack_error(error), why, keys, False)
-            if reply != CANCELLED or self.cancellation.reason:  # otherwise a retry has dropped the entries
+            is_dropped = reply == DISCARDED or (reply == CANCELLED and not self.cancellation.reason)  # by a retry
+            if not is_dropped:
                 raise error
             if unreadable:
                 call = self.history.entries[retry_keys[0]].call
@@ -480,7 +481,7 @@ class RunExecution(Holding):
         return [HistoryEntry(WAIT_PREFIX + key, "waiting")]
 
     def deadline_for(self, key: str, seconds: float) -> float:
-        """Return the wall-clock deadline of a timeout. It is stored if the run was suspended while it was pending."""
+        """Return the wall-clock deadline of a timeout. It is stored by a suspension, or when a long sleep begins."""
         self.history.unreplayed_keys.pop(key + DEADLINE_SUFFIX, None)
         stored = self.history.entries.get(key + DEADLINE_SUFFIX)
         return self.backend.now() + seconds if stored is None else float(stored.data)

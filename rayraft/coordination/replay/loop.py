@@ -26,6 +26,7 @@ from types import FrameType
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from rayraft.coordination.journal import CURRENT_WORKFLOW_SCOPE, Branch, RunCancelled, StopExecution
+from rayraft.coordination.replay.failures import DEADLINE_SUFFIX
 from rayraft.coordination.replay.gate import POLL_SECONDS
 from rayraft.coordination.replay.history import HistoryEntry
 from rayraft.coordination.replay.runtime import workflow_runtime
@@ -283,6 +284,7 @@ class ReplayLoop(asyncio.SelectorEventLoop):
         if is_long_sleep and run.history.rules.suspends_asyncio_sleep:
             run.suspender.waits[key] = Suspension(until)
             self._long_sleeps.add(args[0])
+            self._store_deadline(key, until, timer.cancelled)
 
         def unregister() -> None:
             run.suspender.timer_deadlines.pop(key, None)
@@ -304,6 +306,18 @@ class ReplayLoop(asyncio.SelectorEventLoop):
         caller_name, timer.on_cancel = caller.f_code.co_name, cancel
         disarm = self._set_recorded_timer(key, until, _Waiter(deliver, timer.cancelled))
         return timer
+
+    def _store_deadline(self, key: str, until: float, is_obsolete: Callable[[], bool]) -> None:
+        """Record when a pending sleep ends, so that a crash does not restart it."""
+        run, entry = self._run, HistoryEntry(key + DEADLINE_SUFFIX, "deadline", data=repr(until).encode())
+        if key in run.history.entries or entry.key in run.history.entries:
+            return
+        # A new entry discards the previous code, which the run needs if the rest of its replay does not match.
+        record = partial(self._record_event, entry, lambda: is_obsolete() or bool(run.gate.unreplayed))
+        if run.history.unreplayed_keys:
+            self.call_after_replay(record)
+        else:  # now, because another task may block the loop with a step
+            record()
 
     def sleep_until(self, key: str, until: float) -> asyncio.Future[None]:
         """Return a future that completes at a wall-clock time."""
@@ -344,7 +358,7 @@ class ReplayLoop(asyncio.SelectorEventLoop):
         return super().call_at(time.monotonic() + seconds, callback, context=self._internal_context)
 
     def _record_event(self, entry: HistoryEntry, is_obsolete: Callable[[], bool]) -> None:
-        """Record the end of a timer or a thread."""
+        """Record a deadline, or the end of a timer or a thread."""
         if self._is_cancellation_due:
             self._postponed_events.append((entry, is_obsolete))
             self._wake()

@@ -564,7 +564,7 @@ class Scheduling(Pooling, dict=True):
             "failures": times,
             "error": error,
             "until": run.until if name in self.resting else None,
-            "unread_messages": run.unread if run.outcome else len(run.mail),
+            "unread_messages": run.unread_messages,
             "kept": run.kept,
             "environment": self.pool_of(name),
             "environment_replaced": name in self.displaced,

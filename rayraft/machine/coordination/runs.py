@@ -26,6 +26,7 @@ INTERNAL, CANCELLATION, ARGUMENTS, MAIL = "~", "~cancel", "~arguments", "~messag
 QUERY: Final = "~~"  # key prefix of a workflow's queries; as in a decision's key, the branch's path follows the tildes
 # With the key of an entry appended, this marks the keys in `Run.again` as those of a mismatch at that entry.
 MISMATCH: Final = "~mismatch:"
+DISCARDED: Final = "discarded"  # the response to a cancelled run whose retry drops an unreadable outcome
 # With the key of a step appended, the entry that counts its attempts. Unlike other entries, it is overwritten.
 BACKOFF: Final = "~backoff:"
 TIME_FORMAT: Final = " at %Y-%m-%dT%H:%M:%SZ"  # ends the description of a wait that has a time
@@ -145,6 +146,11 @@ class Run(Struct):
     @property
     def is_cleaning_up(self) -> bool:
         return bool(self.cancel) and self.outcome is None
+
+    @property
+    def unread_messages(self) -> int:
+        """The count that users see. A run that ended under an earlier version has only its ``mail``."""
+        return (self.unread if self.outcome else 0) or len(self.mail)
 
     def count_unread(self) -> int:
         """Count the queued messages, and those in the history that no `receive` call refers to."""

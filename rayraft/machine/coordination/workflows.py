@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import logging
 from collections import OrderedDict
 from collections.abc import Collection, Sequence
 from itertools import islice
@@ -17,6 +18,7 @@ from rayraft.machine.coordination.runs import (
     CANCELLATION,
     CANCELLED,
     CONFLICT,
+    DISCARDED,
     DONE,
     FAILED,
     INTERNAL,
@@ -37,6 +39,7 @@ from rayraft.machine.moment import after, cancel, new_token, now
 if TYPE_CHECKING:
     from rayraft.machine.coordination.coordinator import Coordinator
 
+log = logging.getLogger("rayraft")
 INLINE_CODE: Final = 32 << 10  # bytes of code that are sent along with a new run, which saves its worker a query
 EXPIRE_AT_ONCE: Final = 1000  # runs per command
 LISTED_RETRIES: Final = 10  # in a status
@@ -255,19 +258,22 @@ class Workflows(Parenting, kw_only=True):
         run.again_children = children or ()
         if children is not None:
             run.former = b""
-        if not run.cancel and run.again[1] and not {*run.mismatch}.isdisjoint(again[0]):
+        markers = [key for key in again[0] if key.startswith(MISMATCH)]
+        is_unreadable = bool(markers) and markers[0] != MISMATCH + again[0][0]  # an edit's marker is a bare key
+        may_discard = not run.cancel or (run.resumes and is_unreadable)
+        if markers and may_discard and run.again[1] and not {*run.mismatch}.isdisjoint(markers):
             dropped, run.again = {*again[0]}, ((), True)
             run.keep_steps({key: step for key, step in run.steps.items() if key not in dropped})
             run.begun = 0
             self._offer(self._take_back(ticket, coord), coord)
-            return CANCELLED
+            return DISCARDED if run.cancel else CANCELLED
         if not run.cancel or well:  # a worker reports success only if the function has not seen the cancellation
             return self.end(ticket, well, data, error, again, coord)
         resumes = run.resumes
-        is_mismatch = any(key.startswith(MISMATCH) for key in again[0])
-        keys = [] if is_mismatch else [*again[0], *run.cancellations()]
-        self.end(ticket, False, b"", error, (keys, again[1] or is_mismatch), coord)
-        if resumes and not is_mismatch:
+        if not is_unreadable:
+            again = ([], True) if markers else ([*again[0], *run.cancellations()], again[1])
+        self.end(ticket, False, b"", error, again, coord)
+        if resumes and not markers:
             self._try_again(name, coord, told=True)
         return CANCELLED if ticket.endswith(NOTIFIED) else False
 
@@ -552,6 +558,8 @@ class Workflows(Parenting, kw_only=True):
                 del self.finished[name]
                 self.finished[name] = now()
             else:
+                if unread := self.runs[name].unread_messages:
+                    log.warning("retention deleted the run %r with %d unread message(s)", name, unread)
                 self.forget(name, None, coord)
         self._schedule_expiry(coord)
 
