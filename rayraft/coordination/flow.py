@@ -465,8 +465,10 @@ class Flow(Primitive):
         """Call ``send(code, submission)`` until the coordinator accepts it. Omit the code if arguments conflict."""
         group, data = self._coordinator, code.data
         submitter = parent.run.ticket if parent is not None and parent.shares_group(self._coordinator) else ""
-        submission = Submission(signature, False, self._timeout, submitter, self._is_detached, code.modules.digest)
-        submission = submission._replace(is_cleanup=parent is not None and parent.is_cleanup)
+        is_cleanup = parent is not None and parent.is_cleanup
+        submission = Submission(
+            signature, False, self._timeout, submitter, self._is_detached, code.modules.digest, is_cleanup=is_cleanup
+        )
         response = UNSIGNED if data and not features_of(group).lifecycle else None
         while True:
             if response == NO_MODULES:

@@ -13,7 +13,8 @@ from typing import Any
 import pytest
 
 from rayraft.coordination.replay.classes import Classes
-from rayraft.coordination.replay.code import pack_code
+from rayraft.coordination.replay.code import _reduce_code, pack_code
+from rayraft.machine.arguments import pickle_value
 
 RESOURCES = {
     "variable": "import contextvars\nresource = contextvars.ContextVar('tenant')",
@@ -91,3 +92,11 @@ def test_unpicklable_workflow_argument_is_rejected_even_if_it_is_a_module_global
     flows = import_flows(root, "bakery/context.py", "lock", "from .context import resource", "resource")
     with pytest.raises(TypeError, match="cannot pickle"):
         pack_code((flows.main, (flows.resource,), {}))
+
+
+def test_packing_reduces_a_code_object_once_and_keeps_equal_ones_apart() -> None:
+    functions = [eval(compile("lambda: 1", file, "eval"), {}) for file in ("first.py", "second.py")]
+    before = _reduce_code.cache_info().misses
+    packed = [pack_code((function, (), {})) for function in functions * 2]
+    assert _reduce_code.cache_info().misses - before == 2
+    assert [each.data for each in packed] == [pickle_value((function, (), {})) for function in functions * 2]

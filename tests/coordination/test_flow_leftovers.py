@@ -166,3 +166,8 @@ def test_bulk_deletion_reports_unread_messages(how: str, caplog: pytest.LogCaptu
     (warning,) = (each for each in caplog.messages if "unread" in each)
     assert "'mailed'" in warning
     assert "1 unread message(s)" in warning
+
+
+def test_a_run_without_messages_creates_no_inbox(coord: Handle, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delattr("rayraft.coordination.replay.execution.Inbox")
+    assert Flow(coord, "main", lambda: do("work")).result() == "work"

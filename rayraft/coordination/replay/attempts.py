@@ -58,7 +58,8 @@ class StepRetrier:
         In a cancelled run, each attempt and each backoff first waits for the result of ``may_start()``.
         """
         run, claim = self._run, self._claim
-        count = stored_attempts(self._step, claim) or AttemptCount(claim.attempt - 1)
+        stored = stored_attempts(self._step, claim) if run.history.loaded_size else None
+        count = stored or AttemptCount(claim.attempt - 1)
         while True:
             if run.cancellation.reason and not (yield may_start()):
                 return Outcome(error=asyncio.CancelledError())

@@ -16,6 +16,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 from rayraft.coordination.replay.classes import Classes, ClassPickler
 from rayraft.machine.arguments import PLAIN_TYPES, pickle_value
+from rayraft.machine.code import cloudpickle_private
 from rayraft.machine.code.by_value import pickling_by_value
 from rayraft.machine.code.modules import (
     MAIN_MODULE,
@@ -31,6 +32,7 @@ Call: TypeAlias = tuple[Callable[..., Any], tuple[Any, ...], dict[str, Any]]
 _MODULES_TRAILER: Final = b"\0modules"  # follows the pickle and the hash of its modules; pickle ignores trailing bytes
 _ARCHIVED_FLAG: Final = b"\0archived"  # directly follows the pickle of a run with durability="archive"
 _DIGEST_LENGTH: Final = 12  # hexadecimal digits
+_CLOUDPICKLE_GLOBALS: Final = cloudpickle_private.builtin_type.__globals__
 _IMPORT_NAME: Final = dis.opmap["IMPORT_NAME"]
 
 
@@ -173,6 +175,10 @@ class _CodePickler(ClassPickler):
         self._imported, self._shared = imported, shared
 
     def reducer_override(self, obj: Any) -> Any:
+        if type(obj) is FunctionType and _CLOUDPICKLE_GLOBALS.get(obj.__name__) is obj:
+            return NotImplemented  # every pickle names several of these helpers, and the general lookup is slow
+        if type(obj) is CodeType:
+            return _reduce_code(obj, id(obj))
         is_class = issubclass(type(obj), type)
         if is_class and obj.__module__ in self._imported and _is_importable(obj):
             return NotImplemented
@@ -187,6 +193,12 @@ class _CodePickler(ClassPickler):
         elif type(obj) is ModuleType and self.dispatch_table[ModuleType](obj)[1] == (obj.__name__,):
             self.imports.add(obj.__name__)
         return reduced
+
+
+@lru_cache(maxsize=4096)
+def _reduce_code(code: CodeType, identity: int) -> Any:
+    """Reduce a code object once. Equal ones may come from different files, so the key includes its ``identity``."""
+    return ClassPickler.dispatch_table[CodeType](code)
 
 
 def _is_importable(cls: type) -> bool:

@@ -40,7 +40,7 @@ def _observed_failures(run: RunExecution) -> list[str] | None:
 
 
 def _end(run: RunExecution, succeeded: bool, *args: Any) -> Any:
-    response = take_steps(run.recorder.send(run.coordinator.end_run, succeeded, *args, run.inbox.unread_count))
+    response = take_steps(run.recorder.send(run.coordinator.end_run, succeeded, *args, run.count_unread_messages()))
     if not isinstance(response, (list, tuple)):
         return response
     state, unread, orphans = response

@@ -141,6 +141,10 @@ class RunExecution(Holding):
             self._inbox = self._inbox or Inbox(self)
             return self._inbox
 
+    def count_unread_messages(self) -> int:
+        """Count those in the history. Only an `Inbox` adds any, so most runs need none."""
+        return self.inbox.unread_count if self._inbox or self.history.loaded_size else 0
+
     def begin(self, host: RunHost, classes: Classes | None) -> None:
         """Bind the run to the thread that is about to execute it."""
         self.host, self.classes = host, classes or self.classes
@@ -337,7 +341,8 @@ class RunExecution(Holding):
         branch.record_call_key(key)
         self.failures.record_call(key, has_effect=has_effect, is_cancelled=self.cancellation.reason != "")
         claim = HistorySlot(branch, key, text, *hashed, entry, 1 if branch.has_seen_new_result else self.start_count)
-        claim = claim if entry is not None else self._reuse_saved_outcome(claim, name)
+        if entry is None and history.loaded_size:
+            claim = self._reuse_saved_outcome(claim, name)
         if self.gate.unreplayed:
             self.gate.on_claim(claim)
         return claim

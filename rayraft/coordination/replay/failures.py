@@ -58,7 +58,8 @@ class FailureTracker:
         self._non_cleanup_keys: set[str] = set()
         self.query_keys: set[str] = set()  # calls that only read a handle or a primitive
         self._reusable_steps: dict[bytes, list[HistoryEntry]] = {}  # unused spares, by call hash
-        entries = history.entries
+        if not (entries := history.entries):
+            return
         used = Counter(
             entry.hash for entry in entries.values() if entry.flags & FLAG_REUSED_AFTER_RETRY and entry.is_call
         )

@@ -138,6 +138,8 @@ class Recorder:
         workflow_runtime.call_soon(begin)
 
     def cancel_operations(self, *kinds: str) -> list[str]:
+        if not self.operations:
+            return []
         with self._run.history.lock:
             operations = {key: each for key, each in self.operations.items() if each.kind in kinds}
         for each in operations.values():

@@ -20,6 +20,7 @@ from rayraft.coordination.replay.identity import LegacyStepKeys
 from rayraft.coordination.replay.results import StepResult
 from rayraft.coordination.replay.runtime import workflow_runtime
 from rayraft.errors import BadCall, StepTimeout
+from rayraft.machine.arguments import PLAIN_TYPES
 from rayraft.machine.code import cloudpickle_private
 
 if TYPE_CHECKING:
@@ -31,7 +32,7 @@ def call_here(function: Callable[..., Any], args: Any, kwargs: Any, scope: Branc
     before = CURRENT_WORKFLOW_SCOPE.set(scope)
     try:
         result = function(*args, **kwargs)
-        if not inspect.isawaitable(result):
+        if type(result) in PLAIN_TYPES or not inspect.isawaitable(result):
             return result
         if asyncio._get_running_loop() is None:
             return asyncio.run(_await_result(result))

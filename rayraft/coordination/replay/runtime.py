@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import threading
-from collections.abc import Callable, Coroutine, Generator
+from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
 
@@ -47,18 +47,16 @@ class WorkflowRuntime:
     def backend(self, backend: WorkflowBackend) -> None:
         self._backend = backend
 
-    @contextmanager
-    def register_run(self, run: RunExecution) -> Generator[None]:
-        """Register a run while its function executes."""
+    def register_run(self, run: RunExecution) -> None:
+        """Register a run whose function is about to execute."""
         with self._lock():
             self.runs.add(run)
             begins, self._is_reporting = not self._is_reporting, True
         if begins:
             self.submit(self._report_periodically())
-        try:
-            yield
-        finally:
-            self.runs.discard(run)
+
+    def unregister_run(self, run: RunExecution) -> None:
+        self.runs.discard(run)
 
     async def _report_periodically(self) -> None:
         while True:

@@ -111,7 +111,8 @@ def execute_run(
     """
     run.begin(RunHost(on_worker, RELEASE_WORKER_SLOT.get(), sys.exc_info()[1], _await_children), classes)
     try:
-        with workflow_runtime.register_run(run), run.classes.active():
+        workflow_runtime.register_run(run)
+        with run.classes.active():
             outcome = _execute(run, call)
             run.recorder.drain()
             if run.steps.attempts and outcome.error is not None:  # a run that returns discards its history
@@ -124,6 +125,7 @@ def execute_run(
                 take_steps(run.stop_exception.after_unwind or (_ for _ in ()))
             return None
     finally:
+        workflow_runtime.unregister_run(run)
         run.abandon()
         run.holdings.close()
 
@@ -188,6 +190,8 @@ def _join_steps(run: RunExecution, outcome: Outcome) -> Outcome:
         )
         if not (run.cancellation.reason or run.history.has_legacy_keys) and (first := next(skipped, None)):
             raise run.halt_on_mismatch(first, "returns without calling it")
+    if not (run.cancellation.reason or run.recorder.operations):
+        return outcome
     with suppress(RunCancelled):
         run.cancellation.raise_at(run.branches.root, "end")
         run.wait(run.branches.root, lambda: not run.recorder.has_pending_steps, "end")
@@ -209,14 +213,19 @@ def _report_outcome(run: RunExecution, outcome: Outcome) -> Outcome | None:
         state = end_as_done(run, data)
         run.mark_released()
         if state is True:
-            remove_files(spilled_files(entry.data for entry in run.history.entries.values()))
+            _remove_spilled_results(run)
         return outcome._replace(data=data) if state is True else None
     if outcome.error is not None and not run.cancellation.errors and (continuation := _continuation(outcome.error)):
         if take_steps(run.recorder.send(group.continue_run, continuation.arguments, run.inbox.read_message_keys)):
-            remove_files(spilled_files(entry.data for entry in run.history.entries.values()))
+            _remove_spilled_results(run)
         run.mark_released()
         return None
     return _report_failure(run, outcome.error or run.cancellation.errors[0])
+
+
+def _remove_spilled_results(run: RunExecution) -> None:
+    if files := spilled_files([entry.data for entry in run.history.entries.values()]):
+        remove_files(files)
 
 
 def _report_failure(run: RunExecution, error: BaseException) -> Outcome | None:

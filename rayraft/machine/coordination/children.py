@@ -104,10 +104,13 @@ class Parenting(Scheduling):
     def _conclude(self, name: str, state: str, outcome: bytes, coord: Coordinator) -> None:
         self.interrupt_waits(name)
         # A cancellation that is under way decides what becomes of the children that it has marked.
-        self._adopt_orphans(name, coord, [each for each in self.runs[name].children if self.runs[each].cancel])
+        if (run := self.runs[name]).children:
+            self._adopt_orphans(name, coord, [each for each in run.children if self.runs[each].cancel])
         super()._conclude(name, state, outcome, coord)
-        self._release_children(name, coord)
-        self._wake_dependents(name, coord)
+        if run.again_children:
+            self._release_children(name, coord)
+        if run.dependents:
+            self._wake_dependents(name, coord)
 
     # --- children that their parent no longer executes ----------------------------------------------------------------
 

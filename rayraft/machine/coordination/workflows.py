@@ -253,11 +253,14 @@ class Workflows(Parenting, kw_only=True):
         if name is None:
             return False
         run = self.runs[name]
-        self._release_children(name, coord)
-        self._adopt_orphans(name, coord)
+        if run.children or run.again_children:
+            self._release_children(name, coord)
+            self._adopt_orphans(name, coord)
         run.again_children = children or ()
         if children is not None:
             run.former = b""
+        if well:  # a worker reports success only if the function has not seen a cancellation
+            return self.end(ticket, well, data, error, again, coord)
         markers = [key for key in again[0] if key.startswith(MISMATCH)]
         is_unreadable = bool(markers) and markers[0] != MISMATCH + again[0][0]  # an edit's marker is a bare key
         may_discard = not run.cancel or (run.resumes and is_unreadable)
@@ -267,7 +270,7 @@ class Workflows(Parenting, kw_only=True):
             run.begun = 0
             self._offer(self._take_back(ticket, coord), coord)
             return DISCARDED if run.cancel else CANCELLED
-        if not run.cancel or well:  # a worker reports success only if the function has not seen the cancellation
+        if not run.cancel:
             return self.end(ticket, well, data, error, again, coord)
         resumes = run.resumes
         if not is_unreadable:
@@ -289,7 +292,7 @@ class Workflows(Parenting, kw_only=True):
         run, (well, data, error, again, children) = self.runs[name], outcome
         run.observed_failures, unread = observed, unread + len(run.mail)
         response = self.finish(ticket, well, data, error, again, children, coord)
-        run.unread, orphans = unread, self.orphans(name)
+        run.unread, orphans = unread, self.orphans(name) if run.children else []
         return [response, unread, orphans] if run.outcome and (unread or orphans) else response
 
     def continue_as_new(self, ticket: str, arguments: bytes, read: Sequence[str], coord: Coordinator) -> bool:
