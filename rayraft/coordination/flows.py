@@ -14,11 +14,13 @@ from rayraft.coordination.journal import CURRENT_WORKFLOW_SCOPE, Branch, current
 from rayraft.coordination.outcomes import remove_files, spilled_files
 from rayraft.coordination.paused import resume_paused
 from rayraft.coordination.primitive import unsupported_error
+from rayraft.coordination.removed_jobs import warn_of_removed_jobs
 from rayraft.coordination.replay.runtime import backend_for
 from rayraft.coordination.run_calls import run_calls
 from rayraft.coordination.run_states import state_label, state_value
 from rayraft.coordination.run_upgrade import RunUpgrade
 from rayraft.errors import BadCall
+from rayraft.machine.coordination.holdings import removals
 from rayraft.machine.coordination.runs import CANCELLED, DONE, FAILED, LEFT, RESTING, RUNS, WAITING, WORKING
 from rayraft.machine.coordination.schedules import RUN_PREFIX
 from rayraft.machine.paused_runs import describe_pause
@@ -142,11 +144,12 @@ class Flows:
         group, count = self._coordinator, 0
         separate = {name: run for name, run in statuses.items() if run["steps"] or run.get("unread_messages")}
         for name, status in separate.items():
-            files = spilled_files(entry[3] for _, entry in wait(Flow(group, name)._history()))
+            history = dict(wait(Flow(group, name)._history()))
             count += (forgotten := run_calls(group).delete_many([name], state, current_run_name()))
             if forgotten:
                 warn_of_deleted_work(name, status)
-                remove_files(files)
+                warn_of_removed_jobs(name, removals(history), is_deleted=True)
+                remove_files(spilled_files(entry[3] for entry in history.values()))
         names = [name for name in statuses if name not in separate]
         return count + (run_calls(group).delete_many(names, state, current_run_name()) if names else 0)
 
