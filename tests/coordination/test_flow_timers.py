@@ -206,3 +206,19 @@ def test_long_asyncio_sleep_keeps_its_deadline_across_a_crash_before_any_suspens
     assert run.status()["state"] != "done"
     sandbox.advance(minutes=10)
     assert (run.status()["state"], log) == ("done", ["first", "second"])
+
+
+def test_deadline_of_a_pending_sleep_does_not_keep_a_retry_from_reading_again(sandbox: Sandbox) -> None:
+    async def main(settings: Any) -> None:
+        is_enabled = settings.get("enabled")
+        reminder = asyncio.create_task(asyncio.sleep(3600))
+        await asyncio.sleep(0)
+        reminder.cancel()
+        if not is_enabled:
+            raise ValueError("disabled")
+
+    coord, settings = sandbox.start(rayraft.Coordinator), sandbox.start(rayraft.KeyValue)
+    with pytest.raises(ValueError, match="disabled"):
+        Flow(coord, "run", main, settings).result()
+    settings.put("enabled", True)
+    assert Flow(coord, "run", main, settings).result() is None

@@ -152,11 +152,17 @@ class FailureTracker:
         return RetryPlan(keys, [each for each in spares if each.key not in entries] + self.markers(keys), compensation)
 
     def _final_queries(self, dropped: set[str]) -> dict[str, None]:
-        """Return the queries that no lasting entry depends on. What they read may have caused the failure."""
-        final: dict[str, None] = {}
+        """Return the queries that no lasting entry depends on. What they read may have caused the failure.
+
+        The deadlines of later timers that have not fired are included.
+        """
+        final, deadlines = dict[str, None](), dict[str, None]()
         for entry in sorted(self._history.entries.values(), key=lambda each: -each.seq):
             if entry.is_query or entry.key in self.query_keys:
-                final[entry.key] = None
+                final |= {**deadlines, entry.key: None}
+                deadlines.clear()
+            elif entry.call == "deadline":
+                deadlines[entry.key] = None
             elif _has_effect(entry) or not (entry.key in dropped or entry.key.startswith(UNPOSITIONED_PREFIXES)):
                 break
         return final
