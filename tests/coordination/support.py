@@ -7,6 +7,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterator
+from concurrent.futures import Future
 from contextlib import contextmanager
 from typing import Any
 
@@ -112,12 +113,17 @@ class Solo:
         self._soon(again)
 
     def do(self, action: Callable[[], Any]) -> Any:
-        """Run ``action`` in the node's thread, when all that was asked before is done."""
-        done = threading.Event()
-        found: list[Any] = []
-        self._soon(lambda: (found.append(action()), done.set()))  # type: ignore[func-returns-value]
-        assert done.wait(WAIT_TIMEOUT)
-        return found[0]
+        """Run ``action`` in the node's thread, after all earlier work. Its exception is raised in the caller."""
+        outcome: Future[Any] = Future()
+
+        def run() -> None:
+            try:
+                outcome.set_result(action())
+            except BaseException as error:
+                outcome.set_exception(error)
+
+        self._soon(run)
+        return outcome.result(WAIT_TIMEOUT)
 
     def be_silent(self) -> None:
         """Keep what comes from now on, as without a majority."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import pickle
 import queue
+from collections import Counter
 from collections.abc import Callable
 from typing import Any, ClassVar
 
@@ -14,6 +15,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 import rayraft
+from rayraft.client.handle import Handle
 from rayraft.client.waiting import SyncAndAsyncMethod
 from rayraft.coordination.mailbox import Mailbox
 from rayraft.machine.calls import encode_call
@@ -31,6 +33,7 @@ from tests.stateful import run_machine
 
 PROCESSES = ("m/1/a", "m/2/b", "m/3/c")
 SIZE = 3
+IMMEDIATE_RETRIES = 2
 
 
 class SemaphoreModel(RuleBasedStateMachine):
@@ -160,8 +163,19 @@ class Programs(RuleBasedStateMachine):
     """Two processes use a queue, a ledger, a lock and a latch. Nothing here waits for others."""
 
     way: ClassVar[Callable[[Waiting], Waiting]] = in_thread
-    group: ClassVar[Solo]
     run: ClassVar[int] = 0
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.group = Solo()  # one per example: state that a failure leaves behind must not affect its replay
+        self.group.stop_clock()  # so no backoff ends
+        self.handles: list[Handle] = []
+        self.failures = Counter[tuple[str, int]]()
+
+    def teardown(self) -> None:
+        for handle in self.handles:
+            handle.close()
+        self.group.end()
 
     @initialize()
     def begin(self) -> None:
@@ -186,6 +200,11 @@ class Programs(RuleBasedStateMachine):
 
     def call(self, method: Waiting, *args: Any, **kwargs: Any) -> Any:
         return type(self).way(method)(*args, **kwargs)
+
+    def fail(self, kind: str, item: int) -> bool:
+        """Count a failed attempt, and return whether the item is retried without a backoff."""
+        self.failures[kind, item] += 1
+        return self.failures[kind, item] <= IMMEDIATE_RETRIES
 
     places = st.integers(0, 1)
 
@@ -241,7 +260,7 @@ class Programs(RuleBasedStateMachine):
         part.__exit__(None, None if well else RuntimeError(), None)
         if well:
             self.done.add(part.key)
-        else:
+        elif self.fail("part", part.key):
             self.todo.append(part.key)
 
     @rule(place=places)
@@ -265,10 +284,10 @@ class Programs(RuleBasedStateMachine):
         self.group.do(lambda: self.group.replica.processes_ended([self.names[place]]))
         self.group.do(lambda: self.group.replica.turn(self.group.now()))
         self.group.do(self.group.replica.liveness.dead_processes.clear)
-        self.model += [(value, tries) for at, _, value, tries in self.taken if at == place]
+        self.model += [(value, tries) for at, _, value, tries in self.taken if at == place and self.fail("job", value)]
         self.model.sort(key=lambda job: self.turns.index(job[0]))
         self.taken = [one for one in self.taken if one[0] != place]
-        self.todo += [part.key for at, part in self.parts if at == place]
+        self.todo += [part.key for at, part in self.parts if at == place and self.fail("part", part.key)]
         self.parts = [one for one in self.parts if one[0] != place]
         if self.holder is not None and self.holder[0] == place:
             self.holder = None
@@ -281,7 +300,8 @@ class Programs(RuleBasedStateMachine):
             self.call(jobs.qsize)
         assert self.call(self.jobs[0].qsize) == len(self.model)
         assert self.call(self.jobs[1].taken) == len(self.taken)
-        counts = {"todo": len(self.todo), "doing": len(self.parts), "done": len(self.done)}
+        backing_off = sum(kind == "part" and count > IMMEDIATE_RETRIES for (kind, _), count in self.failures.items())
+        counts = {"todo": len(self.todo) + backing_off, "doing": len(self.parts), "done": len(self.done)}
         assert self.call(self.work[0].counts) == counts
         assert self.call(self.locks[1].locked) == (self.holder is not None)
         self.group.do(lambda: self.group.object.check())
@@ -297,8 +317,7 @@ TestSemaphoreModel.settings = settings(max_examples=60, stateful_step_count=30, 
 
 @pytest.mark.long
 @pytest.mark.parametrize("kind", [Programs, Coroutines])
-def test_queue_progress_and_lock_clients_match_the_reference_model(kind: type[Programs], group: Solo) -> None:
-    kind.group = group
+def test_queue_progress_and_lock_clients_match_the_reference_model(kind: type[Programs]) -> None:
     run_machine(kind, examples=25, steps=25)
 
 
@@ -371,9 +390,8 @@ def test_semaphore_model_detects_a_planted_bug(plant: Callable[..., None], monke
 @pytest.mark.long
 @pytest.mark.parametrize("plant", [a_declined_job_keeps_its_place, a_part_is_forgotten])
 def test_queue_and_progress_client_model_detects_a_planted_bug(
-    plant: Callable[..., None], monkeypatch: pytest.MonkeyPatch, group: Solo
+    plant: Callable[..., None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     plant(monkeypatch)
-    Programs.group = group
     with pytest.raises(AssertionError):
         run_machine(Programs, examples=2000, steps=30)

@@ -49,7 +49,7 @@ class TicketIndex(MutableMapping[str, Value]):
         if not self.groups[group]:
             del self.groups[group]
 
-    def pop(self, ticket: str, *default: Any) -> Any:  # type: ignore[override]
+    def pop(self, ticket: str, *default: Any) -> Any:
         if ticket not in self._values and default:  # the inherited method raises and catches, which is slow
             return default[0]
         value = self._values[ticket]
