@@ -7,6 +7,7 @@ import threading
 from dataclasses import replace
 from functools import cached_property
 from typing import Any, NoReturn
+from weakref import WeakKeyDictionary
 
 from rayraft.client.client import Client
 from rayraft.client.config import ClientConfig
@@ -38,7 +39,8 @@ class LocalGroup:
         self._registry_key = secrets.token_hex(8)
         self._lock = threading.RLock()
         self._clients: list[Client] = []
-        self._client_providers: list[ClientProvider] = []
+        # Weak, because a provider's mailbox polls for as long as it lives, and every run unpickles its own handle.
+        self._client_providers: WeakKeyDictionary[ClientProvider, None] = WeakKeyDictionary()
         self.node = LocalNode(blueprint, clock, self._disconnect)
         _open_groups[self._registry_key] = self
 
@@ -49,9 +51,8 @@ class LocalGroup:
     def _new_client_provider(self, config: ClientConfig, *, shared: bool) -> ClientProvider:
         with self._lock:
             client = self._shared_client[0] if shared else self._new_client(config)
-            self._client_providers.append(
-                access := ClientProvider(lambda _: (client, client.hold()), config, shared=shared)
-            )
+            access = ClientProvider(lambda _: (client, client.hold()), config, shared=shared)
+            self._client_providers[access] = None
         return access
 
     def _new_client(self, config: ClientConfig) -> Client:
@@ -89,7 +90,9 @@ class LocalGroup:
     def close(self) -> None:
         """Disconnect all handles, stop the node, and verify its log. Raises StateDiverged."""
         has_failed = self.node.shutdown_error is not None
-        for access in [*self._client_providers]:
+        with self._lock:
+            providers = [*self._client_providers]
+        for access in providers:
             if access.mailbox or access.archived_mailbox:  # notify lock holders and workflow runs
                 access.close()
         self.node.stop(closed := ClientClosed(SANDBOX_CLOSED_MESSAGE))

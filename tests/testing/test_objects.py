@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import itertools
 import pickle
 import random
 import subprocess
 import sys
 import threading
+import weakref
 from collections import defaultdict
 from datetime import timedelta
 from importlib.metadata import entry_points
@@ -20,6 +22,7 @@ import pytest
 import ray
 
 import rayraft
+from rayraft.coordination.mailbox import Mailbox
 from rayraft.machine.moment import APPLY_CONTEXT
 from rayraft.testing import Sandbox, blueprint
 from tests.coordination.support import WAIT_TIMEOUT, Thread
@@ -230,6 +233,20 @@ def test_lock_is_held_until_the_sandbox_clock_passes_its_ttl(sandbox: Sandbox) -
     assert waiter.result().token > limited.token
     assert not forever.lost.is_set()
     assert not rayraft.Lock(coord, "forever").acquire(timeout=0)
+
+
+def test_dropped_handle_stops_polling_for_events(sandbox: Sandbox) -> None:
+    """Every workflow run unpickles its own handle, so each lock event would otherwise reach all earlier runs."""
+    handle = pickle.loads(pickle.dumps(sandbox.start(rayraft.Coordinator)))
+    with rayraft.Lock(handle, "deploy"):
+        mailbox = weakref.ref(Mailbox.for_handle(handle))
+    del handle
+
+    def is_collected() -> bool:
+        gc.collect()
+        return mailbox() is None
+
+    until(is_collected, "the mailbox to be collected")
 
 
 def test_delayed_job_becomes_available_when_the_sandbox_clock_advances(sandbox: Sandbox) -> None:
