@@ -34,6 +34,9 @@ class HoldingRequest(NamedTuple):
     prepare: Callable[[], WaitGenerator[None]] | None = None  # precedes the request, and is not replayed
     seal_ids: Callable[[list[Any]], list[Any]] = list
     removes: bool = False  # whether the job is acknowledged before it is processed
+    size: int = 1  # the number of permits of a lock, as the caller knows it
+    amount: int = 1
+    is_resizable: bool = False
 
     @property
     def is_lock(self) -> bool:
@@ -57,14 +60,15 @@ class OwnershipLostEvent(threading.Event):
     @normalize_arguments
     def wait(self, timeout: Duration | None = None, *, timeout_s: Duration | None = None) -> bool:
         grant = self._holding._grant
-        return self._wait(timeout) if grant is None else grant.observe("lost.wait", partial(self._wait, timeout))
+        wait = partial(self._wait, timeout)
+        return wait() if grant is None else grant.observe_wait(wait)
 
-    def _wait(self, timeout: Duration | None) -> bool:
+    def _wait(self, timeout: Duration | None, pause: Callable[[float], bool] | None = None) -> bool:
         end = NO_EXPIRY if timeout is None else uptime() + to_seconds(timeout)
         while not self.is_set() and (left := end - uptime()) > 0:
             # The deadline may be extended during the wait.
             left = min(left, self._holding.sure_until - uptime(), threading.TIMEOUT_MAX)
-            if wait_for(super().wait, left):
+            if wait_for(super().wait, left) if pause is None else pause(left):
                 return True
         return self.is_set()
 
@@ -73,7 +77,7 @@ class Holding:
     """A grant from the coordinator, held until it is released, its TTL expires, or the process exits.
 
     1. A holding ends exactly once: it is released, finished or lost.
-    2. A holding is released when it is garbage collected.
+    2. A holding of a process is released when it is garbage collected.
     3. It stays with the process that acquired it. In a forked child it is lost, and releasing it does nothing.
     4. One that a workflow function acquires belongs to the run instead, and delegates to a `RunGrant`.
     """

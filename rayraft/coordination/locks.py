@@ -119,7 +119,15 @@ class _LockBase(Primitive):
         if (scope := recording_branch()) is not None:
             wish = self._size, amount, self._ttl, value
             asked = HoldingRequest(
-                self._coordinator, "acquire", self._place, lambda wait: (wait, *wish), timeout, self._ttl
+                self._coordinator,
+                "acquire",
+                self._place,
+                lambda wait: (wait, *wish),
+                timeout,
+                self._ttl,
+                size=self._size,
+                amount=amount,
+                is_resizable=isinstance(self, Semaphore),
             )
             return (yield from scope.run.holdings.acquire(scope, asked, make))
         held: Held | None = yield from request(

@@ -10,9 +10,10 @@ from typing import Any
 import pytest
 
 import rayraft
-from rayraft import Flow, Lock, Progress, Queue
+from rayraft import Flow, Lock, Progress, Queue, Semaphore
 from rayraft.client.handle import Handle, client_of
 from rayraft.client.waiting import WaitableFuture
+from rayraft.coordination.held import OwnershipLostEvent
 from rayraft.coordination.mailbox import run_in_background
 from rayraft.coordination.replay.execution import current_branch
 from rayraft.machine.calls import encode_call
@@ -308,11 +309,90 @@ def test_grant_does_not_resume_a_paused_run(coord: Handle) -> None:
     assert "paused" in run.status()
 
 
-def test_run_does_not_wait_for_a_lock_that_it_has_dropped(coord: Handle) -> None:
-    def work() -> list[bool]:
-        return [bool(Lock(own(), "a").acquire(blocking=False)) for _ in range(2)]
+def test_run_keeps_a_lock_that_it_has_dropped(coord: Handle) -> None:
+    def work() -> tuple[list[bool], list[str]]:
+        return [bool(Lock(own(), "a").acquire(blocking=False)) for _ in range(2)], holders(own())
 
-    assert Flow(coord, "r", work).result() == [True, True]
+    assert Flow(coord, "r", work).result() == ([True, False], ["run r"])
+    assert holders(coord) == []
+
+
+def test_run_keeps_the_jobs_that_it_has_dropped(coord: Handle) -> None:
+    def work() -> list[str]:
+        return [Queue(own(), "q").take().value for _ in range(3)]
+
+    Queue(coord, "q").put_many("abc")
+    assert (Flow(coord, "r", work).result(), Queue(coord, "q").qsize()) == (["a", "b", "c"], 3)
+
+
+def enters_three_times(permits: int) -> None:
+    for number in range(3):
+        if (Semaphore(own(), "a", permits) if permits else Lock(own(), "a")).acquire():
+            do(number)
+
+
+async def tasks_never_release(permits: int) -> None:
+    async def enter() -> None:
+        if await (Semaphore(own(), "a", permits) if permits else Lock(own(), "a")).acquire.remote():
+            do("inside")
+
+    await asyncio.gather(enter(), enter(), enter())
+
+
+@pytest.mark.parametrize("is_started", [False, True])
+@pytest.mark.parametrize("permits", [0, 2])
+@pytest.mark.parametrize("function", [enters_three_times, tasks_never_release])
+def test_run_that_waits_only_for_itself_stops(coord: Handle, function: Any, permits: int, is_started: bool) -> None:
+    with pytest.raises(rayraft.FlowStopped, match=r"would wait forever for '(lock|semaphore)/a', which it holds"):
+        started(coord, "r", function, permits) if is_started else Flow(coord, "r", function, permits).result()
+    assert Flow(coord, "r").status()["state"] == "failed"
+    assert (len(log), holders(coord), Semaphore(coord, "a", 2).holders()) == (permits or 1, [], [])
+
+
+def test_run_waits_for_a_lock_that_its_other_task_will_release(coord: Handle) -> None:
+    async def work() -> None:
+        async def release(held: Any) -> None:
+            await rayraft.receive.remote()
+            held.release()
+
+        task = asyncio.create_task(release(await Lock(own(), "a").acquire.remote()))
+        async with Lock(own(), "a"):
+            await task
+
+    (run := started(coord, "r", work)).send(None)
+    drain(coord)
+    assert run.status()["state"] == "done"
+
+
+def test_run_waits_for_the_added_permits_of_a_resized_semaphore(coord: Handle) -> None:
+    (semaphore := Semaphore(coord, "a", 2)).resize(3)
+    with semaphore:
+        run = started(coord, "r", enters_three_times, 2)
+        assert log == [0, 1]
+    drain(coord)
+    assert (run.status()["state"], log) == ("done", [0, 1, 2])
+
+
+def test_cancellation_interrupts_a_wait_for_the_loss_of_a_lock(coord: Handle, monkeypatch: pytest.MonkeyPatch) -> None:
+    def work() -> None:
+        with Lock(own(), "a") as held:
+            try:
+                held.lost.wait()
+            finally:
+                do("cleanup")
+                rayraft.receive()  # the suspension makes the run replay the cancellation
+
+    def cancel_and_wait(event: OwnershipLostEvent, *args: Any) -> bool:
+        run.cancel()
+        return wait(event, *args)
+
+    run, wait = Flow(coord, "r", work), OwnershipLostEvent._wait
+    monkeypatch.setattr(OwnershipLostEvent, "_wait", cancel_and_wait)
+    run.start()
+    serve(coord)
+    run.send(None)
+    drain(coord)
+    assert (run.status()["state"], log, holders(coord)) == ("cancelled", ["cleanup"], [])
 
 
 def test_dropped_lock_is_released_with_a_warning(coord: Handle, caplog: pytest.LogCaptureFixture) -> None:

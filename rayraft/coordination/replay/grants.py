@@ -6,9 +6,11 @@ import sys
 import weakref
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from rayraft.client.handle import is_same_group, supports
+from rayraft.client.interrupts import wait_for
 from rayraft.client.uptime import uptime
 from rayraft.client.waiting import WaitableFuture, WaitGenerator
 from rayraft.client.waiting import wait as take_steps
@@ -32,7 +34,7 @@ from rayraft.machine.coordination.holdings import (
 from rayraft.machine.coordination.retries import MAX_ERROR
 
 if TYPE_CHECKING:
-    from rayraft.coordination.replay.execution import RunExecution
+    from rayraft.coordination.replay.execution import HistorySlot, RunExecution
 
 _ENDS_BY_COMMAND: Final = {"finish": FINISHED, "put_back": WITHDRAWN}
 
@@ -136,6 +138,7 @@ class RunGrant(Holding):
         self._changed.resolve(None)
         if self.holding is not None and (holding := self.holding()) is not None and holding._lost is not None:
             holding._lost.set()
+            self._run.history.notify()  # wakes `_pause`
 
     @property
     def sure_until(self) -> float:
@@ -153,9 +156,26 @@ class RunGrant(Holding):
 
     def observe(self, name: str, check: Callable[[], bool]) -> bool:
         """Return the result of a check. In the workflow function, record it, so that a replay takes the same path."""
+        return self._observe(name, lambda _: check())
+
+    def observe_wait(self, wait: Callable[[Callable[[float], bool] | None], bool]) -> bool:
+        """Like `observe`, for a wait that the run's cancellation interrupts. It receives the function to block with."""
+        return self._observe("lost.wait", lambda claim: wait(None if claim is None else partial(self._pause, claim)))
+
+    def _pause(self, claim: HistorySlot, seconds: float) -> bool:
+        """Block until the run's state changes, for at most ``seconds``. Return whether the grant is lost."""
+        run, version = self._run, self._run.history.version
+        if not self.is_lost:
+            if run.stop_exception is not None:
+                raise run.stop_execution()
+            run.cancellation.raise_at(claim.branch, claim.key)
+            wait_for(partial(run.history.wait_for_change, version), seconds)
+        return self.is_lost
+
+    def _observe(self, name: str, check: Callable[[HistorySlot | None], bool]) -> bool:
         run, scope = self._run, CURRENT_WORKFLOW_SCOPE.get()
         if not isinstance(scope, Branch) or scope.run is not run:
-            return check()
+            return check(None)
         claim = run.claim_history_slot(scope, name, (self.request.place,), {}, has_effect=False)
         run.failures.query_keys.add(claim.key)
         run.cancellation.raise_before_call(claim)
@@ -163,7 +183,7 @@ class RunGrant(Holding):
             run.gate.block(claim)
             before = CURRENT_WORKFLOW_SCOPE.set(None)
             try:
-                run.recorder.record(claim.make_entry(True, pickle_value(check())))
+                run.recorder.record(claim.make_entry(True, pickle_value(check(claim))))
             finally:
                 CURRENT_WORKFLOW_SCOPE.reset(before)
         return bool(RecordedResult(claim).deliver(claim.branch).get())

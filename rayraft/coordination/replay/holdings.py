@@ -9,10 +9,11 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
+from rayraft.client.handle import is_same_group
 from rayraft.client.waiting import SyncOrAsync, WaitGenerator, wait_async
 from rayraft.client.waiting import wait as take_steps
 from rayraft.coordination.held import Holding, HoldingRequest, format_fence
-from rayraft.coordination.journal import Branch
+from rayraft.coordination.journal import Branch, StopExecution
 from rayraft.coordination.outcomes import pack_error
 from rayraft.coordination.replay.failures import causes_of
 from rayraft.coordination.replay.grants import RunGrant
@@ -55,12 +56,14 @@ class RunHoldings:
     The response to a request is a history entry. A replay passes a recorded grant only if the history also has its end
     record, or the run holds it. Otherwise the run has been retried, and acquires it again. A cancelled run skips the
     wait for a lock, but starts no call in a critical section that it has entered that way.
+
+    A grant stays with the run when its `Holding` is garbage collected, because a replay cannot repeat that timing.
     """
 
     def __init__(self, run: RunExecution, mailbox: Mailbox) -> None:
         self._run, self._mailbox = run, mailbox
         self._open: dict[RunGrant, None] = {}
-        self._dropped: dict[str, list[RunGrant]] = {}  # those whose `Holding` was garbage collected, by primitive
+        self._contended: dict[RunGrant, int] = {}  # the lock's size, for each request that waits behind the run's own
         self._released_by: dict[str, BaseException] = {}  # the errors that ended critical sections, by end record
         self._reacquisitions: dict[str, list[HistoryEntry]] | None = None  # by end record
         self._latest_fences: dict[str, str] = {}  # of the reacquired locks, by each of their earlier fences
@@ -92,8 +95,6 @@ class RunHoldings:
     ) -> WaitGenerator[HoldingT | None]:
         """Return ``make(ticket, response)``, or None if nothing is granted. An empty queue raises `queue.Empty`."""
         run, response = self._run, INTERRUPTED
-        for grant in self._dropped.pop(request.place, ()):  # or the run would wait for itself
-            grant.release("leave")
         while response == INTERRUPTED:
             claim = run.claim_history_slot(scope, request.command, (request.place,), {}, has_effect=False)
             if request.removes:
@@ -112,7 +113,7 @@ class RunHoldings:
                 self._close(grant)
         if (holding := make(f"{grant.ticket}/view", response)) is not None:
             holding._delegate_to(grant)
-            grant.holding = weakref.ref(holding, lambda _: self._on_dropped(grant))
+            grant.holding = weakref.ref(holding)
         return holding
 
     def _await_response(self, claim: HistorySlot, grant: RunGrant) -> WaitGenerator[Any]:
@@ -123,6 +124,7 @@ class RunHoldings:
             run.cancellation.raise_before_call(claim)
             if claim.entry is None:
                 is_cleanup = run.cancellation.is_cleanup(claim.branch) or run.cancellation.has_returned
+                self._note_contention(grant)
                 run.recorder.start(claim.key, WAIT, self._response_entry(claim, grant, until, is_cleanup))
                 if until is not None:
                     run.suspender.timer_deadlines[timer] = until
@@ -142,9 +144,10 @@ class RunHoldings:
         finally:
             run.suspender.waits.pop(claim.key, None)
             run.suspender.timer_deadlines.pop(timer, None)
+            self._contended.pop(grant, None)
 
     def _allow_suspension(self, key: str, grant: RunGrant) -> None:
-        if not grant.is_foreign:
+        if not grant.is_foreign or grant in self._contended:  # the latter only to detect a deadlock
             self._run.suspender.waits[key] = Suspension(None, requests=(grant.key,))
 
     async def _response_entry(
@@ -159,6 +162,48 @@ class RunHoldings:
         if not response and until is not None:  # a failure, so that a retry waits again
             return claim.make_entry(False, pack_error(queue.Empty()))
         return claim.make_entry(True, self._run.classes.dumps(response))
+
+    # --- deadlocks ----------------------------------------------------------------------------------------------------
+
+    def _grants_of(self, request: HoldingRequest) -> list[RunGrant]:
+        """Return the run's requests for the same lock that only the run can end."""
+        return [
+            each
+            for each in [*self._open]
+            if each.request.place == request.place
+            and is_same_group(each.request.coordinator, request.coordinator)
+            and not (each.end or each.was_lost or each.ttl or each in self._skipped)
+        ]
+
+    def _note_contention(self, grant: RunGrant) -> None:
+        request = grant.request
+        if not request.is_lock or request.timeout is not None:
+            return
+        size = request.size
+        if request.amount + sum(each.request.amount for each in self._grants_of(request) if each is not grant) > size:
+            if request.is_resizable:
+                summary = take_steps(self._run.recorder.call_with_retries(request.coordinator.look, request.place))
+                size = (summary or {}).get("size", size)
+            self._contended[grant] = size
+
+    def deadlocked_lock(self) -> str:
+        """Return the name of a lock if the run waits for nothing but locks that it holds itself, or else ""."""
+        suspender, contended = self._run.suspender, {**self._contended}
+        if not contended or suspender.timer_deadlines or {*suspender.waits} != {each.key for each in contended}:
+            return ""
+        for grant, size in contended.items():
+            held = sum(each.request.amount for each in self._grants_of(grant.request) if each.holding)
+            if not held or held + grant.request.amount <= size:
+                return ""
+        return grant.request.place
+
+    def halt_on_deadlock(self, place: str) -> StopExecution:
+        return self._run.halt(
+            f"the run {self._run.name!r} would wait forever for {place!r}, which it holds itself. A run keeps a lock "
+            "until it releases it or ends, even if it discards the result of acquire(). Use `with`, or keep that "
+            "result and call its release(), then call run.retry()",
+            [],
+        )
 
     # --- replaying a grant --------------------------------------------------------------------------------------------
 
@@ -251,10 +296,6 @@ class RunHoldings:
         )
 
     # --- releasing ----------------------------------------------------------------------------------------------------
-
-    def _on_dropped(self, grant: RunGrant) -> None:
-        if grant in self._open:
-            self._dropped.setdefault(grant.request.place, []).append(grant)
 
     def withdraw(self, place: str) -> None:
         """End the run's waits for a primitive, and release its holdings there."""

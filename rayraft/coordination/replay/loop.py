@@ -600,7 +600,7 @@ class ReplayLoop(asyncio.SelectorEventLoop):
         run.on_idle(self._branch, version)
         if run.gate.held:
             self._recheck_after(POLL_SECONDS)
-        elif run.host.is_worker and run.suspender.waits:
+        elif run.suspender.waits and (run.host.is_worker or run.holdings.deadlocked_lock()):
             self._idle_since = self._idle_since or time.monotonic()
             with run.history.lock:
                 if (left := run.suspender.time_to_suspend(self._idle_since)) > 0:

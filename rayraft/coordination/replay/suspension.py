@@ -42,7 +42,8 @@ class Suspender:
 
     def time_to_suspend(self, idle_since: float) -> float:
         """Return the seconds until a workflow idle since ``idle_since`` may be suspended or should check again."""
-        if not self._run.host.is_worker or not self.waits:
+        is_deadlocked = bool(self._run.holdings.deadlocked_lock())  # then `suspend` halts the run, in any process
+        if not (self._run.host.is_worker or is_deadlocked) or not self.waits:
             return CLOCK_CHECK_SECONDS
         history = self._run.history
         grace_period = SUSPEND_AFTER_SECONDS + len(history.entries) / REPLAY_STEPS_PER_SECOND
@@ -56,7 +57,7 @@ class Suspender:
             self._run.branches.in_executors
             or any(thread.is_alive() for thread in [*self._run.branches.user_threads])
             or not self._run.history.is_settled
-            or self._run.holdings.needs_process
+            or (self._run.holdings.needs_process and not is_deadlocked)
             or (pause.awaits_message and self._run.inbox.holds_unread)  # it would be resumed at once
         )
         if (
@@ -78,6 +79,8 @@ class Suspender:
 
     def suspend(self) -> StopExecution:
         """Return the exception that suspends the run, freeing its process until its next pause ends."""
+        if place := self._run.holdings.deadlocked_lock():
+            return self._run.holdings.halt_on_deadlock(place)
         pause, deadlines, last_seq = self._next_suspension(), {**self.timer_deadlines}, self._run.history.last_seq
         extra: list[object] = [bool(self._run.cancellation.reason)] if self._run.features.lifecycle else []
         extra += [pause.runs, pause.requests] if pause.requests else [pause.runs] if pause.runs else []
