@@ -395,6 +395,29 @@ def test_cancellation_interrupts_a_wait_for_the_loss_of_a_lock(coord: Handle, mo
     assert (run.status()["state"], log, holders(coord)) == ("cancelled", ["cleanup"], [])
 
 
+@pytest.mark.parametrize("is_async", [False, True])
+def test_lock_that_a_step_returns_is_released(coord: Handle, is_async: bool) -> None:
+    @rayraft.step
+    def acquire(group: Handle) -> Any:
+        return Lock(group, "a").acquire()
+
+    @rayraft.step
+    async def acquire_async(group: Handle) -> Any:
+        return await Lock(group, "a").acquire.remote()
+
+    def work() -> None:
+        acquire(own())
+
+    async def work_async() -> None:
+        await acquire_async(own())
+
+    with pytest.raises(rayraft.BadCall, match="returned a Held") as caught:
+        Flow(coord, "r", work_async if is_async else work).result()
+    held = Lock(coord, "a").acquire(timeout=30)
+    assert held is not None, f"{caught.value!r} keeps the lock alive"
+    held.release()
+
+
 def test_dropped_lock_is_released_with_a_warning(coord: Handle, caplog: pytest.LogCaptureFixture) -> None:
     assert bool(Lock(coord, "nightly").acquire(blocking=False))
     Lock(coord, "nightly").acquire(timeout=30).release()

@@ -41,6 +41,7 @@ from rayraft.coordination.replay.recording import EFFECT, STEP
 from rayraft.coordination.replay.remote import RemoteCall, attempt_in_this_thread, launch_step, timed_out
 from rayraft.coordination.replay.results import RecordedResult, StepResult, entry_future, load_outcome
 from rayraft.coordination.replay.runtime import workflow_runtime
+from rayraft.errors import BadCall
 from rayraft.machine.arguments import PLAIN_TYPES
 from rayraft.machine.code.unpickling import LOADS_OVERRIDE
 
@@ -60,6 +61,9 @@ def history_entry_for_outcome(
             data = outcome.data or pack(claim.call, outcome.value, spill_dir, run.classes.dumps)
             return claim.make_entry(True, check_size(run.coordinator, f"the result of {claim.call}", data)), outcome
         except Exception as error:
+            if isinstance(error, BadCall) and error.__cause__ is not None:
+                # The frames of these tracebacks refer to the result, which may hold a lock until it is freed.
+                error.__traceback__ = error.__cause__.__traceback__ = None
             outcome = Outcome(error=error)
     assert outcome.error is not None
     with run.classes.active():
@@ -184,8 +188,7 @@ class InlineStepCall:
                 if self._mutation_tracker is None
                 else run.implicit_inputs.link_mutation_tracker(self._mutation_tracker)
             ):
-                outcome = take_steps(self._attempts())
-                entry = self._make_history_entry(outcome)
+                entry = self._make_history_entry(take_steps(self._attempts()))
             run.recorder.record(entry)
         return self._deliver_outcome(claim.branch).get()
 
@@ -339,6 +342,7 @@ class _AsyncStepTask:
             self._finish(Outcome(error=asyncio.CancelledError()))
         elif task.exception() is None:
             self._finish(task.result())
+            self._task = None  # it refers to the result, even if that was rejected
 
     def _finish(self, outcome: Outcome) -> None:
         call, run = self._call, self._run
