@@ -260,11 +260,26 @@ def _report_failure(run: RunExecution, error: BaseException) -> Outcome | None:
 
 
 def _await_children(run: RunExecution) -> None:
-    """Wait for a cancelled run's children to clean up, and execute the cleanup of those that have no worker."""
+    """Wait for a cancelled run's children to clean up, and execute the cleanup of those that have no worker.
+
+    The coordinator stops listing a child whose cleanup needs a lock of this run, so that this run can release it.
+    """
     group = run.coordinator
 
     def cancelled_children() -> deque[str]:
         return deque(take_steps(run.recorder.call_with_retries(group.cancelled_children, run.name)))
+
+    def clean_up(child: RunExecution) -> None:
+        # Not in this thread: it may be running the parent's event loop, and the child may need its own.
+        ended = run_in_thread(partial(execute_run, child, on_worker=False))
+        checks = Backoff(*CLEANUP_CHECK_BACKOFF)
+        while not ended.done():
+            with suppress(TimeoutError):
+                ended.with_timeout(checks.delay).result()
+            if not ended.done() and child.name not in cancelled_children():
+                return
+            checks.attempts += 1
+        ended.result()
 
     pending, backoff = cancelled_children(), Backoff(*CLEANUP_CHECK_BACKOFF)
     while pending:
@@ -273,8 +288,7 @@ def _await_children(run: RunExecution) -> None:
         with suppress(LockLost, FlowStopped):
             joined = take_steps(acquire_run(group, pending.popleft(), backoff.delay))
             if isinstance(joined, RunExecution) and joined.cancellation.reason:
-                # Not in this thread: it may be running the parent's event loop, and the child may need its own.
-                run_in_thread(partial(execute_run, joined, on_worker=False)).with_timeout(None).result()
+                clean_up(joined)
             elif isinstance(joined, RunExecution):
                 joined.abandon()
         if joined is not False:  # a retry may have resumed the child, and only its cleanup is awaited

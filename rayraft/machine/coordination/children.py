@@ -107,7 +107,7 @@ class Parenting(Scheduling):
         if (run := self.runs[name]).children:
             self._adopt_orphans(name, coord, [each for each in run.children if self.runs[each].cancel])
         super()._conclude(name, state, outcome, coord)
-        if run.again_children:
+        if run.again_children or run.children:
             self._release_children(name, coord)
         if run.dependents:
             self._wake_dependents(name, coord)
@@ -149,10 +149,12 @@ class Parenting(Scheduling):
         pending = [each for each in later if self.runs[each].outcome is None or self._has_failed_cleanup(each)]
         return [each for each in pending if self.runs[each].token] + ([name] if self.runs[name].is_cleaning_up else [])
 
-    # --- holding a retried child until its parent has supplied the current code ---------------------------------------
+    # --- holding a retried child until its parent has its locks and has supplied the current code ---------------------
 
     def held_children(self, name: str) -> list[str]:
-        retried = self.runs[name].again_children if name in self.runs else ()
+        if (run := self.runs.get(name)) is None:
+            return []
+        retried = dict.fromkeys([*run.again_children, *run.children])
         return [each for each in retried if each in self.runs and self.runs[each].held_by == name]
 
     def _release_children(self, name: str, coord: Coordinator) -> None:

@@ -701,7 +701,7 @@ class Coordinator(HandleMembers):
         """Suspend a run until a time, a message, the end of an ``awaited`` run, or a grant for its ``requests``."""
         flows = self._flows(clock)
         run = flows.taken.get(ticket, "")
-        if is_suspended := flows.suspend(ticket, until, listens, knows_cancel, awaited, self):
+        if is_suspended := flows.suspend(ticket, until, listens, knows_cancel, awaited, self, requests):
             RunTickets(flows, run, self).suspend({*requests})
         return self._settled(is_suspended)
 
@@ -860,9 +860,9 @@ class Coordinator(HandleMembers):
 
     @query
     def cancelled_children(self, run: str) -> list[str]:
-        """Return the children of a run whose cleanup is pending."""
+        """Return the children of a run whose cleanup is pending, and can finish before that of the run."""
         flows = self._places.get(RUNS)
-        return flows.cancelled_children(run) if isinstance(flows, Workflows) else []
+        return flows.cancelled_children(run, self) if isinstance(flows, Workflows) else []
 
     @query
     def held_children(self, run: str) -> list[str]:

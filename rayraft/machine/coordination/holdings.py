@@ -22,6 +22,7 @@ RUN_OWNER: Final = "run "  # with a run's name, replaces the process in a ticket
 HOLDING: Final = "~holding:"
 _LOSS: Final = "#lost"  # appended instead, marks a holding that has expired or was revoked
 NEEDED_BY_CLEANUP: Final = "#cleanup"  # appended instead, marks a lock that a cancelled run must reacquire
+_ACQUISITION: Final = "acquire("  # begins the call of a request for a lock
 REMOVAL: Final = "get("  # begins the call of a request by `Queue.get`
 # The data of an end record. ``WITHDRAWN`` means that the workflow has not used the grant, if there was one.
 UNLOCKED, REQUEUED, FINISHED, WITHDRAWN, LOST = b"unlocked", b"requeued", b"finished", b"withdrawn", b"lost"
@@ -59,6 +60,12 @@ def reopen_holdings(before: dict[str, Step], kept: dict[str, Step]) -> dict[str,
             if is_open or any(start < positions[key] < end and are_sequential(key, request) for key in dropped):
                 keys.discard(record)
     return {key: step for key, step in (before | kept).items() if key in keys}
+
+
+def reenters_lock(steps: dict[str, Step], dropped: Collection[str]) -> bool:
+    """Return whether a retry that drops these keys resumes inside a critical section."""
+    kept = reopen_holdings(steps, {key: step for key, step in steps.items() if key not in dropped})
+    return any(step[0].startswith(_ACQUISITION) and HOLDING + key not in kept for key, step in kept.items())
 
 
 def removals(steps: dict[str, Step]) -> dict[str, int]:

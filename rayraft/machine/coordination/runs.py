@@ -76,7 +76,7 @@ class Run(Struct):
     timer: int = 0  # enforces the timeout
     dependents: dict[str, None] = {}  # the runs that have it among their ``children``
     awaits: dict[str, None] = {}  # the runs whose end resumes it
-    held_by: str = ""  # the retried parent that has yet to supply its current code
+    held_by: str = ""  # the retried parent that has yet to supply its current code, or to reacquire its locks
     revision: int = 0  # orders the versions of code; a child inherits that of its parent
     askers: dict[str, None] = {}  # its tickets in `Scheduling.asking`
     receivers: dict[str, None] = {}  # its tickets in `Scheduling.listeners`
@@ -146,6 +146,11 @@ class Run(Struct):
     @property
     def is_cleaning_up(self) -> bool:
         return bool(self.cancel) and self.outcome is None
+
+    @property
+    def has_partial_cleanup(self) -> bool:
+        """Whether a retry keeps the record of a cancellation, so that the cleanup must finish first."""
+        return bool(self.cancel and {*self.cancellations()} - {*self.again[0]})
 
     @property
     def unread_messages(self) -> int:

@@ -10,8 +10,9 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from rayraft.machine.coordination.children import Parenting
+from rayraft.machine.coordination.deadlocks import blocked_runs
 from rayraft.machine.coordination.flows import FAR
-from rayraft.machine.coordination.holdings import RunTickets
+from rayraft.machine.coordination.holdings import RunTickets, reenters_lock, removals
 from rayraft.machine.coordination.runs import (
     ARGUMENTS,
     BY_PARENT,
@@ -220,12 +221,14 @@ class Workflows(Parenting, kw_only=True):
         knows_cancel: bool,
         awaited: Sequence[str],
         coord: Coordinator,
+        requests: Sequence[str] = (),
     ) -> bool:
         """Suspend a workflow run like `pause`, but reschedule it immediately if it was canceled meanwhile."""
         name = self.taken.get(ticket, "")
         if not self.pause(ticket, until, listens, coord):
             return False
-        self._release_children(name, coord)
+        if not any(key in self.runs[name].steps for key in requests):  # a recorded request is being reacquired
+            self._release_children(name, coord)
         self._adopt_orphans(name, coord, awaited)
         if self.runs[name].cancel and not ticket.endswith(NOTIFIED):
             self.drop(name, coord)
@@ -336,14 +339,24 @@ class Workflows(Parenting, kw_only=True):
 
     # --- cancellation and retries -------------------------------------------------------------------------------------
 
-    def cancelled_children(self, name: str) -> list[str]:
-        """Return the children of a run whose cleanup is pending, and such descendants of its finished children."""
+    def cancelled_children(self, name: str, coord: Coordinator) -> list[str]:
+        """Return the children of a run whose cleanup is pending, and such descendants of its finished children.
+
+        Omit those that wait for a lock that only the cleanup of the run or of an ancestor releases.
+        """
         if name not in self.runs:
             return []
         family = self._family(
             [name], lambda each: self._children(each) if each == name or self.runs[each].outcome else ()
         )
-        return [each for each in family[1:] if self.runs[each].is_cleaning_up]
+        pending = [each for each in family[1:] if self.runs[each].is_cleaning_up]
+        if not any(self.runs[each].requests for each in pending):
+            return pending
+        lineage = {name: None}
+        while (name := self.runs[name].parent) in self.runs and name not in lineage:
+            lineage[name] = None
+        blocked = blocked_runs([each for each in lineage if self.runs[each].is_cleaning_up], coord)
+        return [each for each in pending if each not in blocked]
 
     def cancel(self, name: str, cleanup: bool, coord: Coordinator, reason: str = REQUESTED) -> bool:
         """Cancel a run and its unfinished descendants. Without ``cleanup`` their functions do not run again."""
@@ -402,8 +415,12 @@ class Workflows(Parenting, kw_only=True):
         return len(pending) + super().retry(names, items, coord)
 
     def _try_again(self, name: str, coord: Coordinator, *, told: bool) -> None:
-        """Retry a run, with the children that made or would make it fail, and those that were canceled with it."""
+        """Retry a run, with the children that made or would make it fail, and those that were canceled with it.
+
+        Children of a run that must reacquire a lock resume only when its replay reaches them.
+        """
         family = {name: ""}  # with the parent that holds each
+        behind_lock: set[str] = set()
         for member in (queue := [name]):  # grows during iteration
             run = self.runs[member]
             if run.outcome is not None and run.outcome[0] == DONE:
@@ -413,13 +430,20 @@ class Workflows(Parenting, kw_only=True):
                 causes = [each for each in run.again_children if self._is_retried_with_parent(each, told=told)]
             else:
                 continue
-            has_new_code = bool(family[member]) or not run.kept
+            if run.is_cleaning_up and run.cancellations() and reenters_lock(run.steps, {*run.cancellations()}):
+                continue  # its cleanup releases the lock, and then `finish` retries the children
+            needs_lock = member in behind_lock or bool(run.children and reenters_lock(run.steps, {*run.again[0]}))
+            has_new_code = needs_lock or bool(family[member]) or not run.kept
             holds = {each: has_new_code or run.revision > self.runs[each].revision for each in causes}
             below = [
                 each
                 for each in self._children(member)
                 if self.runs[each].cancel == BY_PARENT or self.state(each) == DONE
             ]
+            if needs_lock and self.state(member) != DONE:
+                replayed = (each for each in below if run.children[each] is not None and self.state(each) != DONE)
+                holds |= {each: True for each in replayed if not self.runs[each].has_partial_cleanup}
+                behind_lock.update(holds)
             for each in [*causes, *below]:
                 if each not in family:
                     family[each] = member if holds.get(each) and not self.runs[each].is_cleaning_up else ""
@@ -456,7 +480,7 @@ class Workflows(Parenting, kw_only=True):
             run.cancel = run.cancel if run.resumes else ""
             return
         told, run.observed_failures = told or bool(run.cancel), None
-        run.resumes = bool(run.cancel and {*run.cancellations()} - {*run.again[0]})
+        run.resumes = run.has_partial_cleanup
         run.cancel = run.cancel if run.resumes else ""
         self.finished.pop(name, None)
         if not run.held_by:
@@ -563,6 +587,8 @@ class Workflows(Parenting, kw_only=True):
             else:
                 if unread := self.runs[name].unread_messages:
                     log.warning("retention deleted the run %r with %d unread message(s)", name, unread)
+                if jobs := sum(removals(self.runs[name].steps).values()):
+                    log.warning("retention deleted the run %r with %d job(s) that it removed with get()", name, jobs)
                 self.forget(name, None, coord)
         self._schedule_expiry(coord)
 
