@@ -13,6 +13,7 @@ import rayraft
 from rayraft import Flow, Latch, Queue
 from rayraft.coordination import outcomes
 from rayraft.coordination.journal import CURRENT_WORKFLOW_SCOPE
+from rayraft.coordination.replay.history import WAIT_PREFIX
 from rayraft.coordination.replay.recording import Recorder
 from rayraft.machine.coordination.holdings import are_sequential
 from rayraft.machine.coordination.runs import QUERY
@@ -168,6 +169,7 @@ def read_under_lock(coord: Any, kv: Any) -> None:
 
 def test_a_query_belongs_to_the_critical_section_of_its_branch(coord: Any, kv: Any) -> None:
     crashed_after(coord, read_under_lock, coord, kv)
-    _arguments, acquire, query, *_ = (key for key, _ in coord.run("run", 0)[4])
+    # The record of a wait is optional, and races with the grant.
+    acquire, query, _release = (key for key, _ in coord.run("run", 0)[4] if not key.startswith(WAIT_PREFIX))
     assert query.startswith(QUERY)
     assert are_sequential(acquire, query)
