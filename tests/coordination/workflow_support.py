@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
@@ -69,10 +70,16 @@ def kept(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def serve(coord: Handle) -> None:
-    """Do the next run that waits, until it ends or is put down."""
+    """Execute the next queued run until it ends, or is suspended for something that has not happened yet.
+
+    On a slow machine, a run may be suspended while its message or grant is in flight. It is then queued again at once.
+    """
     run = worker.take_run_from_shared_pool(coord, 30)
     assert run is not None
-    worker.execute_run(run)
+    with mock.patch.object(run.suspender, "suspend", wraps=run.suspender.suspend) as suspend:
+        worker.execute_run(run)
+    if suspend.called and runnable_runs(coord) == {run.name}:
+        serve(coord)
 
 
 def crash(run: Flow, before: Any) -> None:
@@ -115,20 +122,20 @@ def drain(coord: Handle) -> None:
     while (
         (run := worker.take_run_from_shared_pool(coord, 0.02))
         or any(each.is_alive() for each in threads)
-        or has_runnable_runs(coord)
+        or runnable_runs(coord)
     ):
         if run:
             threads.append(Thread(lambda run=run: worker.execute_run(run)))
 
 
-def has_runnable_runs(coord: Handle) -> bool:
-    """Return whether a run waits for a worker, or is about to.
+def runnable_runs(coord: Handle) -> set[str]:
+    """Return the names of the runs that wait for a worker, or are about to.
 
     A run that gets a message while it is being suspended is due at once, but waits only after its timer has fired.
     """
     coord.withdraw("barrier#0")  # follows the posted commands, which may return a run to the queue
-    is_due = any(status["until"] == 0 for _, status in Flows(coord).list(state="resting"))
-    return is_due or bool(Flows(coord).counts().get("waiting"))
+    due = {name for name, status in Flows(coord).list(state="resting") if status["until"] == 0}
+    return due | {name for name, _ in Flows(coord).list(state="waiting")}
 
 
 async def call(how: str, what: Any) -> None:
