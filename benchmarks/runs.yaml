@@ -1,4 +1,4 @@
-# The commands behind the tables in README.md and docs/performance.md. Run one with `python benchmarks/run.py NAME`.
+# The commands behind the tables in README.md and docs/reference/benchmarks/performance.md. Run one with `python benchmarks/run.py NAME`.
 
 curve:
   table: "README: latency against throughput"

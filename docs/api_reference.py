@@ -46,31 +46,31 @@ ESSENTIALS = {
     "NodeReport": "The status of one node, from `Cluster.status`",
 }
 FEATURES = {  # section: (guide, names)
-    "Waiting for several calls": ("call-reference.md", "get wait_ready"),
-    "Batches and tracing": ("calls.md", "Batch Trace FollowerSteps"),
+    "Waiting for several calls": ("objects/call-reference.md", "get wait_ready"),
+    "Batches and tracing": ("../getting-started/calls.md", "Batch Trace FollowerSteps"),
     "Replicated classes": (
-        "classes.md",
+        "../getting-started/classes.md",
         "now after cancel on_process_exit this_process emit new_token renamed_from Replicated",
     ),
-    "Scans, transactions and watches": ("recipes.md", "iterate transaction watch Watch Change"),
+    "Scans, transactions and watches": ("../guides/recipes.md", "iterate transaction watch Watch Change"),
     "Locks and queues": (
-        "coordination.md",
+        "../guides/coordination.md",
         "Coordinator Lock Semaphore Held Holder Election Leader Queue Job Progress Part Failure Barrier Latch",
     ),
     "Durable workflows": (
-        "workflows.md",
+        "../guides/workflows.md",
         "Flow step wait as_completed wait_first this_step ThisStep sleep receive continue_as_new patched Flows "
         "Schedule",
     ),
-    "Shards": ("shards.md", "by_key ShardedCluster Table"),
-    "State on disk": ("disk.md", "DiskDict DiskKeyValue"),
-    "Backups and recovery": ("backups.md", "restore forget BackupHeader Archive ArchiveStatus"),
+    "Shards": ("../guides/shards.md", "by_key ShardedCluster Table"),
+    "State on disk": ("../guides/disk.md", "DiskDict DiskKeyValue"),
+    "Backups and recovery": ("../operations/backups.md", "restore forget BackupHeader Archive ArchiveStatus"),
     "Group status": (
-        "monitoring.md",
+        "../operations/monitoring.md",
         "NodeState ReplicaStatus Configuration Found Origin Place Supervision Divergence",
     ),
-    "Testing": ("testing.md", "Sandbox check_determinism"),
-    "Benchmark results": ("benchmarks.md", "Report Comparison"),
+    "Testing": ("../guides/testing.md", "Sandbox check_determinism"),
+    "Benchmark results": ("../getting-started/benchmarks.md", "Report Comparison"),
 }
 # Types that the API returns but the package does not export: the module, the source of an instance, and the members to
 # show (None for all).
@@ -395,4 +395,4 @@ def _prose(docstring: str | None) -> str:
 
 
 if __name__ == "__main__":
-    Path(__file__).with_name("api.md").write_text(page(), encoding="utf-8")
+    (Path(__file__).parent / "reference/api.md").write_text(page(), encoding="utf-8")

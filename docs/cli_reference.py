@@ -96,4 +96,4 @@ def _prose(text: str) -> str:
 
 
 if __name__ == "__main__":
-    Path(__file__).with_name("cli.md").write_text(page(), encoding="utf-8")
+    (Path(__file__).parent / "reference/cli.md").write_text(page(), encoding="utf-8")

@@ -19,4 +19,4 @@ def on_files(files: Files, config: Any) -> Files:
 
 
 def on_page_markdown(markdown: str, **_: Any) -> str:
-    return markdown.replace("](../README.md", "](index.md").replace("](../notebooks/", "](notebooks/")
+    return markdown.replace("../README.md", "index.md").replace("../notebooks/", "notebooks/")

@@ -1,7 +1,7 @@
 """Fault-tolerant Python objects: replicate a plain class across Ray actors with Raft, durable on a majority.
 
 Start with `ray/starting.py` (`start`), `machine/marks.py` (`command` and `query`) and `client/handle.py`. This module
-only lists the public names, which load on first use. `docs/how-it-works.md` describes the layers.
+only lists the public names, which load on first use. `docs/contributing/how-it-works.md` describes the layers.
 """
 
 from typing import TYPE_CHECKING

@@ -19,7 +19,7 @@ from rayraft.machine.state import cached_property_names
 # Returns a list's items as chunks from `encode_items`, or None. The walk does not count these values, so they must have
 # no cycles, and one digest may get at most ten million of them: more could exceed the limits of `Graph` unnoticed.
 ListEncoder: TypeAlias = Callable[[list[Any]], "list[bytes] | None"]
-DIGEST_HOOK = "__rayraft_digest__"  # returns what to hash in place of an object; see docs/divergence.md
+DIGEST_HOOK = "__rayraft_digest__"  # returns what to hash in place of an object
 _COSTLY_OBJECT = 64  # values visited
 _MAX_REPEATED_COST = 10_000  # below this, building a graph is not worth its time
 _TYPES_HASHED_BY_NAME = (type, FunctionType, BuiltinFunctionType)

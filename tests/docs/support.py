@@ -19,7 +19,7 @@ from rayraft.ray.placement import MACHINE_LABEL
 from tests.docs.pages import ROOT, blocks
 from tests.ray.machines import retry_startup
 
-PAGES = ROOT / "docs" / "deploy.md", ROOT / "docs" / "deploy-reference.md"
+PAGES = ROOT / "docs/operations/deploy.md", ROOT / "docs/reference/clusters/deploy-reference.md"
 FILES = {block.title: block.text for page in PAGES for block in blocks(page) if block.title}
 FILES["raycluster.yaml"] += FILES.pop("raycluster.yaml (continued)")
 

@@ -1,4 +1,4 @@
-"""The parts of docs/clients.md that `test_examples.py` cannot run: a notebook's kernel, a gateway and Ray Client."""
+"""The parts of the clients page that `test_examples.py` cannot run: a notebook's kernel, a gateway and Ray Client."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from tests.docs.session import TOKEN
 from tests.ray.client.support import client_server
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long]
-BLOCKS = list(blocks(ROOT / "docs" / "clients.md"))
+BLOCKS = list(blocks(ROOT / "docs/getting-started/clients.md"))
 FILES = {block.title: block.text for block in BLOCKS if block.title}
 COMMANDS = [command.text for block in BLOCKS if block.language == "console" for command in commands(block)]
 CELLS = [block.text for block in BLOCKS if not block.title and "rayraft.start(Scores" in block.text]

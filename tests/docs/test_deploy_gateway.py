@@ -1,4 +1,4 @@
-"""The gateway Service and RayService in docs/deploy-reference.md fit together, and upgrade without downtime."""
+"""The gateway Service and RayService of the deployment reference fit together, and upgrade without downtime."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from tests.ray.machines import alone
 
 COMMANDS = [
     command.text
-    for block in blocks(ROOT / "docs" / "deploy-reference.md")
+    for block in blocks(ROOT / "docs/reference/clusters/deploy-reference.md")
     if block.language == "console"
     for command in commands(block)
 ]

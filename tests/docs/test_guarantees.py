@@ -10,7 +10,7 @@ import pytest
 
 from tests.docs.pages import ROOT, prose, rows
 
-PAGE = ROOT / "docs" / "guarantees.md"
+PAGE = ROOT / "docs/guarantees.md"
 _CITATION = re.compile(r"`(tests/[\w/]+\.py)::(test_\w+)`")
 _PROMISE_TABLE = re.compile(r"^\| Promise \|.*\n\| ---.*\n((?:\|.*\n?)+)", re.MULTILINE)
 

@@ -41,7 +41,7 @@ def test_settings_page_lists_every_setting_with_its_default() -> None:
     expected = [
         item for kind in (rayraft.Settings, rayraft.ClientConfig, rayraft.Placement) for item in defaults(kind).items()
     ]
-    shown = [(row[0].strip("`"), row[1]) for row in rows(DOCS / "settings.md") if row[0].startswith("`")]
+    shown = [(row[0].strip("`"), row[1]) for row in rows(DOCS / "reference/settings.md") if row[0].startswith("`")]
     assert sorted(name for name, _ in shown) == sorted(name for name, _ in expected)
     values = dict(expected)
     wrong = {name: (cell, values[name]) for name, cell in shown if written(cell) != pytest.approx(values[name])}
@@ -50,7 +50,7 @@ def test_settings_page_lists_every_setting_with_its_default() -> None:
 
 def test_errors_page_lists_every_exception_class() -> None:
     kinds = {name for name, kind in vars(errors).items() if inspect.isclass(kind) and issubclass(kind, Exception)}
-    shown = [row[0].strip("`") for row in rows(DOCS / "errors.md") if row[0].startswith("`")]
+    shown = [row[0].strip("`") for row in rows(DOCS / "reference/errors.md") if row[0].startswith("`")]
     assert sorted(shown) == sorted(kinds - {"ArchiveError", "RayraftError", "StorageError"})
 
 

@@ -1,4 +1,4 @@
-"""The walk-through in docs/scaling.md works as written, by its instructions for a single computer."""
+"""The walk-through in docs/getting-started/scaling.md works as written, by its instructions for a single computer."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from tests.support import until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long]
 
-PAGE = ROOT / "docs" / "scaling.md"
+PAGE = ROOT / "docs/getting-started/scaling.md"
 INLINE_CODE = re.findall(r"`([^`]+)`", prose(PAGE))
 DATA = {f"key-{number}": number for number in range(1000)}
 # At each `rayraft status`: the machines of each shard, and the machines in all.

@@ -38,31 +38,34 @@ def test_docs_site_builds_in_strict_mode(tmp_path: Path) -> None:
 @pytest.mark.parametrize("name", ["api", "cli"])
 def test_generated_reference_page_is_up_to_date(name: str) -> None:
     generated = runpy.run_path(str(DOCS / f"{name}_reference.py"))["page"]()
-    assert (DOCS / f"{name}.md").read_text() == generated, "run `make docs`"
+    assert (DOCS / f"reference/{name}.md").read_text() == generated, "run `make docs`"
 
 
 def test_the_reference_has_every_public_name_and_command() -> None:
     elsewhere = {"Settings", "ClientConfig", "Placement", "after_end", "formerly"}  # settings.md, compatibility.md
     names = {name for name in rayraft.__all__ if not is_error(name)} - elsewhere
-    assert not [name for name in names if f"\n### {name}\n" not in (DOCS / "api.md").read_text()]
-    assert not [name for name in all_commands().commands if f"### rayraft {name}" not in (DOCS / "cli.md").read_text()]
+    assert not [name for name in names if f"\n### {name}\n" not in (DOCS / "reference/api.md").read_text()]
+    assert not [
+        name for name in all_commands().commands if f"### rayraft {name}" not in (DOCS / "reference/cli.md").read_text()
+    ]
 
 
 def test_every_page_is_in_the_navigation() -> None:
-    assert not [page for page in DOCS.glob("*.md") if f"- {page.name}" not in (ROOT / "mkdocs.yml").read_text()]
+    navigation = (ROOT / "mkdocs.yml").read_text()
+    assert not [page for page in DOCS.rglob("*.md") if f"- {page.relative_to(DOCS)}" not in navigation]
 
 
 def test_the_api_reference_starts_with_the_essentials() -> None:
-    page = (DOCS / "api.md").read_text()
-    listed = [row[0].split("`")[1] for row in rows(DOCS / "api.md") if row[0].startswith("[`")]
+    page = (DOCS / "reference/api.md").read_text()
+    listed = [row[0].split("`")[1] for row in rows(DOCS / "reference/api.md") if row[0].startswith("[`")]
     assert {"start", "connect", "command", "query", "Handle", "Cluster", "benchmark"} <= {*listed}
     assert len(listed) <= 12
     assert re.findall(r"^### (\w+)$", page, re.MULTILINE)[: len(listed)] == listed
 
 
 def test_the_api_reference_shows_only_standard_and_documented_types() -> None:
-    page = (DOCS / "api.md").read_text()
-    texts = [block.text for block in blocks(DOCS / "api.md")]
+    page = (DOCS / "reference/api.md").read_text()
+    texts = [block.text for block in blocks(DOCS / "reference/api.md")]
     signatures = [text for text in texts if re.match(r"\w+(: |\((\n|.*\) -> |.*: ))", text)]
     code = "\n".join([*signatures, *re.findall(r"^- `\w+: (.+?)`", page, re.MULTILINE)])
     standard = {*typing.__all__, *vars(builtins), "Event", "Path", "PathLike", "K", "P", "T"} - {"Self", "Awaitable"}
@@ -90,20 +93,20 @@ def test_the_api_reference_documents_every_handle_option() -> None:
 
 
 def test_the_api_reference_states_the_timeout_and_duration_rules_once() -> None:
-    page = (DOCS / "api.md").read_text()
+    page = (DOCS / "reference/api.md").read_text()
     assert page.count("`timeout` and `timeout_s` are interchangeable") == 1
     assert page.count("also accept a `datetime.timedelta`") == 1
 
 
 def test_the_cli_reference_starts_with_the_essential_commands() -> None:
     essentials = [*COMMANDS_BY_PANEL[HELP_PANEL_ESSENTIALS]]
-    commands = re.findall(r"^### rayraft ([\w-]+)$", (DOCS / "cli.md").read_text(), re.MULTILINE)
+    commands = re.findall(r"^### rayraft ([\w-]+)$", (DOCS / "reference/cli.md").read_text(), re.MULTILINE)
     assert commands[: len(essentials)] == essentials
 
 
 def api_section(heading: str) -> str:
     """Return the text of api.md from ``heading`` to the next heading of the same or a higher level."""
-    text = (DOCS / "api.md").read_text().split(f"\n{heading}\n")[1]
+    text = (DOCS / "reference/api.md").read_text().split(f"\n{heading}\n")[1]
     return re.split(rf"\n#{{2,{heading.count('#')}}} ", text)[0]
 
 
@@ -113,7 +116,7 @@ def is_error(name: str) -> bool:
 
 
 def test_the_guides_stay_within_their_word_limits() -> None:
-    navigation = (ROOT / "mkdocs.yml").read_text().partition("nav:")[2].partition("- Reference:")[0]
+    navigation = (ROOT / "mkdocs.yml").read_text().partition("nav:")[2].partition("- guarantees.md")[0]
     pages = [line.split()[-1] for line in navigation.splitlines() if line.endswith(".md")]
     words = {
         page: len((ROOT / "README.md" if page == "index.md" else DOCS / page).read_text().split()) for page in pages

@@ -1,4 +1,4 @@
-"""A put goes through the leader as docs/how-it-works.md says, and calls nothing that it does not need."""
+"""A put goes through the leader as docs/contributing/how-it-works.md says, and calls nothing that it does not need."""
 
 from __future__ import annotations
 
@@ -26,7 +26,9 @@ Call = tuple[str, str]  # a file of the package, and a function
 def told(where: str = r"\w+") -> list[Call]:
     """Return the functions that the page names for one process, or for all, in its order."""
     calls, file = [], ""
-    for row in re.findall(rf"^\| {where} \|.*\| (`.*\.py`.*) \|$", (ROOT / "docs/how-it-works.md").read_text(), re.M):
+    for row in re.findall(
+        rf"^\| {where} \|.*\| (`.*\.py`.*) \|$", (ROOT / "docs/contributing/how-it-works.md").read_text(), re.M
+    ):
         for name in re.findall("`(.*?)`", row):
             if name.endswith(".py"):
                 file = name

@@ -1,4 +1,4 @@
-"""The orchestration plans keep a sharded object whole, and the model notices if not. See docs/model-tests.md."""
+"""The orchestration plans keep a sharded object whole, and the model notices if not."""
 
 from __future__ import annotations
 

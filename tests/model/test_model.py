@@ -1,4 +1,4 @@
-"""Generated classes under reshards, upgrades, snapshots, restarts, backups and restores. See docs/model-tests.md."""
+"""Generated classes under reshards, upgrades, snapshots, restarts, backups and restores."""
 
 from __future__ import annotations
 

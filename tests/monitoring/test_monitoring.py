@@ -19,7 +19,7 @@ from rayraft.ray.process.metrics import ARCHIVE_GAUGES, COUNTERS, DURATION_HISTO
 pytestmark = pytest.mark.long
 
 SCENARIOS = Path(__file__).with_name("scenarios.yml")
-MANUAL = Path(__file__).parents[2] / "docs" / "monitoring-reference.md"
+MANUAL = Path(__file__).parents[2] / "docs/reference/clusters/monitoring-reference.md"
 PROMTOOL = shutil.which("promtool")
 REPORTED = {
     *GAUGES,

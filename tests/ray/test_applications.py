@@ -27,7 +27,7 @@ from tests.docs.pages import blocks
 from tests.support import until
 
 Start = Callable[..., rayraft.Handle]
-PAGE = Path(__file__).parents[2] / "docs" / "applications.md"
+PAGE = Path(__file__).parents[2] / "docs/guides/applications.md"
 FILES = {block.title: block.text for block in blocks(PAGE) if block.title}
 SERVERS = [line for block in blocks(PAGE) if block.language == "sh" for line in block.text.splitlines()]
 WAIT_TIMEOUT = 120.0

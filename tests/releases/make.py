@@ -1,6 +1,6 @@
 """Write small stored groups with the code of a release, each with a file that says what must be found in it.
 
-Run this in a checkout of that release, into which this folder was copied; docs/contributor-notes.md has the commands.
+Run this in a checkout of that release, into which this folder was copied. The contributor notes have the commands.
 It only uses the public interface, as a user's program would.
 """
 

@@ -35,7 +35,7 @@ def test_public_api_is_compatible_with_each_older_release(release: str, today: I
     broken = "\n".join(differences(of_release(release), today))
     assert not broken, (
         f"programs that were written for {release} may use this, and every later version keeps it "
-        "(docs/compatibility.md):\n"
+        "(docs/reference/compatibility.md):\n"
         f"{broken}"
     )
 

@@ -250,7 +250,7 @@ def test_names_in_stored_pickles_are_still_importable(module: str) -> None:
     missing = [name for name in NAMES[module] if not hasattr(importlib.import_module(module), name)]
     assert not missing, (
         f"{', '.join(missing)} of {module}: the logs and snapshots of users name this, and do not open without it. "
-        f"Leave it there, or import it into {module} from where it is now (docs/compatibility.md)"
+        f"Leave it there, or import it into {module} from where it is now (docs/reference/compatibility.md)"
     )
 
 
@@ -296,7 +296,7 @@ def test_pickled_names_and_fields_of_each_release_still_exist(path: Path) -> Non
 def test_every_current_pickled_name_is_recorded_for_later_releases() -> None:
     stored = [json.loads(path.read_text()) for path in HERE.glob(f"*/{FILE}")]
     new = [name for kind, names in derive().items() for name in names if all(name not in each[kind] for each in stored)]
-    assert not new, "commit, then run `python -m tests.releases.names` (docs/compatibility.md)"
+    assert not new, "commit, then run `python -m tests.releases.names` (docs/reference/compatibility.md)"
 
 
 def test_compatibility_check_detects_a_removed_name_or_field() -> None:

@@ -32,7 +32,7 @@ Function = TypeVar("Function", bound=Callable[..., Any])
 PING_TIMEOUT_SECONDS = 1.0  # after a deadline, a server that is silent for this long counts as unreachable
 CLOSE_TIMEOUT_SECONDS = 3.0  # time for the server to acknowledge a disconnect
 LOOKUP_TIMEOUT_SECONDS = 30.0  # for lookups outside any deadline
-GATEWAY_HINT = "A connection through `rayraft gateway` survives outages of any length (see docs/gateway.md)"
+GATEWAY_HINT = "A connection through `rayraft gateway` survives outages of any length (see docs/operations/gateway.md)"
 
 
 class _ThreadState(threading.local):
