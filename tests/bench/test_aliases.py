@@ -19,7 +19,7 @@ from rayraft.lab.bench.plan import Plan
 from rayraft.lab.bench.report.html_report import render_page
 from rayraft.lab.bench.report.report import Report, plan_settings_as_json
 from rayraft.lab.bench.sections.index import SECTIONS
-from rayraft.lab.bench.suite import check_sections
+from rayraft.lab.bench.selection import check_sections
 from tests.bench.support import SURROUNDINGS, everything, named, text
 
 

@@ -20,7 +20,8 @@ from rayraft.lab.bench.progress import ProgressDisplay
 from rayraft.lab.bench.report.curve_plot import points_until_saturation
 from rayraft.lab.bench.sections.curve import OpenLoop, measure_curves
 from rayraft.lab.bench.sections.index import SECTIONS
-from rayraft.lab.bench.suite import default_sections, expand_sizes
+from rayraft.lab.bench.selection import default_sections
+from rayraft.lab.bench.suite import expand_sizes
 
 STAGE = ProgressDisplay(Console(quiet=True))
 

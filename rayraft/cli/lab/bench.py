@@ -34,8 +34,9 @@ from rayraft.lab.bench.report.report import Report, without_options
 from rayraft.lab.bench.report.targets import QUICK_SECTIONS, quick_plan, targets_table
 from rayraft.lab.bench.sections.archive.store import with_archive_store
 from rayraft.lab.bench.sections.index import SECTIONS, SECTIONS_BY_TOPIC
+from rayraft.lab.bench.selection import DEFAULT_SECTIONS, check_plan, check_sections, default_sections
 from rayraft.lab.bench.session import bench_session
-from rayraft.lab.bench.suite import DEFAULT_SECTIONS, check_plan, check_sections, default_sections, run_sections
+from rayraft.lab.bench.suite import run_sections
 
 # The help panels by task, in order, each with its options. The remaining options tune single sections.
 HELP_PANELS: Final = {

@@ -25,8 +25,9 @@ from rayraft.lab.bench.report.report import Report
 from rayraft.lab.bench.sections.archive.store import with_archive_store
 from rayraft.lab.bench.sections.index import SECTIONS, SectionFunction
 from rayraft.lab.bench.sections.user_methods import method_section
+from rayraft.lab.bench.selection import check_plan, check_sections, default_sections
 from rayraft.lab.bench.session import bench_session
-from rayraft.lab.bench.suite import check_plan, check_sections, default_sections, run_sections
+from rayraft.lab.bench.suite import run_sections
 
 PROGRESS_REFRESH_SECONDS: Final = 0.2
 

@@ -12,8 +12,7 @@ from rich.console import Console
 from rich.markup import escape
 
 from rayraft.console import format_duration, make_table
-from rayraft.errors import BadConfiguration
-from rayraft.lab.bench.aliases import section_key, section_label, split_size, with_size
+from rayraft.lab.bench.aliases import section_label, split_size, with_size
 from rayraft.lab.bench.emulated import measured_round_trips
 from rayraft.lab.bench.load.bottleneck import collect_warnings
 from rayraft.lab.bench.peers.etcd_binary import etcd_version
@@ -24,15 +23,10 @@ from rayraft.lab.bench.report.metrics import Unit, describe_machines
 from rayraft.lab.bench.report.report import Report
 from rayraft.lab.bench.report.results import Results
 from rayraft.lab.bench.sections.index import SECTIONS, SectionFunction
-from rayraft.lab.bench.sections.workloads import check_workloads
+from rayraft.lab.bench.selection import OPEN_LOOP_SECTIONS, RUN_ONCE_SECTIONS, check_sections
 from rayraft.lab.bench.session import reserve_machines
 from rayraft.lab.cpu import cpu_ticks
 
-DEFAULT_SECTIONS: Final = ("sequential", "links", "packed", "single", "workload", "kills")
-ALL_SECTIONS_KEYWORD: Final = "all"
-OPEN_LOOP_SECTIONS: Final = ("offered", "curve", "workload")  # the sections that `Plan.rate` applies to
-# These run once for a list of group sizes: they compare the sizes themselves, or always use three nodes.
-RUN_ONCE_SECTIONS: Final = ("curve", "nodes", "peers", "gateway", "imports", "network", "locality", "workflows")
 ETCD_SECTIONS: Final = (
     "anatomy",
     "curve",
@@ -161,36 +155,3 @@ def _iterate_repeats_and_sections(names: list[str], repeats: int, stage: Progres
         begin = time.monotonic()
         yield repeat, name
         took[name] = time.monotonic() - begin
-
-
-def default_sections(plan: Plan, given: Collection[str]) -> list[str]:
-    """Return the sections to run if the user named none: those that the ``given`` options are meant for."""
-    if {"workload", "properties"} & {*given}:
-        return ["workload"]
-    if plan.node_counts:
-        return ["curve"]
-    return ["offered"] if plan.rate else [*DEFAULT_SECTIONS]
-
-
-def check_plan(plan: Plan, names: Collection[str]) -> None:
-    """Raise BadConfiguration if the sections cannot run with this plan."""
-    plan.validate(names)
-    if plan.rate and names and not {*names} & {*OPEN_LOOP_SECTIONS}:
-        raise BadConfiguration(
-            f"--rate applies to the sections {', '.join(map(section_label, OPEN_LOOP_SECTIONS))}, not "
-            f"{', '.join(map(section_label, names))}: choose one of those, or remove --rate"
-        )
-    if "workload" in names:
-        check_workloads(plan)
-
-
-def check_sections(names: Iterable[str]) -> list[str]:
-    """Return the keys of the named sections, resolving aliases and `all`. Raises BadConfiguration."""
-    names = list(dict.fromkeys(map(section_key, names)))
-    if ALL_SECTIONS_KEYWORD in names:
-        return list(SECTIONS)
-    unknown = [name for name in names if name not in SECTIONS]
-    if unknown or not names:
-        problem = f"unknown section {', '.join(unknown)}" if any(unknown) else "no section selected"
-        raise BadConfiguration(f"{problem}: choose from {', '.join(map(section_label, SECTIONS))}")
-    return names

@@ -1,0 +1,51 @@
+"""Choose the sections of a run, and check its options against them."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from typing import Final
+
+from rayraft.errors import BadConfiguration
+from rayraft.lab.bench.aliases import section_key, section_label
+from rayraft.lab.bench.plan import Plan
+from rayraft.lab.bench.sections.index import SECTIONS
+from rayraft.lab.bench.sections.workloads import check_workloads
+
+DEFAULT_SECTIONS: Final = ("sequential", "links", "packed", "single", "workload", "kills")
+ALL_SECTIONS_KEYWORD: Final = "all"
+OPEN_LOOP_SECTIONS: Final = ("offered", "curve", "workload")  # the sections that `Plan.rate` applies to
+# These run once for a list of group sizes: they compare the sizes themselves, or always use three nodes.
+RUN_ONCE_SECTIONS: Final = ("curve", "nodes", "peers", "gateway", "imports", "network", "locality", "workflows")
+
+
+def default_sections(plan: Plan, given: Collection[str]) -> list[str]:
+    """Return the sections to run if the user named none: those that the ``given`` options are meant for."""
+    if {"workload", "properties"} & {*given}:
+        return ["workload"]
+    if plan.node_counts:
+        return ["curve"]
+    return ["offered"] if plan.rate else [*DEFAULT_SECTIONS]
+
+
+def check_plan(plan: Plan, names: Collection[str]) -> None:
+    """Raise BadConfiguration if the sections cannot run with this plan."""
+    plan.validate(names)
+    if plan.rate and names and not {*names} & {*OPEN_LOOP_SECTIONS}:
+        raise BadConfiguration(
+            f"--rate applies to the sections {', '.join(map(section_label, OPEN_LOOP_SECTIONS))}, not "
+            f"{', '.join(map(section_label, names))}: choose one of those, or remove --rate"
+        )
+    if "workload" in names:
+        check_workloads(plan)
+
+
+def check_sections(names: Iterable[str]) -> list[str]:
+    """Return the keys of the named sections, resolving aliases and `all`. Raises BadConfiguration."""
+    names = list(dict.fromkeys(map(section_key, names)))
+    if ALL_SECTIONS_KEYWORD in names:
+        return list(SECTIONS)
+    unknown = [name for name in names if name not in SECTIONS]
+    if unknown or not names:
+        problem = f"unknown section {', '.join(unknown)}" if any(unknown) else "no section selected"
+        raise BadConfiguration(f"{problem}: choose from {', '.join(map(section_label, SECTIONS))}")
+    return names
