@@ -6,6 +6,7 @@ import inspect
 import shlex
 import sys
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Annotated, Any, Final, get_type_hints
 
@@ -233,10 +234,12 @@ def measure(
 ) -> None:
     if context.invoked_subcommand is not None:
         return
-    plan = Plan.from_options(data_dir, keep, fsync, links and channels, **options)
     given = [
         name for name in (*options, "only") if getattr(context.get_parameter_source(name), "name", "") != "DEFAULT"
     ]
+    plan = Plan.from_options(
+        data_dir, keep, fsync, links and channels, **{n: v for n, v in options.items() if n in given}
+    )
     chosen = [name.strip() for name in only.split(",")] if "only" in given else default_sections(plan, given)
     names = check_sections([*chosen, *["memory"] * memory])
     check_plan(plan, names)
@@ -335,6 +338,7 @@ def quick_run(
     """
     sizes = {"snapshot_keys": keys, "recovery_commands": 4 * keys, "memory_commands": 2 * keys}
     plan = quick_plan(Plan.from_options(data_dir, **{**sizes, **options}))
+    plan = replace(plan, given=())
     names = check_sections(name.strip() for name in only.split(","))
     check_plan(plan, names)
     with bench_session(address) as console:

@@ -30,7 +30,7 @@ DEFAULT_PUT_VALUE_BYTES: Final = 256
 NO_AUTO_SNAPSHOT_SETTINGS: Final = {"snapshot_entries": 1 << 62, "snapshot_bytes": 1 << 62}
 DISK_REFERENCES: Final = ("etcd", "memory")
 SLOW_DISK_WRITERS: Final = 8
-MAX_STORED_BYTES: Final = 64 << 20  # cap on the total size of all records, so large values mean fewer records
+MAX_STORED_BYTES: Final = 64 << 20  # the default number of records shrinks to fit this size
 
 
 @dataclass(frozen=True, slots=True)
@@ -117,7 +117,7 @@ class Plan:
     )
     jitter_ms: float = option(0, "With --delay-ms: the round-trip time varies by up to this much.", least=0)
     records: int = option(
-        40_000, "Number of records in the store. Reduced for large values to keep the total within 64 MiB.", least=1
+        40_000, "Number of records in the store. The default shrinks for large values, to fit 64 MiB.", least=1
     )
     value_size: int | None = option(None, "Value size in bytes. Default: 256 for puts, 1000 for YCSB.", least=16)
     outstanding: int = option(10_000, "Number of calls that a pipelining client keeps in flight.", least=1)
@@ -211,6 +211,8 @@ class Plan:
     disks: DataDirSettings = field(default_factory=DataDirSettings)
     settings: Settings = field(default_factory=Settings)
     shared: SharedGroup | None = None  # if set, sections share a group where possible
+    given: tuple[str, ...] = ()  # the options that the user set, as opposed to defaults
+    option_warnings: tuple[str, ...] = ()  # about given options that a selected section does not apply
 
     @classmethod
     def from_options(
@@ -222,6 +224,7 @@ class Plan:
         **options: Any,
     ) -> Plan:
         """Build a plan from `rayraft bench` options. Raises BadConfiguration if one is unknown or invalid."""
+        given = tuple(sorted(options))
         chosen = {
             one.name: _parse_option(name, options.pop(name), one)
             for name, one in PLAN_FIELDS_BY_OPTION.items()
@@ -236,7 +239,7 @@ class Plan:
             if len(counts) > 1:
                 chosen |= {"node_counts": counts, "group_sizes": counts}
         disks = DataDirSettings(Path(data_dir) if data_dir else None, keep)
-        return cls(**chosen, disks=disks).with_settings(fsync=fsync, links=links)
+        return cls(**chosen, disks=disks, given=given).with_settings(fsync=fsync, links=links)
 
     @property
     def sizes_to_measure(self) -> tuple[int, ...]:
@@ -274,7 +277,9 @@ class Plan:
 
     @property
     def record_count(self) -> int:
-        """The number of records to preload: capped by `MAX_STORED_BYTES`, but enough to give every writer keys."""
+        """The number of records to preload: as given, or else the default, reduced to fit `MAX_STORED_BYTES`."""
+        if "records" in self.given:
+            return self.records
         return min(self.records, max(4 * self.in_flight, MAX_STORED_BYTES // self.put_value_bytes))
 
     def with_settings(self, **changes: Any) -> Plan:
