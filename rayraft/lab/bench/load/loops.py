@@ -16,6 +16,7 @@ from typing import Any, Final, TypeAlias, TypeVar
 from rayraft.console import format_rate
 from rayraft.lab.bench.load.bottleneck import LATE_SEND_SECONDS, check_late_sends, watch_cpu
 from rayraft.lab.bench.progress import Phase
+from rayraft.lab.bench.report.histogram import Histogram
 from rayraft.lab.bench.report.metrics import Latency
 from rayraft.lab.bench.report.stats import clock
 
@@ -36,9 +37,10 @@ class CallStats:
 
     @classmethod
     def from_latencies(
-        cls, latencies: Sequence[float], seconds: float, errors: Mapping[str, int], late: int = 0
+        cls, latencies: Histogram | Sequence[float], seconds: float, errors: Mapping[str, int], late: int = 0
     ) -> CallStats:
-        return cls(len(latencies) / seconds, Latency.from_samples(latencies), dict(errors), late)
+        latency = Latency.of(latencies) if isinstance(latencies, Histogram) else Latency.from_samples(latencies)
+        return cls(latency.count / seconds, latency, dict(errors), late)
 
     @property
     def error_count(self) -> int:

@@ -11,17 +11,18 @@ import shlex
 import subprocess
 import sys
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from importlib.metadata import version
 from pathlib import Path
-from statistics import fmean, median
+from statistics import median
 from typing import Any, Final
 
 import ray
 
 from rayraft.console import format_duration, format_rate, format_size
-from rayraft.lab.bench.report.stats import histogram, min_samples, percentile
+from rayraft.lab.bench.report.histogram import Histogram
+from rayraft.lab.bench.report.stats import min_samples, percentile
 from rayraft.ray.process.priority import NICENESS
 
 WORKER_NICENESS_ENV_VAR: Final = "RAY_worker_niceness"
@@ -148,6 +149,7 @@ class Latency:
     p99: float
     max: float
     distribution: tuple[tuple[float, float], ...] = ()  # (seconds, percentile) pairs
+    p999: float = math.nan
 
     @functools.cached_property
     def histogram(self) -> Counter[int]:
@@ -156,57 +158,69 @@ class Latency:
 
     @classmethod
     def from_samples(cls, latencies: Iterable[float]) -> Latency:
-        ordered = sorted(latencies)
-        curve = {float(p): percentile(ordered, p) for p in QUANTILES if len(ordered) >= min_samples(p)}
-        p50, p95, p99, highest = (curve.get(p, math.nan) for p in (50, 95, 99, 100))
-        mean, pairs = fmean(ordered) if ordered else math.nan, tuple((at, p) for p, at in curve.items())
-        latency = cls(len(ordered), mean, p50, p95, p99, highest, pairs)
-        latency.histogram.update(histogram(ordered))
-        return latency
+        """Return the exact statistics of a few samples. A load that runs for a given time fills a `Histogram`."""
+        ordered, histogram = sorted(latencies), Histogram()
+        histogram.extend(ordered)
+        return cls._summarize(histogram, lambda wanted: [percentile(ordered, p) for p in wanted])
 
     @classmethod
-    def pooled(cls, parts: Sequence[Latency]) -> Latency:
-        """Return the statistics of all samples together, to three significant digits."""
-        if len(parts) == 1:
-            return parts[0]
-        return cls.from_samples((at + 0.5) / 1e9 for part in parts for at in part.histogram.elements())
+    def of(cls, histogram: Histogram) -> Latency:
+        """Return the statistics of a histogram. The percentiles have three significant digits; the rest is exact."""
+        return cls._summarize(histogram, histogram.percentiles)
 
     @classmethod
-    def median(cls, samples: Sequence[Latency]) -> Latency:
-        """Combine several rounds, taking the median of each statistic and the largest maximum.
+    def from_histogram(cls, buckets: Mapping[int, int], total: float, highest: float) -> Latency:
+        """Return the statistics of samples counted by nanoseconds, given their exact sum and maximum in seconds."""
+        return cls.of(Histogram(buckets, total, highest))
 
-        Rounds that are too short for a p99 of their own are pooled instead.
-        """
-        samples = [latency for latency in samples if latency.count] or samples
-        if any(math.isnan(one.p99) for one in samples):
-            return cls.pooled(samples)
-        mean, p50, p95, p99 = (median(getattr(one, name) for one in samples) for name in ("mean", "p50", "p95", "p99"))
-        curves = [{p: at for at, p in one.distribution} for one in samples]
-        curve = tuple((median(one[p] for one in curves), p) for p in curves[0] if all(p in one for one in curves))
-        latency = cls(sum(one.count for one in samples), mean, p50, p95, p99, max(one.max for one in samples), curve)
-        for one in samples:
-            latency.histogram.update(one.histogram)
+    @classmethod
+    def pooled(cls, parts: Iterable[Latency]) -> Latency:
+        """Return the statistics of all samples together."""
+        measured = [part for part in parts if part.count]
+        if len(measured) == 1:
+            return measured[0]
+        return cls.of(Histogram.merged(Histogram(one.histogram, one.mean * one.count, one.max) for one in measured))
+
+    median = pooled
+
+    @classmethod
+    def _summarize(cls, histogram: Histogram, percentiles: Callable[[list[float]], list[float]]) -> Latency:
+        count = len(histogram)
+        if not count:
+            return cls(0, math.nan, math.nan, math.nan, math.nan, math.nan)
+        wanted = [float(p) for p in QUANTILES if count >= min_samples(p)]
+        curve = dict(zip(wanted, percentiles(wanted), strict=True)) | {100.0: histogram.highest}
+        p50, p95, p99, p999 = (curve.get(p, math.nan) for p in (50, 95, 99, 99.9))
+        pairs = tuple((at, p) for p, at in curve.items())
+        latency = cls(count, histogram.total / count, p50, p95, p99, histogram.highest, pairs, p999)
+        latency.histogram.update(histogram.buckets)
         return latency
 
     def table_cells(self, name: str = "") -> dict[str, Metric | str]:
-        """Return p50, p95, p99 and max as table cells. ``name`` is the prefix of their metric names."""
-        named = {"p50": f"{name}.p50" if name else "", "p95": "", "p99": f"{name}.p99" if name else "", "max": ""}
+        """Return p50, p95, p99, p99.9 and max as table cells. ``name`` is the prefix of their metric names."""
+
+        def cell(seconds: float, metric: str = "") -> Metric:
+            return Metric(name and metric and f"{name}.{metric}", seconds, Unit.SECONDS, False, self.count, self)
+
         return {
-            column: Metric(figure, getattr(self, column), Unit.SECONDS, False, self.count, self)
-            for column, figure in named.items()
+            "p50": cell(self.p50, "p50"),
+            "p95": cell(self.p95),
+            "p99": cell(self.p99, "p99"),
+            "p99.9": cell(self.p999, "p999"),
+            "max": cell(self.max),
         }
 
     def ratios_to(self, other: Latency, name: str) -> dict[str, Metric | str]:
-        """Return the p50 and p99 ratios to a baseline. Only the p50 ratio is used to compare runs."""
+        """Return the ratios of the percentiles to a baseline's. Only the p50 ratio is used to compare runs."""
         return {
             "p50": latency_ratio(f"{name}.p50", self.p50 / other.p50),
             "p99": latency_ratio("", self.p99 / other.p99),
+            "p99.9": latency_ratio("", self.p999 / other.p999),
         }
 
     def p50_p99_cells(self, name: str = "", heading: str = "") -> dict[str, Metric | str]:
-        """Return only the p50 and p99 cells, with ``heading`` as a prefix of the column names."""
-        cells = self.table_cells(name)
-        return {f"{heading}{column}": cells[column] for column in ("p50", "p99")}
+        """Return the `table_cells` except p95, with ``heading`` as a prefix of the column names."""
+        return {f"{heading}{column}": cell for column, cell in self.table_cells(name).items() if column != "p95"}
 
 
 def describe_environment() -> dict[str, Any]:
