@@ -162,7 +162,7 @@ def _replay_twice(work: ReplayWork, timeout_s: float) -> list[tuple[ReplayedStat
 def _start_replay_process(number: int) -> subprocess.Popen[bytes]:
     path = os.pathsep.join(filter(None, sys.path))
     return subprocess.Popen(
-        [sys.executable, "-m", "rayraft.machine.replay", str(number)],
+        [sys.executable, "-m", "rayraft.machine.determinism_child", str(number)],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         env={**os.environ, "PYTHONHASHSEED": str(number + 1), "PYTHONPATH": path},

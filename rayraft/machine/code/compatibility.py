@@ -17,10 +17,10 @@ from rayraft.errors import UpgradeFailed
 from rayraft.machine.calls import decode_msgpack_call, load_call
 from rayraft.machine.code.by_value import pickle_with_visitor
 from rayraft.machine.code.classes import LoadedClass, not_loadable_error
+from rayraft.machine.code.field_conflicts import layout_conflict, narrows
 from rayraft.machine.code.fingerprint import edited_parts, fingerprint_class
 from rayraft.machine.code.former_names import ModuleAndName, moved_class_hint
 from rayraft.machine.code.functions import nested_code_objects, underlying_functions
-from rayraft.machine.code.layouts import layout_conflict, narrows
 from rayraft.machine.code.modules import MAIN_MODULE
 from rayraft.machine.code.successors import class_key, definition_digest, shipped_classes
 from rayraft.machine.code.unpickling import ShippedClasses, loads, qualified_class_name

@@ -38,7 +38,7 @@ from rayraft.ray.offers import Offer, listen_for_links, local_link_party, ray_cr
 from rayraft.ray.process.divergence_search import search_for_cause
 from rayraft.ray.process.failure_detector import FailureDetector
 from rayraft.ray.process.garbage import TICK_SECONDS, CycleCollector
-from rayraft.ray.process.host_memory import host_watermark_path
+from rayraft.ray.process.host_watermark import host_watermark_path
 from rayraft.ray.process.leader_watch import LeaderWatchers
 from rayraft.ray.process.priority import request_short_time_slices
 from rayraft.ray.process.runtime import Runtime
