@@ -29,6 +29,7 @@ nav:
       - guides/shell.md
       - guides/ycsb.md
       - guides/recipes.md
+      - guides/parameter-server.md
   - Operations:
       - operations/deploy.md
       - operations/gateway.md
