@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager
 from dataclasses import Field, dataclass, field, fields, replace
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from rayraft.archive.urls import normalize_url
 from rayraft.client.handle import Handle
@@ -25,6 +25,8 @@ from rayraft.lab.bench.progress import ProgressDisplay
 from rayraft.lab.bench.session import DataDirSettings, machine_count, temporary_group
 from rayraft.machine.keyvalue import KeyValue
 from rayraft.ray.settings import GROUP_SIZES, Settings, invalid_group_size_error
+
+Number = TypeVar("Number", bound=float)
 
 DEFAULT_PUT_VALUE_BYTES: Final = 256
 NO_AUTO_SNAPSHOT_SETTINGS: Final = {"snapshot_entries": 1 << 62, "snapshot_bytes": 1 << 62}
@@ -238,7 +240,7 @@ class Plan:
             chosen["nodes"] = counts[0]
             if len(counts) > 1:
                 chosen |= {"node_counts": counts, "group_sizes": counts}
-        disks = DataDirSettings(Path(data_dir) if data_dir else None, keep)
+        disks = DataDirSettings(Path(data_dir).expanduser() if data_dir else None, keep)
         return cls(**chosen, disks=disks, given=given).with_settings(fsync=fsync, links=links)
 
     @property
@@ -265,19 +267,42 @@ class Plan:
                     f"{available}"
                 )
 
+    def adjust(self, name: str, used: Number, reason: str) -> Number:
+        """Return ``used``, a section's replacement for an option's value. Warn if the user gave another value."""
+        wanted = getattr(self, PLAN_FIELDS_BY_OPTION[name].name)
+        if name in self.given and used != wanted:
+            warn(f"{name} {used}", f"{option_flag(name)} is {used:,} here, not {wanted:,}: {reason}.")
+        return used
+
     @property
     def put_many_size(self) -> int:
         """The number of puts per `put_many` command: `batch`, capped at the number of keys per writer."""
-        return max(1, min(self.batch, self.record_count // self.in_flight))
+        size = max(1, min(self.batch, self._fitting_records // self.in_flight))
+        return self.adjust("batch", size, "a put_many command holds each of a writer's keys once; raise --records")
 
     @property
     def peer_record_count(self) -> int:
         """The number of records for the comparison with etcd, large enough that no transaction repeats a key."""
-        return max(self.record_count, self.in_flight * self.peer_batch)
+        return self.records_for(self.in_flight * self.peer_batch)
 
     @property
     def record_count(self) -> int:
         """The number of records to preload: as given, or else the default, reduced to fit `MAX_STORED_BYTES`."""
+        return self.records_for(1)
+
+    def records_for(self, keys: int) -> int:
+        """Return the number of records for a load that needs this many keys. Warn if that is not `records`."""
+        count = max(self._fitting_records, keys)
+        if count < self.records:
+            warn(
+                f"records {count}",
+                f"The store holds {count:,} records, because the default of {self.records:,} shrinks for large "
+                "values. Set --records to choose the number.",
+            )
+        return self.adjust("records", count, "each writer needs its own keys")
+
+    @property
+    def _fitting_records(self) -> int:
         if "records" in self.given:
             return self.records
         return min(self.records, max(4 * self.in_flight, MAX_STORED_BYTES // self.put_value_bytes))
@@ -324,6 +349,11 @@ class Plan:
 PLAN_FIELDS_BY_OPTION: Final = {
     one.metadata["name"] or one.name: one for one in fields(Plan) if one.metadata
 }  # by user-facing name
+
+
+def option_flag(name: str) -> str:
+    """Return an option's name on the command line."""
+    return "--property" if name == "properties" else f"--{name.replace('_', '-')}"
 
 
 def _parse_option(name: str, given: Any, option: Field[Any]) -> Any:
