@@ -16,10 +16,11 @@ from rich.table import Table
 from rich.text import Text
 
 from rayraft.console import make_table
+from rayraft.lab.bench.report.groups import GroupDescription
 from rayraft.lab.bench.report.metrics import Metric
 
 TEXT_WIDTH: Final = 100
-TOO_FEW_SAMPLES_FOOTNOTE: Final = "-: too few samples; p50 needs 2, p95 needs 20 and p99 needs 100"
+TOO_FEW_SAMPLES_FOOTNOTE: Final = "-: too few samples; p50 needs 2, p95 20, p99 100 and p99.9 1,000"
 CellsByColumn: TypeAlias = Mapping[str, "Metric | str"]  # by column
 
 
@@ -47,6 +48,7 @@ class Results:
     intact: bool = True  # False if the section detected a lost write
     warnings: Sequence[str] = ()  # reasons to doubt these results
     period: tuple[float, float] = field(default=(0.0, 0.0), compare=False)  # start and end, since the epoch
+    groups: Sequence[GroupDescription] = ()  # the groups that were measured
 
     @property
     def columns(self) -> list[str]:

@@ -1,0 +1,152 @@
+"""Ask the nodes of each measured group what they are. Reports describe groups from these answers, not from options."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+from collections.abc import Callable, Iterator, Mapping
+from contextvars import ContextVar
+from typing import Any, Final
+
+from rayraft.lab.bench.report.groups import GroupDescription
+from rayraft.ray.operate.actors import gather
+from rayraft.ray.operate.group import newest_leader
+from rayraft.ray.spec import NodeReport
+
+REPLY_TIMEOUT_SECONDS: Final = 10.0
+
+log = logging.getLogger("rayraft")
+_groups: Final[ContextVar[dict[object, GroupDescription] | None]] = ContextVar("measured_groups", default=None)
+
+
+@contextlib.contextmanager
+def collect_groups() -> Iterator[dict[object, GroupDescription]]:
+    """Collect the descriptions that this thread records in the block."""
+    groups: dict[object, GroupDescription] = {}
+    token = _groups.set(groups)
+    try:
+        yield groups
+    finally:
+        _groups.reset(token)
+
+
+def record_group(handle: Any, records: int | None = None, value_bytes: int | None = None) -> None:
+    """Add a group to the current section's results. A later call replaces it, unless the group was resharded."""
+    if (groups := _groups.get()) is not None and (group := describe_group(handle, records, value_bytes)):
+        groups[handle.name, group.shards] = group
+
+
+def record_description(group: GroupDescription | None) -> None:
+    """Add the result of `describe_group` to the current section's results."""
+    if (groups := _groups.get()) is not None and group is not None:
+        groups[object()] = group
+
+
+def describe_group(handle: Any, records: int | None = None, value_bytes: int | None = None) -> GroupDescription | None:
+    """Ask the nodes behind a handle. Return None if they cannot say, which never fails a benchmark."""
+    try:
+        status = handle.cluster.status(REPLY_TIMEOUT_SECONDS)
+        is_sharded = any(isinstance(each, Mapping) for each in status.values())
+        shards = status if is_sharded else {0: status}
+        return summarize(shards, _ask_processes(handle.cluster, is_sharded), records, value_bytes)
+    except Exception as error:
+        log.debug("the benchmark cannot describe a group: %r", error)
+        return None
+
+
+def summarize(
+    shards: Mapping[int, Mapping[int, NodeReport | Exception]],
+    process_facts: list[dict[str, Any]],
+    records: int | None = None,
+    value_bytes: int | None = None,
+) -> GroupDescription | None:
+    """Combine the nodes' answers. Return None if the members of a shard are not known."""
+    facts, members = [*process_facts], []
+    machines, hosts = dict[object, list[str]](), set[str]()
+    for number, answers in sorted(shards.items()):
+        reports = {node: each for node, each in answers.items() if isinstance(each, NodeReport)}
+        replicas = [each.replica for each in reports.values() if each.replica]
+        newest = newest_leader(answers) or max(replicas, key=lambda replica: replica.commit, default=None)
+        if newest is None:
+            return None
+        members.append(newest.configuration)
+        facts.append({"archive": any(replica.archive is not None for replica in replicas)})
+        for node in newest.configuration.members():
+            if report := reports.get(node):
+                name = f"{number}/{node}" if len(shards) > 1 else str(node)
+                machines.setdefault(report.home.value or report.host, []).append(name)
+                hosts.add(report.host)
+                facts.append({"niceness": report.niceness})
+                if report.machine and node not in newest.configuration.witnesses:
+                    facts.append({"class": report.machine, "class_version": report.version})
+    names = sorted({name for each in facts for name in each})
+    total, voters = sum(len(each.members()) for each in members), sum(len(each.all_voters()) for each in members)
+    return GroupDescription(
+        shards=len(shards),
+        voters=voters,
+        witnesses=sum(len(each.witnesses) for each in members),
+        learners=total - voters,
+        machines=[*machines.values()],
+        hostnames=len(hosts),
+        unresponsive=total - sum(map(len, machines.values())),
+        nodes={name: sorted({each[name] for each in facts if name in each}, key=str) for name in names},
+        records=records,
+        value_bytes=value_bytes,
+    )
+
+
+def _ask_processes(cluster: Any, is_sharded: bool) -> list[dict[str, Any]]:
+    """Return the facts that a `NodeReport` lacks, from each node that responds. A gateway offers none of them."""
+    if not hasattr(cluster, "groups" if is_sharded else "actor"):
+        return []
+    groups, probe = cluster.groups.values() if is_sharded else [cluster], _new_probe()
+    calls = [group.actor(node).__ray_call__.remote(probe) for group in groups for node in group.nodes]
+    return [each for each in gather(dict(enumerate(calls)), REPLY_TIMEOUT_SECONDS).values() if isinstance(each, dict)]
+
+
+def _new_probe() -> Callable[[Any], dict[str, Any]]:
+    """Return a function to run in a node. A nested function is pickled by value, so nodes import no benchmark code."""
+
+    def probe(actor: Any) -> dict[str, Any]:
+        import os
+        import platform
+        from dataclasses import asdict
+        from importlib.metadata import version
+        from pathlib import Path
+
+        import ray
+
+        import rayraft
+
+        spec = actor.spec()
+        facts = {"fsync": spec.fsync, "ray": ray.__version__, "python": platform.python_version()}
+        tuning = asdict(spec.config)
+        tuning |= tuning.pop("raft")
+        del tuning["node_id"]
+        facts |= {name: value for name, value in tuning.items() if isinstance(value, (int, float, str, type(None)))}
+        # Each of these may be unavailable on an older version or another operating system.
+        with contextlib.suppress(Exception):
+            facts |= {"rayraft": rayraft.__version__, "rocksdict": version("rocksdict")}
+        with contextlib.suppress(Exception):
+            if actor.report().replica is not None:  # a node that is not running offers no link either
+                facts["links"] = actor.service.offer_link() is not None
+            facts["tls"] = os.environ.get("RAY_USE_TLS", "0").lower() in ("1", "true")
+        with contextlib.suppress(Exception):
+            from rayraft.ray.ground import file_system
+
+            if (kind := file_system(Path(spec.directory).resolve())[0]) != "unknown":
+                facts["file_system"] = kind
+        with contextlib.suppress(Exception):
+            facts["memory_bytes"] = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
+            facts["cores"] = len(os.sched_getaffinity(0))
+            lines = Path("/proc/cpuinfo").read_text().splitlines()
+            facts["processor"] = next(line.partition(":")[2].strip() for line in lines if line.startswith("model name"))
+        with contextlib.suppress(Exception):
+            root = Path("/sys/fs/cgroup")
+            own = root / Path("/proc/self/cgroup").read_text().partition("0::/")[2].strip()
+            files = [each / "cpu.max" for each in (own, *own.parents) if (each / "cpu.max").exists()]
+            limits = [file.read_text().split() for file in files]
+            facts["cpu_limit"] = min(int(quota) / int(period) for quota, period in limits if quota != "max")
+        return facts
+
+    return probe
