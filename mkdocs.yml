@@ -46,7 +46,6 @@ nav:
       - reference/errors.md
       - reference/compatibility.md
       - reference/upgrading-rayraft.md
-      - reference/macos.md
       - Objects:
           - reference/objects/class-reference.md
           - reference/objects/call-reference.md
