@@ -111,10 +111,13 @@ def test_report_shows_the_median_of_the_repeats_instead_of_the_last_repeat(repor
     report.repeats = [{"sequential": everything(speed)["sequential"]} for speed in (1.0, 1.3, 0.7)]
     median, last = (Metric("", one, Unit.SECONDS, False) for one in (latency(0.0012).p50, latency(0.0012 / 0.7).p50))
     [sentence] = highlights(report.figures())
-    assert f"Median latency is {median} (n=300) for a put" in sentence
+    fastest = Metric("", latency(0.0012 / 1.3).p50, Unit.SECONDS, False)
+    assert f"Median latency is {median} ({fastest} to {last}, n=300) for a put" in sentence
     assert str(median) in text(report.results("sequential").table())
-    assert str(median) in repr(report)
-    assert str(last) not in repr(report)
+    tables, _, summary = repr(report).partition("Medians of 3 repeats")
+    assert str(median) in tables
+    assert str(last) not in tables
+    assert re.search(f"{median} +{fastest} +{last}", summary)
     assert report.rows()[0]["median"] == pytest.approx(latency(0.0012).p50)
 
 
@@ -139,10 +142,16 @@ def test_report_summary_shows_headline_metrics_and_ratios_to_baselines(report: R
     figures = report.figures()
     found = highlights(figures)
     assert len(found) == 4
-    assert found[1] == "Put throughput is 60,000 ops/s pipelined from one thread and 90,000 ops/s in batches."
+    assert found[1] == (
+        "Put throughput is 60,000 (54,000 to 66,000) ops/s pipelined from one thread and 90,000 (81,000 to 99,000) "
+        "ops/s in batches."
+    )
     rows = {row.name: {name: str(cell) for name, cell in row.cells.items()} for row in comparison_results(figures).rows}
-    assert rows["put throughput, batched on one handle"] == {"etcd": "3.00 x", "pipe": "0.80 x"}
-    assert rows["put latency, p50"]["relay"] == "1.20 x"
+    assert rows["put throughput, batched on one handle"] == {
+        "etcd": "3.00 x (3.00 x to 3.00 x)",
+        "pipe": "0.80 x (0.80 x to 0.80 x)",
+    }
+    assert rows["put latency, p50"]["relay"] == "1.20 x (1.09 x to 1.33 x)"
 
 
 @pytest.mark.parametrize("installed", [True, False])
@@ -155,7 +164,7 @@ def test_notebook_report_shows_tables_and_plots_or_an_install_hint(
         monkeypatch.setitem(sys.modules, "matplotlib", None)
     report.repeats = [{name: repeat[name] for name in ("single", "kills")} for repeat in report.repeats]
     shown = NotebookReport(report.surroundings, report.settings, report.repeats)._repr_html_()
-    assert shown.count("<table>") == 2
+    assert shown.count("<table>") == 3, "two sections and the summary"
     assert shown.count("<img") == (3 if installed else 0)
     assert ("pip install" in shown) is not installed
 

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextvars import ContextVar
 from typing import Any, Final
 
+from rayraft.errors import RayraftError
 from rayraft.lab.bench.report.groups import GroupDescription
 from rayraft.ray.operate.actors import gather
 from rayraft.ray.operate.group import newest_leader
@@ -97,10 +98,11 @@ def summarize(
 
 def _ask_processes(cluster: Any, is_sharded: bool) -> list[dict[str, Any]]:
     """Return the facts that a `NodeReport` lacks, from each node that responds. A gateway offers none of them."""
-    if not hasattr(cluster, "groups" if is_sharded else "actor"):
+    try:
+        groups, probe = cluster.groups.values() if is_sharded else [cluster], _new_probe()
+        calls = [group.actor(node).__ray_call__.remote(probe) for group in groups for node in group.nodes]
+    except (AttributeError, RayraftError):
         return []
-    groups, probe = cluster.groups.values() if is_sharded else [cluster], _new_probe()
-    calls = [group.actor(node).__ray_call__.remote(probe) for group in groups for node in group.nodes]
     return [each for each in gather(dict(enumerate(calls)), REPLY_TIMEOUT_SECONDS).values() if isinstance(each, dict)]
 
 
@@ -142,11 +144,17 @@ def _new_probe() -> Callable[[Any], dict[str, Any]]:
             lines = Path("/proc/cpuinfo").read_text().splitlines()
             facts["processor"] = next(line.partition(":")[2].strip() for line in lines if line.startswith("model name"))
         with contextlib.suppress(Exception):
-            root = Path("/sys/fs/cgroup")
-            own = root / Path("/proc/self/cgroup").read_text().partition("0::/")[2].strip()
-            files = [each / "cpu.max" for each in (own, *own.parents) if (each / "cpu.max").exists()]
-            limits = [file.read_text().split() for file in files]
-            facts["cpu_limit"] = min(int(quota) / int(period) for quota, period in limits if quota != "max")
+            root, limits = Path("/sys/fs/cgroup"), []
+            for line in Path("/proc/self/cgroup").read_text().splitlines():
+                _, controllers, path = line.split(":", 2)
+                own = root / controllers / path.lstrip("/")
+                for each in (own, *own.parents):  # cgroup v2 has one file, and v1 has two
+                    files = [each / name for name in ("cpu.max", "cpu.cfs_quota_us", "cpu.cfs_period_us")]
+                    words = [word for file in files if file.exists() for word in file.read_text().split()]
+                    if words and words[0].isdecimal():
+                        limits.append(int(words[0]) / int(words[1]))
+            if limits:
+                facts["cpu_limit"] = min(limits)
         return facts
 
     return probe

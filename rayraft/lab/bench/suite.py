@@ -11,17 +11,20 @@ from typing import Final
 from rich.console import Console
 from rich.markup import escape
 
-from rayraft.console import format_duration, make_table
+from rayraft.console import format_duration
 from rayraft.lab.bench.aliases import section_label, split_size, with_size
 from rayraft.lab.bench.emulated import measured_round_trips
 from rayraft.lab.bench.load.bottleneck import collect_warnings
+from rayraft.lab.bench.observe import collect_groups
 from rayraft.lab.bench.peers.etcd_binary import etcd_version
 from rayraft.lab.bench.plan import Plan
 from rayraft.lab.bench.progress import ProgressDisplay
 from rayraft.lab.bench.quiet import wait_until_idle
+from rayraft.lab.bench.report.groups import distinct
 from rayraft.lab.bench.report.metrics import Unit, describe_machines
 from rayraft.lab.bench.report.report import Report
 from rayraft.lab.bench.report.results import Results
+from rayraft.lab.bench.report.wording import counted
 from rayraft.lab.bench.sections.index import SECTIONS, SectionFunction
 from rayraft.lab.bench.selection import OPEN_LOOP_SECTIONS, RUN_ONCE_SECTIONS, check_sections
 from rayraft.lab.bench.session import reserve_machines
@@ -37,6 +40,7 @@ ETCD_SECTIONS: Final = (
     "network",
     "peers",
     "slow_disk",
+    "steady_state",
     "workers",
 )
 
@@ -79,14 +83,18 @@ def _run_section(
     measure: SectionFunction, nodes: int | None, keep_rate: bool, plan: Plan, stage: ProgressDisplay
 ) -> Results:
     began = time.time()
-    with collect_warnings() as warnings:
+    with collect_warnings() as warnings, collect_groups() as recorded:
         results = measure(replace(plan, nodes=nodes or plan.nodes, rate=plan.rate if keep_rate else None), stage)
-    title = f"{results.title} ({nodes} node{'s' * (nodes > 1)})" if nodes else results.title
+    title = f"{results.title} ({counted(nodes, 'node')})" if nodes else results.title
     samples = [metric.samples for metric in results.figures() if metric.samples is not None]
     rates = [metric.value for metric in results.figures() if metric.unit is Unit.PER_SECOND]
     if (samples or rates) and not any((*samples, *rates)):
         warnings["no calls"] = "No call completed, so nothing was measured. Increase --seconds or --rate."
-    return replace(results, title=title, warnings=(*results.warnings, *warnings.values()), period=(began, time.time()))
+    groups = distinct([recorded.values()])
+    if any("tmpfs" in group.nodes.get("file_system", ()) for group in groups):
+        warnings["tmpfs"] = "The data is on tmpfs, where fsync costs nothing. Choose a data directory on a disk."
+    doubts, period = (*results.warnings, *warnings.values()), (began, time.time())
+    return replace(results, title=title, warnings=doubts, period=period, groups=groups)
 
 
 def _max_nodes(plan: Plan, names: Collection[str]) -> int:
@@ -107,14 +115,9 @@ def _run_and_print_sections(
     report.surroundings["machines"] = describe_machines()
     if round_trips := measured_round_trips():
         report.surroundings["round_trip_ms"] = round_trips
-    heading = make_table("rayraft bench", "", "")
-    heading.show_header = False
-    heading.columns[1].justify = "left"
-    for row in report.heading():
-        heading.add_row(*row)
-    console.print(heading)
+    console.print(report.heading_table())
     for warning in report.warnings():
-        console.print(f"[yellow]{warning}[/]")
+        console.print(f"[yellow]{escape(warning)}[/]", highlight=False)
     ticks = cpu_ticks()
     try:
         for repeat, name in _iterate_repeats_and_sections([*chosen], repeats, stage):
@@ -127,12 +130,16 @@ def _run_and_print_sections(
                 results = replace(results, notes=(*results.notes, f"etcd is version {report.surroundings['etcd']}"))
             report.add(repeat, name, results)
             console.print(results.table())
+            for line in dict.fromkeys(map(str, results.groups)):
+                console.print(f"[dim]group: {escape(line)}[/]", highlight=False)
             for warning in results.warnings:
                 console.print(f"[yellow]{escape(warning)}[/]", highlight=False)
     finally:
         plan.shut_down_shared_group()
     _, steal = cpu_ticks().fractions_since(ticks)
     report.surroundings["steal"] = round(steal, 3)
+    for line in report.describe_groups(lambda group: group.platform):
+        console.print(f"[dim]nodes run: {escape(line)}[/]", highlight=False)
     if warning := report.steal_warning:
         console.print(f"[yellow]{warning}[/]")
     if repeats > 1:

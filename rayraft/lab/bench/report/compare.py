@@ -13,7 +13,7 @@ import html
 import json
 import sys
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from itertools import combinations, count
 from math import comb
 from pathlib import Path
@@ -28,6 +28,8 @@ from rich.table import Table
 from rayraft.console import make_table, wrap_name
 from rayraft.errors import BadConfiguration
 from rayraft.lab.bench.aliases import section_label
+from rayraft.lab.bench.report.differences import find_differences
+from rayraft.lab.bench.report.host import host_warnings
 from rayraft.lab.bench.report.metrics import Series
 from rayraft.lab.bench.report.results import as_html, as_text
 
@@ -36,18 +38,6 @@ TOO_FEW_REPEATS_VERDICT: Final = "too few repeats to tell"
 NUMBER_COLUMNS_WIDTH: Final = 56
 MAX_PERMUTATIONS: Final = 200_000  # beyond this, assignments are sampled at random
 SavedRunSource: TypeAlias = "str | Path | Mapping[str, Any]"  # a file, or its parsed content
-# A fair comparison needs these to match. The commit and the command line may differ.
-ENVIRONMENT_KEYS: Final = (
-    "ray",
-    "rocksdict",
-    "python",
-    "etcd",
-    "system",
-    "processor",
-    "cores",
-    "niceness",
-    "RAY_worker_niceness",
-)
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,14 +50,19 @@ class SavedRun:
     broken: Sequence[str] = ()  # sections that lost a write
     ended_early: str = ""
     path: str = ""
+    content: dict[str, Any] = field(default_factory=dict, repr=False)  # the whole JSON
 
     @classmethod
     def read(cls, source: SavedRunSource, name: str) -> SavedRun:
         """Load a result or a `rayraft bench --json` file. Raises BadConfiguration for anything else."""
         name = name if isinstance(source, Mapping) else str(source)
         try:
-            content = source if isinstance(source, Mapping) else json.loads(Path(source).read_text())
-            return replace(msgspec.convert(content, cls), path=name)
+            # A result goes through JSON too, so that its tuples and paths equal those in a file.
+            if isinstance(source, Mapping):
+                content = json.loads(json.dumps(dict(source), default=str))
+            else:
+                content = json.loads(Path(source).expanduser().read_text())
+            return replace(msgspec.convert(content, cls), path=name, content=content)
         except (OSError, UnicodeError) as error:
             raise BadConfiguration(f"cannot read {name}: {error}") from error
         except (ValueError, msgspec.ValidationError) as error:
@@ -107,18 +102,12 @@ class Comparison:
 
     @property
     def differences(self) -> list[str]:
-        """The settings and environment details that differ, and so could explain a change."""
-        before, after = self.before, self.after
-        pairs = [(name, before.surroundings.get(name), after.surroundings.get(name)) for name in ENVIRONMENT_KEYS]
-        settings = sorted(before.settings.keys() | after.settings.keys())
-        # A run from an older version lacks newer settings, which is no difference if they are off.
-        settings = [name for name in settings if before.settings.get(name) or after.settings.get(name)]
-        pairs += [(name, before.settings.get(name), after.settings.get(name)) for name in settings]
-        return [f"{name}: {one} and {other}" for name, one, other in pairs if one != other]
+        """The settings, versions, machines and groups that differ, and so could explain a change."""
+        return find_differences(self.before.content, self.after.content)
 
     @property
     def warnings(self) -> list[str]:
-        """Failures in either run, and sections with metrics that only one run has."""
+        """Failures and disturbances in either run, and sections with metrics that only one run has."""
         messages = []
         for run in (self.before, self.after):
             if run.broken:
@@ -127,6 +116,7 @@ class Comparison:
                 )
             if run.ended_early:
                 messages.append(f"{run.path}: the run ended early {run.ended_early}")
+            messages += [f"{run.path}: {warning}" for warning in host_warnings(run.surroundings)]
         for run, other in ((self.before, self.after), (self.after, self.before)):
             if missing := sorted({name.partition(".")[0] for name in run.figures.keys() - other.figures.keys()}):
                 sections = ", ".join(map(section_label, missing))

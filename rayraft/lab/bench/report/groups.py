@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Any, Final
 
 from rayraft.console import format_size
 from rayraft.lab.bench.report.wording import counted
 
-UNKNOWN_GROUP: Final = "not known: its nodes did not describe themselves"
 # The wording of each node setting that is on or off.
 SWITCHES: Final = {
     "fsync": {True: "fsync on a majority before every reply", False: "fsync OFF"},
@@ -82,3 +81,9 @@ class GroupDescription:
         for fact, wording in SWITCHES.items():
             values = self.nodes.get(fact, [])
             yield f"{fact} on some nodes only" if len(values) > 1 else wording[values[0]] if values else ""
+
+
+def distinct(lists: Iterable[Iterable[GroupDescription]]) -> list[GroupDescription]:
+    """Return each description once, in order."""
+    groups = [group for each in lists for group in each]
+    return [group for position, group in enumerate(groups) if group not in groups[:position]]

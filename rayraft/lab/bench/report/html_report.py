@@ -6,22 +6,24 @@ import base64
 import json
 import re
 import shlex
+import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from html import escape
 from importlib.resources import files
 from pathlib import Path
 from string import Template
-from typing import Final
+from typing import Any, Final
 
 from rayraft.lab.bench.aliases import section_label, split_size
 from rayraft.lab.bench.load import baselines
-from rayraft.lab.bench.report.metrics import Series, throughput_ratio
+from rayraft.lab.bench.report.metrics import Series
 from rayraft.lab.bench.report.plots import Plot, plot_report
 from rayraft.lab.bench.report.report import Report, without_options
 from rayraft.lab.bench.report.results import Results, Row, as_html
 
 LEAD_PLOTS: Final = ("curve", "offered")  # the report opens with one of these, or else with its first plot
-MAX_HIGHLIGHTS: Final = 4  # not counting the line that describes the setup
+METHOD_OPTIONS: Final = ("seconds", "warmup", "rate", "callers", "seed")  # all that apply to a user's own object
+MAX_HIGHLIGHTS: Final = 4  # not counting the lines that describe the setup
 # Highlights in order of priority. Each entry lists alternatives; the first whose metrics were all measured is used.
 HIGHLIGHT_TEMPLATES: Final[Sequence[Sequence[str]]] = (
     ("Median latency is {sequential.commit.p50} for a put and {sequential.read.p50} for a linearizable read.",
@@ -85,9 +87,9 @@ def render_fragment(report: Report) -> str:
         drawn, missing = list(plot_report(report)), ""
     except ImportError as error:
         drawn, missing = [], f"<p>{escape(str(error))}</p>"
-    return "".join(
-        [*_render_warnings(report), *(_render_section(report, name, drawn) for name in report.sections), missing]
-    )
+    heading = f'<table class="setting">{_render_rows(report.heading())}</table>'
+    sections = (_render_section(report, name, drawn) for name in report.sections)
+    return "".join([heading, *_render_warnings(report), *sections, _render_ranges(report), missing])
 
 
 def render_page(report: Report, drawn: list[Plot]) -> str:
@@ -98,7 +100,9 @@ def render_page(report: Report, drawn: list[Plot]) -> str:
             (name, text) for name, text in peers.details.get("versions", {}).items() if name not in report.surroundings
         ]
         versions += [(name, f"not measured: {why}") for name, why in peers.details["left_out"].items()]
-    about = "".join(f"<li>{escape(line)}</li>" for line in [report.about, *highlights(figures)])
+    about = "".join(
+        f"<li>{escape(line)}</li>" for line in [*report.describe_groups(str), report.about, *highlights(figures)]
+    )
     lead = min(drawn, key=lambda plot: split_size(plot.name)[0] not in LEAD_PLOTS, default=None)
     parts = [f"<p>{_render_plot(lead)}</p>"] if lead else []
     parts += [*_render_warnings(report), f"<ul>{about}</ul>"]
@@ -107,28 +111,26 @@ def render_page(report: Report, drawn: list[Plot]) -> str:
         parts.append(as_html(comparison.table()))
     for name in report.sections:
         command = _section_command(report, name)
-        parts.append(
-            f'<h2 id="{escape(name)}">{escape(section_label(name))}</h2><pre><code>{escape(command)}</code></pre>'
-        )
+        parts.append(f'<h2 id="{escape(name)}">{escape(section_label(name))}</h2>')
+        parts.append(f"<pre><code>{escape(command)}</code></pre>")
+        parts += [f"<p>{escape(line)}</p>" for line in dict.fromkeys(map(str, report.groups(name)))]
         parts += [_render_section(report, name, drawn), _copyable_metrics(report, name, command)]
-    settings = "".join(
-        f"<tr><td>{escape(a)}</td><td>{escape(b)}</td></tr>" for a, b in [*report.heading(), *dict.fromkeys(versions)]
-    )
+    parts.append(_render_ranges(report))
     return Template((files(__package__) / "report.html").read_text()).substitute(
         commit=escape(str(report.surroundings["commit"])),
         body="\n".join(parts),
-        settings=settings,
+        settings=_render_rows([*report.heading(), *dict.fromkeys(versions)]),
         commands=escape("\n".join(commands)),
-        plan=escape(json.dumps(report.settings, indent=2, default=str)),
+        plan=escape(json.dumps(_options_in_use(report), indent=2, default=str)),
         json=json.dumps(report.as_json(), default=str).replace("</", "<\\/"),
     )
 
 
 def highlights(figures: Mapping[str, Series]) -> list[str]:
-    """Return the summary sentences for the top of the report, using each metric's median over all repeats."""
+    """Return the summary sentences for the top of the report, with each metric's median and range over the repeats."""
 
     def shown(series: Series) -> str:
-        return series.formatted_median.removesuffix("/s") + (f" ({series.sample_note})" if series.samples else "")
+        return str(series).replace("/s", "")  # the sentence names the unit
 
     def filled(text: str) -> str:
         if any(name not in figures for name in re.findall(r"{(.*?)}", text)):
@@ -143,9 +145,7 @@ def comparison_results(figures: Mapping[str, Series]) -> Results:
     """Return rayraft's results as ratios to other systems, such as etcd, and to the I/O baselines."""
     rows = []
     for what, others in COMPARISON_METRICS.items():
-        cells = {
-            name: throughput_ratio("", figures[figure].median) for name, figure in others.items() if figure in figures
-        }
+        cells = {name: str(figures[figure]) for name, figure in others.items() if figure in figures}
         rows += [Row(what, cells)] * bool(cells)
     floors = {
         "relay": baselines.RELAY_BASELINE_FOOTNOTE,
@@ -161,12 +161,32 @@ def comparison_results(figures: Mapping[str, Series]) -> Results:
 
 
 def _section_command(report: Report, section: str) -> str:
-    """Return the command that runs only this section, with the same options as the original run."""
+    """Return the command that runs only this section with the same options, or else the program that ran it."""
+    if shlex.split(report.surroundings["command"])[1:2] != ["bench"]:
+        return str(report.surroundings["command"])
     words = without_options(shlex.split(report.surroundings["command"]), "--only", "--json", "--html", "--csv", "--hdr")
     section, nodes = split_size(section)
     if nodes:
         words = [*without_options(words, "--nodes"), "--nodes", str(nodes)]
     return shlex.join([*(word for word in words if word != "--memory"), "--only", section_label(section)])
+
+
+def _options_in_use(report: Report) -> dict[str, Any]:
+    """Return the options, without those that describe a group if the run measured only the user's own object."""
+    if all("seconds_per_load" in results.details for results in report.sections.values()):
+        return {name: report.settings[name] for name in METHOD_OPTIONS}
+    return report.settings
+
+
+def _render_rows(rows: Iterable[tuple[str, str]]) -> str:
+    cell = '<td style="text-align: left">{}</td>'.format
+    return "".join(f"<tr>{cell(escape(label))}{cell(escape(text))}</tr>" for label, text in rows)
+
+
+def _render_ranges(report: Report) -> str:
+    if len(report.repeats) < 2:
+        return ""
+    return f"<details open><summary>Summary</summary>{as_html(report.medians(sys.maxsize))}</details>"
 
 
 def _render_warnings(report: Report) -> Iterator[str]:

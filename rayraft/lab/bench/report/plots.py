@@ -6,7 +6,7 @@ import math
 import textwrap
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import cycle
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeGuard
 
 from rayraft.client.trace import SPAN_LABELS, STEPS
 from rayraft.console import format_duration
@@ -46,6 +46,7 @@ PANEL_TITLES: Final = {
 }
 WIDTH, ROW_HEIGHT, LABEL_WIDTH = 6.4, 0.3, 34  # inches, inches, characters per line of a row label
 LEGEND_COLUMNS: Final = 4
+TABLE_ONLY_COLUMNS: Final = ("p95", "p99.9", "min", "max")  # plotted only if a row has nothing else
 SPAN_COLORS: Final = {step: f"C{number}" for number, step in enumerate(STEPS)}  # from matplotlib's default cycle
 MIN_SPAN_FRACTION_FOR_LABEL: Final = 0.07  # fraction of the total; a narrower span is too small for its label
 
@@ -63,7 +64,7 @@ def plot_report(report: Report) -> Iterator[Plot]:
         section, nodes = split_size(name)
         if section in ("curve", "offered"):
             repeats = [one[name].as_json() for one in report.repeats if name in one]
-            nodes = nodes or report.settings["nodes"]
+            nodes = results.groups[0].voters if results.groups else nodes or report.settings["nodes"]
             yield Plot(
                 name, results.title, draw_curves(repeats) if section == "curve" else draw_offered(repeats, nodes)
             )
@@ -143,12 +144,16 @@ def _rows_with_unit(results: Results, unit: Unit) -> tuple[list[tuple[str, Row]]
     for row in results.rows:
         if not row.name.startswith(" "):
             heading = row.name.partition(" (")[0]
-        cells = [column for column, cell in row.cells.items() if isinstance(cell, Metric) and cell.unit is unit]
-        cells = [column for column in cells if column not in ("p95", "min", "max")] or cells
+        cells = [column for column, cell in row.cells.items() if _has_bar(cell, unit)]
+        cells = [column for column in cells if column.rpartition(" ")[2] not in TABLE_ONLY_COLUMNS] or cells
         if cells:
             rows.append((f"{heading}: {row.name.strip()}" if row.name.startswith(" ") else row.name, row))
             columns.update(dict.fromkeys(cells))
     return (rows, [*columns]) if rows else None
+
+
+def _has_bar(cell: Metric | str | None, unit: Unit) -> TypeGuard[Metric]:
+    return isinstance(cell, Metric) and cell.unit is unit and cell.value > 0
 
 
 def _bar_label(cell: Metric | str) -> str:
@@ -159,17 +164,13 @@ def _draw_bars(axes: Axes, unit: Unit, rows: Sequence[tuple[str, Row]], columns:
     width, seen = 0.84 / len(columns), list[float]()
     for number, (column, color) in enumerate(zip(columns, COLORS, strict=False)):
         cells = [(at, row.cells.get(column)) for at, (_, row) in enumerate(rows)]
-        shown = {
-            at: cell.value for at, cell in cells if isinstance(cell, Metric) and cell.unit is unit and cell.value > 0
-        }
+        shown = {at: cell.value for at, cell in cells if _has_bar(cell, unit)}
         if shown:
             seen += shown.values()
             positions = [at + (number - (len(columns) - 1) / 2) * width for at in shown]
             bars = axes.barh(positions, [*shown.values()], width * 0.9, color=color, label=column)
             texts = [_bar_label(rows[at][1].cells[column]) for at in shown]
             axes.bar_label(bars, texts, fontsize=7, color=TEXT_COLOR, padding=2)
-    if not seen:
-        return
     if max(seen) > MIN_RATIO_FOR_LOG_SCALE * min(seen):
         axes.set_xscale("log")
         axes.set_xlim(min(seen) / 2, max(seen) * 20)
@@ -180,10 +181,11 @@ def _draw_bars(axes: Axes, unit: Unit, rows: Sequence[tuple[str, Row]], columns:
     axes.invert_yaxis()
     format_axis(axes.xaxis, unit)
     style_axes(axes, grid="x")
-    legend_rows = math.ceil(len(columns) / LEGEND_COLUMNS) if len(columns) > 1 else 0
+    has_legend = len(columns) > 1 or columns[0] in TABLE_ONLY_COLUMNS
+    legend_rows = math.ceil(len(columns) / LEGEND_COLUMNS) if has_legend else 0
     # Above the legend.
     axes.set_title(PANEL_TITLES[unit], loc="left", fontsize=9, color=TEXT_COLOR, pad=6 + 14 * legend_rows)
-    if len(columns) > 1:
+    if has_legend:
         _add_legend(axes)
 
 

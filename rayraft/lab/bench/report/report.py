@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import tempfile
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any, Final
@@ -15,17 +15,19 @@ from rich.table import Table
 
 from rayraft.console import format_size, make_table, wrap_name
 from rayraft.lab.bench.aliases import section_label
-from rayraft.lab.bench.plan import DEFAULT_PUT_VALUE_BYTES, Plan
+from rayraft.lab.bench.plan import Plan
 from rayraft.lab.bench.report.compare import Comparison, compare
 from rayraft.lab.bench.report.exports import write_csv, write_histogram_logs
+from rayraft.lab.bench.report.groups import GroupDescription, distinct
+from rayraft.lab.bench.report.host import host_warnings, steal_warning
 from rayraft.lab.bench.report.metrics import Series, describe_environment
 from rayraft.lab.bench.report.results import TEXT_WIDTH, Results, as_text
+from rayraft.lab.bench.report.wording import counted
 from rayraft.ray.ground import file_system
 
 JSON_FORMAT_VERSION: Final = 2  # JSON format version
 VERSION_KEYS: Final = ("rayraft", "ray", "rocksdict", "python", "etcd")
 NUMBER_COLUMNS_WIDTH: Final = 48  # in the table of medians
-CPU_STEAL_WARNING_THRESHOLD: Final = 0.05  # fraction of total CPU time
 
 
 @dataclass(slots=True, repr=False)
@@ -61,26 +63,30 @@ class Report:
 
     def save(self, path: str | Path) -> None:
         """Write all metrics to a file, as `rayraft bench --json` does."""
-        Path(path).parent.mkdir(parents=True, exist_ok=True)
-        Path(path).write_text(json.dumps(self.as_json(), indent=2, default=str) + "\n")
+        path = Path(path).expanduser()
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(json.dumps(self.as_json(), indent=2, default=str) + "\n")
 
     def save_csv(self, path: str | Path) -> None:
         """Write every number in the tables to a CSV file, as `rayraft bench --csv` does."""
-        write_csv(self.repeats, Path(path))
+        write_csv(self.repeats, Path(path).expanduser())
 
     def save_histograms(self, directory: str | Path) -> None:
         """Write one HdrHistogram log per latency distribution, as `rayraft bench --hdr` does."""
-        write_histogram_logs(self.repeats, Path(directory))
+        write_histogram_logs(self.repeats, Path(directory).expanduser())
 
     def compare(self, before: str | Path | Report) -> Comparison:
         """Compare with an earlier result or its file, and test each change for significance."""
         return compare(before.as_json() if isinstance(before, Report) else before, self.as_json())
 
     def print(self, console: Console) -> None:
+        console.print(self.heading_table())
         for warning in self.warnings():
             console.print(f"[yellow]{escape(warning)}[/]", highlight=False)
         for name in self.sections:
             console.print(self.results(name).table())
+        if len(self.repeats) > 1:
+            console.print(self.medians(console.width))
 
     def __repr__(self) -> str:
         return as_text(self.print)
@@ -117,12 +123,13 @@ class Report:
             "this is a bug in rayraft"
         )
 
+    def groups(self, section: str) -> list[GroupDescription]:
+        """Return the groups that a section measured in any repeat, as their nodes described them."""
+        return distinct(one.groups for one in self._section_results_per_repeat(section))
+
     @property
     def steal_warning(self) -> str:
-        """A warning if the hypervisor took much of the CPU time (steal time), otherwise an empty string."""
-        steal = self.surroundings.get("steal", 0.0)
-        text = f"CPU steal on this virtual machine was {steal:.0%}, so latencies are inflated."
-        return text if steal > CPU_STEAL_WARNING_THRESHOLD else ""
+        return steal_warning(self.surroundings)
 
     def warnings(self) -> Iterator[str]:
         """Yield the reasons why the results may be unreliable."""
@@ -130,12 +137,8 @@ class Report:
             yield f"The run ended early {self.ended_early}."
         if self.broken:
             yield f"{self.complaint.capitalize()}."
-        if not self.surroundings.get("was_idle", True):
-            yield "This machine was busy when the run started, so the results are unreliable."
-        if self.steal_warning:
-            yield self.steal_warning
-        if self.settings["file_system"] == "tmpfs":
-            yield "The data is on tmpfs, where fsync costs nothing. Use --data-dir to choose a disk."
+        yield from self.settings.get("option_warnings", ())
+        yield from host_warnings(self.surroundings)
         for name in self.sections:
             repeats = [one.warnings for one in self._section_results_per_repeat(name)]
             yield from (f"{section_label(name)}: {warning}" for warning in max(repeats, key=len))
@@ -164,42 +167,55 @@ class Report:
             "settings": self.settings,
             "ended_early": self.ended_early,
             "broken": self.broken,
+            "groups": {name: [*map(asdict, self.groups(name))] for name in self.sections},
             "figures": figures,
             "repeats": repeats,
         }
 
     @property
     def about(self) -> str:
-        """A one-sentence description of the setup."""
+        """A one-sentence description of the run, apart from its groups."""
         count = len(self.repeats)
-        repeats = f"medians of {count} repeats" if count > 1 else "one repeat"
-        size = self.settings["value_size"] or DEFAULT_PUT_VALUE_BYTES
+        repeats = f"medians of {count} repeats, with their ranges" if count > 1 else "one repeat"
         etcd = f"; etcd {self.surroundings['etcd']}" if "etcd" in self.surroundings else ""
-        setup = f"{dict(self.heading())['group']}; {size}-byte values; {self.surroundings['cores']} cores"
-        return f"{setup}{etcd}; {repeats}."
+        return f"Measured from a machine with {counted(self.surroundings['cores'], 'core')}{etcd}; {repeats}."
 
     def heading(self) -> list[tuple[str, str]]:
-        """Return the environment and the main settings as (label, text) pairs."""
-        host, settings = self.surroundings, self.settings
-        memory = format_size(host["memory_bytes"])
-        chosen = settings["settings"]
-        durable = "fsync on a majority before every reply" if chosen["fsync"] else "fsync OFF"
-        if not chosen["links"]:
-            durable += ", Ray remote calls only"
-        sizes = ", ".join(map(str, settings.get("node_counts") or [settings["nodes"]]))
-        shared = " on one machine" * (len(host.get("machines", ())) == 1)
+        """Return the environment and the groups measured so far as (label, text) pairs."""
+        host = self.surroundings
+        cores, memory = counted(host["cores"], "core"), format_size(host["memory_bytes"])
         versions = ", ".join(f"{name} {host[name]}" for name in VERSION_KEYS if name in host)
         return [
             ("command", host["command"]),
             ("commit", host["commit"]),
             ("versions", versions),
-            ("machine", f"{host['cores']} cores ({host['processor']}), {memory}, {host['system']}"),
+            ("machine", f"{cores} ({host['processor']}), {memory}, {host['system']}"),
             *([("Ray machines", "; ".join(others))] if len(others := host.get("machines", [])) > 1 else []),
             *([("network", self._describe_network())] if host.get("round_trip_ms") else []),
             ("load average", f"{host['load_average']} before the run"),
-            ("group", f"{sizes} nodes{shared}, {durable}, {settings['file_system']}"),
-            ("niceness", f"{host['niceness']} for nodes (by default), baselines and peers"),
+            ("niceness", f"{host['niceness']} for baselines and peers"),
             ("Ray workers", f"niceness {host['RAY_worker_niceness']}"),
+            *(("group", line) for line in self.describe_groups(str)),
+            *(("nodes run", line) for line in self.describe_groups(lambda group: group.platform)),
+        ]
+
+    def heading_table(self) -> Table:
+        output = make_table("rayraft bench", "", "")
+        output.show_header = False
+        output.columns[1].justify = "left"
+        for row in self.heading():
+            output.add_row(*map(escape, row))
+        return output
+
+    def describe_groups(self, describe: Callable[[GroupDescription], str]) -> list[str]:
+        """Return one line per distinct description. It names its sections unless it applies to all of them."""
+        sections: dict[str, dict[str, None]] = {}
+        for name in self.sections:
+            for line in filter(None, map(describe, self.groups(name))):
+                sections.setdefault(line, {})[section_label(name)] = None
+        return [
+            line if len(names) == len(self.sections) else f"{line} (in {', '.join(names)})"
+            for line, names in sections.items()
         ]
 
     def _describe_network(self) -> str:
@@ -213,7 +229,7 @@ class Report:
         for name, series in self.figures().items():
             ends = (series.unit.display(end(series.values)) for end in (min, max))
             label, count = wrap_name(name, width - NUMBER_COLUMNS_WIDTH), series.sample_note.removeprefix("n=")
-            output.add_row(label, series.formatted_median, *ends, count)
+            output.add_row(escape(label), series.formatted_median, *ends, count)
         return output
 
 

@@ -16,7 +16,7 @@ from rich.table import Table
 from rich.text import Text
 
 from rayraft.console import make_table
-from rayraft.lab.bench.report.groups import GroupDescription
+from rayraft.lab.bench.report.groups import GroupDescription, distinct
 from rayraft.lab.bench.report.metrics import Metric
 
 TEXT_WIDTH: Final = 100
@@ -72,7 +72,7 @@ class Results:
                 yield row.name, row
 
     def as_json(self) -> dict[str, Any]:
-        details = _nan_to_none(asdict(replace(self, rows=(), hidden=()))["details"])
+        details = _nan_to_none(asdict(replace(self, rows=(), hidden=(), groups=()))["details"])
         return {**details, "intact": self.intact, "warnings": [*self.warnings]}
 
     def table(self) -> Table:
@@ -89,7 +89,7 @@ class Results:
 
     @classmethod
     def median(cls, repeats: Sequence[Results]) -> Results:
-        """Merge the rows of all repeats, taking medians. Text cells that differ are left blank."""
+        """Merge the rows of all repeats: medians, but the largest maximum. Text cells that differ are left blank."""
         last = repeats[-1]
         if len(repeats) == 1:
             return last
@@ -101,7 +101,10 @@ class Results:
                 grouped.setdefault(heading, {}).setdefault(row.name, []).append(row)
         rows = [_median_row(same) for below in grouped.values() for same in below.values()]
         notes = dict.fromkeys(note for one in repeats for note in one.notes)
-        return replace(last, title=f"{last.title} (medians of {len(repeats)} repeats)", rows=rows, notes=[*notes])
+        if any(map(_is_maximum, last.columns)):
+            notes["max: the largest of all repeats"] = None
+        title, groups = f"{last.title} (medians of {len(repeats)} repeats)", distinct(one.groups for one in repeats)
+        return replace(last, title=title, rows=rows, notes=[*notes], groups=groups)
 
 
 def _sample_counts(row: Row) -> str:
@@ -119,15 +122,23 @@ def _nan_to_none(value: Any) -> Any:
 
 def _median_row(rows: Sequence[Row]) -> Row:
     columns = dict.fromkeys(column for row in rows for column in row.cells)
-    cells = {column: _median_cell([row.cells[column] for row in rows if column in row.cells]) for column in columns}
+    cells = {
+        column: _median_cell([row.cells[column] for row in rows if column in row.cells], _is_maximum(column))
+        for column in columns
+    }
     return Row(rows[0].name, cells)
 
 
-def _median_cell(cells: Sequence[Metric | str]) -> Metric | str:
+def _is_maximum(column: str) -> bool:
+    return column.rpartition(" ")[2] == "max"
+
+
+def _median_cell(cells: Sequence[Metric | str], is_maximum: bool) -> Metric | str:
     figures = [cell for cell in cells if isinstance(cell, Metric) and cell.value == cell.value]
     if figures:
         samples = None if figures[-1].samples is None else sum(figure.samples or 0 for figure in figures)
-        return replace(figures[-1], value=median(figure.value for figure in figures), samples=samples)
+        values = [figure.value for figure in figures]
+        return replace(figures[-1], value=max(values) if is_maximum else median(values), samples=samples)
     return cells[-1] if len({*map(str, cells)}) == 1 else ""
 
 

@@ -10,15 +10,17 @@ from typing import Any, Final
 
 import cloudpickle
 
-from rayraft.client.handle import Method
+from rayraft.client.handle import Handle, Method
 from rayraft.console import format_duration, format_rate
 from rayraft.lab.bench.load.bottleneck import collect_warnings, warn
 from rayraft.lab.bench.load.loops import CallStats, measure_in_coroutines, measure_open_loop
+from rayraft.lab.bench.observe import describe_group, record_description
 from rayraft.lab.bench.plan import Plan
 from rayraft.lab.bench.progress import Phase, ProgressDisplay
 from rayraft.lab.bench.report.metrics import Latency, count_metric, rate_metric
 from rayraft.lab.bench.report.results import Results, Row
 from rayraft.lab.bench.report.stats import clock
+from rayraft.lab.bench.report.wording import counted
 
 LOAD_FRACTIONS: Final = (0.25, 0.5, 0.75)  # open-loop loads, as fractions of the closed-loop throughput
 TABLE_FOOTNOTES: Final = (
@@ -126,15 +128,28 @@ def method_section(method: Method, arguments: Any) -> Callable[[Plan, ProgressDi
 
     def measure(plan: Plan, stage: ProgressDisplay) -> Results:
         loads.call_once()  # fail fast on an invalid call instead of measuring errors
+        handle = _handle_of(method)
+        before = describe_group(handle)
         if plan.warmup:
             with stage.phase(f"{method._name}: warming up", plan.warmup) as phase, collect_warnings():
                 if plan.rate:
                     loads.open_loop(plan.rate, plan.warmup, plan.seed, phase)
                 else:
                     loads.closed_loop(plan.callers, plan.warmup)
-        return _measure_loads(method._name, loads, plan, stage)
+        results = _measure_loads(method._name, loads, plan, stage)
+        after = describe_group(handle)
+        record_description(before)
+        record_description(after)
+        if before and after and before != after:
+            warn("group changed", "The group changed during the measurement, so the report describes it twice.")
+        return results
 
     return measure
+
+
+def _handle_of(method: Any) -> Handle | None:
+    """Return the handle that a `Method` or a `ShardedMethod` belongs to."""
+    return Handle(*method._settings) if isinstance(method, Method) else getattr(method, "_handle", None)
 
 
 def _measure_loads(name: str, loads: MethodLoads, plan: Plan, stage: ProgressDisplay) -> Results:
@@ -147,7 +162,7 @@ def _measure_loads(name: str, loads: MethodLoads, plan: Plan, stage: ProgressDis
         notes.append(f"seconds={plan.seconds:g} is divided among the {count} loads: {format_duration(each)} each")
         for key, metric, title, callers in (
             ("alone", "alone", "one caller", 1),
-            ("together", "callers", f"{plan.callers} callers", plan.callers),
+            ("together", "callers", counted(plan.callers, "caller"), plan.callers),
         ):
             with stage.phase(f"{name}: {title}"):
                 closed[key] = loads.closed_loop(callers, each)
