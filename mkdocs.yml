@@ -73,6 +73,9 @@ nav:
           - reference/benchmarks/benchmark-reference.md
   - Contributing:
       - contributing/how-it-works.md
+      - contributing/object-internals.md
+      - contributing/workflow-internals.md
+      - contributing/cluster-internals.md
       - contributing/simulator.md
       - contributing/model-tests.md
       - contributing/chaos.md

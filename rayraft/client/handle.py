@@ -515,7 +515,7 @@ class TracedCommand(Method):
 
 
 class Batch:
-    """Commands collected in a ``with`` block and sent together on exit, as one request and one log entry.
+    """Commands collected in a ``with`` block and sent together on exit, as one request.
 
     ```python
     with handle.batch() as batch:

@@ -76,8 +76,8 @@ class Progress(TaskSource[Part]):
             name: The name of the batch job.
             items: The parts of the job: names, numbers or any other hashable values. This object hands out only these
                 parts. Without ``items``, it hands out the parts that other clients have added. A part's class name is
-                part of its identity: renaming or moving the class, even out of ``__main__``, repeats finished parts.
-                For dataclasses and enums, `rayraft.renamed_from` prevents that.
+                part of its identity, so renaming or moving the class, even out of ``__main__``, repeats finished
+                parts. For dataclasses and enums, `rayraft.renamed_from` prevents that.
             ttl: Seconds after which a part becomes available again, unless its worker calls `Part.renew`. Use this if
                 workers may hang.
             attempts: The number of failures after which a part taken through this object is dead-lettered (see
