@@ -376,8 +376,8 @@ def test_load_generator_stops_at_once_without_sending_its_remaining_prepared_put
 
     store.put.function = put
     run.start()
-    writer.write()
-    assert count == len(writer.collect_results().completion_times) == 5 < CLOSED_LOOP_KEY_SET_SIZE
+    writer.write(lambda: None)
+    assert count == len(run.recorder.completion_times) == 5 < CLOSED_LOOP_KEY_SET_SIZE
     assert witness.verify(store).intact
 
 

@@ -29,8 +29,7 @@ def keys_of(puts: PreparedPuts) -> list[int]:
 def ended(puts: PreparedPuts, answers: int, *failed: int, at: float = 0.0) -> LatencyRecorder:
     """Note that so many of the puts were answered, and which of these with an error."""
     recorder, puts.errors_by_index = LatencyRecorder(), {index: CommandTimeout("no answer") for index in failed}
-    puts.set_timestamps([at] * answers, [at + 1.0] * answers)
-    puts.record(recorder)
+    puts.record(recorder, [at] * answers, [at + 1.0] * answers)
     return recorder
 
 

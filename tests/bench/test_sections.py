@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import io
 import json
-from array import array
 from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
@@ -20,6 +19,7 @@ from rayraft.lab.bench.load.verifier import Verification
 from rayraft.lab.bench.load.ycsb import PUT_ONLY_WORKLOAD, WORKLOADS
 from rayraft.lab.bench.plan import GroupUnderTest, Plan
 from rayraft.lab.bench.progress import ProgressDisplay
+from rayraft.lab.bench.report.histogram import Histogram
 from rayraft.lab.bench.report.metrics import Latency
 from rayraft.lab.bench.report.report import Report, plan_settings_as_json
 from rayraft.lab.bench.report.results import Results
@@ -168,7 +168,8 @@ def test_plan_validation_names_the_section_that_has_too_few_records() -> None:
 
 
 def test_combined_rate_of_staggered_clients_uses_the_total_elapsed_time() -> None:
-    took = array("d", [0.002] * 1000)
+    took = Histogram()
+    took.add_repeated(0.002, 1000)
     parts = [ClientProcessResult(10.0 + late, 12.0 + late, took, Verification()) for late in (0.0, 0.5, 2.0)]
     crowd = CombinedResult.from_process_results(parts, machines=1, outstanding=10)
     assert crowd.rate == pytest.approx(3000 / 4.0)

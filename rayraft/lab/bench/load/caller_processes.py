@@ -5,10 +5,10 @@ from __future__ import annotations
 import contextlib
 import random
 import time
-from array import array
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from operator import methodcaller
 from typing import Any
 
 import ray
@@ -16,12 +16,12 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from rayraft.client.handle import Handle
 from rayraft.errors import RayraftError
+from rayraft.lab.bench.load.barrier import elapsed, run_actors
 from rayraft.lab.bench.load.loops import WARM_UP_CALLS, CallStats
 from rayraft.lab.bench.load.verifier import HISTORY_SAMPLE_INTERVAL, Verification, WriteVerifier, version_in_value
 from rayraft.lab.bench.load.ycsb import key_name
+from rayraft.lab.bench.report.histogram import Histogram
 from rayraft.lab.bench.report.stats import clock
-
-DISPATCH_SECONDS_PER_CALLER = 0.005  # time for the Ray call that starts a round
 
 
 class Caller:
@@ -31,6 +31,7 @@ class Caller:
         self._handle, self._keys, self._random = handle, keys, random.Random(seed + keys.start)
         self._verifier = WriteVerifier(value_size, seed, HISTORY_SAMPLE_INTERVAL)
         self._cpu_seconds, self._stale_reads = 0.0, 0
+        self._replies_by_second = Counter[int]()
 
     def preload(self) -> None:
         self._verifier.preload_records(self._handle, self._keys)
@@ -40,24 +41,23 @@ class Caller:
         for _ in range(WARM_UP_CALLS):
             self._put()
 
-    def run(self, seconds: float, reads: bool = False) -> tuple[array[float], Counter[str]]:
+    def run(self, seconds: float, reads: bool = False) -> tuple[Histogram, Counter[str]]:
         """Put or get for ``seconds``, and at least once. Return the latencies, and the number of errors by type."""
-        latencies, errors, end = array("d"), Counter[str](), clock() + seconds
-        call, began = self._get if reads else self._put, time.process_time()
+        latencies, errors, replies = Histogram(), Counter[str](), Counter[int]()
+        call, used, began = self._get if reads else self._put, time.process_time(), clock()
         while True:
             try:
-                latencies.append(call())
+                latencies.add(call())
+                replies[int(clock() - began)] += 1
             except RayraftError as error:
                 errors[type(error).__name__] += 1
-            if clock() >= end:
-                self._cpu_seconds = time.process_time() - began
+            if clock() - began >= seconds:
+                self._cpu_seconds, self._replies_by_second = time.process_time() - used, replies
                 return latencies, errors
 
-    def run_at(self, start: float, seconds: float, reads: bool) -> tuple[array[float], Counter[str], float, float]:
-        """Wait for the Unix time ``start``, and `run`. Also return the Unix times at which that began and ended."""
-        time.sleep(max(start - time.time(), 0))
-        began = time.time()
-        return *self.run(seconds, reads), began, time.time()
+    def run_by_second(self, seconds: float, reads: bool) -> tuple[Histogram, Counter[str], Counter[int]]:
+        """Like `run`, but also return the number of replies in each second."""
+        return *self.run(seconds, reads), self._replies_by_second
 
     def cpu_seconds(self) -> float:
         """Return the CPU time of all threads of this process during the last run."""
@@ -108,11 +108,10 @@ class CallerProcesses:
 
     def run(self, seconds: float, reads: bool = False) -> CallStats:
         """Run one round, timed from the first call to the last reply. The callers start together, as etcd's do."""
-        start = time.time() + DISPATCH_SECONDS_PER_CALLER * len(self.actors)
-        parts = ray.get([actor.run_at.remote(start, seconds, reads) for actor in self.actors])
-        samples, errors, began, ended = zip(*parts, strict=True)
-        latencies = [latency for own in samples for latency in own]
-        return CallStats.from_latencies(latencies, max(ended) - min(began), sum(errors, Counter[str]()))
+        runs = run_actors(self.actors, methodcaller("run_by_second", seconds, reads))
+        latencies, errors, replies = zip(*(run.result for run in runs), strict=True)
+        stats = CallStats.from_latencies(Histogram.merged(latencies), elapsed(runs), sum(errors, Counter[str]()))
+        return replace(stats, per_second=tuple(sum(own[at] for own in replies) for at in range(int(seconds))))
 
     def is_intact(self) -> bool:
         """Read back every caller's keys, and return whether all acknowledged writes are there."""

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import enum
-from array import array
-from collections import Counter, defaultdict
+import threading
+from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from operator import sub
@@ -12,6 +12,8 @@ from typing import Final
 
 from rayraft.errors import BadConfiguration
 from rayraft.lab.bench.load.ycsb import PUT_ONLY_WORKLOAD, Operation, Workload
+from rayraft.lab.bench.report.histogram import Histogram
+from rayraft.lab.bench.report.timeline import Timeline
 
 # Tuples, because a set lookup would call the enum's hash function.
 READ_OPERATIONS: Final = (Operation.READ, Operation.READ_MODIFY_WRITE, Operation.SCAN)
@@ -82,25 +84,41 @@ class Load:
 
 @dataclass(slots=True)
 class LatencyRecorder:
-    """One thread's measurements. No other thread writes to it."""
+    """The measurements of a load, in bounded memory. All of its threads share one."""
 
-    latencies: defaultdict[Operation, array[float]] = field(default_factory=lambda: defaultdict(lambda: array("d")))
-    completion_times: array[float] = field(default_factory=lambda: array("d"))  # when each operation succeeded
+    latencies: dict[Operation, Histogram] = field(default_factory=dict)
+    completion_times: Timeline = field(default_factory=Timeline)  # when each operation succeeded
     errors: Counter[str] = field(default_factory=Counter)
     stale_reads: int = 0
     late: int = 0  # open loop: operations sent behind schedule, or never
+    _lock: threading.Lock = field(default_factory=threading.Lock)
+
+    def record_success(self, operation: Operation, begin: float, end: float) -> None:
+        self._histogram(operation).add(end - begin)
+        self.completion_times.add(end)
 
     def record_successes(self, operation: Operation, begins: Sequence[float], ends: Sequence[float]) -> None:
-        self.latencies[operation].extend(map(sub, ends, begins))
-        self.completion_times.extend(ends)
+        """Record operations in the order in which they were sent and answered."""
+        if len(ends) > 1 and begins[0] == begins[-1] and ends[0] == ends[-1]:  # one batch
+            self._histogram(operation).add_repeated(ends[0] - begins[0], len(ends))
+            self.completion_times.add_repeated(ends[0], len(ends))
+        elif ends:
+            self._histogram(operation).extend(map(sub, ends, begins))
+            self.completion_times.extend(ends)
 
-    def merge(self, other: LatencyRecorder) -> None:
-        for operation, latencies in other.latencies.items():
-            self.latencies[operation].extend(latencies)
-        self.completion_times.extend(other.completion_times)
-        self.errors += other.errors
-        self.stale_reads += other.stale_reads
-        self.late += other.late
+    def record_error(self, error: Exception) -> None:
+        with self._lock:
+            self.errors[type(error).__name__] += 1
+
+    def record_stale_read(self) -> None:
+        with self._lock:
+            self.stale_reads += 1
+
+    def _histogram(self, operation: Operation) -> Histogram:
+        try:
+            return self.latencies[operation]
+        except KeyError:
+            return self.latencies.setdefault(operation, Histogram())
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,9 +142,7 @@ class LoadResult:
     def rate(self) -> float:
         return self.operations / self.seconds
 
-    def latencies(self, kinds: Iterable[Operation] = Operation) -> array[float]:
+    def latencies(self, kinds: Iterable[Operation] = Operation) -> Histogram:
         """Return the combined latencies of the given operation types."""
-        combined = array("d")
-        for kind in kinds:
-            combined.extend(self.recorder.latencies.get(kind, ()))
-        return combined
+        recorded = self.recorder.latencies
+        return Histogram.merged(recorded[kind] for kind in kinds if kind in recorded)

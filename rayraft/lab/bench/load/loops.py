@@ -8,12 +8,14 @@ import threading
 import time
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
+from functools import partial
+from itertools import cycle
 from queue import SimpleQueue
 from typing import Any, Final, TypeAlias, TypeVar
 
 from rayraft.console import format_rate
+from rayraft.lab.bench.load.barrier import Ready, TimedRun
 from rayraft.lab.bench.load.bottleneck import LATE_SEND_SECONDS, check_late_sends, watch_cpu
 from rayraft.lab.bench.progress import Phase
 from rayraft.lab.bench.report.histogram import Histogram
@@ -34,6 +36,7 @@ class CallStats:
     latency: Latency
     errors: dict[str, int]  # not a Counter, which `asdict` turns into something that JSON cannot encode
     late: int = 0  # open loop: calls sent behind schedule, or never
+    per_second: tuple[int, ...] = ()  # caller processes: replies in each whole second of the run
 
     @classmethod
     def from_latencies(
@@ -48,10 +51,19 @@ class CallStats:
 
 
 def measure_interleaved(
-    calls: Sequence[MeasuredCall], count: int, blocks: int, phase: Phase | None = None, warmup: float = 0.0
+    calls: Sequence[MeasuredCall],
+    count: int,
+    blocks: int,
+    phase: Phase | None = None,
+    warmup: float = 0.0,
+    *,
+    seconds: float | None = None,
 ) -> list[Latency]:
-    """Make each call ``count`` times, alternating in blocks so that machine noise affects all calls equally."""
-    measured: list[list[float]] = [[] for _ in calls]
+    """Make each call ``count`` times, alternating in blocks so that machine noise affects all calls equally.
+
+    With ``seconds``, blocks of that size are repeated until the time has passed instead.
+    """
+    measured = [Histogram() for _ in calls]
     for call in calls:  # actors that are still starting would skew the first samples
         for _ in range(WARM_UP_CALLS):
             call()
@@ -59,30 +71,35 @@ def measure_interleaved(
     while clock() < warm:
         for call in calls:
             call()
-    for _ in range(blocks):
+    begun, blocks = clock(), max(1, min(blocks, count))
+    sizes = [count // blocks + (block < count % blocks) for block in range(blocks)]
+    for size in sizes if seconds is None else cycle(sizes):
         for call, latencies in zip(calls, measured, strict=True):
             call()  # not measured: the first call of a block hits cold caches
-            for _ in range(max(1, count // blocks)):
+            for _ in range(size):
                 begin = clock()
                 call()
-                latencies.append(clock() - begin)
+                latencies.add(clock() - begin)
         if phase is not None:
-            phase.advance(len(measured[0]), sum(map(len, measured)))
-    return [Latency.from_samples(latencies) for latencies in measured]
+            phase.advance(len(measured[0]) if seconds is None else clock() - begun, sum(map(len, measured)))
+        if seconds is not None and clock() - begun >= seconds:
+            break
+    return [Latency.of(latencies) for latencies in measured]
 
 
 def measure_in_threads(calls: Sequence[MeasuredCall], seconds: float) -> CallStats:
     """Repeat each call in its own thread for ``seconds``. Errors propagate."""
-    begin, latencies = clock(), list[float]()
+    run, latencies = TimedRun(seconds), Histogram()
 
-    def repeat(call: MeasuredCall) -> None:
-        while (sent := clock()) - begin < seconds:
+    def repeat(call: MeasuredCall, ready: Ready) -> None:
+        ready()
+        while not run.stopped and (sent := clock()) < run.deadline:
             call()
-            latencies.append(clock() - sent)
+            latencies.add(clock() - sent)
 
-    with watch_cpu(f"{len(calls)} threads"), ThreadPoolExecutor(len(calls)) as pool:
-        list(pool.map(repeat, calls))
-    return CallStats.from_latencies(latencies, clock() - begin, {})
+    with watch_cpu(f"{len(calls)} threads"):
+        elapsed = run.run_threads([partial(repeat, call) for call in calls])
+    return CallStats.from_latencies(latencies, elapsed, {})
 
 
 def measure_in_coroutines(
@@ -92,24 +109,25 @@ def measure_in_coroutines(
 
     The event loop runs in its own thread, because a notebook already has a running loop.
     """
-    latencies, errors = list[float](), Counter[str]()
+    run, latencies, errors = TimedRun(seconds), Histogram(), Counter[str]()
 
-    async def repeat(number: int, end: float) -> None:
-        while more() and (begin := clock()) < end:
+    async def repeat(number: int) -> None:
+        while more() and not run.stopped and (begin := clock()) < run.deadline:
             try:
                 await send(number)
             except Exception as error:
                 errors[type(error).__name__] += 1
             else:
-                latencies.append(clock() - begin)
+                latencies.add(clock() - begin)
 
-    async def together() -> CallStats:
-        begin = clock()
-        await asyncio.gather(*(repeat(number, begin + seconds) for number in range(callers)))
-        return CallStats.from_latencies(latencies, clock() - begin, errors)
+    async def together(ready: Ready) -> None:
+        tasks = asyncio.gather(*map(repeat, range(callers)))
+        ready()
+        await tasks
 
-    with watch_cpu(f"{callers} coroutines"), ThreadPoolExecutor(1) as pool:
-        return pool.submit(asyncio.run, together()).result()
+    with watch_cpu(f"{callers} coroutines"):
+        elapsed = run.run_threads([lambda ready: asyncio.run(together(ready))])
+    return CallStats.from_latencies(latencies, elapsed, errors)
 
 
 def pipelined(calls: Iterable[T], width: int) -> Iterator[T]:
@@ -155,7 +173,7 @@ def measure_open_loop(
     scheduled send time, so it includes queueing delay and any lag in the client. The load ends early if ``more()``
     is false.
     """
-    latencies, errors, rng = list[float](), Counter[str](), random.Random(seed)
+    latencies, errors, rng = Histogram(), Counter[str](), random.Random(seed)
     sent: SimpleQueue[tuple[float, MeasuredCall] | None] = SimpleQueue()
 
     def collect() -> None:
@@ -165,7 +183,7 @@ def measure_open_loop(
             except Exception as error:
                 errors[type(error).__name__] += 1
             else:
-                latencies.append(clock() - due)
+                latencies.add(clock() - due)
 
     collector = threading.Thread(target=collect, daemon=True)
     collector.start()

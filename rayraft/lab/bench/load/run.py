@@ -9,14 +9,15 @@ import math
 import random
 import threading
 import time
-from array import array
 from collections import deque
 from collections.abc import Callable, Generator, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from itertools import islice
+from functools import partial
+from itertools import chain, islice
 from typing import Any, Final, TypeAlias, TypeVar
 
 from rayraft.errors import ClientClosed
+from rayraft.lab.bench.load.barrier import Ready, TimedRun
 from rayraft.lab.bench.load.bottleneck import LATE_SEND_SECONDS, check_cpu, check_late_sends
 from rayraft.lab.bench.load.definition import (
     BATCHED_STYLES,
@@ -57,38 +58,18 @@ def run_load(
     ``on_tick(elapsed seconds, completed operations)`` is called ten times per second. A command that times out counts
     as an error: it is unacknowledged and its outcome is unknown. ``writer_handles`` gives each writer its own handle.
     """
+    return prepare_load(handle, load, verifier, writer_handles)(on_tick, until)
+
+
+def prepare_load(
+    handle: Any, load: Load, verifier: WriteVerifier, writer_handles: Sequence[Any] = ()
+) -> Callable[..., LoadResult]:
+    """Do the work that must not be timed. Return the rest of `run_load`, which takes ``on_tick`` and ``until``."""
     run = LoadRun(load, verifier)
     writers = [Writer(run, index, own) for index, own in enumerate(writer_handles or [handle] * load.writer_count)]
-    works = (
-        [lambda: asyncio.run(_run_async_writers(writers))]
-        if load.style is ClientStyle.AWAITED
-        else [one.write for one in writers]
-    )
-    threads = [threading.Thread(target=run.run_and_record_error, args=(work,), daemon=True) for work in works]
-    gc.freeze()  # Otherwise a collection scans the verifier's million records and stalls every thread for 0.4 s.
-    cpu_seconds = time.process_time()
-    run.start()
-    for thread in threads:
-        thread.start()
-    try:
-        while alive := [thread for thread in threads if thread.is_alive()]:
-            alive[0].join(PROGRESS_INTERVAL_SECONDS)
-            on_tick(clock() - run.started_at, sum(writer.completed_count for writer in writers))
-            run.stopped = run.stopped or until()
-    finally:
-        run.stopped = True
-        for thread in threads:
-            thread.join()
-        gc.unfreeze()
-    if run.error is not None:
-        raise run.error
-    seconds, total = clock() - run.started_at, LatencyRecorder()
-    cpu_seconds = time.process_time() - cpu_seconds
-    check_cpu(cpu_seconds, seconds, f"workload {load.workload.name}, {load.style.value}")
-    for writer in writers:
-        total.merge(writer.collect_results())
-    check_late_sends(total.late, len(total.completion_times) + total.errors.total(), load.rate or 0.0)
-    return LoadResult(load, run.started_at, seconds, total, cpu_seconds)
+    if load.style is ClientStyle.AWAITED:
+        return partial(run.measure, [lambda ready: asyncio.run(_run_async_writers(writers, ready))])
+    return partial(run.measure, [one.write for one in writers])
 
 
 def run_with_action(
@@ -118,31 +99,52 @@ def run_with_action(
         return result, acting[0].result()
 
 
-class LoadRun:
+class LoadRun(TimedRun):
     """State shared by all writers of a load."""
 
     def __init__(self, load: Load, verifier: WriteVerifier) -> None:
-        self.load, self.verifier = load, verifier
-        self.started_at, self.deadline, self.stopped = 0.0, float("inf"), False
-        self.error: BaseException | None = None
+        super().__init__(load.seconds or math.inf)
+        self.load, self.verifier, self.recorder = load, verifier, LatencyRecorder()
+        self._cpu_seconds_at_start = 0.0
 
     def start(self) -> None:
-        """Start the clock once all writers are ready."""
-        self.started_at = clock()
-        self.deadline = self.started_at + (self.load.seconds or float("inf"))
+        self._cpu_seconds_at_start = time.process_time()
+        super().start()
+        self.recorder.completion_times.origin = self.started_at
 
-    def is_over(self) -> bool:
-        return self.stopped or clock() >= self.deadline
+    def measure(
+        self,
+        works: Sequence[Callable[[Ready], None]],
+        on_tick: Callable[[float, int], None] = lambda elapsed, done: None,
+        until: Callable[[], bool] = lambda: False,
+    ) -> LoadResult:
+        load, recorder = self.load, self.recorder
 
-    def run_and_record_error(self, work: Callable[[], None]) -> None:
+        def tick() -> None:
+            on_tick(clock() - self.started_at, len(recorder.completion_times))
+            if until():
+                self.stopped = True
+
+        gc.freeze()  # Otherwise a collection scans the verifier's million records and stalls every thread for 0.4 s.
         try:
-            work()
-        except BaseException as error:
-            self.error, self.stopped = error, True
+            seconds = self.run_threads(works, tick, PROGRESS_INTERVAL_SECONDS)
+        finally:
+            gc.unfreeze()
+        cpu_seconds = time.process_time() - self._cpu_seconds_at_start
+        check_cpu(cpu_seconds, seconds, f"workload {load.workload.name}, {load.style.value}")
+        check_late_sends(recorder.late, len(recorder.completion_times) + recorder.errors.total(), load.rate or 0.0)
+        return LoadResult(load, self.started_at, seconds, recorder, cpu_seconds)
 
 
-async def _run_async_writers(writers: list[Writer]) -> None:
-    await asyncio.gather(*(writer.run_closed_loop_async() for writer in writers))
+async def _run_async_writers(writers: list[Writer], ready: Ready) -> None:
+    tasks = asyncio.gather(*(writer.run_closed_loop_async() for writer in writers))
+    ready()
+    await tasks
+
+
+def _primed(stream: Iterator[T]) -> Iterator[T]:
+    """Draw the first item now. That builds the stream's tables, which takes a second for a million records."""
+    return chain([next(stream)], stream)
 
 
 class Writer:
@@ -153,53 +155,43 @@ class Writer:
 
     def __init__(self, run: LoadRun, index: int, handle: Any) -> None:
         load = run.load
-        self.recorder = LatencyRecorder()
-        self._finished_puts: list[PreparedPuts] = []
-        self._successful_put_count = 0  # successful puts so far
+        self.recorder = run.recorder
         self._load_run, self._load, self._verifier = run, load, run.verifier
         self._handle, self._get, self._put = handle, handle.get, handle.put
         self._writer_index, self._total_writer_count = load.first + index, load.total_writer_count
         self._scan_lengths = generate_scan_lengths(load.workload, load.seed, self._writer_index)
+        if load.workload.scan:
+            self._scan_lengths = _primed(self._scan_lengths)
         total = load.operations
         self._operation_limit = (
             None if total is None else total // load.writer_count + (index < total % load.writer_count)
         )
-        if load.is_uniform_put_only:
+        if load.is_uniform_put_only and not load.rate:
             size = load.batch if load.style in BATCHED_STYLES else CLOSED_LOOP_KEY_SET_SIZE
             if load.style is ClientStyle.PIPELINED:
                 size = max(1, load.width // KEY_SETS_IN_FLIGHT)
             own = range(self._writer_index, load.records, self._total_writer_count)
-            self._prepared_put_sets = PutGenerator(run.verifier, own, size, load.seed).puts(
-                self._operation_limit, run.is_over
+            generator = PutGenerator(run.verifier, own, size, load.seed, load.writer_count)
+            self._prepared_put_sets, self._key_set_size = generator.puts(self._operation_limit, run.is_over), size
+        else:
+            self._drawn = _primed(
+                generate_operations(
+                    load.workload, load.records, load.seed, client=self._writer_index, clients=self._total_writer_count
+                )
             )
-            self._key_set_size = size
 
-    def write(self) -> None:
+    def write(self, ready: Ready) -> None:
         load = self._load
         if load.rate:
-            asyncio.run(self._run_open_loop(load.rate))
-        elif load.style in BATCHED_STYLES:
+            asyncio.run(self._run_open_loop(load.rate, ready))
+            return
+        ready()
+        if load.style in BATCHED_STYLES:
             self._put_batches()
         elif load.style is ClientStyle.CLOSED:
             self._run_closed_loop()
         else:
             (self._pipeline_puts if load.is_uniform_put_only else self._run_pipelined)()
-
-    @property
-    def completed_count(self) -> int:
-        """The number of operations that have succeeded so far."""
-        return self._successful_put_count or len(self.recorder.completion_times)
-
-    def collect_results(self) -> LatencyRecorder:
-        """Return the measurements after the load ends, first reporting any prepared puts to the verifier."""
-        for puts in self._finished_puts:
-            puts.record(self.recorder)
-        return self.recorder
-
-    def _finish_puts(self, puts: PreparedPuts, begins: Sequence[float], ends: Sequence[float]) -> None:
-        puts.set_timestamps(begins, ends)
-        self._finished_puts.append(puts)
-        self._successful_put_count += len(ends) - len(puts.errors_by_index)
 
     # --- closed loop --------------------------------------------------------------------------------------------------
 
@@ -250,14 +242,14 @@ class Writer:
                     run.stopped |= isinstance(error, ClientClosed)  # no more calls are possible
                 if run.stopped or ends[-1] >= run.deadline:
                     break
-            self._finish_puts(puts, begins, ends)
+            puts.record(self.recorder, begins, ends)
 
     def _mixed_call_generator(self, drawn: Iterator[tuple[Operation, int]], due: float | None = None) -> CallGenerator:
         verifier, key_name, error = self._verifier, self._verifier.key_name, None
         for operation, key in drawn:
             begin = sent = clock()
             if operation in READ_OPERATIONS:
-                newest = verifier.last_acknowledged_version(key)
+                oldest = verifier.oldest_readable_version(key)
                 name = key_name(key)
                 if operation is Operation.SCAN:  # its first record is verified like a read
                     rows, error = yield self._handle.scan_range, (name, None, next(self._scan_lengths))
@@ -265,7 +257,8 @@ class Writer:
                 else:
                     read, error = yield self._get, (name,)
                 if error is None:
-                    self.recorder.stale_reads += verifier.record_read(key, read, begin) < newest
+                    if verifier.record_read(key, read, begin) < oldest:
+                        self.recorder.record_stale_read()
                     sent = clock()
             if operation in WRITE_OPERATIONS and error is None:
                 version, value = verifier.next_value(key)
@@ -275,19 +268,15 @@ class Writer:
                 else:
                     verifier.record_failed_write(key, version, sent, error)
             if error is None:
-                self.recorder.record_successes(operation, (due or begin,), (clock(),))
+                self.recorder.record_success(operation, due or begin, clock())
             else:
-                self.recorder.errors[type(error).__name__] += 1
+                self.recorder.record_error(error)
                 self._load_run.stopped |= isinstance(error, ClientClosed)
                 error = None
 
     def _operations(self) -> Iterator[tuple[Operation, int]]:
         """Yield operations until the run ends, mapping each written key to a nearby key that this writer owns."""
-        load = self._load
-        drawn = generate_operations(
-            load.workload, load.records, load.seed, client=self._writer_index, clients=self._total_writer_count
-        )
-        for operation, key in islice(drawn, self._operation_limit):
+        for operation, key in islice(self._drawn, self._operation_limit):
             if self._load_run.is_over():
                 return
             yield operation, self._nearest_owned_key(key) if operation in WRITE_OPERATIONS else key
@@ -320,7 +309,7 @@ class Writer:
                     puts.errors_by_index[at] = error
                 ends.append(clock())
             results.clear()  # otherwise freeing them would count toward the next set's latency
-            self._finish_puts(puts, begins, ends)
+            puts.record(self.recorder, begins, ends)
 
     def _send_prepared_puts(self, puts: PreparedPuts) -> tuple[PreparedPuts, list[float], list[Any]]:
         begins, results, put = [], [], self._put.remote
@@ -367,7 +356,7 @@ class Writer:
 
     # --- open loop ----------------------------------------------------------------------------------------------------
 
-    async def _run_open_loop(self, rate: float) -> None:
+    async def _run_open_loop(self, rate: float, ready: Ready) -> None:
         """Start operations as a Poisson process, and measure latency from their scheduled times."""
         loop, run, tasks = asyncio.get_running_loop(), self._load_run, set[asyncio.Task[None]]()
         backlog = threading.Semaphore(self._load.width)  # bounds the memory that an overloaded run takes
@@ -387,6 +376,7 @@ class Writer:
 
         def schedule() -> int:
             """Return the number of operations that were due but never started."""
+            ready()
             rng, due = random.Random(self._load.seed), run.started_at
             for operation in self._operations():
                 if (due := due + rng.expovariate(rate)) >= run.deadline:
@@ -418,4 +408,4 @@ class Writer:
             except Exception as error:
                 puts.errors_by_index = dict.fromkeys(range(count), error)
                 self._load_run.stopped |= isinstance(error, ClientClosed)
-            self._finish_puts(puts, array("d", [begin]) * count, array("d", [clock()]) * count)
+            puts.record(self.recorder, [begin] * count, [clock()] * count)

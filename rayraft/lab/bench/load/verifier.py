@@ -2,7 +2,8 @@
 
 The history of operations is also recorded and checked for linearizability. Keys are independent, so sampling whole keys
 keeps the verdict exact for those keys. The demo records every key. The benchmark reaches several hundred thousand ops/s
-and records one key in `HISTORY_SAMPLE_INTERVAL`, which barely affects its results.
+and records one key in `HISTORY_SAMPLE_INTERVAL`, which barely affects its results. The history ends after about
+`HISTORY_SPAN` operations, and its report says so. Stale reads and lost writes are detected for all keys, at all times.
 """
 
 from __future__ import annotations
@@ -14,15 +15,14 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from rayraft.errors import BadConfiguration, CommandTimeout, Overloaded
+from rayraft.lab.bench.load.bounded_history import BoundedHistory, BoundedReport
 from rayraft.lab.bench.load.loops import pipelined
 from rayraft.lab.bench.load.ycsb import key_name
 from rayraft.lab.bench.report.stats import clock
-from rayraft.lab.history import History, Kind, Limits, Operation, Report, Verdict, check
-from rayraft.lab.history.models import Register
+from rayraft.lab.history import Kind, Operation, Verdict
 
 HISTORY_SAMPLE_INTERVAL: Final = 16
-# A few seconds of search. A hot key with many indeterminate writes may need more.
-LINEARIZABILITY_CHECK_LIMITS: Final = Limits(max_transitions=100_000)
+HISTORY_SPAN: Final = 1_000_000  # operations on all keys, not counting the preload
 ABSENT_KEY_VERSION: Final = -1  # the version of a key that does not exist
 CHUNK_BYTES: Final = 64 << 10
 CHUNKS_IN_FLIGHT: Final = 4
@@ -41,7 +41,7 @@ class Verification:
     lost: int = 0  # acknowledged writes that are missing
     damaged: int = 0  # values that were never written
     examples: list[str] = field(default_factory=list)
-    history: Report = field(default_factory=Report)
+    history: BoundedReport = field(default_factory=BoundedReport)
 
     @property
     def intact(self) -> bool:
@@ -57,7 +57,7 @@ class WriteVerifier:
     1. Each key has one writer, whose versions increase in the order in which its writes are applied.
     2. ``acknowledged`` is a key's latest acknowledged version. Reading an older version means a lost write.
     3. A value is derived from its key and version alone, so every byte can be checked without storing values.
-    4. ``operations`` holds every operation on the keys that are multiples of ``every``. Timestamps are taken before a
+    4. ``history`` holds the operations on the keys that are multiples of ``every``. Timestamps are taken before a
        call is sent and after its reply arrives.
     """
 
@@ -69,9 +69,14 @@ class WriteVerifier:
         self.value_size, self.history_sample_interval = value_size, every
         self.make_value = _value_factory(value_size, seed)
         self.key_name: Callable[[int], str] = key_name
-        self.operations: list[Operation] = []
+        self.history = BoundedHistory(HISTORY_SPAN // min(every, HISTORY_SAMPLE_INTERVAL))
         self._issued_versions: dict[int, int] = {}
         self._acknowledged_versions: dict[int, int] = {}
+        self._versions_read_early: dict[int, int] = {}  # seen by a read before they were acknowledged
+
+    @property
+    def operations(self) -> list[Operation]:
+        return self.history.operations
 
     def next_value(self, key: int) -> tuple[int, bytes]:
         """Return (version, value) for the next write of a key. Only the key's writer may call this."""
@@ -87,11 +92,15 @@ class WriteVerifier:
         return self._issued_versions.get(key, ABSENT_KEY_VERSION)
 
     def last_acknowledged_version(self, key: int) -> int:
-        """Return a key's latest acknowledged version. A read that starts now must not return an older one."""
+        """Return a key's latest acknowledged version."""
         return self._acknowledged_versions.get(key, ABSENT_KEY_VERSION)
 
+    def oldest_readable_version(self, key: int) -> int:
+        """Return the latest version that was acknowledged or read. A read that starts now must not see an older one."""
+        return max(self.last_acknowledged_version(key), self._versions_read_early.get(key, ABSENT_KEY_VERSION))
+
     def acknowledge(self, keys: Iterable[int], version: int) -> None:
-        """Record that these keys' latest writes were acknowledged. The caller adds them to ``operations``."""
+        """Record that these keys' latest writes were acknowledged. The caller adds them to ``history``."""
         self._acknowledged_versions.update(dict.fromkeys(keys, version))
 
     def record_write(self, key: int, version: int, begin: float) -> None:
@@ -108,6 +117,8 @@ class WriteVerifier:
     def record_read(self, key: int, read: bytes | None, begin: float) -> int:
         """Record the result of a read and return the version it saw."""
         version = version_in_value(read)
+        if self.oldest_readable_version(key) < version <= self.last_issued_version(key):
+            self._versions_read_early[key] = version
         self._add_to_history(Kind.READ, key, None, None if read is None else version, begin, clock())
         return version
 
@@ -115,7 +126,7 @@ class WriteVerifier:
         self, kind: Kind, key: int, given: int | None, read: int | None, begin: float, end: float | None
     ) -> None:
         if key % self.history_sample_interval == 0:
-            self.operations.append(Operation("load", kind, self.key_name(key), given, read, begin, end))
+            self.history.add(kind, self.key_name(key), given, read, begin, end)
 
     # --- bulk operations ----------------------------------------------------------------------------------------------
 
@@ -136,22 +147,38 @@ class WriteVerifier:
         self, handle: Any, records: int | range, on_progress: Callable[[int], None] = lambda keys: None
     ) -> None:
         """Write the first version of every record in batches (YCSB's load phase)."""
-        chunks = self._key_chunks(range(records) if isinstance(records, int) else records, on_progress)
-        sent = (self.put_many(handle, keys) for keys in chunks)
+        keys = range(records) if isinstance(records, int) else records
+        self.history.limit += 2 * sum(key % self.history_sample_interval == 0 for key in keys)  # and their final reads
+        sent = (self.put_many(handle, chunk) for chunk in self._key_chunks(keys, on_progress))
         for wait in pipelined(sent, CHUNKS_IN_FLIGHT):
             wait()
 
     def verify(self, handle: Any, on_progress: Callable[[int], None] = lambda keys: None) -> Verification:
-        """Read back every key ever written and check the history. No writes may run concurrently."""
-        verification = Verification(len(self._issued_versions))
+        """Read back every key ever written and check the history. No writes may run concurrently.
+
+        A full history is then replaced by one that starts from the values read, so the next load is checked too.
+        """
+        verification, following = Verification(len(self._issued_versions)), BoundedHistory(self.history.limit)
         chunks = self._key_chunks([*self._issued_versions], on_progress)
         sent = ((keys, clock(), handle.get_many.remote([*map(self.key_name, keys)])) for keys in chunks)
         for keys, begin, result in pipelined(sent, CHUNKS_IN_FLIGHT):
             values = result.result()
             for key in keys:
-                self._check_read_value(verification, key, values.get(self.key_name(key)), begin)
+                read = values.get(self.key_name(key))
+                self._check_read_value(verification, key, read, begin)
+                if key % self.history_sample_interval == 0:
+                    self._add_initial_state(following, key, version_in_value(read), begin)
         verification.history = self.check_history()
+        if self.history.omitted:
+            self.history = following
         return verification
+
+    def _add_initial_state(self, history: BoundedHistory, key: int, version: int, at: float) -> None:
+        """Add the write that a key holds, and its later writes, which failed but may still take effect."""
+        if version != ABSENT_KEY_VERSION:
+            history.add(Kind.WRITE, self.key_name(key), version, None, at, at)
+        for later in range(max(version, self.last_acknowledged_version(key)), self.last_issued_version(key)):
+            history.add(Kind.WRITE, self.key_name(key), later + 1, None, at, None)
 
     def _key_chunks(self, keys: Sequence[int], on_progress: Callable[[int], None]) -> Iterator[Sequence[int]]:
         size = max(1, CHUNK_BYTES // self.value_size)
@@ -172,8 +199,8 @@ class WriteVerifier:
         if len(verification.examples) < 5:
             verification.examples.append(f"{self.key_name(key)} {problem}")
 
-    def check_history(self) -> Report:
-        return check(History(self.operations), Register(), LINEARIZABILITY_CHECK_LIMITS)
+    def check_history(self) -> BoundedReport:
+        return self.history.check()
 
 
 def _value_factory(size: int, seed: int) -> Callable[[int, int], bytes]:

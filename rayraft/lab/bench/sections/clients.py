@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-import time
-from array import array
 from collections.abc import Mapping, Sequence
 from typing import Final
 
 import rayraft
+from rayraft.lab.bench.load.barrier import Ready, TimedRun
 from rayraft.lab.bench.load.verifier import WriteVerifier
 from rayraft.lab.bench.load.ycsb import key_name
+from rayraft.lab.bench.report.histogram import Histogram
 from rayraft.lab.bench.report.stats import clock
 from rayraft.links.descriptors import raise_open_files_limit
 
@@ -31,25 +31,26 @@ class Clients:
             self._write(handles, 0.0)  # the first call opens the session and the links
             self._handles |= handles
 
-    def run(self, seconds: float) -> array[float]:
-        """Run every client for ``seconds``, and for at least one put. Return the latencies."""
+    def run(self, seconds: float) -> tuple[Histogram, float]:
+        """Run every client for ``seconds``, and for at least one put. Return the latencies and the elapsed time."""
         return self._write(self._handles, seconds)
 
-    def _write(self, handles: Mapping[int, rayraft.Handle], seconds: float) -> array[float]:
-        latencies, end = array("d"), time.monotonic() + seconds
+    def _write(self, handles: Mapping[int, rayraft.Handle], seconds: float) -> tuple[Histogram, float]:
+        run, latencies = TimedRun(seconds), Histogram()
 
         async def write(key: int, handle: rayraft.Handle) -> None:
             while True:
                 version, value = self.verifier.next_value(key)
                 begin = clock()
                 await handle.put.remote(key_name(key), value)
-                latencies.append(clock() - begin)
+                latencies.add(clock() - begin)
                 self.verifier.record_write(key, version, begin)
-                if time.monotonic() >= end:
+                if run.is_over():
                     return
 
-        async def write_all() -> None:
-            await asyncio.gather(*(write(key, handle) for key, handle in handles.items()))
+        async def write_all(ready: Ready) -> None:
+            tasks = asyncio.gather(*(write(key, handle) for key, handle in handles.items()))
+            ready()
+            await tasks
 
-        asyncio.run(write_all())
-        return latencies
+        return latencies, run.run_threads([lambda ready: asyncio.run(write_all(ready))])

@@ -20,7 +20,7 @@ from rayraft.lab.bench.plan import NO_AUTO_SNAPSHOT_SETTINGS, Plan
 from rayraft.lab.bench.progress import ProgressDisplay
 from rayraft.lab.bench.report.metrics import duration_metric, latency_ratio, median_metric, rate_metric
 from rayraft.lab.bench.report.results import Results, Row
-from rayraft.lab.bench.report.stats import clock, longest_gap, rates_per_bucket
+from rayraft.lab.bench.report.stats import clock, longest_gap
 from rayraft.ray.cluster import Cluster
 from rayraft.ray.spec import NodeReport
 
@@ -90,12 +90,13 @@ def kills(plan: Plan, stage: ProgressDisplay) -> Results:
                 load = target.put_only_load(ClientStyle.CLOSED, 1, seconds=WAIT_TIMEOUT_SECONDS, seed=count)
                 wait_until_caught_up(cluster)
                 result, kill = run_with_action(target.handle, load, target.verifier, kill_and_compare, after=0.5)
-                times, end = result.recorder.completion_times, kill.killed_at + DOWNTIME_WINDOW_SECONDS
-                failovers.without_service.append(_downtime(times, kill.killed_at, result.started_at + result.seconds))
-                failovers.commands += result.command_count
-                failovers.timeline = rates_per_bucket(
-                    [at for at in times if at < end], kill.killed_at, TIMELINE_BUCKET_SECONDS
+                timeline, end = result.recorder.completion_times, kill.killed_at + DOWNTIME_WINDOW_SECONDS
+                failovers.without_service.append(
+                    _downtime(timeline.edges(), kill.killed_at, result.started_at + result.seconds)
                 )
+                failovers.commands += result.command_count
+                rates = timeline.rates(kill.killed_at, TIMELINE_BUCKET_SECONDS)
+                failovers.timeline = [(after, rate) for after, rate in rates if after < DOWNTIME_WINDOW_SECONDS]
                 failovers.events = [(after, event) for after, event in kill.events if kill.killed_at + after < end]
                 phase.advance(count + 1, failovers.commands)
         wait_until_caught_up(cluster)
@@ -135,10 +136,7 @@ def _take_snapshots(cluster: Cluster, settle_seconds: float) -> tuple[float, flo
 
 
 def longest_pauses(times: Sequence[float], asked: float, ended: float) -> tuple[float, float]:
-    """Return the longest pause, in seconds, during the snapshot and log compaction, and before them.
-
-    Later pauses are ignored: at the end of the load, the clients take 30 to 80 ms to free a million puts.
-    """
+    """Return the longest pause, in seconds, during the snapshot and log compaction, and before them."""
     begin = min([*times, asked])  # ignore the time before the first reply
     return longest_gap(times, asked, ended)[0], longest_gap(times, begin, asked)[0]
 
@@ -158,7 +156,7 @@ def snapshots(plan: Plan, stage: ProgressDisplay) -> Results:
                     on_tick=phase.advance,
                 )  # fmt: skip
             took.append(done - asked)
-            pauses.append(longest_pauses(result.recorder.completion_times, asked, ended))
+            pauses.append(longest_pauses(result.recorder.completion_times.edges(), asked, ended))
             per_second.append(result.rate)
         intact = target.verify().intact
     return snapshot_results(keys, plan.put_value_bytes, took, pauses, fmean(per_second), intact)

@@ -3,21 +3,23 @@
 from __future__ import annotations
 
 import time
-from array import array
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from operator import methodcaller
 from typing import Any
 
 import ray
 
 import rayraft
+from rayraft.lab.bench.load.barrier import run_actors
 from rayraft.lab.bench.load.bottleneck import check_cpu
 from rayraft.lab.bench.load.definition import ClientStyle, Load
-from rayraft.lab.bench.load.run import run_load
+from rayraft.lab.bench.load.run import prepare_load, run_load
 from rayraft.lab.bench.load.verifier import HISTORY_SAMPLE_INTERVAL, Verification, WriteVerifier
 from rayraft.lab.bench.load.ycsb import PUT_ONLY_WORKLOAD
 from rayraft.lab.bench.plan import Plan
 from rayraft.lab.bench.progress import ProgressDisplay
+from rayraft.lab.bench.report.histogram import Histogram
 from rayraft.lab.bench.report.metrics import Latency, count_metric, rate_metric
 from rayraft.lab.bench.report.results import Results, Row
 from rayraft.lab.bench.sections.clients import MAX_CONCURRENT_CLIENTS, Clients
@@ -26,11 +28,11 @@ from rayraft.lab.bench.session import node_reports
 
 @dataclass(frozen=True, slots=True)
 class ClientProcessResult:
-    """The results of one client process. Times are wall-clock times, which are comparable across machines."""
+    """The results of one client process. Times are seconds since the common start of all processes."""
 
     began: float
     ended: float
-    latencies: array[float]
+    latencies: Histogram
     verification: Verification
     cpu_seconds: float = 0.0
 
@@ -48,23 +50,27 @@ class LoadGeneratorActor:
     def host(self) -> str:
         return str(ray.get_runtime_context().get_node_id())
 
-    def warm_up(self, load: Load) -> None:
-        """Make the first calls, which find the leader and open the session."""
+    def prepare(self, load: Load, value_size: int) -> None:
+        """Make the first calls, which find the leader and open the session, and build the puts."""
         run_load(self._handle, replace(load, operations=load.width), WriteVerifier(16, load.seed))
+        self._verifier = WriteVerifier(value_size, load.seed, HISTORY_SAMPLE_INTERVAL)
+        self._run_load = prepare_load(self._handle, load, self._verifier)
 
-    def run(self, load: Load, value_size: int) -> ClientProcessResult:
-        verifier = WriteVerifier(value_size, load.seed, HISTORY_SAMPLE_INTERVAL)
-        result = run_load(self._handle, load, verifier)
-        ended, verification = time.time(), verifier.verify(self._handle)
-        return ClientProcessResult(ended - result.seconds, ended, result.latencies(), verification, result.cpu_seconds)
+    def run(self) -> tuple[Histogram, float, float]:
+        """Return the latencies, the elapsed time and the CPU time."""
+        result = self._run_load()
+        return result.latencies(), result.seconds, result.cpu_seconds
 
     def connect_clients(self, keys: Sequence[int], value_size: int, seed: int) -> None:
-        self._clients = Clients(self._handle.name, keys, WriteVerifier(value_size, seed, HISTORY_SAMPLE_INTERVAL))
+        self._verifier = WriteVerifier(value_size, seed, HISTORY_SAMPLE_INTERVAL)
+        self._clients = Clients(self._handle.name, keys, self._verifier)
 
-    def run_clients(self, seconds: float) -> ClientProcessResult:
-        began, used, latencies = time.time(), time.process_time(), self._clients.run(seconds)
-        ended, used = time.time(), time.process_time() - used
-        return ClientProcessResult(began, ended, latencies, self._clients.verifier.verify(self._handle), used)
+    def run_clients(self, seconds: float) -> tuple[Histogram, float, float]:
+        used = time.process_time()
+        return *self._clients.run(seconds), time.process_time() - used
+
+    def verify(self) -> Verification:
+        return self._verifier.verify(self._handle)
 
 
 def processes(plan: Plan, stage: ProgressDisplay) -> Results:
@@ -75,7 +81,7 @@ def processes(plan: Plan, stage: ProgressDisplay) -> Results:
         actor = ray.remote(num_cpus=0)(LoadGeneratorActor).options(scheduling_strategy="SPREAD")
         loaders = [actor.remote(target.handle.name) for _ in range(max_processes)]
         try:
-            with stage.phase(f"Starting {max_processes} client processes", max_processes):
+            with stage.phase(f"Starting {_client_processes(max_processes)}", max_processes):
                 hosts: list[str] = ray.get([loader.host.remote() for loader in loaders])
             for count in plan.processes:
                 each = max(1, plan.outstanding // count)
@@ -88,7 +94,7 @@ def processes(plan: Plan, stage: ProgressDisplay) -> Results:
                     seed=plan.seed,
                     among=count,
                 )
-                with stage.phase(f"{count} client processes"):
+                with stage.phase(_client_processes(count)):
                     if plan.warmup:
                         _run_load_in_processes(
                             loaders[:count], replace(load, seconds=plan.warmup), plan.put_value_bytes
@@ -109,12 +115,21 @@ def processes(plan: Plan, stage: ProgressDisplay) -> Results:
     return process_results(plan.put_value_bytes, crowds)
 
 
+def _client_processes(count: int) -> str:
+    return f"{count} client process{'es' * (count != 1)}"
+
+
 def _run_load_in_processes(loaders: list[Any], load: Load, value_size: int) -> list[ClientProcessResult]:
-    loads = [replace(load, first=number) for number in range(len(loaders))]
-    ray.get([loader.warm_up.remote(own) for loader, own in zip(loaders, loads, strict=True)])
-    parts: list[ClientProcessResult] = ray.get(
-        [one.run.remote(own, value_size) for one, own in zip(loaders, loads, strict=True)]
-    )
+    ray.get([one.prepare.remote(replace(load, first=number), value_size) for number, one in enumerate(loaders)])
+    return _run_and_verify(loaders, methodcaller("run"))
+
+
+def _run_and_verify(loaders: list[Any], work: methodcaller) -> list[ClientProcessResult]:
+    """Verify only after every process has finished, so that the reads do not compete with the load."""
+    runs, parts = run_actors(loaders, work), []
+    for run, verification in zip(runs, ray.get([loader.verify.remote() for loader in loaders]), strict=True):
+        latencies, seconds, cpu_seconds = run.result
+        parts.append(ClientProcessResult(run.began, run.began + seconds, latencies, verification, cpu_seconds))
     return parts
 
 
@@ -129,8 +144,7 @@ def _run_clients(plan: Plan, stage: ProgressDisplay, loaders: list[Any], keys: r
             ]
         )
     with stage.phase(f"{len(keys):,} clients"):
-        parts: list[ClientProcessResult] = ray.get([loader.run_clients.remote(plan.seconds) for loader in loaders])
-    return parts
+        return _run_and_verify(loaders, methodcaller("run_clients", plan.seconds))
 
 
 @dataclass(frozen=True, slots=True)
@@ -152,8 +166,8 @@ class CombinedResult:
         cls, parts: Sequence[ClientProcessResult], machines: int, outstanding: int
     ) -> CombinedResult:
         for part in parts:
-            check_cpu(part.cpu_seconds, part.ended - part.began, f"client processes: {len(parts)}")
-        latency = Latency.from_samples(took for part in parts for took in part.latencies)
+            check_cpu(part.cpu_seconds, part.ended - part.began, _client_processes(len(parts)))
+        latency = Latency.of(Histogram.merged(part.latencies for part in parts))
         span = max(part.ended for part in parts) - min(part.began for part in parts)
         verifications = [part.verification for part in parts]
         lost = sum(each.lost + each.damaged + (not each.intact) for each in verifications)

@@ -38,6 +38,11 @@ class WorkloadRun:
     warnings: list[str]
 
 
+def _verdict(result: ThroughputResult) -> str:
+    history = result.verification.history
+    return str(history) if history.omitted else history.verdict.value
+
+
 def check_workloads(plan: Plan) -> None:
     """Raise BadConfiguration if the plan's workloads or properties are invalid. Runs before Ray starts."""
     for warning in _warnings(prepare_runs(plan)):
@@ -148,8 +153,7 @@ def workload_results(
             notes.append(f"{name}: {setups[name]}")
     notes += [
         f"acknowledged writes lost: {', '.join(f'{name} {one.lost_write_count}' for name, one in measured.items())}",
-        "history linearizable: "
-        + ", ".join(f"{name} {one.verification.history.verdict.value}" for name, one in measured.items()),
+        "history linearizable: " + ", ".join(f"{name} {_verdict(one)}" for name, one in measured.items()),
     ]
     details = {"rows": measured, "properties": {name: config.properties for name, config in configs.items()}}
     intact = all(one.data_intact for one in measured.values())
