@@ -5,8 +5,7 @@ from __future__ import annotations
 import inspect
 import shlex
 import sys
-from collections.abc import Callable, Mapping
-from dataclasses import replace
+from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 from typing import Annotated, Any, Final, get_type_hints
 
@@ -27,15 +26,16 @@ from rayraft.cli.common import (
 from rayraft.cli.lab.demo import DataDirOption, KeepDataFlag, OptionalClusterAddressOption
 from rayraft.console import make_console
 from rayraft.lab.bench.aliases import section_label
-from rayraft.lab.bench.emulated import check_placement, emulated_machines, run_on_first_machine
-from rayraft.lab.bench.plan import PLAN_FIELDS_BY_OPTION, Plan
+from rayraft.lab.bench.emulated import emulated_machines, run_on_first_machine
+from rayraft.lab.bench.plan import PLAN_FIELDS_BY_OPTION, Plan, option_flag
 from rayraft.lab.bench.report.compare import compare, min_repeats
-from rayraft.lab.bench.report.outputs import Outputs
 from rayraft.lab.bench.report.report import Report, without_options
-from rayraft.lab.bench.report.targets import QUICK_SECTIONS, quick_plan, targets_table
+from rayraft.lab.bench.report.targets import QUICK_KEYS, QUICK_SECTIONS, quick_options, targets_table
+from rayraft.lab.bench.request import parse_request
 from rayraft.lab.bench.sections.archive.store import with_archive_store
 from rayraft.lab.bench.sections.index import SECTIONS, SECTIONS_BY_TOPIC
-from rayraft.lab.bench.selection import DEFAULT_SECTIONS, check_plan, check_sections, default_sections
+from rayraft.lab.bench.sections.uses import sections_using
+from rayraft.lab.bench.selection import DEFAULT_SECTIONS
 from rayraft.lab.bench.session import bench_session
 from rayraft.lab.bench.suite import run_sections
 
@@ -87,14 +87,24 @@ def _bench_help_text() -> str:
     )
 
 
+def _sections_help(option: str) -> str:
+    """Return a sentence that names the sections that apply an option, or else those that do not, if they are fewer."""
+    users = sections_using(option)
+    others = [name for name in SECTIONS if name not in users]
+    if len(others) < len(users):
+        return f"Ignored by: {', '.join(map(section_label, others))}."
+    return f"Used by: {', '.join(map(section_label, users))}." if users else ""
+
+
 class BenchGroup(TyperGroup):
-    """Sorts the options into `HELP_PANELS`, wherever they are declared."""
+    """Sorts the options into `HELP_PANELS`, wherever they are declared, and names the sections that use each."""
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
         panels = {name: panel for panel, names in HELP_PANELS.items() for name in names}
         for option in self.params:
             option.rich_help_panel = panels.get(option.name or "", OTHER_OPTIONS_PANEL)  # type: ignore[attr-defined]
+            option.help = f"{option.help or ''} {_sections_help(option.name or '')}".strip()  # type: ignore[attr-defined]
         ranks = {name: rank for rank, name in enumerate(panels)}
         self.params.sort(key=lambda option: ranks.get(option.name or "", len(ranks)))
 
@@ -122,7 +132,7 @@ def _with_plan_options(**defaults: Any) -> Callable[[Function], Function]:
 
 
 def _plan_option_parameter(name: str, kind: Any, default: Any, about: Mapping[str, Any]) -> inspect.Parameter:
-    section, shown, metavar = about["section"], None, METAVARS.get(name, "N")
+    shown, metavar = None, METAVARS.get(name, "N")
     flags: tuple[str, ...] = ()
     if name == "properties":
         kind, default, flags, metavar = list[str] | None, None, ("--property", "-p"), "KEY=VALUE"
@@ -134,7 +144,7 @@ def _plan_option_parameter(name: str, kind: Any, default: Any, about: Mapping[st
     option = typer.Option(
         *flags,
         metavar=metavar,
-        help=f"{section}: {about['help']}" if section else about["help"],
+        help=about["help"],
         min=about["least"],
         show_default=shown or True,
     )
@@ -232,31 +242,35 @@ def measure(
     keep: KeepDataFlag = False,
     **options: Any,
 ) -> None:
-    if context.invoked_subcommand is not None:
-        return
-    given = [
-        name for name in (*options, "only") if getattr(context.get_parameter_source(name), "name", "") != "DEFAULT"
-    ]
-    plan = Plan.from_options(
-        data_dir, keep, fsync, links and channels, **{n: v for n, v in options.items() if n in given}
-    )
-    chosen = [name.strip() for name in only.split(",")] if "only" in given else default_sections(plan, given)
-    names = check_sections([*chosen, *["memory"] * memory])
-    check_plan(plan, names)
-    outputs = Outputs(json_file, csv_file, html, hdr)
-    outputs.check()  # before starting Ray or creating machines
-    check_placement(plan, machines, address)
-    if machines is not None:
-        raise typer.Exit(_run_on_simulated_machines(plan, machines, cores))
-    if repeats < min_repeats():
+    if context.invoked_subcommand is None:
+        _run(_given_options(context))
+
+
+def _given_options(context: Any) -> dict[str, Any]:
+    """Return the options that the user typed, under their names in `rayraft.benchmark`."""
+    return {
+        name.removesuffix("_file"): value
+        for name, value in context.params.items()
+        if getattr(context.get_parameter_source(name), "name", "") != "DEFAULT"
+    }
+
+
+def _run(options: Mapping[str, Any], *, quick: bool = False) -> None:
+    request = parse_request((), options, option_flag, quick=quick)
+    outputs, address, names = request.outputs, request.address, [*request.sections]
+    if request.machines is not None:
+        raise typer.Exit(_run_on_simulated_machines(request.plan, request.machines, request.cores))
+    if outputs.json is not None and request.repeats < min_repeats():
         typer.echo(
             f"To compare this run with another, `rayraft bench compare` needs {min_repeats()} repeats in each run: "
-            f"add --repeats {min_repeats()} --json FILE"
+            f"add --repeats {min_repeats()}"
         )
-    report = Report.of(plan)
+    report = Report.of(request.plan)
     try:
-        with with_archive_store(plan, names, address) as plan, bench_session(address) as console:
-            run_sections(plan, names, console, repeats, report)
+        with with_archive_store(request.plan, names, address) as plan, bench_session(address) as console:
+            run_sections(plan, names, console, request.repeats, report)
+            if quick:
+                console.print(targets_table(report))
     except BaseException:
         try:
             outputs.write(report, typer.echo)
@@ -264,7 +278,14 @@ def measure(
             stderr_console.print(f"[bold red]error:[/] the report could not be written either: {escape(str(second))}")
         raise
     outputs.write(report, typer.echo)
-    _exit_if_data_lost(report)
+    if report.broken:
+        stderr_console.print(f"[bold red]error:[/] {report.complaint}")
+        raise typer.Exit(1)
+
+
+def _warn_ignored(options: Iterable[str], reason: str) -> None:
+    for name in options:
+        stderr_console.print(f"[yellow]warning:[/] {option_flag(name)} {reason}", highlight=False)
 
 
 def _run_on_simulated_machines(plan: Plan, count: int, cores: float) -> int:
@@ -277,14 +298,9 @@ def _run_on_simulated_machines(plan: Plan, count: int, cores: float) -> int:
         return run_on_first_machine(machines, command, shlex.join(["rayraft", *sys.argv[1:]]))
 
 
-def _exit_if_data_lost(report: Report) -> None:
-    if report.broken:
-        stderr_console.print(f"[bold red]error:[/] {report.complaint}")
-        raise typer.Exit(1)
-
-
 @command(None, "compare", "0 if the runs could be compared, regardless of the outcome; 2 otherwise.", bench)
 def compare_runs(
+    context: typer.Context,
     before: Annotated[
         Path, typer.Argument(metavar="A.json", help="Output of `rayraft bench --json` before the change.")
     ],
@@ -297,7 +313,8 @@ def compare_runs(
     metric counts as better or worse if p is below 0.05. Also lists differences in settings, versions and hardware,
     which could explain a change.
     """
-    comparison = compare(before, after)
+    _warn_ignored(_given_options(context.parent), "is ignored by compare, which runs no benchmark")
+    comparison = compare(before.expanduser(), after.expanduser())
     comparison.print(make_console(), only_changed=changed)
 
 
@@ -308,8 +325,9 @@ def compare_runs(
     "option.",
     bench,
 )
-@_with_plan_options(seconds=2, records=16_000, commands=600, etcd=None)
+@_with_plan_options(**{name: quick_options().get(name) for name in ("seconds", "records", "commands", "etcd")})
 def quick_run(
+    context: typer.Context,
     only: Annotated[
         str,
         typer.Option(
@@ -326,7 +344,7 @@ def quick_run(
             "commands, and the memory section sends twice as many.",
             min=64,
         ),
-    ] = 50_000,
+    ] = QUICK_KEYS,
     data_dir: DataDirOption = None,
     address: OptionalClusterAddressOption = None,
     **options: Any,
@@ -334,14 +352,9 @@ def quick_run(
     """Check rayraft's performance targets in about five minutes.
 
     Most targets are ratios to a baseline or to another system, such as etcd. Prints each target, the measured value,
-    and whether the target is met.
+    and whether the target is met. Any other option of `rayraft bench` goes before `quick`, as in `rayraft bench --json
+    run.json quick`.
     """
-    sizes = {"snapshot_keys": keys, "recovery_commands": 4 * keys, "memory_commands": 2 * keys}
-    plan = quick_plan(Plan.from_options(data_dir, **{**sizes, **options}))
-    plan = replace(plan, given=())
-    names = check_sections(name.strip() for name in only.split(","))
-    check_plan(plan, names)
-    with bench_session(address) as console:
-        report = run_sections(plan, names, console)
-        console.print(targets_table(report))
-    _exit_if_data_lost(report)
+    before, after = _given_options(context.parent), _given_options(context)
+    _warn_ignored((name for name in after if name in before), "is given twice: the value after `quick` is used")
+    _run(before | after, quick=True)

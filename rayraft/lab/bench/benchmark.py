@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from rayraft.parameters import Duration, normalize_arguments, to_seconds
 from rayraft.portability import reject_on_windows
@@ -11,11 +11,18 @@ if TYPE_CHECKING:
     from rayraft.lab.bench.report.report import Report
 
 
+class _Default(int):
+    """A default that can be told from the same number given by the caller."""
+
+
+_DEFAULT_SECONDS: Final = _Default(8)
+
+
 @normalize_arguments
 def benchmark(
     *what: Any,
     arguments: Any = (),
-    seconds: Duration = 8,
+    seconds: Duration = _DEFAULT_SECONDS,
     repeats: int = 1,
     address: str | None = None,
     **options: Any,
@@ -37,13 +44,15 @@ def benchmark(
         arguments: The arguments for the methods: a tuple, or a function that builds one from the call's sequence
             number. Use a dictionary for per-method arguments: ``{"deposit": …, "balance": …}``. Arguments
             are built before timing starts, so building them never counts as latency.
-        seconds: The duration of each measurement. For a method, it is divided evenly among the five loads.
+        seconds: The duration of each measurement. For a method, it is divided evenly among the five loads. The
+            ``"sequential"`` section makes a fixed number of calls unless you pass it.
         repeats: How many times to repeat the whole benchmark. The result reports medians. Use 4 or more to compare two
             results.
         address: The Ray cluster to run on. Defaults to the connected cluster, then RAY_ADDRESS, then a new local
             cluster.
         options: Any other `rayraft bench` option, such as ``callers=16``, ``nodes=(3, 5, 7)``, ``rate=1000``
-            or ``csv="out.csv"``. Pass YCSB's ``-p`` options as ``properties={"recordcount": 1000}``.
+            or ``csv="out.csv"``. Pass YCSB's ``-p`` options as ``properties={"recordcount": 1000}``. A list
+            option also takes a single value. The result warns about each option that a section ignores.
 
     Raises:
         BadConfiguration: A section or option is unknown, or an option's value is invalid.
@@ -53,4 +62,8 @@ def benchmark(
 
     if "warmup" in options:
         options["warmup"] = to_seconds(options["warmup"])
-    return run_benchmark(what, arguments, repeats, address, {"seconds": seconds, **options})
+    if seconds is not _DEFAULT_SECONDS:
+        options["seconds"] = seconds
+    if not isinstance(arguments, tuple) or arguments:
+        options["arguments"] = (None,) if arguments is None else arguments
+    return run_benchmark(what, {"repeats": repeats, "address": address, **options})

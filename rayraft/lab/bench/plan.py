@@ -20,8 +20,11 @@ from rayraft.lab.bench.load.definition import ClientStyle, Load, LoadResult
 from rayraft.lab.bench.load.run import run_load
 from rayraft.lab.bench.load.verifier import HISTORY_SAMPLE_INTERVAL, Verification, WriteVerifier
 from rayraft.lab.bench.load.ycsb import ALL_WORKLOADS, PUT_ONLY_WORKLOAD, WORKLOADS, Workload
+from rayraft.lab.bench.observe import record_group
 from rayraft.lab.bench.peers.etcd_binary import check_etcd_path
 from rayraft.lab.bench.progress import ProgressDisplay
+from rayraft.lab.bench.report.wording import counted
+from rayraft.lab.bench.sections.uses import sections_using
 from rayraft.lab.bench.session import DataDirSettings, machine_count, temporary_group
 from rayraft.machine.keyvalue import KeyValue
 from rayraft.ray.settings import GROUP_SIZES, Settings, invalid_group_size_error
@@ -90,25 +93,23 @@ class SharedGroup:
         self._exit_stack.close()
 
 
-def option(default: Any, help: str, *, least: float | None = None, name: str = "", section: str = "") -> Any:
-    """Declare a `Plan` field that is also a `rayraft bench` option.
+def option(default: Any, help: str, *, least: float | None = None, name: str = "") -> Any:
+    """Declare a `Plan` field that is also a `rayraft bench` option. ``name`` overrides the field name.
 
-    ``name`` overrides the field name, and ``section`` lists the benchmark sections that use the option.
+    `sections/uses.py` lists the sections that apply it.
     """
-    return field(default=default, metadata={"help": help, "least": least, "name": name, "section": section})
+    return field(default=default, metadata={"help": help, "least": least, "name": name})
 
 
 @dataclass(frozen=True, slots=True)
 class Plan:
     """The settings of one run. Most are options of `rayraft bench` and arguments of `rayraft.benchmark`."""
 
-    seconds: float = option(8, "Duration of each throughput measurement.", least=0.1)
-    warmup: float = option(0, "Duration of the unmeasured load before each measurement.", least=0)
-    rate: float | None = option(
-        None,
-        "Send this many calls per second in an open loop. Applies to the open-loop, curve and ycsb sections.",
-        least=1,
+    seconds: float = option(
+        8, "Duration of each measurement. The sequential section runs for this long only if it is set.", least=0.1
     )
+    warmup: float = option(0, "Duration of the unmeasured load before each measurement.", least=0)
+    rate: float | None = option(None, "Send this many calls per second in an open loop.", least=1)
     nodes: int = option(
         3,
         "Number of nodes in the group: 1, 3, 5, 7 or 9. With a list, such as 3,5,7, each section measures every size.",
@@ -132,75 +133,59 @@ class Plan:
     )
     sequential: int = option(
         1_000,
-        "number of commands of each kind, or of workflow steps.",
+        "Number of commands of each kind, or of workflow steps.",
         least=20,
         name="commands",
-        section="sequential, reads, workflows, disk, tls",
     )
-    callers: int = option(
-        64, "number of threads or coroutines.", least=1, section="links, threads, coroutines, peers, handles"
-    )
-    caller_processes: int = option(
-        32, "number of callers in separate processes, or 0 to skip that load.", least=0, section="peers, workers"
-    )
+    callers: int = option(64, "Number of threads or coroutines.", least=1)
+    caller_processes: int = option(32, "Number of callers in separate processes, or 0 to skip that load.", least=0)
     offered: tuple[float, ...] = option(
         (0.05, 0.1, 0.2, 0.35, 0.5, 0.65, 0.8, 0.9, 1.0, 1.1),
-        "offered loads, as fractions of the peak throughput, which is measured first.",
-        section="open-loop",
+        "Offered loads, as fractions of the peak throughput, which is measured first.",
     )
-    processes: tuple[int, ...] = option((1, 4, 16, 64), "numbers of client processes.", section="processes")
-    value_sizes: tuple[int, ...] = option(
-        (16, 256, 4 << 10, 64 << 10, 1 << 20), "value sizes in bytes.", section="value-size"
-    )
-    group_sizes: tuple[int, ...] = option((1, 3, 5, 7), "numbers of nodes.", section="group-size")
+    processes: tuple[int, ...] = option((1, 4, 16, 64), "Numbers of client processes.")
+    value_sizes: tuple[int, ...] = option((16, 256, 4 << 10, 64 << 10, 1 << 20), "Value sizes in bytes.")
+    group_sizes: tuple[int, ...] = option((1, 3, 5, 7), "Numbers of nodes.")
     workloads: tuple[Workload | Path, ...] = option(
         tuple(WORKLOADS[name] for name in "ABCFD"),  # D runs last, as in YCSB, because it inserts
-        "paths of YCSB workload files, or built-in workloads: A (50% reads, 50% updates), B (95% reads), C "
+        "Paths of YCSB workload files, or built-in workloads: A (50% reads, 50% updates), B (95% reads), C "
         "(read-only), D (reads of recent records), E (scans), F (read-modify-write), W (write-only) or put "
         "(write-only, uniform keys).",
         name="workload",
-        section="ycsb",
     )
     properties: tuple[str, ...] = option(
-        (), "set a YCSB property, overriding the workload's value. Repeat it for each property.", section="ycsb"
+        (), "Set a YCSB property, overriding the workload's value. Repeat it for each property."
     )
     clients: int | None = option(
         None,
-        "number of closed-loop threads. Default: one pipelining thread; see --outstanding.",
+        "Number of closed-loop threads. Default: --callers for threads, and one pipelining thread for ycsb.",
         least=1,
-        section="ycsb",
     )
-    shards: int = option(8, "number of shards across all machines.", least=1, section="sharding, reshard, idle")
-    snapshot_keys: int = option(1_000_000, "number of records in the store.", least=64, section="snapshots")
-    recovery_commands: int = option(
-        1_000_000, "maximum number of commands that the node replays.", least=8, section="recovery"
-    )
-    kills: int = option(10, "number of times to kill the leader.", least=1, section="failover")
-    memory_commands: int = option(1_000_000, "total number of commands.", least=8, section="memory")
-    runs: int = option(500, "number of runs started per round.", least=1, section="workflows")
+    shards: int = option(8, "Number of shards across all machines.", least=1)
+    snapshot_keys: int = option(1_000_000, "Number of records in the store.", least=64)
+    recovery_commands: int = option(1_000_000, "Maximum number of commands that the node replays.", least=8)
+    kills: int = option(10, "Number of times to kill the leader.", least=1)
+    memory_commands: int = option(1_000_000, "Total number of commands.", least=8)
+    runs: int = option(500, "Number of runs started per round.", least=1)
     archive: str | None = option(
         None,
-        "the store, as a URL or a directory. A temporary prefix below it is used and then deleted. Default: SeaweedFS "
+        "The store, as a URL or a directory. A temporary prefix below it is used and then deleted. Default: SeaweedFS "
         "on loopback if it is installed, or else a temporary directory.",
-        section="archive",
     )
-    archive_gb: float = option(1, "size of the state to restore, in gigabytes.", least=0.001, section="archive")
-    archive_records: int = option(
-        1_000_000, "number of records in the long history. Each one is a file.", least=1, section="archive"
-    )
-    disk_gb: tuple[float, ...] = option((2.0, 10.0), "sizes of the state, in gigabytes.", section="disk")
+    archive_gb: float = option(1, "Size of the state to restore, in gigabytes.", least=0.001)
+    archive_records: int = option(1_000_000, "Number of records in the long history. Each one is a file.", least=1)
+    disk_gb: tuple[float, ...] = option((2.0, 10.0), "Sizes of the state, in gigabytes.")
     disk_references: tuple[str, ...] = option(
         DISK_REFERENCES,
-        "systems to compare with at the smallest size, in order: etcd, memory (a KeyValue), or none.",
-        section="disk",
+        "Systems to compare with at the smallest size, in order: etcd, memory (a KeyValue), or none.",
     )
     disk_minutes: float = option(
-        60, "cut the comparisons short once the section has run this long. They run last.", least=0, section="disk"
+        60, "Cut the comparisons short once the section has run this long. They run last.", least=0
     )
-    sync_delay_ms: float = option(3, "time added to each sync.", least=0, section="slow-disk")
-    array_mb: float = option(44, "size of the array, in megabytes.", least=0.001, section="large-calls")
-    pushes: int = option(10, "number of pushes and of pulls.", least=2, section="large-calls")
-    growth_records: int = option(2_000_000, "number of records to add.", least=1, section="growth")
+    sync_delay_ms: float = option(3, "Time added to each sync.", least=0)
+    array_mb: float = option(44, "Size of the array, in megabytes.", least=0.001)
+    pushes: int = option(10, "Number of pushes and of pulls.", least=2)
+    growth_records: int = option(2_000_000, "Number of records to add.", least=1)
     archive_label: str = ""  # describes `archive` if the benchmark has started its server
     node_counts: tuple[int, ...] = ()  # the group sizes if `nodes` was given as a list; `nodes` is then the first
     group_pipes: bool = True  # whether the `nodes` section also measures the pipe baseline
@@ -214,7 +199,8 @@ class Plan:
     settings: Settings = field(default_factory=Settings)
     shared: SharedGroup | None = None  # if set, sections share a group where possible
     given: tuple[str, ...] = ()  # the options that the user set, as opposed to defaults
-    option_warnings: tuple[str, ...] = ()  # about given options that a selected section does not apply
+    option_warnings: tuple[str, ...] = ()  # about given options that the run does not apply
+    repeat: int = 0  # the number of the current repeat, from 0
 
     @classmethod
     def from_options(
@@ -223,23 +209,24 @@ class Plan:
         keep: bool = False,
         fsync: bool = True,
         links: bool = True,
+        defaults: Mapping[str, Any] | None = None,
         **options: Any,
     ) -> Plan:
-        """Build a plan from `rayraft bench` options. Raises BadConfiguration if one is unknown or invalid."""
-        given = tuple(sorted(options))
+        """Build a plan from the options that the user set. Raises BadConfiguration if one is unknown or invalid.
+
+        ``defaults`` replaces the defaults of other options, which still count as not given.
+        """
+        if unknown := [name for name in options if name not in PLAN_FIELDS_BY_OPTION]:
+            raise unknown_option_error(unknown, PLAN_FIELDS_BY_OPTION)
+        given = tuple(sorted(name for name, value in options.items() if value is not None))
         chosen = {
-            one.name: _parse_option(name, options.pop(name), one)
-            for name, one in PLAN_FIELDS_BY_OPTION.items()
-            if name in options
+            PLAN_FIELDS_BY_OPTION[name].name: _parse_option(name, value, PLAN_FIELDS_BY_OPTION[name])
+            for name, value in {**(defaults or {}), **{name: options[name] for name in given}}.items()
         }
-        if options:
-            raise BadConfiguration(
-                f"unknown option {', '.join(options)}: choose from {', '.join(sorted(PLAN_FIELDS_BY_OPTION))}"
-            )
         if counts := chosen.get("nodes"):
             chosen["nodes"] = counts[0]
             if len(counts) > 1:
-                chosen |= {"node_counts": counts, "group_sizes": counts}
+                chosen = {"node_counts": counts, "group_sizes": counts} | chosen
         disks = DataDirSettings(Path(data_dir).expanduser() if data_dir else None, keep)
         return cls(**chosen, disks=disks, given=given).with_settings(fsync=fsync, links=links)
 
@@ -251,15 +238,21 @@ class Plan:
     def put_value_bytes(self) -> int:
         return self.value_size or DEFAULT_PUT_VALUE_BYTES
 
+    @property
+    def threads(self) -> int:
+        """The number of closed-loop threads in the `threads` section."""
+        return self.clients or self.callers
+
     def validate(self, sections: Iterable[str]) -> None:
         """Raise BadConfiguration if a section cannot run here, or would have more writers than records."""
-        writers = dict.fromkeys(("callers", "coroutines", "anatomy", "handles"), self.callers)
-        writers |= {"workers": self.caller_processes, "slow_disk": SLOW_DISK_WRITERS}
+        writers = dict.fromkeys(("coroutines", "anatomy", "handles"), self.callers) | {"callers": self.threads}
+        writers |= {"workers": self.caller_processes, "steady_state": self.caller_processes}
+        writers["slow_disk"] = SLOW_DISK_WRITERS
         writers["peers"] = max(self.callers, self.in_flight)
         for section in sections:
             if section in ("disk", "idle", "memory", "writes") and sys.platform != "linux":
                 raise BadConfiguration(f"section {section} needs Linux, not {sys.platform}: choose other sections")
-            needed = writers.get(section, self.in_flight)
+            needed = writers.get(section, self.in_flight if section in sections_using("in_flight") else 1)
             available = self.peer_record_count if section == "peers" else self.record_count
             if available < needed:
                 raise BadConfiguration(
@@ -319,9 +312,9 @@ class Plan:
     def start_group(self, stage: ProgressDisplay, cls: type = KeyValue, **options: Any) -> Iterator[Any]:
         """Start a group (or a sharded object, with ``shards``) with `rayraft.start` options; yield its handle."""
         self.shut_down_shared_group()
-        title = f"Starting {options['shards']} shards" if "shards" in options else f"Starting {self.nodes} nodes"
+        size = counted(options["shards"], "shard") if "shards" in options else counted(self.nodes, "node")
         group = temporary_group(self.disks, cls, nodes=self.nodes, settings=self.settings, **options)
-        with stage.enter_with_progress(title, group) as handle:
+        with stage.enter_with_progress(f"Starting {size}", group) as handle:
             if 1 < (machines := machine_count(handle)) < self.nodes:  # the report's heading covers a single machine
                 warn(f"{self.nodes} nodes", f"The {self.nodes} nodes shared {machines} machines.")
             yield handle
@@ -337,18 +330,28 @@ class Plan:
                 verifier.preload_records(
                     handle.options(chunked=True) if "shards" in options else handle, records, phase.advance
                 )
+            record_group(handle, records, self.put_value_bytes)
             yield GroupUnderTest(handle, verifier, records, self.seed, stage, self.warmup)
 
     def shared_group(self, stage: ProgressDisplay, records: int = 0) -> AbstractContextManager[GroupUnderTest]:
         """Return a preloaded key-value store, reusing the previous section's store if its settings match."""
         new = self.preloaded_group(stage, records)
         kind = (self.nodes, self.put_value_bytes, records or self.record_count, self.settings)
-        return new if self.shared is None else contextlib.nullcontext(self.shared.get_or_start(kind, new))
+        if self.shared is None:
+            return new
+        target = self.shared.get_or_start(kind, new)
+        record_group(target.handle, target.records, self.put_value_bytes)  # for each section that reuses it
+        return contextlib.nullcontext(target)
 
 
 PLAN_FIELDS_BY_OPTION: Final = {
     one.metadata["name"] or one.name: one for one in fields(Plan) if one.metadata
 }  # by user-facing name
+
+
+def unknown_option_error(unknown: Iterable[str], known: Iterable[str]) -> BadConfiguration:
+    choices = sorted(known, key=lambda name: (name not in PLAN_FIELDS_BY_OPTION, name))
+    return BadConfiguration(f"unknown option {', '.join(unknown)}: choose from {', '.join(choices)}")
 
 
 def option_flag(name: str) -> str:
@@ -361,40 +364,52 @@ def _parse_option(name: str, given: Any, option: Field[Any]) -> Any:
     if name == "nodes":
         return _parse_group_sizes(given)
     if name == "archive":
-        return None if given is None else normalize_url(given)
+        return normalize_url(given)
     if name == "etcd":
-        return None if given is None else check_etcd_path(given)
+        return check_etcd_path(given)
     if name == "delay_ms":  # `Delay.parse` validates it
-        return None if given is None else ",".join(map(str, given)) if isinstance(given, (list, tuple)) else str(given)
+        return ",".join(map(str, given)) if isinstance(given, (list, tuple)) else str(given)
     if not isinstance(option.default, tuple):
         least, kinds = option.metadata["least"], (int, float) if "float" in str(option.type) else int
-        if given is not None and not (isinstance(given, kinds) and (least is None or least <= given < math.inf)):
+        if not (isinstance(given, kinds) and (least is None or least <= given < math.inf)):
             raise BadConfiguration(
                 f"{name} must be a number{'' if least is None else f', {least} or more'}, not {given!r}"
             )
         return given
     if name == "properties":
         return _parse_properties(given)
-    parts = [part.strip() for part in given.split(",")] if isinstance(given, str) else given
+    parts = _as_list(given)
     if name == "disk_references":
         if not {*parts} <= {*DISK_REFERENCES, "none"}:
             raise BadConfiguration(f"{name} must list {' or '.join(DISK_REFERENCES)}, or be none, not {given!r}")
         return tuple(part for part in dict.fromkeys(parts) if part != "none")
     if name == "workload":
-        return tuple(dict.fromkeys(map(_parse_workload, [parts] if isinstance(parts, Path) else parts)))
+        return tuple(dict.fromkeys(map(_parse_workload, parts)))
+    if name == "group_sizes":
+        return _parse_group_sizes(given)
+    kind = type(option.default[0])
     try:
-        numbers = tuple(type(option.default[0])(part) for part in parts)
-    except (TypeError, ValueError):
-        raise BadConfiguration(f"{name} must be numbers separated by commas, not {given!r}") from None
-    if not numbers or min(numbers) <= 0:
+        numbers = tuple(map(kind, parts))
+        if any(number != float(part) for number, part in zip(numbers, parts, strict=True)):  # a fraction, or NaN
+            raise ValueError
+    except (TypeError, ValueError, OverflowError):
+        whole = ", with no fractions" * (kind is int)
+        raise BadConfiguration(f"{name} must be numbers separated by commas{whole}, not {given!r}") from None
+    if not numbers or not all(0 < number < math.inf for number in numbers):
         raise BadConfiguration(f"{name} must be numbers above 0, not {given!r}")
     return numbers
 
 
+def _as_list(given: Any) -> list[Any]:
+    """Return the values of a list option, given one value, several, or a comma-separated string."""
+    if isinstance(given, str):
+        return [part.strip() for part in given.split(",")]
+    return [*given] if isinstance(given, Iterable) else [given]
+
+
 def _parse_group_sizes(given: Any) -> tuple[int, ...]:
-    """Return the distinct group sizes, given one size, several, or a comma-separated string."""
-    parts = given.split(",") if isinstance(given, str) else given if isinstance(given, Iterable) else [given]
-    sizes = [int(part) if isinstance(part, str) and part.strip().isdecimal() else part for part in parts]
+    """Return the distinct group sizes."""
+    sizes = [int(part) if isinstance(part, str) and part.isdecimal() else part for part in _as_list(given)]
     for size in sizes or [given]:
         if size not in GROUP_SIZES:
             raise invalid_group_size_error(size)
@@ -418,7 +433,7 @@ def _parse_properties(given: Any) -> tuple[str, ...]:
     """Return ``key=value`` strings, given one such string, several, or a dictionary."""
     if isinstance(given, Mapping):
         given = [f"{key}={value}" for key, value in given.items()]
-    properties = tuple(given) if isinstance(given, (list, tuple)) else () if given is None else (given,)
+    properties = tuple(given) if isinstance(given, (list, tuple)) else (given,)
     for one in properties:
         if not isinstance(one, str) or "=" not in one.strip()[1:]:
             raise BadConfiguration(f"a property must be key=value, such as recordcount=1000, not {one!r}")

@@ -9,13 +9,14 @@ from rayraft.errors import BadConfiguration
 from rayraft.lab.bench.aliases import section_key, section_label
 from rayraft.lab.bench.plan import Plan
 from rayraft.lab.bench.sections.index import SECTIONS
+from rayraft.lab.bench.sections.uses import sections_using
 from rayraft.lab.bench.sections.workloads import check_workloads
 
 DEFAULT_SECTIONS: Final = ("sequential", "links", "packed", "single", "workload", "kills")
 ALL_SECTIONS_KEYWORD: Final = "all"
-OPEN_LOOP_SECTIONS: Final = ("offered", "curve", "workload")  # the sections that `Plan.rate` applies to
-# These run once for a list of group sizes: they compare the sizes themselves, or always use three nodes.
-RUN_ONCE_SECTIONS: Final = ("curve", "nodes", "peers", "gateway", "imports", "network", "locality", "workflows")
+OPEN_LOOP_SECTIONS: Final = sections_using("rate")
+# These run once for a list of group sizes: they compare the sizes themselves, or do not apply `nodes`.
+RUN_ONCE_SECTIONS: Final = ("curve", "nodes", *(name for name in SECTIONS if name not in sections_using("nodes")))
 
 
 def default_sections(plan: Plan, given: Collection[str]) -> list[str]:
@@ -27,10 +28,10 @@ def default_sections(plan: Plan, given: Collection[str]) -> list[str]:
     return ["offered"] if plan.rate else [*DEFAULT_SECTIONS]
 
 
-def check_plan(plan: Plan, names: Collection[str]) -> None:
+def check_plan(plan: Plan, names: Collection[str], has_user_methods: bool = False) -> None:
     """Raise BadConfiguration if the sections cannot run with this plan."""
     plan.validate(names)
-    if plan.rate and names and not {*names} & {*OPEN_LOOP_SECTIONS}:
+    if plan.rate and names and not has_user_methods and not {*names} & {*OPEN_LOOP_SECTIONS}:
         raise BadConfiguration(
             f"--rate applies to the sections {', '.join(map(section_label, OPEN_LOOP_SECTIONS))}, not "
             f"{', '.join(map(section_label, names))}: choose one of those, or remove --rate"

@@ -39,22 +39,30 @@ QUICK_SECTIONS: Final = (
     "gateway",
     "imports",
 )
+QUICK_KEYS: Final = 50_000
 # Printed below the table.
 TARGETS_FOOTNOTE: Final = "target: the value rayraft should reach; a / b is the ratio of two results from this run"
 
 
+def quick_options(keys: int | None = None) -> dict[str, int]:
+    """Return the options whose defaults are smaller in `rayraft bench quick`."""
+    keys = keys or QUICK_KEYS
+    sizes = {"snapshot_keys": keys, "recovery_commands": 4 * keys, "memory_commands": 2 * keys}
+    return {"seconds": 2, "records": 16_000, "commands": 600, **sizes}
+
+
 def quick_plan(plan: Plan) -> Plan:
-    """Return ``plan`` without the measurements that no performance target depends on."""
+    """Return ``plan`` without the measurements that no target depends on, unless the user asked for them."""
     return replace(
         plan,
-        value_sizes=(1 << 20,),
-        group_sizes=(3, 5, 7),
+        value_sizes=plan.value_sizes if "value_sizes" in plan.given else (1 << 20,),
+        group_sizes=plan.group_sizes if "group_sizes" in plan.given or plan.node_counts else (3, 5, 7),
         group_pipes=False,
         read_kinds=("linearizable", "lease"),
         recovery_parts=(0.02, 1.0),
         snapshots=1,
         turns=1,
-        caller_processes=0,
+        caller_processes=plan.caller_processes if "caller_processes" in plan.given else 0,
         shared=SharedGroup(),
     )
 
@@ -132,6 +140,7 @@ PEER_COMPARISON_CONDITIONS: Final = (
 PEAK_THROUGHPUT_CONDITIONS: Final = (*PEER_COMPARISON_CONDITIONS, REQUIRES_STANDARD_BATCHES)
 GATEWAY_CONDITIONS: Final = (REQUIRES_LINKS, REQUIRES_STANDARD_VALUE_SIZE, REQUIRES_MIN_DURATION)
 DEFAULT_RUNS: Final = _setting_equals("500 runs", "runs", 500)
+REQUIRES_64_CLIENTS: Final = _setting_equals("64 clients", "clients", None, 64)
 LATENCY_CONDITIONS: Final = (*STANDARD_GROUP_CONDITIONS, _setting_at_least(600, "commands", "sequential"))
 
 
@@ -142,6 +151,11 @@ class PerformanceTarget:
     metric: str  # a metric name, "a / b" for a ratio, or "a, b" for the lower of two
     preconditions: Sequence[Precondition] = STANDARD_GROUP_CONDITIONS
     compared_system: str = ""  # the system that rayraft is compared with
+
+    def describe(self, settings: dict[str, Any]) -> str:
+        if self.metric.startswith("callers.") and settings["clients"]:  # the `threads` section prefers `clients`
+            settings = {**settings, "callers": settings["clients"]}
+        return self.label.format_map(settings)
 
     def measured_value(self, report: Report) -> float | None:
         """Return the median over the repeats, or None if the section did not run or its peer is missing."""
@@ -257,7 +271,7 @@ TARGETS: Final = (
         "puts from {callers} threads, closed loop",
         at_least(10_000, PER_SECOND),
         "callers.rate",
-        (*THROUGHPUT_CONDITIONS, REQUIRES_64_CALLERS),
+        (*THROUGHPUT_CONDITIONS, REQUIRES_64_CALLERS, REQUIRES_64_CLIENTS),
     ),
     PerformanceTarget(
         "puts from {callers} coroutines, closed loop",
@@ -398,7 +412,7 @@ def targets_table(report: Report) -> Table:
         )
     )
     for target in TARGETS:
-        what, measured = target.label.format_map(report.settings), target.measured_value(report)
+        what, measured = target.describe(report.settings), target.measured_value(report)
         if measured is not None:
             output.add_row(
                 what, str(target.bound), target.bound.unit.display(measured), target.verdict(measured, report)

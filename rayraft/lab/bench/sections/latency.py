@@ -23,8 +23,10 @@ from rayraft.lab.bench.plan import GroupUnderTest, Plan
 from rayraft.lab.bench.progress import ProgressDisplay
 from rayraft.lab.bench.report.metrics import Latency, Metric, latency_ratio, rate_metric, throughput_ratio
 from rayraft.lab.bench.report.results import Results, Row
+from rayraft.lab.bench.report.stats import clock
 
 INTERLEAVED_BLOCKS: Final = 20
+CALLS_PER_TIMED_BLOCK: Final = 20  # small, so that a timed run ends close to its deadline
 RELAY_BASELINE_SAMPLES: Final = 100
 MAX_STALENESS_SECONDS: Final = 10.0
 CLOCK_DRIFT: Final = 0.01  # lease reads require a drift bound
@@ -42,15 +44,43 @@ def sequential(plan: Plan, stage: ProgressDisplay) -> Results:
         baselines.synced_writer(directory) as write,
         baselines.replicated_write_baseline(directory, plan.nodes, threads=1, fsync=plan.settings.fsync) as pipe,
     ):
-        put, get = partial(target.handle.put, "sequential", value), partial(target.handle.get, "sequential")
-        baseline_calls = [partial(each, value) for each in (relay, call, write, pipe.put)]
-        with stage.phase("Sequential calls, interleaved with baselines", plan.sequential) as phase:
-            return sequential_results(
-                plan.put_value_bytes,
-                measure_interleaved(
-                    [put, get, *baseline_calls], plan.sequential, INTERLEAVED_BLOCKS, phase, plan.warmup
-                ),
-            )
+        store = _VerifiedCalls(target)
+        calls = [store.put, store.get, *(partial(each, value) for each in (relay, call, write, pipe.put))]
+        seconds = plan.seconds if "seconds" in plan.given and "commands" not in plan.given else None
+        count = INTERLEAVED_BLOCKS * CALLS_PER_TIMED_BLOCK if seconds else plan.sequential
+        with stage.phase("Sequential calls, interleaved with baselines", seconds or count) as phase:
+            latencies = measure_interleaved(calls, count, INTERLEAVED_BLOCKS, phase, plan.warmup, seconds=seconds)
+        verification = target.verify()
+    results, lost = sequential_results(plan.put_value_bytes, latencies), verification.lost + verification.damaged
+    notes = (
+        f"acknowledged writes lost: {lost + store.stale_reads} of {store.writes:,}",
+        f"history linearizable: {verification.history}",
+        *results.notes,
+    )
+    details = {"records": target.records, "seconds": seconds, "verification": verification}
+    intact = verification.intact and not store.stale_reads
+    return replace(results, notes=notes, details={**results.details, **details}, intact=intact)
+
+
+class _VerifiedCalls:
+    """Puts and reads that the group's verifier tracks. Each goes through the records in order."""
+
+    def __init__(self, target: GroupUnderTest) -> None:
+        self._put, self._get, self._verifier = target.handle.put, target.handle.get, target.verifier
+        self._put_keys, self._get_keys = cycle(range(target.records)), cycle(range(target.records))
+        self.writes = self.stale_reads = 0
+
+    def put(self) -> None:
+        key, begin = next(self._put_keys), clock()
+        version, value = self._verifier.next_value(key)
+        self._put(key_name(key), value)
+        self._verifier.record_write(key, version, begin)
+        self.writes += 1
+
+    def get(self) -> None:
+        key, begin = next(self._get_keys), clock()
+        version = self._verifier.record_read(key, self._get(key_name(key)), begin)
+        self.stale_reads += version < self._verifier.last_acknowledged_version(key)
 
 
 def sequential_results(value_size: int, latencies: Sequence[Latency]) -> Results:
@@ -151,7 +181,7 @@ def reads(plan: Plan, stage: ProgressDisplay) -> Results:
     """Linearizable, lease, follower and stale reads."""
     size, each, count = plan.put_value_bytes, plan.seconds / 2, plan.sequential
     with plan.with_settings(max_clock_drift=CLOCK_DRIFT).preloaded_group(stage) as target:
-        batch = min(plan.batch, target.records)
+        batch = plan.adjust("batch", min(plan.batch, target.records), "a query reads each key once; raise --records")
         readers = {kind: _with_read_mode(target, kind) for kind in plan.read_kinds}
         gets = [partial(reader.handle.get, key_name(0)) for reader in readers.values()]
         with (

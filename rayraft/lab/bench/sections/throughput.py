@@ -14,13 +14,16 @@ from rayraft.lab.bench.load.rounds import alternate
 from rayraft.lab.bench.load.run import run_load
 from rayraft.lab.bench.load.verifier import Verification
 from rayraft.lab.bench.load.ycsb import PUT_ONLY_WORKLOAD, key_name
-from rayraft.lab.bench.plan import GroupUnderTest, Plan
+from rayraft.lab.bench.plan import MAX_STORED_BYTES, GroupUnderTest, Plan
 from rayraft.lab.bench.progress import ProgressDisplay
 from rayraft.lab.bench.report.metrics import Latency, Metric, count_metric, rate_metric, throughput_ratio
 from rayraft.lab.bench.report.results import Results, Row
 from rayraft.machine.calls import encode_call
 
-MAX_CALL_BYTES: Final = 512 << 10  # cap on value bytes per call, so large values use smaller batches
+MAX_CALL_BYTES: Final = 512 << 10  # the default batch shrinks to fit this many value bytes
+# One --batch and one --records serve every value size, so what suits 256 bytes must not exhaust the memory at 1 MiB.
+MAX_SWEEP_BYTES_IN_FLIGHT: Final = 256 << 20
+MAX_SWEEP_STORED_BYTES: Final = 1 << 30
 TRANSPORT_LABELS: Final = {"links": "links", "remote calls alone": "Ray remote calls"}  # JSON key: display name
 ROUNDS_PER_TRANSPORT: Final = 4  # alternating rounds per transport
 
@@ -78,6 +81,7 @@ class ThroughputResult:
             rows.append(Row("baseline: pipe", {"ops/s": rate_metric("pipe", self.pipe)}))
             rows.append(Row("puts / pipe", {"ops/s": throughput_ratio("of_pipe", self.rate / self.pipe)}))
             notes += [baselines.BASELINE_FOOTNOTE, f"{baselines.PIPE_BASELINE_FOOTNOTE} (same call size)"]
+        notes.append(f"records in the store: {self.records:,}")
         title = f"Put throughput, {self.value_size}-byte values: {self.client_description}"
         return Results(title, rows, notes, details=asdict(self), intact=self.data_intact)
 
@@ -85,7 +89,7 @@ class ThroughputResult:
         """Yield one row per operation type, then one per error type."""
         for kind, latency in self.latency.items():
             yield Row(
-                indent + kind,
+                indent + ("put" if self.workload == PUT_ONLY_WORKLOAD.name else kind),  # metric names keep "update"
                 {"ops/s": rate_metric("", latency.count / self.seconds), **latency.table_cells(prefix + kind)},
             )
         for error, number in self.errors.items():
@@ -101,16 +105,21 @@ class ThroughputResult:
         )
 
 
-def measure_throughput(
+def measure_throughput(plan: Plan, stage: ProgressDisplay, load: Load, title: str) -> ThroughputResult:
+    """Run a load and verify every key. With `Plan.rate`, the operations arrive in an open loop, not in its style."""
+    if plan.rate:
+        load = replace(load, style=ClientStyle.PIPELINED, width=plan.outstanding, rate=plan.rate)
+    return _measure_load(plan, stage, load, title)
+
+
+def _measure_load(
     plan: Plan, stage: ProgressDisplay, load: Load, title: str, packed: tuple[int, int] | None = None
 ) -> ThroughputResult:
     """Run a load against a key-value store, then verify every key.
 
     If ``packed`` is given as (commands per call, calls in flight), also measure the same calls replicated without Raft,
-    as a baseline. With `Plan.rate`, the operations arrive in an open loop instead of in the load's style.
+    as a baseline.
     """
-    if plan.rate:
-        load = replace(load, style=ClientStyle.PIPELINED, width=plan.outstanding, rate=plan.rate)
     with plan.shared_group(stage) as target:
         if not load.seconds:
             target.warm_up(load)
@@ -164,13 +173,13 @@ def _encoded_put_size(plan: Plan) -> int:
     return len(encode_call("put", (key_name(0), bytes(plan.put_value_bytes)), {}))
 
 
-def _put_only_load(plan: Plan, style: ClientStyle, width: int) -> Load:
-    return Load(PUT_ONLY_WORKLOAD, plan.record_count, style, width, plan.batch, plan.seconds, seed=plan.seed)
+def _put_only_load(plan: Plan, style: ClientStyle, width: int, batch: int = 1) -> Load:
+    return Load(PUT_ONLY_WORKLOAD, plan.record_count, style, width, batch, plan.seconds, seed=plan.seed)
 
 
 def _measure_batched(plan: Plan, stage: ProgressDisplay, *, pipe: bool = True) -> ThroughputResult:
-    load, shape = _put_only_load(plan, ClientStyle.PACKED, plan.in_flight), (plan.batch, plan.in_flight)
-    return measure_throughput(plan, stage, load, f"Puts in batches of {plan.batch:,}", shape if pipe else None)
+    load, shape = _put_only_load(plan, ClientStyle.PACKED, plan.in_flight, plan.batch), (plan.batch, plan.in_flight)
+    return _measure_load(plan, stage, load, f"Puts in batches of {plan.batch:,}", shape if pipe else None)
 
 
 def packed(plan: Plan, stage: ProgressDisplay) -> Results:
@@ -184,13 +193,13 @@ def single(plan: Plan, stage: ProgressDisplay) -> Results:
     together = max(1, min(client.packet_bytes // each, client.packet_calls, plan.outstanding))
     shape = (together, max(1, min(client.max_window, plan.outstanding // together)))
     load, title = _put_only_load(plan, ClientStyle.PIPELINED, plan.outstanding), "Pipelined puts, batched by the client"
-    return measure_throughput(plan, stage, load, title, shape).results()
+    return _measure_load(plan, stage, load, title, shape).results()
 
 
 def callers(plan: Plan, stage: ProgressDisplay) -> Results:
     """Closed-loop puts from many threads."""
-    title = f"{plan.callers} threads, closed loop"
-    return measure_throughput(plan, stage, _put_only_load(plan, ClientStyle.CLOSED, plan.callers), title).results()
+    title = f"{plan.threads} threads, closed loop"
+    return _measure_load(plan, stage, _put_only_load(plan, ClientStyle.CLOSED, plan.threads), title).results()
 
 
 def coroutines(plan: Plan, stage: ProgressDisplay) -> Results:
@@ -199,7 +208,7 @@ def coroutines(plan: Plan, stage: ProgressDisplay) -> Results:
     Waking a coroutine is much cheaper in Python than waking a thread.
     """
     title = f"{plan.callers} coroutines, closed loop"
-    return measure_throughput(plan, stage, _put_only_load(plan, ClientStyle.AWAITED, plan.callers), title).results()
+    return _measure_load(plan, stage, _put_only_load(plan, ClientStyle.AWAITED, plan.callers), title).results()
 
 
 # --- parameter sweeps -------------------------------------------------------------------------------------------------
@@ -207,13 +216,11 @@ def coroutines(plan: Plan, stage: ProgressDisplay) -> Results:
 
 def sizes(plan: Plan, stage: ProgressDisplay) -> Results:
     """Throughput with values from 16 bytes to 1 MiB."""
-    measured = [
-        _measure_batched(replace(plan, value_size=size, batch=max(1, min(plan.batch, MAX_CALL_BYTES // size))), stage)
-        for size in plan.value_sizes
-    ]
+    measured = [_measure_batched(_with_value_size(plan, size), stage) for size in plan.value_sizes]
     rows = []
     for one in measured:
-        cells = {"batch": count_metric(one.batch), **one.batched_put_table_cells(f"{one.value_size}")}
+        cells: dict[str, Metric | str] = {"records": count_metric(one.records), "batch": count_metric(one.batch)}
+        cells |= one.batched_put_table_cells(f"{one.value_size}")
         rows.append(
             Row(format_size(one.value_size), {**cells, "bandwidth": f"{format_size(one.rate * one.value_size)}/s"})
         )
@@ -222,6 +229,16 @@ def sizes(plan: Plan, stage: ProgressDisplay) -> Results:
     return Results(
         title, rows, (baselines.PIPE_BASELINE_FOOTNOTE,), "value size", details={"rows": measured}, intact=intact
     )
+
+
+def _with_value_size(plan: Plan, size: int) -> Plan:
+    """Return the plan for one size of the sweep, with as many records and as large a batch as fit."""
+    call_bytes = MAX_SWEEP_BYTES_IN_FLIGHT // plan.in_flight if "batch" in plan.given else MAX_CALL_BYTES
+    stored_bytes = MAX_SWEEP_STORED_BYTES if "records" in plan.given else MAX_STORED_BYTES
+    reason = f"more values of {format_size(size)} could exhaust the memory; use --only batched --value-size {size}"
+    batch = plan.adjust("batch", max(1, min(plan.batch, call_bytes // size)), reason)
+    records = plan.adjust("records", min(plan.records, max(4 * plan.in_flight, stored_bytes // size)), reason)
+    return replace(plan, value_size=size, batch=batch, records=records)
 
 
 def nodes(plan: Plan, stage: ProgressDisplay) -> Results:
@@ -259,7 +276,7 @@ def links(plan: Plan, stage: ProgressDisplay) -> Results:
 
     Two groups are measured in alternating rounds, so drift in machine speed affects both equally.
     """
-    records = max(plan.callers, plan.record_count)
+    records = plan.records_for(plan.callers)
     sides = [*product(TRANSPORT_LABELS, (1, plan.callers))]
     with (
         plan.with_settings(links=True).preloaded_group(stage, records) as linked,
