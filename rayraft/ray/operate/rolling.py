@@ -99,7 +99,6 @@ def scale(cluster: GroupActors, nodes: int, on_progress: Progress) -> Configurat
             members.remove_learners(cluster, added)
         raise
     _terminate_leftover_actors(cluster)
-    on_progress(f"{len(target)} voters: {', '.join(map(str, target))}")
     return cluster.configuration()
 
 
