@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+import glob
 import os
+import secrets
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
@@ -11,28 +13,39 @@ from typing import Final
 
 import ray
 
+from rayraft.lab.janitor import Janitor
 from rayraft.lab.offline import mirror_home, offline_environment
 from rayraft.ray.embedding import preserve_env_vars
+from rayraft.ray.private import own_ray_processes
 from rayraft.ray.session import ray_session
 
 TOKEN_FILE: Final = ".ray/auth_token"
 
 
+def starts_ray(address: str | None) -> bool:
+    """Return whether `lab_session` would start a Ray cluster, which ends with the session or with this process."""
+    return not ray.is_initialized() and (address or os.environ.get("RAY_ADDRESS") or "local") == "local"
+
+
 @contextlib.contextmanager
 def lab_session(address: str | None = None) -> Iterator[None]:
     """Connect like `ray_session`. A new cluster runs in a temporary mirror of the user's home."""
-    if ray.is_initialized() or (address or os.environ.get("RAY_ADDRESS") or "local") != "local":
+    if not starts_ray(address):
         with ray_session(address):
             yield
         return
     home = Path(os.path.expanduser("~"))
-    with tempfile.TemporaryDirectory(prefix="rayraft-home-") as directory, contextlib.ExitStack() as stack:
-        mirror = Path(directory)
+    mirror = Path(tempfile.gettempdir(), f"rayraft-home-{secrets.token_hex(6)}")
+    with Janitor() as janitor, contextlib.ExitStack() as after_shutdown, contextlib.ExitStack() as stack:
+        janitor.delete(glob.escape(str(mirror)))
+        mirror.mkdir(mode=0o700)
         mirror_home(mirror)
         _share_token(home, mirror)
         with preserve_env_vars(environment := offline_environment(mirror)):
             os.environ.update(environment)
             stack.enter_context(ray_session(address))
+        for process in own_ray_processes():  # a second Ctrl-C can interrupt Ray's shutdown
+            after_shutdown.callback(process.kill)
         _share_token(mirror, home)  # if Ray has just created it, this is where clients look for it
         yield
 

@@ -16,6 +16,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from rayraft.errors import BadConfiguration
+from rayraft.lab.janitor import Janitor
 
 BINARY_VARIABLE = "RAYRAFT_WEED"
 NOT_INSTALLED = f"SeaweedFS is not installed: put `weed` on the PATH, or set {BINARY_VARIABLE} to its location"
@@ -71,11 +72,14 @@ class S3Server:
             *(f"-{flag}={port}" for flag, port in self._ports.items()),
         ]
         environment = {name: value for name, value in os.environ.items() if not name.startswith("AWS_")}
+        self._janitor = Janitor()
+        self._janitor.run_if_orphaned(["rm", "-f", *self._socket_paths()])
         with open(self.directory / "server.log", "ab") as log:
             self._process = subprocess.Popen(
                 command, cwd=self.directory, env=environment, stdin=subprocess.DEVNULL, stdout=log, stderr=log
             )
         try:
+            self._janitor.signal_if_orphaned(self._process.pid, signal.SIGKILL)
             self._wait_until_ready(self._process)
         except BaseException:
             self.stop()
@@ -87,10 +91,13 @@ class S3Server:
             self._process.kill()
             self._process.wait()
             self._process = None
-            for service in _SERVICES:  # SeaweedFS creates these sockets in a fixed place
-                Path(f"/tmp/seaweedfs-{service}-grpc-{self._ports[f'{service}.port.grpc']}.sock").unlink(
-                    missing_ok=True
-                )
+            for path in self._socket_paths():
+                Path(path).unlink(missing_ok=True)
+            self._janitor.close()
+
+    def _socket_paths(self) -> list[str]:
+        """Return the sockets that SeaweedFS creates in a fixed place."""
+        return [f"/tmp/seaweedfs-{name}-grpc-{self._ports[f'{name}.port.grpc']}.sock" for name in _SERVICES]
 
     @contextlib.contextmanager
     def paused(self) -> Iterator[None]:

@@ -3,16 +3,23 @@
 from __future__ import annotations
 
 import contextlib
+import glob
 import json
 import os
+import tempfile
 from collections.abc import Iterator, Sequence
+from pathlib import Path
 from typing import Final
 
+from rayraft.archive.urls import is_url
 from rayraft.errors import BadConfiguration
 from rayraft.lab.bench.plan import Plan
 from rayraft.lab.bench.report.metrics import TYPED_COMMAND_ENV_VAR
+from rayraft.lab.bench.scratch import DIRECTORY_TAG_ENV_VAR, directory_pattern
+from rayraft.lab.chaos import cpu_limits
 from rayraft.lab.chaos.delay import Delay
 from rayraft.lab.chaos.machines import Machines, RayOptions, why_not
+from rayraft.lab.janitor import Janitor, missing_directories
 
 ROUND_TRIPS_ENV_VAR: Final = "RAYRAFT_BENCH_ROUND_TRIPS"  # set only for the process on the first machine
 
@@ -47,8 +54,24 @@ def emulated_machines(plan: Plan, count: int, cores: float) -> Iterator[Machines
     delay.check(count)
     if reason := why_not():
         raise BadConfiguration(f"--machines cannot simulate machines on this host: {reason}")
-    with Machines(count, ray=RayOptions(cores=cores), delay=delay) as machines:
-        yield machines
+    with (
+        Janitor() as janitor,
+        contextlib.closing(Machines(count, ray=RayOptions(cores=cores), delay=delay)) as machines,
+    ):
+        _assign_chores(janitor, machines, plan)
+        with machines:  # closed twice, because a second Ctrl-C can interrupt the first time
+            yield machines
+
+
+def _assign_chores(janitor: Janitor, machines: Machines, plan: Plan) -> None:
+    """The machines' processes die with this one. Have the janitor remove what they leave on the host."""
+    janitor.delete(glob.escape(str(machines.base)))
+    janitor.run_if_orphaned(["ip", "link", "del", machines.network])
+    janitor.delete_if_empty([cpu_limits.directory_pattern(machines.network)])
+    for parent in (tempfile.gettempdir(), plan.disks.data_dir, plan.archive):
+        if parent and not is_url(str(parent)):
+            janitor.delete(directory_pattern(Path(parent, f"rayraft-{machines.network}")) + "*")
+            janitor.delete_if_empty([] if plan.disks.keep else missing_directories(Path(parent)))
 
 
 def run_on_first_machine(machines: Machines, command: Sequence[str], typed_command: str = "") -> int:
@@ -57,4 +80,5 @@ def run_on_first_machine(machines: Machines, command: Sequence[str], typed_comma
     # Entering the machine resets the working directory, which relative paths in the command depend on.
     command = ["env", f"--chdir={os.getcwd()}", *command]
     environment = {ROUND_TRIPS_ENV_VAR: json.dumps(round_trips), TYPED_COMMAND_ENV_VAR: typed_command}
+    environment[DIRECTORY_TAG_ENV_VAR] = machines.network
     return machines.popen(1, command, environment=environment).wait()

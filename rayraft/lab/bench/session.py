@@ -5,9 +5,6 @@ from __future__ import annotations
 import contextlib
 import logging
 import os
-import secrets
-import shutil
-import tempfile
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -19,16 +16,17 @@ from rich.console import Console
 from rayraft.client.handle import Handle
 from rayraft.console import make_console
 from rayraft.lab.bench.progress import ProgressDisplay
-from rayraft.lab.local_ray import lab_session
+from rayraft.lab.bench.scratch import cluster_cleanup, local_cleanup, scratch_directory, temporary_group_name
+from rayraft.lab.local_ray import lab_session, starts_ray
 from rayraft.machine.keyvalue import KeyValue
 from rayraft.ray.autoscaler import MachineRequest
 from rayraft.ray.machine_tasks import submit_on_machine
-from rayraft.ray.operate.actors import gather
 from rayraft.ray.operate.deadlines import deadline
 from rayraft.ray.operate.provisioning import MachineShortfall, wait_for_machines
-from rayraft.ray.placement import UNCONSTRAINED_PLACEMENT, Place
+from rayraft.ray.placement import UNCONSTRAINED_PLACEMENT
 from rayraft.ray.spec import NodeReport
 from rayraft.ray.starting import start
+from rayraft.ray.startup.options import resolve_data_dir
 from rayraft.ray.survey import alive_machines
 
 AUTOSCALE_TIMEOUT_SECONDS: Final = 600.0  # timeout for the autoscaler to add machines
@@ -40,7 +38,7 @@ def bench_session(address: str | None, stage: ProgressDisplay | None = None) -> 
     """Connect to Ray like `lab_session`, and yield a console on stdout. All other stdout is suppressed.
 
     The benchmark kills workers on purpose, and Ray prints a long message for each one regardless of its logging
-    settings.
+    settings. Janitors remove the groups and directories of the block, even if this process is killed.
     """
     stage = stage or ProgressDisplay(make_console())
     with contextlib.ExitStack() as stack:
@@ -51,9 +49,13 @@ def bench_session(address: str | None, stage: ProgressDisplay | None = None) -> 
         if not log.hasHandlers() and logging.lastResort is not None:
             log.addHandler(logging.lastResort)
             stack.callback(log.removeHandler, logging.lastResort)
-        title = "Connecting to Ray" if address else "Starting Ray"
-        with lab_session(address) if ray.is_initialized() else stage.enter_with_progress(title, lab_session(address)):
-            yield stage.console
+        stack.enter_context(local_cleanup())  # ends last, when no node of a local Ray can write any more
+        title, is_shared = "Connecting to Ray" if address else "Starting Ray", not starts_ray(address)
+        session = lab_session(address)
+        stack.enter_context(session if ray.is_initialized() else stage.enter_with_progress(title, session))
+        if is_shared:
+            stack.enter_context(cluster_cleanup())
+        yield stage.console
 
 
 @contextlib.contextmanager
@@ -81,36 +83,19 @@ class DataDirSettings:
     data_dir: Path | None = None  # None: a temporary directory
     keep: bool = False
 
-    @contextlib.contextmanager
-    def directory(self) -> Iterator[Path]:
+    def __post_init__(self) -> None:
         if self.data_dir is not None:
-            self.data_dir.mkdir(parents=True, exist_ok=True)
-        path = Path(tempfile.mkdtemp(prefix="rayraft-", dir=self.data_dir))
-        try:
-            yield path
-        finally:
-            if not self.keep:
-                shutil.rmtree(path, ignore_errors=True)
-                _delete_on_other_machines(str(path))
+            object.__setattr__(self, "data_dir", resolve_data_dir(self.data_dir))
 
-
-def _delete_on_other_machines(path: str) -> None:
-    """Delete a directory on all other machines, since a node that is down cannot report its location."""
-    nodes, here = ray.nodes() if ray.is_initialized() else [], os.uname().nodename
-    others = {node["NodeManagerAddress"] for node in nodes if node["Alive"] and node["NodeManagerHostname"] != here}
-    tasks = {
-        each: submit_on_machine(Place("", each), lambda: shutil.rmtree(path, ignore_errors=True)) for each in others
-    }
-    for address, error in gather(tasks, REMOTE_TASK_TIMEOUT_SECONDS).items():
-        if error is not None:
-            logging.getLogger("rayraft").warning("%s may remain on %s; delete it manually (%s)", path, address, error)
+    def directory(self) -> contextlib.AbstractContextManager[Path]:
+        return scratch_directory(self.data_dir, keep=self.keep)
 
 
 @contextlib.contextmanager
 def temporary_group(disks: DataDirSettings, cls: type = KeyValue, **options: Any) -> Iterator[Handle]:
     """Start a group with `start` options. On exit, shut it down and delete its data unless ``keep`` is set."""
     with disks.directory() as directory:
-        name = f"bench-{secrets.token_hex(4)}"
+        name = temporary_group_name()
         handle: Handle = start(cls, name=name, data_dir=directory, **{"allow_colocated": True, **options})
         try:
             yield handle

@@ -42,6 +42,11 @@ def limit(name: str, cores: float, processes: Iterable[int]) -> None:
             (directory / "cgroup.procs").write_text(str(process))
 
 
+def directory_pattern(prefix: str) -> str:
+    """Return a glob pattern for the cgroups whose names start with ``prefix``."""
+    return f"{_cgroup_directory(prefix)}*"
+
+
 def remove(prefix: str) -> None:
     """Remove the cgroups whose names start with ``prefix``, once their processes have exited."""
     deadline = time.monotonic() + REMOVE_TIMEOUT_SECONDS

@@ -124,7 +124,7 @@ def check_arguments(
         raise BadConfiguration(f"settings must be a rayraft.Settings instance, not {settings!r}")
     marked_methods(cls := unwrap_user_class(cls))
     check_group_name(name)
-    directory = _resolve_data_dir(data_dir)
+    directory = resolve_data_dir(data_dir)
     if not isinstance(nodes, int) or nodes not in range(1, MAX_NODES + 1):
         raise invalid_group_size_error(nodes)
     check_timeout(timeout_s)
@@ -154,7 +154,7 @@ def check_arguments(
     return StartOptions(template, cls, describe_class(cls), nodes, witnesses, settings, timeout_s=timeout_s)
 
 
-def _resolve_data_dir(data_dir: object) -> Path:
+def resolve_data_dir(data_dir: object) -> Path:
     if not isinstance(data_dir, (str, Path)) or re.match(r"\w+:/", str(data_dir)):  # Path collapses "://" to ":/"
         raise BadConfiguration(
             f"data_dir must be a directory on the disks of the machines that run the nodes, not {data_dir!r}: pass a "

@@ -21,6 +21,7 @@ from rayraft.errors import RayraftError
 from rayraft.lab.bench.peers.processes import LOOPBACK, START_TIMEOUT_SECONDS, NotInstalled, PeerProcess, wait_until_up
 from rayraft.lab.bench.peers.systems import LOAD_GENERATOR_DIR
 from rayraft.lab.bench.report.metrics import node_niceness
+from rayraft.lab.janitor import Janitor
 
 DEBIAN_POSTGRES_DIR: Final = Path("/usr/lib/postgresql")  # Debian keeps the server's binaries off the PATH
 POSTGRES_BINARY_NAMES: Final = ("initdb", "postgres", "pg_isready")
@@ -111,8 +112,10 @@ def start_postgres(directory: Path) -> Iterator[tuple[str, str]]:
         [address] = PeerProcess().free_addresses(LOOPBACK, 1)
         listen, priority = ["-h", LOOPBACK, "-p", address.rpartition(":")[2]], node_niceness()
         command = [str(binaries / "postgres"), "-D", str(data), *listen, "-c", "unix_socket_directories="]
+        janitor = Janitor()
         server = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, **options)
     try:
+        janitor.signal_if_orphaned(server.pid, signal.SIGQUIT)
         with contextlib.suppress(OSError):  # set from here: the server's user may not raise its own priority
             os.setpriority(os.PRIO_PROCESS, server.pid, priority)
         wait_until_up("Postgres", lambda: run([binaries / "pg_isready", *listen, "-U", POSTGRES_USER]).returncode == 0)
@@ -124,3 +127,4 @@ def start_postgres(directory: Path) -> Iterator[tuple[str, str]]:
     finally:
         server.send_signal(signal.SIGQUIT)  # immediate shutdown; SIGKILL would leak backends and shared memory
         server.wait()
+        janitor.close()

@@ -24,6 +24,7 @@ from rayraft.errors import RayraftError
 from rayraft.lab.bench.report.metrics import node_niceness
 from rayraft.lab.bench.sync_delay import command_prefix
 from rayraft.lab.cpu import process_cpu_seconds
+from rayraft.lab.janitor import Janitor
 from rayraft.ray.placement import MACHINE_LABEL, machines_of
 
 PEER_CLUSTER_SIZE: Final = 3
@@ -52,6 +53,7 @@ class PeerProcess:
     """Starts and stops one server process of a compared system, such as etcd, on the local machine."""
 
     _process: Any = None
+    _janitor: Janitor
 
     def free_addresses(self, address: str, count: int) -> list[str]:
         """Return addresses with distinct free ports. Separate lookups could return the same port twice."""
@@ -78,9 +80,11 @@ class PeerProcess:
         if sync_delay:
             command = [*command_prefix(sync_delay), *command]
         words = command if as_client else ["nice", "-n", str(node_niceness() - os.nice(0)), *command]
+        self._janitor = Janitor()
         with open(log, "w") as file:
             pipe = subprocess.PIPE
             self._process = subprocess.Popen(words, stdin=pipe, stdout=pipe, stderr=file, text=True, env=env)
+        self._janitor.signal_if_orphaned(self._process.pid, signal.SIGKILL)
         return shlex.join(words)
 
     def ask(self, question: dict[str, Any]) -> Any:
@@ -103,16 +107,19 @@ class PeerProcess:
         if self._process is not None:
             with contextlib.suppress(subprocess.TimeoutExpired):
                 self._process.communicate(timeout=STOP_TIMEOUT_SECONDS)
-            self._process.kill()
-            self._process.wait()
-            self._process = None
+        self._kill()
 
     def end(self, directory: Path) -> None:
         """Kill the member, and remove ``directory``."""
+        self._kill()
+        shutil.rmtree(directory, ignore_errors=True)
+
+    def _kill(self) -> None:
         if self._process is not None:
             self._process.kill()
             self._process.wait()
-        shutil.rmtree(directory, ignore_errors=True)
+            self._janitor.close()
+            self._process = None
 
 
 class PeerCluster:

@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import contextlib
-import os
 import secrets
-import shutil
+import sys
 from collections.abc import Collection, Iterator
 from dataclasses import replace
-
-import ray
+from functools import partial
+from pathlib import Path
 
 from rayraft.archive.urls import is_url, open_bucket
 from rayraft.lab.bench.plan import Plan
+from rayraft.lab.bench.scratch import call_after_groups_end, scratch_directory
+from rayraft.lab.janitor import Janitor
+from rayraft.lab.local_ray import starts_ray
 from rayraft.lab.scratch_store import DIRECTORY_LABEL, SEAWEEDFS_LABEL, can_run_s3_server, local_s3_server
 
 
@@ -22,8 +24,7 @@ def with_archive_store(plan: Plan, sections: Collection[str], address: str | Non
 
     Enter this before Ray starts, because the nodes inherit the server's address and credentials from Ray.
     """
-    starts_ray = not ray.is_initialized() and (address or os.environ.get("RAY_ADDRESS") or "local") == "local"
-    if "archive" not in sections or plan.archive or not starts_ray or not can_run_s3_server():
+    if "archive" not in sections or plan.archive or not starts_ray(address) or not can_run_s3_server():
         yield plan
         return
     with replace(plan.disks, keep=False).directory() as directory, local_s3_server(directory) as server:
@@ -37,15 +38,22 @@ def store_label(plan: Plan) -> str:
 @contextlib.contextmanager
 def scratch_archive(plan: Plan) -> Iterator[str]:
     """Yield a new URL in the plan's store, and delete the objects below it on exit."""
-    if plan.archive is None:
-        with plan.disks.directory() as directory:
+    if plan.archive is None or not is_url(plan.archive):
+        parent = plan.disks.data_dir if plan.archive is None else Path(plan.archive)
+        with scratch_directory(parent, keep=plan.disks.keep) as directory:
             yield str(directory)
         return
-    bucket = open_bucket(f"{plan.archive}/rayraft-bench-{secrets.token_hex(8)}")
-    try:
-        yield bucket.url
-    finally:
+    url = open_bucket(f"{plan.archive}/rayraft-bench-{secrets.token_hex(8)}").url
+    with contextlib.ExitStack() as stack:
         if not plan.disks.keep:
-            bucket.delete([each.name for each in bucket.list("")])
-            if not is_url(bucket.url):
-                shutil.rmtree(bucket.url, ignore_errors=True)
+            if plan.archive_label != SEAWEEDFS_LABEL:  # that server's directory is deleted as a whole
+                code = f"from {__name__} import delete_objects; delete_objects({url!r})"
+                stack.enter_context(Janitor()).run_if_orphaned([sys.executable, "-c", code])
+                call_after_groups_end(partial(delete_objects, url))
+            stack.callback(delete_objects, url)
+        yield url
+
+
+def delete_objects(url: str) -> None:
+    bucket = open_bucket(url)
+    bucket.delete([each.name for each in bucket.list("")])

@@ -1,0 +1,200 @@
+"""A benchmark leaves nothing behind, however its driver ends, and deletes only what it created."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+import ray
+
+import rayraft
+from rayraft.errors import BadConfiguration
+from rayraft.lab import janitor
+from rayraft.lab.bench.scratch import local_cleanup
+from rayraft.lab.bench.session import DataDirSettings, bench_session, temporary_group
+from rayraft.lab.chaos.machines import wait_for, why_not
+from rayraft.procfs import read_stat
+from rayraft.ray.names import actor_names
+from rayraft.ray.registry import find_record
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+TIMEOUT_SECONDS = 120.0
+PRELUDE = """
+import json, signal, sys
+from pathlib import Path
+from rayraft.lab.bench.session import *
+def ready(*facts):
+    print(json.dumps(facts), file=sys.__stdout__, flush=True)
+    sys.stdin.read()
+"""
+
+
+@contextlib.contextmanager
+def driver(program: str, *arguments: object, **environment: str) -> Iterator[tuple[subprocess.Popen[str], Any]]:
+    """Run a program until it calls `ready`. Yield it with the arguments of that call."""
+    command, pipe = [sys.executable, "-c", PRELUDE + program, *map(str, arguments)], subprocess.PIPE
+    with subprocess.Popen(
+        command, stdin=pipe, stdout=pipe, text=True, start_new_session=True, env=os.environ | environment
+    ) as process:
+        try:
+            assert process.stdout is not None
+            yield process, json.loads(next(line for line in process.stdout if line.startswith("[")))
+        finally:
+            process.kill()
+
+
+def is_running(pid: int) -> bool:
+    try:
+        return read_stat(pid).state != "Z"
+    except OSError:
+        return False
+
+
+def descendants(pid: int) -> list[int]:
+    children = [int(each) for path in Path(f"/proc/{pid}/task").glob("*/children") for each in path.read_text().split()]
+    return [each for child in children for each in (child, *descendants(child))]
+
+
+def eventually(condition: Callable[[], bool], otherwise: str) -> None:
+    wait_for(condition, TIMEOUT_SECONDS, otherwise, every_s=0.1)
+
+
+def janitor_actors() -> list[str]:
+    actors = ray._private.state.actors().values()
+    return [each["ActorClassName"] for each in actors if each["State"] != "DEAD" and "RayraftBench" in str(each)]
+
+
+def test_data_dir_is_resolved_like_that_of_start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path / "home"))
+    monkeypatch.chdir(tmp_path)
+    assert DataDirSettings(Path("~/disk")).data_dir == tmp_path / "home/disk"
+    assert DataDirSettings(Path("disk")).data_dir == tmp_path / "disk"
+    with pytest.raises(BadConfiguration, match="data_dir must be a directory"):
+        DataDirSettings(Path("s3://bucket/disk"))
+
+
+def test_only_empty_parents_that_the_run_created_are_deleted(tmp_path: Path) -> None:
+    (existing := tmp_path / "e[x]isting").mkdir()
+    with DataDirSettings(existing / "a*/b").directory() as directory:
+        (directory / "data").touch()
+    assert not [*existing.iterdir()]
+    with DataDirSettings(existing / "a/b").directory():
+        (existing / "a/result.json").touch()
+    assert [path.name for path in existing.rglob("*")] == ["a", "result.json"]
+
+
+def test_parent_is_deleted_when_directories_end_in_the_order_of_their_creation(tmp_path: Path) -> None:
+    disks = DataDirSettings(tmp_path / "new")
+    with local_cleanup(), contextlib.ExitStack() as first:
+        first.enter_context(disks.directory())
+        with disks.directory():
+            first.close()
+    assert not [*tmp_path.iterdir()]
+
+
+def test_directory_is_deleted_under_any_machine_name(tmp_path: Path) -> None:
+    (tmp_path / "m1/other").mkdir(parents=True)
+    with DataDirSettings(tmp_path / "{machine}").directory() as directory:
+        (tmp_path / "m1" / directory.name / "node-1").mkdir(parents=True)
+    assert [path.name for path in tmp_path.rglob("*")] == ["m1", "other"]
+
+
+def test_closed_janitor_signals_nothing() -> None:
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as child, janitor.Janitor() as guard:
+        guard.signal_if_orphaned(child.pid, signal.SIGKILL)
+    assert child.returncode == 0
+
+
+def test_killed_driver_leaves_no_peer_and_only_kept_data(tmp_path: Path) -> None:
+    program = """
+from rayraft.lab.bench.peers.processes import PeerProcess
+root = Path(sys.argv[1])
+with DataDirSettings(root / "a/b").directory() as gone, DataDirSettings(root / "kept", True).directory():
+    PeerProcess().start(["sleep", "600"], gone / "log", as_client=True)
+    ready()
+"""
+    with driver(program, tmp_path) as (process, _):
+        started = descendants(process.pid)
+    eventually(lambda: not any(map(is_running, started)), "processes remain")
+    assert [path.parent.name for path in tmp_path.glob("*/*")] == os.listdir(tmp_path) == ["kept"]
+
+
+GROUPS = """
+from rayraft.lab.bench.peers.processes import PeerCluster
+disks = DataDirSettings(Path(sys.argv[2]), keep=sys.argv[3] == "True")
+with bench_session(sys.argv[1]), temporary_group(disks, nodes=1, shards=2) as store, disks.directory() as directory:
+    peers = PeerCluster([], directory / "peers", 1)
+    peers.start([["sleep", "600"]])
+    ready(store.cluster.name, ray.get(peers.actors[0].pid.remote()))
+"""
+
+
+@pytest.mark.cluster
+@pytest.mark.parametrize("keep", [False, pytest.param(True, marks=pytest.mark.long)])
+def test_shared_cluster_is_cleaned_when_the_driver_dies_with_all_its_processes(
+    start_group: Callable[..., Any], tmp_path: Path, keep: bool
+) -> None:
+    own, data = start_group(rayraft.KeyValue, "bench-own", nodes=1), tmp_path / "new/data"
+    with driver(GROUPS, ray.get_runtime_context().gcs_address, data, keep) as (process, (name, peer)):
+        assert janitor_actors()
+        for pid in descendants(process.pid):
+            os.kill(pid, signal.SIGKILL)
+    eventually(lambda: not janitor_actors() and not is_running(peer), "the janitor or the peer remains")
+    assert not [actor for actor in actor_names() if actor.startswith(name)]
+    assert find_record(f"{name}#0") is None
+    assert bool([*data.rglob("node-1")]) == data.parent.exists() == keep
+    own.put("still", b"running")
+
+
+@pytest.mark.cluster
+@pytest.mark.long
+def test_interrupted_shutdown_is_finished_when_the_session_ends(
+    ray_cluster: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def interrupt(*_: object) -> None:
+        raise KeyboardInterrupt
+
+    disks = DataDirSettings(tmp_path / "new")
+    with pytest.raises(KeyboardInterrupt), bench_session(None), temporary_group(disks, nodes=1) as store:
+        monkeypatch.setattr(type(store.cluster), "shutdown", interrupt)
+    assert not [actor for actor in actor_names() if actor.startswith(store.cluster.name)]
+    assert not [*tmp_path.iterdir()]
+    eventually(lambda: not janitor_actors(), "the janitor remains")
+
+
+@pytest.mark.cluster
+@pytest.mark.long
+def test_killed_driver_leaves_nothing_of_its_own_ray(tmp_path: Path) -> None:
+    short = os.environ.get("RAY_TMPDIR", "/tmp")  # socket paths are limited in length
+    with driver(GROUPS, "local", tmp_path / "data", False, TMPDIR=str(tmp_path), RAY_TMPDIR=short) as (process, _):
+        started = descendants(process.pid)
+    eventually(lambda: not any(map(is_running, started)), "processes remain")
+    assert not [*tmp_path.glob("data"), *tmp_path.glob("rayraft*")]
+
+
+@pytest.mark.skipif(why_not() is not None, reason="machines cannot be emulated here")
+@pytest.mark.cluster
+@pytest.mark.long
+def test_killed_driver_leaves_no_emulated_machine(tmp_path: Path) -> None:
+    program = f"""
+from rayraft.lab.bench import emulated
+from rayraft.lab.bench.plan import Plan
+emulated.RayOptions = lambda cores: None
+with emulated.emulated_machines(Plan(disks=DataDirSettings(Path(sys.argv[1]))), 1, 0) as machines:
+    code = "with DataDirSettings(Path(sys.argv[1])).directory(): print(sys.argv[2], flush=True); signal.pause()"
+    facts = json.dumps([machines.network, str(machines.base)])
+    emulated.run_on_first_machine(machines, [sys.executable, "-c", {PRELUDE!r} + code, sys.argv[1], facts])
+"""
+    with driver(program, tmp_path / "data") as (process, (network, base)):
+        started = descendants(process.pid)
+        assert [*tmp_path.glob("data/*")]
+    eventually(lambda: not any(map(is_running, started)), "processes remain")
+    assert not any(map(os.path.exists, (tmp_path / "data", base, f"/sys/class/net/{network}")))
