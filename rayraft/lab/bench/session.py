@@ -15,6 +15,7 @@ from rich.console import Console
 
 from rayraft.client.handle import Handle
 from rayraft.console import make_console
+from rayraft.lab.bench.observe import record_group
 from rayraft.lab.bench.progress import ProgressDisplay
 from rayraft.lab.bench.scratch import cluster_cleanup, local_cleanup, scratch_directory, temporary_group_name
 from rayraft.lab.local_ray import lab_session, starts_ray
@@ -98,6 +99,7 @@ def temporary_group(disks: DataDirSettings, cls: type = KeyValue, **options: Any
         name = temporary_group_name()
         handle: Handle = start(cls, name=name, data_dir=directory, **{"allow_colocated": True, **options})
         try:
+            record_group(handle)
             yield handle
         finally:
             handle.cluster.shutdown()
