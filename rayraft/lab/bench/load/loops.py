@@ -21,6 +21,7 @@ from rayraft.lab.bench.progress import Phase
 from rayraft.lab.bench.report.histogram import Histogram
 from rayraft.lab.bench.report.metrics import Latency
 from rayraft.lab.bench.report.stats import clock
+from rayraft.lab.bench.report.wording import counted
 
 T = TypeVar("T")
 MeasuredCall: TypeAlias = Callable[[], Any]
@@ -97,7 +98,7 @@ def measure_in_threads(calls: Sequence[MeasuredCall], seconds: float) -> CallSta
             call()
             latencies.add(clock() - sent)
 
-    with watch_cpu(f"{len(calls)} threads"):
+    with watch_cpu(counted(len(calls), "thread")):
         elapsed = run.run_threads([partial(repeat, call) for call in calls])
     return CallStats.from_latencies(latencies, elapsed, {})
 
@@ -125,7 +126,7 @@ def measure_in_coroutines(
         ready()
         await tasks
 
-    with watch_cpu(f"{callers} coroutines"):
+    with watch_cpu(counted(callers, "coroutine")):
         elapsed = run.run_threads([lambda ready: asyncio.run(together(ready))])
     return CallStats.from_latencies(latencies, elapsed, errors)
 
@@ -152,7 +153,7 @@ def pipelined_throughput(send: Callable[[], T], wait: Callable[[T], Any], width:
         while clock() - begin < seconds:
             yield send()
 
-    with watch_cpu(f"{width:,} calls in flight"):
+    with watch_cpu(f"{counted(width, 'call')} in flight"):
         for call in pipelined(calls(), width):
             wait(call)
             count += 1

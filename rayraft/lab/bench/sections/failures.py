@@ -201,7 +201,7 @@ def recovery(plan: Plan, stage: ProgressDisplay) -> Results:
     with plan.with_settings(**NO_AUTO_SNAPSHOT_SETTINGS).preloaded_group(stage) as target:
         for part in plan.recovery_parts:
             more = max(1, round(part * plan.recovery_commands) - written)
-            batch = min(plan.batch, more)
+            batch = plan.adjust("batch", min(plan.batch, more), "a batch cannot exceed the commands between two kills")
             load = target.put_only_load(ClientStyle.PACKED, plan.in_flight, batch, operations=more, seed=len(points))
             target.run(f"Writing {more:,} more commands", load)
             written += more

@@ -57,7 +57,7 @@ class ResourceUsageSample:
 def memory(plan: Plan, stage: ProgressDisplay) -> Results:
     """Memory and disk usage under sustained writes."""
     each = max(1, plan.memory_commands // USAGE_SAMPLE_COUNT)
-    batch = min(plan.batch, each)
+    batch = plan.adjust("batch", min(plan.batch, each), "a batch cannot exceed the commands between two samples")
     with plan.preloaded_group(stage) as target:
         samples = [ResourceUsageSample.collect(target.handle, 0)]
         for number in range(1, USAGE_SAMPLE_COUNT + 1):
@@ -167,7 +167,9 @@ def idle(plan: Plan, stage: ProgressDisplay) -> Results:
         handle.close()
         with stage.phase("Idling"):
             time.sleep(WAIT_UNTIL_IDLE_SECONDS)
-            seconds = max(plan.seconds, MIN_IDLE_SECONDS)
+            seconds = plan.adjust(
+                "seconds", max(plan.seconds, MIN_IDLE_SECONDS), "CPU time is too coarse for a shorter measurement"
+            )
             tasks = []
             for machine in machines_of(ray.nodes(), MACHINE_LABEL):
                 nodes = [report.pid for report in reports if machine.is_at(report.home)]

@@ -22,6 +22,7 @@ from rayraft.lab.bench.progress import ProgressDisplay
 from rayraft.lab.bench.report.histogram import Histogram
 from rayraft.lab.bench.report.metrics import Latency, count_metric, rate_metric
 from rayraft.lab.bench.report.results import Results, Row
+from rayraft.lab.bench.report.wording import counted
 from rayraft.lab.bench.sections.clients import MAX_CONCURRENT_CLIENTS, Clients
 from rayraft.lab.bench.session import node_reports
 
@@ -76,12 +77,12 @@ class LoadGeneratorActor:
 def processes(plan: Plan, stage: ProgressDisplay) -> Results:
     """Puts from many client processes, and from 2,000 clients."""
     max_processes, crowds = max(plan.processes), []
-    records = max(plan.record_count, 16 * max_processes)
+    records = plan.records_for(16 * max_processes)
     with plan.preloaded_group(stage, records) as target:
         actor = ray.remote(num_cpus=0)(LoadGeneratorActor).options(scheduling_strategy="SPREAD")
         loaders = [actor.remote(target.handle.name) for _ in range(max_processes)]
         try:
-            with stage.phase(f"Starting {_client_processes(max_processes)}", max_processes):
+            with stage.phase(f"Starting {counted(max_processes, 'client process')}", max_processes):
                 hosts: list[str] = ray.get([loader.host.remote() for loader in loaders])
             for count in plan.processes:
                 each = max(1, plan.outstanding // count)
@@ -94,7 +95,7 @@ def processes(plan: Plan, stage: ProgressDisplay) -> Results:
                     seed=plan.seed,
                     among=count,
                 )
-                with stage.phase(_client_processes(count)):
+                with stage.phase(counted(count, "client process")):
                     if plan.warmup:
                         _run_load_in_processes(
                             loaders[:count], replace(load, seconds=plan.warmup), plan.put_value_bytes
@@ -115,10 +116,6 @@ def processes(plan: Plan, stage: ProgressDisplay) -> Results:
     return process_results(plan.put_value_bytes, crowds)
 
 
-def _client_processes(count: int) -> str:
-    return f"{count} client process{'es' * (count != 1)}"
-
-
 def _run_load_in_processes(loaders: list[Any], load: Load, value_size: int) -> list[ClientProcessResult]:
     ray.get([one.prepare.remote(replace(load, first=number), value_size) for number, one in enumerate(loaders)])
     return _run_and_verify(loaders, methodcaller("run"))
@@ -135,7 +132,7 @@ def _run_and_verify(loaders: list[Any], work: methodcaller) -> list[ClientProces
 
 def _run_clients(plan: Plan, stage: ProgressDisplay, loaders: list[Any], keys: range) -> list[ClientProcessResult]:
     """Measure one client per key, divided evenly among the processes."""
-    with stage.phase(f"Connecting {len(keys):,} clients"):
+    with stage.phase(f"Connecting {counted(len(keys), 'client')}"):
         shares = [keys[number :: len(loaders)] for number in range(len(loaders))]
         ray.get(
             [
@@ -143,7 +140,7 @@ def _run_clients(plan: Plan, stage: ProgressDisplay, loaders: list[Any], keys: r
                 for one, own in zip(loaders, shares, strict=True)
             ]
         )
-    with stage.phase(f"{len(keys):,} clients"):
+    with stage.phase(counted(len(keys), "client")):
         return _run_and_verify(loaders, methodcaller("run_clients", plan.seconds))
 
 
@@ -166,7 +163,7 @@ class CombinedResult:
         cls, parts: Sequence[ClientProcessResult], machines: int, outstanding: int
     ) -> CombinedResult:
         for part in parts:
-            check_cpu(part.cpu_seconds, part.ended - part.began, _client_processes(len(parts)))
+            check_cpu(part.cpu_seconds, part.ended - part.began, counted(len(parts), "client process"))
         latency = Latency.of(Histogram.merged(part.latencies for part in parts))
         span = max(part.ended for part in parts) - min(part.began for part in parts)
         verifications = [part.verification for part in parts]
@@ -179,13 +176,17 @@ def process_results(value_size: int, crowds: Sequence[CombinedResult]) -> Result
     rows, lost = [], sum(crowd.lost for crowd in crowds)
     for crowd in crowds:
         name = f"clients_{crowd.clients}" if crowd.clients else f"{crowd.processes}"
-        label = f"{crowd.processes} with {crowd.clients:,} clients" if crowd.clients else name
+        label = f"{crowd.processes} with {counted(crowd.clients, 'client')}" if crowd.clients else name
         rates = {"total": rate_metric(f"{name}.rate", crowd.rate), "slowest": rate_metric("", crowd.slowest)}
         cells = {"in flight": count_metric(crowd.outstanding), **rates, **crowd.latency.table_cells(name)}
-        rows.append(Row(f"{label} ({crowd.machines} machine{'s' * (crowd.machines > 1)})", cells))
+        rows.append(Row(f"{label} ({counted(crowd.machines, 'machine')})", cells))
     notes = (
         "in flight: puts per client; total, slowest: ops/s of all processes and of the slowest one",
-        *(f"links to one node with {each.clients:,} clients: {each.links:,}" for each in crowds if each.clients),
+        *(
+            f"links to one node with {counted(each.clients, 'client')}: {each.links:,}"
+            for each in crowds
+            if each.clients
+        ),
         f"acknowledged writes lost: {lost}",
     )
     title = f"Puts from multiple client processes, {value_size}-byte values"

@@ -10,11 +10,13 @@ from typing import Any, Final
 
 import ray
 
+from rayraft.lab.bench.emulated import measured_round_trips
 from rayraft.lab.bench.load.definition import ClientStyle
 from rayraft.lab.bench.load.loops import measure_in_threads
 from rayraft.lab.bench.load.run import run_with_action
 from rayraft.lab.bench.load.verifier import Verification
 from rayraft.lab.bench.load.ycsb import key_name
+from rayraft.lab.bench.observe import record_group
 from rayraft.lab.bench.plan import Plan
 from rayraft.lab.bench.progress import ProgressDisplay
 from rayraft.lab.bench.report.metrics import (
@@ -36,6 +38,10 @@ CALLERS_PER_SHARD: Final = 4  # per shard
 RESHARDING_WRITER_THREADS: Final = 8  # closed-loop threads during resharding
 PRELOAD_BATCH_SIZE: Final = 5_000  # keys per call while loading the store
 SHARDED_TIMEOUTS: Final[dict[str, Any]] = {"start_timeout_s": 600, "timeout_s": 120}  # for many shards on slow machines
+EMULATION_NOTE: Final = (
+    "These machines are emulated on one host, so the speedup is not evidence of scaling. With CPU quotas (--cores), "
+    "each machine only adds its quota of the same cores. To measure scaling, use --address with separate machines."
+)
 
 
 # --- scaling out ------------------------------------------------------------------------------------------------------
@@ -64,10 +70,10 @@ def shards(plan: Plan, stage: ProgressDisplay) -> Results:
         _measure_scaling(plan, stage, machines[:count], max(1, plan.shards * count // counts[-1]))
         for count in counts[::-1]
     ]
-    return scaling_results(plan.put_value_bytes, points[::-1])
+    return scaling_results(plan.put_value_bytes, points[::-1], is_emulated=measured_round_trips() is not None)
 
 
-def scaling_results(value_size: int, points: Sequence[ScalingPoint]) -> Results:
+def scaling_results(value_size: int, points: Sequence[ScalingPoint], *, is_emulated: bool = False) -> Results:
     first, rows = points[0], []
     for point in points:
         cells: dict[str, Metric | str] = {"shards": count_metric(point.groups)}
@@ -81,11 +87,16 @@ def scaling_results(value_size: int, points: Sequence[ScalingPoint]) -> Results:
     notes = (
         f"puts, reads: keys/s, with {CALLERS_PER_SHARD} callers per shard and {KEYS_PER_CALL} keys per call; "
         "speedup: over the first row",
-        "p50, p99: latency of one batch of puts",
+        "p50 to max: latency of one batch of puts",
+        *[EMULATION_NOTE] * is_emulated,
         f"acknowledged writes lost: {sum(point.verification.lost for point in points)}",
     )
-    details, intact = {"value_size": value_size, "steps": points}, all(point.verification.intact for point in points)
-    title = f"Scaling a sharded store, {value_size}-byte values"
+    details, intact = (
+        {"value_size": value_size, "steps": points, "emulated": is_emulated},
+        all(point.verification.intact for point in points),
+    )
+    subject = "A sharded store on emulated machines" if is_emulated else "Scaling a sharded store"
+    title = f"{subject}, {value_size}-byte values"
     return Results(title, rows, notes, "machines", details=details, intact=intact)
 
 
@@ -145,7 +156,8 @@ def reshard(plan: Plan, stage: ProgressDisplay) -> Results:
         with stage.phase("Puts during resharding"):
             during, took = run_with_action(handle, replace(load, seconds=3600.0), target.verifier, move)
         missing, verification = keys - handle.count(), target.verify()
-    waits = [Latency.from_samples(result.latencies()) for result in (before, during)]
+        record_group(handle)
+    waits = [Latency.of(result.latencies()) for result in (before, during)]
     return resharding_results(groups, keys, took, (before.rate, during.rate), waits, missing, verification)
 
 
@@ -166,7 +178,7 @@ def resharding_results(
         cells = {
             "ops/s": rate_metric(figure, per_second),
             **latency.p50_p99_cells(),
-            "max latency": duration_metric(longest, latency.max),
+            "max": duration_metric(longest, latency.max),
         }
         rows.append(Row(name, cells))
     rows.append(Row("resharding", {"duration": duration_metric("took", took)}))

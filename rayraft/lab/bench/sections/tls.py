@@ -29,8 +29,10 @@ from rayraft.lab.bench.load.definition import ClientStyle
 from rayraft.lab.bench.load.loops import measure_interleaved
 from rayraft.lab.bench.load.rounds import alternate, median_ratio
 from rayraft.lab.bench.load.run import run_load
+from rayraft.lab.bench.observe import describe_group, record_description
 from rayraft.lab.bench.plan import GroupUnderTest, Plan
 from rayraft.lab.bench.progress import ProgressDisplay
+from rayraft.lab.bench.report.groups import GroupDescription
 from rayraft.lab.bench.report.metrics import Latency, latency_ratio, rate_metric, throughput_ratio
 from rayraft.lab.bench.report.results import Results, Row
 from rayraft.lab.bench.session import bench_session, node_reports
@@ -111,6 +113,7 @@ def _driver(plan: Plan, variables: Mapping[str, str]) -> Iterator[Connection]:
     with process, near:
         near.send(plan)
         _ask(near, _warm_up, plan)
+        record_description(_ask(near, _describe, plan))
         yield near
 
 
@@ -142,6 +145,10 @@ def _warm_up(target: GroupUnderTest, plan: Plan) -> None:
     _batched_rate(target, replace(plan, seconds=max(plan.warmup, min(1.0, plan.seconds))))
     if not any(report.callers for report in node_reports(target.handle)):
         raise RayraftError("the group has no links, so there is nothing to compare: see the nodes' logs")
+
+
+def _describe(target: GroupUnderTest, plan: Plan) -> GroupDescription | None:
+    return describe_group(target.handle, target.records, plan.put_value_bytes)
 
 
 def _put_latency(target: GroupUnderTest, plan: Plan) -> Latency:

@@ -13,9 +13,10 @@ from typing import Final
 from rayraft.console import format_size
 from rayraft.errors import BadConfiguration
 from rayraft.lab.bench.load.definition import ClientStyle, Load
-from rayraft.lab.bench.load.ycsb import ALL_WORKLOADS, PUT_ONLY_WORKLOAD, VALUE_SIZE, key_popularity
+from rayraft.lab.bench.load.ycsb import ALL_WORKLOADS, PUT_ONLY_WORKLOAD, VALUE_SIZE
 from rayraft.lab.bench.load.ycsb_config import WorkloadConfig, configure_workloads
 from rayraft.lab.bench.load.ycsb_records import MIN_RECORD_BYTES, record_verifier, sample_record_sizes
+from rayraft.lab.bench.observe import record_group
 from rayraft.lab.bench.plan import DEFAULT_PUT_VALUE_BYTES, GroupUnderTest, Plan, SharedGroup
 from rayraft.lab.bench.progress import ProgressDisplay
 from rayraft.lab.bench.report.metrics import rate_metric
@@ -83,9 +84,9 @@ def _prepare_run(plan: Plan, config: WorkloadConfig) -> WorkloadRun:
 
     records = config.records or plan.record_count
     seconds = config.seconds or (None if config.operations else plan.seconds)
-    if config.records and plan.records != defaults.records:
+    if config.records and (plan.records != defaults.records or "records" in plan.given):
         warnings.append(f"{name}: --records is ignored because recordcount is set; use -p recordcount={plan.records}")
-    if seconds != plan.seconds != defaults.seconds:
+    if seconds != plan.seconds and (plan.seconds != defaults.seconds or "seconds" in plan.given):
         warnings.append(
             f"{name}: --seconds is ignored because operationcount or maxexecutiontime is set; use -p operationcount=0 "
             "-p maxexecutiontime=0"
@@ -96,12 +97,19 @@ def _prepare_run(plan: Plan, config: WorkloadConfig) -> WorkloadRun:
     threads = None if plan.rate else plan.clients or config.threads
     if plan.rate and "threadcount" in config.properties:
         warnings.append(f"{name}: threadcount is ignored, because target and --rate run an open loop")
+    if plan.rate and plan.clients:
+        warnings.append(f"{name}: --clients is ignored, because target and --rate run an open loop")
+    if threads and "outstanding" in plan.given:
+        warnings.append(f"{name}: --outstanding is ignored, because each thread has one call in flight")
     if threads and threads > records:
         raise BadConfiguration(f"{name}: {threads} threads need at least {threads} records, not {records}")
     style, width = (ClientStyle.CLOSED, threads) if threads else (ClientStyle.PIPELINED, plan.outstanding)
     if chosen.scan and not threads:
         scan_bytes = min(records, chosen.scan_lengths.values[-1]) * plan.put_value_bytes
         width = max(1, min(width, MAX_SCAN_BYTES_IN_FLIGHT // scan_bytes))
+        if width < plan.outstanding and "outstanding" in plan.given:
+            limit = format_size(MAX_SCAN_BYTES_IN_FLIGHT)
+            warnings.append(f"{name}: --outstanding is {width:,} here, which keeps the scans in flight within {limit}")
     plan = replace(plan, outstanding=width)  # also bounds the backlog of an open loop
     load = Load(chosen, records, style, width, seconds=seconds, operations=config.operations, seed=plan.seed)
     return WorkloadRun(config, plan, load, sizes, warnings)
@@ -125,13 +133,13 @@ class _DedicatedGroup(SharedGroup):
 def _measure(run: WorkloadRun, plan: Plan, stage: ProgressDisplay) -> ThroughputResult:
     load = run.load
     title = f"Workload {load.workload.name}: {load.workload.description}"
-    key_popularity(load.workload, load.records, load.seed)  # fills the cache before the clock starts
     if not (run.config.properties or load.workload.scan):
         return measure_throughput(plan, stage, load, title)
     verifier = record_verifier(run.config, run.record_sizes, plan.seed)
     with plan.start_group(stage) as handle:
         with stage.phase(f"Loading {load.records:,} records of {plan.put_value_bytes:,} bytes", load.records) as phase:
             verifier.preload_records(handle, load.records, phase.advance)
+        record_group(handle, load.records, plan.put_value_bytes)
         group = _DedicatedGroup(GroupUnderTest(handle, verifier, load.records, plan.seed, stage, plan.warmup))
         return measure_throughput(replace(plan, shared=group), stage, load, title)
 

@@ -18,6 +18,7 @@ from rayraft.archive.records import ArchivedSnapshot
 from rayraft.archive.urls import open_bucket
 from rayraft.lab.bench.faults import wait_until_caught_up
 from rayraft.lab.bench.load.verifier import WriteVerifier
+from rayraft.lab.bench.observe import record_group
 from rayraft.lab.bench.plan import NO_AUTO_SNAPSHOT_SETTINGS, Plan
 from rayraft.lab.bench.progress import ProgressDisplay
 from rayraft.lab.bench.report.metrics import node_niceness
@@ -66,7 +67,9 @@ def _start(plan: Plan, name: str, directory: Path, **options: Any) -> tuple[Any,
     except BaseException:
         handle.cluster.shutdown()
         raise
-    return handle, clock() - begin
+    seconds = clock() - begin
+    record_group(handle)
+    return handle, seconds
 
 
 def _stop_without_snapshot(handle: Any) -> None:
