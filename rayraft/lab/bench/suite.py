@@ -94,7 +94,7 @@ def _run_section(
     if any("tmpfs" in group.nodes.get("file_system", ()) for group in groups):
         warnings["tmpfs"] = "The data is on tmpfs, where fsync costs nothing. Choose a data directory on a disk."
     doubts, period = (*results.warnings, *warnings.values()), (began, time.time())
-    return replace(results, title=title, warnings=doubts, period=period, groups=groups)
+    return replace(results, title=title, warnings=doubts, period=period, groups=tuple(groups))
 
 
 def _max_nodes(plan: Plan, names: Collection[str]) -> int:
