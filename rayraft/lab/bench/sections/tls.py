@@ -12,7 +12,6 @@ import os
 import shutil
 import subprocess
 import sys
-import tempfile
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
@@ -35,6 +34,7 @@ from rayraft.lab.bench.progress import ProgressDisplay
 from rayraft.lab.bench.report.groups import GroupDescription
 from rayraft.lab.bench.report.metrics import Latency, latency_ratio, rate_metric, throughput_ratio
 from rayraft.lab.bench.report.results import Results, Row
+from rayraft.lab.bench.scratch import scratch_directory
 from rayraft.lab.bench.session import bench_session, node_reports
 from rayraft.ray.offers import TLS_FILE_VARIABLES
 
@@ -52,8 +52,8 @@ def tls(plan: Plan, stage: ProgressDisplay) -> Results:
     plan.shut_down_shared_group()
     plan = replace(plan, shared=None).with_settings(links=True)
     rounds = max(MIN_THROUGHPUT_ROUNDS, round(plan.seconds))
-    with tempfile.TemporaryDirectory() as directory, contextlib.ExitStack() as stack:
-        environments = {"plain": {"RAY_USE_TLS": "0"}, "tls": _tls_environment(Path(directory))}
+    with scratch_directory() as directory, contextlib.ExitStack() as stack:
+        environments = {"plain": {"RAY_USE_TLS": "0"}, "tls": _tls_environment(directory)}
         drivers = {
             side: stack.enter_context(stage.enter_with_progress(f"Starting Ray with {name}", _driver(plan, variables)))
             for (side, name), variables in zip(SIDES.items(), environments.values(), strict=True)

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import argparse
 import os
-import tempfile
 import time
 from pathlib import Path
 from statistics import median
@@ -17,6 +16,7 @@ from msgspec import structs
 
 from rayraft.archive.restoring import RestorePoint, closing_entry, restore_to_disk
 from rayraft.archive.tuning import WriterTuning
+from rayraft.lab.bench.scratch import scratch_directory
 from rayraft.lab.bench.sections.archive.history import newest_point
 from rayraft.lab.bench.sections.archive.model import SNAPSHOT_ENTRIES, SteadyLeader, SteadyLoad
 from rayraft.machine.calls import encode_call
@@ -55,7 +55,7 @@ def archive_until_next_snapshot(directory: Path, state_bytes: int, value_bytes: 
 
 def time_restore(leader: SteadyLeader, point: RestorePoint) -> RestoreCost:
     """Download ``point`` to an empty disk, load its snapshot and apply its log."""
-    with tempfile.TemporaryDirectory() as directory:
+    with scratch_directory() as directory:
         machine, members = ReplicatedMachine(ObjectMachine(KeyValue)), Configuration((1,))
         log, snapshots = RocksLogStore(Path(directory, "log"), members), FileSnapshotStore(Path(directory, "snapshots"))
         began, cpu, requests = time.monotonic(), time.process_time(), leader.bucket.requests
@@ -78,9 +78,9 @@ def main() -> None:
     parser.add_argument("--puts-per-second", type=float, default=1.0)
     parser.add_argument("--latency-ms", type=float, default=20.0, help="of each request to the store")
     options = parser.parse_args()
-    with tempfile.TemporaryDirectory() as directory:
+    with scratch_directory() as directory:
         size, rate = round(options.gb * 1e9), options.puts_per_second
-        leader = archive_until_next_snapshot(Path(directory), size, options.value_bytes, rate)
+        leader = archive_until_next_snapshot(directory, size, options.value_bytes, rate)
     point, leader.bucket.latency = newest_point(leader.chain), options.latency_ms / 1000
     bare = structs.replace(point, first_segment=0, last_index=point.base.index)
     print(f"{point.last_index - point.base.index:,} entries in {leader.seconds / 3600:.1f} hours after the snapshot")

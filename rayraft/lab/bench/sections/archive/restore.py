@@ -23,6 +23,7 @@ from rayraft.lab.bench.plan import NO_AUTO_SNAPSHOT_SETTINGS, Plan
 from rayraft.lab.bench.progress import ProgressDisplay
 from rayraft.lab.bench.report.metrics import node_niceness
 from rayraft.lab.bench.report.stats import clock
+from rayraft.lab.bench.scratch import temporary_group_name
 from rayraft.lab.bench.sections.archive.history import newest_point
 from rayraft.lab.bench.session import node_reports
 from rayraft.machine.keyvalue import KeyValue
@@ -82,7 +83,7 @@ def _stop_without_snapshot(handle: Any) -> None:
 
 def build_archive(plan: Plan, stage: ProgressDisplay, url: str, size: int, segments: int) -> ArchivedStore:
     """Archive a snapshot of ``size`` bytes of values, followed by ``segments`` segments with one put each."""
-    plan, name = plan.with_settings(**NO_AUTO_SNAPSHOT_SETTINGS), f"bench-{os.urandom(4).hex()}"
+    plan, name = plan.with_settings(**NO_AUTO_SNAPSHOT_SETTINGS), temporary_group_name()
     records = max(1, size // RESTORE_VALUE_BYTES)
     verifier = WriteVerifier(RESTORE_VALUE_BYTES, plan.seed, every=records)
     with plan.disks.directory() as directory:
