@@ -31,7 +31,8 @@ def test_both_systems_get_32_callers_unless_the_load_is_turned_off() -> None:
 def test_etcd_gets_a_connection_per_caller_only_beside_caller_processes(
     monkeypatch: pytest.MonkeyPatch, scenario: str, flags: list[str]
 ) -> None:
-    run = Mock(return_value=subprocess.CompletedProcess([], 0, '{"seconds": 1, "errors": 0, "latencies": [0.1]}'))
+    printed = '{"seconds": 1, "errors": 0, "histogram": {}, "total": 0, "max": 0, "completions": [], "late": 0}'
+    run = Mock(return_value=subprocess.CompletedProcess([], 0, printed))
     monkeypatch.setattr(subprocess, "run", run)
     monkeypatch.setattr(systems, "build_etcd_client", lambda: "etcd_load")
     monkeypatch.setattr(systems, "etcd_leader", lambda *_: "leader")

@@ -43,7 +43,7 @@ def test_benchmark_keeps_more_batches_in_flight_when_the_network_delay_is_longer
     assert widths == [8, 8, 40, 64]
 
 
-def test_latency_ratios_to_etcd_are_computed_per_round() -> None:
+def test_latency_ratios_to_etcd_cover_all_samples_of_all_rounds() -> None:
     rounds = {
         ("puts.1", "rayraft"): rounds_of(0.010, 0.020, 0.030),
         ("puts.1", "etcd"): rounds_of(0.020, 0.010, 0.060),
@@ -52,9 +52,10 @@ def test_latency_ratios_to_etcd_are_computed_per_round() -> None:
     }
     results = network_results(256, LAYOUT, caller_scenarios(0.01)[:2], rounds, {})
     values = metrics(results)
-    assert values["puts.1.over_etcd.p50"] == pytest.approx(0.5)
-    assert values["puts.4.over_etcd.p99"] == pytest.approx(0.75)
-    assert values["puts.4.rayraft.p50_over_one_caller"] == pytest.approx(1.5)
+    assert values["puts.1.over_etcd.p50"] == pytest.approx(1.0)
+    for tail in ("p99", "p999", "max"):
+        assert values[f"puts.4.over_etcd.{tail}"] == pytest.approx(1.5)
+    assert values["puts.4.rayraft.p50_over_one_caller"] == pytest.approx(2.25, rel=1e-3)  # the histogram's precision
     assert values["puts.4.etcd.p50_over_one_caller"] == pytest.approx(1.0)
     assert [row.name for row in results.rows if "failed" in row.name] == ["  etcd, failed"]
     assert "m4 20.0 ms" in results.notes[0]

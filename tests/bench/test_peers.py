@@ -15,8 +15,9 @@ import ray
 from rich.console import Console
 
 from rayraft.errors import RayraftError
+from rayraft.lab.bench.peers.etcd_client import build_etcd_client
 from rayraft.lab.bench.peers.processes import NotInstalled, PeerCluster
-from rayraft.lab.bench.peers.systems import LoadShape, build_etcd_client, etcd_leader, run_etcd_load
+from rayraft.lab.bench.peers.systems import LoadShape, etcd_leader, run_etcd_load
 from rayraft.lab.bench.plan import Plan
 from rayraft.lab.bench.progress import ProgressDisplay
 from rayraft.lab.bench.report.metrics import Latency

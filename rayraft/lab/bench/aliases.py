@@ -14,6 +14,7 @@ SECTION_ALIASES: Final = {  # alias: key
     "pipelined": "single",
     "sharding": "shards",
     "slow-disk": "slow_disk",
+    "steady-state": "steady_state",
     "threads": "callers",
     "value-size": "sizes",
     "write-amplification": "writes",

@@ -1,7 +1,8 @@
 """The systems that rayraft is compared with: etcd, PySyncObj and, for locks, ZooKeeper.
 
-Each runs with default settings and its own ports and directory, on the same machines and at the same
-niceness as rayraft's nodes. A peer that is not installed is skipped, and the report says why.
+Each runs with its own ports and directory, on the same machines and at the same niceness as rayraft's nodes. The
+settings are the defaults, except for etcd's compaction and quota. A peer that is not installed is skipped, and the
+report says why.
 
 The load generators are in `clients/`. etcd uses a compiled Go client, which runs at this process's niceness like
 rayraft's client. PySyncObj generates load inside its leader process, which is its fastest mode.
@@ -14,7 +15,6 @@ import importlib.util
 import json
 import logging
 import math
-import os
 import shlex
 import shutil
 import ssl
@@ -23,7 +23,6 @@ import sys
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
-from hashlib import sha256
 from importlib.metadata import version
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -36,16 +35,25 @@ from rayraft.client.handle import Handle
 from rayraft.errors import RayraftError
 from rayraft.lab.bench.load.bottleneck import LATE_SEND_SECONDS, check_late_sends
 from rayraft.lab.bench.load.loops import CallStats
+from rayraft.lab.bench.load.ycsb import key_name
+from rayraft.lab.bench.peers.activity import Activity
 from rayraft.lab.bench.peers.etcd_binary import etcd_version, find_etcd
+from rayraft.lab.bench.peers.etcd_client import build_etcd_client
 from rayraft.lab.bench.peers.processes import PEER_CLUSTER_SIZE, NotInstalled, PeerCluster, wait_until_up
 from rayraft.lab.bench.plan import Plan
 from rayraft.lab.bench.progress import ProgressDisplay
+from rayraft.lab.bench.report.metrics import Latency
 from rayraft.lab.bench.session import node_reports
+from rayraft.ray.placement import UNCONSTRAINED_PLACEMENT
+from rayraft.ray.survey import alive_machines
 
 LOAD_GENERATOR_DIR: Final = Path(__file__).parent / "clients"
-DEBIAN_GO_SOURCE_DIR: Final = Path("/usr/share/gocode")  # where Debian's golang-*-dev packages put their sources
-GO_BUILD_TIMEOUT_SECONDS: Final = 900.0
-ETCD_QUOTA_BYTES: Final = 8 << 30  # the default of 2 GiB is too small for the key history
+ETCD_COMPACTION_PERIOD: Final = "5m"  # as in Kubernetes; by default, etcd keeps every revision forever
+ETCD_QUOTA_BYTES: Final = 64 << 30  # the history of two periods exceeds the default of 2 GiB
+ETCD_TRANSACTION_BYTES: Final = 1 << 20  # etcd refuses requests above 1.5 MiB
+PRELOAD_CLIENTS: Final = 16
+CLIENT_TIMEOUT_SECONDS: Final = 120.0  # to connect and to finish the last calls
+MIN_BULK_BYTES_PER_SECOND: Final = 1 << 16  # a preload or a verification that is slower than this has hung
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,6 +69,7 @@ class LoadShape:
     use_threads: bool = False  # use one thread per client; only affects rayraft
     own_connections: bool = False  # each client has its own connection and, for rayraft, its own process
     fill: bool = False  # put each record once and then stop; only affects etcd
+    verify: bool = False  # read all records back afterward, and raise if a write is lost; only affects etcd
 
     def __str__(self) -> str:
         return f"{self.clients:,} x {self.puts_per_call:,}"
@@ -74,6 +83,7 @@ class PeerSystem(NamedTuple):
     command_lines: list[str]  # command lines of all started processes
     run_load: Callable[[LoadShape, int, int, float], CallStats]  # takes shape, value size, record count and seconds
     leader_cpu_seconds: Callable[[], float] = lambda: math.nan
+    activity: Callable[[], dict[str, Activity]] = dict  # by member
 
 
 def parse_stats(printed: dict[str, Any], shape: LoadShape) -> CallStats:
@@ -88,27 +98,34 @@ def parse_stats(printed: dict[str, Any], shape: LoadShape) -> CallStats:
 
 @contextlib.contextmanager
 def start_peers(
-    handle: Handle,
+    handle: Handle | None,
     plan: Plan,
     stage: ProgressDisplay,
     *names: str,
     size: int = PEER_CLUSTER_SIZE,
     sync_delay: float = 0.0,
+    records: int = 0,
 ) -> Iterator[tuple[list[PeerSystem], dict[str, str]]]:
     """Start the systems to compare with on the same machines as rayraft's nodes. The keywords apply to etcd.
 
+    etcd is preloaded with ``records``, or with the plan's. Without a ``handle``, the systems use any machines.
     Yield the systems that started, and the reason why each of the others was skipped.
     """
-    hosts, peers, left_out = sorted({report.host for report in node_reports(handle)}), [], {}
+    places = alive_machines(UNCONSTRAINED_PLACEMENT.label) if handle is None else node_reports(handle)
+    hosts, peers, left_out = sorted({place.host for place in places}), [], {}
     with plan.disks.directory() as directory, contextlib.ExitStack() as stack:
         for name in names:
             start = (
                 partial(start_etcd, plan.etcd, size=size, sync_delay=sync_delay) if name == "etcd" else start_pysyncobj
             )
             try:
-                peers.append(
-                    stack.enter_context(stage.enter_with_progress(f"Starting {name}", start(directory / name, hosts)))
+                peer = stack.enter_context(
+                    stage.enter_with_progress(f"Starting {name}", start(directory / name, hosts))
                 )
+                if name == "etcd":
+                    with stage.phase(f"Loading {records or plan.record_count:,} records into etcd"):
+                        preload_etcd(peer, plan, records or plan.record_count)
+                peers.append(peer)
             except NotInstalled as why:
                 left_out[name] = str(why)
                 stage.print_line(escape(f"Skipping {name}: {why}"))
@@ -118,16 +135,58 @@ def start_peers(
 # --- etcd -------------------------------------------------------------------------------------------------------------
 
 
+def _ask_etcd(url: str, ca_file: Path | None, body: bytes | None = None) -> str:
+    context = ssl.create_default_context(cafile=ca_file) if ca_file else None
+    request = Request(url, body, {"Content-Type": "application/json"})
+    with urlopen(request, timeout=5, context=context) as response:
+        return str(response.read().decode())
+
+
+def _etcd_status(endpoint: str, ca_file: Path | None) -> Any:
+    return json.loads(_ask_etcd(f"{endpoint}/v3/maintenance/status", ca_file, b"{}"))
+
+
 def etcd_leader(endpoints: list[str], ca_file: Path | None = None) -> str:
     """Return the endpoint of the leader. Raises OSError, or ValueError while there is no leader."""
-    context = ssl.create_default_context(cafile=ca_file) if ca_file else None
     for endpoint in endpoints:
-        request = Request(f"{endpoint}/v3/maintenance/status", b"{}", {"Content-Type": "application/json"})
-        with urlopen(request, timeout=5, context=context) as response:
-            status = json.load(response)
+        status = _etcd_status(endpoint, ca_file)
         if status.get("leader") == status["header"]["member_id"]:
             return endpoint
     raise ValueError("etcd has no leader")
+
+
+def _etcd_activity(endpoints: list[str], ca_file: Path | None) -> dict[str, Activity]:
+    return {
+        at: Activity.of_etcd(int(_etcd_status(at, ca_file)["raftTerm"]), _ask_etcd(f"{at}/metrics", ca_file))
+        for at in endpoints
+    }
+
+
+def _bulk_seconds(records: int, value_size: int) -> float:
+    """Return the time limit for writing or reading every record."""
+    return CLIENT_TIMEOUT_SECONDS + records * (len(key_name(0)) + value_size) / MIN_BULK_BYTES_PER_SECOND
+
+
+def preload_etcd(etcd: PeerSystem, plan: Plan, records: int) -> None:
+    """Write the keys that rayraft is preloaded with. Raises NotInstalled if etcd cannot hold them."""
+    size = plan.put_value_bytes
+    batch = max(1, min(plan.peer_batch, records, ETCD_TRANSACTION_BYTES // size))
+    try:
+        calls = etcd.run_load(LoadShape(PRELOAD_CLIENTS, batch, fill=True), size, records, _bulk_seconds(records, size))
+    except RayraftError as error:
+        raise NotInstalled(f"etcd cannot be preloaded: {error}") from None
+    if calls.latency.count < records:
+        raise NotInstalled(f"etcd stored only {calls.latency.count:,} of {records:,} records within the time limit")
+
+
+def parse_etcd_stats(printed: dict[str, Any], shape: LoadShape, seconds: float) -> CallStats:
+    """Parse the Go client's output. Every put in a transaction is counted, with the transaction's latency."""
+    puts, whole_seconds = shape.puts_per_call, int(min(seconds, printed["seconds"]))
+    buckets = {int(nanoseconds): count * puts for nanoseconds, count in printed["histogram"].items()}
+    latency = Latency.from_histogram(buckets, printed["total"] * puts, printed["max"])
+    per_second = tuple(count * puts for count in (printed["completions"] + [0] * whole_seconds)[:whole_seconds])
+    errors = {"failed": printed["errors"]}
+    return CallStats(latency.count / printed["seconds"], latency, errors, printed["late"], per_second=per_second)
 
 
 def run_etcd_load(
@@ -162,14 +221,16 @@ def run_etcd_load(
         *(f"-{name}={value}" for name, value in options.items()),
         *["-reads"] * shape.reads,
         *["-fill"] * shape.fill,
+        *["-verify"] * shape.verify,
         *flags,
     ]
     if (line := shlex.join(command)) not in commands:
         commands.append(line)
-    ended = subprocess.run(command, capture_output=True, text=True, timeout=120 + 2 * seconds)
+    timeout = 2 * seconds + (_bulk_seconds(records, value_size) if shape.verify else CLIENT_TIMEOUT_SECONDS)
+    ended = subprocess.run(command, capture_output=True, text=True, timeout=timeout)
     if ended.returncode:
-        raise RayraftError(f"the etcd client failed: {ended.stderr.strip()}")
-    calls = parse_stats(json.loads(ended.stdout), shape)
+        raise RayraftError(f"the etcd client failed: {ended.stderr.strip()[-500:]}")
+    calls = parse_etcd_stats(json.loads(ended.stdout), shape, seconds)
     check_late_sends(calls.late, calls.latency.count + calls.error_count, shape.rate, "etcd's load generator")
     return calls
 
@@ -198,15 +259,14 @@ def start_etcd(
             [command + tls for command in etcd_commands(binary, directory, peers, clients)], sync_delay
         )
         run_load = partial(run_etcd_load, clients, ca_file=certificate)
-        wait_until_up("etcd", lambda: run_load([], LoadShape(1), 16, 1, 0.01).rate)
+        wait_until_up("etcd", lambda: run_load([], LoadShape(1, reads=True), 16, 1, 0.01).rate)
 
         def leader_cpu_seconds() -> float:
             leader = members.actors[clients.index(etcd_leader(clients, certificate))]
             return float(ray.get(leader.cpu_seconds.remote()))
 
-        yield PeerSystem(
-            "etcd", f"etcd {etcd_version(binary)}", commands, partial(run_load, commands), leader_cpu_seconds
-        )
+        title, activity = f"etcd {etcd_version(binary)}", partial(_etcd_activity, clients, certificate)
+        yield PeerSystem("etcd", title, commands, partial(run_load, commands), leader_cpu_seconds, activity)
 
 
 def etcd_commands(
@@ -221,35 +281,10 @@ def etcd_commands(
             *("--listen-client-urls", clients[number], "--advertise-client-urls", clients[number]),
             *("--initial-cluster", together, "--initial-cluster-state", "new"),
             *("--quota-backend-bytes", str(quota)),
+            *("--auto-compaction-mode", "periodic", "--auto-compaction-retention", ETCD_COMPACTION_PERIOD),
         ]
         for number in range(len(peers))
     ]
-
-
-def build_etcd_client() -> Path:
-    """Return the path of the compiled client, rebuilding it offline if its source changed.
-
-    Raises NotInstalled.
-    """
-    source = LOAD_GENERATOR_DIR / "etcd_load.go"
-    cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "rayraft"
-    binary = cache / f"etcd_load-{sha256(source.read_bytes()).hexdigest()[:16]}"
-    if binary.exists():
-        return binary
-    if not shutil.which("go") or not (DEBIAN_GO_SOURCE_DIR / "src/go.etcd.io/etcd/clientv3").is_dir():
-        raise NotInstalled("etcd's Go client cannot be built (Debian: golang-go and golang-etcd-server-dev)")
-    cache.mkdir(parents=True, exist_ok=True)
-    environment = {
-        **os.environ,
-        "GO111MODULE": "off",
-        "GOPATH": str(DEBIAN_GO_SOURCE_DIR),
-        "GOCACHE": str(cache / "go"),
-    }
-    command = ["go", "build", "-o", str(binary), str(source)]
-    built = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=GO_BUILD_TIMEOUT_SECONDS)
-    if built.returncode:
-        raise NotInstalled(f"etcd's Go client cannot be built: {built.stderr.strip()[-500:]}")
-    return binary
 
 
 # --- PySyncObj --------------------------------------------------------------------------------------------------------

@@ -11,6 +11,7 @@ from typing import Final
 from rayraft.client.trace import SPAN_LABELS, STEPS, Trace
 from rayraft.lab.bench.load.definition import ClientStyle
 from rayraft.lab.bench.load.loops import measure_interleaved
+from rayraft.lab.bench.load.rounds import alternate
 from rayraft.lab.bench.load.run import run_with_action
 from rayraft.lab.bench.peers.systems import LoadShape, start_peers
 from rayraft.lab.bench.plan import GroupUnderTest, Plan
@@ -22,6 +23,7 @@ from rayraft.machine.steps import FOLLOWER_SPANS
 
 # The quantile range of traces that is averaged for each percentile, since a single trace is too noisy.
 QUANTILE_RANGES: Final = {"p50": (0.4, 0.6), "p99": (0.98, 1.0)}
+MAX_WARM_UP_SECONDS: Final = 1.0  # unless the plan sets the warm-up
 INTERLEAVED_BLOCKS: Final = 10  # alternating blocks of traced and untraced puts per round
 
 
@@ -61,23 +63,26 @@ def span_breakdowns(traces: Sequence[Trace]) -> dict[str, SpanBreakdown]:
 def anatomy(plan: Plan, stage: ProgressDisplay) -> Results:
     """Put latency, broken down by span."""
     size, value, rounds = plan.put_value_bytes, bytes(plan.put_value_bytes), plan.turns
-    alone, plain, theirs = list[Trace](), list[Latency](), list[Latency]()
+    alone = list[Trace]()
     peer_names = ["etcd"] if plan.settings.fsync else []
     with plan.shared_group(stage) as target, start_peers(target.handle, plan, stage, *peer_names) as (peers, why):
         traced = target.handle.options(trace=alone.append)
         calls = [partial(handle.put, "anatomy", value) for handle in (traced, target.handle)]
-        target.warm_up(target.put_only_load(ClientStyle.CLOSED, 1, operations=1))
-        for _ in stage.track("Sequential puts", range(rounds)):
-            plain.append(measure_interleaved(calls, plan.sequential // rounds, INTERLEAVED_BLOCKS)[1])
-            theirs += [
-                peer.run_load(LoadShape(1), size, target.records, plan.seconds / rounds).latency for peer in peers
-            ]
+        warmup = plan.warmup or min(MAX_WARM_UP_SECONDS, plan.seconds / rounds)
+        replace(target, warmup=warmup).warm_up(target.put_only_load(ClientStyle.CLOSED, 1, operations=1))
+        sides = {"rayraft": lambda: measure_interleaved(calls, plan.sequential // rounds, INTERLEAVED_BLOCKS)[1]}
+        if peers:
+            run = partial(peers[0].run_load, LoadShape(1), size, target.records)
+            run(warmup)
+            sides["etcd"] = lambda: run(plan.seconds / rounds).latency
+        measured = alternate(stage, "Sequential puts", sides, rounds, lambda side, _: sides[side](), swap=True)
         with stage.phase(f"Puts with {plan.callers} concurrent callers"):
             busy = _trace_under_load(plan, target, value)
         intact = target.verify().intact
-    etcd, left_out = (Latency.median(theirs), "") if theirs else (None, why.get("etcd", "it always runs with fsync"))
+    plain, theirs = measured["rayraft"], measured.get("etcd")
+    etcd, left_out = (Latency.pooled(theirs), "") if theirs else (None, why.get("etcd", "it always runs with fsync"))
     breakdowns = {"alone": span_breakdowns(alone), "busy": span_breakdowns(busy)}
-    return breakdown_results(size, plan.callers, breakdowns, Latency.median(plain), etcd, left_out, intact)
+    return breakdown_results(size, plan.callers, breakdowns, Latency.pooled(plain), etcd, left_out, intact)
 
 
 def breakdown_results(

@@ -3,20 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, fields, replace
 from itertools import count
 from typing import Final, TypeAlias
 
 from rayraft.console import format_rate
-from rayraft.lab.bench.load.bottleneck import collect_warnings
+from rayraft.lab.bench.load.bottleneck import collect_warnings, warn
 from rayraft.lab.bench.load.loops import CallStats
 from rayraft.lab.bench.load.open_loop import OPEN_LOOP_FOOTNOTES, OfferedLoadResult, open_loop_puts
 from rayraft.lab.bench.peers.systems import LoadShape, PeerSystem, start_peers
 from rayraft.lab.bench.plan import GroupUnderTest, Plan
 from rayraft.lab.bench.progress import Phase, ProgressDisplay
-from rayraft.lab.bench.report.curve_plot import describe_size
+from rayraft.lab.bench.report.curve_plot import describe_size, is_generator_limited
 from rayraft.lab.bench.report.metrics import rate_metric
 from rayraft.lab.bench.report.results import Results, Row
+from rayraft.lab.bench.report.wording import counted
 from rayraft.lab.bench.session import machine_count
 
 RATES_PER_DECADE: Final = (1, 1.5, 2, 3, 5, 7)
@@ -27,12 +28,17 @@ OpenLoop: TypeAlias = Callable[[float, float, Phase], CallStats]  # takes the ra
 
 
 @dataclass(frozen=True, slots=True)
+class CurvePoint(OfferedLoadResult):
+    generator_limited: bool = False  # the load generator was the bottleneck, so this does not describe the system
+
+
+@dataclass(frozen=True, slots=True)
 class Curve:
     """One system's results at one group size, in order of offered load."""
 
     system: str
     nodes: int
-    points: list[OfferedLoadResult]
+    points: Sequence[OfferedLoadResult]
     machines: int = 0  # that the nodes ran on; 0 if unknown
 
 
@@ -79,23 +85,33 @@ def _rising_rates() -> Iterator[float]:
 
 def measure_curves(
     plan: Plan, stage: ProgressDisplay, systems: Mapping[str, OpenLoop], nodes: int
-) -> dict[str, list[OfferedLoadResult]]:
-    """Offer the same rising rates to the systems in turn, until each is saturated."""
-    seconds, curves = _seconds_per_point(plan), {name: list[OfferedLoadResult]() for name in systems}
-    for rate in [plan.rate] if plan.rate else _rising_rates():
+) -> dict[str, list[CurvePoint]]:
+    """Offer the same rising rates to the systems in turn, until each is saturated. The order alternates."""
+    seconds, curves = _seconds_per_point(plan), {name: list[CurvePoint]() for name in systems}
+    for step, rate in enumerate([plan.rate] if plan.rate else _rising_rates(), plan.repeat):
         rising = [name for name, points in curves.items() if not (points and points[-1].saturated)]
         if not rising:
             break
-        for name in rising:
-            with stage.phase(f"{name}, {nodes} nodes: offering {format_rate(rate)}", seconds) as phase:
+        for name in rising[:: -1 if step % 2 else 1]:
+            with stage.phase(f"{name}, {counted(nodes, 'node')}: offering {format_rate(rate)}", seconds) as phase:
                 if warmup := plan.warmup or (0 if curves[name] else seconds / 2):
                     with collect_warnings():
                         systems[name](rate, warmup, phase)
-                point = OfferedLoadResult.of(rate, seconds, systems[name](rate, seconds, phase))
+                point, warnings = _attempt(systems[name], rate, seconds, phase)
                 if point.saturated and not plan.rate:  # one stall must not end the curve
-                    point = OfferedLoadResult.of(rate, seconds, systems[name](rate, seconds, phase))
+                    point, warnings = _attempt(systems[name], rate, seconds, phase)
+            for cause, message in warnings.items():
+                warn(cause, message)
             curves[name].append(point)
     return curves
+
+
+def _attempt(system: OpenLoop, rate: float, seconds: float, phase: Phase) -> tuple[CurvePoint, dict[str, str]]:
+    """Return a point and its load generator's warnings, which count only if the point is kept."""
+    with collect_warnings() as warnings:
+        result = OfferedLoadResult.of(rate, seconds, system(rate, seconds, phase))
+    values = {one.name: getattr(result, one.name) for one in fields(result)}
+    return CurvePoint(**values, generator_limited=bool(warnings)), warnings
 
 
 def curve_results(size: int, seconds: float, curves: Sequence[Curve], left_out: Mapping[str, str]) -> Results:
@@ -105,12 +121,13 @@ def curve_results(size: int, seconds: float, curves: Sequence[Curve], left_out: 
         for point in one.points:
             name = f"{one.system}.{one.nodes}.{point.offered:.0f}"
             cells = {"achieved": rate_metric(f"{name}.rate", point.achieved), **point.latency.p50_p99_cells(name)}
-            label = f"  {format_rate(point.offered)}{', saturated' * point.saturated}"
-            rows.append(Row(label, {**cells, **point.problem_cells()}))
+            marks = ", saturated" * point.saturated + " *" * is_generator_limited(asdict(point))
+            rows.append(Row(f"  {format_rate(point.offered)}{marks}", {**cells, **point.problem_cells()}))
         peaks.append(rate_metric(f"{one.system}.{one.nodes}.peak", max(point.achieved for point in one.points)))
     notes = (
         *OPEN_LOOP_FOOTNOTES,
         f"each rate is offered for {seconds:g} s; saturated: the system fell behind, or over 1% of the calls failed",
+        "*: the load generator was the bottleneck; the plot leaves these points out",
         *(f"{system} was not measured: {why}" for system, why in left_out.items()),
     )
     details = {"value_size": size, "seconds": seconds, "curves": curves, "left_out": left_out}

@@ -28,6 +28,7 @@ from rayraft.lab.bench.sections.programs.large_calls import large_calls
 from rayraft.lab.bench.sections.programs.slow_disk import slow_disk
 from rayraft.lab.bench.sections.programs.workers import workers
 from rayraft.lab.bench.sections.sharding import reshard, shards
+from rayraft.lab.bench.sections.steady_state import steady_state
 from rayraft.lab.bench.sections.throughput import callers, coroutines, links, nodes, packed, single, sizes
 from rayraft.lab.bench.sections.tls import tls
 from rayraft.lab.bench.sections.workflows import workflows
@@ -39,7 +40,7 @@ SECTIONS_BY_TOPIC: Final[dict[str, tuple[SectionFunction, ...]]] = {
     "Latency": (sequential, reads, offered, anatomy),
     "Throughput": (single, packed, callers, coroutines, processes, sizes, workload),
     "Scaling": (curve, nodes, shards, reshard),
-    "Comparisons with etcd": (peers, network, locality, gateway, disk),
+    "Comparisons with etcd": (peers, steady_state, network, locality, gateway, disk),
     "Loads of Ray programs": (workers, handles, slow_disk, large_calls, growth),
     "Failures and recovery": (kills, recovery, snapshots, archive),
     "Coordination": (coordination, workflows),

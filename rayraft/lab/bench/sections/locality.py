@@ -13,12 +13,12 @@ from typing import Final
 
 from rayraft.console import format_duration
 from rayraft.lab.bench.load.loops import CallStats
-from rayraft.lab.bench.load.rounds import alternate
 from rayraft.lab.bench.peers.processes import PEER_CLUSTER_SIZE
+from rayraft.lab.bench.peers.rounds import compare_in_rounds, latency_ratios
 from rayraft.lab.bench.peers.systems import LoadShape, PeerSystem, start_peers
 from rayraft.lab.bench.plan import GroupUnderTest, Plan
 from rayraft.lab.bench.progress import ProgressDisplay
-from rayraft.lab.bench.report.metrics import Latency, Metric, Unit, count_metric, latency_ratio
+from rayraft.lab.bench.report.metrics import Latency, Metric, Unit, count_metric
 from rayraft.lab.bench.report.results import Results, Row
 from rayraft.lab.bench.report.stats import clock
 from rayraft.lab.bench.sections.network import (
@@ -27,7 +27,7 @@ from rayraft.lab.bench.sections.network import (
     RAYRAFT,
     etcd_endpoints,
     move_etcd_leader,
-    percentile_ratio,
+    pooled_latency,
     round_trip_to,
     run_on_rayraft,
 )
@@ -67,10 +67,12 @@ def locality(plan: Plan, stage: ProgressDisplay) -> Results:
         for peer in peers:
             systems[ETCD_REMOTE] = partial(_run_with_leader_at, peer, remote.address)
             systems[ETCD_MOVED] = partial(_run_with_leader_at, peer, here.address)
-        count = max(plan.turns, round(plan.seconds / MIN_ROUND_SECONDS))
-        arguments = plan.put_value_bytes, target.records, plan.seconds / count
-        sides = [(load, system) for load in LOADS for system in systems]
-        rounds = alternate(stage, "All loads", sides, count, lambda at, _: systems[at[1]](LOADS[at[0]], *arguments))
+        loads = {
+            (load, system): partial(run, shape, plan.put_value_bytes, target.records)
+            for load, shape in LOADS.items()
+            for system, run in systems.items()
+        }
+        rounds = compare_in_rounds(plan, stage, "All loads", loads, MIN_ROUND_SECONDS)
         intact = target.verify().intact
     results = locality_results(plan.put_value_bytes, round_trip, before, moved_after, rounds, left_out)
     results.details["commands"] = [line for peer in peers for line in peer.command_lines]
@@ -111,15 +113,13 @@ def locality_results(
             rows.append(Row("  rayraft as it starts", before.p50_p99_cells("puts.before")))
         measured = {system: rounds[load, system] for system in SYSTEM_LABELS if (load, system) in rounds}
         for system, stats in measured.items():
-            cells = Latency.median([each.latency for each in stats]).p50_p99_cells(f"{load}.{system}")
+            cells = pooled_latency(stats).p50_p99_cells(f"{load}.{system}")
             if errors := sum(each.error_count for each in stats):
                 cells["failed"] = count_metric(errors)
             rows.append(Row(f"  {SYSTEM_LABELS[system]}", cells))
         for system in [*measured][1:]:
-            ratios = {
-                p: latency_ratio(f"{load}.over_{system}.{p}", percentile_ratio(p, measured[RAYRAFT], measured[system]))
-                for p in ("p50", "p99")
-            }
+            ours, theirs = pooled_latency(measured[RAYRAFT]), pooled_latency(measured[system])
+            ratios = latency_ratios(ours, theirs, f"{load}.over_{system}.")
             rows.append(Row(f"  rayraft / {SYSTEM_LABELS[system]}", ratios))
     if moved_after is None:
         outcome, hidden = f"rayraft's leader did not move within {MOVE_TIMEOUT_SECONDS:.0f} s.", []
@@ -128,7 +128,7 @@ def locality_results(
         hidden = [Metric("moved_after", moved_after, Unit.SECONDS, False)]
     notes = [
         f"Both leaders start on another machine. {outcome}",
-        "etcd's client connects to its leader. Ratios are the medians of the per-round ratios.",
+        "etcd's client connects to its leader. Latencies and their ratios cover all samples of all rounds.",
         *(f"{system} was not measured: {why}" for system, why in left_out.items()),
     ]
     title = f"{TITLE}: {size}-byte values, three members each, {format_duration(round_trip)} round trip"

@@ -29,13 +29,15 @@ from rayraft.errors import RayraftError
 from rayraft.lab.bench.load.bottleneck import watch_cpu
 from rayraft.lab.bench.load.definition import ClientStyle
 from rayraft.lab.bench.load.loops import CallStats
-from rayraft.lab.bench.load.rounds import alternate, median_ratio
+from rayraft.lab.bench.load.rounds import median_ratio
 from rayraft.lab.bench.load.run import run_load
 from rayraft.lab.bench.load.ycsb import key_name
 from rayraft.lab.bench.peers.processes import PEER_CLUSTER_SIZE, wait_until_up
+from rayraft.lab.bench.peers.rounds import ROUNDS_FOOTNOTE, compare_in_rounds, latency_ratios
 from rayraft.lab.bench.peers.systems import LoadShape, PeerSystem, etcd_leader, start_peers
 from rayraft.lab.bench.plan import GroupUnderTest, Plan
 from rayraft.lab.bench.progress import ProgressDisplay
+from rayraft.lab.bench.report.histogram import Histogram
 from rayraft.lab.bench.report.metrics import Latency, Metric, count_metric, latency_ratio, rate_metric, throughput_ratio
 from rayraft.lab.bench.report.results import Results, Row
 from rayraft.lab.bench.report.stats import clock
@@ -99,10 +101,11 @@ def network(plan: Plan, stage: ProgressDisplay) -> Results:
     round_trips = {host: round_trip_to(address) for host, address in candidates.items()}
     batches = batch_scenarios(plan, max(round_trips.values()))
     largest = max(each.shapes[RAYRAFT].clients * each.shapes[RAYRAFT].puts_per_call for each in batches)
+    records = plan.records_for(max(plan.in_flight * plan.peer_batch, largest, *CALLER_COUNTS))
     placement: dict[str, Any] = {"placement": [machine.name for machine in others]} if is_separate else {}
     with (
-        plan.preloaded_group(stage, max(plan.peer_record_count, largest, *CALLER_COUNTS), **placement) as target,
-        start_peers(target.handle, plan, stage, ETCD) as (peers, left_out),
+        plan.preloaded_group(stage, records, **placement) as target,
+        start_peers(target.handle, plan, stage, ETCD, records=records) as (peers, left_out),
     ):
         nodes = {report.host: report.node_id for report in node_reports(target.handle)}
         leader = min(nodes, key=round_trips.__getitem__)
@@ -113,7 +116,12 @@ def network(plan: Plan, stage: ProgressDisplay) -> Results:
         scenarios = [*caller_scenarios(put_latency), *batches]
         systems = [PeerSystem(RAYRAFT, "this", [], partial(run_on_rayraft, target)), *peers]
         round_seconds = max(MIN_ROUND_SECONDS, MIN_ROUND_PUT_LATENCIES * put_latency)
-        rounds = _alternate(plan, stage, systems, scenarios, target.records, round_seconds)
+        loads = {
+            (one.key, system.name): partial(system.run_load, one.shapes[system.name], plan.put_value_bytes, records)
+            for one in scenarios
+            for system in systems
+        }
+        rounds = compare_in_rounds(plan, stage, "All loads", loads, round_seconds)
         intact = target.verify().intact
     layout = Layout({host: round_trips[host] for host in nodes}, leader, is_separate)
     results = network_results(plan.put_value_bytes, layout, scenarios, rounds, left_out)
@@ -137,8 +145,9 @@ def caller_scenarios(put_latency: float) -> list[Scenario]:
 
 
 def batch_scenarios(plan: Plan, round_trip: float) -> list[Scenario]:
-    """Return the throughput scenarios: the same batches for both systems, and each system's best."""
-    in_flight = plan.in_flight * min(MAX_WIDENING, 1 + round(round_trip / ROUND_TRIP_PER_WIDENING_SECONDS))
+    """Return the throughput scenarios: the same batches for both systems, and larger ones for rayraft."""
+    widening = min(MAX_WIDENING, 1 + round(round_trip / ROUND_TRIP_PER_WIDENING_SECONDS))
+    in_flight = plan.adjust("in_flight", plan.in_flight * widening, "longer round trips need more batches in flight")
     same = dict.fromkeys((RAYRAFT, ETCD), LoadShape(in_flight, plan.peer_batch))
     best = {
         RAYRAFT: LoadShape(in_flight, plan.put_many_size),
@@ -146,7 +155,7 @@ def batch_scenarios(plan: Plan, round_trip: float) -> list[Scenario]:
     }
     return [
         Scenario("batches", f"batches of {plan.peer_batch}", same),
-        Scenario("best_batch", "batches, tuned per system", best),
+        Scenario("best_batch", f"batches of {plan.put_many_size:,} against {plan.peer_batch}", best),
     ]
 
 
@@ -156,7 +165,7 @@ def run_on_rayraft(target: GroupUnderTest, shape: LoadShape, _size: int, _record
         load = target.put_only_load(ClientStyle.MANY, shape.clients, shape.puts_per_call, seconds=seconds)
         result = run_load(target.handle, load, target.verifier)
         return CallStats.from_latencies(result.latencies(), result.seconds, result.recorder.errors)
-    begin, latencies, errors, call = clock(), list[float](), list[str](), _timed_get if shape.reads else _timed_put
+    begin, latencies, errors, call = clock(), Histogram(), list[str](), _timed_get if shape.reads else _timed_put
 
     def repeat(index: int) -> None:
         rng = random.Random(f"{target.seed}.{index}")
@@ -164,7 +173,7 @@ def run_on_rayraft(target: GroupUnderTest, shape: LoadShape, _size: int, _record
         while clock() - begin < seconds:
             time.sleep(rng.random() * shape.pause_seconds)
             try:
-                latencies.append(call(target, rng.choice(own_keys)))
+                latencies.add(call(target, rng.choice(own_keys)))
             except RayraftError as error:
                 errors.append(type(error).__name__)
 
@@ -195,25 +204,6 @@ def _timed_get(target: GroupUnderTest, key: int) -> float:
 
 def _put_latency(target: GroupUnderTest) -> float:
     return median(_timed_put(target, 0) for _ in range(CALIBRATION_PUTS))
-
-
-def _alternate(
-    plan: Plan,
-    stage: ProgressDisplay,
-    systems: Sequence[PeerSystem],
-    scenarios: Sequence[Scenario],
-    records: int,
-    round_seconds: float,
-) -> Rounds:
-    """Run every scenario on every system in each round, so that both sides of a ratio are measured close together."""
-    count = max(plan.turns, round(plan.seconds / round_seconds))
-    loads = {
-        (one.key, system.name): partial(system.run_load, one.shapes[system.name])
-        for one in scenarios
-        for system in systems
-    }
-    arguments = plan.put_value_bytes, records, plan.seconds / count
-    return alternate(stage, "All loads", loads, count, lambda side, _: loads[side](*arguments))
 
 
 # --- etcd's leader ----------------------------------------------------------------------------------------------------
@@ -261,7 +251,8 @@ def network_results(
         f"Round trip from the client: {round_trips}. The leaders run on {layout.leader}.",
         f"In both systems, each caller pauses for a random time of up to {format_duration(pause)} (one put) between "
         "calls.",
-        "calls x puts: calls in flight x puts per call. Ratios are the medians of the per-round ratios.",
+        "calls x puts: calls in flight x puts per call",
+        ROUNDS_FOOTNOTE,
         *(f"{system} was not measured: {why}" for system, why in left_out.items()),
     ]
     if not layout.client_is_separate:
@@ -286,9 +277,9 @@ def _scenario_rows(scenario: Scenario, rounds: Rounds) -> list[Row]:
         name = f"{scenario.key}.{system}"
         cells: dict[str, Metric | str] = {"calls x puts": str(shape)}
         cells["ops/s"] = rate_metric(f"{name}.rate", median(calls.rate for calls in measured))
-        cells |= Latency.median([calls.latency for calls in measured]).p50_p99_cells(name)
+        cells |= pooled_latency(measured).p50_p99_cells(name)
         if scenario.baseline:
-            ratio = percentile_ratio("p50", measured, rounds[scenario.baseline, system])
+            ratio = pooled_latency(measured).p50 / pooled_latency(rounds[scenario.baseline, system]).p50
             cells["p50 / 1 caller"] = latency_ratio(f"{name}.p50_over_one_caller", ratio)
         rows.append(Row(f"  {system}", cells))
         if errors := sum(calls.error_count for calls in measured):
@@ -298,14 +289,10 @@ def _scenario_rows(scenario: Scenario, rounds: Rounds) -> list[Row]:
         ratio = median_ratio((calls.rate for calls in ours), (calls.rate for calls in theirs))
         cells = {"ops/s": throughput_ratio(f"{name}.rate", ratio)}
         if scenario.shapes[RAYRAFT] == scenario.shapes[ETCD]:  # the latencies of different loads are not comparable
-            cells |= {p: latency_ratio(f"{name}.{p}", percentile_ratio(p, ours, theirs)) for p in ("p50", "p99")}
+            cells |= latency_ratios(pooled_latency(ours), pooled_latency(theirs), f"{name}.")
         rows.append(Row(f"  {RAYRAFT} / {ETCD}", cells))
     return rows
 
 
-def percentile_ratio(percentile: str, ours: Sequence[CallStats], theirs: Sequence[CallStats]) -> float:
-    """Return the median of the per-round ratios, or the ratio of the pooled rounds if each has too few samples."""
-    pairs = [(mine.latency, other.latency) for mine, other in zip(ours, theirs, strict=True)]
-    if not all(getattr(latency, percentile) > 0 for pair in pairs for latency in pair):
-        pairs = [(Latency.pooled([mine for mine, _ in pairs]), Latency.pooled([other for _, other in pairs]))]
-    return median_ratio(*([getattr(latency, percentile) for latency in side] for side in zip(*pairs, strict=True)))
+def pooled_latency(rounds: Sequence[CallStats]) -> Latency:
+    return Latency.pooled(calls.latency for calls in rounds)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -11,14 +12,22 @@ from typing import Final
 from rayraft.lab.bench.load.caller_processes import start_callers
 from rayraft.lab.bench.load.definition import ClientStyle, Load
 from rayraft.lab.bench.load.loops import CallStats
-from rayraft.lab.bench.load.rounds import alternate, median_ratio
+from rayraft.lab.bench.load.rounds import median_ratio
 from rayraft.lab.bench.load.run import run_load
 from rayraft.lab.bench.load.ycsb import PUT_ONLY_WORKLOAD, WORKLOADS
 from rayraft.lab.bench.peers.processes import PEER_CLUSTER_SIZE
+from rayraft.lab.bench.peers.rounds import ROUNDS_FOOTNOTE, compare_in_rounds, latency_ratios
 from rayraft.lab.bench.peers.systems import LoadShape, PeerSystem, start_peers
 from rayraft.lab.bench.plan import GroupUnderTest, Plan
 from rayraft.lab.bench.progress import ProgressDisplay
-from rayraft.lab.bench.report.metrics import Latency, Metric, count_metric, latency_ratio, rate_metric, throughput_ratio
+from rayraft.lab.bench.report.metrics import (
+    Latency,
+    Metric,
+    count_metric,
+    fraction_metric,
+    rate_metric,
+    throughput_ratio,
+)
 from rayraft.lab.bench.report.results import Results, Row
 from rayraft.lab.bench.session import node_reports
 
@@ -34,17 +43,18 @@ CONCURRENT_ROUND_SECONDS: Final = 1.0
 DISPLAY_NAMES: Final = {
     RAYRAFT_SEPARATE_COMMANDS_KEY: "rayraft, separate commands",
     "sequential": "sequential puts",
-    "best batch": "batches, tuned per system",
+    "best batch": "batches, sizes as shown",
     "1000 singly": "pipelined, 1,000 in flight",
-    "best singly": "pipelined, tuned per system",
+    "best singly": "pipelined, depths as shown",
     "callers": "closed loop, coroutines",
     "threads": "closed loop, threads",
     PROCESSES_SCENARIO: "closed loop, separate processes",
 }
 TABLE_FOOTNOTES: Final = (
-    "calls x puts: calls in flight x puts per call; ops/s, min, max: median and range of the throughput over the "
-    "rounds",
-    "rayraft / peer: the median of the per-round ratios",
+    "calls x puts: calls in flight x puts per call. These are fixed settings, not the result of tuning",
+    "spread: the range of ops/s over the rounds, relative to their median",
+    ROUNDS_FOOTNOTE,
+    "rayraft and etcd are preloaded with the same keys; every system is warmed up, and the order alternates",
     "batch: one transaction; separate commands: one call with many commands, each with its own result",
     "pipelined: unbatched puts, many in flight; closed loop: each caller waits for a reply before its next put",
     "separate processes: a Ray actor and a handle per caller; for etcd, a goroutine and a connection per caller",
@@ -63,14 +73,16 @@ def _heading(scenario: str) -> str:
 
 
 def scenarios(plan: Plan) -> dict[str, dict[str, LoadShape]]:
-    """Return the load shape for each scenario and system. Each system uses its fastest access pattern.
+    """Return the load shape for each scenario and system. Independent clients come first.
 
     An etcd transaction is compared with one `KeyValue.put_many` command.
     """
     packs, wide = LoadShape(plan.in_flight, plan.peer_batch), LoadShape(8 * plan.in_flight, plan.peer_batch)
     best, single = LoadShape(plan.in_flight, plan.put_many_size), LoadShape(1000)
     awaited = LoadShape(plan.callers, use_coroutines=True)  # rayraft's callers are coroutines
+    separate = LoadShape(plan.caller_processes, own_connections=True)
     shapes = {
+        PROCESSES_SCENARIO: dict.fromkeys((RAYRAFT_SYSTEM_KEY, "etcd"), separate),
         "sequential": dict.fromkeys((RAYRAFT_SYSTEM_KEY, "etcd", "PySyncObj"), LoadShape(1)),
         f"batches of {plan.peer_batch}": dict.fromkeys(
             (RAYRAFT_SYSTEM_KEY, RAYRAFT_SEPARATE_COMMANDS_KEY, "etcd"), packs
@@ -88,13 +100,10 @@ def scenarios(plan: Plan) -> dict[str, dict[str, LoadShape]]:
         },
         "callers": {RAYRAFT_SYSTEM_KEY: awaited, "etcd": LoadShape(plan.callers)},
         "threads": {RAYRAFT_SYSTEM_KEY: LoadShape(plan.callers, use_threads=True), "etcd": LoadShape(plan.callers)},
-        "sequential reads": dict.fromkeys(
-            (RAYRAFT_SYSTEM_KEY, "etcd"), LoadShape(1, reads=True)
-        ),  # reads what was put before
+        "sequential reads": dict.fromkeys((RAYRAFT_SYSTEM_KEY, "etcd"), LoadShape(1, reads=True)),
     }
-    if plan.caller_processes:  # runs last, because it adds keys to rayraft's store
-        separate = LoadShape(plan.caller_processes, own_connections=True)
-        shapes[PROCESSES_SCENARIO] = dict.fromkeys((RAYRAFT_SYSTEM_KEY, "etcd"), separate)
+    if not plan.caller_processes:
+        del shapes[PROCESSES_SCENARIO]
     return shapes
 
 
@@ -106,7 +115,7 @@ class SystemResult:
     system: str
     shape: str
     rates: list[float]  # per round
-    latency: Latency  # medians over the rounds
+    latency: Latency  # of all rounds together
     errors: int
     p50s: list[float] = field(default_factory=list)  # per round
     p99s: list[float] = field(default_factory=list)
@@ -116,21 +125,13 @@ class SystemResult:
         latencies, errors = [turn.latency for turn in turns], sum(turn.error_count for turn in turns)
         p50s, p99s = [latency.p50 for latency in latencies], [latency.p99 for latency in latencies]
         rates = [turn.rate for turn in turns]
-        return cls(contest, system, str(shape), rates, Latency.median(latencies), errors, p50s, p99s)
+        return cls(contest, system, str(shape), rates, Latency.pooled(latencies), errors, p50s, p99s)
 
     def ratios_to(self, other: SystemResult, name: str) -> dict[str, Metric | str]:
-        """Return the medians of the per-round ratios to another system."""
-        cells: dict[str, Metric | str] = {}
-        for column, figure, ours, theirs in (
-            ("ops/s", partial(throughput_ratio, name), self.rates, other.rates),
-            ("p50", partial(latency_ratio, f"{name}_p50"), self.p50s, other.p50s),
-            ("p99", partial(latency_ratio, f"{name}_p99"), self.p99s, other.p99s),
-        ):
-            if (ratio := median_ratio(ours, theirs)) > 0:
-                cells[column] = figure(ratio)
-            elif column != "ops/s":  # the rounds are too short for this percentile
-                cells[column] = figure(getattr(self.latency, column) / getattr(other.latency, column))
-        return cells
+        """Return the median of the per-round throughput ratios to another system, and the ratios of the latencies."""
+        ratio = median_ratio(self.rates, other.rates)
+        cells: dict[str, Metric | str] = {"ops/s": throughput_ratio(name, ratio)} if ratio > 0 else {}
+        return cells | latency_ratios(self.latency, other.latency, f"{name}_")
 
 
 def peers(plan: Plan, stage: ProgressDisplay) -> Results:
@@ -140,8 +141,8 @@ def peers(plan: Plan, stage: ProgressDisplay) -> Results:
     """
     plan = replace(plan, nodes=PEER_CLUSTER_SIZE).with_settings(fsync=True)
     with (
-        plan.shared_group(stage, plan.peer_record_count) as target,
-        start_peers(target.handle, plan, stage, "etcd", "PySyncObj") as (others, left_out),
+        plan.shared_group(stage, plan.records_for(max(plan.peer_record_count, plan.caller_processes))) as target,
+        start_peers(target.handle, plan, stage, "etcd", "PySyncObj", records=target.records) as (others, left_out),
     ):
         systems = [
             PeerSystem(RAYRAFT_SYSTEM_KEY, "this", [], partial(_run_load_on_rayraft, target, ClientStyle.MANY)),
@@ -181,16 +182,8 @@ def run_contest(
         if one.name in shapes
     }
     is_sequential = shapes[systems[0].name].clients == 1
-    count = max(
-        plan.turns, round(plan.seconds / (SEQUENTIAL_ROUND_SECONDS if is_sequential else CONCURRENT_ROUND_SECONDS))
-    )
-
-    def measure(name: str, number: int) -> CallStats:
-        if plan.warmup and not number:
-            loads[name](plan.warmup)
-        return loads[name](plan.seconds / count)
-
-    rounds = alternate(stage, f"Puts ({contest})", loads, count, measure)
+    round_seconds = SEQUENTIAL_ROUND_SECONDS if is_sequential else CONCURRENT_ROUND_SECONDS
+    rounds = compare_in_rounds(plan, stage, _display_name(contest).capitalize(), loads, round_seconds)
     return [SystemResult.from_rounds(contest, name, shapes[name], stats) for name, stats in rounds.items()]
 
 
@@ -203,12 +196,14 @@ def _run_processes_contest(
 ) -> tuple[list[SystemResult], bool]:
     """Measure callers in separate processes. Return the results, and whether their writes are intact."""
     count = plan.caller_processes
-    # The preloaded keys belong to the target's verifier, which does not see the writes of other processes.
-    keys = range(target.records, target.records + max(target.records, count))
-    start = start_callers(target.handle, count, keys, plan.put_value_bytes, plan.seed)
+    start = start_callers(target.handle, count, range(target.records), plan.put_value_bytes, plan.seed)
     with stage.enter_with_progress(f"Starting {count} caller processes", start) as callers:
         ours = PeerSystem(RAYRAFT_SYSTEM_KEY, "this", [], lambda _shape, _size, _records, seconds: callers.run(seconds))
-        return run_contest(plan, stage, PROCESSES_SCENARIO, [ours, *others], shapes, len(keys)), callers.is_intact()
+        measured = run_contest(plan, stage, PROCESSES_SCENARIO, [ours, *others], shapes, target.records)
+        intact = callers.is_intact()
+    # The target's verifier does not see the writes of other processes, so it takes the keys back.
+    target.verifier.preload_records(target.handle, target.records)
+    return measured, intact
 
 
 def _run_load_on_rayraft(
@@ -251,7 +246,7 @@ def results_by_system(
             name = f"{contest}.{system}".replace(" ", "_")
             cells: dict[str, Metric | str] = {"calls x puts": one.shape}
             cells["ops/s"] = rate_metric(f"{name}.rate", median(one.rates))
-            cells |= {"min": rate_metric("", min(one.rates)), "max": rate_metric("", max(one.rates))}
+            cells["spread"] = fraction_metric((max(one.rates) - min(one.rates)) / (median(one.rates) or math.nan))
             rows.append(Row(f"  {_display_name(system)}", {**cells, **one.latency.p50_p99_cells(name)}))
             if one.errors:
                 rows.append(Row(f"  {_display_name(system)}, failed", {"calls x puts": count_metric(one.errors)}))

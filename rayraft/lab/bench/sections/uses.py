@@ -26,13 +26,14 @@ _USES: Final = {
     "shards": f"{_TIMED} shards",
     "reshard": f"{_TIMED} shards snapshot_keys",
     "peers": f"{_TIMED} etcd callers caller_processes outstanding batch in_flight",
-    "network": f"{_STORE} seconds etcd batch in_flight",
-    "locality": f"{_STORE} seconds etcd",
+    "steady_state": f"{_TIMED} etcd caller_processes",
+    "network": f"{_TIMED} etcd batch in_flight",
+    "locality": f"{_TIMED} etcd",
     "gateway": f"{_GROUP} records value_size seconds warmup etcd batch in_flight",
     "disk": f"{_GROUP} seed seconds commands etcd disk_gb disk_references disk_minutes",
-    "workers": f"{_TIMED} etcd caller_processes in_flight",
-    "handles": f"{_TIMED} etcd callers in_flight",
-    "slow_disk": f"{_TIMED} etcd sync_delay_ms in_flight",
+    "workers": f"{_TIMED} etcd caller_processes",
+    "handles": f"{_TIMED} etcd callers",
+    "slow_disk": f"{_TIMED} etcd sync_delay_ms",
     "large_calls": f"{_GROUP} seed warmup array_mb pushes",
     "growth": f"{_GROUP} warmup growth_records",
     "kills": f"{_STORE} kills",
@@ -53,6 +54,7 @@ _USES: Final = {
 # The options that a section sets itself, whatever the user gives. `links` measures both settings.
 FIXED_OPTIONS: Final[dict[str, dict[str, Any]]] = {
     **{name: {"nodes": 3, "fsync": True} for name in ("peers", "network", "locality", "gateway", "workflows")},
+    "steady_state": {"fsync": True},
     "tls": {"links": True},
     "links": {"links": None},
 }

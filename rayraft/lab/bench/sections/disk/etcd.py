@@ -12,8 +12,9 @@ from typing import Any, Final
 from urllib.request import Request, urlopen
 
 from rayraft.lab.bench.peers.etcd_binary import find_etcd
+from rayraft.lab.bench.peers.etcd_client import build_etcd_client
 from rayraft.lab.bench.peers.processes import LOOPBACK, PeerProcess
-from rayraft.lab.bench.peers.systems import ETCD_QUOTA_BYTES, LoadShape, build_etcd_client, etcd_commands, run_etcd_load
+from rayraft.lab.bench.peers.systems import ETCD_QUOTA_BYTES, LoadShape, etcd_commands, run_etcd_load
 from rayraft.lab.bench.plan import Plan
 from rayraft.lab.bench.report.metrics import Latency
 from rayraft.lab.bench.report.stats import clock
@@ -91,7 +92,9 @@ class GrowingEtcd:
     def measure_latency(self, column: DiskColumn) -> None:
         for key in ("put", "get"):
             shape = LoadShape(1, reads=key == "get")
-            column.record(key, self._run(shape, min(ETCD_LATENCY_SECONDS, self._plan.seconds))[0].p50)
+            seconds = min(ETCD_LATENCY_SECONDS, self._plan.seconds)
+            self._run(shape, seconds / 4)  # a warm-up, as rayraft has
+            column.record(key, self._run(shape, seconds)[0].p50)
 
     def measure_usage(self, column: DiskColumn) -> None:
         column.record("memory_final", self._sampler.sample().resident)

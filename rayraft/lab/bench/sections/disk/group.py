@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import os
 import random
-import secrets
 import shutil
 import signal
 import threading
@@ -23,8 +22,10 @@ import ray
 from rayraft.errors import CommandTimeout, NoQuorum, Overloaded, RayraftError
 from rayraft.lab.bench.faults import wait_until_caught_up
 from rayraft.lab.bench.load.loops import measure_interleaved
+from rayraft.lab.bench.observe import record_group
 from rayraft.lab.bench.plan import Plan
 from rayraft.lab.bench.report.stats import clock
+from rayraft.lab.bench.scratch import temporary_group_name
 from rayraft.lab.bench.sections.disk.process_memory import MemorySampler
 from rayraft.lab.bench.sections.disk.table import DISK_VALUE_BYTES, STEP_TIMEOUT_SECONDS, DiskColumn, allocated_bytes
 from rayraft.lab.bench.session import node_reports
@@ -67,7 +68,7 @@ class GrowingGroup:
 
     def __init__(self, plan: Plan, cls: type, directory: Path, sampler: MemorySampler) -> None:
         self._plan, self._cls, self._directory, self._sampler = plan, cls, directory, sampler
-        self._name = f"bench-{secrets.token_hex(4)}"
+        self._name = temporary_group_name()
         self._handle: Any = None
         self._batches = 0
         self._other_keys: set[str] = set()
@@ -95,6 +96,7 @@ class GrowingGroup:
         seconds, self._term = clock() - begin, 0
         self._observe()
         wait_until_caught_up(self._handle.cluster, timeout)
+        record_group(self._handle)
         return seconds
 
     def _observe(self) -> None:

@@ -11,17 +11,16 @@ from typing import Final, TypeAlias
 from rayraft.client.handle import Handle
 from rayraft.lab.bench.load.caller_processes import CallerProcesses, start_callers
 from rayraft.lab.bench.load.loops import CallStats
-from rayraft.lab.bench.load.rounds import alternate, median_ratio
+from rayraft.lab.bench.load.rounds import median_ratio
+from rayraft.lab.bench.peers.rounds import LATENCY_FIELDS, compare_in_rounds
 from rayraft.lab.bench.peers.systems import LoadShape, PeerSystem, start_peers
 from rayraft.lab.bench.plan import Plan
 from rayraft.lab.bench.progress import ProgressDisplay
-from rayraft.lab.bench.report.metrics import Latency, Metric, Unit, count_metric, percentile_metric
+from rayraft.lab.bench.report.metrics import Latency, Metric, Unit, count_metric
 from rayraft.lab.bench.report.results import Results, Row
 
 Round: TypeAlias = dict[str, Metric]  # one system's figures, by row
 ROUND_SECONDS: Final = 1.0
-MIN_WARM_UP_SECONDS: Final = 0.2
-FILL_TIMEOUT_SECONDS: Final = 600.0
 
 
 @contextlib.contextmanager
@@ -33,9 +32,6 @@ def preloaded_etcd(
         if not started:
             yield None, [f"etcd was not measured: {left_out['etcd']}"]
             return
-        batch = max(1, min(plan.peer_batch, plan.record_count, (1 << 20) // plan.put_value_bytes))  # etcd's limits
-        shape = LoadShape(plan.in_flight, batch, fill=True)
-        started[0].run_load(shape, plan.put_value_bytes, plan.record_count, FILL_TIMEOUT_SECONDS)
         yield started[0], [] if plan.settings.fsync else ["etcd syncs, but rayraft does not"]
 
 
@@ -44,7 +40,8 @@ def preloaded_callers(handle: Handle, plan: Plan, stage: ProgressDisplay, count:
     """Start caller processes that have divided the plan's records among them and written each one."""
     start = start_callers(handle, count, range(plan.record_count), plan.put_value_bytes, plan.seed)
     with stage.enter_with_progress(f"Starting {count} caller processes", start) as callers:
-        callers.preload()
+        with stage.phase(f"Loading {plan.record_count:,} records of {plan.put_value_bytes:,} bytes"):
+            callers.preload()
         yield callers
 
 
@@ -58,14 +55,18 @@ def run_rounds(
     plan: Plan, stage: ProgressDisplay, systems: Mapping[str, Callable[[float], Round]]
 ) -> dict[str, list[Round]]:
     """Call each system's function with the length of a round, until they add up to the plan's seconds."""
-    for measure in stage.track("Warming up", [*systems.values()]):
-        measure(max(plan.warmup, MIN_WARM_UP_SECONDS))
-    count = max(plan.turns, round(plan.seconds / ROUND_SECONDS))
-    return alternate(stage, "Measuring", systems, count, lambda name, _: systems[name](plan.seconds / count), swap=True)
+    return compare_in_rounds(plan, stage, "Measuring", systems, ROUND_SECONDS)
 
 
-def p50_metric(name: str, calls: CallStats) -> Metric:
-    return percentile_metric(f"{name}.p50", calls.latency.p50, 50, calls.latency.count, calls.latency)
+def latency_rows(operation: str, setting: str, name: str, calls: CallStats) -> Round:
+    """Return a row for each percentile and for the maximum. `_combine_rounds` pools them by their names."""
+    latency = calls.latency
+    return {
+        f"{operation} {column}, {setting}": Metric(
+            f"{name}.{field}", getattr(latency, field), Unit.SECONDS, False, latency.count, latency
+        )
+        for column, field in LATENCY_FIELDS.items()
+    }
 
 
 def failed_calls(*loads: CallStats) -> Round:
@@ -81,17 +82,22 @@ def paired_results(title: str, rounds: Mapping[str, Sequence[Round]], notes: Seq
         numbers = values[first.name] = {system: [one.value for one in metrics] for system, metrics in series.items()}
         if "etcd" in series and first.unit in (Unit.SECONDS, Unit.PER_SECOND):
             ratio = median_ratio(numbers["rayraft"], numbers["etcd"])
+            if first.source:
+                ratio = cells["rayraft"].value / cells["etcd"].value
             cells["rayraft / etcd"] = Metric(f"of_etcd.{first.name}", ratio, Unit.RATIO, first.more_is_better)
         rows.append(Row(label, cells))
-    notes = [f"medians of {len(rounds['rayraft'])} rounds; each ratio is the median of the per-round ratios", *notes]
-    return Results(title, rows, notes, details={"rounds": values}, intact=intact)
+    method = (
+        f"latencies and their ratios cover all samples of {len(rounds['rayraft'])} rounds; counts are totals; other "
+        "figures and ratios are medians over the rounds"
+    )
+    return Results(title, rows, [method, *notes], details={"rounds": values}, intact=intact)
 
 
 def _combine_rounds(system: str, metrics: Sequence[Metric]) -> Metric:
-    """Return the total of a count, or the median of any other figure."""
+    """Return the total of a count, a percentile of all samples, or the median of any other figure."""
     first, values = metrics[0], [one.value for one in metrics if not math.isnan(one.value)]
     name, value = f"{system}.{first.name}", sum(values) if first.unit is Unit.COUNT else median(values or [math.nan])
     if latencies := [one.source for one in metrics if one.source]:
         pooled = Latency.pooled(latencies)
-        return Metric(name, value, first.unit, first.more_is_better, pooled.count, pooled)
+        return Metric(name, getattr(pooled, name.rpartition(".")[2]), first.unit, False, pooled.count, pooled)
     return Metric(name, value, first.unit, first.more_is_better)

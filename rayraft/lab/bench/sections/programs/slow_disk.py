@@ -16,6 +16,7 @@ from rayraft.lab.bench.load.loops import CallStats
 from rayraft.lab.bench.plan import SLOW_DISK_WRITERS, Plan
 from rayraft.lab.bench.progress import ProgressDisplay
 from rayraft.lab.bench.report.metrics import (
+    Latency,
     latency_ratio,
 )
 from rayraft.lab.bench.report.results import Results
@@ -23,7 +24,7 @@ from rayraft.lab.bench.sections.programs.paired import (
     Round,
     etcd_calls,
     failed_calls,
-    p50_metric,
+    latency_rows,
     paired_results,
     preloaded_callers,
     preloaded_etcd,
@@ -60,7 +61,7 @@ def slow_disk(plan: Plan, stage: ProgressDisplay) -> Results:
             if etcd:
                 run = partial(etcd_calls, etcd, plan)
                 systems["etcd"] = partial(_round, partial(run, 1), partial(run, SLOW_DISK_WRITERS))
-            rounds = run_rounds(plan, stage, systems)
+            rounds = {system: _with_slowdown(own) for system, own in run_rounds(plan, stage, systems).items()}
             if {node.pid for node in node_reports(handle)} != {node.pid for node in nodes}:
                 warn("restart", "A node restarted, after which its syncs were not delayed.")
             return paired_results(title, rounds, notes, writers.is_intact() and reader.verify().intact)
@@ -79,11 +80,19 @@ def _round(one: Callable[..., CallStats], writers: Callable[[float], CallStats],
         gets = one(seconds, reads=True)
     crowd = f"{SLOW_DISK_WRITERS} writers"
     return {
-        "read p50, alone": p50_metric("read_alone", lone_gets),
-        f"read p50, beside {crowd}": p50_metric("read_beside_writers", gets),
-        "read beside writers / alone": latency_ratio("read_slowdown", gets.latency.p50 / lone_gets.latency.p50),
-        "put p50, alone": p50_metric("put_alone", lone_puts),
-        f"put p50, {crowd}": p50_metric("put", puts),
-        f"put p50, {crowd} and the reader": p50_metric("put_beside_reader", writing.result()),
+        **latency_rows("read", "alone", "read_alone", lone_gets),
+        **latency_rows("read", f"beside {crowd}", "read_beside_writers", gets),
+        **latency_rows("put", "alone", "put_alone", lone_puts),
+        **latency_rows("put", crowd, "put", puts),
+        **latency_rows("put", f"{crowd} and the reader", "put_beside_reader", writing.result()),
         **failed_calls(lone_puts, lone_gets, puts, gets, writing.result()),
     }
+
+
+def _with_slowdown(rounds: list[Round]) -> list[Round]:
+    """Add the factor by which writers slow the median read, over all rounds together."""
+    alone, beside = (
+        Latency.pooled(cell.source for one in rounds for cell in one.values() if cell.source and cell.name == name).p50
+        for name in ("read_alone.p50", "read_beside_writers.p50")
+    )
+    return [{"read beside writers / alone": latency_ratio("read_slowdown", beside / alone), **one} for one in rounds]

@@ -1,0 +1,135 @@
+"""Comparisons with etcd treat both systems alike, and report rare pauses."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import asdict
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+from rich.console import Console
+
+from rayraft.errors import RayraftError
+from rayraft.lab.bench.load.bottleneck import collect_warnings, warn
+from rayraft.lab.bench.load.loops import CallStats
+from rayraft.lab.bench.peers import etcd_client
+from rayraft.lab.bench.peers.processes import NotInstalled
+from rayraft.lab.bench.peers.rounds import compare_in_rounds
+from rayraft.lab.bench.peers.systems import LoadShape, PeerSystem, parse_etcd_stats, preload_etcd, start_peers
+from rayraft.lab.bench.plan import Plan
+from rayraft.lab.bench.progress import ProgressDisplay
+from rayraft.lab.bench.report.curve_plot import points_until_saturation
+from rayraft.lab.bench.sections.curve import Curve, curve_results, measure_curves
+from rayraft.lab.bench.sections.peer_comparison import SystemResult, scenarios
+from rayraft.lab.bench.sections.programs.paired import latency_rows, paired_results
+from tests.bench.support import metrics, rounds_of
+
+STAGE = ProgressDisplay(Console(quiet=True))
+ONE_SLOW_ROUND, NO_SLOW_ROUND = rounds_of(0.001, 0.1, 0.001), rounds_of(0.002, 0.002, 0.002)
+
+
+def test_every_system_is_warmed_up_and_the_order_alternates() -> None:
+    calls: list[str] = []
+
+    def load(name: str, _: float) -> int:
+        if len(calls) < 2:
+            warn("cpu", "during the warm-up")
+        calls.append(name)
+        return len(calls)
+
+    with collect_warnings() as warnings:
+        rounds = compare_in_rounds(Plan(seconds=4), STAGE, "", {name: partial(load, name) for name in "ab"}, 1)
+    assert rounds == {"a": [3, 6, 7, 10], "b": [4, 5, 8, 9]}
+    assert not warnings
+
+
+def test_one_slow_round_appears_in_the_ratios_of_the_tail() -> None:
+    ours, theirs = (SystemResult.from_rounds("", "", LoadShape(1), each) for each in (ONE_SLOW_ROUND, NO_SLOW_ROUND))
+    ratios: dict[str, Any] = ours.ratios_to(theirs, "put")
+    found = [ratios[column].value for column in ("p50", "p99", "p99.9", "max")]
+    assert found == pytest.approx([0.5, 50, 50, 50], rel=1e-3)
+
+
+def test_paired_percentiles_cover_all_rounds() -> None:
+    both = {"rayraft": ONE_SLOW_ROUND, "etcd": NO_SLOW_ROUND}
+    rounds = {name: [latency_rows("put", "alone", "put", calls) for calls in own] for name, own in both.items()}
+    values = metrics(paired_results("", rounds, [], True))
+    assert (values["rayraft.put.p999"], values["of_etcd.put.p99"]) == pytest.approx((0.1, 50))
+
+
+def test_independent_clients_come_first() -> None:
+    assert next(iter(scenarios(Plan()))) == "processes"
+
+
+def test_transactions_count_once_per_put_and_a_final_stall_counts_as_empty_seconds() -> None:
+    printed = {"seconds": 3.5, "errors": 0, "late": 0, "histogram": {"1024": 7}, "total": 7e-6, "max": 2e-6}
+    calls = parse_etcd_stats({**printed, "completions": [5, 2]}, LoadShape(1, 10), 3)
+    assert (calls.rate, calls.latency.max, calls.per_second) == (20, 2e-6, (50, 20, 0))
+
+
+def test_incomplete_preload_is_not_measured() -> None:
+    etcd = PeerSystem("etcd", "", [], lambda *_: rounds_of(0.001, samples=99)[0])
+    with pytest.raises(NotInstalled, match="only 99 of 100 records"):
+        preload_etcd(etcd, Plan(), 100)
+
+
+@pytest.mark.parametrize("package", etcd_client.VERSION_FILES)
+def test_client_sources_of_either_layout_are_found_in_gopath(
+    package: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(etcd_client, "DEBIAN_GOPATH", str(tmp_path / "debian"))
+    monkeypatch.setenv("GOPATH", str(tmp_path))
+    with pytest.raises(NotInstalled, match="set GOPATH"):
+        etcd_client.find_client_sources()
+    file = tmp_path / "src" / etcd_client.VERSION_FILES[package]
+    for directory in (tmp_path / "src" / package, file.parent):
+        directory.mkdir(parents=True)
+    file.write_text('MinClusterVersion = "3.0.0"\nVersion   = "3.9.1"\n')
+    assert etcd_client.find_client_sources()[1:] == (package, "3.9.1")
+
+
+def test_curve_drops_the_warnings_of_discarded_attempts_and_does_not_plot_limited_points() -> None:
+    # Whether each attempt falls behind, and its warning: a warm-up, then 200/s twice, 500/s, and 1,000/s twice.
+    attempts = iter([(False, "warm-up"), (True, "retried"), (False, ""), (False, "kept"), (True, ""), (True, "")])
+
+    def system(rate: float, seconds: float, _: object) -> CallStats:
+        is_behind, warning = next(attempts)
+        if warning:
+            warn(warning, warning)
+        return CallStats.from_latencies([0.001] * int(rate * seconds), seconds * (1.5 if is_behind else 1), {})
+
+    with collect_warnings() as warnings:
+        points = measure_curves(Plan(seconds=4), STAGE, {"etcd": system}, 3)["etcd"]
+    assert [*warnings] == ["kept"]
+    assert [round(one.achieved) for one in points_until_saturation([[*map(asdict, points)]])] == [200, 667]
+    rows = curve_results(256, 1, [Curve("etcd", 3, points)], {}).rows
+    assert [row.name.endswith("*") for row in rows[1:]] == [False, True, False]
+
+
+def test_stored_point_with_many_late_calls_is_not_plotted() -> None:
+    point = {"achieved": 100, "latency": asdict(NO_SLOW_ROUND[0].latency), "errors": {}}
+    on_time, late = [{**point, "late": 0}], [{**point, "late": 500}]
+    assert not points_until_saturation([late, late, on_time])
+    assert [one.samples for one in points_until_saturation([late, on_time, on_time])] == [4000]
+
+
+@pytest.fixture
+def etcd(ray_cluster: None) -> Iterator[PeerSystem]:
+    with start_peers(None, Plan(), STAGE, "etcd", size=1, records=2500) as (started, left_out):
+        if not started:
+            pytest.skip(left_out["etcd"])
+        yield started[0]
+
+
+@pytest.mark.long
+@pytest.mark.cluster
+def test_etcd_is_preloaded_and_its_verification_detects_a_missing_record(etcd: PeerSystem) -> None:
+    shape = LoadShape(3, verify=True)
+    assert not etcd.run_load(shape, 256, 2500, 0.2).error_count
+    with pytest.raises(RayraftError, match="user000000002500 is missing"):
+        etcd.run_load(shape, 256, 2501, 0)
+    with pytest.raises(NotInstalled, match="cannot be preloaded"):
+        preload_etcd(etcd, Plan(value_size=2 << 20), 1)
+    assert "--auto-compaction-mode periodic" in etcd.command_lines[0]

@@ -1,0 +1,57 @@
+"""The `steady-state` section."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+import rayraft
+from rayraft.lab.bench.peers.activity import Activity
+from rayraft.lab.bench.plan import Plan
+from rayraft.lab.bench.sections.steady_state import SteadyRun, steady_results, system_order
+from tests.bench.support import metrics, rounds_of
+
+
+def run(latency: float, per_second: tuple[int, ...], activity: Activity, intact: bool = True) -> SteadyRun:
+    return SteadyRun(replace(rounds_of(latency)[0], per_second=per_second), activity, intact)
+
+
+def test_each_system_goes_first_once_in_three_repeats() -> None:
+    orders = [system_order(repeat) for repeat in range(3)]
+    assert [order[0] for order in orders] == orders[0] == ["KeyValue", "DiskKeyValue", "etcd"]
+    assert all({*order} == {*orders[0]} for order in orders)
+
+
+def test_results_show_stalls_lost_writes_and_a_run_without_a_compaction() -> None:
+    runs = {
+        "etcd": run(0.002, (4, 8), Activity(0, 3, 1, 0)),
+        "KeyValue": run(0.001, (9, 0, 9), Activity(2, 5), intact=False),
+    }
+    results = steady_results(Plan(), runs, {})
+    values = metrics(results)
+    assert results.columns == ["KeyValue", "etcd", "KeyValue / etcd"]
+    assert (values["memory.slowest_second"], values["memory.leader_changes"]) == (0, 2)
+    assert values["memory.of_etcd.p999"] == pytest.approx(0.5)
+    assert "periodic work of etcd:" in results.notes[-1]
+    assert not results.intact
+    assert json.loads(json.dumps(results.as_json()))["order"] == ["etcd", "KeyValue"]
+
+
+def test_activity_is_the_largest_increase_on_a_node_that_kept_running() -> None:
+    before = {"a": Activity(2, 10), "b": Activity(2, 1), "stopped": Activity(2, 0)}
+    after = {"a": Activity(3, 12), "b": Activity(3, 4), "restarted": Activity(4, 9)}
+    assert Activity.between(before, after) == Activity(2, 3)
+
+
+@pytest.mark.long
+@pytest.mark.cluster
+def test_every_system_is_measured_and_verified(ray_cluster: None, tmp_path: Path) -> None:
+    file = tmp_path / "report.json"
+    rayraft.benchmark("steady-state", nodes=1, seconds=1, records=500, caller_processes=2, json=file)
+    saved = json.loads(file.read_text())["repeats"][0]["steady_state"]
+    assert saved["intact"]
+    assert [*saved["runs"], *saved["left_out"]] == ["KeyValue", "DiskKeyValue", "etcd"]
+    assert all(len(one["calls"]["per_second"]) == 1 for one in saved["runs"].values())
