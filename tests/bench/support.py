@@ -63,7 +63,8 @@ def text(shown: object) -> str:
 
 
 def example_archive_results(speed: float = 1.0, size: int = 10**9) -> Results:
-    archived, plain = RoundSamples([0.001 / speed], [9e4 * speed], [9.5e4]), RoundSamples([0.001], [1e5], [1e5])
+    archived = RoundSamples([0.001 / speed], [9e4 * speed], [9.5e4], [constant(0.001 / speed)])
+    plain = RoundSamples([0.001], [1e5], [1e5], [constant(0.001)])
     cost = WriteCost(archived, plain, Latency.from_samples([0.01] * 100), 1.1 / speed, 1.7 / speed)
     history = HistoryCost(10**6, (2.0, 2.0), (25 if speed >= 1 else 26, 25))
     return archive_results("a store", cost, RestoreTimes(size, 12 / speed, (9.0, 11.0), 2.0), history, True)
@@ -110,6 +111,10 @@ SURROUNDINGS = {
     "cores": 2, "processor": "one <of> them", "memory_bytes": 1 << 30, "system": "Linux", "load_average": 0.1,
     "niceness": -5, "RAY_worker_niceness": "15",
 }  # fmt: skip
+
+
+def constant(seconds: float) -> Latency:
+    return Latency.from_samples([seconds] * 100)
 
 
 def latency(seconds: float) -> Latency:
@@ -208,11 +213,11 @@ def everything(speed: float) -> dict[str, Results]:
         "network": plain("1.p50", 0.01),
         "locality": plain("puts.rayraft.p50", 0.005),
         "coordination": replace(
-            locks, rows=[*locks.rows, *workflow_rows([0.001], [0.001], [0.05] * 2, 0.5, [1.5] * 2)]
+            locks, rows=[*locks.rows, *workflow_rows([constant(0.001)], [constant(0.001)], [0.05] * 2, 0.5, [1.5] * 2)]
         ),
         "workflows": workflow_results(
             500,
-            {"rayraft": [0.001], "DBOS": [0.002]},
+            {"rayraft": [constant(0.001)], "DBOS": [constant(0.002)]},
             {"rayraft": [400], "DBOS": [100]},
             "DBOS 3",
             bulk_rates={"rayraft": [800], "DBOS": [200]},

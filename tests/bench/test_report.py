@@ -42,6 +42,7 @@ from rayraft.machine.routes import initial_shard_for_key
 from rayraft.ray.settings import Settings
 from tests.bench.support import (
     SURROUNDINGS,
+    constant,
     everything,
     latency,
     text,
@@ -299,7 +300,7 @@ def test_performance_target_names_the_comparison_system_that_is_not_installed(re
     report.repeats = [{"coordination": times}]
     assert judgement(report, "lock and unlock / kazoo on ZooKeeper") == "kazoo is not installed"
     report.repeats = [
-        {"workflows": workflow_results(500, {"rayraft": [1.0]}, {"rayraft": [1.0]}, "DBOS is not installed")}
+        {"workflows": workflow_results(500, {"rayraft": [constant(1.0)]}, {"rayraft": [1.0]}, "DBOS is not installed")}
     ]
     assert judgement(report, "runs/s / DBOS") == "DBOS is not installed"
 

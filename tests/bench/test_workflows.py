@@ -26,7 +26,7 @@ from rayraft.lab.bench.progress import ProgressDisplay
 from rayraft.lab.bench.report.results import Results
 from rayraft.lab.bench.sections.workflows import throughput, workflow_results, workflows
 from rayraft.lab.bench.session import DataDirSettings
-from tests.bench.support import named, text
+from tests.bench.support import constant, named, text
 
 KEYS = "step_p50", "rate", "bulk_rate"
 SCALING = {"agent.growth", "agent.replay", "cancel.growth", "cancel.elections"}
@@ -114,7 +114,9 @@ def test_postgres_lookup_picks_the_newest_complete_installation(
 
 def test_ratio_to_dbos_is_the_median_of_the_per_round_ratios() -> None:
     rounds = {"rayraft": [1.0, 2.0, 9.0], "DBOS": [4.0, 1.0, 3.0]}
-    found = named(workflow_results(500, rounds, rounds, "DBOS 3"))
+    steps = {name: [*map(constant, values)] for name, values in rounds.items()}
+    found = named(workflow_results(500, steps, rounds, "DBOS 3"))
+    assert (found["rayraft.step_p99"], found["of_dbos.step_p50"]) == (9.0, 2.0)
     assert (found["rayraft.rate"], found["DBOS.rate"], found["of_dbos.rate"]) == (2.0, 3.0, 2.0)
 
 

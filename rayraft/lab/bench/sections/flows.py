@@ -8,7 +8,6 @@ import signal
 import threading
 import time
 from itertools import pairwise
-from statistics import median
 from typing import Any, Final
 
 import ray
@@ -21,11 +20,11 @@ from rayraft.coordination.steps import step
 from rayraft.lab.bench.load.rounds import median_ratio
 from rayraft.lab.bench.progress import ProgressDisplay
 from rayraft.lab.bench.report.metrics import (
+    Latency,
     count_metric,
     duration_metric,
     latency_ratio,
     median_metric,
-    percentile_metric,
 )
 from rayraft.lab.bench.report.results import Row
 from rayraft.lab.bench.report.stats import clock
@@ -72,12 +71,14 @@ class WorkflowWorkerActor:
 
 def measure_workflows(coord: Handle, kv: Handle, value: bytes, kills: int, stage: ProgressDisplay) -> list[Row]:
     """Measure step latency, worker failover, and the time to resume a long run."""
-    per_turn, steps, puts = LONG_RUN_STEPS // MEASUREMENT_ROUNDS, list[float](), list[float]()
+    per_turn, steps, puts = LONG_RUN_STEPS // MEASUREMENT_ROUNDS, list[Latency](), list[Latency]()
     for turn in stage.track(
         f"Running {LONG_RUN_STEPS:,} workflow steps, alternating with puts", range(1, MEASUREMENT_ROUNDS + 1)
     ):
-        steps.append(median(later - earlier for earlier, later in pairwise(_resume_run(coord, turn * per_turn))))
-        puts.append(median(_time_call(lambda: kv.put("alone", value)) for _ in range(per_turn // MEASUREMENT_ROUNDS)))
+        times = _resume_run(coord, turn * per_turn)
+        steps.append(Latency.from_samples(later - earlier for earlier, later in pairwise(times)))
+        calls = range(per_turn // MEASUREMENT_ROUNDS)
+        puts.append(Latency.from_samples(_time_call(lambda: kv.put("alone", value)) for _ in calls))
     gaps = [
         _measure_worker_kill(coord, f"deadly {number}")
         for number in stage.track("Killing workflow workers", range(kills))
@@ -96,13 +97,13 @@ def measure_workflows(coord: Handle, kv: Handle, value: bytes, kills: int, stage
 
 
 def workflow_rows(
-    steps: list[float], puts: list[float], gaps: list[float], again: float, restarts: list[float]
+    steps: list[Latency], puts: list[Latency], gaps: list[float], again: float, restarts: list[float]
 ) -> list[Row]:
     """Return the rows for step and put latency, worker failover, and resuming a long run."""
-    ratio = latency_ratio("step_of_put.p50", median_ratio(steps, puts))
+    ratio = latency_ratio("step_of_put.p50", median_ratio((one.p50 for one in steps), (one.p50 for one in puts)))
     dead = {"p50": median_metric("step_after_kill.p50", gaps), "max": duration_metric("", max(gaps))}
     return [
-        Row("workflow step", {"p50": percentile_metric("step.p50", median(steps), 50, LONG_RUN_STEPS)}),
+        Row("workflow step", Latency.pooled(steps).table_cells("step")),
         Row("workflow step / put", {"p50": ratio}),
         Row("workflow failover to a running worker", dead),
         Row("workflow failover to a newly started worker", {"p50": median_metric("step_after_restart", restarts)}),

@@ -23,13 +23,14 @@ from rayraft.lab.bench.peers.processes import PEER_CLUSTER_SIZE, NotInstalled
 from rayraft.lab.bench.plan import Plan
 from rayraft.lab.bench.progress import ProgressDisplay
 from rayraft.lab.bench.report.metrics import (
+    Latency,
     Metric,
+    Unit,
     latency_ratio,
-    percentile_metric,
     rate_metric,
     throughput_ratio,
 )
-from rayraft.lab.bench.report.results import Results, Row
+from rayraft.lab.bench.report.results import CellsByColumn, Results, Row
 from rayraft.lab.bench.report.stats import clock
 from rayraft.lab.bench.sections.workflow_scaling import measure_scaling
 
@@ -100,22 +101,21 @@ def workflows(plan: Plan, stage: ProgressDisplay) -> Results:
         except NotInstalled as missing:
             peer = str(missing)
 
-        def step_p50(name: str, _: int) -> float:
+        def step_latency(name: str, _: int) -> Latency:
             times = engines[name].time_steps(WARM_UP_CALLS + plan.sequential // STEP_LATENCY_ROUNDS)[WARM_UP_CALLS:]
-            return median(later - earlier for earlier, later in pairwise(times))
+            return Latency.from_samples(later - earlier for earlier, later in pairwise(times))
 
         def run_rates(name: str, _: int) -> list[float]:
             engine = engines[name]
             throughput(name, engine.time_runs, min(plan.runs, WARM_UP_RUNS))  # idle workers may have exited
             return [throughput(name, time_runs, plan.runs) for time_runs in (engine.time_runs, engine.time_bulk_runs)]
 
-        p50s = alternate(stage, "Steps of one workflow", engines, STEP_LATENCY_ROUNDS, step_p50)
+        steps = alternate(stage, "Steps of one workflow", engines, STEP_LATENCY_ROUNDS, step_latency)
         rounds = alternate(stage, f"{plan.runs:,} started runs", engines, 1 + RUN_THROUGHPUT_ROUNDS, run_rates)
         # The first round is discarded: one worker can finish a warm-up while the other is still starting.
         rates, bulk_rates = ({name: [pair[at] for pair in rounds[name][1:]] for name in rounds} for at in (0, 1))
         scaling = measure_scaling(coord, plan.runs, RAYRAFT, stage)
-    steps_per_round = plan.sequential // STEP_LATENCY_ROUNDS - 1
-    return workflow_results(plan.runs, p50s, rates, peer, steps_per_round, bulk_rates, scaling)
+    return workflow_results(plan.runs, steps, rates, peer, bulk_rates, scaling)
 
 
 def throughput(name: str, time_runs: Callable[[int], tuple[float, list[int]]], count: int) -> float:
@@ -128,10 +128,9 @@ def throughput(name: str, time_runs: Callable[[int], tuple[float, list[int]]], c
 
 def workflow_results(
     runs: int,
-    p50s: Mapping[str, Sequence[float]],
+    steps: Mapping[str, Sequence[Latency]],
     rates: Mapping[str, Sequence[float]],
     peer: str,
-    steps_per_round: int = 2,
     bulk_rates: Mapping[str, Sequence[float]] | None = None,
     scaling: Sequence[Row] = (),
 ) -> Results:
@@ -139,26 +138,35 @@ def workflow_results(
 
     ``peer`` holds the DBOS and Postgres versions, or the reason they were not measured.
     """
+    p50s = {name: [latency.p50 for latency in rounds] for name, rounds in steps.items()}
+    pooled = {name: Latency.pooled(rounds) for name, rounds in steps.items()}
 
-    def step_metric(name: str, seconds: float) -> Metric:
-        return percentile_metric(name, seconds, 50, steps_per_round * len(p50s[RAYRAFT]))
+    def compared(
+        key: str, rounds: Mapping[str, Sequence[float]], ratio: Callable[[str, float], Metric]
+    ) -> CellsByColumn:
+        if PEER not in rounds:
+            return {PEER: "not measured"}
+        return {RATIO_ROW_LABEL: ratio(f"of_dbos.{key}", median_ratio(rounds[RAYRAFT], rounds[PEER]))}
 
     rows = []
-    for title, key, rounds, figure, ratio in (
-        ("no-op step, p50", "step_p50", p50s, step_metric, latency_ratio),
-        (f"{runs:,} runs of 3 steps, runs/s", "rate", rates, rate_metric, throughput_ratio),
-        ("the same in bulk, runs/s", "bulk_rate", bulk_rates, rate_metric, throughput_ratio),
+    for column, statistic in (("p50", "p50"), ("p99", "p99"), ("p99.9", "p999"), ("max", "max")):
+        key = "" if statistic == "max" else f"step_{statistic}"
+        cells: dict[str, Metric | str] = {
+            name: Metric(key and f"{name}.{key}", getattr(one, statistic), Unit.SECONDS, False, one.count, one)
+            for name, one in pooled.items()
+        }
+        rows.append(
+            Row(f"no-op step, {column}", {**cells, **(compared(key, p50s, latency_ratio) if column == "p50" else {})})
+        )
+    for title, key, rounds in (
+        (f"{runs:,} runs of 3 steps, runs/s", "rate", rates),
+        ("the same in bulk, runs/s", "bulk_rate", bulk_rates),
     ):
-        if rounds is None:
-            continue
-        cells: dict[str, Metric | str] = {name: figure(f"{name}.{key}", median(rounds[name])) for name in rounds}
-        if PEER in rounds:
-            cells[RATIO_ROW_LABEL] = ratio(f"of_dbos.{key}", median_ratio(rounds[RAYRAFT], rounds[PEER]))
-        else:
-            cells[PEER] = "not measured"
-        rows.append(Row(title, cells))
+        if rounds is not None:
+            cells = {name: rate_metric(f"{name}.{key}", median(rounds[name])) for name in rounds}
+            rows.append(Row(title, {**cells, **compared(key, rounds, throughput_ratio)}))
     notes = [peer, f"{RATIO_ROW_LABEL}: the median of the per-round ratios"] if PEER in rates else [peer]
-    details = {"runs": runs, "p50s": p50s, "rates": rates, "bulk_rates": bulk_rates, "peer": peer}
+    details = {"runs": runs, "p50s": p50s, "rates": rates, "bulk_rates": bulk_rates, "peer": peer, "steps": pooled}
     return Results(
         "Workflows: rayraft with 3 replicas, DBOS with one Postgres", [*rows, *scaling], notes, details=details
     )

@@ -64,6 +64,7 @@ class RoundSamples:
     p50s: list[float] = field(default_factory=list)
     rates: list[float] = field(default_factory=list)  # including the flush at the end of the round
     rates_before_flush: list[float] = field(default_factory=list)
+    latencies: list[Latency] = field(default_factory=list)  # of the sequential puts
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,7 +134,10 @@ def _measure_write_cost(
         busy = (_store_requests(handle) - requests) / (clock() - begin)
         handle.cluster.flush_archive()
         with stage.phase('Puts with durability="archive"'):
-            put, count = handle.options(durability="archive").put, min(plan.sequential, MAX_DURABLE_PUTS)
+            put = handle.options(durability="archive").put
+            count = plan.adjust(
+                "commands", min(plan.sequential, MAX_DURABLE_PUTS), "each durable put waits for an upload"
+            )
             (durable,) = measure_interleaved([lambda: put("durable", value)], count, 1)
         intact = archived.verify().intact and plain.verify().intact
         on_idle()
@@ -154,7 +158,8 @@ def _alternate_rounds(
         if group is archived:
             group.handle.cluster.flush_archive()
         if style is ClientStyle.CLOSED:
-            samples[side].p50s.append(Latency.from_samples(result.latencies()).p50)
+            samples[side].latencies.append(latency := Latency.of(result.latencies()))
+            samples[side].p50s.append(latency.p50)
         else:
             samples[side].rates.append(result.operations / (result.seconds + clock() - flush_began))
             samples[side].rates_before_flush.append(result.rate)
@@ -204,7 +209,7 @@ def _measure_history(
 
 
 def _ratio_row(
-    name: str, ours: Metric, theirs: Metric, ratio: Metric, bound: Bound | None = None, applies: bool = True
+    name: str, ours: Metric | str, theirs: Metric | str, ratio: Metric, bound: Bound | None = None, applies: bool = True
 ) -> Row:
     target = {} if bound is None else bound.cells(ratio.value) | ({} if applies else {"met": "too small"})
     return Row(name, {"measured": ours, "reference": theirs, "ratio": ratio, **target})
@@ -219,16 +224,20 @@ def _write_cost_rows(cost: WriteCost) -> list[Row]:
             label, rate_metric(f"{name}.rate", median(mine)), rate_metric("", median(plain)), ratio, bound
         )
 
-    p50s = duration_metric("put.p50", median(ours.p50s)), duration_metric("", median(theirs.p50s))
+    puts, plain_puts = (
+        Latency.pooled(ours.latencies).p50_p99_cells("put"),
+        Latency.pooled(theirs.latencies).p50_p99_cells(),
+    )
     p50_ratio = latency_ratio("put.of_plain", median_ratio(ours.p50s, theirs.p50s))
-    durable = cost.durable.table_cells("durable_put")
+    durable = cost.durable.p50_p99_cells("durable_put")
     busy = Metric("requests.busy", cost.busy_requests, Unit.PER_SECOND, False)
     idle = Metric("requests.idle", cost.idle_requests, Unit.PER_MINUTE, False)
     return [
-        _ratio_row("put, p50", *p50s, p50_ratio, at_most(1.05)),
+        _ratio_row("put, p50", puts.pop("p50"), plain_puts["p50"], p50_ratio, at_most(1.05)),
+        *(Row(f"put, {column}", {"measured": cell, "reference": plain_puts[column]}) for column, cell in puts.items()),
         throughput_row("batched puts", "batched", ours.rates, theirs.rates, at_least(0.85)),
         throughput_row("  without the final flush", "unflushed", ours.rates_before_flush, theirs.rates_before_flush),
-        *(Row(f'durability="archive", {column}', {"measured": durable[column]}) for column in ("p50", "p99")),
+        *(Row(f'durability="archive", {column}', {"measured": cell}) for column, cell in durable.items()),
         Row("requests under load", {"measured": busy, **at_most(2, busy.unit).cells(busy.value)}),
         Row("requests when idle", {"measured": idle, **at_most(2, idle.unit).cells(idle.value)}),
     ]
