@@ -60,7 +60,7 @@ def test_every_latency_percentile_row_has_a_sample_count() -> None:
 
 
 def test_rounds_with_few_samples_are_pooled_to_compute_percentiles() -> None:
-    combined = Latency.median([milliseconds(60), milliseconds(60)])
+    combined = Latency.pooled([milliseconds(60), milliseconds(60)])
     assert (combined.count, combined.p99) == (120, pytest.approx(0.060, rel=1e-3))
 
 

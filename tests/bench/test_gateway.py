@@ -54,7 +54,7 @@ def test_put_load_generator_sends_full_batches_and_records_one_latency_per_reply
 
     handle = SimpleNamespace(put=lambda key, value: None, put_many=SimpleNamespace(remote=remote))
     result = run_puts(handle, in_flight=3, batch=5, value_size=16, records=records, seconds=0)
-    assert sent == [5] * len(replied) == [5] * len(result["latencies"])
+    assert sent == [5] * len(replied) == [5] * sum(result["histogram"].values())
     assert len(sent) >= 3
 
 

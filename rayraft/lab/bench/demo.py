@@ -25,7 +25,7 @@ from rayraft.lab.bench.plan import GroupUnderTest, Plan
 from rayraft.lab.bench.progress import ProgressDisplay
 from rayraft.lab.bench.report.metrics import Latency, describe_environment
 from rayraft.lab.bench.report.plots import draw_timeline
-from rayraft.lab.bench.report.stats import longest_gap, rates_per_bucket
+from rayraft.lab.bench.report.stats import longest_gap
 from rayraft.lab.history import Report, Verdict
 
 SUMMARY_CAPTION: Final = (
@@ -112,7 +112,7 @@ def _run_workload(target: GroupUnderTest, workload: Workload, seconds: float, ou
             cluster.wait_until_equal()
         digests = cluster.digests()
     end = min(kill.killed_at + DOWNTIME_WINDOW_SECONDS, result.started_at + result.seconds)
-    times = result.recorder.completion_times
+    times = result.recorder.completion_times.edges()
     reads = result.latencies([Operation.READ, Operation.SCAN])
     latencies = {"read": reads, "write": result.latencies(WRITE_OPERATIONS)}
     return WorkloadOutcome(
@@ -121,7 +121,7 @@ def _run_workload(target: GroupUnderTest, workload: Workload, seconds: float, ou
         commands=result.command_count,
         seconds=result.seconds,
         rate=result.rate,
-        latency={name: Latency.from_samples(samples) for name, samples in latencies.items() if samples},
+        latency={name: Latency.of(samples) for name, samples in latencies.items() if samples},
         without_service=longest_gap(times, kill.killed_at, max(kill.killed_at, end))[0],
         killed_node=kill.killed_node,
         new_leader=kill.new_leader,
@@ -143,7 +143,7 @@ def _save_timeline_plot(
 ) -> str | None:
     path = out / f"throughput-{result.load.workload.name}.png"
     # The last interval is incomplete.
-    points = rates_per_bucket(result.recorder.completion_times, result.started_at, PROGRESS_INTERVAL_SECONDS)[:-1]
+    points = result.recorder.completion_times.rates(result.started_at, PROGRESS_INTERVAL_SECONDS)[:-1]
     events = [(kill.killed_at + after - result.started_at, event) for after, event in kill.events]
     try:
         path.write_bytes(draw_timeline(points, events, title, "Time since start (s)"))
@@ -193,7 +193,7 @@ def _summary_table(outcomes: list[WorkloadOutcome]) -> Table:
 def _format_percentiles(latency: Latency | None) -> str:
     if latency is None:
         return "-"
-    percentiles = latency.p50, latency.p95, latency.p99
+    percentiles = latency.p50, latency.p95, latency.p99, latency.p999, latency.max
     shown = ("-" if math.isnan(each) else f"{each * 1e3:,.{int(each < 0.1)}f}" for each in percentiles)
     return f"{' / '.join(shown)} (n={latency.count:,})"
 
@@ -215,8 +215,8 @@ _SUMMARY_ROW_FORMATTERS: Final[dict[str, Callable[[WorkloadOutcome], str]]] = {
     "operations": lambda one: f"{one.operations:,} in {format_duration(one.seconds)}",
     "throughput": lambda one: format_rate(one.rate),
     "commands committed": lambda one: f"{one.commands:,}",
-    "read p50 / p95 / p99 (ms)": lambda one: _format_percentiles(one.latency.get("read")),
-    "write p50 / p95 / p99 (ms)": lambda one: _format_percentiles(one.latency.get("write")),
+    "read p50 / p95 / p99 / p99.9 / max (ms)": lambda one: _format_percentiles(one.latency.get("read")),
+    "write p50 / p95 / p99 / p99.9 / max (ms)": lambda one: _format_percentiles(one.latency.get("write")),
     "failover downtime": lambda one: format_duration(one.without_service),
     "new leader": lambda one: _format_node_and_delay(one.new_leader, one.led_after),
     "killed node recovered": lambda one: _format_node_and_delay(one.killed_node, one.back_after),

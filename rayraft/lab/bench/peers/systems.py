@@ -21,7 +21,7 @@ import ssl
 import subprocess
 import sys
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from importlib.metadata import version
 from pathlib import Path
@@ -88,12 +88,10 @@ class PeerSystem(NamedTuple):
 
 def parse_stats(printed: dict[str, Any], shape: LoadShape) -> CallStats:
     """Parse a load generator's output. Every put in a transaction is counted, with the transaction's latency."""
-    return CallStats.from_latencies(
-        printed["latencies"] * shape.puts_per_call,
-        printed["seconds"],
-        {"failed": printed["errors"]},
-        printed.get("late", 0),
-    )
+    puts = shape.puts_per_call
+    buckets = {int(nanoseconds): count * puts for nanoseconds, count in printed["histogram"].items()}
+    latency = Latency.from_histogram(buckets, printed["total"] * puts, printed["max"])
+    return CallStats(latency.count / printed["seconds"], latency, {"failed": printed["errors"]}, printed.get("late", 0))
 
 
 @contextlib.contextmanager
@@ -180,13 +178,10 @@ def preload_etcd(etcd: PeerSystem, plan: Plan, records: int) -> None:
 
 
 def parse_etcd_stats(printed: dict[str, Any], shape: LoadShape, seconds: float) -> CallStats:
-    """Parse the Go client's output. Every put in a transaction is counted, with the transaction's latency."""
-    puts, whole_seconds = shape.puts_per_call, int(min(seconds, printed["seconds"]))
-    buckets = {int(nanoseconds): count * puts for nanoseconds, count in printed["histogram"].items()}
-    latency = Latency.from_histogram(buckets, printed["total"] * puts, printed["max"])
-    per_second = tuple(count * puts for count in (printed["completions"] + [0] * whole_seconds)[:whole_seconds])
-    errors = {"failed": printed["errors"]}
-    return CallStats(latency.count / printed["seconds"], latency, errors, printed["late"], per_second=per_second)
+    """Parse the Go client's output, which also has the completions in each second."""
+    whole_seconds = int(min(seconds, printed["seconds"]))
+    completions = (printed["completions"] + [0] * whole_seconds)[:whole_seconds]
+    return replace(parse_stats(printed, shape), per_second=tuple(count * shape.puts_per_call for count in completions))
 
 
 def run_etcd_load(

@@ -7,7 +7,7 @@ from bisect import bisect_left
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import accumulate
-from typing import Final
+from typing import Any, Final
 
 from rayraft.lab.bench.report.stats import nearest_rank
 from rayraft.lab.bench.report.summary import Summary
@@ -68,6 +68,10 @@ class Histogram(Summary):
     def highest(self) -> float:
         self._fold_pending()
         return self._highest
+
+    def as_json(self) -> dict[str, Any]:
+        """Return the samples in the form that `etcd_load.go` prints."""
+        return {"histogram": dict(self.buckets), "total": self.total, "max": self.highest}
 
     def percentiles(self, wanted: Iterable[float]) -> list[float]:
         """Return percentiles by the nearest-rank method. Each is the top of its bucket, so at most 0.1% too high."""

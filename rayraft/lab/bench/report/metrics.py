@@ -183,8 +183,6 @@ class Latency:
             return measured[0]
         return cls.of(Histogram.merged(Histogram(one.histogram, one.mean * one.count, one.max) for one in measured))
 
-    median = pooled
-
     @classmethod
     def _summarize(cls, histogram: Histogram, percentiles: Callable[[list[float]], list[float]]) -> Latency:
         count = len(histogram)

@@ -44,10 +44,6 @@ class Timeline(Summary):
             counts[at] += count - placed
         return [(at * bucket, counts[at] / bucket) for at in range(min(counts), max(counts) + 1)] if counts else []
 
-    def __iter__(self) -> Iterator[float]:
-        for count, first, last in self._slots():
-            yield from (first + (last - first) * at / max(1, count - 1) for at in range(count))
-
     def _slots(self) -> Iterator[tuple[int, float, float]]:
         self._fold_pending()
         return (slot for slot in zip(self._counts, self._firsts, self._lasts, strict=True) if slot[0])

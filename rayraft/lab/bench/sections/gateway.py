@@ -14,7 +14,7 @@ from rich.markup import escape
 from rayraft.lab.bench.peers import outside
 from rayraft.lab.bench.peers.outside import GATEWAY, IN_CLUSTER, RAY_CLIENT
 from rayraft.lab.bench.peers.processes import PEER_CLUSTER_SIZE, NotInstalled
-from rayraft.lab.bench.peers.systems import LoadShape, start_etcd
+from rayraft.lab.bench.peers.systems import LoadShape, preload_etcd, start_etcd
 from rayraft.lab.bench.plan import Plan
 from rayraft.lab.bench.progress import ProgressDisplay
 from rayraft.lab.bench.report.metrics import Metric, count_metric, rate_metric
@@ -29,7 +29,7 @@ SEQUENTIAL, BATCHED = "sequential", "batched"
 METRIC_NAMES: Final = {IN_CLUSTER: "inside", GATEWAY: "gateway", RAY_CLIENT: "ray_client", "etcd": "etcd"}
 FOOTNOTES: Final = (
     "gateway, etcd: TLS from the client to the server. Ray Client: no TLS. Each has its own client process",
-    "gateway / other: the median of the per-round ratios",
+    "percentiles cover all samples of all rounds; ops/s and its ratio are medians over the rounds",
 )
 
 
@@ -42,16 +42,19 @@ def gateway(plan: Plan, stage: ProgressDisplay) -> Results:
         return Results(TITLE, [], ["not measured: install openssl, which creates the certificate"])
     plan = replace(plan, nodes=PEER_CLUSTER_SIZE).with_settings(fsync=True)
     left_out: dict[str, str] = {}
-    with plan.start_group(stage) as handle, plan.disks.directory() as directory, contextlib.ExitStack() as stack:
-        group, certificate = handle.cluster.name, outside.loopback_certificate(directory)
-        systems = [outside.in_cluster(handle)]
+    with plan.preloaded_group(stage) as target, plan.disks.directory() as directory, contextlib.ExitStack() as stack:
+        group, certificate = target.handle.cluster.name, outside.loopback_certificate(directory)
+        systems = [outside.in_cluster(target.handle)]
         for name, start in {
             GATEWAY: outside.start_gateway(directory / "gateway", group, certificate),
             RAY_CLIENT: outside.start_ray_client(directory / "ray-client", group),
             "etcd": start_etcd(plan.etcd, directory / "etcd", (), certificate=certificate),
         }.items():
             try:
-                systems.append(stack.enter_context(stage.enter_with_progress(f"Starting {name}", start)))
+                system = stack.enter_context(stage.enter_with_progress(f"Starting {name}", start))
+                if name == "etcd":
+                    preload_etcd(system, plan, target.records)
+                systems.append(system)
             except NotInstalled as why:
                 if name == GATEWAY:
                     raise

@@ -13,21 +13,23 @@ from collections import deque
 from typing import Any
 
 import rayraft
+from rayraft.lab.bench.load.ycsb import key_name
+from rayraft.lab.bench.report.histogram import Histogram
 
 MIN_CALLS = 2  # a median needs this many
 
 
 def run_puts(handle: Any, in_flight: int, batch: int, value_size: int, records: int, seconds: float) -> dict[str, Any]:
     """Send sequential puts, or `put_many` commands if ``batch`` is above 1. The result is like `etcd_load.go`'s."""
-    rng, latencies, sent = random.Random(), list[float](), deque[tuple[float, Any]]()
+    rng, latencies, sent = random.Random(), Histogram(), deque[tuple[float, Any]]()
     count = max(batch, min(records, 2 * batch * in_flight)) if batch > 1 else 0
-    items = [(f"outside{record:09}", rng.randbytes(value_size)) for record in range(count)]
+    items = [(key_name(record), rng.randbytes(value_size)) for record in range(count)]
     batches = [dict(items[first : first + batch]) for first in range(0, count - batch + 1, batch)]
     handle.put("warm", "up")
     begin = time.perf_counter()
     while (is_sending := time.perf_counter() - begin < seconds or len(latencies) < MIN_CALLS) or sent:
         if not batches:
-            key, value = f"outside{rng.randrange(records):09}", rng.randbytes(value_size)
+            key, value = key_name(rng.randrange(records)), rng.randbytes(value_size)
             sent_at = time.perf_counter()
             handle.put(key, value)
         elif is_sending and len(sent) < in_flight:
@@ -36,8 +38,8 @@ def run_puts(handle: Any, in_flight: int, batch: int, value_size: int, records: 
         else:
             sent_at, reply = sent.popleft()
             reply.result()
-        latencies.append(time.perf_counter() - sent_at)
-    return {"latencies": latencies, "seconds": time.perf_counter() - begin, "errors": 0}
+        latencies.add(time.perf_counter() - sent_at)
+    return {**latencies.as_json(), "seconds": time.perf_counter() - begin, "errors": 0}
 
 
 def main(*arguments: str) -> None:

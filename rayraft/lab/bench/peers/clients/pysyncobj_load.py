@@ -18,6 +18,8 @@ from typing import Any
 
 from pysyncobj import FAIL_REASON, SyncObj, SyncObjConf, replicated
 
+from rayraft.lab.bench.report.histogram import Histogram
+
 
 class Store(SyncObj):  # type: ignore[misc]
     def __init__(self, own: str, partners: list[str], journal: str) -> None:
@@ -37,7 +39,7 @@ def run_put_load(store: Store, outstanding: int, seconds: float, value_size: int
     # By default, puts are batched per 50 ms tick. That is faster with many in flight, but a lone put waits two ticks:
     # 0.1 s instead of 0.4 ms.
     store.settings.appendEntriesUseBatch = outstanding > 1
-    rng, latencies, errors = random.Random(0), list[float](), list[int]()
+    rng, latencies, errors = random.Random(0), Histogram(), 0
     lock, finished = threading.Lock(), threading.Event()
     begin = time.perf_counter()
 
@@ -47,13 +49,13 @@ def run_put_load(store: Store, outstanding: int, seconds: float, value_size: int
         store.put(key, value, callback=lambda _, error: answered(sent, error))
 
     def answered(sent: float, error: int) -> None:
-        nonlocal outstanding
+        nonlocal outstanding, errors
         now = time.perf_counter()
         with lock:
             if error == FAIL_REASON.SUCCESS:
-                latencies.append(now - sent)
+                latencies.add(now - sent)
             else:
-                errors.append(error)
+                errors += 1
             running = now < begin + seconds
             outstanding -= not running
             if not outstanding:
@@ -64,7 +66,7 @@ def run_put_load(store: Store, outstanding: int, seconds: float, value_size: int
     for _ in range(outstanding):
         send()
     finished.wait(60 + seconds)
-    return {"seconds": time.perf_counter() - begin, "errors": len(errors), "latencies": latencies}
+    return {"seconds": time.perf_counter() - begin, "errors": errors, **latencies.as_json()}
 
 
 def main(journal: str, own: str, *members: str) -> None:
