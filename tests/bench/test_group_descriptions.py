@@ -13,7 +13,7 @@ from rich.console import Console
 import rayraft
 from rayraft.lab.bench.notebook import NotebookReport
 from rayraft.lab.bench.observe import describe_group, record_description
-from rayraft.lab.bench.plan import Plan
+from rayraft.lab.bench.plan import Plan, SharedGroup
 from rayraft.lab.bench.report.compare import compare
 from rayraft.lab.bench.report.groups import GroupDescription
 from rayraft.lab.bench.report.html_report import render_page
@@ -141,6 +141,15 @@ def test_plot_has_bars_or_is_left_out(monkeypatch: pytest.MonkeyPatch) -> None:
     draw_section_results(Results("too few samples", [Row("put", {"p99.9": latency(1).table_cells()["p99.9"]})]))
     draw_section_results(kills(0.1))
     assert [len(figure.axes[0].patches) for figure in figures] == [2]
+
+
+@pytest.mark.cluster
+@pytest.mark.long
+def test_each_section_records_its_groups_even_if_it_reuses_one(ray_cluster: None) -> None:
+    plan = Plan(nodes=1, seconds=0.1, records=200, callers=2, group_sizes=(1, 3), shared=SharedGroup())
+    report = run_sections(replace(plan, group_pipes=False), ["callers", "coroutines", "nodes"], Console(quiet=True))
+    described = {name: [(group.voters, group.records) for group in report.groups(name)] for name in report.sections}
+    assert described == {"callers": [(1, 200)], "coroutines": [(1, 200)], "nodes": [(1, 200), (3, 200)]}
 
 
 @pytest.mark.cluster

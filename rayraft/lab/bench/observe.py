@@ -6,15 +6,18 @@ import contextlib
 import logging
 from collections.abc import Callable, Iterator, Mapping
 from contextvars import ContextVar
-from typing import Any, Final
+from dataclasses import asdict
+from typing import Any, Final, TypeAlias
 
 from rayraft.errors import RayraftError
 from rayraft.lab.bench.report.groups import GroupDescription
 from rayraft.ray.operate.actors import gather
 from rayraft.ray.operate.group import newest_leader
-from rayraft.ray.spec import NodeReport
+from rayraft.ray.process.hosting.handle import HostedNode
+from rayraft.ray.spec import NodeReport, NodeSpec
 
 REPLY_TIMEOUT_SECONDS: Final = 10.0
+ReportsByShard: TypeAlias = Mapping[int, Mapping[int, NodeReport | Exception]]
 
 log = logging.getLogger("rayraft")
 _groups: Final[ContextVar[dict[object, GroupDescription] | None]] = ContextVar("measured_groups", default=None)
@@ -49,14 +52,14 @@ def describe_group(handle: Any, records: int | None = None, value_bytes: int | N
         status = handle.cluster.status(REPLY_TIMEOUT_SECONDS)
         is_sharded = any(isinstance(each, Mapping) for each in status.values())
         shards = status if is_sharded else {0: status}
-        return summarize(shards, _ask_processes(handle.cluster, is_sharded), records, value_bytes)
+        return summarize(shards, _ask_processes(handle.cluster, shards, is_sharded), records, value_bytes)
     except Exception as error:
         log.debug("the benchmark cannot describe a group: %r", error)
         return None
 
 
 def summarize(
-    shards: Mapping[int, Mapping[int, NodeReport | Exception]],
+    shards: ReportsByShard,
     process_facts: list[dict[str, Any]],
     records: int | None = None,
     value_bytes: int | None = None,
@@ -96,23 +99,46 @@ def summarize(
     )
 
 
-def _ask_processes(cluster: Any, is_sharded: bool) -> list[dict[str, Any]]:
-    """Return the facts that a `NodeReport` lacks, from each node that responds. A gateway offers none of them."""
+def _ask_processes(cluster: Any, shards: ReportsByShard, is_sharded: bool) -> list[dict[str, Any]]:
+    """Return the facts that a `NodeReport` lacks, from each running node. A gateway offers none of them."""
     try:
-        groups, probe = cluster.groups.values() if is_sharded else [cluster], _new_probe()
-        calls = [group.actor(node).__ray_call__.remote(probe) for group in groups for node in group.nodes]
-    except (AttributeError, RayraftError):
+        groups = cluster.groups if is_sharded else {0: cluster}
+        running = [
+            (groups[number].actor(node), report.directory)
+            for number, reports in shards.items()
+            for node, report in reports.items()
+            if isinstance(report, NodeReport) and report.replica
+        ]
+    except (AttributeError, KeyError, RayraftError):
         return []
-    return [each for each in gather(dict(enumerate(calls)), REPLY_TIMEOUT_SECONDS).values() if isinstance(each, dict)]
+    probe = _new_probe()
+    # The nodes of a sharded object are child processes of one actor per machine.
+    actors = [(node.host if isinstance(node, HostedNode) else node, directory) for node, directory in running]
+    return [
+        *map(_spec_facts, _replies([node.spec.remote() for node, _ in running])),
+        *({"links": offer is not None} for offer in _replies([node.offer_link.remote() for node, _ in running])),
+        *_replies([actor.__ray_call__.remote(probe, directory) for actor, directory in actors]),
+    ]
 
 
-def _new_probe() -> Callable[[Any], dict[str, Any]]:
-    """Return a function to run in a node. A nested function is pickled by value, so nodes import no benchmark code."""
+def _replies(calls: list[Any]) -> list[Any]:
+    replies = gather(dict(enumerate(calls)), REPLY_TIMEOUT_SECONDS).values()
+    return [reply for reply in replies if not isinstance(reply, Exception)]
 
-    def probe(actor: Any) -> dict[str, Any]:
+
+def _spec_facts(spec: NodeSpec) -> dict[str, Any]:
+    tuning = asdict(spec.config)
+    tuning |= tuning.pop("raft")
+    del tuning["node_id"]
+    return {"fsync": spec.fsync, **tuning}
+
+
+def _new_probe() -> Callable[[Any, str], dict[str, Any]]:
+    """Return a function to run in an actor. A nested function is pickled by value, so it imports no benchmark code."""
+
+    def probe(_: Any, directory: str) -> dict[str, Any]:
         import os
         import platform
-        from dataclasses import asdict
         from importlib.metadata import version
         from pathlib import Path
 
@@ -120,23 +146,15 @@ def _new_probe() -> Callable[[Any], dict[str, Any]]:
 
         import rayraft
 
-        spec = actor.spec()
-        facts = {"fsync": spec.fsync, "ray": ray.__version__, "python": platform.python_version()}
-        tuning = asdict(spec.config)
-        tuning |= tuning.pop("raft")
-        del tuning["node_id"]
-        facts |= {name: value for name, value in tuning.items() if isinstance(value, (int, float, str, type(None)))}
+        tls = os.environ.get("RAY_USE_TLS", "0").lower() in ("1", "true")
+        facts: dict[str, Any] = {"tls": tls, "ray": ray.__version__, "python": platform.python_version()}
         # Each of these may be unavailable on an older version or another operating system.
         with contextlib.suppress(Exception):
             facts |= {"rayraft": rayraft.__version__, "rocksdict": version("rocksdict")}
         with contextlib.suppress(Exception):
-            if actor.report().replica is not None:  # a node that is not running offers no link either
-                facts["links"] = actor.service.offer_link() is not None
-            facts["tls"] = os.environ.get("RAY_USE_TLS", "0").lower() in ("1", "true")
-        with contextlib.suppress(Exception):
             from rayraft.ray.ground import file_system
 
-            if (kind := file_system(Path(spec.directory).resolve())[0]) != "unknown":
+            if (kind := file_system(Path(directory).resolve())[0]) != "unknown":
                 facts["file_system"] = kind
         with contextlib.suppress(Exception):
             facts["memory_bytes"] = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")

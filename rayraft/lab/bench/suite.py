@@ -122,7 +122,7 @@ def _run_and_print_sections(
     try:
         for repeat, name in _iterate_repeats_and_sections([*chosen], repeats, stage):
             try:
-                results = chosen[name](plan, stage)
+                results = chosen[name](replace(plan, repeat=repeat), stage)
             except BaseException as error:
                 report.ended_early = f"in section {section_label(name)}: {type(error).__name__}: {error}"
                 raise

@@ -17,7 +17,7 @@ RESULT_KEYS: Final = ("format", "figures", "repeats", "broken", "ended_early")
 EXCLUDED_KEYS: Final = {
     # The title shows the commits, the settings cover the command, and `host_warnings` covers the load.
     "surroundings": ("commit", "command", "load_average", "was_idle", "steal"),
-    "settings": ("given", "option_warnings"),
+    "settings": ("given", "option_warnings", "repeat"),
 }
 # These values vary a little between runs on the same machines.
 MEMORY_TOLERANCE: Final = 0.01

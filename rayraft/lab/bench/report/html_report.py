@@ -186,7 +186,7 @@ def _render_rows(rows: Iterable[tuple[str, str]]) -> str:
 def _render_ranges(report: Report) -> str:
     if len(report.repeats) < 2:
         return ""
-    return f"<details open><summary>Summary</summary>{as_html(report.medians(sys.maxsize))}</details>"
+    return f"<h2>Summary</h2>{as_html(report.medians(sys.maxsize))}"
 
 
 def _render_warnings(report: Report) -> Iterator[str]:
