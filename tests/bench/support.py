@@ -16,6 +16,7 @@ from rayraft.lab.bench.load import baselines
 from rayraft.lab.bench.load.loops import CallStats
 from rayraft.lab.bench.load.open_loop import OfferedLoadResult
 from rayraft.lab.bench.load.verifier import Verification
+from rayraft.lab.bench.peers.activity import Activity
 from rayraft.lab.bench.peers.systems import LoadShape
 from rayraft.lab.bench.plan import Plan
 from rayraft.lab.bench.progress import ProgressDisplay
@@ -39,6 +40,7 @@ from rayraft.lab.bench.sections.programs.growth import growth_results
 from rayraft.lab.bench.sections.programs.large_calls import large_call_results
 from rayraft.lab.bench.sections.programs.paired import paired_results
 from rayraft.lab.bench.sections.sharding import ScalingPoint, resharding_results, scaling_results
+from rayraft.lab.bench.sections.steady_state import SteadyRun, steady_results
 from rayraft.lab.bench.sections.throughput import ThroughputResult, group_size_results
 from rayraft.lab.bench.sections.tls import tls_results
 from rayraft.lab.bench.sections.workflow_scaling import scaling_rows
@@ -176,6 +178,11 @@ def everything(speed: float) -> dict[str, Results]:
         "anatomy": breakdown_results(256, 64, {"alone": around, "busy": around}, one, latency(0.003)),
         **dict.fromkeys(("workers", "handles", "slow_disk"), paired_results("Paired", paired, [], True)),
         "large_calls": large_call_results(Plan(), {name: [0.1, 0.2] for name in ("push", "disk", "pull", "actor")}, 0),
+        "steady_state": steady_results(
+            Plan(),
+            {name: SteadyRun(rounds_of(0.002 / speed)[0], Activity(0, 3), True) for name in ("KeyValue", "etcd")},
+            {},
+        ),
         "growth": growth_results(1000, 1.0, [0.001, 0.2], 0),
         "links": plain("links.one.p50", 0.002 / speed),
         "packed": throughput(90_000 * speed).results(),

@@ -79,13 +79,13 @@ def test_min_repeats_is_the_smallest_count_that_can_reach_significance(tmp_path:
 
 @pytest.mark.parametrize(("repeats", "told"), [(1, True), (min_repeats(), False)])
 def test_bench_warns_up_front_if_repeats_are_too_few_for_a_comparison(
-    monkeypatch: pytest.MonkeyPatch, repeats: int, told: bool
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, repeats: int, told: bool
 ) -> None:
     def refuse(_: str | None) -> None:
         raise NoRayCluster("none here")
 
     monkeypatch.setattr(bench, "bench_session", refuse)
-    result = CliRunner().invoke(app, ["bench", "--repeats", str(repeats)])
+    result = CliRunner().invoke(app, ["bench", "--repeats", str(repeats), "--json", str(tmp_path / "run.json")])
     assert result.exit_code == 1
     assert (f"needs {min_repeats()} repeats in each" in result.output) is told
 
