@@ -26,7 +26,7 @@ from rayraft.cli.common import (
 from rayraft.cli.lab.demo import DataDirOption, KeepDataFlag, OptionalClusterAddressOption
 from rayraft.console import make_console
 from rayraft.lab.bench.aliases import section_label
-from rayraft.lab.bench.emulated import emulated_machines, run_on_first_machine
+from rayraft.lab.bench.emulated import emulated_machines, measured_round_trips, run_on_first_machine
 from rayraft.lab.bench.plan import PLAN_FIELDS_BY_OPTION, Plan, option_flag
 from rayraft.lab.bench.report.compare import compare, min_repeats
 from rayraft.lab.bench.report.report import Report, without_options
@@ -255,8 +255,13 @@ def _given_options(context: Any) -> dict[str, Any]:
     }
 
 
+def _typed_flag(name: str) -> str:
+    """Return an option's flag. On an emulated machine, --address has taken the place of the user's --machines."""
+    return option_flag("machines" if name == "address" and measured_round_trips() is not None else name)
+
+
 def _run(options: Mapping[str, Any], *, quick: bool = False) -> None:
-    request = parse_request((), options, option_flag, quick=quick)
+    request = parse_request((), options, _typed_flag, quick=quick)
     outputs, address, names = request.outputs, request.address, [*request.sections]
     if request.machines is not None:
         raise typer.Exit(_run_on_simulated_machines(request.plan, request.machines, request.cores))
@@ -290,10 +295,9 @@ def _warn_ignored(options: Iterable[str], reason: str) -> None:
 
 def _run_on_simulated_machines(plan: Plan, count: int, cores: float) -> int:
     """Rerun this command on the first simulated machine and return its exit code. Raises BadConfiguration."""
-    words = without_options(sys.argv[1:], "--machines", "--cores")
+    words = without_options(sys.argv[1:], "--machines", "--cores", "--data-dir")
     with emulated_machines(plan, count, cores) as machines:
-        if not any(word.startswith("--data-dir") for word in words):
-            words += ["--data-dir", str(machines.data)]  # this path is on each machine's own disk
+        words += ["--data-dir", str(plan.disks.data_dir or machines.data)]  # the default is on each machine's own disk
         command = [sys.executable, "-m", "rayraft.cli", *words, "--address", machines.head]
         return run_on_first_machine(machines, command, shlex.join(["rayraft", *sys.argv[1:]]))
 

@@ -6,7 +6,6 @@ import contextlib
 import logging
 import pickle
 import sys
-import tempfile
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from html import escape
@@ -22,6 +21,7 @@ from rayraft.lab.bench.progress import Phase, ProgressDisplay
 from rayraft.lab.bench.report.html_report import render_fragment
 from rayraft.lab.bench.report.report import Report
 from rayraft.lab.bench.request import Request, parse_request
+from rayraft.lab.bench.scratch import scratch_directory
 from rayraft.lab.bench.sections.archive.store import with_archive_store
 from rayraft.lab.bench.session import bench_session
 from rayraft.lab.bench.suite import run_sections
@@ -41,10 +41,10 @@ def run_benchmark(what: Sequence[Any], options: Mapping[str, Any]) -> Report:
 
 def _run_on_emulated_machines(request: Request, count: int) -> Report:
     plan = request.plan
-    with emulated_machines(plan, count, request.cores) as machines, tempfile.TemporaryDirectory() as directory:
+    with emulated_machines(plan, count, request.cores) as machines, scratch_directory() as directory:
         if plan.disks.data_dir is None:  # this path is on each machine's own disk
             plan = replace(plan, disks=replace(plan.disks, data_dir=machines.data))
-        file = Path(directory) / "run.pickle"
+        file = directory / "run.pickle"
         file.write_bytes(pickle.dumps(replace(request, plan=plan, address=machines.head)))
         code = f"from {__name__} import run_from_file; run_from_file({str(file)!r})"
         if status := run_on_first_machine(machines, [sys.executable, "-c", code]):

@@ -58,7 +58,7 @@ def parse_request(
     else:
         plan = Plan.from_options(**chosen)
 
-    selected = [*what, *_section_names(given["only"])] if "only" in given else [*what]
+    selected: list[Any] = [*what, *_section_names(given["only"])] if "only" in given else [*what]
     selected = selected or [*(QUICK_SECTIONS if quick else default_sections(plan, given))]
     sections = _resolve([*selected, *["memory"] * bool(given.get("memory"))], given.get("arguments", ()))
     keys = {name: name if SECTIONS.get(name) is run else USER_METHODS for name, run in sections.items()}

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import asdict, dataclass, replace
-from itertools import chain, product
+from itertools import product
 from typing import Final
 
 from rayraft.console import format_rate, format_size
@@ -16,6 +16,7 @@ from rayraft.lab.bench.load.verifier import Verification
 from rayraft.lab.bench.load.ycsb import PUT_ONLY_WORKLOAD, key_name
 from rayraft.lab.bench.plan import MAX_STORED_BYTES, GroupUnderTest, Plan
 from rayraft.lab.bench.progress import ProgressDisplay
+from rayraft.lab.bench.report.histogram import Histogram
 from rayraft.lab.bench.report.metrics import Latency, Metric, count_metric, rate_metric, throughput_ratio
 from rayraft.lab.bench.report.results import Results, Row
 from rayraft.machine.calls import encode_call
@@ -81,7 +82,6 @@ class ThroughputResult:
             rows.append(Row("baseline: pipe", {"ops/s": rate_metric("pipe", self.pipe)}))
             rows.append(Row("puts / pipe", {"ops/s": throughput_ratio("of_pipe", self.rate / self.pipe)}))
             notes += [baselines.BASELINE_FOOTNOTE, f"{baselines.PIPE_BASELINE_FOOTNOTE} (same call size)"]
-        notes.append(f"records in the store: {self.records:,}")
         title = f"Put throughput, {self.value_size}-byte values: {self.client_description}"
         return Results(title, rows, notes, details=asdict(self), intact=self.data_intact)
 
@@ -138,7 +138,7 @@ def _measure_load(
         result.command_count,
         result.seconds,
         result.rate,
-        {kind.value: Latency.from_samples(latencies) for kind, latencies in recorder.latencies.items()},
+        {kind.value: Latency.of(latencies) for kind, latencies in recorder.latencies.items()},
         dict(recorder.errors),
         recorder.stale_reads,
         verification,
@@ -293,7 +293,7 @@ def links(plan: Plan, stage: ProgressDisplay) -> Results:
 
         rounds = alternate(stage, "Puts", sides, ROUNDS_PER_TRANSPORT, measure)
         intact = linked.verify().intact and unlinked.verify().intact
-    latencies = {side: Latency.from_samples([*chain(*(one.latencies() for one in rounds[side]))]) for side in sides}
+    latencies = {side: Latency.of(Histogram.merged(one.latencies() for one in rounds[side])) for side in sides}
     rows, raw_rows = [], []
     for name in TRANSPORT_LABELS:
         one, many = latencies[name, 1], latencies[name, plan.callers]
