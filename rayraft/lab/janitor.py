@@ -23,7 +23,7 @@ from typing import Any, Final
 
 POLL_INTERVAL_SECONDS: Final = 0.5
 # A dead parent's Ray workers take a moment to exit, and can create a directory again until then.
-ORPHAN_GRACE_SECONDS: Final = 5.0
+ORPHAN_GRACE_SECONDS: Final = 8.0
 COMMAND_TIMEOUT_SECONDS: Final = 600.0
 
 

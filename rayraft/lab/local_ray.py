@@ -5,7 +5,9 @@ from __future__ import annotations
 import contextlib
 import glob
 import os
+import re
 import secrets
+import signal
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
@@ -20,6 +22,7 @@ from rayraft.ray.private import own_ray_processes
 from rayraft.ray.session import ray_session
 
 TOKEN_FILE: Final = ".ray/auth_token"
+_AGENT_COMMAND: Final = re.compile(rb"^ray::\w+Agent|/agent(/main)?\.py\0")  # after and before it sets its title
 
 
 def starts_ray(address: str | None) -> bool:
@@ -46,8 +49,21 @@ def lab_session(address: str | None = None) -> Iterator[None]:
             stack.enter_context(ray_session(address))
         for process in own_ray_processes():  # a second Ctrl-C can interrupt Ray's shutdown
             after_shutdown.callback(process.kill)
+            for agent in _ray_agents(process.pid):
+                janitor.signal_if_orphaned(agent, signal.SIGKILL)
         _share_token(mirror, home)  # if Ray has just created it, this is where clients look for it
         yield
+
+
+def _ray_agents(parent: int) -> list[int]:
+    """Return the PIDs of a raylet's agents on Linux. They outlive a killed cluster by a minute."""
+    agents = []
+    for children in Path(f"/proc/{parent}/task").glob("*/children"):
+        with contextlib.suppress(OSError):  # the thread or the child has exited
+            for pid in children.read_text().split():
+                if _AGENT_COMMAND.search(Path(f"/proc/{pid}/cmdline").read_bytes()):
+                    agents.append(int(pid))
+    return agents
 
 
 def _share_token(source: Path, target: Path) -> None:
