@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import threading
 from collections.abc import Callable, Iterator
 from functools import partial
@@ -35,6 +36,18 @@ def test_clock_starts_after_every_thread_is_ready_and_before_any_runs() -> None:
     assert len(after) == 50
     assert max(before) <= timed.started_at <= min(after)
     assert max(after) - timed.started_at <= seconds
+
+
+def test_switch_interval_is_restored_once_all_threads_run() -> None:
+    usual, seen, running = sys.getswitchinterval(), set[float](), threading.Barrier(100)
+
+    def work(ready: Ready) -> None:
+        ready()
+        running.wait()
+        seen.add(sys.getswitchinterval())
+
+    TimedRun(60).run_threads([work] * 100)
+    assert seen == {usual}
 
 
 def test_caller_that_fails_before_the_barrier_stops_the_others() -> None:

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import math
+import sys
 import threading
 import time
 from collections.abc import Callable, Sequence
+from itertools import count
 from operator import methodcaller
 from typing import Any, Final, NamedTuple, TypeAlias
 
@@ -16,6 +18,7 @@ from rayraft.lab.bench.load.bottleneck import LATE_SEND_SECONDS, MAX_LATE_FRACTI
 from rayraft.lab.bench.report.stats import clock
 
 DISPATCH_SECONDS_PER_ACTOR: Final = 0.005  # time for the Ray call that announces the start
+SWITCH_SECONDS_PER_THREAD: Final = 0.0001
 
 Ready: TypeAlias = Callable[[], None]  # a caller calls it once it is set up; it returns when the clock has started
 
@@ -47,11 +50,14 @@ class TimedRun:
         """
         arrived, ends = threading.Semaphore(0), list[float]()
         gates, threads = [threading.Lock() for _ in works], list[threading.Thread]()
+        passed, switch_interval = count(1), sys.getswitchinterval()
 
         def run(work: Callable[[Ready], None], gate: threading.Lock) -> None:
             def ready() -> None:
                 arrived.release()
                 gate.acquire()
+                if next(passed) == len(works):
+                    sys.setswitchinterval(switch_interval)
 
             try:
                 work(ready)
@@ -68,6 +74,9 @@ class TimedRun:
                     thread.start()
                     threads.append(thread)
                     arrived.acquire()
+                # A thread that waits for the GIL wakes up once per switch interval, so thousands would use all the CPU
+                # time. The interval is longer until the last one has passed its gate.
+                sys.setswitchinterval(max(switch_interval, SWITCH_SECONDS_PER_THREAD * len(works)))
                 self.start()
             except BaseException:
                 self.stopped = True
@@ -82,6 +91,7 @@ class TimedRun:
             tick()
         finally:
             self.stopped = True
+            sys.setswitchinterval(switch_interval)
             for thread in threads:
                 thread.join()
         if self.error is not None:
