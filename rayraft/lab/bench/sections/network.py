@@ -12,8 +12,7 @@ import random
 import shlex
 import time
 from collections import Counter
-from collections.abc import Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from itertools import pairwise
@@ -26,6 +25,7 @@ import ray
 
 from rayraft.console import format_duration
 from rayraft.errors import RayraftError
+from rayraft.lab.bench.load.barrier import TimedRun
 from rayraft.lab.bench.load.bottleneck import watch_cpu
 from rayraft.lab.bench.load.definition import ClientStyle
 from rayraft.lab.bench.load.loops import CallStats
@@ -165,21 +165,23 @@ def run_on_rayraft(target: GroupUnderTest, shape: LoadShape, _size: int, _record
         load = target.put_only_load(ClientStyle.MANY, shape.clients, shape.puts_per_call, seconds=seconds)
         result = run_load(target.handle, load, target.verifier)
         return CallStats.from_latencies(result.latencies(), result.seconds, result.recorder.errors)
-    begin, latencies, errors, call = clock(), Histogram(), list[str](), _timed_get if shape.reads else _timed_put
+    run, latencies, call = TimedRun(seconds), Histogram(), _timed_get if shape.reads else _timed_put
+    errors = [Counter[str]() for _ in range(shape.clients)]
 
-    def repeat(index: int) -> None:
+    def repeat(index: int, ready: Callable[[], object]) -> None:
         rng = random.Random(f"{target.seed}.{index}")
         own_keys = range(index, target.records, shape.clients)  # the verifier allows one writer per key
-        while clock() - begin < seconds:
+        ready()
+        while not run.is_over():
             time.sleep(rng.random() * shape.pause_seconds)
             try:
                 latencies.add(call(target, rng.choice(own_keys)))
             except RayraftError as error:
-                errors.append(type(error).__name__)
+                errors[index][type(error).__name__] += 1
 
-    with watch_cpu(f"{shape.clients} threads"), ThreadPoolExecutor(shape.clients) as pool:
-        list(pool.map(repeat, range(shape.clients)))
-    return CallStats.from_latencies(latencies, clock() - begin, Counter(errors))
+    with watch_cpu(f"{shape.clients} threads"):
+        elapsed = run.run_threads([partial(repeat, index) for index in range(shape.clients)])
+    return CallStats.from_latencies(latencies, elapsed, sum(errors, Counter[str]()))
 
 
 def _timed_put(target: GroupUnderTest, key: int) -> float:

@@ -16,7 +16,7 @@ from rayraft.lab.bench.load.rounds import median_ratio
 from rayraft.lab.bench.load.run import run_load
 from rayraft.lab.bench.load.ycsb import PUT_ONLY_WORKLOAD, WORKLOADS
 from rayraft.lab.bench.peers.processes import PEER_CLUSTER_SIZE
-from rayraft.lab.bench.peers.rounds import ROUNDS_FOOTNOTE, compare_in_rounds, latency_ratios
+from rayraft.lab.bench.peers.rounds import LATENCY_FIELDS, ROUNDS_FOOTNOTE, compare_in_rounds, latency_ratios
 from rayraft.lab.bench.peers.systems import LoadShape, PeerSystem, start_peers
 from rayraft.lab.bench.plan import GroupUnderTest, Plan
 from rayraft.lab.bench.progress import ProgressDisplay
@@ -238,7 +238,7 @@ def results_by_system(
     intact: bool = True,
 ) -> Results:
     """Return the results of all scenarios. ``left_out`` gives the reason for each skipped system."""
-    rows = []
+    rows, hidden = [], list[Metric]()
     for contest in dict.fromkeys(one.contest for one in entrants):
         rows.append(Row(_heading(contest)))
         by_system = {one.system: one for one in entrants if one.contest == contest}
@@ -251,7 +251,11 @@ def results_by_system(
             if one.errors:
                 rows.append(Row(f"  {_display_name(system)}, failed", {"calls x puts": count_metric(one.errors)}))
             if RAYRAFT_SYSTEM_KEY in by_system and system in versions and system != RAYRAFT_SYSTEM_KEY:
-                rows.append(Row(f"  rayraft / {system}", by_system[RAYRAFT_SYSTEM_KEY].ratios_to(one, f"{name}.ours")))
+                ours = by_system[RAYRAFT_SYSTEM_KEY]
+                ratios = ours.ratios_to(one, f"{name}.ours")
+                if ours.shape != one.shape:  # the latencies of different loads are not comparable
+                    hidden += [cell for column in LATENCY_FIELDS if isinstance(cell := ratios.pop(column), Metric)]
+                rows.append(Row(f"  rayraft / {system}", ratios))
     best = {system: max([median(one.rates) for one in entrants if one.system == system] or [0]) for system in versions}
     for system, theirs in best.items():
         if system != RAYRAFT_SYSTEM_KEY and theirs:  # 0 if everything failed
@@ -264,4 +268,4 @@ def results_by_system(
     title = f"Peer comparison: {size}-byte values, three members each {where}, in alternating rounds"
     details = {"value_size": size, "entrants": entrants, "versions": versions, "commands": commands}
     details |= {"left_out": left_out, "machines": machines}
-    return Results(title, rows, TABLE_FOOTNOTES, details=details, intact=intact)
+    return Results(title, rows, TABLE_FOOTNOTES, hidden=hidden, details=details, intact=intact)
