@@ -29,7 +29,7 @@ _USES: Final = {
     "steady_state": f"{_TIMED} etcd caller_processes",
     "network": f"{_TIMED} etcd batch in_flight",
     "locality": f"{_TIMED} etcd",
-    "gateway": f"{_GROUP} records value_size seconds warmup etcd batch in_flight",
+    "gateway": f"{_TIMED} etcd batch in_flight",
     "disk": f"{_GROUP} seed seconds commands etcd disk_gb disk_references disk_minutes",
     "workers": f"{_TIMED} etcd caller_processes",
     "handles": f"{_TIMED} etcd callers",
