@@ -404,7 +404,7 @@ def test_bench_runs_the_selected_sections_and_writes_a_json_report(tmp_path: Pat
     for measured in (one["packed"], *rows.values(), one["kills"]):
         assert measured["verification"]["lost"] == 0
         assert measured["commands"] > 0
-    assert len(one["kills"]["without_service"]) == 1
+    assert len(one["kills"]["without_service"]) == 2
 
 
 # --- histories --------------------------------------------------------------------------------------------------------

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import pickle
 from datetime import timedelta
 from pathlib import Path
 from types import SimpleNamespace
@@ -177,6 +178,11 @@ def test_paths_may_start_with_a_tilde(plans: list[Plan], tmp_path: Path, monkeyp
     assert plans[0].disks.data_dir == tmp_path / "data"
     assert (tmp_path / "a.csv").exists()
     assert "--nodes is ignored by compare" in bench("--nodes", "5", "compare", "~/a.json", "~/a.json")
+
+
+def test_request_survives_the_trip_to_an_emulated_machine() -> None:
+    request = parse_request(["all"], {"machines": 3, "nodes": 5})
+    assert pickle.loads(pickle.dumps(request)) == request
 
 
 def test_advice_on_repeats_needs_a_json_file(plans: list[Plan], tmp_path: Path) -> None:
