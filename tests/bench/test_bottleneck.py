@@ -26,7 +26,7 @@ class Clock:
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
     clock = Clock()
-    for module in ("load.loops", "sections.user_methods"):
+    for module in ("load.loops", "load.barrier", "sections.user_methods"):
         monkeypatch.setattr(f"rayraft.lab.bench.{module}.clock", lambda: clock.now)
     monkeypatch.setattr("rayraft.lab.bench.load.loops.time", clock)
     return clock

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from bisect import bisect_left
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Mapping
 from itertools import accumulate
 from typing import Any, Final
 
@@ -49,9 +49,6 @@ class Histogram(Summary):
         for part in parts:
             merged.merge(part)
         return merged
-
-    def __iter__(self) -> Iterator[float]:
-        return (at / 1e9 for at in self.buckets.elements())
 
     @property
     def buckets(self) -> Counter[int]:

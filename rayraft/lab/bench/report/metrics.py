@@ -159,8 +159,6 @@ class Latency:
     @classmethod
     def from_samples(cls, latencies: Iterable[float]) -> Latency:
         """Return the exact statistics of a few samples. A load that runs for a given time fills a `Histogram`."""
-        if isinstance(latencies, Histogram):
-            return cls.of(latencies)
         ordered, histogram = sorted(latencies), Histogram()
         histogram.extend(ordered)
         return cls._summarize(histogram, lambda wanted: [percentile(ordered, p) for p in wanted])

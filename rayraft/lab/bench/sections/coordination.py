@@ -174,8 +174,14 @@ class LockHolderActor:
 
 def _measure_lock_failover(coord: Handle) -> float:
     """Return the seconds from killing a lock's holder until this process acquires the lock."""
-    lock = Lock(coord, "deadly")
     holder = ray.remote(num_cpus=0)(LockHolderActor).remote()
+    try:
+        return _time_takeover(Lock(coord, "deadly"), holder)
+    finally:
+        ray.kill(holder)  # the traceback of an interrupt would keep it alive
+
+
+def _time_takeover(lock: Lock, holder: Any) -> float:
     pid = ray.get(holder.hold.remote(lock))
     taken: list[float] = []
 
