@@ -61,7 +61,7 @@ def test_pooling_does_not_expand_the_samples() -> None:
 
 def test_p999_needs_a_thousand_samples() -> None:
     assert math.isnan(Latency.from_samples(range(999)).p999)
-    cells: Any = Latency.from_samples(range(1, 1001)).p50_p99_cells("put")
+    cells: Any = Latency.from_samples(range(1, 1001)).compact_cells("put")
     assert [*cells] == ["p50", "p99", "p99.9", "max"]
     assert (cells["p99.9"].name, cells["p99.9"].value, cells["max"].value) == ("put.p999", 999, 1000)
 

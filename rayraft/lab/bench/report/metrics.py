@@ -216,7 +216,7 @@ class Latency:
             "p99.9": latency_ratio("", self.p999 / other.p999),
         }
 
-    def p50_p99_cells(self, name: str = "", heading: str = "") -> dict[str, Metric | str]:
+    def compact_cells(self, name: str = "", heading: str = "") -> dict[str, Metric | str]:
         """Return the `table_cells` except p95, with ``heading`` as a prefix of the column names."""
         return {f"{heading}{column}": cell for column, cell in self.table_cells(name).items() if column != "p95"}
 

@@ -111,10 +111,10 @@ def breakdown_results(
             times = {percentile: cut.metric("", cut.follower[span]) for percentile, cut in cuts.items()}
             rows.append(Row(f"  follower, in parallel: {SPAN_LABELS[span]}", times))
     if etcd is not None:
-        rows.append(Row("etcd, sequential", etcd.p50_p99_cells("etcd")))
+        rows.append(Row("etcd, sequential", etcd.compact_cells("etcd")))
     else:
         rows.append(Row(f"etcd was not measured: {left_out}"))
-    rows.append(Row("rayraft, untraced", untraced.p50_p99_cells("untraced")))
+    rows.append(Row("rayraft, untraced", untraced.compact_cells("untraced")))
     details = dict(value_size=size, callers=callers, **breakdowns, untraced=untraced, etcd=etcd, left_out=left_out)
     notes = [f"{SPAN_LABELS[span]}: {what}" for span, what in STEPS.items()]
     return Results(f"Put latency breakdown, {size}-byte values", rows, notes, details=details, intact=intact)

@@ -120,7 +120,7 @@ def curve_results(size: int, seconds: float, curves: Sequence[Curve], left_out: 
         rows.append(Row(f"{one.system}, {describe_size(one.nodes, one.machines)}"))
         for point in one.points:
             name = f"{one.system}.{one.nodes}.{point.offered:.0f}"
-            cells = {"achieved": rate_metric(f"{name}.rate", point.achieved), **point.latency.p50_p99_cells(name)}
+            cells = {"achieved": rate_metric(f"{name}.rate", point.achieved), **point.latency.compact_cells(name)}
             marks = ", saturated" * point.saturated + " *" * is_generator_limited(asdict(point))
             rows.append(Row(f"  {format_rate(point.offered)}{marks}", {**cells, **point.problem_cells()}))
         peaks.append(rate_metric(f"{one.system}.{one.nodes}.peak", max(point.achieved for point in one.points)))

@@ -81,7 +81,7 @@ def gateway_results(value_size: int, measured: Sequence[SystemResult], left_out:
         for system, result in systems.items():
             name = f"{scenario}.{METRIC_NAMES[system]}"
             cells: dict[str, Metric | str] = {"ops/s": rate_metric(f"{name}.rate", median(result.rates))}
-            cells |= result.latency.p50_p99_cells(name)
+            cells |= result.latency.compact_cells(name)
             rows.append(Row(f"  {system}", cells | ({"failed": count_metric(result.errors)} if result.errors else {})))
         rows += [
             Row(f"  gateway / {system}", ours.ratios_to(result, f"{scenario}.of_{METRIC_NAMES[system]}"))

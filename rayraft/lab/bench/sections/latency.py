@@ -214,7 +214,7 @@ def read_mode_results(
     """Build the results, with plain calls, batched puts and calls with equally large replies for reference."""
     packed = f"{batch} keys per query"
     ends: dict[str, Metric | str] = {"p50 / call": "", "pipelined": "", packed: rate_metric("", answers)}
-    rows = [Row("baseline: call", {**call.p50_p99_cells("call"), **ends})]
+    rows = [Row("baseline: call", {**call.compact_cells("call"), **ends})]
     rows.append(Row("batched puts", {packed: rate_metric("", puts)}))
     for kind in kinds:
         cells: dict[str, Metric | str] = {
@@ -224,7 +224,7 @@ def read_mode_results(
             "/ puts": throughput_ratio(f"{kind.name}.of_puts", kind.packed / puts),
             "/ calls": throughput_ratio(f"{kind.name}.of_answers", kind.packed / answers),
         }
-        rows.append(Row(kind.name, {**kind.one.p50_p99_cells(kind.name), **cells}))
+        rows.append(Row(kind.name, {**kind.one.compact_cells(kind.name), **cells}))
     notes = (
         baselines.BASELINE_FOOTNOTE,
         baselines.CALL_BASELINE_FOOTNOTE,

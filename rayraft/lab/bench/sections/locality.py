@@ -110,10 +110,10 @@ def locality_results(
     for load, title in LOAD_LABELS.items():
         rows.append(Row(title))
         if load == "puts":
-            rows.append(Row("  rayraft as it starts", before.p50_p99_cells("puts.before")))
+            rows.append(Row("  rayraft as it starts", before.compact_cells("puts.before")))
         measured = {system: rounds[load, system] for system in SYSTEM_LABELS if (load, system) in rounds}
         for system, stats in measured.items():
-            cells = pooled_latency(stats).p50_p99_cells(f"{load}.{system}")
+            cells = pooled_latency(stats).compact_cells(f"{load}.{system}")
             if errors := sum(each.error_count for each in stats):
                 cells["failed"] = count_metric(errors)
             rows.append(Row(f"  {SYSTEM_LABELS[system]}", cells))

@@ -279,7 +279,7 @@ def _scenario_rows(scenario: Scenario, rounds: Rounds) -> list[Row]:
         name = f"{scenario.key}.{system}"
         cells: dict[str, Metric | str] = {"calls x puts": str(shape)}
         cells["ops/s"] = rate_metric(f"{name}.rate", median(calls.rate for calls in measured))
-        cells |= pooled_latency(measured).p50_p99_cells(name)
+        cells |= pooled_latency(measured).compact_cells(name)
         if scenario.baseline:
             ratio = pooled_latency(measured).p50 / pooled_latency(rounds[scenario.baseline, system]).p50
             cells["p50 / 1 caller"] = latency_ratio(f"{name}.p50_over_one_caller", ratio)

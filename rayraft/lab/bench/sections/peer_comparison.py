@@ -247,7 +247,7 @@ def results_by_system(
             cells: dict[str, Metric | str] = {"calls x puts": one.shape}
             cells["ops/s"] = rate_metric(f"{name}.rate", median(one.rates))
             cells["spread"] = fraction_metric((max(one.rates) - min(one.rates)) / (median(one.rates) or math.nan))
-            rows.append(Row(f"  {_display_name(system)}", {**cells, **one.latency.p50_p99_cells(name)}))
+            rows.append(Row(f"  {_display_name(system)}", {**cells, **one.latency.compact_cells(name)}))
             if one.errors:
                 rows.append(Row(f"  {_display_name(system)}, failed", {"calls x puts": count_metric(one.errors)}))
             if RAYRAFT_SYSTEM_KEY in by_system and system in versions and system != RAYRAFT_SYSTEM_KEY:

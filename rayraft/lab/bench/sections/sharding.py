@@ -83,7 +83,7 @@ def scaling_results(value_size: int, points: Sequence[ScalingPoint], *, is_emula
             cells[f"{what} speedup"] = throughput_ratio(
                 f"{name}_of_{first.machines}" if point is not first else "", ratio
             )
-        rows.append(Row(f"{point.machines}", {**cells, **point.latency.p50_p99_cells()}))
+        rows.append(Row(f"{point.machines}", {**cells, **point.latency.compact_cells()}))
     notes = (
         f"puts, reads: keys/s, with {CALLERS_PER_SHARD} callers per shard and {KEYS_PER_CALL} keys per call; "
         "speedup: over the first row",
@@ -177,7 +177,7 @@ def resharding_results(
     ):
         cells = {
             "ops/s": rate_metric(figure, per_second),
-            **latency.p50_p99_cells(),
+            **latency.compact_cells(),
             "max": duration_metric(longest, latency.max),
         }
         rows.append(Row(name, cells))

@@ -151,7 +151,7 @@ def _cells(key: str, run: SteadyRun) -> dict[str, Metric | str]:
     cells: dict[str, Metric | str] = {
         "ops/s": rate_metric(f"{key}.rate", run.calls.rate),
         "slowest second": rate_metric(f"{key}.slowest_second", _slowest_second(run.calls)),
-        **run.calls.latency.p50_p99_cells(key),
+        **run.calls.latency.compact_cells(key),
         "failed calls": count_metric(run.calls.error_count, f"{key}.errors"),
         "leader changes": count_metric(run.activity.terms, f"{key}.leader_changes"),
         "writes verified": "yes" if run.intact else "LOST",

@@ -99,7 +99,7 @@ class ThroughputResult:
 
     def batched_put_table_cells(self, name: str) -> dict[str, Metric | str]:
         """Return the table cells for batched puts."""
-        cells = {"ops/s": rate_metric(f"{name}.rate", self.rate), **self.latency["update"].p50_p99_cells(name)}
+        cells = {"ops/s": rate_metric(f"{name}.rate", self.rate), **self.latency["update"].compact_cells(name)}
         return (
             {**cells, "puts / pipe": throughput_ratio(f"{name}.of_pipe", self.rate / self.pipe)} if self.pipe else cells
         )
@@ -299,9 +299,9 @@ def links(plan: Plan, stage: ProgressDisplay) -> Results:
         one, many = latencies[name, 1], latencies[name, plan.callers]
         seconds = sum(result.seconds for result in rounds[name, plan.callers])
         per_second, figure = many.count / seconds, name.replace(" ", "_")
-        cells = {**one.p50_p99_cells(f"{figure}.one", "1 thread "),
+        cells = {**one.compact_cells(f"{figure}.one", "1 thread "),
                  f"{plan.callers} threads ops/s": rate_metric(f"{figure}.many.rate", per_second),
-                 **many.p50_p99_cells(f"{figure}.many", f"{plan.callers} threads ")}  # fmt: skip
+                 **many.compact_cells(f"{figure}.many", f"{plan.callers} threads ")}  # fmt: skip
         rows.append(Row(TRANSPORT_LABELS[name], cells))
         raw_rows.append({"name": name, "one": one, "many": many, "rate": per_second})
     details = {"value_size": plan.put_value_bytes, "callers": plan.callers, "rows": raw_rows, "whole": intact}

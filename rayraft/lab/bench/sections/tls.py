@@ -78,7 +78,7 @@ def tls_results(
         Row(
             name,
             {
-                **Latency.pooled(latencies[side]).p50_p99_cells(side, "put "),
+                **Latency.pooled(latencies[side]).compact_cells(side, "put "),
                 "batched ops/s": rate_metric(f"{side}.rate", median(rates[side])),
             },
         )

@@ -225,11 +225,11 @@ def _write_cost_rows(cost: WriteCost) -> list[Row]:
         )
 
     puts, plain_puts = (
-        Latency.pooled(ours.latencies).p50_p99_cells("put"),
-        Latency.pooled(theirs.latencies).p50_p99_cells(),
+        Latency.pooled(ours.latencies).compact_cells("put"),
+        Latency.pooled(theirs.latencies).compact_cells(),
     )
     p50_ratio = latency_ratio("put.of_plain", median_ratio(ours.p50s, theirs.p50s))
-    durable = cost.durable.p50_p99_cells("durable_put")
+    durable = cost.durable.compact_cells("durable_put")
     busy = Metric("requests.busy", cost.busy_requests, Unit.PER_SECOND, False)
     idle = Metric("requests.idle", cost.idle_requests, Unit.PER_MINUTE, False)
     return [

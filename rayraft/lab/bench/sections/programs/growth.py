@@ -75,7 +75,7 @@ def _probe(table: Handle, is_done: Callable[[], bool]) -> list[float]:
 def growth_results(records: int, seconds: float, waits: Sequence[float], new_terms: int) -> Results:
     latency = Latency.from_samples(waits)
     figures = {
-        **{label: cell for label, cell in latency.p50_p99_cells("wait", "wait ").items() if label != "wait max"},
+        **{label: cell for label, cell in latency.compact_cells("wait", "wait ").items() if label != "wait max"},
         "longest wait": duration_metric("longest_wait", latency.max),
         "leader changes (new terms)": count_metric(new_terms, "leader_changes"),
         "records added": rate_metric("fill.rate", records / seconds),
