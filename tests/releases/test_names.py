@@ -32,6 +32,7 @@ NAMES = {
     "rayraft.client.watch": ["Change", "Watch", "watch"],
     "rayraft.coordination.flow": ["Flow", "continue_as_new"],
     "rayraft.coordination.flows": ["Flows"],
+    "rayraft.coordination.gathering": ["get", "wait_ready"],
     "rayraft.coordination.ledger": ["Part", "Progress"],
     "rayraft.coordination.locks": ["Election", "Held", "Leader", "Lock", "Semaphore"],
     "rayraft.coordination.meetings": ["Barrier", "Latch"],

@@ -12,7 +12,7 @@ import pytest
 from rayraft.machine.code.modules import restoring_overlay
 from rayraft.machine.code.packages import InstalledPackages
 from rayraft.machine.replicated import ReplicatedMachine
-from rayraft.machine.requests import TIMER_RULES, decode_batch
+from rayraft.machine.requests import FRAGMENT_RULES, TIMER_RULES, decode_batch
 from rayraft.raft.types import EntryKind, NodeId
 from rayraft.replica.divergence import TaggedVerdict
 from tests.releases.support import Disk, Sample, StoredGroup, samples, users_code
@@ -43,7 +43,7 @@ def test_stored_log_has_outcomes_rules_and_tagged_verdicts(sample: Sample, data_
     batches = [decode_batch(entry.data) for entry in entries if entry.kind is EntryKind.COMMAND]
     raised = {index for batch in batches if batch.execution for index in batch.execution.outcomes}
     assert len(raised) == sum(outcome.startswith("raised") for outcome in sample.found["outcomes"]) > 0
-    assert batches[-1].rules == TIMER_RULES
+    assert batches[-1].rules == (TIMER_RULES if sample.path.parent.name == "8a46df9" else FRAGMENT_RULES)
     verdicts = [entry.data for entry in entries if entry.kind is EntryKind.DIGEST and entry.data]
     if len(sample.found["voters"]) > 1:
         assert msgspec.msgpack.decode(verdicts[-1], type=TaggedVerdict).reports
