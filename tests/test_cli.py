@@ -331,7 +331,7 @@ def test_demo_kills_the_leader_and_loses_no_acknowledged_write(tmp_path: Path) -
         assert outcome["new_leader"] != outcome["killed_node"]
         assert outcome["commands"] > 0
         assert outcome["back_after"] > 0
-    assert not list((tmp_path / "data").iterdir())  # removed
+    assert not (tmp_path / "data").exists()  # the run created it
 
 
 def test_bench_validates_outputs_and_options_before_measuring(

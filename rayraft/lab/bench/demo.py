@@ -193,7 +193,7 @@ def _summary_table(outcomes: list[WorkloadOutcome]) -> Table:
 def _format_percentiles(latency: Latency | None) -> str:
     if latency is None:
         return "-"
-    percentiles = latency.p50, latency.p95, latency.p99, latency.p999, latency.max
+    percentiles = latency.p50, latency.p95, latency.p99
     shown = ("-" if math.isnan(each) else f"{each * 1e3:,.{int(each < 0.1)}f}" for each in percentiles)
     return f"{' / '.join(shown)} (n={latency.count:,})"
 
@@ -215,8 +215,8 @@ _SUMMARY_ROW_FORMATTERS: Final[dict[str, Callable[[WorkloadOutcome], str]]] = {
     "operations": lambda one: f"{one.operations:,} in {format_duration(one.seconds)}",
     "throughput": lambda one: format_rate(one.rate),
     "commands committed": lambda one: f"{one.commands:,}",
-    "read p50 / p95 / p99 / p99.9 / max (ms)": lambda one: _format_percentiles(one.latency.get("read")),
-    "write p50 / p95 / p99 / p99.9 / max (ms)": lambda one: _format_percentiles(one.latency.get("write")),
+    "read p50 / p95 / p99 (ms)": lambda one: _format_percentiles(one.latency.get("read")),
+    "write p50 / p95 / p99 (ms)": lambda one: _format_percentiles(one.latency.get("write")),
     "failover downtime": lambda one: format_duration(one.without_service),
     "new leader": lambda one: _format_node_and_delay(one.new_leader, one.led_after),
     "killed node recovered": lambda one: _format_node_and_delay(one.killed_node, one.back_after),
