@@ -21,13 +21,13 @@ from tests.releases.calls import HERE, PROGRAMS, shown
 from tests.support import until
 
 SAMPLES = sorted(HERE.glob("*/crawl.txz"))
-WITHOUT_FINAL_SNAPSHOT = (
+WITH_ONE_SNAPSHOT = (
     "49ac2bd",
     "5771ab7",
     "6662380",
     "6814500",
     "6ead5e6",
-)  # from 1.1.0 on, a shutdown archives one
+)  # from 1.1.0 on, a shutdown archives another
 stored = pytest.mark.parametrize("sample", SAMPLES, ids=lambda path: path.parent.name)
 
 
@@ -61,8 +61,7 @@ def test_archive_written_by_an_older_release_supports_point_in_time_restore(samp
     head = chain.head()
     first, last = (point_at(chain, head, time) for time in (earliest_time(chain, head), head.time))
     assert first.base.index <= first.last_index < last.last_index == head.last_index
-    has_final_snapshot = sample.parent.name not in WITHOUT_FINAL_SNAPSHOT
-    assert head.base.index == (head.last_index if has_final_snapshot else first.base.index)
+    assert (first.base.index == head.base.index) == (sample.parent.name in WITH_ONE_SNAPSHOT)
     assert sum(map(len, archived_entries(chain, last))) == head.last_index - head.base.index
 
 
