@@ -111,7 +111,12 @@ def _resume(obj: Any, flows: Any, name: str, clock: float) -> None:
     until, run.doing = float(run.doing[1]) if run.doing[1:] else clock, []
     if until > clock:
         run.until = until
-        flows._rest(name, min(_FOREVER, until - clock))
+        if hasattr(flows, "_wakeups") and flows._wakeup_time(name) is not None:
+            # Loading a snapshot puts such a run into the wake-up heap, so every replica must have it there.
+            flows.set_clock(clock)
+            flows._suspend(name, until, False)
+        else:
+            flows._rest(name, min(_FOREVER, until - clock))
     else:
         del flows.resting[name]
         flows._offer(name, obj)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pickle
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -180,6 +181,18 @@ def test_pausing_all_runs_revokes_worker_assignments_and_hands_out_no_more_runs(
     coordinator.check()
     assert ask(machine, "answers", ["m/1/a#1", "m/1/a#2"]) == {"m/1/a#1": None, "m/1/a#2": None}
     assert run(machine, "join_run", RUNS, "m/2/b#1", "", 0.0) is None
+
+
+def test_resumed_run_wakes_at_the_same_time_on_a_replica_that_has_loaded_a_snapshot() -> None:
+    machine = ObjectMachine(rayraft.Coordinator)
+    run(machine, "begin_run", "delayed", b"code", 1000.0, 500)
+    run(machine, PAUSE_RUNS)
+    assert run(machine, RESUME_RUNS, "", False, 1200.0) == 1
+    live: Any = machine._object
+    loaded = pickle.loads(pickle.dumps(live))
+    assert loaded._places[RUNS].next_deadline == live._places[RUNS].next_deadline
+    assert loaded.__getstate__() == live.__getstate__()
+    live.check()
 
 
 def test_pause_command_has_no_effect_on_a_non_coordinator_class() -> None:
