@@ -2,15 +2,19 @@
 
 curve:
   table: "README: latency against throughput"
-  command: rayraft bench --only curve --nodes 3,5,7 --seconds 4
+  command: rayraft bench --only curve --nodes 3,5,7 --seconds 4 --repeats 3
 
 peers:
   table: "README and Comparison with etcd"
-  command: rayraft bench --only peers --seconds 4
+  command: rayraft bench --only peers --seconds 3 --repeats 3
+
+steady-state:
+  table: "Ten minutes per system with a million keys"
+  command: rayraft bench --only steady-state --records 1000000 --seconds 600 --repeats 3
 
 network-5ms:
   table: "Network delay"
-  command: rayraft bench --only network --machines 4 --delay-ms 5
+  command: rayraft bench --only network --machines 4 --delay-ms 5 --repeats 3
 
 quick:
   table: "Throughput and latency"
@@ -18,15 +22,15 @@ quick:
 
 clients:
   table: "Throughput and latency: 2,000 clients"
-  command: rayraft bench --only processes --processes 4
+  command: rayraft bench --only processes --processes 4 --repeats 3
 
 breakdown:
   table: "Write latency breakdown"
-  command: rayraft bench --only breakdown
+  command: rayraft bench --only breakdown --repeats 3
 
 kills:
   table: "Failover: recovery of a killed node"
-  command: rayraft bench --only failover
+  command: rayraft bench --only failover --repeats 3
 
 failover:
   table: "Failover"
@@ -35,19 +39,15 @@ failover:
 
 coordination:
   table: "Locks, queues and watches; workflow recovery"
-  command: rayraft bench --only coordination
+  command: rayraft bench --only coordination --repeats 3
 
 workflows:
   table: "Workflows compared with DBOS"
-  command: rayraft bench --only workflows
-
-sharding:
-  table: "Sharding: scaling out"
-  command: rayraft bench --machines 12 --cores 0.12 --shards 4 --only sharding
+  command: rayraft bench --only workflows --repeats 3
 
 reshard:
   table: "Sharding: resharding under load"
-  command: rayraft bench --only reshard --nodes 1
+  command: rayraft bench --only reshard --nodes 1 --repeats 3
 
 shard-overhead:
   table: "Sharding: one shard relative to an unsharded group"
@@ -55,7 +55,7 @@ shard-overhead:
 
 links:
   table: "Overheads: links vs. Ray calls"
-  command: rayraft bench --only links
+  command: rayraft bench --only links --repeats 3
 
 in-tasks:
   table: "Overheads: one command per task"
@@ -63,52 +63,68 @@ in-tasks:
 
 idle:
   table: "Overheads: an idle group"
-  command: rayraft bench --only idle --shards 1
+  command: rayraft bench --only idle --shards 1 --repeats 3
 
 idle-shards:
   table: "Overheads: 32 idle shards"
-  command: rayraft bench --machines 3 --only idle --shards 32
+  command: rayraft bench --machines 3 --only idle --shards 32 --repeats 3
 
 archive:
   table: "Continuous archive"
-  command: rayraft bench --only archive
+  command: rayraft bench --only archive --repeats 3
 
 disk:
   table: "State on disk"
-  command: rayraft bench --only disk --disk-references memory
+  command: rayraft bench --only disk --disk-references memory --repeats 3
 
 locality:
   table: "Leader locality"
-  command: rayraft bench --only locality --machines 3 --delay-ms 5 --seconds 5
+  command: rayraft bench --only locality --machines 3 --delay-ms 5 --seconds 5 --repeats 3
 
 workers:
   table: "Loads of Ray programs: 32 processes"
-  command: rayraft bench --only workers --seconds 5
+  command: rayraft bench --only workers --seconds 5 --repeats 3
 
 workers-no-links:
   table: "Loads of Ray programs: 32 processes without links"
-  command: rayraft bench --only workers --seconds 5 --no-links
+  command: rayraft bench --only workers --seconds 5 --no-links --repeats 3
 
 handles:
   table: "Loads of Ray programs: 64 handles in one process"
-  command: rayraft bench --only handles --seconds 5
+  command: rayraft bench --only handles --seconds 5 --repeats 3
 
 slow-disk:
   table: "Loads of Ray programs: a slow disk"
-  command: rayraft bench --only slow-disk --seconds 5
+  command: rayraft bench --only slow-disk --seconds 5 --repeats 3
 
 large-calls:
   table: "Loads of Ray programs: a 44 MB array"
-  command: rayraft bench --only large-calls
+  command: rayraft bench --only large-calls --repeats 3
 
 large-calls-256:
   table: "Loads of Ray programs: a 256 MiB array"
-  command: rayraft bench --only large-calls --array-mb 268.43 --pushes 3
+  command: rayraft bench --only large-calls --array-mb 268.43 --pushes 3 --repeats 3
 
 growth:
   table: "Loads of Ray programs: growth to 2 million records"
-  command: rayraft bench --only growth
+  command: rayraft bench --only growth --repeats 3
 
 growth-10m:
   table: "Loads of Ray programs: growth to 10 million records"
-  command: rayraft bench --only growth --growth-records 10000000
+  command: rayraft bench --only growth --growth-records 10000000 --repeats 3
+
+gateway:
+  table: "Clients outside the cluster"
+  command: rayraft bench --only gateway --seconds 4 --repeats 3
+
+tls:
+  table: "Overheads: TLS links"
+  command: rayraft bench --only tls --repeats 3
+
+imports:
+  table: "Overheads: startup time"
+  command: rayraft bench --only imports --repeats 3
+
+footprint:
+  table: "Peak memory by operation"
+  command: python -m rayraft.lab.bench.footprint

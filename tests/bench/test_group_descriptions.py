@@ -134,6 +134,7 @@ def test_maximum_of_repeats_is_the_largest_and_not_the_median() -> None:
     assert (str(merged["p50"]), str(merged["max"])) == ("200 ms", "900 ms")
 
 
+@pytest.mark.long
 def test_plot_has_bars_or_is_left_out(monkeypatch: pytest.MonkeyPatch) -> None:
     pytest.importorskip("matplotlib")
     figures: list[Any] = []

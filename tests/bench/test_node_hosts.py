@@ -29,3 +29,10 @@ def test_call_on_node_host_runs_locally_or_as_a_task_on_the_nodes_machine(
     monkeypatch.setattr(session, "REMOTE_TASK_TIMEOUT_SECONDS", 0.5)
     with pytest.raises(ray.exceptions.GetTimeoutError):
         call_on_node_host(replace(report, home=Place("machine", "nowhere")), os.getpid)
+
+
+def test_a_shared_hostname_does_not_make_a_node_local(ray_cluster: None, monkeypatch: pytest.MonkeyPatch) -> None:
+    host, nodes = os.uname().nodename, ray.nodes()
+    assert session.is_this_machine(host)
+    monkeypatch.setattr(ray, "nodes", lambda: [*nodes, {"NodeManagerAddress": "clone", "NodeManagerHostname": host}])
+    assert not session.is_this_machine(host)

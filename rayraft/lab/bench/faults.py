@@ -14,7 +14,7 @@ import ray
 
 from rayraft.errors import NoQuorum
 from rayraft.lab.bench.report.stats import clock
-from rayraft.lab.bench.session import call_on_node_host
+from rayraft.lab.bench.session import node_host_caller
 from rayraft.ray.cluster import Cluster
 from rayraft.ray.spec import NodeReport, NodeState
 from rayraft.replica import ReplicaStatus
@@ -45,12 +45,13 @@ def kill_leader(cluster: Cluster, on_event: Callable[[float, str], None] = lambd
     victim = _try_fetch_node_report(cluster, node)
     if victim is None or victim.replica is None:
         raise NoQuorum(f"node {node}, the leader of {cluster.name!r}, is not responding")
-    call_on_node_host(victim, os.getpid)  # warm up a Ray worker on that machine for the kill
+    on_its_machine = node_host_caller(victim)
+    on_its_machine(os.getpid)  # warm up a Ray worker on that machine for the kill
     survivors = [other for other in cluster.nodes if other != node]
     # Long-poll the other nodes for a new leader.
     watches = [cluster.actor(other).watch.remote(victim.replica.term, node) for other in survivors]
     kill = LeaderKill(node, clock())  # downtime starts later, at the last reply
-    call_on_node_host(victim, os.kill, victim.pid, signal.SIGKILL)
+    on_its_machine(os.kill, victim.pid, signal.SIGKILL)
 
     def note(after: float, event: str) -> float:
         kill.events.append((after, event))

@@ -158,7 +158,7 @@ def _new_probe() -> Callable[[Any, str], dict[str, Any]]:
                 facts["file_system"] = kind
         with contextlib.suppress(Exception):
             facts["memory_bytes"] = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
-            facts["cores"] = len(os.sched_getaffinity(0))
+            facts["cores"] = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count()
             lines = Path("/proc/cpuinfo").read_text().splitlines()
             facts["processor"] = next(line.partition(":")[2].strip() for line in lines if line.startswith("model name"))
         with contextlib.suppress(Exception):

@@ -116,9 +116,25 @@ def node_reports(handle: Handle) -> list[NodeReport]:
     return [report for report in handle.cluster.reports().values() if isinstance(report, NodeReport)]
 
 
+def is_this_machine(host: str) -> bool:
+    """Return whether a hostname identifies this machine. Cloned machines and containers can share one."""
+    addresses = {node["NodeManagerAddress"] for node in ray.nodes() if node["NodeManagerHostname"] == host}
+    return host == os.uname().nodename and addresses == {ray.util.get_node_ip_address()}
+
+
+def node_host_caller(report: NodeReport) -> Callable[..., Any]:
+    """Return `call_on_node_host` for one node, with the lookup of its machine already done."""
+    is_local = is_this_machine(report.host)
+
+    def call(function: Callable[..., Any], *arguments: Any) -> Any:
+        if is_local:
+            return function(*arguments)
+        task = submit_on_machine(report.home, lambda: function(*arguments))  # Ray rejects built-ins such as `os.kill`
+        return ray.get(task, timeout=REMOTE_TASK_TIMEOUT_SECONDS)
+
+    return call
+
+
 def call_on_node_host(report: NodeReport, function: Callable[..., Any], *arguments: Any) -> Any:
     """Call ``function`` on the node's machine, as a Ray task if it is remote, and return the result."""
-    if report.host == os.uname().nodename:
-        return function(*arguments)
-    task = submit_on_machine(report.home, lambda: function(*arguments))  # Ray rejects built-ins such as `os.kill`
-    return ray.get(task, timeout=REMOTE_TASK_TIMEOUT_SECONDS)
+    return node_host_caller(report)(function, *arguments)

@@ -107,6 +107,7 @@ WORKLOADS: Final[dict[str, Workload]] = {
 }
 # Puts on uniformly chosen keys, used to measure put throughput.
 PUT_ONLY_WORKLOAD: Final = replace(WORKLOADS["W"], name="put", description="puts", distribution=Distribution.UNIFORM)
+GET_ONLY_WORKLOAD: Final = Workload("get", "gets", read=1.0, distribution=Distribution.UNIFORM)
 ALL_WORKLOADS: Final[dict[str, Workload]] = {**WORKLOADS, PUT_ONLY_WORKLOAD.name: PUT_ONLY_WORKLOAD}
 
 

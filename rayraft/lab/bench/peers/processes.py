@@ -21,6 +21,7 @@ from typing import Any, Final, TypeVar
 import ray
 
 from rayraft.errors import RayraftError
+from rayraft.lab.bench.load.bottleneck import warn
 from rayraft.lab.bench.report.metrics import node_niceness
 from rayraft.lab.bench.sync_delay import command_prefix
 from rayraft.lab.cpu import process_cpu_seconds
@@ -136,6 +137,8 @@ class PeerCluster:
         apart = [machine for machine in machines if machine.host in hosts][:size]
         here = next(machine for machine in machines if machine.host == os.uname().nodename)
         separate = len(apart) >= min(size, PEER_CLUSTER_SIZE) and apart != [here]
+        if not separate and {*hosts} - {here.host}:
+            warn("peer placement", "The compared system runs on the client's machine, but rayraft's nodes do not.")
         chosen = [apart[number % len(apart)] if separate else here for number in range(size)]
         self._addresses = [machine.address if separate else LOOPBACK for machine in chosen]
         self.actors = [

@@ -36,6 +36,7 @@ from rayraft.lab.bench.report.metrics import (
 from rayraft.lab.bench.report.results import Results, Row
 from rayraft.lab.bench.report.stats import clock
 from rayraft.lab.bench.sections import flows
+from rayraft.lab.bench.session import is_this_machine
 from rayraft.machine.calls import encode_call
 from rayraft.machine.coordination.coordinator import Coordinator
 from rayraft.machine.keyvalue import KeyValue
@@ -193,7 +194,7 @@ def _time_takeover(lock: Lock, holder: Any) -> float:
     thread.start()
     while not lock.waiting():
         time.sleep(0.01)
-    here = lock.holders()[0].process.partition("/")[0] == os.uname().nodename
+    here = is_this_machine(lock.holders()[0].process.partition("/")[0])
     begin = clock()
     if here:
         os.kill(pid, signal.SIGKILL)

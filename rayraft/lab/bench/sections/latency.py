@@ -18,7 +18,7 @@ from rayraft.lab.bench.load.loops import (
 )
 from rayraft.lab.bench.load.open_loop import OPEN_LOOP_FOOTNOTES, OfferedLoadResult, open_loop_puts
 from rayraft.lab.bench.load.verifier import Verification, version_in_value
-from rayraft.lab.bench.load.ycsb import WORKLOADS, Distribution, key_name
+from rayraft.lab.bench.load.ycsb import GET_ONLY_WORKLOAD, key_name
 from rayraft.lab.bench.plan import GroupUnderTest, Plan
 from rayraft.lab.bench.progress import ProgressDisplay
 from rayraft.lab.bench.report.metrics import Latency, Metric, latency_ratio, rate_metric, throughput_ratio
@@ -30,7 +30,6 @@ CALLS_PER_TIMED_BLOCK: Final = 20  # small, so that a timed run ends close to it
 RELAY_BASELINE_SAMPLES: Final = 100
 MAX_STALENESS_SECONDS: Final = 10.0
 CLOCK_DRIFT: Final = 0.01  # lease reads require a drift bound
-GET_ONLY_WORKLOAD: Final = replace(WORKLOADS["C"], name="get", description="gets", distribution=Distribution.UNIFORM)
 
 
 def sequential(plan: Plan, stage: ProgressDisplay) -> Results:

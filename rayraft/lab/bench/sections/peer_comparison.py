@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -14,7 +15,7 @@ from rayraft.lab.bench.load.definition import ClientStyle, Load
 from rayraft.lab.bench.load.loops import CallStats
 from rayraft.lab.bench.load.rounds import median_ratio
 from rayraft.lab.bench.load.run import run_load
-from rayraft.lab.bench.load.ycsb import PUT_ONLY_WORKLOAD, WORKLOADS
+from rayraft.lab.bench.load.ycsb import GET_ONLY_WORKLOAD, PUT_ONLY_WORKLOAD
 from rayraft.lab.bench.peers.processes import PEER_CLUSTER_SIZE
 from rayraft.lab.bench.peers.rounds import LATENCY_FIELDS, ROUNDS_FOOTNOTE, compare_in_rounds, latency_ratios
 from rayraft.lab.bench.peers.systems import LoadShape, PeerSystem, start_peers
@@ -59,6 +60,7 @@ TABLE_FOOTNOTES: Final = (
     "pipelined: unbatched puts, many in flight; closed loop: each caller waits for a reply before its next put",
     "separate processes: a Ray actor and a handle per caller; for etcd, a goroutine and a connection per caller",
     "one handle: rayraft's callers share a handle, which batches their calls; etcd's share up to 8 connections",
+    "peak: each system's fastest load above, so it can set batches against single puts",
 )
 
 
@@ -144,11 +146,10 @@ def peers(plan: Plan, stage: ProgressDisplay) -> Results:
         plan.shared_group(stage, plan.records_for(max(plan.peer_record_count, plan.caller_processes))) as target,
         start_peers(target.handle, plan, stage, "etcd", "PySyncObj", records=target.records) as (others, left_out),
     ):
+        ours = RayraftLoads(target)
         systems = [
-            PeerSystem(RAYRAFT_SYSTEM_KEY, "this", [], partial(_run_load_on_rayraft, target, ClientStyle.MANY)),
-            PeerSystem(
-                RAYRAFT_SEPARATE_COMMANDS_KEY, "this", [], partial(_run_load_on_rayraft, target, ClientStyle.PACKED)
-            ),
+            PeerSystem(RAYRAFT_SYSTEM_KEY, "this", [], partial(ours.run, ClientStyle.MANY)),
+            PeerSystem(RAYRAFT_SEPARATE_COMMANDS_KEY, "this", [], partial(ours.run, ClientStyle.PACKED)),
             *others,
         ]
         entrants, callers_intact = [], True
@@ -158,7 +159,7 @@ def peers(plan: Plan, stage: ProgressDisplay) -> Results:
             else:
                 measured = run_contest(plan, stage, contest, systems, shapes, target.records)
             entrants += measured
-        intact = target.verify().intact and callers_intact
+        intact = target.verify().intact and callers_intact and not ours.stale_reads
         machines = len({report.host for report in node_reports(target.handle)})
     versions = {system.name: system.version for system in systems if system.name != RAYRAFT_SEPARATE_COMMANDS_KEY}
     commands = [line for system in systems for line in system.command_lines]
@@ -206,25 +207,25 @@ def _run_processes_contest(
     return measured, intact
 
 
-def _run_load_on_rayraft(
-    target: GroupUnderTest, batch_style: ClientStyle, shape: LoadShape, _: int, records: int, seconds: float
-) -> CallStats:
-    """Run the same load on rayraft as on a compared system: batched, pipelined or from coroutines."""
-    style = batch_style if shape.puts_per_call > 1 else ClientStyle.PIPELINED
-    if shape.use_coroutines:
-        style = ClientStyle.AWAITED
-    elif shape.use_threads or shape.clients == shape.puts_per_call == 1:
-        style = ClientStyle.CLOSED
-    load = Load(
-        WORKLOADS["C"] if shape.reads else PUT_ONLY_WORKLOAD,
-        records,
-        style,
-        shape.clients,
-        shape.puts_per_call,
-        seconds,
-    )
-    result = run_load(target.handle, load, target.verifier)
-    return CallStats.from_latencies(result.latencies(), result.seconds, result.recorder.errors)
+class RayraftLoads:
+    """Runs the same loads on rayraft as on a compared system: batched, pipelined or from coroutines."""
+
+    def __init__(self, target: GroupUnderTest) -> None:
+        self._target = target
+        self._seeds = itertools.count(target.seed)  # a fixed seed would repeat the keys in every round
+        self.stale_reads = 0
+
+    def run(self, batch_style: ClientStyle, shape: LoadShape, _: int, records: int, seconds: float) -> CallStats:
+        style = batch_style if shape.puts_per_call > 1 else ClientStyle.PIPELINED
+        if shape.use_coroutines:
+            style = ClientStyle.AWAITED
+        elif shape.use_threads or shape.clients == shape.puts_per_call == 1:
+            style = ClientStyle.CLOSED
+        workload = GET_ONLY_WORKLOAD if shape.reads else PUT_ONLY_WORKLOAD
+        load = Load(workload, records, style, shape.clients, shape.puts_per_call, seconds, seed=next(self._seeds))
+        result = run_load(self._target.handle, load, self._target.verifier)
+        self.stale_reads += result.recorder.stale_reads
+        return CallStats.from_latencies(result.latencies(), result.seconds, result.recorder.errors)
 
 
 def results_by_system(

@@ -12,7 +12,7 @@ import ray
 
 import rayraft
 from rayraft.lab.bench.load.barrier import run_actors
-from rayraft.lab.bench.load.bottleneck import check_cpu
+from rayraft.lab.bench.load.bottleneck import check_cpu, warn
 from rayraft.lab.bench.load.definition import ClientStyle, Load
 from rayraft.lab.bench.load.run import prepare_load, run_load
 from rayraft.lab.bench.load.verifier import HISTORY_SAMPLE_INTERVAL, Verification, WriteVerifier
@@ -36,6 +36,7 @@ class ClientProcessResult:
     latencies: Histogram
     verification: Verification
     cpu_seconds: float = 0.0
+    errors: int = 0
 
     @property
     def rate(self) -> float:
@@ -57,18 +58,18 @@ class LoadGeneratorActor:
         self._verifier = WriteVerifier(value_size, load.seed, HISTORY_SAMPLE_INTERVAL)
         self._run_load = prepare_load(self._handle, load, self._verifier)
 
-    def run(self) -> tuple[Histogram, float, float]:
-        """Return the latencies, the elapsed time and the CPU time."""
+    def run(self) -> tuple[Histogram, float, float, int]:
+        """Return the latencies, the elapsed time, the CPU time and the number of failed puts."""
         result = self._run_load()
-        return result.latencies(), result.seconds, result.cpu_seconds
+        return result.latencies(), result.seconds, result.cpu_seconds, result.recorder.errors.total()
 
     def connect_clients(self, keys: Sequence[int], value_size: int, seed: int) -> None:
         self._verifier = WriteVerifier(value_size, seed, HISTORY_SAMPLE_INTERVAL)
         self._clients = Clients(self._handle.name, keys, self._verifier)
 
-    def run_clients(self, seconds: float) -> tuple[Histogram, float, float]:
+    def run_clients(self, seconds: float) -> tuple[Histogram, float, float, int]:
         used = time.process_time()
-        return *self._clients.run(seconds), time.process_time() - used
+        return *self._clients.run(seconds), time.process_time() - used, 0  # a failed put raises
 
     def verify(self) -> Verification:
         return self._verifier.verify(self._handle)
@@ -125,8 +126,8 @@ def _run_and_verify(loaders: list[Any], work: methodcaller) -> list[ClientProces
     """Verify only after every process has finished, so that the reads do not compete with the load."""
     runs, parts = run_actors(loaders, work), []
     for run, verification in zip(runs, ray.get([loader.verify.remote() for loader in loaders]), strict=True):
-        latencies, seconds, cpu_seconds = run.result
-        parts.append(ClientProcessResult(run.began, run.began + seconds, latencies, verification, cpu_seconds))
+        latencies, seconds, cpu_seconds, errors = run.result
+        parts.append(ClientProcessResult(run.began, run.began + seconds, latencies, verification, cpu_seconds, errors))
     return parts
 
 
@@ -164,10 +165,13 @@ class CombinedResult:
     ) -> CombinedResult:
         for part in parts:
             check_cpu(part.cpu_seconds, part.ended - part.began, counted(len(parts), "client process"))
+        if errors := sum(part.errors for part in parts):
+            load = counted(len(parts), "client process")
+            warn(f"errors of {load}", f"{counted(errors, 'put')} failed with {load}. The figures leave them out.")
         latency = Latency.of(Histogram.merged(part.latencies for part in parts))
         span = max(part.ended for part in parts) - min(part.began for part in parts)
         verifications = [part.verification for part in parts]
-        lost = sum(each.lost + each.damaged + (not each.intact) for each in verifications)
+        lost = sum(each.lost + each.damaged or not each.intact for each in verifications)
         slowest = min(part.rate for part in parts)
         return cls(len(parts), machines, outstanding, latency.count / span, slowest, latency, lost)
 

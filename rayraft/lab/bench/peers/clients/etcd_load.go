@@ -25,8 +25,9 @@ import (
 )
 
 const (
-	histogramPrecisionBits = 11 // as in stats.py
+	histogramPrecisionBits = 11 // as in histogram.py
 	callTimeout            = 30 * time.Second
+	warmUpTime             = 50 * time.Millisecond
 	keysPerRead            = 1000
 	bytesPerRead           = 1 << 20
 )
@@ -139,6 +140,7 @@ func main() {
 		exitIf(err)
 		shared = append(shared, client)
 	}
+	warmUp(shared)
 
 	total := &result{Histogram: map[int64]int{}, Completions: []int{}}
 	load := closedLoop{*clients, *batch, *size, *records, *reads, *pause, *seconds, nil}
@@ -155,6 +157,24 @@ func main() {
 		exitIf(load.readBack(shared[0]))
 	}
 	exitIf(json.NewEncoder(os.Stdout).Encode(total))
+}
+
+// warmUp reads on every connection. Each round starts a new process, whose first calls would be slow.
+func warmUp(clients []*clientv3.Client) {
+	ctx, cancel := context.WithTimeout(context.Background(), callTimeout)
+	defer cancel()
+	var all sync.WaitGroup
+	end := time.Now().Add(warmUpTime)
+	for _, client := range clients {
+		all.Add(1)
+		go func(client *clientv3.Client) {
+			defer all.Done()
+			for time.Now().Before(end) {
+				client.Get(ctx, keyName(0)) // the measured calls report any error
+			}
+		}(client)
+	}
+	all.Wait()
 }
 
 // tlsConfig returns nil, which means no TLS, if caFile is empty.

@@ -28,7 +28,7 @@ from rayraft.lab.bench.report.stats import clock
 from rayraft.lab.bench.scratch import temporary_group_name
 from rayraft.lab.bench.sections.disk.process_memory import MemorySampler
 from rayraft.lab.bench.sections.disk.table import DISK_VALUE_BYTES, STEP_TIMEOUT_SECONDS, DiskColumn, allocated_bytes
-from rayraft.lab.bench.session import node_reports
+from rayraft.lab.bench.session import is_this_machine, node_reports
 from rayraft.ray.cluster import stop_supervisor
 from rayraft.ray.starting import start
 
@@ -120,7 +120,8 @@ class GrowingGroup:
 
     def _kill(self) -> None:
         """Kill all nodes at once, and prevent their restart."""
-        cluster, pids = self.handle.cluster, [report.pid for report in node_reports(self.handle)]
+        cluster = self.handle.cluster
+        pids = [report.pid for report in node_reports(self.handle) if is_this_machine(report.host)]
         self._sampler.watch(())
         stop_supervisor(self._name)
         for node in cluster.nodes:

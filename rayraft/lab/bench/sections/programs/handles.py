@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack, closing
 from functools import partial
@@ -11,7 +12,7 @@ import rayraft
 from rayraft.lab.bench.load.definition import ClientStyle, Load
 from rayraft.lab.bench.load.loops import CallStats
 from rayraft.lab.bench.load.run import run_load
-from rayraft.lab.bench.load.ycsb import PUT_ONLY_WORKLOAD, WORKLOADS
+from rayraft.lab.bench.load.ycsb import GET_ONLY_WORKLOAD, PUT_ONLY_WORKLOAD
 from rayraft.lab.bench.peers.systems import PeerSystem
 from rayraft.lab.bench.plan import Plan
 from rayraft.lab.bench.progress import ProgressDisplay
@@ -29,7 +30,11 @@ from rayraft.lab.bench.sections.programs.paired import (
 )
 
 STYLES: Final = {"coroutines": ClientStyle.AWAITED, "threads": ClientStyle.CLOSED}
-OPERATIONS: Final = {"put": PUT_ONLY_WORKLOAD, "get": WORKLOADS["C"]}
+OPERATIONS: Final = {"put": PUT_ONLY_WORKLOAD, "get": GET_ONLY_WORKLOAD}
+FOOTNOTES: Final = (
+    "rayraft: the handles of a process share one client, which batches their calls; `workers` has independent clients",
+    "etcd: a goroutine and a connection per caller",
+)
 
 
 def handles(plan: Plan, stage: ProgressDisplay) -> Results:
@@ -43,12 +48,12 @@ def handles(plan: Plan, stage: ProgressDisplay) -> Results:
             stack.enter_context(closing(rayraft.connect(target.handle.name)))
             for _ in stage.track("Connecting", range(plan.callers))
         ]
-        stale_reads = 0
+        stale_reads, seeds = 0, itertools.count(plan.seed)
 
         def run(operation: str, style: str, seconds: float) -> CallStats:
             nonlocal stale_reads
             load = Load(
-                OPERATIONS[operation], target.records, STYLES[style], plan.callers, seconds=seconds, seed=plan.seed
+                OPERATIONS[operation], target.records, STYLES[style], plan.callers, seconds=seconds, seed=next(seeds)
             )
             result = run_load(target.handle, load, target.verifier, writer_handles=separate)
             stale_reads += result.recorder.stale_reads
@@ -60,7 +65,7 @@ def handles(plan: Plan, stage: ProgressDisplay) -> Results:
         rounds = run_rounds(plan, stage, systems)
         intact = target.verify().intact and not stale_reads
     title = f"{plan.callers} handles in one process, {plan.put_value_bytes}-byte values"
-    return paired_results(title, rounds, ["etcd: a goroutine and a connection per caller", *notes], intact)
+    return paired_results(title, rounds, [*FOOTNOTES, *notes], intact)
 
 
 def _rayraft_round(run: Callable[[str, str, float], CallStats], seconds: float) -> Round:
