@@ -86,6 +86,10 @@ def connect(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[], tuple[Fake
     for worker in workers:
         worker.online.set()
         worker.close()
+    # A lookup that has timed out continues, and would start a real Ray once the patches are gone.
+    for thread in threading.enumerate():
+        if thread.name == "rayraft-ray-client-run":
+            thread.join(WAIT_TIMEOUT)
 
 
 def test_calls_are_pipelined_during_an_outage_and_complete_in_order(connect: Any) -> None:
