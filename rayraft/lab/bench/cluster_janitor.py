@@ -10,12 +10,14 @@ import contextlib
 import glob
 import logging
 import os
+import pickle
 import shutil
 import threading
 import time
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
+import cloudpickle
 import ray
 
 from rayraft.ray.names import NAMESPACE
@@ -45,7 +47,7 @@ class ClusterJanitor:
 
     def call(self, function: Callable[[], object]) -> None:
         """Call ``function`` once the groups are gone."""
-        self._send("calls", ray.cloudpickle.dumps(function))  # the head may be unable to load it
+        self._send("calls", cloudpickle.dumps(function))  # the head may be unable to load it
 
     def _send(self, kind: str, chore: object) -> None:
         if self._actor is None:
@@ -126,7 +128,7 @@ def _actor_classes() -> tuple[type, type]:
                 time.sleep(SWEEP_INTERVAL_SECONDS)
             for function in self._chores["calls"]:
                 with contextlib.suppress(Exception):
-                    ray.cloudpickle.loads(function)()
+                    pickle.loads(function)()
             with contextlib.suppress(Exception):
                 from rayraft.ray.registry import forget_records
 
