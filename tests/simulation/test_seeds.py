@@ -11,6 +11,7 @@ import pytest
 from rayraft.lab.simulation import Feature, Report, Simulation, simulate
 from rayraft.lab.simulation.archive_damage import Damage
 from rayraft.lab.simulation.campaign import PRESETS, CampaignTotals, Setting, run_seeds
+from rayraft.lab.simulation.clients import Upgrader
 from rayraft.lab.simulation.features import SUPPORTED_PAIRS
 from rayraft.lab.simulation.plan import WRONG_DISK_FAULTS, AdminOperation, Disaster, Fault, PartitionShape
 from rayraft.lab.simulation.record import FeaturePair
@@ -54,6 +55,20 @@ def test_each_simulation_preset_keeps_all_invariants(preset: str) -> None:
 def test_invariants_hold_for_groups_of_one_to_seven_nodes(nodes: int) -> None:
     for seed in (1, 2, 3):
         assert simulate(seed, nodes=nodes, seconds=10.0).nodes == nodes
+
+
+@pytest.mark.long
+def test_a_shard_that_is_seeded_with_the_old_class_is_upgraded_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    seeds, upgrade = range(1652348421, 1652348422), Upgrader._upgrade
+    run(seeds, MIXED, jobs=1)
+
+    def retire_after_one_upgrade(self: Upgrader) -> None:
+        if not (self.stopped and self.world.invariants.model.version):
+            upgrade(self)
+
+    monkeypatch.setattr(Upgrader, "_upgrade", retire_after_one_upgrade)
+    with pytest.raises(AssertionError, match="after healing"):
+        run(seeds, MIXED, jobs=1)
 
 
 @pytest.mark.slow

@@ -352,9 +352,11 @@ class Upgrader(SessionClient[bool]):
 
     def _upgrade(self) -> None:
         version = self.world.invariants.model.version
-        if self.world.is_stopped or (self.stopped and version):
+        is_done = self.stopped and version
+        # A reshard can seed a shard without keys from one that still has the old class.
+        if self.world.is_stopped or (is_done and not self.world.plan.has(Feature.SHARDS)):
             return
-        if self._has_session and not self._pending_requests:
+        if not is_done and self._has_session and not self._pending_requests:
             self.world.on_operator_request(self._operator)
             packed = _pack_class(object_classes(self.world.plan)[1])
             self._submit([encode_call(UPGRADE_COMMAND, (version, packed), {})], True)
