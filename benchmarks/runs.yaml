@@ -1,7 +1,7 @@
 # The commands behind the tables in README.md and docs/reference/benchmarks/performance.md. Run one with `python benchmarks/run.py NAME`.
 
 curve:
-  table: "README: latency against throughput"
+  table: "Latency against throughput"
   command: rayraft bench --only curve --nodes 3,5,7 --seconds 4 --repeats 3
 
 peers:
@@ -17,11 +17,11 @@ network-5ms:
   command: rayraft bench --only network --machines 4 --delay-ms 5 --repeats 3
 
 quick:
-  table: "Throughput and latency"
+  table: "The project's performance targets"
   command: rayraft bench quick
 
 clients:
-  table: "Throughput and latency: 2,000 clients"
+  table: "Large states and calls: 2,000 clients"
   command: rayraft bench --only processes --processes 4 --repeats 3
 
 breakdown:
@@ -54,7 +54,7 @@ shard-overhead:
   command: python benchmarks/shard_overhead.py
 
 links:
-  table: "Overheads: links vs. Ray calls"
+  table: "Links and imports"
   command: rayraft bench --only links --repeats 3
 
 in-tasks:
@@ -82,7 +82,7 @@ locality:
   command: rayraft bench --only locality --machines 3 --delay-ms 5 --seconds 5 --repeats 3
 
 workers:
-  table: "Loads of Ray programs: 32 processes"
+  table: "README and Loads of Ray programs: 32 processes"
   command: rayraft bench --only workers --seconds 5 --repeats 3
 
 workers-no-links:
@@ -122,7 +122,7 @@ tls:
   command: rayraft bench --only tls --repeats 3
 
 imports:
-  table: "Overheads: startup time"
+  table: "Links and imports"
   command: rayraft bench --only imports --repeats 3
 
 footprint:

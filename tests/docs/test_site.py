@@ -19,7 +19,7 @@ from rayraft.cli import all_commands
 from rayraft.cli.common import HELP_PANEL_ESSENTIALS
 from rayraft.cli.index import COMMANDS_BY_PANEL
 from rayraft.sharding.handle import ShardedHandle
-from tests.docs.pages import ROOT, blocks, rows
+from tests.docs.pages import PAGES, ROOT, blocks, rows
 from tests.releases.interface import RETURNED
 
 DOCS = ROOT / "docs"
@@ -124,3 +124,8 @@ def test_the_guides_stay_within_their_word_limits() -> None:
     assert {page: count for page, count in words.items() if count > 1000} == {}
     assert len(words) >= 20
     assert sum(words.values()) < 15_000
+
+
+def test_the_handwritten_manual_for_users_stays_within_its_word_limit() -> None:
+    pages = [page for page in PAGES if page.parent.name != "contributing" and page.stem not in ("api", "cli")]
+    assert sum(len(page.read_text().split()) for page in pages) <= 50_000
