@@ -10,6 +10,7 @@ import pytest
 
 from rayraft.lab.simulation import Feature, Report, Simulation, simulate
 from rayraft.lab.simulation.archive_damage import Damage
+from rayraft.lab.simulation.backups import BackupOperator
 from rayraft.lab.simulation.campaign import PRESETS, CampaignTotals, Setting, run_seeds
 from rayraft.lab.simulation.clients import Upgrader
 from rayraft.lab.simulation.features import SUPPORTED_PAIRS
@@ -67,6 +68,15 @@ def test_a_shard_that_is_seeded_with_the_old_class_is_upgraded_again(monkeypatch
             upgrade(self)
 
     monkeypatch.setattr(Upgrader, "_upgrade", retire_after_one_upgrade)
+    with pytest.raises(AssertionError, match="after healing"):
+        run(seeds, MIXED, jobs=1)
+
+
+@pytest.mark.long
+def test_a_simulated_backup_does_not_span_the_first_manifest(monkeypatch: pytest.MonkeyPatch) -> None:
+    seeds = range(4258863134, 4258863135)
+    run(seeds, MIXED, jobs=1)
+    monkeypatch.setattr(BackupOperator, "_has_manifest", lambda _: False)
     with pytest.raises(AssertionError, match="after healing"):
         run(seeds, MIXED, jobs=1)
 

@@ -34,6 +34,7 @@ class BackupFile(NamedTuple):
 class Backup:
     sources: list[World]
     table_version: int
+    has_manifest: bool
     begun_at: int  # by the clock of `ClientHistory`
     files: dict[int, BackupFile] = field(default_factory=dict)  # by shard
 
@@ -64,7 +65,7 @@ class BackupOperator:
                     on_reply = partial(self._on_barrier, backup, node, node.incarnation)
                     world.request(OPERATOR_NETWORK_ADDRESS, node.id, RequestKind.READ, _READ_BARRIER, on_reply)
         elif (version := self._table_version()) is not None and self._rng.random() < 0.5:
-            self._unfinished = Backup(simulation.groups, version, simulation.client_history.now())
+            self._unfinished = Backup(simulation.groups, version, self._has_manifest(), simulation.client_history.now())
 
     def _table_version(self) -> int | None:
         """Return the version of the routing table, or None while keys are moving."""
@@ -73,7 +74,13 @@ class BackupOperator:
         table = self._simulation.resharding.table
         return table.version if table.settled else None
 
+    def _has_manifest(self) -> bool:
+        return self._simulation.resharding is not None and self._simulation.resharding.has_manifest
+
     def _is_consistent(self, backup: Backup) -> bool:
+        # `restore` accepts shard IDs without a manifest because it assigns new ones. This operator does not.
+        if backup.has_manifest != self._has_manifest():
+            return False
         return backup.sources == self._simulation.groups and backup.table_version == self._table_version()
 
     def _on_barrier(self, backup: Backup, node: Node, incarnation: int, answer: bytes) -> None:

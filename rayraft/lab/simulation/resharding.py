@@ -51,6 +51,10 @@ class Resharding:
     def table(self) -> Table:
         return decode_stored_table(_model_of(self.simulation.groups[0]).shard.table, INITIAL_SHARDS)
 
+    @property
+    def has_manifest(self) -> bool:
+        return bool(_model_of(self.simulation.groups[0]).shard.manifest)
+
     def on_started(self, world: World) -> None:
         _model_of(world).on_move = partial(self._on_move, world)
         if not (groups := self.simulation.groups):
