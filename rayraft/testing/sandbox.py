@@ -30,6 +30,8 @@ if TYPE_CHECKING:
 # The total that the clock can advance; below `rayraft.testing.node.SESSION_LIFETIME_SECONDS`.
 MAX_CLOCK_ADVANCE_YEARS = 25
 RUNNING_STEP_WAIT_SECONDS = 5.0  # how long `advance` waits for a running step
+# Delays are rounded up to whole milliseconds of log time, so `advance` also runs timers due this much later.
+TIMER_ROUNDING_SECONDS = 0.002
 # Runs count as idle after this many consecutive idle polls, because their threads keep running during a poll.
 IDLE_POLLS, POLL_SECONDS = 3, 0.002
 _DEPLOYMENT_OPTIONS = frozenset(inspect.signature(start_on_ray).parameters) - {"shards"}
@@ -150,10 +152,11 @@ class Sandbox:
         while True:
             due = self._wait_until_idle(stuck)
             with replica_execution_context():
-                jump = min(due, self._next_timer_time()) - self.now()
-                if left <= 0 and jump > 0:
-                    return
-                jump = min(left, max(0.0, jump))
+                jump = max(0.0, min(due, self._next_timer_time()) - self.now())
+                if jump > max(0.0, left + TIMER_ROUNDING_SECONDS):
+                    if left <= 0:
+                        return
+                    jump = left
                 self._clock.skipped_seconds += jump
                 left -= jump
                 for group in self._running_groups():

@@ -16,6 +16,7 @@ from datetime import timedelta
 from importlib.metadata import entry_points
 from pathlib import Path
 from queue import Empty
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -256,6 +257,21 @@ def test_delayed_job_becomes_available_when_the_sandbox_clock_advances(sandbox: 
         queue.get(timeout=0)
     sandbox.advance(days=1)
     assert queue.get(timeout=0) == "reminder"
+
+
+@pytest.mark.parametrize("delay", [0.25, 1.0004, 60, 86400])
+def test_advancing_by_a_delay_ends_it_even_if_no_real_time_passes(
+    delay: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("rayraft.testing.clock.time", SimpleNamespace(time=lambda: 1.8e9, monotonic=lambda: 1000.0))
+    with Sandbox() as sandbox:
+        queue = rayraft.Queue(sandbox.start(rayraft.Coordinator), "mail")
+        queue.put("reminder", delay=delay)
+        queue.put("later", delay=delay + 0.01)
+        sandbox.advance(delay)
+        assert queue.get(timeout=0) == "reminder"
+        with pytest.raises(Empty):
+            queue.get(timeout=0)
 
 
 @for_both_stores
