@@ -9,6 +9,7 @@ from __future__ import annotations
 from rayraft.coordination.replay.execution import RunExecution
 from rayraft.coordination.replay.history import FLAG_RECEIVED_MESSAGE
 from rayraft.coordination.replay.recording import WAIT
+from rayraft.machine.coordination.coordinator import Coordinator
 from rayraft.machine.coordination.runs import MAIL, Run
 from rayraft.machine.coordination.workflows import Workflows
 
@@ -16,10 +17,10 @@ from rayraft.machine.coordination.workflows import Workflows
 BusyRun = tuple[str, float]
 
 
-def busy_runs(flows: Workflows, runs: list[RunExecution], now: float) -> set[BusyRun]:
+def busy_runs(coord: Coordinator, flows: Workflows, runs: list[RunExecution], now: float) -> set[BusyRun]:
     """Return the runs that do not wait for a future time, the test or another run. The node must be paused."""
     not_started = [*flows.line, *(flows.taken[ticket] for ticket in flows.taken.keys() - {run.ticket for run in runs})]
-    busy: set[BusyRun] = {(run.ticket, run.history.version) for run in runs if not _is_idle(flows, run, now)}
+    busy: set[BusyRun] = {(run.ticket, run.history.version) for run in runs if not _is_idle(coord, flows, run, now)}
     return busy | {(name, flows.runs[name].since) for name in not_started}
 
 
@@ -28,7 +29,7 @@ def timer_deadlines(run: RunExecution) -> list[float]:
     return [*pauses, *run.suspender.timer_deadlines.values(), *run.steps.retry_times.values()]
 
 
-def _is_idle(flows: Workflows, run: RunExecution, now: float) -> bool:
+def _is_idle(coord: Coordinator, flows: Workflows, run: RunExecution, now: float) -> bool:
     if run.ticket not in flows.taken or run.steps.running or run.stop_exception or not run.history.is_settled:
         return False
     record, operations = flows.runs[run.name], {**run.recorder.operations}
@@ -49,7 +50,10 @@ def _is_idle(flows: Workflows, run: RunExecution, now: float) -> bool:
     in_executors = [branch for loop in [*run.branches.event_loops.values()] for branch in [*loop.jobs]]
     if {run.branches.idle_at_version, *(branch.idle_at_version for branch in in_executors)} == {run.history.version}:
         return bool(timer_deadlines(run) or run.suspender.waits or awaited)
-    return any(_blocks_parent(flows, name) for name in {*awaited.values(), *record.children})
+    children = {name for name in {*awaited.values(), *record.children} if _blocks_parent(flows, name)}
+    if record.cancel and all(flows.runs[name].is_cleaning_up for name in children):
+        return bool(children and flows.cancelled_children(run.name, coord))  # it stops waiting for blocked cleanups
+    return bool(children)
 
 
 def _has_undelivered_message(record: Run, run: RunExecution) -> bool:

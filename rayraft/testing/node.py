@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from math import inf
 from queue import Empty, SimpleQueue
-from typing import cast
+from typing import Any, cast
 
 from rayraft.client.endpoints import ReplyCallback
 from rayraft.client.leader import View
@@ -143,9 +143,14 @@ class LocalNode:
         due = self._replica.machine.services.timers.next_due_time
         return inf if due is None else max(0.0, (due - self._log_time()) / 1000)
 
+    @property
+    def instance(self) -> Any:
+        """The replicated object itself."""
+        return cast(ReplicatedMachine, self._replica.machine).machine._object
+
     def workflows(self) -> Workflows | None:
         """Return a coordinator's runs, or None if it has none or this is another kind of object."""
-        return cast("Workflows | None", workflows_of(cast(ReplicatedMachine, self._replica.machine).machine._object))
+        return cast("Workflows | None", workflows_of(self.instance))
 
     def advance_log_time(self) -> None:
         """Append the current time to the log, so that it survives a restart, and run the timers that are due."""

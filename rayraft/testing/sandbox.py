@@ -196,7 +196,7 @@ class Sandbox:
             due = self._next_timer_time()
             with replica_execution_context():
                 polls = [
-                    group.run_host.poll(flows)
+                    group.run_host.poll(group.node.instance, flows)
                     for group in self._running_groups()
                     if (flows := group.node.workflows()) is not None
                 ]

@@ -15,6 +15,7 @@ from rayraft.coordination.replay.execution import RunExecution
 from rayraft.coordination.replay.runtime import workflow_runtime
 from rayraft.coordination.replay.worker import execute_run, take_run_from_shared_pool
 from rayraft.errors import CommandTimeout, LockLost, RayraftError
+from rayraft.machine.coordination.coordinator import Coordinator
 from rayraft.machine.coordination.pools import SHARED_POOL
 from rayraft.machine.coordination.workflows import Workflows
 from rayraft.testing.clock import SandboxClock
@@ -85,10 +86,11 @@ class LocalWorkers(WorkflowBackend):
             default=inf,
         )
 
-    def poll(self, flows: Workflows) -> tuple[set[BusyRun], dict[str, int]]:
+    def poll(self, coord: Coordinator, flows: Workflows) -> tuple[set[BusyRun], dict[str, int]]:
         """Return the runs that are not waiting for a timer, a message or each other, and progress counters for all."""
         runs = self._executing_runs()
-        return busy_runs(flows, runs, self.now()), flows.counts("") | {run.ticket: run.history.version for run in runs}
+        progress = flows.counts("") | {run.ticket: run.history.version for run in runs}
+        return busy_runs(coord, flows, runs, self.now()), progress
 
 
 def _execute_run(run: RunExecution) -> None:

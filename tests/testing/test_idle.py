@@ -161,3 +161,24 @@ def test_request_in_transit_during_a_jump_does_not_delay_suspended_runs(
     sandbox.advance(days=1)
     assert run.status()["state"] == "done"
     assert waiter.result() == 3
+
+
+def test_advance_waits_for_a_cleanup_that_needs_the_lock_of_its_parent() -> None:
+    def child(coord: rayraft.Handle) -> None:
+        try:
+            rayraft.receive()
+        finally:
+            with rayraft.Lock(coord, "lock"):
+                rayraft.Queue(coord, "cleaned").put("child")
+
+    def parent(coord: rayraft.Handle) -> None:
+        with rayraft.Lock(coord, "lock"):
+            rayraft.Flow(coord, "child", child, coord).start().result()
+
+    with Sandbox() as sandbox:
+        coord = sandbox.start(rayraft.Coordinator)
+        run = rayraft.Flow(coord, "parent", parent, coord).start()
+        sandbox.advance(hours=1)
+        run.cancel()
+        sandbox.advance(hours=1)
+        assert rayraft.Queue(coord, "cleaned").qsize() == 1
