@@ -89,6 +89,18 @@ class Branch:
     def upcoming_step_key(self) -> str:
         return f"{self.path}:{self._step_count + 1}"
 
+    @property
+    def position(self) -> tuple[int, int]:
+        """The number of its steps, and of the branches that it has created since the last one."""
+        return self._step_count, self._children
+
+    def lineage(self) -> Iterator[Branch]:
+        """Yield this branch and its ancestors."""
+        branch: Branch | None = self
+        while branch is not None:
+            yield branch
+            branch = branch.parent
+
     def next_step_key(self) -> str:
         self._step_count += 1
         self._decision_count = self._children = 0
@@ -134,8 +146,7 @@ class Branch:
         This includes the keys of its ancestors, and of the tasks and threads that they create or cancel after that.
         """
         scanned_from: dict[Branch, int] = {}
-        branch: Branch | None = self
-        while branch is not None:
+        for branch in self.lineage():
             pending = [(branch, tick)]
             for each, after in pending:  # the list grows during iteration
                 start, end = bisect(each._event_numbers, after), scanned_from.get(each, len(each._event_log))
@@ -145,7 +156,6 @@ class Branch:
                         yield event
                     else:
                         pending.append((event, each._event_numbers[at]))
-            branch = branch.parent
 
 
 CURRENT_WORKFLOW_SCOPE: ContextVar[Branch | ThisStep | None] = WORKFLOW_SCOPE
@@ -155,6 +165,13 @@ def recording_branch() -> Branch | None:
     """Return the current scope if it is a workflow whose calls to handles and primitives are recorded."""
     scope = CURRENT_WORKFLOW_SCOPE.get()
     return scope if isinstance(scope, Branch) and scope.run.history.rules.records_calls else None
+
+
+def is_next_step_recorded() -> bool:
+    """Return whether the caller is a workflow with recorded calls that is about to replay a step."""
+    scope = recording_branch()
+    branch = None if scope is None else scope.run.branches.find(scope)
+    return branch is not None and branch.upcoming_step_key in branch.run.history.entries
 
 
 def current_run_name() -> str:

@@ -12,6 +12,7 @@ from msgspec import msgpack
 from rayraft.client.handle import Handle
 from rayraft.client.interception import recorded
 from rayraft.client.waiting import LazyCall, WaitGenerator, sync_and_async, wait
+from rayraft.coordination.journal import is_next_step_recorded
 from rayraft.coordination.payloads import list_failures
 from rayraft.coordination.tasks import Task, TaskSource
 from rayraft.machine.digest import digest_of
@@ -90,8 +91,9 @@ class Progress(TaskSource[Part]):
         self._items = None if self._new is None else _items_hash(self._new)
 
     def __getstate__(self) -> dict[str, Any]:
-        if self._new is not None:
-            wait(self.plan.generator())  # idempotent; not recorded, because a replay pickles less
+        if self._new is not None and not is_next_step_recorded():  # if it is, an earlier execution has planned here
+            wait(self.plan.generator())  # not recorded, because a replay pickles less
+        self._mark_planned()
         return super().__getstate__()
 
     def __setstate__(self, state: dict[str, Any]) -> None:

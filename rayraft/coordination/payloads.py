@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Hashable, Iterable
 from dataclasses import dataclass, field
 from itertools import product
 from typing import Any
 
 from rayraft.client.handle import Handle, client_of, supports, supports_query
+from rayraft.client.other_python import COMMAND_RESULT
 from rayraft.client.waiting import LazyCall, WaitGenerator
 from rayraft.errors import Unreadable
 from rayraft.machine.arguments import seal_argument
@@ -15,6 +17,8 @@ from rayraft.machine.calls import unwrap_result
 from rayraft.machine.code.former_names import former_names
 from rayraft.machine.coordination.part_keys import SEALED_PART, class_name, part_key
 from rayraft.machine.digest import digest_of
+
+log = logging.getLogger("rayraft")
 
 
 @dataclass(frozen=True)
@@ -89,3 +93,8 @@ def read_overview(coordinator: Handle) -> dict[str, dict[str, Any]]:
         for holder in summary.get("holding", ()):
             holder["value"] = _decode(coordinator, holder["value"])
     return overview
+
+
+def warn_of_unreadable_job(source: str, error: Unreadable) -> None:
+    reason = str(error).replace(COMMAND_RESULT, "the job")
+    log.warning("a job of %r failed because this process cannot unpickle it: %s", source, reason)

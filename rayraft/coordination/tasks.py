@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import logging
 import sys
 import threading
 import traceback
@@ -21,14 +20,13 @@ from rayraft.client.waiting import LazyCall, WaitGenerator, sync_and_async, wait
 from rayraft.coordination.held import Holding, HoldingRequest
 from rayraft.coordination.journal import recording_branch
 from rayraft.coordination.mailbox import Mailbox, request, run_in_background
-from rayraft.coordination.payloads import list_failures, seal_ids
+from rayraft.coordination.payloads import list_failures, seal_ids, warn_of_unreadable_job
 from rayraft.coordination.primitive import Primitive, check_ttl, unsupported_error
 from rayraft.errors import BadCall, LockLost, RayraftError, Unreadable
 from rayraft.machine.coordination.retries import MAX_ERROR
 from rayraft.parameters import Duration
 from rayraft.per_process import PerProcess
 
-log = logging.getLogger("rayraft")
 PREFETCH_SECONDS: Final = 0.02  # a worker that requests its next task within this time counts as busy
 # Sources with a `TaskSource._expire_prefetched` call scheduled.
 _sources_with_prefetched_tasks: PerProcess[set[TaskSource[Any]]] = PerProcess(set)
@@ -192,12 +190,12 @@ class TaskSource(Primitive, Generic[TaskT]):
             try:
                 return (yield from self._request_task(limit))
             except Unreadable as error:
-                reason = str(error).replace(COMMAND_RESULT, "the job")
                 if not self._counts_as_failure(error):
+                    reason = str(error).replace(COMMAND_RESULT, "the job")
                     raise Unreadable(
                         f"{reason}. The job stays in {self.name!r} for another worker"
                     ) from error.__cause__
-                log.warning("a job of %r failed because this process cannot unpickle it: %s", self.name, reason)
+                warn_of_unreadable_job(self.name, error)
             limit, since = limit and max(0.0, limit - (uptime() - since)), uptime()
 
     def _request_task(self, limit: float | None) -> WaitGenerator[TaskT | None]:

@@ -439,3 +439,21 @@ def test_rewind_reports_the_jobs_that_it_does_not_return(coord: Handle, caplog: 
     assert run.retry(step=1)
     assert "does not return the 1 job(s)" in caplog.text
     assert "queue/orders" in caplog.text
+
+
+@pytest.mark.long
+def test_replay_does_not_plan_the_parts_of_a_step_argument_again() -> None:
+    @rayraft.step
+    def count(parts: Progress) -> int:
+        return parts.counts()["todo"]
+
+    def work(group: Handle) -> tuple[int, int]:
+        planned = count(parts := Progress(group, "p", range(3)))
+        parts.forget()
+        do("end")
+        return planned, parts.counts()["todo"]
+
+    with Sandbox() as sandbox:
+        group = sandbox.start(rayraft.Coordinator)
+        crash(run := Flow(group, "r", work, group), "end")
+        assert run.result() == (3, 0)

@@ -3,6 +3,7 @@
 # ruff: noqa: F811
 from __future__ import annotations
 
+import asyncio
 from typing import Any
 
 import pytest
@@ -13,7 +14,7 @@ from rayraft.client.handle import Handle
 from rayraft.coordination.replay import suspension
 from rayraft.testing import Sandbox
 from tests.coordination.test_flow_holdings import fragile, holders, own, started
-from tests.coordination.workflow_support import Thread, anew, coord, crash, do, do_async, drain, kept, log  # noqa: F401
+from tests.coordination.workflow_support import Thread, anew, call, coord, crash, do, do_async, drain, kept, log  # noqa: F401
 from tests.support import until
 
 
@@ -197,3 +198,129 @@ def test_job_of_another_coordinator_is_retaken_from_any_position(kind: str, how:
         assert log == (["y", "end"] if second is None else ["y"])
         with source.take() as left:
             assert (left.value if kind == "queue" else left.key, left.attempt) == ("x", 1)
+
+
+# --- a replay that stays in a critical section beyond its recorded end ------------------------------------------------
+
+
+def grant_of(kind: str, group: Handle) -> Any:
+    return Lock(group, "a").acquire if kind == "lock" else Queue(group, "q").take
+
+
+@rayraft.step
+def outlast_the_release(kind: str) -> None:
+    group = log.group
+    until(lambda: "failing" in log and (not holders(group) if kind == "lock" else Queue(group, "q").qsize()))
+
+
+async def interrupted_by_a_sibling(kind: str, failure: str) -> None:
+    async def work() -> None:
+        async with await grant_of(kind, own()).remote():
+            do("begun")
+            in_flight = outlast_the_release.remote(kind)
+            entered.set()
+            await in_flight
+            do("guarded")
+
+    async def sibling() -> None:
+        await entered.wait()
+        do("failing")
+        if failure == "step":
+            fragile("fixed")
+        elif log.crash:
+            raise ValueError("broken")
+
+    entered = asyncio.Event()
+    await asyncio.gather(work(), sibling())
+
+
+@pytest.mark.parametrize("failure", ["step", "raise"])
+def test_task_that_a_sibling_interrupted_reacquires_its_lock(
+    coord: Handle, failure: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(log, "group", coord, raising=False)
+    run, lock = fail_on_worker(coord, interrupted_by_a_sibling, "lock", failure), Lock(coord, "a")
+    with lock:
+        run.retry()
+        serving = Thread(lambda: drain(coord))
+        until(lambda: lock.waiting() or not serving.is_alive())
+        assert (log.take(), lock.waiting()) == (["begun", "failing"], ["run r"])
+    until(lambda: not serving.is_alive())
+    drain(coord)
+    assert (log.count("guarded"), run.status()["state"]) == (1, "done")
+
+
+@pytest.mark.parametrize("is_taken", [False, True])
+@pytest.mark.parametrize("failure", ["step", "raise"])
+def test_task_that_a_sibling_interrupted_continues_only_with_its_job(
+    coord: Handle, failure: str, is_taken: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(log, "group", coord, raising=False)
+    (jobs := Queue(coord, "q")).put("x")
+    run = fail_on_worker(coord, interrupted_by_a_sibling, "job", failure)
+    if is_taken:
+        jobs.get()
+    run.retry()
+    drain(coord)
+    assert (log.count("guarded"), jobs.qsize()) == (not is_taken, 0)
+    assert "no longer holds its job" in run.status()["error"] if is_taken else run.status()["state"] == "done"
+
+
+def test_retry_does_not_retake_the_job_of_a_task_that_was_cancelled_on_purpose(coord: Handle) -> None:
+    async def race() -> None:
+        async def loser() -> None:
+            async with await Queue(own(), "q").take.remote():
+                do("begun")
+                entered.set()
+                await asyncio.Event().wait()
+
+        entered, task = asyncio.Event(), asyncio.create_task(loser())
+        await entered.wait()
+        task.cancel()
+        await asyncio.wait([task])
+        fragile("end")
+
+    Queue(coord, "q").put("x")
+    run = fail_on_worker(coord, race)
+    assert Queue(coord, "q").get() == "x"
+    run.retry()
+    drain(coord)
+    assert (log, run.status()["state"]) == (["begun", "end"], "done")
+
+
+@pytest.mark.parametrize("how", ["sync", "async", "remote", "thread"])
+@pytest.mark.parametrize("kind", ["lock", "job"])
+def test_edit_that_postpones_a_recorded_release_stops_the_run(coord: Handle, kind: str, how: str) -> None:
+    async def work(is_edited: bool) -> None:
+        async with await grant_of(kind, own()).remote() as held:
+            if not is_edited:
+                held.release() if kind == "lock" else held.requeue()
+            do("recorded")
+            await call(how if is_edited else "sync", "guarded")
+
+    Queue(coord, "q").put("x")
+    crash(Flow(coord, "r", work, False), "guarded")
+    run = Flow(coord, "r", work, True)
+    with pytest.raises(rayraft.FlowStopped, match="has already released"):
+        run.result()
+    assert log.take() == ["recorded"]
+    run.retry()
+    run.result()
+    assert (log, Queue(coord, "q").qsize()) == (["guarded"], kind == "lock")
+
+
+@pytest.mark.parametrize("method", ["done", "requeue"])
+def test_job_that_a_step_has_ended_stays_ended_on_replay(coord: Handle, method: str) -> None:
+    @rayraft.step
+    def end(job: Any) -> None:
+        getattr(job, method)()
+
+    def work() -> bool:
+        with Queue(own(), "q").take() as job:
+            end(job)
+            do("after")
+            return job.done()
+
+    Queue(coord, "q").put("x")
+    crash(run := Flow(coord, "r", work), "after")
+    assert run.result() is False

@@ -18,6 +18,7 @@ from typing import Any
 import pytest
 
 from rayraft.machine.coordination.coordinator import Coordinator
+from rayraft.machine.coordination.holdings import UNLOCKED
 from rayraft.machine.coordination.indexes import SortedNames
 from rayraft.machine.coordination.retries import WAKE_AT_ONCE
 from rayraft.machine.coordination.runs import RECORDING, RUNS
@@ -218,6 +219,17 @@ def messages_and_steps(coord: Any, items: list[str]) -> None:
     assert all(coord.read_in_run(RUNS, each, OTHER, f"~message:{each}", "", b"") for each in items)
     assert all(coord.record_step(OTHER, each, "", b"", True, b"") for each in items)
     assert coord.continue_run(OTHER, b"", [])
+
+
+@workload
+def rewind_critical_sections(coord: Any, items: list[str]) -> None:
+    coord.join_run(RUNS, OTHER, "run", now(), b"code")
+    for number in range(len(items)):
+        assert coord.request_in_run(OTHER, f":{number}", "acquire", "lock/a", (), True, False, ())[0]
+        assert coord.record_step(OTHER, f":{number}", "acquire('lock/a')", b"", True, b"")
+        assert coord.release_in_run(OTHER, f":{number}", UNLOCKED, "leave", ())
+    assert coord.end_run(OTHER, False, b"")
+    assert coord.rewind_run("run", len(items))
 
 
 @workload

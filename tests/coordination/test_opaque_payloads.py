@@ -88,6 +88,16 @@ def test_undecodable_job_fails_alone(processes: Processes, monkeypatch: pytest.M
     assert [mails.get_nowait(), mails.get_nowait()] == [Mail("ann"), Mail("bob")]
 
 
+def test_workflow_warns_of_an_undecodable_job(
+    processes: Processes, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    coord = processes.new()[1]
+    (mails := rayraft.Queue(coord, "mails", attempts=1)).put_many([Mail("ann"), "second"])
+    remove_classes(monkeypatch)
+    assert rayraft.Flow(coord, "r", lambda: mails.get(timeout=0)).result() == "second"
+    assert "a job of 'mails' failed because this process cannot unpickle it" in caplog.text
+
+
 class Corrupt:
     def __reduce__(self) -> tuple[Any, ...]:
         return int, ("not a number",)

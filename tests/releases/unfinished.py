@@ -95,7 +95,8 @@ def direct_calls() -> Any:
 
 
 async def sleeping() -> Any:
-    first = phase()
+    with rayraft.Lock(app().coord, "released"):
+        first = phase()
     await asyncio.sleep(HOUR)
     return first, phase()
 

@@ -25,8 +25,8 @@ class ActiveBranches:
         self.idle_at_version = -1  # that of the last branch to wait; see `RunExecution.on_idle`
         self._lock = threading.Lock()
 
-    def current(self, scope: Branch, first_call: Callable[[], bytes] = bytes) -> Branch:
-        """Return the branch of the current task or thread, given the ``scope`` from its context."""
+    def find(self, scope: Branch) -> Branch | None:
+        """Like `current`, but return None in a user's thread that has not made a call yet."""
         owner = current_task_or_thread()
         if scope.owner_thread_or_task is None and scope is self.root:
             scope.owner_thread_or_task = owner
@@ -34,10 +34,14 @@ class ActiveBranches:
             return scope
         if (loop := self.event_loops.get(running_loop())) is not None:
             return loop.branch_of(owner)
-        if (job := self.in_executors.get(threading.get_ident())) is not None and running_loop() is None:
-            return job
+        return self.in_executors.get(threading.get_ident()) if running_loop() is None else None
+
+    def current(self, scope: Branch, first_call: Callable[[], bytes] = bytes) -> Branch:
+        """Return the branch of the current task or thread, given the ``scope`` from its context."""
+        if (branch := self.find(scope)) is not None:
+            return branch
         # There is no record of where a user thread was created, so its branch is named after its first call.
-        name = first_call()
+        name, owner = first_call(), current_task_or_thread()
         with self._lock:
             count = scope.first_call_counts[name] = scope.first_call_counts.get(name, 0) + 1
             branch = Branch(scope.run, owner, scope, f"{THREAD_BRANCH_PREFIX}{name.hex()}.{count}")

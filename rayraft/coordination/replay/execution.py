@@ -343,6 +343,8 @@ class RunExecution(Holding):
         claim = HistorySlot(branch, key, text, *hashed, entry, 1 if branch.has_seen_new_result else self.start_count)
         if entry is None and history.loaded_size:
             claim = self._reuse_saved_outcome(claim, name)
+            if claim.entry is None and has_effect:
+                self.holdings.releases.halt_if_overdue(claim)
         if self.gate.unreplayed:
             self.gate.on_claim(claim)
         return claim

@@ -40,6 +40,7 @@ class RetryPlan(NamedTuple):
     dropped_keys: dict[str, None]  # the keys to remove from the history
     reusable_steps: list[HistoryEntry]  # copies of the completed steps among them, and markers for the others
     compensation: str  # the first completed step that the failure triggered; if set, only an operator may retry
+    cleanup_keys: Collection[str]  # the dropped keys that followed from the failure or the cancellation
 
 
 class FailureTracker:
@@ -149,7 +150,8 @@ class FailureTracker:
         ]
         compensation = next((each.call for each in completed if each.key not in self._non_cleanup_keys), "")
         keys = dict.fromkeys(dropped)
-        return RetryPlan(keys, [each for each in spares if each.key not in entries] + self.markers(keys), compensation)
+        reusable = [each for each in spares if each.key not in entries] + self.markers(keys)
+        return RetryPlan(keys, reusable, compensation, followed)
 
     def _final_queries(self, dropped: set[str]) -> dict[str, None]:
         """Return the queries that no lasting entry depends on. What they read may have caused the failure.

@@ -18,6 +18,8 @@ from rayraft.coordination.held import Holding, HoldingRequest
 from rayraft.coordination.journal import CURRENT_WORKFLOW_SCOPE, Branch
 from rayraft.coordination.mailbox import Mailbox
 from rayraft.coordination.mailbox import request as request_for_process
+from rayraft.coordination.payloads import warn_of_unreadable_job
+from rayraft.coordination.replay.releases import IN_A_STEP
 from rayraft.coordination.replay.results import RecordedResult
 from rayraft.errors import Unreadable
 from rayraft.machine.arguments import pickle_value
@@ -53,6 +55,7 @@ class RunGrant(Holding):
         self.tokens: list[tuple[str, int]] = []  # for each reacquisition, the last step before it and the new token
         record = run.history.entries.get(HOLDING + key)
         self.end = b"" if record is None else record.data
+        self._has_ended_in_step = record is not None and record.call.endswith(IN_A_STEP)
         self.is_queued = self._is_released = self._is_withdrawn = False
         self._changed = WaitableFuture()
         super().__init__(mailbox, run_ticket(run.name, key), request.ttl, uptime())
@@ -82,6 +85,7 @@ class RunGrant(Holding):
             except Unreadable as error:  # only that job fails
                 reason = f"Unreadable: {error}"[:MAX_ERROR]
                 yield from self._run.recorder.call_with_retries(self._run.coordinator.fail, self.ticket, reason)
+                warn_of_unreadable_job(self.request.place.partition("/")[2], error)
                 if job:
                     return False
                 continue
@@ -211,14 +215,22 @@ class RunGrant(Holding):
         if not self.end:
             end = _ENDS_BY_COMMAND.get(command, UNLOCKED if self.request.is_lock else REQUEUED)
             end = LOST if self.foreign is not None and self.foreign.is_lost else end
-            self.end = take_steps(run.recorder.send(run.coordinator.release_in_run, self.key, end, command, args))
+            self.end = take_steps(self._send_release(self.key, end, command, args))
             if not self.end:
                 raise run.stop_execution()
         if self.foreign is not None:  # after the end record, so that a crash redelivers a job instead of losing it
             self.foreign._end(command, *args)
             take_steps(self.foreign._mailbox.flush(self.request.coordinator))
         run.holdings.on_release(self)
-        return self.end == FINISHED
+        # A replay skips the step that has ended it, unless a crash or a retry repeats that step.
+        is_repeated = self._has_ended_in_step and run.holdings.releases.caller_position() != IN_A_STEP
+        return self.end == FINISHED and not is_repeated
+
+    def _send_release(self, *release: Any) -> WaitGenerator[Any]:
+        run = self._run
+        if supports(run.coordinator, "release_at"):
+            return run.recorder.send(run.coordinator.release_at, *release, run.holdings.releases.caller_position())
+        return run.recorder.send(run.coordinator.release_in_run, *release)
 
     def withdraw(self) -> None:
         """Give up waiting, or release the grant and mark it as lost."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import queue
-import sys
 import weakref
 from collections.abc import Callable
 from functools import partial
@@ -15,11 +14,11 @@ from rayraft.client.waiting import wait as take_steps
 from rayraft.coordination.held import Holding, HoldingRequest, format_fence
 from rayraft.coordination.journal import Branch, StopExecution
 from rayraft.coordination.outcomes import pack_error
-from rayraft.coordination.replay.failures import causes_of
 from rayraft.coordination.replay.grants import RunGrant
 from rayraft.coordination.replay.history import HistoryEntry
 from rayraft.coordination.replay.identity import call_hash
 from rayraft.coordination.replay.recording import WAIT
+from rayraft.coordination.replay.releases import ReleaseTracker
 from rayraft.coordination.replay.results import RecordedResult, entry_future
 from rayraft.coordination.replay.suspension import Suspension
 from rayraft.machine.coordination.holdings import (
@@ -64,7 +63,7 @@ class RunHoldings:
         self._run, self._mailbox = run, mailbox
         self._open: dict[RunGrant, None] = {}
         self._contended: dict[RunGrant, int] = {}  # the lock's size, for each request that waits behind the run's own
-        self._released_by: dict[str, BaseException] = {}  # the errors that ended critical sections, by end record
+        self.releases = ReleaseTracker(run)
         self._reacquisitions: dict[str, list[HistoryEntry]] | None = None  # by end record
         self._latest_fences: dict[str, str] = {}  # of the reacquired locks, by each of their earlier fences
         self._skipped: dict[RunGrant, None] = {}  # the open locks that a cancelled run has not reacquired
@@ -114,6 +113,7 @@ class RunHoldings:
         if (holding := make(f"{grant.ticket}/view", response)) is not None:
             holding._delegate_to(grant)
             grant.holding = weakref.ref(holding)
+            self.releases.on_enter(grant.key, request.place)
         return holding
 
     def _await_response(self, claim: HistorySlot, grant: RunGrant) -> WaitGenerator[Any]:
@@ -308,13 +308,7 @@ class RunHoldings:
         if grant.request.removes and grant.end == FINISHED:
             call = _removal_call(grant.request)
             self.removals[call] = self.removals.get(call, 0) + 1
-        if (error := sys.exc_info()[1]) is not None:
-            self._released_by[HOLDING + grant.key] = error
-
-    def ends_caused_by(self, error: BaseException) -> list[str]:
-        """Return the keys of the end records that a retry after this error must drop."""
-        causes = {id(each) for each in causes_of(error)}
-        return [key for key, cause in self._released_by.items() if id(cause) in causes]
+        self.releases.on_release(grant.key)
 
     def _close(self, grant: RunGrant) -> None:
         self._open.pop(grant, None)

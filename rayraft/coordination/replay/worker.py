@@ -247,7 +247,7 @@ def _report_failure(run: RunExecution, error: BaseException) -> Outcome | None:
     children = [name for key, name in run.children.awaited.items() if key in plan.dropped_keys]
     args = (
         text,
-        [*plan.dropped_keys, *run.holdings.ends_caused_by(error)],
+        [*plan.dropped_keys, *run.holdings.releases.ends_to_drop(error, plan)],
         not plan.compensation,
         *([children] if features_of(run.coordinator).lifecycle else []),
     )

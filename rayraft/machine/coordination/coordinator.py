@@ -720,6 +720,11 @@ class Coordinator(HandleMembers):
         return self._settled(ticket in flows.taken and RunTickets(flows, flows.taken[ticket], self).release(*release))
 
     @command
+    def release_at(self, ticket: str, *release: Any) -> bytes | bool:
+        """Like `release_in_run`. A group that has this command also records where the workflow has released it."""
+        return self.release_in_run(ticket, *release)
+
+    @command
     def retake(self, name: str, ticket: str, method: str, job: Sequence[Any], args: Sequence[Any]) -> Any:
         """Call `take` or `work` for the job whose ID is ``job[0]``. Return False if that job is not available."""
         source = self._places.get(name)

@@ -6,6 +6,7 @@ a holding ends, the same command adds an end record to the history.
 
 from __future__ import annotations
 
+from bisect import bisect
 from collections.abc import Collection, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
@@ -46,6 +47,7 @@ def reopen_holdings(before: dict[str, Step], kept: dict[str, Step]) -> dict[str,
         return kept
     positions, keys = {key: at for at, key in enumerate(before)}, {*kept}
     dropped = [key for key in before if key not in kept]
+    dropped_at = [positions[key] for key in dropped]
     last_step = max((positions.get(key, 0) for key in kept if not key.startswith("~")), default=0)
     for record in records:
         request, _, token = record.removeprefix(HOLDING).partition("#")
@@ -57,7 +59,8 @@ def reopen_holdings(before: dict[str, Step], kept: dict[str, Step]) -> dict[str,
             start, end = positions[request], positions[record]
             # An edit may extend the last critical section.
             is_open = before[record][3] == UNLOCKED and last_step < end
-            if is_open or any(start < positions[key] < end and are_sequential(key, request) for key in dropped):
+            inside = range(bisect(dropped_at, start), bisect(dropped_at, end - 1))
+            if is_open or any(are_sequential(dropped[at], request) for at in inside):
                 keys.discard(record)
     return {key: step for key, step in (before | kept).items() if key in keys}
 
@@ -117,19 +120,19 @@ class RunTickets:
             self._run.requests[key] = place
         return response
 
-    def release(self, key: str, end: bytes, command: str, args: Sequence[Any]) -> bytes:
-        """End a request with ``command``, and return the data of its end record."""
+    def release(self, key: str, end: bytes, command: str, args: Sequence[Any], where: str = "") -> bytes:
+        """End a request with ``command``, and return the data of its end record. Its call ends with ``where``."""
         self._run.requests.pop(key, None)
         getattr(self._coord, command)(run_ticket(self._name, key), *args)
-        return self._record_end(key, LOST if end != WITHDRAWN and self._is_lost(key) else end)
+        return self._record_end(key, LOST if end != WITHDRAWN and self._is_lost(key) else end, where)
 
     def _is_lost(self, key: str) -> bool:
         return HOLDING + key + _LOSS in self._run.steps
 
-    def _record_end(self, key: str, end: bytes) -> bytes:
+    def _record_end(self, key: str, end: bytes, where: str = "") -> bytes:
         run = self._run
         if HOLDING + key not in run.steps:
-            run.steps[HOLDING + key] = "release", b"", True, end, now()
+            run.steps[HOLDING + key] = f"release {where}".rstrip(), b"", True, end, now()
             run.internal, run.size = run.internal + 1, run.size + len(end)
         return run.steps[HOLDING + key][3]
 

@@ -139,7 +139,7 @@ class Faults:
 
         def crashing_send(recorder: Any, method: Any, *args: Any) -> Any:
             """Crash around the release of a lock or job, whose entry the coordinator writes."""
-            run, is_release = recorder._run, getattr(method, "_name", "") == "release_in_run"
+            run, is_release = recorder._run, getattr(method, "_name", "") == "release_at"
             if is_release and self._strikes_once((run.name, args[0], "before its release")):
                 return self._crash(run)
             response = yield from send(recorder, method, *args)

@@ -1,0 +1,92 @@
+"""Keeps a replay from making new calls under a lock or job that the run has already released."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import sys
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from rayraft.coordination.journal import CURRENT_WORKFLOW_SCOPE, Branch, ThisStep, event_counter
+from rayraft.coordination.replay.failures import RetryPlan, causes_of
+from rayraft.machine.coordination.holdings import HOLDING, REQUEUED, UNLOCKED
+
+if TYPE_CHECKING:
+    from rayraft.coordination.replay.execution import HistorySlot, RunExecution
+
+# The endings of an end record's call. These are stored.
+IN_A_STEP: Final = "in a step"
+_AT_POSITION: Final = re.compile(r" at (.*):(\d+)\.(\d+)$")  # the path and position of a branch
+
+
+class _Interruption(NamedTuple):
+    """The error that has ended a critical section."""
+
+    error: BaseException
+    branch: Branch | None
+    event_number: int
+
+
+class ReleaseTracker:
+    """Where and why the critical sections of one execution end. A section is known by the key of its request."""
+
+    def __init__(self, run: RunExecution) -> None:
+        self._run = run
+        self._interruptions: dict[str, _Interruption] = {}
+        # The recorded releases that the replay has yet to reach: their position and primitive, by branch and section.
+        self._expected: dict[str, dict[str, tuple[tuple[int, int], str]]] = {}
+        self._expected_paths: dict[str, str] = {}  # by section
+
+    def _calling_branch(self) -> Branch | None:
+        scope = CURRENT_WORKFLOW_SCOPE.get()
+        return self._run.branches.find(scope) if isinstance(scope, Branch) and scope.run is self._run else None
+
+    def caller_position(self) -> str:
+        """Describe where the caller is, for an end record. Return "" if a replay may release elsewhere."""
+        if isinstance(sys.exc_info()[1], GeneratorExit):  # the garbage collector may be closing it
+            return ""
+        if (branch := self._calling_branch()) is not None:
+            return "at {}:{}.{}".format(branch.path, *branch.position)
+        return IN_A_STEP if isinstance(CURRENT_WORKFLOW_SCOPE.get(), ThisStep) else ""
+
+    def on_enter(self, key: str, place: str) -> None:
+        record = self._run.history.entries.get(HOLDING + key)
+        if record is not None and record.data in (UNLOCKED, REQUEUED) and (at := _AT_POSITION.search(record.call)):
+            self._expected.setdefault(at[1], {})[key] = (int(at[2]), int(at[3])), place
+            self._expected_paths[key] = at[1]
+
+    def on_release(self, key: str) -> None:
+        if (path := self._expected_paths.pop(key, None)) is not None:
+            del self._expected[path][key]
+        if (error := sys.exc_info()[1]) is not None:
+            self._interruptions[key] = _Interruption(error, self._calling_branch(), next(event_counter))
+
+    def halt_if_overdue(self, claim: HistorySlot) -> None:
+        """Halt before a new call if its branch, or an ancestor, has passed a recorded release without repeating it."""
+        for branch in claim.branch.lineage() if self._expected_paths else ():
+            for key, (position, place) in [*self._expected.get(branch.path, {}).items()]:
+                if branch.position > position:
+                    raise self._run.halt(
+                        f"the run {self._run.name!r} has already released its lock or job of {place!r}, but the "
+                        f"workflow now calls {claim.call} before that release. Restore the code if it was edited, or "
+                        "call run.retry() to acquire it again",
+                        [HOLDING + key],
+                    )
+
+    def ends_to_drop(self, error: BaseException, plan: RetryPlan) -> list[str]:
+        """Return the keys of the end records that a retry after this error must drop.
+
+        The error ends sections directly, and by cancelling other tasks. Such a cancellation does not name its cause,
+        but only cleanup follows it.
+        """
+        causes, entries = {id(each) for each in causes_of(error)}, self._run.history.entries
+
+        def is_undone(end: _Interruption) -> bool:
+            if id(end.error) in causes:
+                return True
+            if end.branch is None or not isinstance(end.error, asyncio.CancelledError):
+                return False
+            later = end.branch.dependent_keys_after(end.event_number)
+            return not any(key in entries and entries[key].is_call and key not in plan.cleanup_keys for key in later)
+
+        return [HOLDING + key for key, end in [*self._interruptions.items()] if is_undone(end)]
