@@ -276,9 +276,9 @@ class Harness:
 
         outcome = finish(new_flow().start() if is_started else new_flow())
         if program.ending.startswith("fail"):
-            assert finish(new_flow().start() if is_started else new_flow()) == outcome, "a restart fails alike"
+            assert finish(new_flow().start() if is_started else new_flow()) == outcome, f"a restart differs; {about}"
             assert rayraft.Flow(coord, "main").retry()
-            assert finish(rayraft.Flow(coord, "main")) == outcome, "and so does a retry"
+            assert finish(rayraft.Flow(coord, "main")) == outcome, f"a retry differs; {about}"
         mail = self.preloaded_group.do(lambda: [*self.preloaded_group.object._places[RUNS].runs["sink"].mail])
         self.preloaded_group.do(self.preloaded_group.object.check)
         return FinalState(outcome, Counter(map(pickle.loads, mail)), self._bank.close_accounts(), take_leftovers(coord))
