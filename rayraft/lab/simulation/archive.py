@@ -412,6 +412,7 @@ class ArchivedDeployment(Deployment):
             group.heal()
 
     def settle(self) -> None:
+        self._wait_for_mount()
         self.scheduler.run_until(self.store.last_late_write_at)
         self._wait_for_single_group()
         self._wait(lambda: self.rules.is_intact, RESTORABLE, "the archive is not repaired")
@@ -508,6 +509,11 @@ class ArchivedDeployment(Deployment):
         self._store_damage(group, Damage.LOST_OBJECT)
         self._wait_for_repair()
         self._store_damage(group, Damage.LOST_OBJECT)
+
+    def _wait_for_mount(self) -> None:
+        """A late mount can outlast the other faults, and replaces every object."""
+        if not self.rules.damage.is_mounted:
+            self._wait(lambda: self.rules.damage.is_mounted, "liveness", "the store is not mounted")
 
     def _wait_for_repair(self) -> None:
         seconds = self.tuning.base_check_seconds + REPAIR_SECONDS
