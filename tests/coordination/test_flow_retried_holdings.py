@@ -11,7 +11,8 @@ import pytest
 import rayraft
 from rayraft import Flow, Lock, Progress, Queue
 from rayraft.client.handle import Handle
-from rayraft.coordination.replay import suspension
+from rayraft.coordination.replay import gate, suspension
+from rayraft.coordination.replay.execution import current_branch
 from rayraft.testing import Sandbox
 from tests.coordination.test_flow_holdings import fragile, holders, own, started
 from tests.coordination.workflow_support import Thread, anew, call, coord, crash, do, do_async, drain, kept, log  # noqa: F401
@@ -307,6 +308,97 @@ def test_edit_that_postpones_a_recorded_release_stops_the_run(coord: Handle, kin
     run.retry()
     run.result()
     assert (log, Queue(coord, "q").qsize()) == (["guarded"], kind == "lock")
+
+
+@pytest.mark.parametrize("how", ["sync", "async", "remote", "thread"])
+@pytest.mark.parametrize("kind", ["lock", "job"])
+def test_edit_that_extends_a_subtask_of_a_finished_critical_section_stops_the_run(
+    coord: Handle, kind: str, how: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def work(is_edited: bool) -> None:
+        async def subtask() -> None:
+            await do_async("recorded")
+            if is_edited:
+                await call(how, "guarded")
+
+        async with await grant_of(kind, own()).remote() as held:
+            await asyncio.gather(subtask())
+            held.release() if kind == "lock" else held.requeue()
+        do("end")
+
+    Queue(coord, "q").put("x")
+    crash(Flow(coord, "r", work, False), "end")
+    run = Flow(coord, "r", work, True)
+    with monkeypatch.context() as patch:
+        if how == "thread":  # its stall is not certain
+            patch.setattr(gate, "STALL_SECONDS", 0.0)
+            patch.setattr(gate, "MISMATCH_SECONDS", 0.2)
+        with pytest.raises(rayraft.FlowStopped, match="has already released"):
+            run.result()
+    assert log.take() == ["recorded"]
+    run.retry()
+    run.result()
+    assert log == ["guarded", "end"]
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True])
+def test_subtask_may_have_a_call_in_flight_at_the_release(coord: Handle, is_cancelled: bool) -> None:
+    @rayraft.step
+    async def slow() -> None:
+        if log.crash or is_cancelled:
+            await asyncio.Event().wait()
+        log.append("slow")
+
+    async def work() -> None:
+        async def subtask() -> None:
+            await slow()
+
+        async with Lock(own(), "a"):
+            task = asyncio.create_task(subtask())
+            await do_async("recorded")
+            current_branch().run.holdings.releases.check_invariants()
+            if is_cancelled:
+                task.cancel()
+                await asyncio.wait([task])
+        current_branch().run.holdings.releases.check_invariants()
+        do("end")
+        await asyncio.wait([task])
+
+    crash(run := Flow(coord, "r", work), "end")
+    run.result()
+    assert log == ["recorded", "end", *([] if is_cancelled else ["slow"])]
+
+
+def test_retry_resumes_if_a_synchronous_step_blocks_the_task_that_reacquires_a_lock(coord: Handle) -> None:
+    async def work() -> None:
+        async def holder() -> None:
+            async with Lock(own(), "a"):
+                do("begun")
+                await recovered.wait()
+                do("guarded")
+
+        @rayraft.step
+        async def outlast_begun() -> None:
+            await asyncio.to_thread(until, lambda: "begun" in log)
+
+        async def sibling() -> None:
+            await outlast_begun()
+            log.append("blocking")
+            fragile("fixed")
+            recovered.set()
+
+        recovered = asyncio.Event()
+        await asyncio.gather(holder(), sibling())
+
+    run = fail_on_worker(coord, work)
+    with Lock(coord, "a"):
+        run.retry()
+        serving = Thread(lambda: drain(coord))
+        until(lambda: log.count("blocking") == 2)
+        assert "guarded" not in log
+    until(lambda: not serving.is_alive())
+    drain(coord)
+    assert ([each for each in log if each != "blocking"], run.result()) == (["begun", "fixed", "guarded"], None)
 
 
 @pytest.mark.parametrize("method", ["done", "requeue"])

@@ -279,6 +279,12 @@ class RunExecution(Holding):
             is_mismatch=True,
         )
 
+    def stop_stalled_replay(self, entry: HistoryEntry, problem: str) -> StopExecution:
+        """Stop a replay that cannot reach a completed step or a recorded release."""
+        if self.holdings.has_undelivered_lock:  # the next replay holds the lock from the start, and keeps its order
+            return self.stop_execution()
+        return self.halt_on_mismatch(entry, problem) if entry.is_step else self.holdings.releases.halt(entry, problem)
+
     # --- claims -------------------------------------------------------------------------------------------------------
 
     def claim_history_slot(
@@ -344,7 +350,7 @@ class RunExecution(Holding):
         if entry is None and history.loaded_size:
             claim = self._reuse_saved_outcome(claim, name)
             if claim.entry is None and has_effect:
-                self.holdings.releases.halt_if_overdue(claim)
+                self.holdings.releases.on_new_call(claim)
         if self.gate.unreplayed:
             self.gate.on_claim(claim)
         return claim

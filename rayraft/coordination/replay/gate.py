@@ -32,13 +32,13 @@ class GatedRun(Protocol):
     def has_running_calls(self) -> bool: ...
     def raise_if_stopped(self) -> None: ...
     def stop_execution(self) -> StopExecution: ...
-    def halt_on_mismatch(self, entry: HistoryEntry, problem: str) -> StopExecution: ...
+    def stop_stalled_replay(self, entry: HistoryEntry, problem: str) -> StopExecution: ...
 
 
 class ReplayGate:
     """The completed steps that one execution has yet to replay, and the new calls that wait for them.
 
-    1. A call is held only while a completed step is unreplayed.
+    1. A call is held only while a completed step is unreplayed, or a release that the `ReleaseTracker` has added.
     2. A held call is admitted early only if the replay has stalled and the history explains why: a retry dropped the
        call, or the unreplayed steps belong to concurrent branches that wait for it. Any other stall halts the run.
     """
@@ -52,15 +52,24 @@ class ReplayGate:
         self._blocked_keys: dict[int, str] = {}  # by thread
         self._progress = (0, 0), 0.0
 
+    @property
+    def unreplayed_steps(self) -> list[str]:
+        return [key for key, entry in [*self.unreplayed.items()] if entry.is_step]
+
+    def mark_replayed(self, key: str) -> None:
+        """Call it with the history's lock held."""
+        if self.unreplayed.pop(key, None) is not None and not self.unreplayed:
+            self.release(["", *self.held])
+
     def on_claim(self, claim: HistorySlot) -> None:
         """Note a call that the workflow makes during the replay."""
         with self._history.lock:
-            self.unreplayed.pop(claim.key, None)
+            self.mark_replayed(claim.key)
             if not self.unreplayed:
-                self.release(["", *self.held])
-            elif claim.key.startswith(QUERY) and not self._follows_held_call(claim.branch):
+                return
+            if claim.key.startswith(QUERY) and not self._follows_held_call(claim.branch):
                 return  # it has no side effect, and the replay may need its result to go on
-            elif claim.entry is None and (running_loop() is None or running_loop() in self._branches.event_loops):
+            if claim.entry is None and (running_loop() is None or running_loop() in self._branches.event_loops):
                 self.held[claim.key] = claim  # other event loops do not replay the order of their tasks
 
     def _follows_held_call(self, branch: Branch) -> bool:
@@ -162,7 +171,7 @@ class ReplayGate:
                     return
             call = next((each.call for each in reversed(self.held.values())), "")
             problem = f"calls {call} without reaching it" if call else "waits without reaching it"
-            raise self._run.halt_on_mismatch(next(iter(self.unreplayed.values())), problem)
+            raise self._run.stop_stalled_replay(next(iter(self.unreplayed.values())), problem)
 
     def _was_dropped(self, claim: HistorySlot) -> bool:
         history = self._history

@@ -81,6 +81,11 @@ class RunHoldings:
         return any(key.startswith(HOLDING) for key in [*self._run.recorder.operations])
 
     @property
+    def has_undelivered_lock(self) -> bool:
+        """Whether a task has reacquired a lock but has not resumed, as when a synchronous call blocks its loop."""
+        return bool(self._reacquiring) and not self.is_reacquiring
+
+    @property
     def postpones_cancellation(self) -> bool:
         """Whether a task must get past a reacquisition first, so that its cleanup follows its recorded steps.
 
@@ -224,7 +229,7 @@ class RunHoldings:
         if grant.end or (current := take_steps(grant.poll())) in (INTERRUPTED, token):
             return
         key = f"{HOLDING}{grant.key}#{run.fence.rpartition(':')[2]}"
-        last_step = next((each for each in reversed([*run.gate.unreplayed]) if are_sequential(each, grant.key)), "")
+        last_step = next((each for each in reversed(run.gate.unreplayed_steps) if are_sequential(each, grant.key)), "")
         is_needed = HOLDING + grant.key + NEEDED_BY_CLEANUP in run.history.entries
 
         def make_entry(response: Any) -> HistoryEntry:
@@ -284,7 +289,7 @@ class RunHoldings:
         if current == INTERRUPTED or (current and _job_hash(current) == _job_hash(job)):
             return job
         queries = [key for key in [*run.history.unreplayed_keys] if run.history.entries[key].is_query]
-        if not any(are_sequential(key, grant.key) for key in [*run.gate.unreplayed, *queries]):
+        if not any(are_sequential(key, grant.key) for key in [*run.gate.unreplayed_steps, *queries]):
             grant.release("put_back")
             return INTERRUPTED
         take_steps(run.recorder.call_with_retries(run.coordinator.put_back, grant.ticket))

@@ -544,7 +544,11 @@ class ReplayLoop(asyncio.SelectorEventLoop):
         `ReplayGate` either admits new work or halts the run.
         """
         history, gate = self._run.history, self._run.gate
-        if not history.unreplayed_keys or not 0 < (first := history.first_unreplayed_seq()) < seq:
+        if not (history.unreplayed_keys or gate.unreplayed):
+            return False
+        # A recorded release has no sequence number, but precedes all new entries.
+        first = history.first_unreplayed_seq() or (history.last_loaded_seq if gate.unreplayed else 0)
+        if not 0 < first < seq:
             return False
         if self._stalled_at != first:
             if not gate.has_stalled(self._is_stall_certain()):

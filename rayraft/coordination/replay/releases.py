@@ -7,8 +7,9 @@ import re
 import sys
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from rayraft.coordination.journal import CURRENT_WORKFLOW_SCOPE, Branch, ThisStep, event_counter
+from rayraft.coordination.journal import CURRENT_WORKFLOW_SCOPE, Branch, StopExecution, ThisStep, event_counter
 from rayraft.coordination.replay.failures import RetryPlan, causes_of
+from rayraft.coordination.replay.history import HistoryEntry
 from rayraft.machine.coordination.holdings import HOLDING, REQUEUED, UNLOCKED
 
 if TYPE_CHECKING:
@@ -17,6 +18,11 @@ if TYPE_CHECKING:
 # The endings of an end record's call. These are stored.
 IN_A_STEP: Final = "in a step"
 _AT_POSITION: Final = re.compile(r" at (.*):(\d+)\.(\d+)$")  # the path and position of a branch
+
+
+def _gate_key(path: str, section: str) -> str:
+    """Return a key under which the gate treats a release like a completed step of its branch."""
+    return f"{path}:{HOLDING}{section}"
 
 
 class _Interruption(NamedTuple):
@@ -28,7 +34,11 @@ class _Interruption(NamedTuple):
 
 
 class ReleaseTracker:
-    """Where and why the critical sections of one execution end. A section is known by the key of its request."""
+    """Where and why the critical sections of one execution end. A section is known by the key of its request.
+
+    1. A recorded release is expected in exactly one branch, from the replay of its request until it is repeated.
+    2. The `ReplayGate` waits only for expected releases.
+    """
 
     def __init__(self, run: RunExecution) -> None:
         self._run = run
@@ -56,22 +66,37 @@ class ReleaseTracker:
             self._expected_paths[key] = at[1]
 
     def on_release(self, key: str) -> None:
-        if (path := self._expected_paths.pop(key, None)) is not None:
-            del self._expected[path][key]
+        with self._run.history.lock:
+            if (path := self._expected_paths.pop(key, None)) is not None:
+                del self._expected[path][key]
+                self._run.gate.mark_replayed(_gate_key(path, key))
         if (error := sys.exc_info()[1]) is not None:
             self._interruptions[key] = _Interruption(error, self._calling_branch(), next(event_counter))
 
-    def halt_if_overdue(self, claim: HistorySlot) -> None:
-        """Halt before a new call if its branch, or an ancestor, has passed a recorded release without repeating it."""
+    def on_new_call(self, claim: HistorySlot) -> None:
+        """Halt if the call's branch, or an ancestor, has passed a recorded release without repeating it.
+
+        A subtask may have outlived the critical section, so its call waits for the replay of the release instead.
+        """
         for branch in claim.branch.lineage() if self._expected_paths else ():
-            for key, (position, place) in [*self._expected.get(branch.path, {}).items()]:
-                if branch.position > position:
-                    raise self._run.halt(
-                        f"the run {self._run.name!r} has already released its lock or job of {place!r}, but the "
-                        f"workflow now calls {claim.call} before that release. Restore the code if it was edited, or "
-                        "call run.retry() to acquire it again",
-                        [HOLDING + key],
-                    )
+            with self._run.history.lock:
+                for key, (position, _) in [*self._expected.get(branch.path, {}).items()]:
+                    record = self._run.history.entries[HOLDING + key]
+                    if branch.position > position:
+                        raise self.halt(record, f"calls {claim.call} without reaching it")
+                    if branch is not claim.branch:
+                        self._run.gate.unreplayed[_gate_key(branch.path, key)] = record
+
+    def halt(self, record: HistoryEntry, problem: str) -> StopExecution:
+        """Halt because the replay does not reach an expected release."""
+        key = record.key.removeprefix(HOLDING)
+        _, place = self._expected[self._expected_paths[key]][key]
+        return self._run.halt(
+            f"the run {self._run.name!r} has already released its lock or job of {place!r}. A replay must repeat that "
+            f"release, but the workflow now {problem}. Restore the code if it was edited, or call run.retry() to "
+            "acquire it again",
+            [record.key],
+        )
 
     def ends_to_drop(self, error: BaseException, plan: RetryPlan) -> list[str]:
         """Return the keys of the end records that a retry after this error must drop.
@@ -90,3 +115,9 @@ class ReleaseTracker:
             return not any(key in entries and entries[key].is_call and key not in plan.cleanup_keys for key in later)
 
         return [HOLDING + key for key, end in [*self._interruptions.items()] if is_undone(end)]
+
+    def check_invariants(self) -> None:
+        expected = [(key, path) for path, sections in self._expected.items() for key in sections]
+        assert sorted(expected) == sorted(self._expected_paths.items()), "1: expected in one branch"
+        awaited = {key for key, entry in self._run.gate.unreplayed.items() if not entry.is_step}
+        assert awaited <= {_gate_key(path, key) for key, path in expected}, "2: only expected releases are awaited"
