@@ -39,6 +39,7 @@ from rayraft.backoff import Backoff
 from rayraft.errors import ArchiveError, BadConfiguration, DamagedArchive
 from rayraft.machine.archive_state import branch_at
 from rayraft.raft.types import Entry, EntryKind, total_entry_size
+from rayraft.storage.initial_state import INITIAL_SNAPSHOT
 
 STANDBY_POLL_SECONDS = 0.2  # while a new leader is not serving yet
 
@@ -465,9 +466,12 @@ class WriterSession:
     def _continue_from_snapshot(self, upload: SnapshotUpload, head: RecordHeader, position: LogPosition) -> None:
         """Skip the entries that the log or the store no longer has, and record the interval that they covered."""
         timeline, damage = Timeline(head), self._auditor.damage
-        self._advance_past(timeline, upload.meta.index, position)
-        if timeline.time == head.time and upload.meta.index > head.last_index:
-            timeline.time += 0.001  # so that a restore to that time finds the earlier state
+        # The constructor's result skips no command. It is the state from the first record on.
+        is_initial = upload.meta.index == INITIAL_SNAPSHOT.index and damage is None
+        if not is_initial:
+            self._advance_past(timeline, upload.meta.index, position)
+            if timeline.time == head.time and upload.meta.index > head.last_index:
+                timeline.time += 0.001  # so that a restore to that time finds the earlier state
         gap = head.time if damage is None else damage.since, timeline.time
         changes = timeline.changes() | {
             "base": upload.snapshot,
@@ -477,7 +481,7 @@ class WriterSession:
             "last_command": (0, 0),
             "branch": branch_at(position.branch_points, upload.meta.index),
             "lease": self._tuning.busy_lease,
-            "gaps": head.gaps if head.base is None else (*head.gaps, gap)[-MAX_GAPS:],
+            "gaps": head.gaps if head.base is None or is_initial else (*head.gaps, gap)[-MAX_GAPS:],
         }
         self._auditor.on_repaired()
         self._append(head, position, changes, upload.log_bytes)

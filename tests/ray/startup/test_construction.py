@@ -11,9 +11,11 @@ import cloudpickle
 import pytest
 
 import rayraft
+from rayraft.archive.inspection import describe_archive
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.raft.types import Configuration, Entry, EntryKind
 from rayraft.ray.founding import make_blank_machine
+from rayraft.ray.operate.archive import open_chain
 from rayraft.ray.process.service import NodeService
 from rayraft.ray.spec import NodeSpec, NodeState
 from rayraft.ray.startup.construction import construct_once, should_construct_once
@@ -143,6 +145,18 @@ def test_no_new_node_restart_or_restore_constructs(start_group: Any, tmp_path: P
         start_group.names.append(name)
         copy = rayraft.restore(tmp_path / name, name=name, nodes=1, data_dir=tmp_path / f"{name}-copy", supervise=False)
         assert copy.read() == values
+
+
+@pytest.mark.cluster
+@pytest.mark.ci
+def test_new_archive_starts_with_the_constructed_state_and_has_no_gap(start_group: Any, tmp_path: Path) -> None:
+    (checkpoint := tmp_path / "checkpoint").touch()
+    group = start_group(Weights, "once", nodes=1, args=(str(checkpoint),), archive=(archive := tmp_path / "archive"))
+    assert group.cluster.archive_status().gaps == ()
+    earliest = describe_archive(open_chain(str(archive)), 0.0).restorable_from
+    start_group.names.append("copy")
+    copy = rayraft.restore(archive, at=earliest, name="copy", nodes=1, data_dir=tmp_path / "copy", supervise=False)
+    assert copy.read() == group.read()
 
 
 @rayraft.by_key("rows")
