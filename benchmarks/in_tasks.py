@@ -1,6 +1,6 @@
 """Benchmark Ray tasks that send one command each, through a passed handle or by calling `connect`.
 
-python benchmarks/in_tasks.py [--count N] [--data-dir DIR] [--address ADDRESS]
+python benchmarks/in_tasks.py [--count N] [--rounds N] [--data-dir DIR] [--address ADDRESS]
 """
 
 from __future__ import annotations
@@ -8,14 +8,15 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from statistics import median
-from typing import Annotated, Any
+from typing import Annotated, Any, NamedTuple
 
 import ray
 import typer
 
 from rayraft import Handle, connect
 from rayraft.cli.lab.demo import DataDirOption, OptionalClusterAddressOption
-from rayraft.console import format_duration, format_rate, make_table
+from rayraft.console import make_table
+from rayraft.lab.bench.report.metrics import Series, Unit
 from rayraft.lab.bench.session import DataDirSettings, bench_session, temporary_group
 
 Call = Callable[[Any, int], None]
@@ -40,8 +41,12 @@ def connected(name: str, number: int) -> None:
     connect(name).put(str(number), number)
 
 
-def measure(call: Call, target: Any, count: int) -> tuple[float, float]:
-    """Return the concurrent throughput in tasks/s, and the median latency of a single task in seconds."""
+class Measurement(NamedTuple):
+    rate: float  # of concurrent tasks, per second
+    latency: float  # the median of single tasks, in seconds
+
+
+def measure(call: Call, target: Any, count: int) -> Measurement:
     task = ray.remote(num_cpus=0.5)(call)
     ray.get([task.remote(target, number) for number in range(count // 4)])  # start the worker processes
     begun = time.perf_counter()
@@ -52,15 +57,16 @@ def measure(call: Call, target: Any, count: int) -> tuple[float, float]:
         begun = time.perf_counter()
         ray.get(task.remote(target, number))
         alone.append(time.perf_counter() - begun)
-    return rate, median(alone)
+    return Measurement(rate, median(alone))
 
 
 def main(
     count: Annotated[int, typer.Option(min=8, help="Number of tasks of each kind.")] = 400,
+    rounds: Annotated[int, typer.Option(min=1, help="Number of alternating rounds.")] = 3,
     data_dir: DataDirOption = None,
     address: OptionalClusterAddressOption = None,
 ) -> None:
-    """Print task throughput and latency."""
+    """Print task throughput and latency: the median of the rounds, and their range."""
     with bench_session(address) as console, temporary_group(DataDirSettings(data_dir), nodes=3) as handle:
         output = make_table(f"{count} tasks with one command each", "", "tasks/s", "p50", "p50 / baseline")
         actor = ray.remote(num_cpus=0)(Bare).remote()
@@ -69,11 +75,12 @@ def main(
             ("command through a passed handle", passed, handle),
             ("`connect` and command in each task", connected, handle.name),
         )
-        baseline = 0.0
-        for name, call, target in kinds:
-            rate, alone = measure(call, target, count)
-            baseline = baseline or alone
-            output.add_row(name, format_rate(rate), format_duration(alone), f"{alone / baseline:.2f} x")
+        results = [[measure(call, target, count) for _, call, target in kinds] for _ in range(rounds)]
+        for at, (name, _, _) in enumerate(kinds):
+            rates = Series(Unit.PER_SECOND, True, [each[at].rate for each in results])
+            latencies = Series(Unit.SECONDS, False, [each[at].latency for each in results])
+            ratios = Series(Unit.RATIO, False, [each[at].latency / each[0].latency for each in results])
+            output.add_row(name, str(rates), str(latencies), str(ratios))
         console.print(output)
 
 

@@ -10,7 +10,7 @@ peers:
 
 steady-state:
   table: "Ten minutes per system with a million keys"
-  command: rayraft bench --only steady-state --records 1000000 --seconds 600 --repeats 3
+  command: rayraft bench --only steady-state --records 1000000 --seconds 600
 
 network-5ms:
   table: "Network delay"

@@ -6,7 +6,6 @@ python benchmarks/shard_overhead.py [--seconds N] [--rounds N] [--data-dir DIR] 
 from __future__ import annotations
 
 import contextlib
-from statistics import median
 from typing import Final
 
 import typer
@@ -17,6 +16,7 @@ from rayraft.lab.bench.load.definition import ClientStyle
 from rayraft.lab.bench.load.run import run_load
 from rayraft.lab.bench.plan import Plan
 from rayraft.lab.bench.progress import ProgressDisplay
+from rayraft.lab.bench.report.metrics import Series, Unit
 from rayraft.lab.bench.session import bench_session
 
 LOADS: Final = {
@@ -41,7 +41,8 @@ def main(
                 [run_load(one.handle, one.put_only_load(*shape, seconds=seconds), one.verifier).rate for one in groups]
                 for _ in stage.track(name, range(rounds))
             ]
-            table.add_row(name, *(f"{median(each[at] / each[0] for each in rates):.2f}" for at in (1, 2)))
+            ratios = (Series(Unit.RATIO, True, [each[at] / each[0] for each in rates]) for at in (1, 2))
+            table.add_row(name, *map(str, ratios))
         console.print(table)
 
 

@@ -12,6 +12,7 @@ import tempfile
 from collections.abc import Callable
 from contextlib import nullcontext
 from pathlib import Path
+from statistics import median
 from types import SimpleNamespace
 from typing import Any
 
@@ -21,6 +22,7 @@ from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.recursion import use_compact_pickle_memo
 from rayraft.replica.forked import fork
 
+REPEATS = 3
 STATE_FACTORIES: dict[str, Callable[[], Any]] = {
     "short strings": lambda: {f"key-{number}": f"{number:020}" for number in range(600_000)},
     "300-byte strings": lambda: {f"key-{number}": f"{number:0300}" for number in range(250_000)},
@@ -99,10 +101,8 @@ if __name__ == "__main__":
     print("|", " | ".join(["pass", *STATE_FACTORIES]), "|")
     with multiprocessing.get_context("spawn").Pool(1, maxtasksperchild=1) as pool:
         for name in MEASURED_OPERATIONS:
-            print(
-                "|",
-                " | ".join(
-                    [name, *(f"{pool.apply(peak_memory_factor, (shape, name)):.2f}" for shape in STATE_FACTORIES)]
-                ),
-                "|",
+            factors = (
+                [pool.apply(peak_memory_factor, (shape, name)) for _ in range(REPEATS)] for shape in STATE_FACTORIES
             )
+            cells = (f"{median(each):.2f} ({min(each):.2f} to {max(each):.2f})" for each in factors)
+            print("|", " | ".join([name, *cells]), "|")
