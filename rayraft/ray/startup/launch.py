@@ -241,6 +241,12 @@ def _is_sealed(report: NodeReport) -> bool:
     return report.identity is not None and report.identity.sealed
 
 
+def _is_blank(report: NodeReport) -> bool:
+    """A blank node fails once a peer contacts it, which may be before or after its first report."""
+    was_contacted = report.identity is None and isinstance(report.error, LostDisk)
+    return was_contacted or report.state in BLANK_STATES
+
+
 def _bootstrap(
     cluster: Cluster, options: StartOptions, cluster_id: str, reports: Mapping[NodeId, NodeReport]
 ) -> RestorePoint | None:
@@ -349,7 +355,7 @@ def _check_disks(
     if nodes is not None and nodes not in (len(first), len(voters)):
         raise _size_mismatch_error(group, len(voters), nodes)
     lost = {node: absent.get(node) or _node_down_reason(reports.get(node)) for node in sorted(voters - up.keys())}
-    blank = any(reports[node].state in BLANK_STATES for node in lost.keys() & reports.keys())
+    blank = any(_is_blank(reports[node]) for node in lost.keys() & reports.keys())
     for node in lost.keys() & aside.keys():
         lost[node] += f" (if {aside[node]} is its renamed disk and not a copy, rename it back to node-{node})"
     if vote_result(configuration, {voter: voter in up for voter in voters}) is not VoteResult.WON:
@@ -367,7 +373,7 @@ def _check_disks(
 def _node_down_reason(report: NodeReport | None) -> str:
     if report is None:
         return "it has no directory under data_dir; if its directory is elsewhere, add a symlink to it"
-    if report.state in BLANK_STATES:
+    if _is_blank(report):
         return f"its directory {report.directory} is missing or empty"
     return str(report.error or report.state.value)
 
@@ -384,20 +390,23 @@ def _size_mismatch_error(group: str, actual: int, requested: int) -> BadConfigur
     )
 
 
-def _raise_fatal_node_errors(group: str, reports: Iterable[NodeReport]) -> None:
+def _raise_fatal_node_errors(group: str, reports: Collection[NodeReport]) -> None:
     """Raise errors that need an operator. Lost or corrupt disks are fatal only if no majority remains.
 
     A node that is stuck on a command counts as started, because it must be running to be repaired. So does one that
     refuses its log, because another node may have a snapshot for it.
     """
-    errors = [
-        None if each.replica and (each.replica.stuck or each.replica.replay_refusal) else each.error for each in reports
+    failed = [
+        each.error
+        for each in reports
+        if each.error is not None
+        and not (each.replica and (each.replica.stuck or each.replica.replay_refusal))
+        and not (_is_blank(each) and any(map(_is_sealed, reports)))  # `_check_disks` names all missing disks
     ]
-    failed = [error for error in errors if error is not None]
     for error in failed:
         if isinstance(error, WrongDirectory):
             raise error
-    if failed and len(errors) - len(failed) < majority(len(errors)):
+    if failed and len(reports) - len(failed) < majority(len(reports)):
         if isinstance(failed[0], DirectoryInUse):
             raise DirectoryInUse(
                 f"{group!r} appears to be running already, perhaps in another Ray cluster on this machine: connect "

@@ -323,6 +323,19 @@ def test_missing_disk_message_points_to_a_possibly_renamed_directory() -> None:
     }
 
 
+@pytest.mark.parametrize("was_contacted", [False, True])
+def test_missing_majority_is_reported_whether_or_not_a_peer_has_contacted_the_blank_nodes(was_contacted: bool) -> None:
+    voters = Configuration(voters=(1, 2, 3))
+    status: Any = SimpleNamespace(term=1, last_index=1, configuration=voters, stuck=None, replay_refusal="")
+    identity = Identity(group="g", cluster_id="c", node_id=1, disk_id="d", voters=(1, 2, 3), sealed=True)
+    state, error = (NodeState.FAILED, LostDisk("replace the node")) if was_contacted else (NodeState.BLANK, None)
+    reports = {node: replace(report(node, "a", state), error=error) for node in (2, 3)}
+    reports[1] = replace(report(1, "a"), replica=status, identity=identity)
+    launch._raise_fatal_node_errors("g", reports.values())
+    with pytest.raises(LostDisk, match=r"without a majority of its disks.*missing or empty.*rayraft recover"):
+        launch._check_disks("g", 3, reports, {}, {})
+
+
 def test_start_in_joint_consensus_needs_a_quorum_of_both_voter_sets() -> None:
     with pytest.raises(NoQuorum):
         lost_of(Configuration(voters=(4, 5, 6), outgoing=(1, 2, 3)), {1, 2, 3, 4})
