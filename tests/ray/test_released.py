@@ -49,7 +49,7 @@ def released(commit: str, path: Path) -> Path:
     if done.returncode:
         pytest.skip(f"the history of this copy does not go back to {commit}")
     with tarfile.open(fileobj=io.BytesIO(done.stdout)) as archive:
-        archive.extractall(path / commit, filter="data")
+        archive.extractall(path / commit, **({"filter": "data"} if hasattr(tarfile, "data_filter") else {}))
     return path / commit
 
 
