@@ -164,6 +164,13 @@ def test_the_trace_of_a_sharded_run_names_each_shard() -> None:
     assert "shard 2, launch 2: node 1 starts" in ended.output
 
 
+def test_the_trace_is_printed_before_an_unexpected_error(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("rayraft.lab.simulation.run.Simulation._recover", lambda _: 1 / 0)
+    ended = invoke("--core", "--seed", "1", "--seconds", "1", "--trace")
+    assert isinstance(ended.exception, ZeroDivisionError)
+    assert "node 1 starts" in ended.output
+
+
 def test_an_unknown_feature_is_a_usage_error() -> None:
     ended = invoke("--only", "shards,shrads")
     assert ended.exit_code == 2

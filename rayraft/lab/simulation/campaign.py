@@ -193,6 +193,9 @@ def print_trace(seed: int, setting: Setting) -> int:
     except SimulationFailed as failure:
         print(f"{trace.text()}\n=> {failure.violation}")
         return 1
+    except Exception:
+        print(trace.text())
+        raise
     print(
         f"{trace.text()}\n=> all invariants held: {report.acknowledged} commands acknowledged, {report.reads} reads, "
         f"{report.terms} leader{'s' * (report.terms != 1)}, "
