@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import itertools
 import queue
@@ -22,7 +23,14 @@ from rayraft.client.node_errors import copy_error
 from rayraft.client.other_python import decode_event
 from rayraft.client.process_exit import ExitStage, call_at_exit, run_with_timeout
 from rayraft.client.results import Result
-from rayraft.client.waiting import MIN_REPLY_TIMEOUT_SECONDS, LazyCall, Timeouts, WaitableFuture, WaitGenerator
+from rayraft.client.waiting import (
+    MIN_REPLY_TIMEOUT_SECONDS,
+    LazyCall,
+    SyncOrAsync,
+    Timeouts,
+    WaitableFuture,
+    WaitGenerator,
+)
 from rayraft.coordination.lease import ProcessLease
 from rayraft.errors import (
     ArchiveFenced,
@@ -131,6 +139,7 @@ class Mailbox:
     3. A command sent with `post_command` arrives unless the process exits first, which has the same effect.
     4. A `SparePoll` only delivers grants early. Losses, the lease and the feed position come from the regular poll.
     5. Handles with ``durability="archive"`` have a separate mailbox, which sees only events that are archived.
+    6. The coroutines of one event loop send their requests in the order in which they make them.
     """
 
     def __init__(self, coordinator: Handle) -> None:
@@ -152,6 +161,7 @@ class Mailbox:
         self._early_grant_waiters: weakref.WeakValueDictionary[str, Waiter] = weakref.WeakValueDictionary()
         self._spare_polls = 0  # in flight
         self.polling_started = WaitableFuture()
+        self._starting: dict[asyncio.AbstractEventLoop, deque[object]] = {}  # the coroutines in `until_ready`
         self.lease = ProcessLease()
         self.error: BaseException | None = None
         self._process = current_process()
@@ -195,6 +205,30 @@ class Mailbox:
             self._is_polling = False
             raise
         self._resend_failed()
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether a request can skip `until_ready`."""
+        return self.polling_started.done() and not self._starting
+
+    def until_ready(self, timeout_s: float) -> SyncOrAsync:
+        """Wait for the first poll and, in a coroutine, for the earlier requests that it has yet to wake."""
+        started = self.polling_started.with_timeout(timeout_s)
+
+        async def in_order() -> None:
+            loop, turn = asyncio.get_running_loop(), object()
+            turns = self._starting.setdefault(loop, deque())
+            turns.append(turn)
+            try:
+                await started
+                while turns[0] is not turn:
+                    await asyncio.sleep(0)
+            finally:
+                turns.remove(turn)
+                if not turns:
+                    del self._starting[loop]
+
+        return SyncOrAsync(started.result, in_order)
 
     def _send_poll(self, poll: Poll) -> None:
         # The client must not keep the mailbox alive, because the mailbox keeps the client open.
@@ -562,9 +596,9 @@ def request(
     """
     limits = Timeouts(timeout_s, timeout_of(check_handle(coordinator)))
     mailbox = Mailbox.for_handle(coordinator, limits.reply_seconds_left)
-    if not mailbox.polling_started.done():
+    if not mailbox.is_ready:
         try:
-            yield mailbox.polling_started.with_timeout(limits.reply_seconds_left)
+            yield mailbox.until_ready(limits.reply_seconds_left)
         except TimeoutError:
             raise mailbox.timeout_error(limits.reply_timeout_s) from None
     group = coordinator if timeout_s is None else coordinator.options(timeout_s=limits.reply_seconds_left)

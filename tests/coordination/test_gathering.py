@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import Any
 
 import pytest
 
 import rayraft
 from rayraft.client.results import Packet, Reply
+from rayraft.client.waiting import WaitableFuture
+from rayraft.coordination.mailbox import Mailbox
 from rayraft.testing import Sandbox
 from tests.sharding.support import spread
 
@@ -75,3 +78,25 @@ def test_a_timeout_does_not_hide_an_earlier_error() -> None:
     failed._packet.fail(rayraft.BadCall("refused"))
     with pytest.raises(rayraft.BadCall, match="refused"):
         rayraft.get([failed, pending], timeout=0)
+
+
+@pytest.mark.parametrize("cancelled", [None, 0, 1])
+def test_a_request_does_not_overtake_those_that_wait_for_the_first_poll(cancelled: int | None) -> None:
+    async def put_all() -> None:
+        early = [asyncio.create_task(jobs.put.remote(number)) for number in range(2)]
+        await asyncio.sleep(0)
+        mailbox.polling_started.resolve(None)
+        if cancelled is not None:
+            early[cancelled].cancel()
+        rayraft.Queue(group, "other").put("a blocking call cannot wait for the tasks of its own loop")
+        await jobs.put.remote(2)
+        await asyncio.wait(early)
+
+    with Sandbox() as sandbox:
+        group: Any = sandbox.start(rayraft.Coordinator)
+        jobs, mailbox = rayraft.Queue(group, "jobs"), Mailbox.for_handle(group)
+        mailbox.polling_started.result()
+        mailbox.polling_started = WaitableFuture()
+        asyncio.run(put_all())
+        assert [jobs.get() for _ in range(jobs.qsize())] == [number for number in range(3) if number != cancelled]
+        assert mailbox.is_ready
