@@ -40,6 +40,13 @@ def test_results_show_stalls_lost_writes_and_a_run_without_a_compaction() -> Non
     assert json.loads(json.dumps(results.as_json()))["order"] == ["etcd", "KeyValue"]
 
 
+def test_uneven_cpu_steal_is_reported() -> None:
+    quiet = replace(run(0.001, (9, 9), Activity(0, 5)), steal=0.01)
+    assert not steady_results(Plan(), {"KeyValue": quiet, "etcd": quiet}, {}).warnings
+    [warning] = steady_results(Plan(), {"KeyValue": quiet, "etcd": replace(quiet, steal=0.06)}, {}).warnings
+    assert "KeyValue 1%, etcd 6%" in warning
+
+
 def test_activity_is_the_largest_increase_on_a_node_that_kept_running() -> None:
     before = {"a": Activity(2, 10), "b": Activity(2, 1), "stopped": Activity(2, 0)}
     after = {"a": Activity(3, 12), "b": Activity(3, 4), "restarted": Activity(4, 9)}

@@ -23,12 +23,14 @@ from rayraft.lab.bench.report.results import Results, Row
 from rayraft.lab.bench.report.wording import counted
 from rayraft.lab.bench.sections.programs.paired import preloaded_callers
 from rayraft.lab.bench.session import node_reports
+from rayraft.lab.cpu import cpu_ticks
 from rayraft.machine.keyvalue import KeyValue
 from rayraft.machine.keyvalue_disk import DiskKeyValue
 
 ETCD: Final = "etcd"
 SYSTEM_KEYS: Final = {"KeyValue": "memory", "DiskKeyValue": "disk", ETCD: "etcd"}  # for metric names
 MAX_WARM_UP_SECONDS: Final = 5.0  # unless the plan sets the warm-up
+MAX_STEAL_DIFFERENCE: Final = 0.02  # between systems, as a fraction of total CPU time
 FOOTNOTES: Final = (
     "each system runs alone, with fsync: preload, warm-up, one uninterrupted run, and verification of every record",
     "callers: a Ray actor and a handle each; for etcd, a goroutine and a connection each. Each puts its own keys",
@@ -48,6 +50,7 @@ class SteadyRun:
     intact: bool
     version: str = "this"
     commands: Sequence[str] = ()
+    steal: float = 0.0  # on the driver's machine, from the system's start to its shutdown
 
 
 def steady_state(plan: Plan, stage: ProgressDisplay) -> Results:
@@ -63,8 +66,9 @@ def steady_state(plan: Plan, stage: ProgressDisplay) -> Results:
     }
     runs, left_out = {}, {}
     for name in system_order(plan.repeat):
+        ticks = cpu_ticks()
         try:
-            runs[name] = systems[name](plan, stage)
+            runs[name] = replace(systems[name](plan, stage), steal=cpu_ticks().fractions_since(ticks)[1])
         except NotInstalled as why:
             left_out[name] = str(why)
     return steady_results(plan, runs, left_out)
@@ -140,7 +144,17 @@ def steady_results(plan: Plan, runs: Mapping[str, SteadyRun], left_out: Mapping[
         "runs": dict(runs),
         "left_out": left_out,
     }
-    return Results(title, rows, notes, details=details, intact=all(run.intact for run in runs.values()))
+    intact = all(run.intact for run in runs.values())
+    return Results(title, rows, notes, details=details, intact=intact, warnings=_uneven_steal(runs))
+
+
+def _uneven_steal(runs: Mapping[str, SteadyRun]) -> tuple[str, ...]:
+    """Warn of noise that does not cancel out, because the systems run one after another."""
+    steals = [run.steal for run in runs.values()]
+    if max(steals) - min(steals) <= MAX_STEAL_DIFFERENCE:
+        return ()
+    listed = ", ".join(f"{name} {run.steal:.0%}" for name, run in runs.items())
+    return (f"CPU steal was uneven ({listed}), which biases the ratios. Repeat the run on a quieter machine.",)
 
 
 def _slowest_second(calls: CallStats) -> float:
