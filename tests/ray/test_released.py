@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import io
 import os
 import subprocess
 import sys
-import tarfile
 from pathlib import Path
 
 import pytest
@@ -14,6 +12,7 @@ import ray
 
 import rayraft
 from tests.certificates import create_certificates
+from tests.tarballs import extract
 
 HERE = Path(__file__).parents[2]
 
@@ -48,8 +47,7 @@ def released(commit: str, path: Path) -> Path:
     done = subprocess.run(["git", "-C", HERE, "archive", commit, "rayraft"], capture_output=True, check=False)
     if done.returncode:
         pytest.skip(f"the history of this copy does not go back to {commit}")
-    with tarfile.open(fileobj=io.BytesIO(done.stdout)) as archive:
-        archive.extractall(path / commit, **({"filter": "data"} if hasattr(tarfile, "data_filter") else {}))
+    extract(done.stdout, path / commit)
     return path / commit
 
 

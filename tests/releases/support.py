@@ -5,7 +5,6 @@ from __future__ import annotations
 import importlib
 import json
 import sys
-import tarfile
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -30,6 +29,7 @@ from rayraft.storage.seeding import finish_seeding, seed_chunk
 from rayraft.storage.snapshots import FileSnapshotStore
 from tests.releases.calls import HERE, PROGRAMS, outcome_of, shown
 from tests.replica.support import Group, ask, result_of
+from tests.tarballs import extract
 
 BY_VALUE = ("Shop", "Diary")  # stored with their bytecode, which only one version of Python runs
 Founding = tuple[type, tuple[Any, ...], dict[str, Any]]
@@ -54,8 +54,7 @@ class Sample:
 
         Links to directories elsewhere name their old place, so they are made anew.
         """
-        with tarfile.open(self.path) as archive:
-            archive.extractall(place, **({"filter": "fully_trusted"} if hasattr(tarfile, "data_filter") else {}))
+        extract(self.path.read_bytes(), place)
         for link in (path for path in (place / "data").iterdir() if path.is_symlink()):
             target = link.readlink().relative_to(self.found["stored_at"])
             link.unlink()

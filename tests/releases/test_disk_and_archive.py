@@ -5,7 +5,6 @@ from __future__ import annotations
 import importlib
 import json
 import sys
-import tarfile
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -19,6 +18,7 @@ from rayraft.archive.urls import open_bucket
 from rayraft.archive.verification import verify_archive
 from tests.releases.calls import HERE, PROGRAMS, shown
 from tests.support import until
+from tests.tarballs import extract
 
 SAMPLES = sorted(HERE.glob("*/crawl.txz"))
 WITH_ONE_SNAPSHOT = (
@@ -32,8 +32,7 @@ stored = pytest.mark.parametrize("sample", SAMPLES, ids=lambda path: path.parent
 
 
 def unpack(sample: Path, target: Path) -> dict[str, Any]:
-    with tarfile.open(sample) as archive:
-        archive.extractall(target, **({"filter": "fully_trusted"} if hasattr(tarfile, "data_filter") else {}))
+    extract(sample.read_bytes(), target)
     expected: dict[str, Any] = json.loads(sample.with_suffix(".json").read_text())
     return expected
 
