@@ -56,6 +56,10 @@ class ReplayGate:
     def unreplayed_steps(self) -> list[str]:
         return [key for key, entry in [*self.unreplayed.items()] if entry.is_step]
 
+    def expect(self, key: str, entry: HistoryEntry) -> None:
+        """Hold new calls until this entry is replayed too. Call it with the history's lock held."""
+        self.unreplayed[key] = entry
+
     def mark_replayed(self, key: str) -> None:
         """Call it with the history's lock held."""
         if self.unreplayed.pop(key, None) is not None and not self.unreplayed:

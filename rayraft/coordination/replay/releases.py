@@ -85,7 +85,7 @@ class ReleaseTracker:
                     if branch.position > position:
                         raise self.halt(record, f"calls {claim.call} without reaching it")
                     if branch is not claim.branch:
-                        self._run.gate.unreplayed[_gate_key(branch.path, key)] = record
+                        self._run.gate.expect(_gate_key(branch.path, key), record)
 
     def halt(self, record: HistoryEntry, problem: str) -> StopExecution:
         """Halt because the replay does not reach an expected release."""
