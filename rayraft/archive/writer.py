@@ -38,8 +38,7 @@ from rayraft.archive.tuning import WriterTuning
 from rayraft.backoff import Backoff
 from rayraft.errors import ArchiveError, BadConfiguration, DamagedArchive
 from rayraft.machine.archive_state import branch_at
-from rayraft.raft.types import Entry, EntryKind, total_entry_size
-from rayraft.storage.initial_state import INITIAL_SNAPSHOT
+from rayraft.raft.types import INITIAL_SNAPSHOT, Entry, EntryKind, total_entry_size
 
 STANDBY_POLL_SECONDS = 0.2  # while a new leader is not serving yet
 

@@ -102,6 +102,9 @@ class SnapshotMeta(msgspec.Struct, frozen=True, array_like=True):
     configuration: Configuration = Configuration()
 
 
+INITIAL_SNAPSHOT = SnapshotMeta(1, 1)  # a new group's log starts from the state that the constructor has created
+
+
 class Message(msgspec.Struct, frozen=True, array_like=True):
     """The fields common to all messages: the sender's term, the sender and the receiver."""
 

@@ -8,12 +8,11 @@ from contextlib import closing, suppress
 from pathlib import Path
 from typing import BinaryIO
 
-from rayraft.raft.types import NO_NODE, HardState, SnapshotMeta
+from rayraft.raft.types import INITIAL_SNAPSHOT, NO_NODE, HardState, SnapshotMeta
 from rayraft.storage.identity import Identity
 from rayraft.storage.rocks import RocksLogStore
 from rayraft.storage.snapshots import FileSnapshotStore, NoSnapshot
 
-INITIAL_SNAPSHOT = SnapshotMeta(1, 1)
 CHUNK_BYTES = 4 << 20
 
 

@@ -11,14 +11,13 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 from rayraft.errors import NoQuorum
-from rayraft.raft.types import Configuration, NodeId
+from rayraft.raft.types import INITIAL_SNAPSHOT, Configuration, NodeId
 from rayraft.ray.cluster import Cluster
 from rayraft.ray.dispatch import call_node
 from rayraft.ray.founding import is_built_in
 from rayraft.ray.operate.actors import errors_by_node, format_node_reasons, gather
 from rayraft.ray.spec import NodeReport
 from rayraft.ray.wire import DISPATCH_PROTOCOL
-from rayraft.storage.initial_state import INITIAL_SNAPSHOT
 
 log = logging.getLogger("rayraft")
 CallNodes = Callable[..., dict[NodeId, Any]]  # `call_nodes`, bound to a cluster
