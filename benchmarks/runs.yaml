@@ -21,7 +21,7 @@ quick:
   command: rayraft bench quick
 
 clients:
-  table: "Large states and calls: 2,000 clients"
+  table: "Loads of Ray programs: 2,000 clients"
   command: rayraft bench --only processes --processes 4 --repeats 3
 
 breakdown:
@@ -29,7 +29,7 @@ breakdown:
   command: rayraft bench --only breakdown --repeats 3
 
 kills:
-  table: "Failover: recovery of a killed node"
+  table: "Scale and recovery: a killed node"
   command: rayraft bench --only failover --repeats 3
 
 failover:
@@ -54,7 +54,7 @@ shard-overhead:
   command: python benchmarks/shard_overhead.py
 
 links:
-  table: "Links and imports"
+  table: "Overheads: links"
   command: rayraft bench --only links --repeats 3
 
 in-tasks:
@@ -66,7 +66,7 @@ idle:
   command: rayraft bench --only idle --shards 1 --repeats 3
 
 idle-shards:
-  table: "Overheads: 32 idle shards"
+  table: "Scale and recovery: 32 idle shards"
   command: rayraft bench --machines 3 --only idle --shards 32 --repeats 3
 
 archive:
@@ -102,7 +102,7 @@ large-calls:
   command: rayraft bench --only large-calls --repeats 3
 
 large-calls-256:
-  table: "Loads of Ray programs: a 256 MiB array"
+  table: "Scale and recovery: a 256 MiB array"
   command: rayraft bench --only large-calls --array-mb 268.43 --pushes 3 --repeats 3
 
 growth:
@@ -110,7 +110,7 @@ growth:
   command: rayraft bench --only growth --repeats 3
 
 growth-10m:
-  table: "Loads of Ray programs: growth to 10 million records"
+  table: "Scale and recovery: growth to 10 million records"
   command: rayraft bench --only growth --growth-records 10000000 --repeats 3
 
 gateway:
@@ -122,7 +122,7 @@ tls:
   command: rayraft bench --only tls --repeats 3
 
 imports:
-  table: "Links and imports"
+  table: "Overheads: imports"
   command: rayraft bench --only imports --repeats 3
 
 footprint:
