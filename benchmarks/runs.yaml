@@ -50,7 +50,7 @@ reshard:
   command: rayraft bench --only reshard --nodes 1 --repeats 3
 
 shard-overhead:
-  table: "Sharding: one shard relative to an unsharded group"
+  table: "Overheads: one shard relative to an unsharded group"
   command: python benchmarks/shard_overhead.py
 
 links:
