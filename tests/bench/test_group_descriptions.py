@@ -129,6 +129,12 @@ def test_comparison_opens_results_without_groups_and_says_so() -> None:
     ]
 
 
+def test_a_comparison_shows_no_relative_change_from_zero() -> None:
+    saved = replace(report_of(), repeats=[{"single": plain("errors", 0.0)}]).as_json()
+    [change] = [column for column in compare(saved, saved).table().columns if column.header == "change"]
+    assert [*change.cells] == ["-"]
+
+
 def test_maximum_of_repeats_is_the_largest_and_not_the_median() -> None:
     merged = Results.median([kills(gap, gap) for gap in (0.1, 0.9, 0.2)]).rows[0].cells
     assert (str(merged["p50"]), str(merged["max"])) == ("200 ms", "900 ms")

@@ -123,6 +123,7 @@ def test_report_keeps_finished_sections_after_an_error_or_interrupt(
         run_sections(Plan(), ["kills", "memory"], Console(file=io.StringIO()), report=report)
     assert report.sections == {"kills": FAILOVER}
     assert report.ended_early.startswith(f"in section memory: {type(error).__name__}")
+    assert not report.ended_early.endswith(": ")
     assert report.as_json()["figures"]["kills.without_service.p50"]["median"] == pytest.approx(0.2)
 
 

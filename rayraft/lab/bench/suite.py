@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import time
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import replace
@@ -124,7 +125,10 @@ def _run_and_print_sections(
             try:
                 results = chosen[name](replace(plan, repeat=repeat), stage)
             except BaseException as error:
-                report.ended_early = f"in section {section_label(name)}: {type(error).__name__}: {error}"
+                reason = f"{type(error).__name__}: {error}".removesuffix(": ")
+                report.ended_early = f"in section {section_label(name)}: {reason}"
+                with contextlib.suppress(OSError):  # the terminal may have hung up
+                    stage.print_line(f"The run ended early in section {section_label(name)}.")
                 raise
             if split_size(name)[0] in ETCD_SECTIONS and "etcd" in report.surroundings:
                 results = replace(results, notes=(*results.notes, f"etcd is version {report.surroundings['etcd']}"))

@@ -134,7 +134,7 @@ class Comparison:
                 continue
             color = colors.get(change.verdict, "dim")
             shown = [str(series) for series in (change.before, change.after)]
-            figures = (f"{change.relative:+.1%}", f"{change.p:.3f}")
+            figures = (f"{change.relative:+.1%}" if change.before.median else "-", f"{change.p:.3f}")
             output.add_row(
                 wrap_name(change.name, width - NUMBER_COLUMNS_WIDTH), *shown, *figures, f"[{color}]{change.verdict}[/]"
             )

@@ -102,7 +102,7 @@ def _draw(
                 markerfacecolor=colors[nodes] if ours else "white",
                 markersize=3.5,
                 linewidth=1.6 if ours else 1.1,
-                label=labels[system, nodes],
+                label=labels[system, nodes] + ("" if points else " (no valid points)"),
             )
         axes.set_title(f"{percentile} latency: lower is better", loc="left", fontsize=10, color=TEXT_COLOR)
         axes.set_xlabel("Achieved throughput (ops/s)", color=TEXT_COLOR)

@@ -173,6 +173,7 @@ def _draw_bars(axes: Axes, unit: Unit, rows: Sequence[tuple[str, Row]], columns:
             axes.bar_label(bars, texts, fontsize=7, color=TEXT_COLOR, padding=2)
     if max(seen) > MIN_RATIO_FOR_LOG_SCALE * min(seen):
         axes.set_xscale("log")
+        axes.set_xlabel("log scale", fontsize=8, color=TEXT_COLOR)
         axes.set_xlim(min(seen) / 2, max(seen) * 20)
     else:
         axes.set_xlim(0, max(seen) * 1.45)
