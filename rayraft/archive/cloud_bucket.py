@@ -28,7 +28,8 @@ MAX_RETRIES = 4
 MIN_UPLOAD_BYTES_PER_SECOND = 256 * 1024
 CONFLICT_ATTEMPTS, CONFLICT_BACKOFF = 5, (0.05, 0.8)
 PAGE_SIZE = 1000
-DELETE_BATCH_SIZE = 256  # the limit of an Azure batch
+DELETE_BATCH_SIZE = 256
+AZURE_DELETE_BATCH_SIZE = 32  # each object is a subrequest, and all must finish within one response timeout
 PART_BYTES = 16 * 1024 * 1024
 PARTS_IN_FLIGHT = 4
 MAX_PARTS = 10_000  # the limit of S3 and GCS
@@ -109,9 +110,10 @@ class CloudBucket:
                 yield from sorted(objects)
 
     def delete(self, names: Sequence[str]) -> None:
+        size = AZURE_DELETE_BATCH_SIZE if self._scheme in AZURE_SCHEMES else DELETE_BATCH_SIZE
         with self._translate_errors("delete from", ""):
-            for start in range(0, len(names), DELETE_BATCH_SIZE):
-                batch = [*names[start : start + DELETE_BATCH_SIZE]]
+            for start in range(0, len(names), size):
+                batch = [*names[start : start + size]]
                 with _ignore_missing_object():
                     self._store().delete(batch)
                     continue
