@@ -7,7 +7,7 @@ import tarfile
 from pathlib import Path
 
 
-def extract(tarball: bytes, target: Path) -> None:
-    """Keep absolute links, which release samples contain. Early patch releases of Python have no filters."""
+def extract(tarball: bytes, target: Path, filter: str = "data") -> None:
+    """Apply ``filter`` if this Python has extraction filters, which early patch releases lack."""
     with tarfile.open(fileobj=io.BytesIO(tarball)) as archive:
-        archive.extractall(target, **({"filter": "fully_trusted"} if hasattr(tarfile, "data_filter") else {}))
+        archive.extractall(target, **({"filter": filter} if hasattr(tarfile, "data_filter") else {}))

@@ -54,7 +54,7 @@ class Sample:
 
         Links to directories elsewhere name their old place, so they are made anew.
         """
-        extract(self.path.read_bytes(), place)
+        extract(self.path.read_bytes(), place, "fully_trusted")
         for link in (path for path in (place / "data").iterdir() if path.is_symlink()):
             target = link.readlink().relative_to(self.found["stored_at"])
             link.unlink()

@@ -32,7 +32,7 @@ stored = pytest.mark.parametrize("sample", SAMPLES, ids=lambda path: path.parent
 
 
 def unpack(sample: Path, target: Path) -> dict[str, Any]:
-    extract(sample.read_bytes(), target)
+    extract(sample.read_bytes(), target, "fully_trusted")
     expected: dict[str, Any] = json.loads(sample.with_suffix(".json").read_text())
     return expected
 
