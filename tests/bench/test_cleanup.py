@@ -23,6 +23,7 @@ from rayraft.lab.bench.session import DataDirSettings, bench_session, temporary_
 from rayraft.lab.chaos.machines import wait_for, why_not
 from rayraft.procfs import read_stat
 from rayraft.ray.names import actor_names
+from rayraft.ray.operate.stop_snapshots import StopSnapshots
 from rayraft.ray.registry import find_record
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
@@ -156,6 +157,21 @@ def test_shared_cluster_is_cleaned_when_the_driver_dies_with_all_its_processes(
 
 @pytest.mark.cluster
 @pytest.mark.long
+@pytest.mark.parametrize("options", [{}, {"shards": 2}], ids=["group", "shards"])
+@pytest.mark.parametrize("keep", [False, True])
+def test_only_kept_data_gets_a_final_snapshot(
+    ray_cluster: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, keep: bool, options: dict[str, int]
+) -> None:
+    taken: list[StopSnapshots] = []
+    monkeypatch.setattr(StopSnapshots, "take", lambda self, *_, **__: taken.append(self))
+    with temporary_group(DataDirSettings(tmp_path, keep), nodes=1, **options) as store:
+        store.put("key", "value")
+    assert bool(taken) == any(tmp_path.iterdir()) == keep
+    assert not [actor for actor in actor_names() if actor.startswith(store.cluster.name)]
+
+
+@pytest.mark.cluster
+@pytest.mark.long
 def test_interrupted_shutdown_is_finished_when_the_session_ends(
     ray_cluster: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -164,7 +180,7 @@ def test_interrupted_shutdown_is_finished_when_the_session_ends(
 
     disks = DataDirSettings(tmp_path / "new")
     with pytest.raises(KeyboardInterrupt), bench_session(None), temporary_group(disks, nodes=1) as store:
-        monkeypatch.setattr(type(store.cluster), "shutdown", interrupt)
+        monkeypatch.setattr(type(store.cluster), "_terminate", interrupt)
     assert not [actor for actor in actor_names() if actor.startswith(store.cluster.name)]
     assert not [*tmp_path.iterdir()]
     eventually(lambda: not janitor_actors(), "the janitor remains")

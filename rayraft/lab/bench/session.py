@@ -102,7 +102,10 @@ def temporary_group(disks: DataDirSettings, cls: type = KeyValue, **options: Any
             record_group(handle)
             yield handle
         finally:
-            handle.cluster.shutdown()
+            if disks.keep or "archive" in options:
+                handle.cluster.shutdown()
+            else:
+                handle.cluster._terminate()  # data that is about to be deleted needs no snapshot
 
 
 def machine_count(handle: Handle) -> int:

@@ -529,9 +529,7 @@ class ShardedCluster:
         Raises ArchiveUnavailable, after all shards have stopped, if any shard's archive may be incomplete.
         """
         check_not_negative(to_seconds(timeout_s))
-        stop_supervisor(self.name, self._binding)
-        running = list_groups()
-        shards = self._shards(self._running_numbers(running), running)
+        shards = self._stop_supervising()
 
         def stop_shard(shard: Cluster) -> str:
             try:
@@ -546,3 +544,13 @@ class ShardedCluster:
             first, *others = errors
             also = f". The same applies to {', '.join(map(repr, others))}" if others else ""
             raise ArchiveUnavailable(f"{errors[first]}{also}")
+
+    def _terminate(self) -> None:
+        """Stop all shards without a snapshot or an upload."""
+        map_concurrently(Cluster._terminate, self._stop_supervising())
+
+    def _stop_supervising(self) -> list[Cluster]:
+        """Stop the supervisor, which would restart nodes, and return the running shards."""
+        stop_supervisor(self.name, self._binding)
+        running = list_groups()
+        return self._shards(self._running_numbers(running), running)
