@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import io
+import subprocess
 from collections.abc import Iterator
 from itertools import count
 from pathlib import Path
@@ -17,6 +18,7 @@ from rayraft.lab.bench import plan as plan_module
 from rayraft.lab.bench import quiet
 from rayraft.lab.bench.plan import Plan
 from rayraft.lab.bench.progress import ProgressDisplay
+from rayraft.lab.bench.report import metrics
 from rayraft.lab.bench.report.html_report import render_page
 from rayraft.lab.bench.report.report import Report
 from rayraft.lab.bench.report.results import Results
@@ -37,6 +39,18 @@ def run(plan: Plan, name: str, results: Results, report: Report | None = None) -
     printed = io.StringIO()
     report = run_sections(plan, {name: lambda *_: results}, Console(file=printed, width=200), report=report)
     return report, printed.getvalue()
+
+
+def test_report_does_not_name_the_commit_of_the_users_project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert (metrics.SOURCE_ROOT / "rayraft/__init__.py").exists()
+    git = ["git", "-C", tmp_path, "-c", "user.name=a", "-c", "user.email=a@example.com"]
+    subprocess.run([*git, "init"], check=True)
+    subprocess.run([*git, "commit", "--allow-empty", "--no-gpg-sign", "-m", "a"], check=True)
+    monkeypatch.setattr(metrics, "SOURCE_ROOT", tmp_path)
+    assert metrics.git_commit() == subprocess.check_output([*git, "rev-parse", "HEAD"], text=True)[:12]
+    (packages := tmp_path / ".venv/site-packages").mkdir(parents=True)
+    monkeypatch.setattr(metrics, "SOURCE_ROOT", packages)
+    assert metrics.git_commit() == "unknown"
 
 
 def test_every_report_names_the_version_of_etcd(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

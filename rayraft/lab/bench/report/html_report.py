@@ -117,7 +117,7 @@ def render_page(report: Report, drawn: list[Plot]) -> str:
         parts += [_render_section(report, name, drawn), _copyable_metrics(report, name, command)]
     parts.append(_render_ranges(report))
     return Template((files(__package__) / "report.html").read_text()).substitute(
-        commit=escape(str(report.surroundings["commit"])),
+        version=escape(str(report.surroundings["rayraft"])),
         body="\n".join(parts),
         settings=_render_rows([*report.heading(), *dict.fromkeys(versions)]),
         commands=escape("\n".join(commands)),

@@ -25,6 +25,7 @@ from rayraft.lab.bench.report.histogram import Histogram
 from rayraft.lab.bench.report.stats import min_samples, percentile
 from rayraft.ray.process.priority import NICENESS
 
+SOURCE_ROOT: Final = Path(__file__).parents[4]
 WORKER_NICENESS_ENV_VAR: Final = "RAY_worker_niceness"
 RAY_DEFAULT_NICENESS: Final = 15
 # The percentiles stored for each latency distribution.
@@ -259,8 +260,9 @@ def node_niceness() -> int:
 
 
 def git_commit() -> str:
-    """Return the current commit, with a + for uncommitted changes, or "unknown" outside a repository."""
-    git = ["git", "-C", str(Path(__file__).parent)]
+    """Return rayraft's commit, with a + for uncommitted changes, or "unknown" if it does not run from a clone."""
+    # Without --git-dir, git would find the user's own repository above a virtual environment.
+    git = ["git", "-C", str(SOURCE_ROOT), "--git-dir=.git"]
     try:
         head = subprocess.run([*git, "rev-parse", "--short=12", "HEAD"], capture_output=True, text=True, timeout=10)
         changed = subprocess.run([*git, "status", "--porcelain", "-uno"], capture_output=True, text=True, timeout=10)
