@@ -13,6 +13,7 @@ from rich.console import Console
 import rayraft
 from rayraft.errors import BadConfiguration
 from rayraft.lab.bench.aliases import section_label
+from rayraft.lab.bench.load.bottleneck import check_cpu, collect_warnings
 from rayraft.lab.bench.load.loops import CallStats
 from rayraft.lab.bench.load.open_loop import OfferedLoadResult
 from rayraft.lab.bench.plan import Plan
@@ -38,6 +39,17 @@ def test_compared_systems_are_offered_the_same_request_rates_until_each_saturate
     curves = measure_curves(Plan(seconds=1), STAGE, {"fast": system(2500), "slow": system(600)}, 3)
     assert [point.offered for point in curves["fast"]] == [200, 500, 1000, 1500, 2000, 3000]
     assert [(one.offered, one.saturated) for one in curves["slow"]] == [(200, False), (500, False), (1000, True)]
+
+
+def test_each_group_size_gets_its_own_bottleneck_warning() -> None:
+    def cpu_bound(rate: float, seconds: float, _: object) -> CallStats:
+        check_cpu(1, 1, "puts")
+        return system(2500)(rate, seconds, None)
+
+    with collect_warnings() as warnings:
+        for nodes in (3, 5):
+            measure_curves(Plan(rate=300), STAGE, {"rayraft": cpu_bound}, nodes)
+    assert [message.partition(":")[0] for message in warnings.values()] == ["rayraft, 3 nodes", "rayraft, 5 nodes"]
 
 
 def test_fixed_rate_produces_a_curve_with_one_point() -> None:

@@ -17,6 +17,7 @@ T = TypeVar("T")
 LINE_INTERVAL_SECONDS: Final = 5.0
 BAR_INTERVAL_SECONDS: Final = 0.1
 RATE_WINDOW_SECONDS: Final = 1.0  # window for the current throughput
+MIN_FRACTION_FOR_ESTIMATE: Final = 0.1  # before that, startup dominates the elapsed time
 
 ProgressCallback: TypeAlias = Callable[[float, str], None]  # receives the progress and the formatted throughput
 
@@ -38,7 +39,8 @@ class Phase:
             self._progress_samples.popleft()
         then, before = self._progress_samples[0]
         self._progress_samples.append((now, count))
-        self._progress_callback(done, format_rate((count - before) / (now - then)) if now > then else "")
+        rate = format_rate((count - before) / (now - then)) if count and now > then else ""
+        self._progress_callback(done, rate.replace("/s", " ops/s"))
 
 
 class ProgressDisplay:
@@ -56,7 +58,7 @@ class ProgressDisplay:
         with self.phase(title, len(items)) as phase:
             for done, item in enumerate(items, 1):
                 yield item
-                phase.advance(done)
+                phase.advance(done, operations=0)  # the rate of rounds is not a throughput
 
     @contextlib.contextmanager
     def enter_with_progress(self, title: str, context: contextlib.AbstractContextManager[T]) -> Iterator[T]:
@@ -84,10 +86,10 @@ class ProgressDisplay:
         begin = time.monotonic()
 
         def show(done: float, rate: str) -> None:
-            if total and done:
-                remaining = max(0.0, (time.monotonic() - begin) * (total - done) / done)
-                self.print_line(f"  {min(done / total, 1):4.0%}  {rate}  {remaining:.0f} s left")
-            else:
-                self.print_line(f"  {rate}")
+            fraction = min(done / total, 1) if total else 0
+            cells = [f"{fraction:4.0%}" if total else "", rate]
+            if fraction >= MIN_FRACTION_FOR_ESTIMATE:
+                cells.append(f"{(time.monotonic() - begin) * (1 / fraction - 1):.0f} s left")
+            self.print_line("".join(f"  {cell}" for cell in cells if cell))
 
         return show

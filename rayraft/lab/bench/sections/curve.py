@@ -93,7 +93,8 @@ def measure_curves(
         if not rising:
             break
         for name in rising[:: -1 if step % 2 else 1]:
-            with stage.phase(f"{name}, {counted(nodes, 'node')}: offering {format_rate(rate)}", seconds) as phase:
+            label = f"{name}, {counted(nodes, 'node')}"
+            with stage.phase(f"{label}: offering {format_rate(rate)}", seconds) as phase:
                 if warmup := plan.warmup or (0 if curves[name] else seconds / 2):
                     with collect_warnings():
                         systems[name](rate, warmup, phase)
@@ -101,7 +102,7 @@ def measure_curves(
                 if point.saturated and not plan.rate:  # one stall must not end the curve
                     point, warnings = _attempt(systems[name], rate, seconds, phase)
             for cause, message in warnings.items():
-                warn(cause, message)
+                warn(f"{label}: {cause}", f"{label}: {message}")
             curves[name].append(point)
     return curves
 
