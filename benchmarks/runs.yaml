@@ -29,8 +29,8 @@ breakdown:
   command: rayraft bench --only breakdown --repeats 3
 
 kills:
-  table: "Scale and recovery: a killed node"
-  command: rayraft bench --only failover --repeats 3
+  table: "Failover: a killed node"
+  command: rayraft bench --only failover --kills 5 --repeats 3
 
 failover:
   table: "Failover"
@@ -50,8 +50,8 @@ reshard:
   command: rayraft bench --only reshard --nodes 1 --repeats 3
 
 shard-overhead:
-  table: "Overheads: one shard relative to an unsharded group"
-  command: python benchmarks/shard_overhead.py
+  table: "Sharding: one shard relative to an unsharded group"
+  command: python benchmarks/shard_overhead.py --rounds 15
 
 links:
   table: "Overheads: links"
@@ -66,16 +66,16 @@ idle:
   command: rayraft bench --only idle --shards 1 --repeats 3
 
 idle-shards:
-  table: "Scale and recovery: 32 idle shards"
+  table: "Overheads: 32 idle shards"
   command: rayraft bench --machines 3 --only idle --shards 32 --repeats 3
 
 archive:
   table: "Continuous archive"
-  command: rayraft bench --only archive --repeats 3
+  command: rayraft bench --only archive --archive-gb 0.25 --archive-records 100000 --repeats 3
 
 disk:
   table: "State on disk"
-  command: rayraft bench --only disk --disk-references memory --repeats 3
+  command: rayraft bench --only disk --disk-gb 2 --disk-references none --repeats 3
 
 locality:
   table: "Leader locality"
@@ -102,16 +102,12 @@ large-calls:
   command: rayraft bench --only large-calls --repeats 3
 
 large-calls-256:
-  table: "Scale and recovery: a 256 MiB array"
+  table: "Loads of Ray programs: a 256 MiB array"
   command: rayraft bench --only large-calls --array-mb 268.43 --pushes 3 --repeats 3
 
 growth:
   table: "Loads of Ray programs: growth to 2 million records"
   command: rayraft bench --only growth --repeats 3
-
-growth-10m:
-  table: "Scale and recovery: growth to 10 million records"
-  command: rayraft bench --only growth --growth-records 10000000 --repeats 3
 
 gateway:
   table: "Clients outside the cluster"
