@@ -102,7 +102,7 @@ def test_curve_drops_the_warnings_of_discarded_attempts_and_does_not_plot_limite
 
     with collect_warnings() as warnings:
         points = measure_curves(Plan(seconds=4), STAGE, {"etcd": system}, 3)["etcd"]
-    assert [*warnings] == ["kept"]
+    assert [*warnings] == ["etcd, 3 nodes: kept"]
     assert [round(one.achieved) for one in points_until_saturation([[*map(asdict, points)]])] == [200, 667]
     rows = curve_results(256, 1, [Curve("etcd", 3, points)], {}).rows
     assert [row.name.endswith("*") for row in rows[1:]] == [False, True, False]
