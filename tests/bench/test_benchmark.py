@@ -19,6 +19,7 @@ from rayraft.lab.bench.load.loops import measure_in_coroutines, measure_open_loo
 from rayraft.lab.bench.plan import Plan
 from rayraft.lab.bench.progress import Phase
 from rayraft.lab.bench.report.results import Results
+from rayraft.testing import Sandbox
 
 
 class Bank:
@@ -59,6 +60,10 @@ def test_importing_rayraft_does_not_load_the_benchmark_modules() -> None:
         (["single"], {"nodes": 4}, "an even number adds no fault tolerance"),
         (["sizes"], {"value_sizes": (16, "many")}, "value_sizes must be numbers"),
         (["sizes"], {"value_sizes": []}, "value_sizes must be numbers above 0"),
+        (["sizes"], {"value_sizes": "256,8"}, "value_sizes must be numbers, 16 or more"),
+        (["all,typo"], {}, "unknown section typo"),
+        (["reads"], {"fsync": "false"}, "fsync must be True or False, not 'false'"),
+        (["reads"], {"json": "out", "csv": "./out"}, "give each its own file"),
         (["workload"], {"workload": "A,Z"}, "unknown workload 'Z'"),
     ],
 )
@@ -94,6 +99,33 @@ def test_benchmark_measures_the_methods_of_a_user_class(ray_cluster: None, tmp_p
     with pytest.raises(ValueError, match="less than nothing"):  # not a result full of errors
         rayraft.benchmark(bank.deposit, arguments=("mine", -1), seconds=0.5)
     bank.cluster.shutdown()
+
+
+@pytest.mark.cluster
+def test_report_names_the_options_of_a_sharded_handle(start_group: Callable[..., Any]) -> None:
+    store = start_group(rayraft.KeyValue, "handle-options", nodes=1, shards=2)
+    before, after = (
+        rayraft.benchmark(handle.get, arguments=str, seconds=0.2, warmup=0, rate=100)
+        for handle in (store, store.options(max_staleness_s=60))
+    )
+    assert "read=stale, max_staleness_s=60" in repr(after)
+    assert "handle.read: linearizable and stale (in get)" in after.compare(before).differences
+    assert after.figures()["get.fixed.errors"].values == [0]
+
+
+def test_methods_need_no_ray_and_their_results_survive_a_later_failure(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delattr(notebook, "bench_session")
+    file = tmp_path / "run.json"
+    with Sandbox() as sandbox:
+        bank: Any = sandbox.start(Bank)
+        arguments = {"deposit": ("mine", -1)}
+        with pytest.raises(ValueError, match="less than nothing"):
+            rayraft.benchmark(bank.total, bank.deposit, arguments=arguments, seconds=0.2, warmup=0, rate=100, json=file)
+    saved = json.loads(file.read_text())
+    assert saved["repeats"][0]["total"]["handle"]["durability"] == "quorum"
+    assert "deposit" in saved["ended_early"]
 
 
 def test_open_loop_latency_is_measured_from_the_scheduled_send_time(monkeypatch: pytest.MonkeyPatch) -> None:

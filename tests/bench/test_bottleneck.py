@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Generator
 from types import SimpleNamespace
 from typing import Any
@@ -13,7 +14,7 @@ from rayraft.lab.bench.load.bottleneck import check_cpu, check_late_sends, colle
 from rayraft.lab.bench.load.loops import measure_open_loop
 from rayraft.lab.bench.plan import Plan
 from rayraft.lab.bench.progress import Phase, ProgressDisplay
-from rayraft.lab.bench.sections.user_methods import method_section
+from rayraft.lab.bench.sections.user_methods import MethodLoads, method_section
 
 
 class Clock:
@@ -79,3 +80,26 @@ def test_bottleneck_warning_appears_only_if_the_load_generator_is_saturated(limi
         check_cpu(0.95 if limited else 0.5, 1.0, "a load")
         check_late_sends(100 if limited else 10, 1000, 1000)
     assert len(warnings) == 2 * limited
+
+
+def test_open_loop_throughput_covers_the_idle_end_of_the_schedule(clock: Clock) -> None:
+    calls = measure_open_loop(lambda _: lambda: None, 1, 2, 1, Phase(lambda *_: None, 1.0))
+    assert (calls.latency.count, calls.rate) == (1, 0.5)
+
+
+def test_slow_reply_does_not_delay_the_replies_that_overtake_it(clock: Clock) -> None:
+    overtaken = asyncio.Event()
+
+    async def remote(number: int) -> None:
+        if number == 0:
+            await overtaken.wait()
+            clock.sleep(1000)
+        elif number == 9:
+            overtaken.set()
+
+    arguments = SimpleNamespace(prepare=lambda *_: None, available=lambda: numbers, take=lambda: [numbers.pop(0)])
+    numbers = [*range(10)]
+    loads = MethodLoads(SimpleNamespace(remote=remote), arguments)
+    latency = loads.open_loop(100, 10, 0, Phase(lambda *_: None, 1.0)).latency
+    assert latency.count == 10
+    assert latency.p50 < 1 < 1000 <= latency.max

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 from random import Random
 
@@ -121,3 +122,13 @@ def test_comparison_can_hide_unchanged_metrics_but_counts_them_all(tmp_path: Pat
     assert found.table(only_changed=True).row_count == 2
     assert found.table().row_count == 3
     assert "Of these 3 metrics" in found.footnote()
+
+
+def test_runs_differ_if_their_workload_files_do() -> None:
+    before, after = (
+        Report(
+            {}, {}, [{"workload": replace(plain("p50", 1), details={"properties": {"file": {"threadcount": count}}})}]
+        )
+        for count in ("1", "16")
+    )
+    assert after.compare(before).differences == ["properties.file.threadcount: 1 and 16 (in ycsb)"]

@@ -11,8 +11,16 @@ from typing import Any
 import pytest
 
 from rayraft.errors import BadConfiguration, ClientClosed, CommandTimeout, Overloaded
+from rayraft.lab.bench.load.bottleneck import collect_warnings
 from rayraft.lab.bench.load.definition import ClientStyle, Load, LoadResult
-from rayraft.lab.bench.load.run import CLOSED_LOOP_KEY_SET_SIZE, LoadRun, Writer, run_load, run_with_action
+from rayraft.lab.bench.load.run import (
+    CLOSED_LOOP_KEY_SET_SIZE,
+    LoadRun,
+    Writer,
+    check_key_coverage,
+    run_load,
+    run_with_action,
+)
 from rayraft.lab.bench.load.verifier import ABSENT_KEY_VERSION, VERSION_STRUCT, WriteVerifier, version_in_value
 from rayraft.lab.bench.load.ycsb import ALL_WORKLOADS, PUT_ONLY_WORKLOAD, WORKLOADS, Operation, key_name
 from rayraft.lab.bench.report.stats import clock
@@ -425,3 +433,13 @@ def test_invalid_load_options_are_rejected(options: dict[str, Any], problem: str
 def test_verifier_rejects_a_value_size_smaller_than_its_header() -> None:
     with pytest.raises(BadConfiguration, match="16 bytes"):
         WriteVerifier(15)
+
+
+@pytest.mark.parametrize(("records", "covered"), [(30, 16), (31, 24), (32, 32), (10, 10)])
+def test_warning_counts_the_records_that_batched_puts_cover(records: int, covered: int) -> None:
+    load, store = Load(PUT_ONLY_WORKLOAD, records, ClientStyle.PACKED, 2, 8, operations=200), Store()
+    run_load(store, load, WriteVerifier(16))
+    with collect_warnings() as warnings:
+        check_key_coverage(load)
+    assert len(store.data) == covered
+    assert (f"cover {covered} of" in warnings["key coverage"]) if covered < records else not warnings

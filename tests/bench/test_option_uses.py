@@ -97,6 +97,7 @@ def test_each_option_is_applied_or_reported(section: str, monkeypatch: pytest.Mo
         ([METHOD], {"rate": 9, "callers": 3}, ["callers is ignored by deposit: rate takes precedence."]),
         (["group-size"], {"nodes": 5}, ["nodes is ignored by group-size: give a list of sizes"]),
         (["tls", "reads"], {"address": "head:6379"}, ["address is ignored by tls"]),
+        (["reads"], {"machines": 3, "keep": True}, ["keep is ignored"]),
         (["reads"], {"cores": 0.5}, ["cores is ignored"]),
         (["reads"], {"arguments": (1,)}, ["arguments is ignored"]),
         ([METHOD], {"arguments": {"depsit": 1}}, ["arguments['depsit'] is ignored"]),
@@ -108,6 +109,12 @@ def test_warnings_depend_on_the_other_options_and_sections(
     found = warnings(*what, **options)
     assert len(found) == len(expected)
     assert all(map(str.startswith, found, expected)), found
+
+
+def test_address_causes_a_warning_if_ray_is_already_connected(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("rayraft.lab.bench.request.is_connected", lambda: True)
+    assert "call ray.shutdown() first" in warnings("reads", address="127.0.0.1:1")[0]
+    assert not warnings("reads", address="auto")
 
 
 @pytest.fixture

@@ -48,8 +48,8 @@ def benchmark(
             ``"sequential"`` section makes a fixed number of calls unless you pass it.
         repeats: How many times to repeat the whole benchmark. The result reports medians. Use 4 or more to compare two
             results.
-        address: The Ray cluster to run on. Defaults to the connected cluster, then RAY_ADDRESS, then a new local
-            cluster.
+        address: The Ray cluster to run on, unless this process is already connected to one. Defaults to RAY_ADDRESS,
+            then a new local cluster.
         options: Any other `rayraft bench` option, such as ``callers=16``, ``nodes=(3, 5, 7)``, ``rate=1000``
             or ``csv="out.csv"``. Pass YCSB's ``-p`` options as ``properties={"recordcount": 1000}``. A list
             option also takes a single value. The result warns about each option that a section ignores.

@@ -61,12 +61,16 @@ def run_from_file(path: str) -> None:
 def _run_here(request: Request) -> Report:
     report, sections, address = NotebookReport.of(request.plan), request.sections, request.address
     stage = NotebookProgress() if Console().is_jupyter else ProgressDisplay(Console(stderr=True))
-    with with_archive_store(request.plan, sections, address) as plan, bench_session(address, stage):
+    session = bench_session(address, stage) if request.starts_groups else contextlib.nullcontext()
+    with with_archive_store(request.plan, sections, address) as plan, session:
         try:
             run_sections(plan, sections, Console(quiet=True), request.repeats, report, stage)
         except KeyboardInterrupt:
             if not report.repeats:
                 raise  # otherwise return the partial report, which is marked as incomplete
+        except Exception:
+            request.outputs.write(report)  # the sections that have finished
+            raise
     return report
 
 

@@ -49,9 +49,11 @@ class GroupUnderTest:
     progress_display: ProgressDisplay
     warmup: float = 0.0  # seconds
 
-    def put_only_load(self, style: ClientStyle, width: int, batch: int = 1000, **options: Any) -> Load:
-        """Return a put-only load."""
-        return Load(PUT_ONLY_WORKLOAD, self.records, style, width, batch, **{"seed": self.seed, **options})
+    def put_only_load(
+        self, style: ClientStyle, width: int, batch: int = 1000, *, turn: int = 0, **options: Any
+    ) -> Load:
+        """Return a put-only load. Each ``turn`` writes the keys in a different order."""
+        return Load(PUT_ONLY_WORKLOAD, self.records, style, width, batch, **{"seed": self.seed + turn, **options})
 
     def warm_up(self, load: Load) -> None:
         """Run the load for the warm-up time without measuring it."""
@@ -144,7 +146,7 @@ class Plan:
         "Offered loads, as fractions of the peak throughput, which is measured first.",
     )
     processes: tuple[int, ...] = option((1, 4, 16, 64), "Numbers of client processes.")
-    value_sizes: tuple[int, ...] = option((16, 256, 4 << 10, 64 << 10, 1 << 20), "Value sizes in bytes.")
+    value_sizes: tuple[int, ...] = option((16, 256, 4 << 10, 64 << 10, 1 << 20), "Value sizes in bytes.", least=16)
     group_sizes: tuple[int, ...] = option((1, 3, 5, 7), "Numbers of nodes.")
     workloads: tuple[Workload | Path, ...] = option(
         tuple(WORKLOADS[name] for name in "ABCFD"),  # D runs last, as in YCSB, because it inserts
@@ -397,6 +399,8 @@ def _parse_option(name: str, given: Any, option: Field[Any]) -> Any:
         raise BadConfiguration(f"{name} must be numbers separated by commas{whole}, not {given!r}") from None
     if not numbers or not all(0 < number < math.inf for number in numbers):
         raise BadConfiguration(f"{name} must be numbers above 0, not {given!r}")
+    if (least := option.metadata["least"]) is not None and min(numbers) < least:
+        raise BadConfiguration(f"{name} must be numbers, {least} or more, not {given!r}")
     return numbers
 
 

@@ -18,10 +18,12 @@ from rayraft.lab.bench.sections.index import SECTIONS, SectionFunction
 from rayraft.lab.bench.sections.user_methods import method_section
 from rayraft.lab.bench.sections.uses import USER_METHODS
 from rayraft.lab.bench.selection import check_plan, check_sections, default_sections
+from rayraft.ray.session import is_connected
 
 OUTPUT_OPTIONS: Final = tuple(each.name for each in fields(Outputs))
 PLAN_OPTIONS: Final = (*PLAN_FIELDS_BY_OPTION, "data_dir", "keep", "fsync", "links")
 RUN_OPTIONS: Final = ("only", "memory", "repeats", "address", "machines", "cores", "arguments", *OUTPUT_OPTIONS)
+SWITCHES: Final = ("keep", "fsync", "links", "channels", "memory")
 QUICK_KEYS_SECTIONS: Final = ("snapshots", "recovery", "memory", "reshard")  # the sections that `--keys` sizes
 
 
@@ -37,6 +39,11 @@ class Request:
     machines: int | None
     cores: float
 
+    @property
+    def starts_groups(self) -> bool:
+        """False if only the user's methods are selected. Their handle has its own connection, perhaps to a gateway."""
+        return any(SECTIONS.get(name) is run for name, run in self.sections.items())
+
 
 def parse_request(
     what: Sequence[Any], options: Mapping[str, Any], spell: Callable[[str], str] = str, *, quick: bool = False
@@ -50,6 +57,9 @@ def parse_request(
     if unknown := [name for name in options if name not in (*known, "channels")]:
         raise unknown_option_error(unknown, known)
     given = {name: value for name, value in options.items() if value is not None}
+    for name in SWITCHES:
+        if isinstance(given.get(name), str):  # "false" would count as true
+            raise BadConfiguration(f"{name} must be True or False, not {given[name]!r}")
     if "channels" in given:  # an older name
         given["links"] = given.pop("channels") and given.get("links", True)
     chosen = {name: value for name, value in given.items() if name in PLAN_OPTIONS}
@@ -79,6 +89,13 @@ def parse_request(
     warnings = [*ignored_option_warnings(plan, given, keys, spell)]
     if cores and machines is None:
         warnings.append(f"{spell('cores')} is ignored: it limits emulated machines, so set {spell('machines')} too.")
+    if plan.disks.keep and machines is not None and plan.disks.data_dir is None:
+        warnings.append(f"{spell('keep')} is ignored: emulated disks are deleted, so set {spell('data_dir')} too.")
+    if address not in (None, "auto") and is_connected():
+        warnings.append(
+            f"{spell('address')} is ignored: the benchmark uses the Ray cluster that this process is connected to. "
+            f"If {address} is another one, call ray.shutdown() first."
+        )
     if "arguments" in given:
         warnings += _unused_arguments(given["arguments"], [each._name for each in selected if _is_method(each)])
     if "keys" in given and keys.keys().isdisjoint(QUICK_KEYS_SECTIONS):

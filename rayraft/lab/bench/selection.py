@@ -43,10 +43,8 @@ def check_plan(plan: Plan, names: Collection[str], has_user_methods: bool = Fals
 def check_sections(names: Iterable[str]) -> list[str]:
     """Return the keys of the named sections, resolving aliases and `all`. Raises BadConfiguration."""
     names = list(dict.fromkeys(map(section_key, names)))
-    if ALL_SECTIONS_KEYWORD in names:
-        return list(SECTIONS)
-    unknown = [name for name in names if name not in SECTIONS]
+    unknown = [name for name in names if name not in (*SECTIONS, ALL_SECTIONS_KEYWORD)]
     if unknown or not names:
         problem = f"unknown section {', '.join(unknown)}" if any(unknown) else "no section selected"
         raise BadConfiguration(f"{problem}: choose from {', '.join(map(section_label, SECTIONS))}")
-    return names
+    return list(SECTIONS) if ALL_SECTIONS_KEYWORD in names else names

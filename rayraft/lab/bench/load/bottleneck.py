@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextvars import ContextVar
 from typing import Final
 
@@ -49,6 +49,12 @@ def check_cpu(cpu_seconds: float, seconds: float, load: str) -> None:
             f"The load generator was the bottleneck ({load}): its process used {cpu_seconds / seconds:.0%} of a core. "
             "More client processes may reach a higher throughput.",
         )
+
+
+def check_errors(errors: Mapping[str, int], load: str) -> None:
+    if errors:
+        counts = ", ".join(f"{number:,} {error}" for error, number in errors.items())
+        warn("errors", f"Calls failed ({load}): {counts}. Throughput and latency cover only the successful calls.")
 
 
 def check_late_sends(late: int, sent: int, rate: float, generator: str = "The load generator") -> None:

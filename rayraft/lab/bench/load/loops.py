@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import random
 import threading
 import time
@@ -25,6 +26,7 @@ from rayraft.lab.bench.report.wording import counted
 
 T = TypeVar("T")
 MeasuredCall: TypeAlias = Callable[[], Any]
+AddReply: TypeAlias = Callable[[tuple[float, Any]], object]  # takes a scheduled send time and a pending reply
 WARM_UP_CALLS: Final = 20  # unmeasured calls of each kind
 MAX_OVERRUN_FACTOR: Final = 2.0  # an open loop stops after this multiple of its duration, even if calls remain
 
@@ -160,21 +162,9 @@ def pipelined_throughput(send: Callable[[], T], wait: Callable[[T], Any], width:
     return count / (clock() - begin)
 
 
-def measure_open_loop(
-    send: Callable[[random.Random], MeasuredCall],
-    rate: float,
-    seconds: float,
-    seed: int,
-    phase: Phase,
-    more: Callable[[], object] = lambda: True,
-) -> CallStats:
-    """Send calls in an open loop with Poisson arrivals, without waiting for earlier replies.
-
-    ``send`` returns a function that waits for the reply, which another thread calls. Latency is measured from the
-    scheduled send time, so it includes queueing delay and any lag in the client. The load ends early if ``more()``
-    is false.
-    """
-    latencies, errors, rng = Histogram(), Counter[str](), random.Random(seed)
+@contextlib.contextmanager
+def collect_in_order(latencies: Histogram, errors: Counter[str]) -> Iterator[AddReply]:
+    """Time replies that arrive in send order, as one group's commands do. Each is a function that waits for it."""
     sent: SimpleQueue[tuple[float, MeasuredCall] | None] = SimpleQueue()
 
     def collect() -> None:
@@ -188,10 +178,65 @@ def measure_open_loop(
 
     collector = threading.Thread(target=collect, daemon=True)
     collector.start()
-    due = begin = clock()
-    end, deadline = begin + seconds, begin + MAX_OVERRUN_FACTOR * seconds
+    try:
+        yield sent.put
+    finally:
+        sent.put(None)
+    collector.join()
+
+
+@contextlib.contextmanager
+def collect_as_completed(latencies: Histogram, errors: Counter[str]) -> Iterator[AddReply]:
+    """Time awaitable replies that can overtake each other, as those of shards do. It costs a task per call."""
+    loop, tasks = asyncio.new_event_loop(), set[asyncio.Task[None]]()
+    all_sent = loop.create_future()
+
+    async def record(due: float, reply: Awaitable[Any]) -> None:
+        try:
+            await reply
+        except Exception as error:
+            errors[type(error).__name__] += 1
+        else:
+            latencies.add(clock() - due)
+
+    def start(call: tuple[float, Awaitable[Any]]) -> None:
+        tasks.add(task := loop.create_task(record(*call)))
+        task.add_done_callback(tasks.discard)
+
+    def collect() -> None:
+        with contextlib.closing(loop):
+            loop.run_until_complete(all_sent)
+            loop.run_until_complete(asyncio.gather(all_sent, *tasks))
+
+    collector = threading.Thread(target=collect, daemon=True)
+    collector.start()
+    try:
+        yield lambda call: loop.call_soon_threadsafe(start, call)
+    finally:
+        loop.call_soon_threadsafe(all_sent.set_result, None)
+    collector.join()
+
+
+def measure_open_loop(
+    send: Callable[[random.Random], Any],
+    rate: float,
+    seconds: float,
+    seed: int,
+    phase: Phase,
+    more: Callable[[], object] = lambda: True,
+    collect: Callable[[Histogram, Counter[str]], contextlib.AbstractContextManager[AddReply]] = collect_in_order,
+) -> CallStats:
+    """Send calls in an open loop with Poisson arrivals, without waiting for earlier replies.
+
+    ``send`` returns a pending reply, which ``collect`` waits for in another thread. Latency is measured from the
+    scheduled send time, so it includes queueing delay and any lag in the client. The load ends early if ``more()``
+    is false.
+    """
+    latencies, errors, rng = Histogram(), Counter[str](), random.Random(seed)
     late, refused = 0, Counter[str]()  # `errors` belongs to the collector thread
-    with watch_cpu(f"open loop at {format_rate(rate)}"):
+    with watch_cpu(f"open loop at {format_rate(rate)}"), collect(latencies, errors) as add_reply:
+        due = begin = clock()
+        end, deadline = begin + seconds, begin + MAX_OVERRUN_FACTOR * seconds
         while more() and (due := due + rng.expovariate(rate)) < end:
             now = clock()
             if due > now:
@@ -203,11 +248,10 @@ def measure_open_loop(
                 break
             late += now - due > LATE_SEND_SECONDS
             try:
-                sent.put((due, send(rng)))
+                add_reply((due, send(rng)))
             except Exception as error:
                 refused[type(error).__name__] += 1
-        sent.put(None)
-        collector.join()
     errors += refused
     check_late_sends(late, len(latencies) + errors.total(), rate)
-    return CallStats.from_latencies(latencies, clock() - begin, errors, late)
+    # At a low rate, the last reply arrives long before the schedule ends.
+    return CallStats.from_latencies(latencies, max(clock(), min(due, end)) - begin, errors, late)

@@ -18,7 +18,7 @@ from typing import Any, Final, TypeAlias, TypeVar
 
 from rayraft.errors import ClientClosed
 from rayraft.lab.bench.load.barrier import Ready, TimedRun
-from rayraft.lab.bench.load.bottleneck import LATE_SEND_SECONDS, check_cpu, check_late_sends
+from rayraft.lab.bench.load.bottleneck import LATE_SEND_SECONDS, check_cpu, check_errors, check_late_sends, warn
 from rayraft.lab.bench.load.definition import (
     BATCHED_STYLES,
     READ_OPERATIONS,
@@ -37,6 +37,7 @@ from rayraft.lab.bench.report.stats import clock
 T = TypeVar("T")
 PROGRESS_INTERVAL_SECONDS: Final = 0.1
 CLOSED_LOOP_KEY_SET_SIZE: Final = 32  # puts prepared together; smaller sets cost up to 20% of the throughput
+MAX_UNUSED_KEY_FRACTION: Final = 0.05
 KEY_SETS_IN_FLIGHT: Final = 16  # number of sets that a pipeline's in-flight puts are split into
 
 Reply: TypeAlias = "tuple[Any, Exception | None] | None"  # None before the first call
@@ -99,6 +100,26 @@ def run_with_action(
         return result, acting[0].result()
 
 
+def _key_set_size(load: Load) -> int:
+    if load.style is ClientStyle.PIPELINED:
+        return max(1, load.width // KEY_SETS_IN_FLIGHT)
+    return load.batch if load.style in BATCHED_STYLES else CLOSED_LOOP_KEY_SET_SIZE
+
+
+def check_key_coverage(load: Load) -> None:
+    """Warn if many records are left over when each writer's keys are split into whole key sets."""
+    if not load.is_uniform_put_only or load.rate:
+        return
+    size, writers = _key_set_size(load), load.total_writer_count
+    owned = (len(range(writer, load.records, writers)) for writer in range(writers))
+    if (unused := sum(keys % size for keys in owned if keys > size)) > MAX_UNUSED_KEY_FRACTION * load.records:
+        warn(
+            "key coverage",
+            f"The puts cover {load.records - unused:,} of the {load.records:,} records. To cover all, set --records to "
+            f"a multiple of {size * writers:,}.",
+        )
+
+
 class LoadRun(TimedRun):
     """State shared by all writers of a load."""
 
@@ -131,7 +152,9 @@ class LoadRun(TimedRun):
         finally:
             gc.unfreeze()
         cpu_seconds = time.process_time() - self._cpu_seconds_at_start
-        check_cpu(cpu_seconds, seconds, f"workload {load.workload.name}, {load.style.value}")
+        label = f"workload {load.workload.name}, {load.style.value}"
+        check_cpu(cpu_seconds, seconds, label)
+        check_errors(recorder.errors, label)
         check_late_sends(recorder.late, len(recorder.completion_times) + recorder.errors.total(), load.rate or 0.0)
         return LoadResult(load, self.started_at, seconds, recorder, cpu_seconds)
 
@@ -167,9 +190,7 @@ class Writer:
             None if total is None else total // load.writer_count + (index < total % load.writer_count)
         )
         if load.is_uniform_put_only and not load.rate:
-            size = load.batch if load.style in BATCHED_STYLES else CLOSED_LOOP_KEY_SET_SIZE
-            if load.style is ClientStyle.PIPELINED:
-                size = max(1, load.width // KEY_SETS_IN_FLIGHT)
+            size = _key_set_size(load)
             own = range(self._writer_index, load.records, self._total_writer_count)
             generator = PutGenerator(run.verifier, own, size, load.seed, load.writer_count)
             self._prepared_put_sets, self._key_set_size = generator.puts(self._operation_limit, run.is_over), size
@@ -380,6 +401,8 @@ class Writer:
             rng, due = random.Random(self._load.seed), run.started_at
             for operation in self._operations():
                 if (due := due + rng.expovariate(rate)) >= run.deadline:
+                    while not run.is_over():  # the idle end of the schedule counts toward the duration
+                        time.sleep(min(PROGRESS_INTERVAL_SECONDS, max(0.0, run.deadline - clock())))
                     break
                 backlog.acquire()
                 time.sleep(max(0.0, due - clock()))

@@ -12,7 +12,7 @@ from __future__ import annotations
 import html
 import json
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import combinations, count
 from math import comb
@@ -31,7 +31,7 @@ from rayraft.lab.bench.aliases import section_label
 from rayraft.lab.bench.report.differences import find_differences
 from rayraft.lab.bench.report.host import host_warnings
 from rayraft.lab.bench.report.metrics import Series
-from rayraft.lab.bench.report.results import as_html, as_text
+from rayraft.lab.bench.report.results import as_html, as_text, merge_warnings
 
 SIGNIFICANCE_LEVEL: Final = 0.05
 TOO_FEW_REPEATS_VERDICT: Final = "too few repeats to tell"
@@ -67,6 +67,13 @@ class SavedRun:
             raise BadConfiguration(f"cannot read {name}: {error}") from error
         except (ValueError, msgspec.ValidationError) as error:
             raise BadConfiguration(f"{name} was not written by `rayraft bench --json`: {error!r}") from error
+
+    def warnings(self) -> Iterator[str]:
+        """Yield the warnings of the sections."""
+        repeats = self.content.get("repeats", ())
+        for name in dict.fromkeys(name for repeat in repeats for name in repeat):
+            for warning in merge_warnings(repeat.get(name, {}).get("warnings", ()) for repeat in repeats):
+                yield f"{section_label(name)}: {warning}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,7 +123,7 @@ class Comparison:
                 )
             if run.ended_early:
                 messages.append(f"{run.path}: the run ended early {run.ended_early}")
-            messages += [f"{run.path}: {warning}" for warning in host_warnings(run.surroundings)]
+            messages += [f"{run.path}: {warning}" for warning in (*host_warnings(run.surroundings), *run.warnings())]
         for run, other in ((self.before, self.after), (self.after, self.before)):
             if missing := sorted({name.partition(".")[0] for name in run.figures.keys() - other.figures.keys()}):
                 sections = ", ".join(map(section_label, missing))

@@ -19,6 +19,7 @@ EXCLUDED_KEYS: Final = {
     "surroundings": ("commit", "command", "load_average", "was_idle", "steal"),
     "settings": ("given", "option_warnings", "repeat"),
 }
+SECTION_SETUP_KEYS: Final = ("versions", "properties", "handle")  # other systems, YCSB workloads, `Handle.options`
 # These values vary a little between runs on the same machines.
 MEMORY_TOLERANCE: Final = 0.01
 RAY_MEMORY_TOLERANCE: Final = 0.25  # Ray takes a part of the memory that is free when it starts
@@ -47,9 +48,10 @@ def find_differences(before: Mapping[str, Any], after: Mapping[str, Any]) -> lis
 
 
 def _sections(run: Mapping[str, Any]) -> dict[str, dict[str, Any]]:
-    """Return each section's groups, and the versions of the systems that it compares them with."""
+    """Return each section's groups and the rest of its setup."""
     return {
-        name: {"group": run.get("groups", {}).get(name, NOT_RECORDED), "versions": details.get("versions", {})}
+        name: {"group": run.get("groups", {}).get(name, NOT_RECORDED)}
+        | {key: details.get(key, {}) for key in SECTION_SETUP_KEYS}
         for repeat in run.get("repeats", ())
         for name, details in repeat.items()
     }

@@ -27,6 +27,8 @@ class Outputs:
             raise BadConfiguration("--html needs matplotlib for its plots: pip install 'rayraft[plot]', or use --json")
         if self.hdr is not None:
             require_hdrhistogram()
+        if self.json and self.csv and self.json.resolve() == self.csv.resolve():
+            raise BadConfiguration(f"--json and --csv both name {self.json}: give each its own file")
         for file in filter(None, (self.json, self.csv)):
             if file.is_dir():
                 raise BadConfiguration(f"cannot write the report to {file}: it is a directory, so give a file name")

@@ -21,7 +21,7 @@ from rayraft.lab.bench.report.exports import write_csv, write_histogram_logs
 from rayraft.lab.bench.report.groups import GroupDescription, distinct
 from rayraft.lab.bench.report.host import host_warnings, steal_warning
 from rayraft.lab.bench.report.metrics import Series, describe_environment
-from rayraft.lab.bench.report.results import TEXT_WIDTH, Results, as_text
+from rayraft.lab.bench.report.results import TEXT_WIDTH, Results, as_text, merge_warnings
 from rayraft.lab.bench.report.wording import counted
 from rayraft.ray.ground import file_system
 
@@ -141,7 +141,7 @@ class Report:
         yield from host_warnings(self.surroundings)
         for name in self.sections:
             repeats = [one.warnings for one in self._section_results_per_repeat(name)]
-            yield from (f"{section_label(name)}: {warning}" for warning in max(repeats, key=len))
+            yield from (f"{section_label(name)}: {warning}" for warning in merge_warnings(repeats))
 
     def figures(self) -> dict[str, Series]:
         """Return all metrics, keyed by ``section.name``, with their values in each repeat."""

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import io
 import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
+import re
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from html import escape as escape_html
 from statistics import median
@@ -21,6 +22,8 @@ from rayraft.lab.bench.report.metrics import Metric
 
 TEXT_WIDTH: Final = 100
 TOO_FEW_SAMPLES_FOOTNOTE: Final = "-: too few samples; p50 needs 2, p95 20, p99 100 and p99.9 1,000"
+NUMBER: Final = re.compile(r"\d[\d,.]*")
+TOTAL_COLUMNS: Final = ("errors", "failed", "failed calls", "late")  # a median would hide one bad repeat
 CellsByColumn: TypeAlias = Mapping[str, "Metric | str"]  # by column
 
 
@@ -89,7 +92,7 @@ class Results:
 
     @classmethod
     def median(cls, repeats: Sequence[Results]) -> Results:
-        """Merge the rows of all repeats: medians, but the largest maximum. Text cells that differ are left blank."""
+        """Merge the rows of all repeats: medians, except for maxima and totals. Text that differs is left blank."""
         last = repeats[-1]
         if len(repeats) == 1:
             return last
@@ -103,8 +106,19 @@ class Results:
         notes = dict.fromkeys(note for one in repeats for note in one.notes)
         if any(map(_is_maximum, last.columns)):
             notes["max: the largest of all repeats"] = None
+        if totals := [column for column in TOTAL_COLUMNS if any(column in row.cells for row in rows)]:
+            notes[f"{', '.join(totals)}: the total of all repeats"] = None
         title, groups = f"{last.title} (medians of {len(repeats)} repeats)", distinct(one.groups for one in repeats)
         return replace(last, title=title, rows=rows, notes=[*notes], groups=groups)
+
+
+def merge_warnings(repeats: Iterable[Sequence[str]]) -> list[str]:
+    """Return the warnings of all repeats, except those that differ from another repeat's only in their numbers."""
+    merged: list[str] = []
+    for warnings in sorted(repeats, key=len, reverse=True):
+        seen = {NUMBER.sub("", warning) for warning in merged}
+        merged += [warning for warning in warnings if NUMBER.sub("", warning) not in seen]
+    return merged
 
 
 def _sample_counts(row: Row) -> str:
@@ -123,8 +137,7 @@ def _nan_to_none(value: Any) -> Any:
 def _median_row(rows: Sequence[Row]) -> Row:
     columns = dict.fromkeys(column for row in rows for column in row.cells)
     cells = {
-        column: _median_cell([row.cells[column] for row in rows if column in row.cells], _is_maximum(column))
-        for column in columns
+        column: _median_cell([row.cells[column] for row in rows if column in row.cells], column) for column in columns
     }
     return Row(rows[0].name, cells)
 
@@ -133,12 +146,14 @@ def _is_maximum(column: str) -> bool:
     return column.rpartition(" ")[2] == "max"
 
 
-def _median_cell(cells: Sequence[Metric | str], is_maximum: bool) -> Metric | str:
-    figures = [cell for cell in cells if isinstance(cell, Metric) and cell.value == cell.value]
-    if figures:
-        samples = None if figures[-1].samples is None else sum(figure.samples or 0 for figure in figures)
-        values = [figure.value for figure in figures]
-        return replace(figures[-1], value=max(values) if is_maximum else median(values), samples=samples)
+def _median_cell(cells: Sequence[Metric | str], column: str) -> Metric | str:
+    metrics = [cell for cell in cells if isinstance(cell, Metric)]
+    figures = [metric for metric in metrics if not math.isnan(metric.value)]
+    if figures or len(metrics) == len(cells):
+        last, values = (figures or metrics)[-1], [metric.value for metric in figures or metrics]
+        samples = None if last.samples is None else sum(metric.samples or 0 for metric in figures or metrics)
+        value = sum(values) if column in TOTAL_COLUMNS else max(values) if _is_maximum(column) else median(values)
+        return replace(last, value=value, samples=samples)
     return cells[-1] if len({*map(str, cells)}) == 1 else ""
 
 

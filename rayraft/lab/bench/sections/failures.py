@@ -87,7 +87,7 @@ def kills(plan: Plan, stage: ProgressDisplay) -> Results:
 
         with stage.phase(f"Killing the leader ({plan.kills} x)", plan.kills) as phase:
             for count in range(plan.kills):
-                load = target.put_only_load(ClientStyle.CLOSED, 1, seconds=WAIT_TIMEOUT_SECONDS, seed=count)
+                load = target.put_only_load(ClientStyle.CLOSED, 1, seconds=WAIT_TIMEOUT_SECONDS, turn=count)
                 wait_until_caught_up(cluster)
                 result, kill = run_with_action(target.handle, load, target.verifier, kill_and_compare, after=0.5)
                 timeline, end = result.recorder.completion_times, kill.killed_at + DOWNTIME_WINDOW_SECONDS
@@ -149,7 +149,7 @@ def snapshots(plan: Plan, stage: ProgressDisplay) -> Results:
         cluster = target.handle.cluster
         for count in range(plan.snapshots):
             # Use a closed loop: if one reply covered many commands, pauses between replies would be hidden.
-            load = target.put_only_load(ClientStyle.CLOSED, LOAD_THREADS, seconds=WAIT_TIMEOUT_SECONDS, seed=count)
+            load = target.put_only_load(ClientStyle.CLOSED, LOAD_THREADS, seconds=WAIT_TIMEOUT_SECONDS, turn=count)
             with stage.phase(f"Snapshot {count + 1} of {plan.snapshots} under load") as phase:
                 result, (asked, done, ended) = run_with_action(
                     target.handle, load, target.verifier, lambda: _take_snapshots(cluster, lead_in / 4), after=lead_in,
@@ -202,7 +202,7 @@ def recovery(plan: Plan, stage: ProgressDisplay) -> Results:
         for part in plan.recovery_parts:
             more = max(1, round(part * plan.recovery_commands) - written)
             batch = plan.adjust("batch", min(plan.batch, more), "a batch cannot exceed the commands between two kills")
-            load = target.put_only_load(ClientStyle.PACKED, plan.in_flight, batch, operations=more, seed=len(points))
+            load = target.put_only_load(ClientStyle.PACKED, plan.in_flight, batch, operations=more, turn=len(points))
             target.run(f"Writing {more:,} more commands", load)
             written += more
             with stage.phase("Killing a follower and waiting for it to recover"):

@@ -61,7 +61,7 @@ def memory(plan: Plan, stage: ProgressDisplay) -> Results:
     with plan.preloaded_group(stage) as target:
         samples = [ResourceUsageSample.collect(target.handle, 0)]
         for number in range(1, USAGE_SAMPLE_COUNT + 1):
-            load = target.put_only_load(ClientStyle.PACKED, plan.in_flight, batch, operations=each, seed=number)
+            load = target.put_only_load(ClientStyle.PACKED, plan.in_flight, batch, operations=each, turn=number)
             target.run(f"Writing {each:,} commands ({number} of {USAGE_SAMPLE_COUNT})", load)
             wait_until_caught_up(target.handle.cluster)
             samples.append(ResourceUsageSample.collect(target.handle, number * each))

@@ -11,7 +11,7 @@ from rayraft.console import format_rate, format_size
 from rayraft.lab.bench.load import baselines
 from rayraft.lab.bench.load.definition import BATCHED_STYLES, ClientStyle, Load, LoadResult
 from rayraft.lab.bench.load.rounds import alternate
-from rayraft.lab.bench.load.run import run_load
+from rayraft.lab.bench.load.run import check_key_coverage, run_load
 from rayraft.lab.bench.load.verifier import Verification
 from rayraft.lab.bench.load.ycsb import PUT_ONLY_WORKLOAD, key_name
 from rayraft.lab.bench.plan import MAX_STORED_BYTES, GroupUnderTest, Plan
@@ -99,7 +99,8 @@ class ThroughputResult:
 
     def batched_put_table_cells(self, name: str) -> dict[str, Metric | str]:
         """Return the table cells for batched puts."""
-        cells = {"ops/s": rate_metric(f"{name}.rate", self.rate), **self.latency["update"].compact_cells(name)}
+        latency = self.latency.get("update", Latency.from_samples(()))  # absent if every put failed
+        cells = {"ops/s": rate_metric(f"{name}.rate", self.rate), **latency.compact_cells(name)}
         return (
             {**cells, "puts / pipe": throughput_ratio(f"{name}.of_pipe", self.rate / self.pipe)} if self.pipe else cells
         )
@@ -120,6 +121,8 @@ def _measure_load(
     If ``packed`` is given as (commands per call, calls in flight), also measure the same calls replicated without Raft,
     as a baseline.
     """
+    if "records" in plan.given:
+        check_key_coverage(load)
     with plan.shared_group(stage) as target:
         if not load.seconds:
             target.warm_up(load)
@@ -257,7 +260,7 @@ def group_size_results(measured: dict[int, ThroughputResult]) -> Results:
     rows, base, written = [], measured.get(3), "write bandwidth"
     for count, one in measured.items():
         cells = one.batched_put_table_cells(f"{count}")
-        if base is not None:  # above 1, this group writes more bytes per second in total
+        if base is not None and base.rate:  # above 1, this group writes more bytes per second in total
             cells[written] = throughput_ratio(
                 f"{count}.per_byte" if one is not base else "", one.rate * count / (base.rate * 3)
             )
@@ -286,7 +289,7 @@ def links(plan: Plan, stage: ProgressDisplay) -> Results:
 
         def measure(side: tuple[str, int], turn: int) -> LoadResult:
             target, seconds = targets[side[0]], plan.seconds / ROUNDS_PER_TRANSPORT
-            load = target.put_only_load(ClientStyle.CLOSED, side[1], seconds=seconds, seed=turn)
+            load = target.put_only_load(ClientStyle.CLOSED, side[1], seconds=seconds, turn=turn)
             if not turn:
                 target.warm_up(load)
             return run_load(target.handle, load, target.verifier)

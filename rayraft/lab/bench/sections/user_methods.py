@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections import Counter, deque
 from collections.abc import Callable
+from dataclasses import replace
 from itertools import count
 from typing import Any, Final
 
@@ -12,8 +13,8 @@ import cloudpickle
 
 from rayraft.client.handle import Handle, Method
 from rayraft.console import format_duration, format_rate
-from rayraft.lab.bench.load.bottleneck import collect_warnings, warn
-from rayraft.lab.bench.load.loops import CallStats, measure_in_coroutines, measure_open_loop
+from rayraft.lab.bench.load.bottleneck import check_errors, collect_warnings, warn
+from rayraft.lab.bench.load.loops import CallStats, collect_as_completed, measure_in_coroutines, measure_open_loop
 from rayraft.lab.bench.observe import describe_group, record_description
 from rayraft.lab.bench.plan import Plan
 from rayraft.lab.bench.progress import Phase, ProgressDisplay
@@ -21,6 +22,7 @@ from rayraft.lab.bench.report.metrics import Latency, count_metric, rate_metric
 from rayraft.lab.bench.report.results import Results, Row
 from rayraft.lab.bench.report.stats import clock
 from rayraft.lab.bench.report.wording import counted
+from rayraft.sharding.handle import ShardedHandle
 
 LOAD_FRACTIONS: Final = (0.25, 0.5, 0.75)  # open-loop loads, as fractions of the closed-loop throughput
 TABLE_FOOTNOTES: Final = (
@@ -74,7 +76,7 @@ class MethodLoads:
     def __init__(self, method: Method, arguments: PreparedArguments) -> None:
         self._method, self._arguments = method, arguments
 
-    def _send(self, _: int = 0) -> Any:
+    def _send(self, _: object = None) -> Any:
         return self._method.remote(*self._arguments.take())
 
     def call_once(self) -> None:
@@ -102,7 +104,9 @@ class MethodLoads:
 
     def open_loop(self, rate: float, seconds: float, seed: int, phase: Phase) -> CallStats:
         self._arguments.prepare(SPARE_FACTOR * rate * seconds + 30, seconds)  # Poisson arrivals vary in number
-        calls = measure_open_loop(lambda _: self._send().result, rate, seconds, seed, phase, self._arguments.available)
+        calls = measure_open_loop(
+            self._send, rate, seconds, seed, phase, self._arguments.available, collect_as_completed
+        )
         if not self._arguments.available():
             self._warn_about_arguments(calls.latency.count + calls.error_count)
         return calls
@@ -119,7 +123,7 @@ class MethodLoads:
 def _call_stats_row(title: str, name: str, calls: CallStats, *, scheduled: bool = False) -> Row:
     cells = {"ops/s": rate_metric(f"{name}.rate", calls.rate), **calls.latency.table_cells(name)}
     late = {"late": count_metric(calls.late)} if scheduled else {}
-    return Row(title, {**cells, "errors": count_metric(calls.error_count), **late})
+    return Row(title, {**cells, "errors": count_metric(calls.error_count, f"{name}.errors"), **late})
 
 
 def method_section(method: Method, arguments: Any) -> Callable[[Plan, ProgressDisplay], Results]:
@@ -127,7 +131,8 @@ def method_section(method: Method, arguments: Any) -> Callable[[Plan, ProgressDi
     loads = MethodLoads(method, PreparedArguments(arguments))
 
     def measure(plan: Plan, stage: ProgressDisplay) -> Results:
-        loads.call_once()  # fail fast on an invalid call instead of measuring errors
+        if not plan.repeat:
+            loads.call_once()  # fail fast on an invalid call instead of measuring errors
         handle = _handle_of(method)
         before = describe_group(handle)
         if plan.warmup:
@@ -142,7 +147,9 @@ def method_section(method: Method, arguments: Any) -> Callable[[Plan, ProgressDi
         record_description(after)
         if before and after and before != after:
             warn("group changed", "The group changed during the measurement, so the report describes it twice.")
-        return results
+        options = _handle_options(handle)
+        notes = [f"handle: {', '.join(f'{name}={value}' for name, value in options.items())}"] if options else []
+        return replace(results, notes=[*results.notes, *notes], details={**results.details, "handle": options})
 
     return measure
 
@@ -150,6 +157,26 @@ def method_section(method: Method, arguments: Any) -> Callable[[Plan, ProgressDi
 def _handle_of(method: Any) -> Handle | None:
     """Return the handle that a `Method` or a `ShardedMethod` belongs to."""
     return Handle(*method._settings) if isinstance(method, Method) else getattr(method, "_handle", None)
+
+
+def _handle_options(handle: Handle | None) -> dict[str, Any]:
+    """Return the arguments of `Handle.options` that are in effect."""
+    if isinstance(handle, ShardedHandle):
+        shard = handle._shard_handle(handle._router.routing, 0)
+        return _handle_options(shard.options(chunked=handle._in_parts))
+    if handle is None:
+        return {}
+    settings = handle._arguments()
+    options = {
+        "read": settings.reads.consistency.name.lower(),
+        "max_staleness_s": settings.reads.max_age,
+        "durability": settings.access.durability,
+        "timeout_s": settings.timeout_s,
+        "fence": bool(settings.fence),
+        "trace": settings.trace is not None,
+        "chunked": settings.chunked,
+    }
+    return {name: "inf" if value == math.inf else value for name, value in options.items() if value}  # valid JSON
 
 
 def _measure_loads(name: str, loads: MethodLoads, plan: Plan, stage: ProgressDisplay) -> Results:
@@ -174,6 +201,7 @@ def _measure_loads(name: str, loads: MethodLoads, plan: Plan, stage: ProgressDis
             scheduled[key] = loads.open_loop(rate, each, plan.seed, phase)
         rows.append(_call_stats_row(title, key, scheduled[key], scheduled=True))
     errors = sum((Counter(one.errors) for one in (*closed.values(), *scheduled.values())), Counter[str]())
+    check_errors(errors, "all loads")
     notes += [f"failed: {number:,} {error}" for error, number in errors.items()]
     details = {"method": name, "callers": plan.callers, "seconds_per_load": each, **closed, "scheduled": scheduled}
     return Results(name, rows, notes, details=details)

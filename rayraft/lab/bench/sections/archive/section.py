@@ -153,7 +153,7 @@ def _alternate_rounds(
 
     def measure(style: ClientStyle, width: int, seconds: float, side: int, turn: int) -> None:
         group = groups[side]
-        load = group.put_only_load(style, width, plan.batch, seconds=seconds, seed=plan.seed + turn)
+        load = group.put_only_load(style, width, plan.batch, seconds=seconds, turn=turn)
         result, flush_began = run_load(group.handle, load, group.verifier), clock()
         if group is archived:
             group.handle.cluster.flush_archive()
