@@ -23,7 +23,8 @@ from tests.docs.pages import blocks, commands
 
 # They take minutes, never end, or change the machine. `test_commands.py` reads their options.
 NOT_HERE = (
-    *("make", "pip", "git", "cd", "mkdir", "python -m tests", "ray get-auth-token", "ray start --address", "ray stop"),
+    *("make", "pip", "git", "cd", "mkdir", "python -m tests", "python tests/"),
+    *("ray get-auth-token", "ray start --address", "ray stop"),
     *("rayraft demo", "rayraft bench", "rayraft chaos", "rayraft simulate", "rayraft ui"),
     *("kubectl", "sbatch", "ray up", "ray exec", "ray job", "serve run", "KUBERAY_CRDS="),  # see `test_deploy.py`
     *("rayraft gateway", 'rayraft get "rayraft://', "export RAYRAFT_TOKEN", "openssl", "ssh"),  # see tests/gateway/
