@@ -110,7 +110,7 @@ rayraft.start(Ledger, name="bank", data_dir={data!r}, placement=placement, start
 
 @pytest.mark.slow
 def test_autoscaled_group_survives_losing_each_machine_in_turn(tmp_path: Path) -> None:
-    alone(whole_scenario, tmp_path, 850.0)
+    alone(whole_scenario, tmp_path)
 
 
 def whole_scenario(path: Path) -> None:
