@@ -101,7 +101,7 @@ class Site(Machines):
     def start_gateway(self, port: int = GATEWAY_PORTS[0]) -> None:
         options = ["--host", "0.0.0.0", "--port", str(port), "--token-file", str(self.shared / "token")]
         command = [sys.executable, "-c", "from rayraft.cli import app; app()", "gateway", *options]
-        self.gateways[port] = self.spawn(CLUSTER, command, "gateway", ready="token=")
+        self.gateways[port] = self.spawn(CLUSTER, command, "gateway", ready="fingerprint=")
         self._fingerprint = re.findall(r"fingerprint=(sha256:\w+)", self._logs[-1].read_text())[0]
 
     def kill_gateway(self, port: int) -> None:
