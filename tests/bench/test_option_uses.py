@@ -245,3 +245,8 @@ def test_sequential_runs_for_the_given_time_and_threads_applies_clients(ray_clus
     assert sequential["verification"].keys == 100
     assert threads["width"] == 3
     assert not report.broken
+
+
+@pytest.mark.parametrize("value", [True, 1, "true", False, 0])
+def test_switch_accepts_values_that_mean_what_they_evaluate_to(value: object) -> None:
+    assert bool(parse_request(["reads"], {"keep": value}).plan.disks.keep) is bool(value)

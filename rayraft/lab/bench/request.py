@@ -58,7 +58,7 @@ def parse_request(
         raise unknown_option_error(unknown, known)
     given = {name: value for name, value in options.items() if value is not None}
     for name in SWITCHES:
-        if isinstance(given.get(name), str):  # "false" would count as true
+        if given.get(name) and str(given[name]).lower() in ("false", "no", "off", "0"):  # it would count as true
             raise BadConfiguration(f"{name} must be True or False, not {given[name]!r}")
     if "channels" in given:  # an older name
         given["links"] = given.pop("channels") and given.get("links", True)
