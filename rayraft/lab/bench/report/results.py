@@ -149,9 +149,11 @@ def _is_maximum(column: str) -> bool:
 def _median_cell(cells: Sequence[Metric | str], column: str) -> Metric | str:
     metrics = [cell for cell in cells if isinstance(cell, Metric)]
     figures = [metric for metric in metrics if not math.isnan(metric.value)]
-    if figures or len(metrics) == len(cells):
-        last, values = (figures or metrics)[-1], [metric.value for metric in figures or metrics]
-        samples = None if last.samples is None else sum(metric.samples or 0 for metric in figures or metrics)
+    if not figures and len(metrics) == len(cells):
+        figures = metrics  # an omitted percentile still has a sample count
+    if figures:
+        last, values = figures[-1], [metric.value for metric in figures]
+        samples = None if last.samples is None else sum(metric.samples or 0 for metric in figures)
         value = sum(values) if column in TOTAL_COLUMNS else max(values) if _is_maximum(column) else median(values)
         return replace(last, value=value, samples=samples)
     return cells[-1] if len({*map(str, cells)}) == 1 else ""
