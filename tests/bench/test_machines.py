@@ -26,3 +26,10 @@ def test_machines_and_address_options_are_mutually_exclusive() -> None:
     result = CliRunner().invoke(app, ["bench", "--machines", "3", "--address", "10.0.0.1:6379"])
     assert result.exit_code == 2
     assert "remove --address" in " ".join(result.output.split())
+
+
+def test_keep_without_a_data_dir_warns_before_the_machines_start(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("rayraft.cli.lab.bench._run_on_simulated_machines", lambda *_: 0)
+    result = CliRunner().invoke(app, ["bench", "--machines", "3", "--keep"])
+    assert result.exit_code == 0
+    assert "--keep is ignored" in result.output

@@ -264,6 +264,8 @@ def _run(options: Mapping[str, Any], *, quick: bool = False) -> None:
     request = parse_request((), options, _typed_flag, quick=quick)
     outputs, address, names = request.outputs, request.address, [*request.sections]
     if request.machines is not None:
+        for warning in request.plan.option_warnings:  # the rerun has other options, so it may not repeat them
+            stderr_console.print(f"[yellow]warning:[/] {escape(warning)}", highlight=False)
         raise typer.Exit(_run_on_simulated_machines(request.plan, request.machines, request.cores))
     if outputs.json is not None and request.repeats < min_repeats():
         typer.echo(
