@@ -260,8 +260,8 @@ def applying(count: int) -> Iterator[tuple[Coordinator, list[str]]]:
         APPLY_CONTEXT.time, APPLY_CONTEXT.services = before
 
 
-def cost(name: str, count: int) -> int:
-    """Return the number of lines that a workload executes, plus the lengths of the lists that it searches."""
+def cost(action: Callable[[], None]) -> int:
+    """Return the number of lines that an action executes, plus the lengths of the lists that it searches."""
     total = 0
 
     def trace(*_: Any) -> Any:
@@ -275,22 +275,28 @@ def cost(name: str, count: int) -> int:
             total += len(function.__self__)
 
     tracer, profiler = sys.gettrace(), sys.getprofile()
-    with applying(count) as (coord, items):
-        sys.settrace(trace)
-        sys.setprofile(profile)
-        try:
-            WORKLOADS[name](coord, items)
-        finally:
-            sys.settrace(tracer)
-            sys.setprofile(profiler)
-        coord.check()
+    sys.settrace(trace)
+    sys.setprofile(profile)
+    try:
+        action()
+    finally:
+        sys.settrace(tracer)
+        sys.setprofile(profiler)
     return total
+
+
+def costs(name: str, count: int) -> tuple[int, int]:
+    """Return the cost of a workload, and of checking the invariants after it."""
+    with applying(count) as (coord, items):
+        return cost(lambda: WORKLOADS[name](coord, items)), cost(coord.check)
 
 
 @pytest.mark.parametrize("count", [20, pytest.param(10_000, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("name", WORKLOADS)
 def test_cost_is_linear(name: str, count: int) -> None:
-    assert cost(name, 10 * count) <= 12 * cost(name, count)
+    (small, small_check), (large, large_check) = costs(name, count), costs(name, 10 * count)
+    assert large <= 12 * small
+    assert large_check <= 12 * small_check
 
 
 def test_simultaneous_deadlines_are_spread_over_several_commands() -> None:

@@ -640,8 +640,11 @@ class Scheduling(Pooling, dict=True):
             assert run.size == sum(len(step[3]) for step in run.steps.values())
             assert not (run.listens and run.mail and name in self.resting), "3: nor rests until it comes"
             assert not run.ticket or run.can_execute(run.ticket), "5: its worker knows its rules"
+        queued: dict[str, list[str]] = {}
         for name, group in self.line.items():
             assert group == (self.pool_of(name), self.runs[name].generation), "4, 5: it waits for the right workers"
+            queued.setdefault(self.pool_of(name), []).append(name)
+        for name in {group: name for name, group in self.line.items()}.values():  # one run represents its group
             idle = self._idle_workers(self.pool_of(name))
             assert not any(map(self.runs[name].can_execute, idle)), "2: a worker takes what waits"
         assert self.assigned.keys() <= {*self._unfinished()}, "4: only unfinished runs are in a pool"
@@ -650,7 +653,7 @@ class Scheduling(Pooling, dict=True):
         self._wakeups.check()
         assert all((due == inf) == (self._wakeup_time(name) is not None) for name, due in self.resting.items())
         for key, pool in self.pools.items():
-            assert [*pool.line] == [name for name in self.line if self.pool_of(name) == key], "4: it has its own line"
+            assert [*pool.line] == queued.get(key, []), "4: it has its own line"
         asking = {ticket: name for name, run in self.runs.items() for ticket in run.askers}
         assert asking == {ticket: name for ticket, (name, _) in self.asking.items()}, "2: each run knows its askers"
         listening = {ticket: run.ticket for run in self.runs.values() for ticket in run.receivers}

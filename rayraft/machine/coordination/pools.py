@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import OrderedDict
+from collections import Counter, OrderedDict
 from typing import Final
 
 from msgspec import Struct
@@ -76,9 +76,9 @@ class Pooling(Retrying, kw_only=True):
 
     def check(self) -> None:
         super().check()
-        keys = [*self.assigned.values()]
-        assert {*keys} <= self.pools.keys(), "1: a pool with runs is kept"
+        sizes = Counter(self.assigned.values())
+        assert sizes.keys() <= self.pools.keys(), "1: a pool with runs is kept"
         for key, pool in self.pools.items():
-            assert pool.size == keys.count(key), "1: a pool counts its runs"
+            assert pool.size == sizes[key], "1: a pool counts its runs"
             assert pool.generation or pool.size, "1: a closed pool without runs is discarded"
         assert all(self.assigned[name] != key for name, key in self.displaced.items()), "2: it is in another pool"
