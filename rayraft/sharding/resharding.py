@@ -123,7 +123,12 @@ def reshard_concurrently(
             continue
         move = table.move or table.next_move(HASH_SLOT_COUNT if has_strays else slots)
         if move is None:
-            break
+            yield _finish_moves(table)
+            if len(table.joined) > groups:
+                table = yield from _swap_table(table, table.without_the_empty(), initial_shards)
+            if table.settled and table.groups == groups:
+                break
+            continue  # an upgrade or another reshard has changed the table first
         readiness |= yield from _prepare(range(len(readiness), len(table.joined)), timer.latency[0])
         for shard in sorted({move.source, move.target} - timer.latency.keys()):
             yield from timer.run(_read_table_command(shard))
@@ -143,9 +148,6 @@ def reshard_concurrently(
         slots = max(1, min(HASH_SLOT_COUNT, int(slots * _growth(transfer, timer))))
         on_progress(table)
         yield Pause(took)  # includes the latency, because calls that waited for the move need round trips too
-    yield _finish_moves(table)
-    if len(table.joined) > groups:
-        table = yield from _swap_table(table, table.without_the_empty(), initial_shards)
     # Retries the merges whose hook raised after it had passed its dry run.
     yield Concurrently([ShardCommand(number, MERGE_ATTRIBUTES, ()) for number in range(groups)])
     return table

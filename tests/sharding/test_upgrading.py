@@ -10,11 +10,11 @@ from typing import Any
 import pytest
 
 import rayraft
-from rayraft.errors import UpgradeFailed
+from rayraft.errors import BadConfiguration, UpgradeFailed
 from rayraft.machine.code.classes import pack_class
 from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
 from rayraft.machine.routing_table import Table, decode_table, encode_table
-from rayraft.machine.sharding.commands import ASSIGN_SHARD, ROUTING_TABLE
+from rayraft.machine.sharding.commands import ASSIGN_SHARD, FINISH_MOVES, ROUTING_TABLE
 from rayraft.machine.sharding.manifest import decode_manifest
 from rayraft.machine.sharding.rollout import for_single_group
 from rayraft.sharding.manifest import SupportsManifest, ensure_manifest
@@ -295,3 +295,23 @@ def test_shard_prepared_before_an_upgrade_cannot_join() -> None:
     table = banks.swap_table(0, Table.first(3).resized(4))
     banks.upgrade(CENTS)
     assert len(banks.swap_table(table.version, table.with_groups([0])).joined) == 3
+
+
+@pytest.mark.parametrize("count", [1, 3])
+def test_reshard_finishes_despite_an_upgrade_after_its_last_move(count: int) -> None:
+    shards = Shards(rayraft.KeyValue, 2)
+    steps = shards.steps(count)
+    next(each for each in steps if each.method == FINISH_MOVES)
+    for machine in shards.machines:
+        run(machine, UPGRADE_COMMAND, 0, pack_class(rayraft.KeyValue))
+    list(steps)
+    assert (shards.table.settled, len(shards.table.joined)) == (True, count)
+
+
+def test_shrink_fails_if_another_reshard_takes_over_after_its_last_move() -> None:
+    shards = Shards(rayraft.KeyValue, 2)
+    steps = shards.steps(1)
+    next(each for each in steps if each.method == FINISH_MOVES)
+    shards.reshard(2)
+    with pytest.raises(BadConfiguration, match="resharding the object to 2 shards, not 1"):
+        list(steps)
