@@ -23,7 +23,7 @@ AVOID_FAILED_NODE_SECONDS = 10.0  # seconds to avoid an unresponsive node for ca
 WATCH_RETRY_SECONDS = 0.1  # seconds before an unresponsive node is watched again
 # A faster watch response with no change means that the node is at its watch limit.
 IMMEDIATE_RESPONSE_SECONDS = 1.0
-MAX_WATCH_BACKOFF = 5.0  # seconds before retrying a node that is at its watch limit
+MAX_WATCH_BACKOFF = 5.0  # seconds before retrying a node that is at its watch limit, or whose group was shut down
 REFRESH_DELAY_SECONDS = 0.5  # seconds before looking up a lost node, so that the election and pending calls go first
 
 
@@ -60,7 +60,7 @@ class LeaderTracker:
         self._nodes: Sequence[NodeId] = ()
         self._watch_due: dict[NodeId, float] = {}  # the watched nodes, and when to watch each of them again
         self._watched_since: dict[NodeId, float] = {}
-        self._declined_watches: dict[NodeId, Backoff] = {}  # the nodes that declined their last watch
+        self._watch_backoffs: dict[NodeId, Backoff] = {}  # the nodes that declined their last watch or were shut down
         self._round_robin = 0
         self._choose_watched_nodes()
 
@@ -106,6 +106,8 @@ class LeaderTracker:
         """Record an unsuccessful reply. Return whether the known leader changed."""
         if isinstance(reply, BaseException):
             self.record_failure(node, now)
+            if self._endpoints.shutdown_error is not None:  # a caller cannot wait for the watches to notice a restart
+                self._endpoints.refresh(REFRESH_DELAY_SECONDS)
             return False
         self._avoid_until.pop(node, None)
         if reply[0] != Status.NOT_LEADER:
@@ -151,7 +153,8 @@ class LeaderTracker:
     def on_watch_response(self, node: NodeId, response: bytes | BaseException, now: float) -> bool:
         """Record the response to a watch. Return whether the known leader changed."""
         if isinstance(response, BaseException):
-            self._schedule_watch(node, now + WATCH_RETRY_SECONDS)
+            is_running = self._endpoints.shutdown_error is None  # otherwise the failures may never end
+            self._schedule_watch(node, now + (WATCH_RETRY_SECONDS if is_running else self._next_watch_delay(node)))
             self.record_failure(node, now)
             self._endpoints.refresh(REFRESH_DELAY_SECONDS)
             return False
@@ -167,9 +170,12 @@ class LeaderTracker:
     def _watch_backoff(self, node: NodeId, now: float) -> float:
         """Return a delay that doubles with each immediate response, since hundreds of clients may be polling."""
         if now - self._watched_since.get(node, 0.0) >= IMMEDIATE_RESPONSE_SECONDS:
-            self._declined_watches.pop(node, None)
+            self._watch_backoffs.pop(node, None)
             return WATCH_RETRY_SECONDS
-        return self._declined_watches.setdefault(node, Backoff(2 * WATCH_RETRY_SECONDS, MAX_WATCH_BACKOFF)).next_delay()
+        return self._next_watch_delay(node)
+
+    def _next_watch_delay(self, node: NodeId) -> float:
+        return self._watch_backoffs.setdefault(node, Backoff(2 * WATCH_RETRY_SECONDS, MAX_WATCH_BACKOFF)).next_delay()
 
     def _schedule_watch(self, node: NodeId, due: float) -> None:
         if node in self._watch_due:  # otherwise the membership has changed

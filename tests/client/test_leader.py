@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 
 from rayraft.client.leader import MAX_WATCH_BACKOFF, REFRESH_DELAY_SECONDS, WATCH_RETRY_SECONDS, LeaderTracker, View
 from rayraft.client.pipeline import MIN_TRANSFER_BYTES_PER_SECOND
+from rayraft.errors import NoSuchGroup
 from tests.client.support import NODES, Scripted, scenario_in_session
 
 numbers = st.integers(0, 2**64 - 1)
@@ -95,6 +96,23 @@ def test_client_backs_off_its_leader_change_polls_when_a_node_has_too_many_watch
     send_watch(now)
     found.on_watch_response(NODES[0], view, now + 30.0)  # it had room, but nothing to report in this time
     assert found._watch_due[NODES[0]] == pytest.approx(now + 30.0 + WATCH_RETRY_SECONDS)
+
+
+@pytest.mark.parametrize(("error", "delay"), [(None, WATCH_RETRY_SECONDS), (NoSuchGroup("g"), MAX_WATCH_BACKOFF)])
+def test_failed_watches_back_off_only_after_a_shutdown(error: NoSuchGroup | None, delay: float) -> None:
+    """Otherwise a few idle handles of stopped objects delay every Ray call of their process."""
+    found, endpoints = tracker()
+    endpoints.shutdown_error = error
+    for node in [*NODES] * 10:
+        found.on_watch_response(node, ConnectionError(), now=10.0)
+    assert found.send_watches(10.0, lambda *_: None) == pytest.approx(10.0 + delay)
+
+
+def test_failed_call_checks_whether_a_group_that_was_shut_down_has_restarted() -> None:
+    found, endpoints = tracker()
+    endpoints.shutdown_error = NoSuchGroup("g")
+    found.record_rejection(NODES[0], ConnectionError(), now=1.0)
+    assert endpoints.lookups == 1
 
 
 def test_large_request_gets_a_longer_retry_timeout() -> None:
