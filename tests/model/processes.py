@@ -23,7 +23,7 @@ _load_class = classes.load_first_working_pickle.__wrapped__
 _VARIABLES: list[tuple[dict[str, Any], str, Any]] = [
     (vars(cloudpickle), "_DYNAMIC_CLASS_TRACKER_BY_ID", WeakValueDictionary),
     (vars(cloudpickle), "_DYNAMIC_CLASS_TRACKER_BY_CLASS", WeakKeyDictionary),
-    (vars(unpickling), "_canonical_classes", WeakValueDictionary),
+    (vars(unpickling), "_canonical_classes", dict),
     (vars(unpickling), "_all_past_canonical_classes", WeakSet),
     (vars(classes), "load_first_working_pickle", lambda: lru_cache(4)(_load_class)),
     (sys.modules, MAIN_MODULE, lambda: ModuleType(MAIN_MODULE)),

@@ -15,7 +15,7 @@ import sys
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextvars import ContextVar
 from typing import Any, BinaryIO, cast
-from weakref import WeakSet, WeakValueDictionary
+from weakref import WeakSet
 
 from rayraft.buffers import LARGE_BYTES, join
 from rayraft.errors import RayraftError, Unreadable
@@ -35,9 +35,10 @@ _FOREIGN_CLASS = ("rayraft.machine.foreign", "Foreign")
 _FOREIGN_MARKER = _FOREIGN_CLASS[0].encode()
 _CLOUDPICKLE_MODULE = "cloudpickle.cloudpickle"
 _MAX_LOCAL_CLASSES = 1000
+_EMPTY_STREAM = io.BytesIO()
 # Overrides `loads_result` in workflows and steps, which are shipped by value with their own copies of user classes.
 LOADS_OVERRIDE: ContextVar[Callable[[bytes], Any] | None] = ContextVar("rayraft_own_loads", default=None)
-_canonical_classes: WeakValueDictionary[str, type] = WeakValueDictionary()  # definition -> its canonical class
+_canonical_classes: dict[str, type] = {}  # definition -> its canonical class
 _all_past_canonical_classes: WeakSet[type] = WeakSet()  # every class that has ever been canonical
 unpickled_modules: set[str] = set()  # those that states and calls have referred to in this process
 
@@ -174,6 +175,14 @@ class ClassMappingUnpickler(pickle.Unpickler):
         self.ambiguous_names: set[ModuleAndName] = set()
         self._incomplete: dict[int, ModuleAndName] = {}  # by class ID, because a metaclass can make a class unhashable
 
+    def load(self) -> Any:
+        try:
+            return super().load()
+        finally:
+            # The memo and the stack hold this object's methods, and the garbage collector cannot see that cycle in
+            # every version of Python. Reinitializing clears both, which would otherwise keep the value alive forever.
+            super().__init__(_EMPTY_STREAM)
+
     def find_class(self, module: str, name: str) -> Any:
         if module == _CLOUDPICKLE_MODULE and name in ("_make_skeleton_class", "_make_skeleton_enum", "_class_setstate"):
             return {"_make_skeleton_class": self._make_class, "_make_skeleton_enum": self._make_enum}.get(
@@ -221,8 +230,9 @@ class CallUnpickler(ClassMappingUnpickler):
     """Also loads classes from scripts and notebooks that the group's class does not use.
 
     Each process that runs a script has its own copy of a class, and instances of two copies never compare equal. So a
-    node uses the first copy it received for every class with the same definition, and ``_canonical_classes`` holds that
-    copy while it has instances. This is deterministic, because equal definitions behave the same.
+    node uses the first copy it received for every class with the same definition. This is deterministic, because equal
+    definitions behave the same. ``_canonical_classes`` keeps that copy even while it has no instances, because nodes
+    collect garbage at different times.
     """
 
     def _create_class(self, name: ModuleAndName, make: Any, *args: Any) -> Any:
@@ -231,7 +241,7 @@ class CallUnpickler(ClassMappingUnpickler):
 
 
 def canonical_classes() -> list[type]:
-    """Return the by-value classes from calls and snapshots that still exist in this process."""
+    """Return the by-value classes that this process has loaded from calls and snapshots."""
     return list(_canonical_classes.values())
 
 
