@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
-from functools import lru_cache
 from typing import Any
 
+from rayraft.machine.class_cache import cache_per_class
 from rayraft.machine.digest import DIGEST_HOOK, digest_of
 
 _X87_MANTISSA_BITS, _X87_BYTES = 63, 10  # the rest of a long double on x86 is padding
@@ -24,10 +24,7 @@ def content_digest(value: Any) -> bytes:
 def content_of(value: Any) -> Any:
     """Return what to hash in place of an object, which is usually the object itself."""
     kind: type = type(value)
-    try:
-        convert = _converter_for(kind)
-    except TypeError:  # a metaclass can make a class unhashable
-        return value
+    convert = _converter_for(kind)
     return value if convert is None or hasattr(kind, DIGEST_HOOK) else convert(value)
 
 
@@ -42,7 +39,7 @@ class ContentTracker:
         return content
 
 
-@lru_cache(maxsize=1024)
+@cache_per_class
 def _converter_for(cls: type) -> Callable[[Any], Any] | None:
     names = (f"{str(base.__module__).partition('.')[0]}.{base.__name__}" for base in cls.__mro__)
     return next((_CONVERTERS[name] for name in names if name in _CONVERTERS), None)

@@ -6,11 +6,12 @@ import copyreg
 import dis
 import inspect
 from collections.abc import Iterator
-from functools import cached_property, lru_cache
+from functools import cached_property
 from types import FunctionType
 from typing import Any
 
 from rayraft.errors import BadConfiguration
+from rayraft.machine.class_cache import cache_per_class
 from rayraft.machine.code.functions import functions_for_attribute, nested_code_objects, used_globals
 from rayraft.machine.marks import marked_methods
 
@@ -67,14 +68,14 @@ def has_custom_state(cls: type) -> bool:
 # --- cached properties ------------------------------------------------------------------------------------------------
 
 
-@lru_cache(maxsize=1024)
+@cache_per_class
 def cached_property_names(cls: type) -> frozenset[str]:
     """Return the attribute names of a class's cached properties."""
     names = {name for base in cls.__mro__ for name, member in vars(base).items() if isinstance(member, cached_property)}
     return frozenset(name for name in names if isinstance(inspect.getattr_static(cls, name), cached_property))
 
 
-@lru_cache(maxsize=1024)
+@cache_per_class
 def query_only_cached_properties(cls: type) -> frozenset[str]:
     """Return the cached properties that no command reads, according to the class's bytecode.
 

@@ -13,7 +13,6 @@ from collections.abc import Callable
 from datetime import date, datetime, timedelta, timezone
 from decimal import Decimal
 from enum import Enum
-from functools import lru_cache
 from itertools import chain
 from operator import is_
 from types import MemberDescriptorType
@@ -22,6 +21,7 @@ from uuid import UUID
 
 from rayraft.coordination.replay.attributes import attributes_of, has_own_attributes
 from rayraft.machine.arguments import PLAIN_TYPES
+from rayraft.machine.class_cache import cache_per_class
 from rayraft.machine.digest import DIGEST_HOOK, encode_items
 from rayraft.machine.state import cached_property_names
 
@@ -125,7 +125,7 @@ class Block:
             self._keys += value
 
 
-@lru_cache(maxsize=256)
+@cache_per_class
 def _slots_of_simple_class(cls: Any) -> frozenset[str] | None:
     """Return a class's slots, or None unless its instances are hashed and tracked by their attributes alone."""
     members = [member for base in cls.__mro__[:-1] for member in vars(base).items()]

@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 from collections.abc import Callable
 from typing import Any
@@ -21,8 +22,9 @@ from rayraft.coordination.replay.failures import FailureTracker
 from rayraft.coordination.replay.recording import Recorder
 from rayraft.machine.coordination.holdings import RunTickets
 from tests.coordination.differential.programs import Generator
-from tests.coordination.differential.runner import MODES, harness, modes_for
+from tests.coordination.differential.runner import MODES, MODULE, harness, modes_for
 from tests.coordination.support import Thread
+from tests.support import until
 
 FIRST, END = map(int, os.environ.get("RAYRAFT_WORKFLOW_SEEDS", "0:10000").split(":"))
 CHUNK = 250
@@ -36,6 +38,18 @@ def check(seeds: range) -> None:
 
 def test_generated_workflows_behave_like_plain_functions_despite_crashes() -> None:
     check(range(24))
+
+
+@pytest.mark.long
+def test_finished_executions_do_not_keep_their_globals_alive() -> None:
+    def count_copies() -> int:
+        gc.collect()
+        return sum(type(each) is dict and each.get("__name__") == MODULE for each in gc.get_objects())
+
+    before = count_copies()
+    check(range(4))
+    remote._load_function.cache_clear()
+    until(lambda: count_copies() <= before, "the release of the globals")
 
 
 @pytest.mark.slow
