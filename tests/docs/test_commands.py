@@ -63,7 +63,8 @@ SMALL = {
     "demo": "--seconds 2 --records 200",
     "bench": "--seconds 0.3 --commands 40 --kills 1 --records 200 --callers 4 --processes 1,2 --batch 50 --runs 5 "
     "--outstanding 64 --value-sizes 256 --group-sizes 1,3 --offered 0.5 --snapshot-keys 1000 --recovery-commands 1000 "
-    "--memory-commands 1000 --shards 2 --archive-gb 0.001 --archive-records 100 --disk-gb 0.002",
+    "--memory-commands 1000 --shards 2 --archive-gb 0.001 --archive-records 100 --disk-gb 0.002 "
+    "--caller-processes 2 --array-mb 1 --pushes 2 --growth-records 2000",
     "chaos": "--minutes 0.1 --seed 7",
     "simulate": "--seeds 2",
 }
