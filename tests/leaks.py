@@ -19,9 +19,9 @@ from weakref import WeakSet
 import pytest
 
 from rayraft.client.client import Client, live_clients
+from rayraft.machine.code.canonical import _canonical_classes
 from rayraft.machine.code.former_names import classes_by_former_name
 from rayraft.machine.code.modules import restoring_overlay
-from rayraft.machine.code.unpickling import _canonical_classes
 from tests.support import HANG_TIMEOUT
 
 REGISTRIES: tuple[MutableMapping[Any, type], ...] = (classes_by_former_name, _canonical_classes)

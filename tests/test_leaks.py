@@ -13,7 +13,7 @@ FIRST_MODULE = """
 import threading, pytest, rayraft, tests.leaks
 from rayraft.client.client import Client
 from rayraft.machine.code.former_names import classes_by_former_name
-from rayraft.machine.code.unpickling import canonical_classes, canonicalize_class
+from rayraft.machine.code.canonical import Purpose, canonical_classes, canonicalize
 from tests.client.support import Scripted
 
 planted = {}
@@ -21,7 +21,7 @@ planted = {}
 def plant(name):
     client, cls = Client(Scripted()), rayraft.renamed_from(f"old.{name}")(type(name, (), {}))
     client.send(b"never answered", 1.0)
-    canonicalize_class(cls)
+    canonicalize([cls], Purpose.COMMAND)
     planted[name] = client, cls
 
 def remains(name):

@@ -32,7 +32,9 @@ from rayraft.machine.arguments import (
     seal_argument,
     serialization_error,
 )
+from rayraft.machine.code import cloudpickle_private
 from rayraft.machine.code.by_value import reduce_with_slots
+from rayraft.machine.code.canonical import Purpose, record_first_scalars
 from rayraft.machine.code.former_names import ModuleAndName
 from rayraft.machine.code.unpickling import loads_call, loads_result
 from rayraft.machine.error_text import describe_pickled_error
@@ -188,7 +190,12 @@ class _ArgumentPartsPickler(ValuePickler):
     def reducer_override(self, obj: Any) -> Any:
         if self.parts is not None and not self.parts.before_reducing(type(obj)):
             self.parts = None
-        return super().reducer_override(obj) if issubclass(type(obj), (type, FunctionType)) else NotImplemented
+        if not issubclass(type(obj), (type, FunctionType)):
+            return NotImplemented
+        reduced = super().reducer_override(obj)
+        if type(reduced) is tuple and reduced[-1] is cloudpickle_private.class_setstate:
+            record_first_scalars(obj, reduced[2][0])
+        return reduced
 
 
 class _PlainScalarPickler(_ArgumentPartsPickler):
@@ -262,16 +269,20 @@ def may_need_unpickling(call: memoryview) -> bool:
     return call[0] == _BINARY_TAG or FENCED_CALL_METHOD.encode() in bytes(call[: 2 * len(FENCED_CALL_METHOD)])
 
 
-def load_call(item: Any, names: Mapping[ModuleAndName, type] = {}) -> Call:
+def load_call(
+    item: Any,
+    names: Mapping[ModuleAndName, type] = {},
+    purpose: Purpose = Purpose.QUERY,
+    unshipped: list[ModuleAndName] | None = None,
+) -> Call:
     """Return the `Call` for an item from `decode_calls`. The item may already be a `Call`.
 
-    Arguments are unpickled with the classes in ``names`` where these match. Raise BadCall, or any exception from
-    unpickling.
+    Arguments are unpickled by `loads_call`. Raise BadCall, or any exception from unpickling.
     """
     if type(item) is Call:
         return item
     if type(item) is bytes or type(item) is memoryview:
-        return Call._make(loads_call(item, names))
+        return Call._make(loads_call(item, names, purpose, unshipped))
     if type(item) is list and item and type(item[0]) is str:
         return Call(item[0], tuple(item[1:]), {})
     raise BadCall("malformed call: expected [method, *args] or a pickled call")

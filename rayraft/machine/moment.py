@@ -12,9 +12,10 @@ from typing import Any
 
 from rayraft.errors import BadCall
 from rayraft.machine.calls import encode_call
+from rayraft.machine.code.canonical import Purpose
 from rayraft.machine.disk.rows import CURRENT
 from rayraft.machine.feed import encode_value
-from rayraft.machine.requests import TIMER_RULES
+from rayraft.machine.requests import CLASS_RULES, TIMER_RULES
 from rayraft.machine.services import Services
 from rayraft.machine.timer_target import scheduled_method_name
 from rayraft.machine.timers import AtEnd, Timer
@@ -32,6 +33,11 @@ class ApplyContext:
         self.rules = 0  # those of the command's `CommandBatch`
         self.services: Services | None = None  # set only while a command runs
         self.leader_validated_calls = False  # the leader was able to unpickle the command's arguments
+
+    @property
+    def command_purpose(self) -> Purpose:
+        """How the running command treats the script classes in its arguments."""
+        return Purpose.COMMAND if self.rules >= CLASS_RULES else Purpose.LEGACY_COMMAND
 
     @contextmanager
     def during_init(self) -> Iterator[None]:

@@ -35,6 +35,7 @@ from rayraft.machine.calls import (
     load_call,
     may_need_unpickling,
 )
+from rayraft.machine.code.canonical import Purpose, dry_run
 from rayraft.machine.code.class_state import ClassState, WithClassState
 from rayraft.machine.code.classes import (
     LoadedClass,
@@ -351,10 +352,11 @@ class ObjectMachine:
 
     def _load_call(self, item: Any) -> Call:
         """Unpickle a call. Raise BadCall for a query, or ClassNotLoadable for a command that the leader could load."""
+        purpose = Purpose.QUERY if APPLY_CONTEXT.services is None else APPLY_CONTEXT.command_purpose
         try:
-            return load_call(item, self._loaded_class.names)
+            return load_call(item, self._loaded_class.names, purpose)
         except BaseException as error:  # unpickling may raise anything
-            if APPLY_CONTEXT.services is None:
+            if purpose is Purpose.QUERY:
                 raise BadCall(_rejection_reason(error)) from None
             if isinstance(error, (BadCall, ClassNotLoadable)):  # these do not depend on the node
                 raise
@@ -573,7 +575,7 @@ class ObjectMachine:
         With a `RowStore.scratch_copy` and the `pickled_timer_calls` from the same moment as ``state``, this is safe to
         call from any thread.
         """
-        with UserCall(), (rows := rows or self.rows.scratch_copy()).writable():
+        with UserCall(), dry_run(), (rows := rows or self.rows.scratch_copy()).writable():
             loaded = self._load_packed_class(packed)
             is_migrated = self._has_migrated(self._rollout(packed))
             new, *_ = migrate(self.cls, state, loaded, rows.store_open_values, is_migrated=is_migrated)

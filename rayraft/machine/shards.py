@@ -244,8 +244,11 @@ class Shard:
         self, calls: list[Any], number: int, routes: Mapping[str, Route], names: Mapping[ModuleAndName, type]
     ) -> list[Any]:
         """Return the keys of a pickled or multi-key call, and leave the decoded call in ``calls``."""
+        unshipped: list[ModuleAndName] = []
         try:
-            call = calls[number] = load_call(calls[number], names)
+            call = load_call(calls[number], names, unshipped=unshipped)
+            if not unshipped:  # otherwise it updates these classes, which must wait until it runs
+                calls[number] = call
             if call.method == FENCED_CALL_METHOD:
                 call = load_call(decode_msgpack_call(call.args[2]), names)
         except BaseException:  # running the call raises this again for the caller

@@ -22,9 +22,9 @@ from rayraft.archive.restoring import chosen_point, format_time
 from rayraft.archive.urls import is_url, normalize_url
 from rayraft.client.handle import DEFAULT_TIMEOUT_S, Handle
 from rayraft.errors import BadConfiguration, NoQuorum, StorageError, WrongArchive
+from rayraft.machine.code.canonical import qualified_class_name
 from rayraft.machine.code.classes import read_attached_sources
 from rayraft.machine.code.modules import MAIN_MODULE, restoring_overlay
-from rayraft.machine.code.unpickling import qualified_class_name
 from rayraft.machine.keyvalue_disk import DiskKeyValue
 from rayraft.machine.parting import check_reshardable
 from rayraft.parameters import Duration, normalize_arguments, to_seconds

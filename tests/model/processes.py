@@ -13,7 +13,7 @@ from weakref import WeakKeyDictionary, WeakSet, WeakValueDictionary
 
 from cloudpickle import cloudpickle
 
-from rayraft.machine.code import classes, unpickling
+from rayraft.machine.code import canonical, classes
 from rayraft.machine.code.former_names import classes_by_former_name
 from rayraft.machine.code.modules import MAIN_MODULE, Overlay, uninstall_overlay
 
@@ -23,8 +23,8 @@ _load_class = classes.load_first_working_pickle.__wrapped__
 _VARIABLES: list[tuple[dict[str, Any], str, Any]] = [
     (vars(cloudpickle), "_DYNAMIC_CLASS_TRACKER_BY_ID", WeakValueDictionary),
     (vars(cloudpickle), "_DYNAMIC_CLASS_TRACKER_BY_CLASS", WeakKeyDictionary),
-    (vars(unpickling), "_canonical_classes", dict),
-    (vars(unpickling), "_all_past_canonical_classes", WeakSet),
+    (vars(canonical), "_canonical_classes", WeakValueDictionary),
+    (vars(canonical), "_classes_in_use", WeakSet),
     (vars(classes), "load_first_working_pickle", lambda: lru_cache(4)(_load_class)),
     (sys.modules, MAIN_MODULE, lambda: ModuleType(MAIN_MODULE)),
 ]

@@ -28,6 +28,7 @@ import msgspec
 
 from rayraft.errors import ClassNotLoadable, UpgradeFailed
 from rayraft.machine.code.by_value import class_copier, pickle_with_visitor, pickling_by_value
+from rayraft.machine.code.canonical import qualified_class_name
 from rayraft.machine.code.fingerprint import is_same_definition, matches_source
 from rayraft.machine.code.former_names import ModuleAndName
 from rayraft.machine.code.modules import (
@@ -41,7 +42,7 @@ from rayraft.machine.code.modules import (
     unpack_sources,
 )
 from rayraft.machine.code.unpicklable import unpicklable_member
-from rayraft.machine.code.unpickling import ClassMappingUnpickler, ShippedClasses, qualified_class_name
+from rayraft.machine.code.unpickling import ClassMappingUnpickler, ShippedClasses
 from rayraft.machine.marks import marked_methods
 from rayraft.versions import pickled_as
 

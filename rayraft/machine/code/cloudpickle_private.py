@@ -32,9 +32,11 @@ def tracked_classes() -> list[type]:
         return list(cloudpickle._DYNAMIC_CLASS_TRACKER_BY_CLASS)
 
 
-def redirect_tracked_classes(replaced: tuple[type, ...], replacement: type) -> None:
-    """Make the IDs of some classes unpickle as another class."""
+def redirect_tracked_classes(replaced: type, replacement: type | None) -> None:
+    """Make the IDs of a class unpickle as another class, or with None as a new one."""
     with cloudpickle._DYNAMIC_CLASS_TRACKER_LOCK:
-        for class_id, cls in list(cloudpickle._DYNAMIC_CLASS_TRACKER_BY_ID.items()):
-            if any(cls is each for each in replaced):
+        for class_id in [key for key, cls in cloudpickle._DYNAMIC_CLASS_TRACKER_BY_ID.items() if cls is replaced]:
+            if replacement is None:
+                del cloudpickle._DYNAMIC_CLASS_TRACKER_BY_ID[class_id]
+            else:
                 cloudpickle._DYNAMIC_CLASS_TRACKER_BY_ID[class_id] = replacement

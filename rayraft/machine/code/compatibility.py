@@ -16,6 +16,7 @@ from typing import Any
 from rayraft.errors import UpgradeFailed
 from rayraft.machine.calls import decode_msgpack_call, load_call
 from rayraft.machine.code.by_value import pickle_with_visitor
+from rayraft.machine.code.canonical import qualified_class_name
 from rayraft.machine.code.classes import LoadedClass, not_loadable_error
 from rayraft.machine.code.field_conflicts import layout_conflict, narrows
 from rayraft.machine.code.fingerprint import edited_parts, fingerprint_class
@@ -23,7 +24,7 @@ from rayraft.machine.code.former_names import ModuleAndName, moved_class_hint
 from rayraft.machine.code.functions import nested_code_objects, underlying_functions
 from rayraft.machine.code.modules import MAIN_MODULE
 from rayraft.machine.code.successors import class_key, definition_digest, shipped_classes
-from rayraft.machine.code.unpickling import ShippedClasses, loads, qualified_class_name
+from rayraft.machine.code.unpickling import ShippedClasses, loads
 from rayraft.machine.disk.disk_dict import stored_table_of
 from rayraft.machine.disk.keys import decode_key
 from rayraft.machine.disk.tables import StoredTable

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import ast
 import dis
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from functools import cache, cached_property
 from types import CodeType, FunctionType, ModuleType
 from typing import Any, NamedTuple, TypeAlias
@@ -27,7 +27,7 @@ MAX_HASHED_ITEMS = 10_000  # a larger value is compared by its source, if availa
 _IMPLICIT_ATTRIBUTES = {"__dict__", "__doc__", "__firstlineno__", "__module__", "__qualname__", "__static_attributes__"}
 
 
-def code_digest(cls: type, *, with_values: bool = True) -> str:
+def code_digest(cls: type, *, with_values: bool = True, attributes: Callable[[type], Mapping[str, Any]] = vars) -> str:
     """Return a hash of the functions and plain attributes of a class and its bases, or "" if that fails.
 
     Bases from other packages are excluded because they vary with the installation. So are rayraft's own classes, which
@@ -38,19 +38,23 @@ def code_digest(cls: type, *, with_values: bool = True) -> str:
     package = _top_level_package(cls)
     try:
         bases = [base for base in cls.__mro__ if _top_level_package(base) == package != "rayraft"]
-        return digest_of([_hashable_members(base, with_values) for base in bases]).hex()
+        return digest_of([_hashable_members(attributes(base), with_values) for base in bases]).hex()
     except Exception:  # an argument's default may be anything
         return ""
+
+
+def is_scalar_attribute(name: str, value: Any) -> bool:
+    return type(value) in PLAIN_TYPES and not name.startswith("__")
 
 
 def _top_level_package(cls: type) -> str:
     return cls.__module__.partition(".")[0]
 
 
-def _hashable_members(cls: type, with_values: bool = True) -> list[Any]:
+def _hashable_members(attributes: Mapping[str, Any], with_values: bool) -> list[Any]:
     members: list[Any] = []
-    for name, value in sorted(vars(cls).items()):
-        if with_values and type(value) in PLAIN_TYPES and not name.startswith("__"):
+    for name, value in sorted(attributes.items()):
+        if with_values and is_scalar_attribute(name, value):
             members.append((name, value))
         if not isinstance(value, cached_property):  # stored hashes exclude cached properties
             members.extend((name, _function_fingerprint(function)) for function in underlying_functions(value))

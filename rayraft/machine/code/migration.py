@@ -20,6 +20,7 @@ import cloudpickle
 from rayraft.errors import UpgradeFailed
 from rayraft.machine.arguments import PLAIN_TYPES
 from rayraft.machine.code.by_value import pickle_with_visitor
+from rayraft.machine.code.canonical import qualified_class_name
 from rayraft.machine.code.classes import LoadedClass, not_loadable_error
 from rayraft.machine.code.functions import function_syntax_tree
 from rayraft.machine.code.layout import (
@@ -31,7 +32,7 @@ from rayraft.machine.code.layout import (
     slots_of,
 )
 from rayraft.machine.code.modules import KEYVALUE_MODULE
-from rayraft.machine.code.unpickling import ShippedClasses, loads, qualified_class_name
+from rayraft.machine.code.unpickling import ShippedClasses, loads
 from rayraft.machine.disk.disk_dict import DiskDict, check_class_attributes
 from rayraft.machine.fidelity.identity import Owner
 from rayraft.machine.marks import marked_methods

@@ -12,11 +12,12 @@ from collections.abc import Iterable, Mapping
 from types import ModuleType
 from typing import Any, NamedTuple
 
+from rayraft.machine.code.canonical import canonical_classes
 from rayraft.machine.code.classes import LoadedClass, code_of
 from rayraft.machine.code.fingerprint import code_digest
 from rayraft.machine.code.former_names import ModuleAndName, classes_by_former_name, former_names
 from rayraft.machine.code.modules import MAIN_MODULE, is_user_module
-from rayraft.machine.code.unpickling import ShippedClasses, canonical_classes
+from rayraft.machine.code.unpickling import ShippedClasses
 from rayraft.machine.digest import digest_of
 from rayraft.machine.user_class import without_ray_remote
 

@@ -14,14 +14,13 @@ import re
 import sys
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextvars import ContextVar
-from typing import Any, BinaryIO, cast
-from weakref import WeakSet
+from typing import Any, BinaryIO, cast, get_origin
 
 from rayraft.buffers import LARGE_BYTES, join
 from rayraft.errors import RayraftError, Unreadable
 from rayraft.machine.code import cloudpickle_private
 from rayraft.machine.code.by_value import original_class
-from rayraft.machine.code.fingerprint import code_digest
+from rayraft.machine.code.canonical import Purpose, canonicalize, is_in_use, is_protected
 from rayraft.machine.code.former_names import ModuleAndName, classes_by_former_name, former_names, moved_class_hint
 from rayraft.machine.code.modules import MAIN_MODULE, Overlay
 from rayraft.machine.fidelity.constants import pinned_classes
@@ -38,13 +37,7 @@ _MAX_LOCAL_CLASSES = 1000
 _EMPTY_STREAM = io.BytesIO()
 # Overrides `loads_result` in workflows and steps, which are shipped by value with their own copies of user classes.
 LOADS_OVERRIDE: ContextVar[Callable[[bytes], Any] | None] = ContextVar("rayraft_own_loads", default=None)
-_canonical_classes: dict[str, type] = {}  # definition -> its canonical class
-_all_past_canonical_classes: WeakSet[type] = WeakSet()  # every class that has ever been canonical
 unpickled_modules: set[str] = set()  # those that states and calls have referred to in this process
-
-
-def qualified_class_name(cls: type) -> str:
-    return f"{cls.__module__}.{cls.__qualname__}"
 
 
 class ShippedClasses(dict[ModuleAndName, type]):
@@ -78,10 +71,9 @@ class ShippedClasses(dict[ModuleAndName, type]):
 
 def load_with_class_mapping(stream: BinaryIO, names: Mapping[ModuleAndName, type]) -> Any:
     """Unpickle, substituting the class in ``names`` for any class with the same module and name."""
-    unpickler = ClassMappingUnpickler(stream, names.get)
+    unpickler = _StateUnpickler(stream, names.get)
     value = unpickler.load()
-    for made in unpickler.created_classes.values():
-        canonicalize_class(made, of_state=True)
+    canonicalize(unpickler.all_created_classes, Purpose.STATE)
     return value
 
 
@@ -112,16 +104,28 @@ def loads(data: bytes, names: Mapping[ModuleAndName, type]) -> Any:
     return load_with_class_mapping(io.BytesIO(data), names)
 
 
-def loads_call(data: bytes | memoryview, names: Mapping[ModuleAndName, type]) -> Any:
-    """Unpickle a call, using the classes in ``names`` or else those shipped by value in the call."""
-    stream: Any = io.BytesIO if type(data) is bytes else lambda view: PartStream([view])
-    if type(data) is not bytes or pickle.STACK_GLOBAL in data or names:  # otherwise it refers to no class or function
-        unpickler = CallUnpickler(stream(data), names.get)
+def loads_call(
+    data: bytes | memoryview,
+    names: Mapping[ModuleAndName, type],
+    purpose: Purpose = Purpose.QUERY,
+    unshipped: list[ModuleAndName] | None = None,
+) -> Any:
+    """Unpickle a call or moved rows, using the classes in ``names`` or else canonical copies of the pickle's own.
+
+    The names of the latter are appended to ``unshipped``.
+    """
+    if type(data) is bytes and pickle.STACK_GLOBAL not in data and not names:  # it refers to no class or function
+        return pickle.loads(data)
+    known: list[type] = []
+    while True:
+        stream: Any = io.BytesIO(data) if type(data) is bytes else PartStream([data])
+        unpickler = CallUnpickler(stream, names.get)
+        unpickler.purpose, unpickler.unshipped = purpose, unshipped
         call = unpickler.load()
-        # If any were already known, reload with those.
-        replaced = sum(map(canonicalize_class, unpickler.created_classes.values()))
-        return CallUnpickler(stream(data), names.get).load() if replaced else call
-    return pickle.loads(data)
+        is_reload = bool(known)
+        known = canonicalize(unpickler.all_created_classes, purpose) if unpickler.all_created_classes else []
+        if is_reload or not known:
+            return call
 
 
 def loads_result(data: bytes | list[Part]) -> Any:
@@ -172,6 +176,7 @@ class ClassMappingUnpickler(pickle.Unpickler):
         super().__init__(stream)
         self._lookup_class = find
         self.created_classes: dict[ModuleAndName, type] = {}
+        self.all_created_classes: list[type] = []
         self.ambiguous_names: set[ModuleAndName] = set()
         self._incomplete: dict[int, ModuleAndName] = {}  # by class ID, because a metaclass can make a class unhashable
 
@@ -216,55 +221,51 @@ class ClassMappingUnpickler(pickle.Unpickler):
     def _set_class_state(self, cls: type, state: Any) -> type:
         if (name := self._incomplete.pop(id(cls), None)) is None:  # a substituted class is already complete
             return cls
-        if id(cls) not in pinned_classes:
+        if id(cls) not in pinned_classes and not is_protected(cls):
             cloudpickle_private.class_setstate(cls, state)
         # The methods of a dataclass with slots refer to the class that the decorator replaced, which has no instances.
         if name not in self._incomplete.values():
             if self.created_classes.get(name, cls) not in cls.__mro__:
                 self.ambiguous_names.add(name)
             self.created_classes[name] = cls
+            self.all_created_classes.append(cls)
         return cls
 
 
-class CallUnpickler(ClassMappingUnpickler):
-    """Also loads classes from scripts and notebooks that the group's class does not use.
-
-    Each process that runs a script has its own copy of a class, and instances of two copies never compare equal. So a
-    node uses the first copy it received for every class with the same definition. This is deterministic, because equal
-    definitions behave the same. ``_canonical_classes`` keeps that copy even while it has no instances, because nodes
-    collect garbage at different times.
-    """
+class _StateUnpickler(ClassMappingUnpickler):
+    """Rebuilds a script class if the copy that this node has derives from another copy of its base."""
 
     def _create_class(self, name: ModuleAndName, make: Any, *args: Any) -> Any:
+        if (known := cloudpickle_private.tracked_class(args[-2])) is not None:
+            bases = args[0] if make is cloudpickle_private.make_skeleton_enum else args[2]
+            copies = {(base.__module__, base.__name__): base for base in known.__bases__}
+            for base in (get_origin(each) or each for each in bases):
+                key = getattr(base, "__module__", ""), getattr(base, "__name__", "")
+                if copies.get(key, base) is not base and self._lookup_class(key) is None:
+                    cloudpickle_private.redirect_tracked_classes(known, None)
+        return super()._create_class(name, make, *args)
+
+
+class CallUnpickler(_StateUnpickler):
+    """Also loads script classes that the group's class does not use. See `rayraft.machine.code.canonical`."""
+
+    purpose: Purpose
+    unshipped: list[ModuleAndName] | None
+    _reused: tuple[type, ...] = ()
+
+    def _create_class(self, name: ModuleAndName, make: Any, *args: Any) -> Any:
+        if self.unshipped is not None:
+            self.unshipped.append(name)
         known = cloudpickle_private.tracked_class(args[-2])
-        return known if known in _all_past_canonical_classes else super()._create_class(name, make, *args)
+        if known is None or not is_in_use(known):
+            return super()._create_class(name, make, *args)
+        self._reused += (known,)
+        return known
 
-
-def canonical_classes() -> list[type]:
-    """Return the by-value classes that this process has loaded from calls and snapshots."""
-    return list(_canonical_classes.values())
-
-
-def canonicalize_class(cls: type, *, of_state: bool = False) -> bool:
-    """Choose one canonical class among by-value classes with the same definition. Return whether another existed.
-
-    The first class wins, unless ``cls`` comes from a restored state, which replaces all existing objects.
-    """
-    code = code_digest(cls)
-    if not code:
-        return False
-    members = [(name, member._value_) for name, member in getattr(cls, "_member_map_", {}).items()]
-    fields = list(vars(cls).get("__annotations__", ()))
-    key = repr(
-        (qualified_class_name(cls), [qualified_class_name(base) for base in cls.__bases__], fields, members, code)
-    )
-    known = _canonical_classes.get(key, cls)
-    _canonical_classes[key] = canonical = cls if of_state else known
-    _all_past_canonical_classes.add(canonical)
-    if known is cls:
-        return False
-    cloudpickle_private.redirect_tracked_classes((cls, known), canonical)
-    return True
+    def _set_class_state(self, cls: type, state: Any) -> type:
+        if self.purpose is Purpose.COMMAND and cls in self._reused and id(cls) not in pinned_classes:
+            cloudpickle_private.class_setstate(cls, state)
+        return super()._set_class_state(cls, state)
 
 
 # --- on the client ----------------------------------------------------------------------------------------------------

@@ -16,8 +16,9 @@ import cloudpickle
 
 from rayraft.errors import BadCall
 from rayraft.machine.code.former_names import ModuleAndName
-from rayraft.machine.code.unpickling import loads
+from rayraft.machine.code.unpickling import loads_call
 from rayraft.machine.disk.rows import RowStore
+from rayraft.machine.moment import APPLY_CONTEXT
 from rayraft.machine.parting import all_object_keys, check_reshardable, existing_keys, extract_keys, insert_keys
 from rayraft.machine.routing_table import decode_table
 from rayraft.machine.services import Services
@@ -182,7 +183,7 @@ def import_slots(
     if shard.begin_move(move):
         if checksum is not None and crc32(packed := shard.take_fragments(checksum) + packed) != checksum:
             raise BadCall(f"another process is also sending move {move}")
-        keys, part, fences = loads(packed, names)
+        keys, part, fences = loads_call(packed, names, APPLY_CONTEXT.command_purpose)
         insert_keys(obj, part)
         services.merge_fences(fences)
         shard.set_ownership(slots, True)

@@ -8,6 +8,7 @@ from typing import Any
 
 from rayraft.errors import ClassNotLoadable, NoQuorum, RayraftError, UpgradeFailed
 from rayraft.machine.calls import encode_call
+from rayraft.machine.code.canonical import qualified_class_name
 from rayraft.machine.code.classes import pack_class, read_attached_sources, unpack_class, with_new_attribute_values
 from rayraft.machine.code.fingerprint import edited_parts, fingerprint_class
 from rayraft.machine.code.former_names import ModuleAndName, is_class_available, is_importable, moved_class_hint
@@ -15,7 +16,6 @@ from rayraft.machine.code.lint import determinism_warning
 from rayraft.machine.code.migration import MIGRATE_HOOK, generate_migration_hook
 from rayraft.machine.code.modules import unpack_sources
 from rayraft.machine.code.successors import StoredClasses, changed_classes, find_successors
-from rayraft.machine.code.unpickling import qualified_class_name
 from rayraft.machine.marks import marked_methods
 from rayraft.machine.objects import UPGRADE_COMMAND
 from rayraft.machine.sharding.rollout import for_single_group

@@ -9,7 +9,7 @@ import time
 from pathlib import Path
 
 from rayraft.errors import StorageError, WrongVersion
-from rayraft.machine.code.unpickling import qualified_class_name
+from rayraft.machine.code.canonical import qualified_class_name
 from rayraft.machine.requests import Consistency, Status, encode_queries, pack_calls
 from rayraft.raft.types import SnapshotMeta
 from rayraft.ray.names import object_name_of, shard_name

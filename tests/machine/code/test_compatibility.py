@@ -17,7 +17,7 @@ import pytest
 
 from rayraft.errors import UpgradeFailed
 from rayraft.machine.calls import decode_results, encode_call, unwrap_result
-from rayraft.machine.code import compatibility, former_names, unpickling
+from rayraft.machine.code import canonical, compatibility, former_names
 from rayraft.machine.code.classes import attach_sources, load_first_working_pickle, load_initial_class, pack_class
 from rayraft.machine.code.modules import uninstall_overlay
 from rayraft.machine.code.successors import changed_classes, find_successors
@@ -114,7 +114,7 @@ class Deployment:
         with self.on_node():
             snapshot, digest = saved(self.machine), self.machine.digest()
         self._node_classes = ({}, {})
-        unpickling._canonical_classes.clear()
+        canonical._canonical_classes.clear()
         load_first_working_pickle.cache_clear()
         with self.on_node():
             self.machine = NodeMachine(*load_initial_class(self._founding))
@@ -170,7 +170,7 @@ def group(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Deploymen
     monkeypatch.syspath_prepend(str(tmp_path))
     monkeypatch.setattr(sys, "dont_write_bytecode", True)  # files change faster than their time stamps
     monkeypatch.setattr(APPLY_CONTEXT, "time", 0)
-    monkeypatch.setattr(unpickling, "_canonical_classes", {})
+    monkeypatch.setattr(canonical, "_canonical_classes", {})
     yield Deployment(tmp_path, monkeypatch)
     forget_modules()
 

@@ -1,4 +1,4 @@
-"""The lifetime of values and classes that are unpickled by value."""
+"""The lifetime of unpickled values that contain a class by value."""
 
 from __future__ import annotations
 
@@ -64,22 +64,3 @@ def test_value_is_freed_if_its_class_fails_to_load(load: Callable[[bytes], Any])
         load(pickled_order(broken=Unloadable()))
     gc.collect()
     assert not loaded
-
-
-def test_garbage_collection_during_a_call_does_not_change_which_arguments_are_equal(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    """Replicas collect at different times, so they would diverge."""
-    calls = [pickled_order() for _ in range(3)]
-    gc.collect()
-    state = unpickling.loads_call(calls[0], {})
-    canonicalize = unpickling.canonicalize_class
-
-    def canonicalize_and_collect(cls: type) -> bool:
-        existed = canonicalize(cls)
-        state.clear()
-        gc.collect()
-        return existed
-
-    monkeypatch.setattr(unpickling, "canonicalize_class", canonicalize_and_collect)
-    assert unpickling.loads_call(calls[1], {})[1] == unpickling.loads_call(calls[2], {})[1]

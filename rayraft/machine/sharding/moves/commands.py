@@ -20,7 +20,7 @@ import msgspec
 
 from rayraft.errors import BadCall, BadConfiguration, ClassNotLoadable, UpgradeFailed
 from rayraft.machine.code.former_names import ModuleAndName
-from rayraft.machine.code.unpickling import loads
+from rayraft.machine.code.unpickling import loads_call
 from rayraft.machine.disk.rows import RowStore
 from rayraft.machine.moment import APPLY_CONTEXT
 from rayraft.machine.parting import check_reshardable
@@ -370,7 +370,8 @@ class Mover:
         return self._status(move, view)
 
     def _drop_expendable_rows(self, slots: list[int], expendable: list[bytes]) -> None:
-        rows, allowed = self._view(slots).keys(len(expendable) + 1), {loads(row, self._names) for row in expendable}
+        rows = self._view(slots).keys(len(expendable) + 1)
+        allowed = {loads_call(row, self._names) for row in expendable}
         if misplaced := [row for row in rows if row not in allowed]:
             raise BadCall(self._misplaced_reason(*misplaced[0]))
         for name, key in rows:

@@ -11,10 +11,11 @@ from rayraft.errors import BadCall
 from rayraft.machine.code.fingerprint import code_digest
 from rayraft.machine.code.former_names import ModuleAndName
 from rayraft.machine.code.successors import class_key
-from rayraft.machine.code.unpickling import loads
+from rayraft.machine.code.unpickling import loads_call
 from rayraft.machine.digest import digest_of
 from rayraft.machine.fidelity.identity import Owner, existing_owner
 from rayraft.machine.fidelity.reducer import Reduce
+from rayraft.machine.moment import APPLY_CONTEXT
 from rayraft.machine.recursion import dump_faithfully
 
 Definition = tuple[type, str, bool]  # a class, its `class_id` in the source, and whether it was shipped there
@@ -57,7 +58,7 @@ def dumps_with_definitions(fields: Iterable[Any], names: Mapping[ModuleAndName, 
 
 def loads_for(owner: Any, data: bytes, names: Mapping[ModuleAndName, type]) -> Any:
     """Unpickle parts of another shard's object. Their references to that object become references to ``owner``."""
-    return Owner(type(owner), owner).load(loads, data, names)
+    return Owner(type(owner), owner).load(loads_call, data, names, APPLY_CONTEXT.command_purpose)
 
 
 def check_definitions(definitions: Iterable[Definition], names: Mapping[ModuleAndName, type]) -> None:

@@ -1,0 +1,244 @@
+"""A call with classes from a script has the same result whatever else its node has seen."""
+
+from __future__ import annotations
+
+import gc
+import io
+import random
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from rayraft.machine.calls import decode_results, encode_call, load_call, unwrap_result
+from rayraft.machine.code import canonical, unpickling
+from rayraft.machine.code.classes import pack_class
+from rayraft.machine.marks import command, query
+from rayraft.machine.moment import APPLY_CONTEXT
+from rayraft.machine.objects import ObjectMachine
+from rayraft.machine.requests import LATEST_RULES, pack_calls, unpack_calls
+from rayraft.machine.sharding.commands import ASSIGN_SHARD
+from rayraft.machine.sharding.moves.definitions import dumps_with_definitions, loads_for
+from tests.machine.support import restored, run, saved
+from tests.model.processes import Process, separate_processes
+
+SCRIPT = """
+import enum
+from dataclasses import dataclass
+
+RATE = {rate}
+
+def helper():
+    return {rate}
+
+class Status(enum.Enum):
+    PAID = 1
+
+    def amount(self):
+        return RATE
+
+@dataclass(frozen=True)
+class Fee:
+    RATES = ({rate},)
+    scale = 1
+
+    def amount(self):
+        return (RATE + helper() + self.RATES[0]) / 3 * self.scale
+
+    def version(self):
+        return {version}
+
+@dataclass(frozen=True)
+class Order(Fee):
+    status: object = Status.PAID
+
+    def amount(self):
+        return super().amount() if self.status is Status.PAID and isinstance(self, Fee) else 0
+
+class Rush(Order):
+    pass
+
+@dataclass(frozen=True, slots=True)
+class Tip:
+    size: int = 1
+
+    def amount(self):
+        return RATE
+"""
+VALUES = "Status.PAID", "Fee()", "Order()", "Rush()", "Tip()"
+
+
+class Shop:
+    def __init__(self) -> None:
+        self.items: list[Any] = []
+
+    @command
+    def add(self, item: Any) -> tuple[float, int]:
+        self.items.append(item)
+        return item.amount(), self.items.count(item)
+
+    @command
+    def clear(self) -> None:
+        self.items.clear()
+
+    @query
+    def quote(self, item: Any) -> tuple[float, int]:
+        return item.amount(), self.items.count(item)
+
+    @query
+    def amounts(self) -> list[float]:
+        return [item.amount() for item in self.items]
+
+
+class Client(Process):
+    def __init__(self, rate: int = 10, version: int = 1) -> None:
+        super().__init__()
+        self.version = version
+        self.scope: dict[str, Any] = {"__name__": "__main__"}
+        exec(SCRIPT.format(rate=rate, version=version), self.scope)
+
+    def call(self, method: str, *values: str) -> bytes:
+        self.activate()
+        return pack_calls([encode_call(method, tuple(eval(value, self.scope) for value in values), {})])
+
+
+class Node(Process):
+    def __init__(self, snapshot: bytes | None = None) -> None:
+        super().__init__()
+        self.activate()
+        self._machine = ObjectMachine(Shop) if snapshot is None else restored(Shop, snapshot)
+
+    @property
+    def machine(self) -> ObjectMachine:
+        self.activate()
+        return self._machine
+
+    def run(self, packet: bytes) -> Any:
+        return unwrap_result(decode_results(self.machine.apply(packet))[0])
+
+    def ask(self, packet: bytes) -> Any:
+        return unwrap_result(decode_results(self.machine.query(packet))[0])
+
+
+@pytest.fixture(autouse=True)
+def _processes(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    monkeypatch.setattr(APPLY_CONTEXT, "rules", LATEST_RULES)
+    with separate_processes():
+        yield
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_replicas_agree_despite_queries_validation_restarts_and_collections(seed: int) -> None:
+    rng = random.Random(seed)
+    clients = [Client(rate, version) for rate, version in [(10, 1), (10, 1), (20, 1), (30, 1), (40, 2), (50, 2)]]
+    nodes, stored = [Node() for _ in range(3)], list[Any]()
+    for _ in range(60):
+        client, value, number = rng.choice(clients), rng.choice(VALUES), rng.randrange(3)
+        identity = value, value not in ("Status.PAID", "Tip()") and client.version
+        match rng.choice(["add", "add", "add", "quote", "quote", "validate", "restart", "install", "clear"]):
+            case "add":
+                stored.append(identity)
+                packet = client.call("add", value)
+                amount = eval(value, client.scope).amount()
+                assert [node.run(packet) for node in nodes] == [(amount, stored.count(identity))] * 3
+                if identity[1]:
+                    client.scope["Fee"].scale = rng.randint(1, 3)
+            case "quote":
+                assert nodes[number].ask(client.call("quote", value))[1] == stored.count(identity)
+            case "validate":
+                packet = client.call("add", value)
+                assert nodes[number].machine.reject_unloadable_calls(packet) is packet
+            case "restart":
+                nodes[number] = Node(saved(nodes[number].machine))
+            case "install":
+                snapshot = saved(nodes[number - 1].machine)
+                nodes[number].machine.restore(io.BytesIO(snapshot))
+            case "clear":
+                stored.clear()
+                for node in nodes:
+                    node.run(client.call("clear"))
+                gc.collect(number)
+        first, *others = (node.ask(client.call("amounts")) for node in nodes)
+        assert others == [first] * 2
+        assert all(first)
+
+
+@pytest.mark.parametrize("value", VALUES)
+def test_class_that_only_queries_use_has_the_globals_of_each_query(value: str) -> None:
+    node = Node()
+    assert [node.ask(Client(rate).call("quote", value)) for rate in (10, 20)] == [(10, 0), (20, 0)]
+
+
+def test_log_of_an_earlier_release_replays_with_the_first_globals(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(APPLY_CONTEXT, "rules", 0)
+    node = Node()
+    assert [node.run(Client(rate).call("add", "Fee()")) for rate in (10, 20)] == [(10, 1), (10, 2)]
+
+
+def test_collection_between_the_two_passes_over_a_call_keeps_the_class(monkeypatch: pytest.MonkeyPatch) -> None:
+    def canonicalize_and_collect(*args: Any) -> list[type]:
+        known = canonical.canonicalize(*args)
+        node.machine._object.clear()
+        gc.collect()
+        return known
+
+    node = Node()
+    node.run(Client().call("add", "Fee()"))
+    with monkeypatch.context() as patch:
+        patch.setattr(unpickling, "canonicalize", canonicalize_and_collect)
+        node.run(Client().call("add", "Fee()"))
+    assert node.run(Client().call("add", "Fee()")) == (10, 2)
+
+
+def test_classes_without_instances_are_freed() -> None:
+    node = Node()
+    for version in range(3):
+        node.run(Client(version=version).call("add", "Fee()"))
+    assert len(canonical.canonical_classes()) == 3
+    node.run(Client().call("clear"))
+    gc.collect()
+    assert not canonical.canonical_classes()
+
+
+def test_rows_from_another_shard_get_the_classes_of_the_existing_rows() -> None:
+    source, target = Node(), Node()
+    for node in (source, target):
+        node.run(Client().call("add", "Order()"))
+    page = dumps_with_definitions([source.machine._object.items], {}, source.machine._object)
+    shop = target.machine._object
+    shop.items += loads_for(shop, page, {})[0]
+    assert target.run(Client().call("add", "Order()")) == (10, 3)
+
+
+@pytest.mark.parametrize("is_snapshot", [True, False], ids=["snapshot", "moved rows"])
+def test_subclass_from_a_query_does_not_keep_its_base_in_the_state(is_snapshot: bool) -> None:
+    client, source, target = Client(), Node(), Node()
+    source.run(Client().call("add", "Fee()"))
+    source.run(client.call("add", "Order()"))
+    items = source.machine._object.items
+    data = saved(source.machine) if is_snapshot else dumps_with_definitions([items], {}, source.machine._object)
+    packet = client.call("quote", "Order()")
+    uncollected = load_call(target.machine.decode_packet_calls(packet)[0])
+    if is_snapshot:
+        target.machine.restore(io.BytesIO(data))
+    else:
+        target.machine._object.items += loads_for(target.machine._object, data, {})[0]
+    del uncollected
+    assert target.ask(client.call("amounts")) == [10, 10]
+    assert target.run(client.call("add", "Order()")) == (10, 2)
+
+
+def test_shard_applies_each_call_of_a_packet_with_its_own_globals() -> None:
+    node = Node()
+    run(node.machine, ASSIGN_SHARD, 0, 1)
+    packet = pack_calls([call for rate in (10, 20) for call in unpack_calls(Client(rate).call("add", "Fee()"))])
+    assert [*map(unwrap_result, decode_results(node.machine.apply(packet)))] == [(10, 1), (20, 2)]
+
+
+def test_dry_run_on_an_earlier_state_does_not_change_the_live_classes() -> None:
+    node = Node()
+    node.run(Client(10).call("add", "Fee()"))
+    state = node.machine.pickled_state()
+    node.run(Client(20).call("add", "Fee()"))
+    node.machine.dry_run_upgrade(state, pack_class(Shop))
+    assert node.ask(Client().call("amounts")) == [20, 20]
