@@ -219,7 +219,9 @@ def a_gap_is_not_reported(patch: pytest.MonkeyPatch) -> None:
 def commands_wait_for_the_store(patch: pytest.MonkeyPatch) -> None:
     must_hold = Replica._must_hold_requests
     patch.setattr(
-        Replica, "_must_hold_requests", lambda self: must_hold(self) or "store is down" in self.archiving._error
+        Replica,
+        "_must_hold_requests",
+        lambda self, **options: must_hold(self, **options) or "store is down" in self.archiving._error,
     )
 
 
@@ -344,4 +346,4 @@ def every_snapshot_is_uploaded(patch: pytest.MonkeyPatch) -> None:
 
 @planted(scenarios.TAKEOVERS, GROWING_TOKENS)
 def a_restored_group_trusts_its_clock(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(archive, "bootstrap_time_after", lambda head, now, age: int(now))
+    patch.setattr(archive, "bootstrap_time_after", lambda head, now, *_: int(now))

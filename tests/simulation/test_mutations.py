@@ -7,8 +7,10 @@ If a rate has fallen for a good reason, record it with `python -m tests.simulati
 from __future__ import annotations
 
 from collections.abc import Mapping
+from inspect import isfunction, signature
 from math import ceil
 from statistics import geometric_mean
+from typing import Any
 
 import pytest
 
@@ -54,6 +56,20 @@ def test_detection_rate_of_a_rarely_caught_bug_has_not_regressed(bug: str) -> No
 def test_regressed_detection_rate_fails_the_check() -> None:
     with pytest.raises(AssertionError, match="fallen by more than"):
         check_rates({"a_deposed_leader_is_obeyed": Rate(6, 1)})
+
+
+@pytest.mark.parametrize("bug", PLANTED_BUGS)
+def test_planted_bug_accepts_the_arguments_of_the_code_that_it_replaces(bug: str) -> None:
+    class CheckingPatch(pytest.MonkeyPatch):
+        def setattr(self, target: Any, name: Any, *value: Any, **options: Any) -> None:
+            if value and isfunction(value[0]) and isfunction(original := vars(target).get(name)):
+                parameters = signature(original).parameters.values()
+                keywords = {each.name: None for each in parameters if each.kind is each.KEYWORD_ONLY}
+                signature(value[0]).bind(*(each for each in parameters if each.kind < each.VAR_POSITIONAL), **keywords)
+            super().setattr(target, name, *value, **options)
+
+    with CheckingPatch.context() as patch:
+        PLANTED_BUGS[bug].plant(patch)
 
 
 def test_every_planted_bug_has_a_detection_rate_or_a_dedicated_test() -> None:
