@@ -25,7 +25,8 @@ MIXED_CLASSES_ADVICE = "Upgrade the object so that all shards run the same code,
 @lru_cache(maxsize=256)
 def class_id(cls: type) -> str:
     """Return a class's name and a hash of its methods and fields. Class attributes are left out, as they are state."""
-    fields = [[*vars(base).get(name, ())] for base in cls.__mro__ for name in ("__annotations__", "_fields")]
+    bases = [base for base in cls.__mro__ if base is not type]  # its ``__annotations__`` is a descriptor
+    fields = [[*vars(base).get(name, ())] for base in bases for name in ("__annotations__", "_fields")]
     members = [*getattr(cls, "_member_map_", ())]
     return f"{cls.__name__} ({digest_of((code_digest(cls, with_values=False), fields, members)).hex()[:8]})"
 
