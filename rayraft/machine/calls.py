@@ -36,7 +36,7 @@ from rayraft.machine.code import cloudpickle_private
 from rayraft.machine.code.by_value import reduce_with_slots
 from rayraft.machine.code.canonical import Purpose, record_first_scalars
 from rayraft.machine.code.former_names import ModuleAndName
-from rayraft.machine.code.unpickling import loads_call, loads_result
+from rayraft.machine.code.unpickling import loads_call, loads_own_state, loads_result
 from rayraft.machine.error_text import describe_pickled_error
 from rayraft.machine.parts import Part, PartList
 from rayraft.machine.sealed import Sealed
@@ -291,7 +291,7 @@ def load_call(
 def decode_call(data: bytes) -> Call:
     """Decode the output of `encode_call` for inspection only. By-value classes are not mapped to local ones."""
     item = decode_msgpack_call(data)
-    return Call._make(pickle.loads(item)) if type(item) is bytes else load_call(item)
+    return Call._make(loads_own_state(item)) if type(item) is bytes else load_call(item)
 
 
 def freeze_result(result: Any) -> Any:

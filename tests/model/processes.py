@@ -9,7 +9,7 @@ from functools import lru_cache
 from types import ModuleType
 from typing import Any, ClassVar
 from unittest import mock
-from weakref import WeakKeyDictionary, WeakSet, WeakValueDictionary
+from weakref import WeakKeyDictionary, WeakValueDictionary
 
 from cloudpickle import cloudpickle
 
@@ -24,7 +24,7 @@ _VARIABLES: list[tuple[dict[str, Any], str, Any]] = [
     (vars(cloudpickle), "_DYNAMIC_CLASS_TRACKER_BY_ID", WeakValueDictionary),
     (vars(cloudpickle), "_DYNAMIC_CLASS_TRACKER_BY_CLASS", WeakKeyDictionary),
     (vars(canonical), "_canonical_classes", WeakValueDictionary),
-    (vars(canonical), "_classes_in_use", WeakSet),
+    (vars(canonical), "_classes_in_use", WeakValueDictionary),
     (vars(classes), "load_first_working_pickle", lambda: lru_cache(4)(_load_class)),
     (sys.modules, MAIN_MODULE, lambda: ModuleType(MAIN_MODULE)),
 ]

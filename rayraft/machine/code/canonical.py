@@ -14,20 +14,22 @@ must behave the same whether or not a node already has its classes:
 from __future__ import annotations
 
 from collections import ChainMap
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
+from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Any
-from weakref import WeakSet, WeakValueDictionary
+from weakref import WeakValueDictionary
 
 from rayraft.machine.class_cache import cache_per_class
 from rayraft.machine.code import cloudpickle_private
 from rayraft.machine.code.fingerprint import code_digest, is_scalar_attribute
+from rayraft.machine.fidelity.constants import pinned_classes
 
 _FIRST_SCALARS = "__rayraft_first_scalars__"  # an attribute of a class whose scalars have been reassigned
 _canonical_classes: WeakValueDictionary[str, type] = WeakValueDictionary()  # by definition
-_classes_in_use: WeakSet[type] = WeakSet()  # those that the state may have instances of
+_classes_in_use: WeakValueDictionary[int, type] = WeakValueDictionary()  # by ID; the state may have instances
 _is_dry_run: ContextVar[bool] = ContextVar("rayraft_is_dry_run", default=False)
 
 
@@ -49,7 +51,7 @@ def canonical_classes() -> list[type]:
 
 
 def is_in_use(cls: type) -> bool:
-    return cls in _classes_in_use
+    return id(cls) in _classes_in_use
 
 
 @contextmanager
@@ -62,41 +64,61 @@ def dry_run() -> Iterator[None]:
         _is_dry_run.reset(token)
 
 
-def is_protected(cls: type) -> bool:
-    return _is_dry_run.get() and is_in_use(cls)
+@dataclass
+class _ClassHistory:
+    first_scalars: dict[str, Any] | None = None  # from the first call that this process has sent it in
+    is_unpickled: bool = False
+
+
+_history_of = cache_per_class(lambda cls: _ClassHistory())
 
 
 def record_first_scalars(cls: type, attributes: dict[str, Any]) -> None:
-    """Add the scalars that this process first saw to a class's ``attributes``, if they have changed since."""
+    """Add the scalars that this process first sent to a class's ``attributes``, if they have changed since."""
     scalars = {name: value for name, value in attributes.items() if is_scalar_attribute(name, value)}
-    if (first := _first_seen(cls).setdefault(_FIRST_SCALARS, scalars)) != scalars:
-        attributes.setdefault(_FIRST_SCALARS, first)
+    if (history := _history_of(cls)).first_scalars is None:
+        history.first_scalars = scalars
+    elif history.first_scalars != scalars:
+        attributes.setdefault(_FIRST_SCALARS, history.first_scalars)
 
 
-@cache_per_class
-def _first_seen(cls: type) -> dict[str, Any]:
-    return {}
+def is_original(cls: type) -> bool:
+    """Return whether this process has defined a class itself, and has sent it in a call."""
+    history = _history_of(cls)
+    return history.first_scalars is not None and not history.is_unpickled
 
 
-def canonicalize(classes: Iterable[type], purpose: Purpose) -> list[type]:
+def set_class_state(cls: type, state: Any, *, even_if_original: bool = False) -> None:
+    """Give a class its pickled attributes. A client's original keeps its own, so its methods keep their globals."""
+    is_live = _is_dry_run.get() and is_in_use(cls)
+    if is_live or id(cls) in pinned_classes or (is_original(cls) and not even_if_original):
+        return
+    history = _history_of(cls)
+    if history.is_unpickled and is_in_use(cls):
+        for name in vars(cls).keys() - state[0].keys() - getattr(cls, "_member_map_", {}).keys():
+            if not name.endswith("_") and not hasattr(vars(cls)[name], "__get__"):
+                delattr(cls, name)
+    history.is_unpickled = True
+    cloudpickle_private.class_setstate(cls, state)
+
+
+def canonicalize(classes: list[type], purpose: Purpose) -> list[type]:
     """Choose the canonical copy of each newly built class, and return those that have replaced another copy.
 
     Later loads get these for as long as the caller keeps them alive.
     """
     table = ChainMap({}, _canonical_classes) if purpose is Purpose.QUERY else _canonical_classes
     chosen, replaced = list[type](), list[type]()
-    for cls in classes:
-        canonical = cls
-        if definition := _definition(cls):
-            known = table.get(definition, cls)
+    # Namesakes in one pickle come from a factory, so only the last is merged with other copies.
+    for definition, cls in {_definition(cls): cls for cls in classes}.items():
+        if definition and (known := table.setdefault(definition, cls)) is not cls:
             canonical, other = (cls, known) if purpose is Purpose.STATE else (known, cls)
             table[definition] = canonical
-            if known is not cls:
-                cloudpickle_private.redirect_tracked_classes(other, canonical)
-                chosen.append(canonical)
-                replaced.append(other)
-        if purpose is not Purpose.QUERY:
-            _classes_in_use.add(canonical)
+            cloudpickle_private.redirect_tracked_classes(other, canonical)
+            chosen.append(canonical)
+            replaced.append(other)
+    if purpose is not Purpose.QUERY:
+        _classes_in_use.update({id(cls): cls for cls in classes if cls not in replaced})
     for cls in replaced:
         _forget_subclasses(cls)
     return chosen
@@ -105,8 +127,10 @@ def canonicalize(classes: Iterable[type], purpose: Purpose) -> list[type]:
 def _definition(cls: type) -> str:
     """Return the key that equal classes share, or "" if the class cannot be compared."""
     members = [(name, member._value_) for name, member in getattr(cls, "_member_map_", {}).items()]
-    fields, code = list(vars(cls).get("__annotations__", ())), code_digest(cls, attributes=_defining_attributes)
-    return code and repr((*map(qualified_class_name, (cls, *cls.__bases__)), fields, members, code))
+    fields = [[*vars(base).get("__annotations__", ())] for base in cls.__mro__ if base.__module__ == cls.__module__]
+    metaclass = code_digest(type(cls), with_values=False) if type(cls).__module__ == cls.__module__ else ""
+    code = code_digest(cls, attributes=_defining_attributes)
+    return code and repr((*map(qualified_class_name, (cls, *cls.__bases__)), fields, members, metaclass, code))
 
 
 def _defining_attributes(cls: type) -> Mapping[str, Any]:

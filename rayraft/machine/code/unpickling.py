@@ -20,10 +20,9 @@ from rayraft.buffers import LARGE_BYTES, join
 from rayraft.errors import RayraftError, Unreadable
 from rayraft.machine.code import cloudpickle_private
 from rayraft.machine.code.by_value import original_class
-from rayraft.machine.code.canonical import Purpose, canonicalize, is_in_use, is_protected
+from rayraft.machine.code.canonical import Purpose, canonicalize, is_in_use, is_original, set_class_state
 from rayraft.machine.code.former_names import ModuleAndName, classes_by_former_name, former_names, moved_class_hint
 from rayraft.machine.code.modules import MAIN_MODULE, Overlay
-from rayraft.machine.fidelity.constants import pinned_classes
 from rayraft.machine.fidelity.identity import Owner
 from rayraft.machine.foreign import legacy_builtin_type, open_if_possible
 from rayraft.machine.parts import Part, PartStream
@@ -90,7 +89,7 @@ def class_ids_in_pickle(data: bytes) -> frozenset[bytes]:
 
 
 def loads_own_state(data: bytes) -> Any:
-    """Unpickle a state that this process has pickled."""
+    """Unpickle a state or call that this process has pickled."""
     return ClassMappingUnpickler(io.BytesIO(data)).load()
 
 
@@ -116,16 +115,20 @@ def loads_call(
     """
     if type(data) is bytes and pickle.STACK_GLOBAL not in data and not names:  # it refers to no class or function
         return pickle.loads(data)
-    known: list[type] = []
-    while True:
-        stream: Any = io.BytesIO(data) if type(data) is bytes else PartStream([data])
-        unpickler = CallUnpickler(stream, names.get)
-        unpickler.purpose, unpickler.unshipped = purpose, unshipped
-        call = unpickler.load()
-        is_reload = bool(known)
-        known = canonicalize(unpickler.all_created_classes, purpose) if unpickler.all_created_classes else []
-        if is_reload or not known:
-            return call
+    unpickler = CallUnpickler(data, names, purpose)
+    call = unpickler.load()
+    if unshipped is not None:
+        unshipped += unpickler.unshipped
+    if created := unpickler.all_created_classes:
+        known = canonicalize(created, purpose)
+        # Reloading also undoes what `__init_subclass__` has done, which a node that had the classes does not run.
+        if known or purpose is Purpose.COMMAND:
+            del call
+            unpickler = CallUnpickler(data, names, purpose)
+            unpickler.has_other_copies = bool(known)
+            call = unpickler.load()
+            canonicalize([cls for cls in unpickler.all_created_classes if cls not in created], purpose)
+    return call
 
 
 def loads_result(data: bytes | list[Part]) -> Any:
@@ -171,6 +174,8 @@ class ClassMappingUnpickler(pickle.Unpickler):
     ``created_classes`` holds the classes that it had to build. Of several with one name, it has the last to be
     completed, and ``ambiguous_names`` has the name.
     """
+
+    has_other_copies = False  # whether the pickle's classes are being merged with other copies
 
     def __init__(self, stream: BinaryIO, find: Callable[[ModuleAndName], Any] = lambda name: None) -> None:
         super().__init__(stream)
@@ -221,8 +226,7 @@ class ClassMappingUnpickler(pickle.Unpickler):
     def _set_class_state(self, cls: type, state: Any) -> type:
         if (name := self._incomplete.pop(id(cls), None)) is None:  # a substituted class is already complete
             return cls
-        if id(cls) not in pinned_classes and not is_protected(cls):
-            cloudpickle_private.class_setstate(cls, state)
+        set_class_state(cls, state, even_if_original=self.has_other_copies)
         # The methods of a dataclass with slots refer to the class that the decorator replaced, which has no instances.
         if name not in self._incomplete.values():
             if self.created_classes.get(name, cls) not in cls.__mro__:
@@ -249,13 +253,15 @@ class _StateUnpickler(ClassMappingUnpickler):
 class CallUnpickler(_StateUnpickler):
     """Also loads script classes that the group's class does not use. See `rayraft.machine.code.canonical`."""
 
-    purpose: Purpose
-    unshipped: list[ModuleAndName] | None
+    unshipped: tuple[ModuleAndName, ...] = ()
     _reused: tuple[type, ...] = ()
 
+    def __init__(self, data: bytes | memoryview, names: Mapping[ModuleAndName, type], purpose: Purpose) -> None:
+        super().__init__(io.BytesIO(data) if type(data) is bytes else cast(BinaryIO, PartStream([data])), names.get)
+        self._purpose = purpose
+
     def _create_class(self, name: ModuleAndName, make: Any, *args: Any) -> Any:
-        if self.unshipped is not None:
-            self.unshipped.append(name)
+        self.unshipped += (name,)
         known = cloudpickle_private.tracked_class(args[-2])
         if known is None or not is_in_use(known):
             return super()._create_class(name, make, *args)
@@ -263,8 +269,8 @@ class CallUnpickler(_StateUnpickler):
         return known
 
     def _set_class_state(self, cls: type, state: Any) -> type:
-        if self.purpose is Purpose.COMMAND and cls in self._reused and id(cls) not in pinned_classes:
-            cloudpickle_private.class_setstate(cls, state)
+        if self._purpose is Purpose.COMMAND and cls in self._reused:
+            set_class_state(cls, state, even_if_original=self.has_other_copies)
         return super()._set_class_state(cls, state)
 
 
@@ -303,6 +309,9 @@ class ResultUnpickler(ClassMappingUnpickler):
 
     def _create_class(self, name: ModuleAndName, make: Any, *args: Any) -> Any:
         class_id = args[-2]
+        tracked = cloudpickle_private.tracked_class(class_id)
+        if tracked is not None and (is_original(tracked) or tracked is _lookup_in_main_module(name[1])):
+            return tracked
         at_that_time, own = self._local_classes.get(class_id, (None, None))
         is_known = class_id in self._local_classes and at_that_time is _lookup_in_main_module(name[1])
         if is_known and own is not None:

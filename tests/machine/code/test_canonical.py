@@ -5,12 +5,14 @@ from __future__ import annotations
 import gc
 import io
 import random
+import sys
 from collections.abc import Iterator
 from typing import Any
 
 import pytest
 
-from rayraft.machine.calls import decode_results, encode_call, load_call, unwrap_result
+from rayraft.machine.arguments import pickle_value
+from rayraft.machine.calls import decode_call, decode_results, encode_call, load_call, unwrap_result
 from rayraft.machine.code import canonical, unpickling
 from rayraft.machine.code.classes import pack_class
 from rayraft.machine.marks import command, query
@@ -78,6 +80,11 @@ class Shop:
         return item.amount(), self.items.count(item)
 
     @command
+    def extend(self, *items: Any) -> list[Any]:
+        self.items += items
+        return self.items
+
+    @command
     def clear(self) -> None:
         self.items.clear()
 
@@ -91,11 +98,11 @@ class Shop:
 
 
 class Client(Process):
-    def __init__(self, rate: int = 10, version: int = 1) -> None:
+    def __init__(self, rate: int = 10, version: int = 1, script: str = SCRIPT) -> None:
         super().__init__()
         self.version = version
         self.scope: dict[str, Any] = {"__name__": "__main__"}
-        exec(SCRIPT.format(rate=rate, version=version), self.scope)
+        exec(script.format(rate=rate, version=version), self.scope)
 
     def call(self, method: str, *values: str) -> bytes:
         self.activate()
@@ -226,6 +233,68 @@ def test_subclass_from_a_query_does_not_keep_its_base_in_the_state(is_snapshot: 
     del uncollected
     assert target.ask(client.call("amounts")) == [10, 10]
     assert target.run(client.call("add", "Order()")) == (10, 2)
+
+
+EDITED = """
+class Meta(type):
+    def rate(cls):
+        return 1
+
+class Base(metaclass=Meta):
+    size: int
+    extras = [1]
+    registry = []
+
+    def __init_subclass__(cls):
+        cls.registry.append(cls)
+
+class Item(Base):
+    def amount(self):
+        return Item.rate(), isinstance(self, Base), hasattr(self, "extras"), self.registry == [Item]
+"""
+
+
+@pytest.mark.parametrize("edit", [("", ""), ("return 1", "return 2"), ("size:", "count:"), ("extras = [1]", "")])
+def test_edited_base_or_metaclass_behaves_as_in_the_client(edit: tuple[str, str]) -> None:
+    running, client = Node(), Client(script=EDITED.replace(*edit))
+    running.run(Client(script=EDITED).call("add", "Item()"))
+    for node in (running, Node()):
+        assert node.run(client.call("add", "Item()"))[0] == client.scope["Item"]().amount()
+
+
+def test_rows_whose_class_has_a_metaclass_can_move_to_another_shard() -> None:
+    source, target = Node(), Node()
+    amount, _ = source.run(Client(script=EDITED).call("add", "Item()"))
+    page = dumps_with_definitions(source.machine._object.items, {}, source.machine._object)
+    assert loads_for(target.machine._object, page, {})[0].amount() == amount
+
+
+def test_classes_from_one_factory_stay_distinct_within_a_call() -> None:
+    client, node = Client(script="def make(n): return type('Fee', (), dict(amount=lambda self: n))()"), Node()
+    node.run(client.call("extend", "make(1)", "make(2)"))
+    for each in (node, Node(saved(node.machine))):
+        assert each.ask(client.call("amounts")) == [1, 2]
+
+
+@pytest.mark.parametrize("route", ["result", "sealed value", "routing", "sandbox"])
+def test_clients_own_class_is_not_overwritten_by_its_pickle(route: str) -> None:
+    client = Client()
+    client.activate()
+    tip = client.scope["Tip"]
+    if route == "sealed value":
+        sys.modules["__main__"].Tip = tip
+        assert unpickling.loads_result(pickle_value(tip())) == tip()
+    elif route == "routing":
+        assert decode_call(encode_call("add", (tip(),), {})).args == (tip(),)
+    elif route == "sandbox":
+        assert run(ObjectMachine(Shop), "add", tip()) == (10, 1)
+    else:
+        packet = client.call("extend", "Tip()")
+        reply = Node().machine.apply(packet)
+        client.activate()
+        assert unwrap_result(decode_results(reply)[0]) == [tip()]
+    client.scope["RATE"] = 20
+    assert tip(3).amount() == 20
 
 
 def test_shard_applies_each_call_of_a_packet_with_its_own_globals() -> None:
