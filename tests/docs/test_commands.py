@@ -15,6 +15,7 @@ import pytest
 from typer.testing import CliRunner
 
 from rayraft.cli import all_commands, app
+from rayraft.lab.bench.sections.index import SECTIONS
 from tests.docs.pages import PAGES, ROOT, blocks, commands, prose
 from tests.machines.support import need_machines
 
@@ -73,6 +74,13 @@ ALONE = ("--address", "--machines", " bench compare", " bench quick", "FILE", "N
 WORKLOAD = "recordcount=200\noperationcount=200\nreadproportion=0.5\nupdateproportion=0.5\n"
 
 
+def in_parts(line: str, count: int = 4) -> list[str]:
+    """Divide the sections of `--only all` among several lines. Together they take 20 minutes, even when scaled down."""
+    if "--only all" not in line:
+        return [line]
+    return [line.replace("--only all", f"--only {','.join([*SECTIONS][first::count])}") for first in range(count)]
+
+
 def scaled_down(line: str) -> list[str]:
     """Return the arguments of a line, with small sizes. Options that select what the command does are kept."""
     line = re.sub(r"--repeats \d+", "--repeats 1", line)
@@ -87,7 +95,9 @@ def scaled_down(line: str) -> list[str]:
 
 @pytest.mark.slow
 @pytest.mark.cluster
-@pytest.mark.parametrize("line", [line for line in LONG if not any(word in line for word in ALONE)], ids=str)
+@pytest.mark.parametrize(
+    "line", [part for line in LONG if not any(word in line for word in ALONE) for part in in_parts(line)], ids=str
+)
 def test_long_running_documented_command_succeeds_when_scaled_down(
     line: str, tmp_path: Path, request: pytest.FixtureRequest
 ) -> None:
