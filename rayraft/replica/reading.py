@@ -81,7 +81,7 @@ class ReadHandler:
         self.collector.size += len(queries) if queries[:1] == _LINEARIZABLE_PREFIX else MAX_HELD_BYTES
 
     def start_new_reads(self) -> None:
-        """Pass the new reads to the core, unless they wait for more. Stale reads get their reply immediately."""
+        """Pass the new reads to the core, unless they wait for more."""
         raft = self._raft
         if self._health.halted is not None:
             self.reject_all(self._health.rejection_reply())
@@ -104,11 +104,10 @@ class ReadHandler:
                 self._reply(pending, reply(Status.FAILED, f"malformed queries: {error}".encode()))
 
     def _serve_stale_read(self, pending: PendingRead) -> None:
-        if self._apply_pause.readers and self._raft.is_leader:  # no other node is fresher, so wait here
-            self._raft.read_index(pending)
-            return
         if self.can_serve_now(pending.queries, self._raft.now):
             self._run_pending(pending)
+        elif self._raft.is_leader:  # no other node is fresher, and a linearizable read meets every bound
+            self._raft.read_index(pending)
         else:
             self._raft.wake()  # heartbeats tighten the staleness bound
             self._reply(pending, reply(Status.TOO_STALE))

@@ -103,6 +103,32 @@ def test_lease_reads_and_stale_reads_are_answered_before_the_next_event_loop_ite
     assert [status_of(answers) for answers in later] == [Status.OK, Status.OK, Status.TOO_STALE, Status.NOT_LEADER]
 
 
+def test_leader_serves_a_stale_read_that_arrives_before_a_committed_entry_is_applied() -> None:
+    group = Group()
+    leader = group.elect()
+    Caller(group, leader).submit(leader, "put", "k", 1)
+    leader.turn(group.now)
+    while leader.raft.log.commit == leader.raft.log.applied:
+        message = group.wire.pop(0)
+        group[message.dst].receive(message)
+        if message.dst != leader.raft.id:
+            group[message.dst].turn(group.now)
+    answers = ask(leader, "get", "k", reads=Consistency.STALE, max_age=30.0)
+    group.until(lambda: answers)
+    assert result_of(answers) == 1
+
+
+def test_leader_meets_any_staleness_bound_while_it_has_a_quorum() -> None:
+    group = Group()
+    leader = group.elect()
+    for cut, expected in [(False, Status.OK), (True, Status.NOT_LEADER), (True, Status.TOO_STALE)]:
+        group.cut = {leader.raft.id} if cut else set()
+        group.now += 0.01
+        answers = ask(leader, "get", "k", reads=Consistency.STALE, max_age=0.001)
+        group.until(answers.__len__)
+        assert status_of(answers) is expected
+
+
 def test_lease_that_expired_during_a_process_pause_serves_no_read() -> None:
     group = Group(max_clock_drift=0.01)
     leader = group.elect()
