@@ -53,7 +53,7 @@ class Sharing(IntEnum):
     """What else refers to a value, from the weakest evidence to the strongest."""
 
     NONE = 0
-    UNKNOWN = 1  # nothing that can be seen, but it has a part that may share its memory, such as a PyTorch tensor
+    UNKNOWN = 1  # nothing that can be seen, but it has views of its own parts, or an opaque part such as a tensor
     PART = 2
     WHOLE = 3
 
@@ -70,7 +70,24 @@ def sharing(holder: tuple[Any, ...], holders: int = 1) -> Sharing:
     for part, count in zip(parts, counts, strict=True):
         if count - counts[-1] > expected[id(part)]:
             return Sharing.WHOLE if part is holder[0] else Sharing.PART
-    return Sharing.UNKNOWN if has_opaque_part else Sharing.NONE
+    return Sharing.UNKNOWN if has_opaque_part or _has_inner_view(parts, expected) else Sharing.NONE
+
+
+def _has_inner_view(parts: list[Any], references: Counter[int]) -> bool:
+    """Return whether two parts share memory, which they would no longer do after pickling.
+
+    The views within one pandas object do not count, because they are disjoint columns or a cache.
+    """
+    repeated = {key for key, count in references.items() if count > 1}
+    if not repeated or "numpy" not in sys.modules:
+        return False
+    ndarray = sys.modules["numpy"].ndarray
+    bases = [ndarray.base.__get__(part) for part in parts if issubclass(type(part), ndarray)]
+    shared = repeated.intersection(_mutable_parts((bases,))[1])
+    for part in parts:
+        if shared and str(type(part).__module__).partition(".")[0] == "pandas":
+            shared -= {key for key, count in _mutable_parts((part,))[1].items() if count == references[key]}
+    return bool(shared)
 
 
 def _mutable_parts(holder: tuple[Any, ...]) -> tuple[list[Any], Counter[int], bool]:

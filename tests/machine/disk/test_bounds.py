@@ -132,6 +132,38 @@ def test_array_view_of_a_stored_value_is_detected_as_a_reference_to_that_value(
         del view
 
 
+@pytest.mark.parametrize(
+    ("make", "view"),
+    [
+        (lambda: numpy.zeros(4), lambda whole: whole[:2]),
+        (lambda: numpy.zeros(8)[4:], lambda whole: whole[:2]),
+        (lambda: numpy.zeros(4), lambda whole: numpy.lib.stride_tricks.as_strided(whole, (2,))),
+        (lambda: bytearray(4), lambda whole: numpy.frombuffer(whole, "u1")),
+    ],
+)
+def test_view_inside_a_value_writes_through_until_the_command_ends(
+    make: Callable[[], Any], view: Callable[[Any], Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def write(self: Store) -> None:
+        self.items["row"] = {"whole": make()}
+        self.items["row"]["view"] = view(self.items["row"]["whole"])
+        for number in range(10):
+            self.items[number] = [bytes(10_000)]
+        self.items["row"]["view"][0] = 7
+
+    monkeypatch.setattr(rows, "MAX_OPEN_BYTES", 10_000)
+    machine = on_engine(Store)
+    run(machine, "do", write)
+    assert run(machine, "do", lambda self: self.items["row"]["whole"][0]) == 7
+
+
+@pytest.mark.long
+def test_data_frame_whose_columns_share_a_buffer_can_be_released() -> None:
+    holder = (pytest.importorskip("pandas").DataFrame(numpy.zeros((4, 3))),)
+    del holder[0][1]
+    assert sharing(holder) == Sharing.NONE
+
+
 def test_command_waits_for_a_busy_storage_engine_instead_of_overfilling_the_write_buffer(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
