@@ -34,7 +34,8 @@ from rayraft.machine.arguments import (
 )
 from rayraft.machine.code import cloudpickle_private
 from rayraft.machine.code.by_value import reduce_with_slots
-from rayraft.machine.code.canonical import Purpose, record_first_scalars
+from rayraft.machine.code.canonical import Purpose
+from rayraft.machine.code.definition import with_stamp
 from rayraft.machine.code.former_names import ModuleAndName
 from rayraft.machine.code.unpickling import loads_call, loads_own_state, loads_result
 from rayraft.machine.error_text import describe_pickled_error
@@ -194,7 +195,7 @@ class _ArgumentPartsPickler(ValuePickler):
             return NotImplemented
         reduced = super().reducer_override(obj)
         if type(reduced) is tuple and reduced[-1] is cloudpickle_private.class_setstate:
-            record_first_scalars(obj, reduced[2][0])
+            return with_stamp(obj, reduced)
         return reduced
 
 

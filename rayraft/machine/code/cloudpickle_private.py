@@ -13,6 +13,7 @@ builtin_type: Final = cloudpickle._builtin_type
 class_setstate: Final = cloudpickle._class_setstate
 dynamic_class_reduce: Final = cloudpickle._dynamic_class_reduce
 dynamic_subimport: Final = cloudpickle.dynamic_subimport
+extract_class_dict: Final = cloudpickle._extract_class_dict
 extract_code_globals: Final = cloudpickle._extract_code_globals
 get_cell_contents: Final = cloudpickle._get_cell_contents
 make_skeleton_class: Final = cloudpickle._make_skeleton_class
@@ -30,6 +31,12 @@ def tracked_class(class_id: str) -> type | None:
 def tracked_classes() -> list[type]:
     with cloudpickle._DYNAMIC_CLASS_TRACKER_LOCK:
         return list(cloudpickle._DYNAMIC_CLASS_TRACKER_BY_CLASS)
+
+
+def add_class_id(cls: type, class_id: str) -> None:
+    """Make one more ID unpickle as a class."""
+    with cloudpickle._DYNAMIC_CLASS_TRACKER_LOCK:
+        cloudpickle._DYNAMIC_CLASS_TRACKER_BY_ID.setdefault(class_id, cls)
 
 
 def redirect_tracked_classes(replaced: type, replacement: type | None) -> None:

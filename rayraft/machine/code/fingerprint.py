@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import ast
 import dis
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from functools import cache, cached_property
 from types import CodeType, FunctionType, ModuleType
 from typing import Any, NamedTuple, TypeAlias
@@ -27,7 +27,7 @@ MAX_HASHED_ITEMS = 10_000  # a larger value is compared by its source, if availa
 _IMPLICIT_ATTRIBUTES = {"__dict__", "__doc__", "__firstlineno__", "__module__", "__qualname__", "__static_attributes__"}
 
 
-def code_digest(cls: type, *, with_values: bool = True, attributes: Callable[[type], Mapping[str, Any]] = vars) -> str:
+def code_digest(cls: type, *, with_values: bool = True) -> str:
     """Return a hash of the functions and plain attributes of a class and its bases, or "" if that fails.
 
     Bases from other packages are excluded because they vary with the installation. So are rayraft's own classes, which
@@ -38,23 +38,19 @@ def code_digest(cls: type, *, with_values: bool = True, attributes: Callable[[ty
     package = _top_level_package(cls)
     try:
         bases = [base for base in cls.__mro__ if _top_level_package(base) == package != "rayraft"]
-        return digest_of([_hashable_members(attributes(base), with_values) for base in bases]).hex()
+        return digest_of([_hashable_members(base, with_values) for base in bases]).hex()
     except Exception:  # an argument's default may be anything
         return ""
-
-
-def is_scalar_attribute(name: str, value: Any) -> bool:
-    return type(value) in PLAIN_TYPES and not name.startswith("__")
 
 
 def _top_level_package(cls: type) -> str:
     return cls.__module__.partition(".")[0]
 
 
-def _hashable_members(attributes: Mapping[str, Any], with_values: bool) -> list[Any]:
+def _hashable_members(cls: type, with_values: bool = True) -> list[Any]:
     members: list[Any] = []
-    for name, value in sorted(attributes.items()):
-        if with_values and is_scalar_attribute(name, value):
+    for name, value in sorted(vars(cls).items()):
+        if with_values and type(value) in PLAIN_TYPES and not name.startswith("__"):
             members.append((name, value))
         if not isinstance(value, cached_property):  # stored hashes exclude cached properties
             members.extend((name, _function_fingerprint(function)) for function in underlying_functions(value))
@@ -62,11 +58,11 @@ def _hashable_members(attributes: Mapping[str, Any], with_values: bool) -> list[
 
 
 def _function_fingerprint(function: FunctionType) -> Any:
-    return _bytecode_fingerprint(function.__code__, function.__doc__), function.__defaults__, function.__kwdefaults__
+    return bytecode_fingerprint(function.__code__, function.__doc__), function.__defaults__, function.__kwdefaults__
 
 
-def _bytecode_fingerprint(code: CodeType, doc: str | None = None) -> Any:
-    constants = [_bytecode_fingerprint(item) if isinstance(item, CodeType) else item for item in code.co_consts]
+def bytecode_fingerprint(code: CodeType, doc: str | None = None) -> Any:
+    constants = [bytecode_fingerprint(item) if isinstance(item, CodeType) else item for item in code.co_consts]
     if doc is not None and doc in constants:
         constants.remove(doc)
     return code.co_code, constants, code.co_names, code.co_varnames
@@ -312,7 +308,7 @@ def matches_source(module: ModuleType, text: str) -> bool:
     file = getattr(module, "__file__", None) or ""
     try:
         written = {
-            _hash(_bytecode_fingerprint(code))
+            _hash(bytecode_fingerprint(code))
             for code in nested_code_objects(compile(text, file, "exec", dont_inherit=True))
         }
     except (SyntaxError, ValueError):
@@ -320,4 +316,4 @@ def matches_source(module: ModuleType, text: str) -> bool:
     own = [value for value in vars(module).values() if getattr(value, "__module__", None) == module.__name__]
     members = [member for value in own for member in (vars(value).values() if isinstance(value, type) else [value])]
     loaded = [function.__code__ for member in members for function in underlying_functions(member)]
-    return all(_hash(_bytecode_fingerprint(code)) in written for code in loaded if code.co_filename == file)
+    return all(_hash(bytecode_fingerprint(code)) in written for code in loaded if code.co_filename == file)

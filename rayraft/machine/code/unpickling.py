@@ -72,7 +72,7 @@ def load_with_class_mapping(stream: BinaryIO, names: Mapping[ModuleAndName, type
     """Unpickle, substituting the class in ``names`` for any class with the same module and name."""
     unpickler = _StateUnpickler(stream, names.get)
     value = unpickler.load()
-    canonicalize(unpickler.all_created_classes, Purpose.STATE)
+    canonicalize(unpickler.all_created_classes, Purpose.STATE, names)
     return value
 
 
@@ -120,14 +120,14 @@ def loads_call(
     if unshipped is not None:
         unshipped += unpickler.unshipped
     if created := unpickler.all_created_classes:
-        known = canonicalize(created, purpose)
+        known = canonicalize(created, purpose, names)
         # Reloading also undoes what `__init_subclass__` has done, which a node that had the classes does not run.
         if known or purpose is Purpose.COMMAND:
             del call
             unpickler = CallUnpickler(data, names, purpose)
             unpickler.has_other_copies = bool(known)
             call = unpickler.load()
-            canonicalize([cls for cls in unpickler.all_created_classes if cls not in created], purpose)
+            canonicalize([cls for cls in unpickler.all_created_classes if cls not in created], purpose, names)
     return call
 
 

@@ -1,0 +1,168 @@
+"""The definition of a script class, which decides whether two copies of it are the same class.
+
+A client computes a class's stamp when it first sends the class, and then sends it as an attribute. So every node gets
+the same definition, however the class changes later. Nodes compute the stamp of a class from an earlier release.
+Stamps are stored in logs and snapshots: changing how they are computed makes stored instances unequal to new ones.
+
+Closures and other globals do not count, because they can differ between two runs of an unchanged script.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator, Mapping
+from enum import Enum
+from types import FunctionType, ModuleType
+from typing import Any, NamedTuple, TypeAlias
+
+from rayraft.machine.arguments import PLAIN_TYPES
+from rayraft.machine.class_cache import cache_per_class
+from rayraft.machine.code import cloudpickle_private
+from rayraft.machine.code.fingerprint import bytecode_fingerprint
+from rayraft.machine.code.former_names import ModuleAndName
+from rayraft.machine.code.functions import closure_values, underlying_functions, used_globals
+from rayraft.machine.digest import digest_of
+
+# The digest of the class's body, then the module, name and digest of each enum that it uses.
+Stamp: TypeAlias = tuple[bytes, tuple[tuple[str, str, bytes], ...]]
+STAMP_ATTRIBUTE = "__rayraft_definition__"
+# A class's stamp and ID. If threads race to add them, the first entry wins.
+_first_sent: Callable[[type], list[tuple[Stamp, str]]] = cache_per_class(lambda cls: [])
+
+
+class ClassDefinition(NamedTuple):
+    """What equal classes share. Earlier releases compared only ``body``."""
+
+    body: tuple[Any, ...]
+    enums: tuple[Any, ...]
+
+
+def with_stamp(cls: type, reduced: tuple[Any, ...]) -> tuple[Any, ...]:
+    """Add a class's stamp to cloudpickle's reduction of it.
+
+    A new stamp gets a new class ID: nodes recognize a class by its ID, which other processes may have inherited.
+    """
+    make, (*arguments, class_id, extra), state, *rest = reduced
+    if not (sent := _first_sent(cls)):
+        sent.append((_stamp_of(cls), class_id if STAMP_ATTRIBUTE in vars(cls) else os.urandom(16).hex()))
+    stamp, class_id = sent[0]
+    cloudpickle_private.add_class_id(cls, class_id)
+    if not state[0].get("_is_protocol"):  # `isinstance` would require the attribute
+        state[0][STAMP_ATTRIBUTE] = stamp
+    return make, (*arguments, class_id, extra), state, *rest
+
+
+def was_sent(cls: type) -> bool:
+    return bool(_first_sent(cls))
+
+
+def definition_of(cls: type, shipped: Mapping[ModuleAndName, type]) -> ClassDefinition | None:
+    """Return None if the class cannot be compared. ``shipped`` classes count only by name, as upgrades change them."""
+    stamps = [_stamp_of(each) for each in _ancestry(cls) if each is cls or shipped.get(_name(each)) is None]
+    bodies = [body for body, _ in stamps]
+    enums = tuple(enum for _, used in stamps for enum in used if shipped.get(enum[:2]) is None)
+    names = cls.__qualname__, *map(_name, (cls, *cls.__bases__)), *getattr(cls, "_member_names_", ())
+    return ClassDefinition((*names, *bodies), enums) if all(bodies) else None
+
+
+def _name(cls: type) -> ModuleAndName:
+    return cls.__module__, cls.__name__
+
+
+def _is_by_value(value: type | FunctionType) -> bool:
+    return value.__module__ != "builtins" and not cloudpickle_private.should_pickle_by_reference(value)
+
+
+def _ancestry(cls: type) -> list[type]:
+    """Return a class, and those of its bases and metaclasses that are pickled with it."""
+    metaclass: type = type(cls)
+    return [cls, *filter(_is_by_value, (*cls.__mro__[1:], *metaclass.__mro__))]
+
+
+def _known_stamp(cls: type) -> Stamp | None:
+    return vars(cls).get(STAMP_ATTRIBUTE) or (_first_sent(cls)[0][0] if was_sent(cls) else None)
+
+
+def _stamp_of(cls: type) -> Stamp:
+    if (known := _known_stamp(cls)) is not None:
+        return known
+    try:
+        return _body_digest(cls), tuple(sorted({(*_name(each), _body_digest(each)) for each in _used_enums(cls)}))
+    except Exception:  # an argument's default may be anything
+        return b"", ()
+
+
+def _attributes(cls: type) -> dict[str, Any]:
+    """Return the attributes that a class and its unpickled copies have in common."""
+    attributes = cloudpickle_private.extract_class_dict(cls)
+    return {
+        name: value
+        for name, value in sorted(attributes.items())
+        if not (name.startswith("_") and name.endswith("_"))
+        or (name not in ("__annotate_func__", "_generate_next_value_") and any(underlying_functions(value)))
+    }
+
+
+def _body_digest(cls: type) -> bytes:
+    if (known := _known_stamp(cls)) is not None:
+        return known[0]
+    attributes = _attributes(cls)
+    fields = [*vars(cls).get("__annotations__", ())]
+    members = {member._name_: member._value_ for member in cls} if issubclass(cls, Enum) else {}
+    scalars = {name: value for name, value in attributes.items() if type(value) in PLAIN_TYPES}
+    methods = [(name, each) for name, value in attributes.items() for each in underlying_functions(value)]
+    return digest_of(_portable([fields, members, scalars, methods]))[:8]
+
+
+def _portable(value: Any, enclosing: tuple[int, ...] = ()) -> Any:
+    """Return a value to hash that is the same for a copy, whose classes have lost their enclosing scopes."""
+    cls, path = type(value), (*enclosing, id(value))
+    if cls in PLAIN_TYPES:
+        return value
+    if id(value) in enclosing:
+        return None
+    if isinstance(value, (type, ModuleType)):
+        return value.__name__
+    if isinstance(value, Enum):
+        return cls.__name__, value._name_
+    if isinstance(value, FunctionType):
+        if not _is_by_value(value):
+            return value.__module__, value.__qualname__
+        defaults = _portable([value.__defaults__, value.__kwdefaults__], path)
+        return bytecode_fingerprint(value.__code__, value.__doc__), defaults
+    if isinstance(value, (set, frozenset)):
+        return sorted(digest_of(_portable(item, path)) for item in [*value])
+    if isinstance(value, dict):  # its order may come from a set
+        return sorted(digest_of(_portable(item, path)) for item in [*value.items()])
+    if isinstance(value, (list, tuple)):
+        return [_portable(item, path) for item in value]
+    if _is_by_value(cls):
+        slots = [getattr(value, name, None) for name in getattr(cls, "__slots__", ()) if not name.startswith("__")]
+        return cls.__name__, _portable(slots or getattr(value, "__dict__", None), path)
+    return value
+
+
+def _used_enums(cls: type) -> Iterator[type]:
+    """Yield the script's enums that a class's code can reach, except through mutable values, which may be caches.
+
+    Stored instances hold members of the old enum after it is edited, so they must keep their old methods too.
+    """
+    pending: list[Any] = [cls]
+    seen: dict[int, Any] = {}
+    while pending:
+        kind = type(value := pending.pop())
+        if kind in PLAIN_TYPES or id(value) in seen:
+            continue
+        seen[id(value)] = value
+        if issubclass(kind, Enum):
+            pending.append(kind)
+        elif issubclass(kind, (tuple, frozenset)):
+            pending += value
+        elif issubclass(kind, type) and _is_by_value(value):
+            if issubclass(value, Enum) and value is not cls:
+                yield value
+            pending += [*_ancestry(value), *_attributes(value).values()]
+        elif hasattr(kind, "__get__"):  # a function, or a wrapper such as `property`
+            for function in filter(_is_by_value, underlying_functions(value)):
+                variables = used_globals(function), closure_values(function), function.__kwdefaults__ or {}
+                pending += [function.__defaults__, *(each for scope in variables for each in scope.values())]

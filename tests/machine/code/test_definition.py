@@ -1,0 +1,153 @@
+"""Which copies of a script class a node treats as one class."""
+
+from __future__ import annotations
+
+import random
+from unittest import mock
+
+import cloudpickle
+import pytest
+
+from rayraft.machine import calls
+from rayraft.machine.code.definition import definition_of
+from rayraft.machine.moment import APPLY_CONTEXT
+from tests.machine.code.support import Client, Node, processes  # noqa: F401
+from tests.machine.support import saved
+from tests.releases.stamps import KINDS, VALUES
+
+ORDERS = """
+import enum
+from dataclasses import dataclass
+
+class Status(enum.Enum):
+    PAID = 1
+    # more members
+
+@dataclass(frozen=True)
+class Line:
+    status: object
+
+    def is_paid(self):
+        return self.status is Status.PAID
+
+BILLED = (Status.PAID,)
+
+def price(line):
+    match line:
+        case Line():
+            return 100
+
+@dataclass(frozen=True)
+class Order:
+    line: object
+
+    def amount(self):
+        return AMOUNT
+"""
+ORDER = "Order(Line(Status.PAID))"
+PER_RUN = """
+import enum
+from dataclasses import dataclass
+
+Status = enum.Enum("Status", "PAID")
+CACHE = [Status.PAID] * {rate}
+
+class Config:
+    RUN_ID = {rate}
+
+def main(started={rate}):
+    @dataclass(frozen=True)
+    class Key:
+        def amount(self):
+            return isinstance(self, Config) or started + len(CACHE)
+
+    return Key()
+"""
+
+
+@pytest.mark.parametrize(
+    "amount",
+    [
+        "100 * (self.line.status is Status.PAID)",
+        "100 * (self.line.status in BILLED)",
+        "100 * Line.is_paid(self.line)",
+        "100 * isinstance(self.line, Line)",
+        "price(self.line)",
+    ],
+)
+def test_stored_objects_keep_their_behavior_when_an_enum_is_edited(amount: str) -> None:
+    script, node = ORDERS.replace("AMOUNT", amount), Node()
+    node.run(Client(script=script).call("add", ORDER))
+    edited = Client(script=script.replace("# more members", "SENT = 2"))
+    for each in (Node(saved(node.machine)), node):
+        each.run(edited.call("add", ORDER))
+        assert each.ask(edited.call("amounts")) == [100, 100]
+
+
+def test_instances_stay_equal_when_a_class_that_they_only_call_is_edited() -> None:
+    script, node = ORDERS.replace("AMOUNT", "Line(None).is_paid()"), Node()
+    for count, text in enumerate([script, script.replace(" is Status", " == Status")], 1):
+        assert node.run(Client(script=text).call("add", "Order(1)")) == (False, count)
+
+
+def test_upgrade_of_a_shipped_enum_does_not_change_the_definitions_that_use_it() -> None:
+    scopes = [Client(script=ORDERS.replace("# more members", more)).scope for more in ("", "SENT = 2")]
+    for scope in scopes:
+        calls.encode_call("add", (scope["Line"],), {})
+    shipped = {("__main__", "Status"): scopes[1]["Status"]}
+    assert len({definition_of(scope["Line"], {}) for scope in scopes}) == 2
+    assert len({definition_of(scope["Line"], shipped) for scope in scopes}) == 1
+
+
+def test_values_that_differ_between_runs_do_not_make_instances_unequal() -> None:
+    node = Node()
+    assert [node.run(Client(run, script=PER_RUN).call("add", "main()")) for run in range(3)] == [(0, 1), (2, 2), (4, 3)]
+
+
+def test_log_of_an_earlier_release_replays_with_the_first_enum(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(APPLY_CONTEXT, "rules", 0)
+    script, node = ORDERS.replace("AMOUNT", "len(Status)"), Node()
+    clients = [Client(script=script.replace("# more members", more)) for more in ("", "SENT = 2")]
+    assert [node.run(client.call("add", "Order(1)")) for client in clients] == [(1, 1), (1, 2)]
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_replicas_agree_when_workers_modify_their_copies_of_one_class(seed: int) -> None:
+    rng, clients = random.Random(seed), [Client() for _ in range(4)]
+    pickled = cloudpickle.dumps({name: clients[0].scope[name] for name in ("Fee", "Order", "Rush")})
+    for scale, worker in enumerate(clients[1:], 1):
+        worker.activate()
+        worker.scope = cloudpickle.loads(pickled)
+        worker.scope["Fee"].scale = scale
+    nodes, stored = [Node(), Node()], list[tuple[int, str]]()
+    for _ in range(20):
+        client, value = rng.choice(clients), rng.choice(["Fee()", "Order()", "Rush()"])
+        stored.append((client.scope["Fee"].scale, value))
+        nodes[0].ask(rng.choice(clients).call("quote", "Rush()"))
+        for node in nodes:
+            assert node.run(client.call("add", value))[1] == stored.count(stored[-1])
+            assert node.ask(client.call("amounts")) == [10 * scale for scale, _ in stored]
+        nodes[1] = Node(saved(rng.choice(nodes).machine))
+
+
+@pytest.mark.parametrize(
+    "change", ["Fee.version = lambda self: 7", "Fee.version.__defaults__ = ([1],)", "del Fee.version"]
+)
+def test_replicas_agree_after_a_running_client_changes_a_method(change: str) -> None:
+    client, node = Client(), Node()
+    for each in (Client(), client):
+        node.run(each.call("add", "Fee()"))
+    exec(change, client.scope)
+    packet = client.call("add", "Fee()")
+    for replica in (Node(saved(node.machine)), node):
+        assert replica.run(packet) == (10, 3)
+        assert hasattr(replica.machine._object.items[0], "version") == hasattr(client.scope["Fee"], "version")
+
+
+@pytest.mark.parametrize("value", VALUES)
+def test_instance_from_a_client_that_sends_no_stamps_equals_a_new_one(value: str) -> None:
+    node = Node()
+    with mock.patch.object(calls, "with_stamp", lambda cls, reduced: reduced):
+        node.run(Client(script=KINDS).call("add", value))
+    for each in (Node(saved(node.machine)), node):
+        assert each.run(Client(script=KINDS).call("add", value)) == (1, 2)
