@@ -10,6 +10,7 @@ Closures and other globals do not count, because they can differ between two run
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Callable, Iterator, Mapping
 from enum import Enum
 from types import FunctionType, ModuleType
@@ -107,7 +108,8 @@ def _body_digest(cls: type) -> bytes:
     if (known := _known_stamp(cls)) is not None:
         return known[0]
     attributes = _attributes(cls)
-    fields = [*vars(cls).get("__annotations__", ())]
+    # Since Python 3.14, a copy has the annotations only if something has read them.
+    fields = [*vars(cls).get("__annotations__", ())] if sys.version_info < (3, 14) else []
     members = {member._name_: member._value_ for member in cls} if issubclass(cls, Enum) else {}
     scalars = {name: value for name, value in attributes.items() if type(value) in PLAIN_TYPES}
     methods = [(name, each) for name, value in attributes.items() for each in underlying_functions(value)]
