@@ -128,4 +128,7 @@ def test_network_benchmark_runs_on_four_machines_with_emulated_delays(tmp_path: 
     assert list(details["layout"]["round_trips"]) == ["m2", "m3", "m4"]
     assert details["layout"]["round_trips"]["m2"] >= 0.016
     if shutil.which("etcd") and not details["left_out"]:
-        assert all("//10.77.0.3:" in line for line in details["commands"] if "-endpoints=" in line)
+        # The preload runs before the leader is moved.
+        measured = [line for line in details["commands"] if "-endpoints=" in line and "-fill" not in line.split()]
+        assert measured
+        assert [line for line in measured if "//10.77.0.3:" not in line] == []
