@@ -89,7 +89,7 @@ def canonicalize(classes: list[type], purpose: Purpose, shipped: Mapping[ModuleA
     """
     table = ChainMap({}, _canonical_classes) if purpose is Purpose.QUERY else _canonical_classes
     chosen, replaced = list[type](), list[type]()
-    for definition, cls in _by_definition(classes, shipped, purpose).items():
+    for definition, cls in _by_definition(classes, shipped).items():
         if (known := table.setdefault(definition, cls)) is not cls:
             canonical, other = (cls, known) if purpose is Purpose.STATE else (known, cls)
             table[definition] = canonical
@@ -103,15 +103,9 @@ def canonicalize(classes: list[type], purpose: Purpose, shipped: Mapping[ModuleA
     return chosen
 
 
-def _by_definition(
-    classes: list[type], shipped: Mapping[ModuleAndName, type], purpose: Purpose
-) -> dict[ClassDefinition, type]:
+def _by_definition(classes: list[type], shipped: Mapping[ModuleAndName, type]) -> dict[ClassDefinition, type]:
     """Namesakes in one pickle come from a factory, so only the last is merged with other copies."""
-    found = [(definition, cls) for cls in classes if (definition := definition_of(cls, shipped)) is not None]
-    if purpose is not Purpose.LEGACY_COMMAND:
-        return dict(found)
-    by_body = {definition.body: definition for definition, _ in [*found, *_canonical_classes.items()]}
-    return {by_body[definition.body]: cls for definition, cls in found}
+    return {definition: cls for cls in classes if (definition := definition_of(cls, shipped)) is not None}
 
 
 def _forget_subclasses(replaced: type) -> None:

@@ -4,38 +4,31 @@ A client computes a class's stamp when it first sends the class, and then sends 
 the same definition, however the class changes later. Nodes compute the stamp of a class from an earlier release.
 Stamps are stored in logs and snapshots: changing how they are computed makes stored instances unequal to new ones.
 
-Closures and other globals do not count, because they can differ between two runs of an unchanged script.
+Closures and globals, including enums, do not count. They can differ between two runs of an unchanged script, and
+earlier releases ignore them, so counting them loses stored keys and makes replicas diverge in a rolling upgrade.
 """
 
 from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from enum import Enum
 from types import FunctionType, ModuleType
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, TypeAlias
 
 from rayraft.machine.arguments import PLAIN_TYPES
 from rayraft.machine.class_cache import cache_per_class
 from rayraft.machine.code import cloudpickle_private
 from rayraft.machine.code.fingerprint import bytecode_fingerprint
 from rayraft.machine.code.former_names import ModuleAndName
-from rayraft.machine.code.functions import closure_values, underlying_functions, used_globals
+from rayraft.machine.code.functions import underlying_functions
 from rayraft.machine.digest import digest_of
 
-# The digest of the class's body, then the module, name and digest of each enum that it uses.
-Stamp: TypeAlias = tuple[bytes, tuple[tuple[str, str, bytes], ...]]
-STAMP_ATTRIBUTE = "__rayraft_definition__"
+ClassDefinition: TypeAlias = tuple[Any, ...]
+STAMP_ATTRIBUTE = "__rayraft_definition__"  # holds the stamp and an unused item
 # A class's stamp and ID. If threads race to add them, the first entry wins.
-_first_sent: Callable[[type], list[tuple[Stamp, str]]] = cache_per_class(lambda cls: [])
-
-
-class ClassDefinition(NamedTuple):
-    """What equal classes share. Earlier releases compared only ``body``."""
-
-    body: tuple[Any, ...]
-    enums: tuple[Any, ...]
+_first_sent: Callable[[type], list[tuple[bytes, str]]] = cache_per_class(lambda cls: [])
 
 
 def with_stamp(cls: type, reduced: tuple[Any, ...]) -> tuple[Any, ...]:
@@ -49,7 +42,7 @@ def with_stamp(cls: type, reduced: tuple[Any, ...]) -> tuple[Any, ...]:
     stamp, class_id = sent[0]
     cloudpickle_private.add_class_id(cls, class_id)
     if not state[0].get("_is_protocol"):  # `isinstance` would require the attribute
-        state[0][STAMP_ATTRIBUTE] = stamp
+        state[0][STAMP_ATTRIBUTE] = stamp, ()
     return make, (*arguments, class_id, extra), state, *rest
 
 
@@ -60,10 +53,8 @@ def was_sent(cls: type) -> bool:
 def definition_of(cls: type, shipped: Mapping[ModuleAndName, type]) -> ClassDefinition | None:
     """Return None if the class cannot be compared. ``shipped`` classes count only by name, as upgrades change them."""
     stamps = [_stamp_of(each) for each in _ancestry(cls) if each is cls or shipped.get(_name(each)) is None]
-    bodies = [body for body, _ in stamps]
-    enums = tuple(enum for _, used in stamps for enum in used if shipped.get(enum[:2]) is None)
     names = cls.__qualname__, *map(_name, (cls, *cls.__bases__)), *getattr(cls, "_member_names_", ())
-    return ClassDefinition((*names, *bodies), enums) if all(bodies) else None
+    return (*names, *stamps) if all(stamps) else None
 
 
 def _name(cls: type) -> ModuleAndName:
@@ -80,17 +71,15 @@ def _ancestry(cls: type) -> list[type]:
     return [cls, *filter(_is_by_value, (*cls.__mro__[1:], *metaclass.__mro__))]
 
 
-def _known_stamp(cls: type) -> Stamp | None:
-    return vars(cls).get(STAMP_ATTRIBUTE) or (_first_sent(cls)[0][0] if was_sent(cls) else None)
-
-
-def _stamp_of(cls: type) -> Stamp:
-    if (known := _known_stamp(cls)) is not None:
-        return known
+def _stamp_of(cls: type) -> bytes:
+    if STAMP_ATTRIBUTE in vars(cls):
+        return bytes(vars(cls)[STAMP_ATTRIBUTE][0])
+    if sent := _first_sent(cls):
+        return sent[0][0]
     try:
-        return _body_digest(cls), tuple(sorted({(*_name(each), _body_digest(each)) for each in _used_enums(cls)}))
+        return _body_digest(cls)
     except Exception:  # an argument's default may be anything
-        return b"", ()
+        return b""
 
 
 def _attributes(cls: type) -> dict[str, Any]:
@@ -105,8 +94,6 @@ def _attributes(cls: type) -> dict[str, Any]:
 
 
 def _body_digest(cls: type) -> bytes:
-    if (known := _known_stamp(cls)) is not None:
-        return known[0]
     attributes = _attributes(cls)
     # Since Python 3.14, a copy has the annotations only if something has read them.
     fields = [*vars(cls).get("__annotations__", ())] if sys.version_info < (3, 14) else []
@@ -142,29 +129,3 @@ def _portable(value: Any, enclosing: tuple[int, ...] = ()) -> Any:
         slots = [getattr(value, name, None) for name in getattr(cls, "__slots__", ()) if not name.startswith("__")]
         return cls.__name__, _portable(slots or getattr(value, "__dict__", None), path)
     return value
-
-
-def _used_enums(cls: type) -> Iterator[type]:
-    """Yield the script's enums that a class's code can reach, except through mutable values, which may be caches.
-
-    Stored instances hold members of the old enum after it is edited, so they must keep their old methods too.
-    """
-    pending: list[Any] = [cls]
-    seen: dict[int, Any] = {}
-    while pending:
-        kind = type(value := pending.pop())
-        if kind in PLAIN_TYPES or id(value) in seen:
-            continue
-        seen[id(value)] = value
-        if issubclass(kind, Enum):
-            pending.append(kind)
-        elif issubclass(kind, (tuple, frozenset)):
-            pending += value
-        elif issubclass(kind, type) and _is_by_value(value):
-            if issubclass(value, Enum) and value is not cls:
-                yield value
-            pending += [*_ancestry(value), *_attributes(value).values()]
-        elif hasattr(kind, "__get__"):  # a function, or a wrapper such as `property`
-            for function in filter(_is_by_value, underlying_functions(value)):
-                variables = used_globals(function), closure_values(function), function.__kwdefaults__ or {}
-                pending += [function.__defaults__, *(each for scope in variables for each in scope.values())]

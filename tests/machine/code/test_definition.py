@@ -9,8 +9,8 @@ import cloudpickle
 import pytest
 
 from rayraft.machine import calls
-from rayraft.machine.code.definition import definition_of
 from rayraft.machine.moment import APPLY_CONTEXT
+from rayraft.machine.requests import LATEST_RULES
 from tests.machine.code.support import Client, Node, processes  # noqa: F401
 from tests.machine.support import saved
 from tests.releases.stamps import KINDS, VALUES
@@ -30,13 +30,6 @@ class Line:
     def is_paid(self):
         return self.status is Status.PAID
 
-BILLED = (Status.PAID,)
-
-def price(line):
-    match line:
-        case Line():
-            return 100
-
 @dataclass(frozen=True)
 class Order:
     line: object
@@ -44,7 +37,6 @@ class Order:
     def amount(self):
         return AMOUNT
 """
-ORDER = "Order(Line(Status.PAID))"
 PER_RUN = """
 import enum
 from dataclasses import dataclass
@@ -65,38 +57,40 @@ def main(started={rate}):
 """
 
 
-@pytest.mark.parametrize(
-    "amount",
-    [
-        "100 * (self.line.status is Status.PAID)",
-        "100 * (self.line.status in BILLED)",
-        "100 * Line.is_paid(self.line)",
-        "100 * isinstance(self.line, Line)",
-        "price(self.line)",
-    ],
-)
-def test_stored_objects_keep_their_behavior_when_an_enum_is_edited(amount: str) -> None:
-    script, node = ORDERS.replace("AMOUNT", amount), Node()
-    node.run(Client(script=script).call("add", ORDER))
+def test_instances_stay_equal_when_an_enum_that_their_methods_use_is_edited() -> None:
+    script, node = ORDERS.replace("AMOUNT", "len(Status)"), Node()
+    node.run(Client(script=script).call("add", "Order(1)"))
     edited = Client(script=script.replace("# more members", "SENT = 2"))
     for each in (Node(saved(node.machine)), node):
-        each.run(edited.call("add", ORDER))
-        assert each.ask(edited.call("amounts")) == [100, 100]
+        assert each.run(edited.call("add", "Order(1)")) == (2, 2)
+
+
+def test_instances_stay_equal_when_a_global_is_an_enum_member_in_only_one_run() -> None:
+    script, node = ORDERS.replace("AMOUNT", "MODE is None") + "MODE = Status.PAID if {rate} else None", Node()
+    assert [node.run(Client(run, script=script).call("add", "Order(1)")) for run in range(2)] == [(True, 1), (False, 2)]
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_replicas_agree_across_a_rolling_upgrade(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    rng, script = random.Random(seed), ORDERS.replace("AMOUNT", "len(Status)") + "class Rush(Order): pass"
+    clients = [Client(script=script.replace("# more members", more)) for more in ("", "SENT = 2") * 2]
+    stampers = {client: rng.choice([calls.with_stamp, lambda cls, reduced: reduced]) for client in clients}
+    nodes, stored = [Node(), Node()], list[str]()
+    for rules in [0] * rng.randint(1, 8) + [LATEST_RULES] * 8:
+        client, value = rng.choice(clients), rng.choice(["Order(1)", "Rush(1)", "Order(Line(1))"])
+        monkeypatch.setattr(APPLY_CONTEXT, "rules", rules)
+        monkeypatch.setattr(calls, "with_stamp", stampers[client])
+        stored.append(value)
+        running, restored = (node.run(client.call("add", value)) for node in nodes)
+        assert running == restored
+        assert running[1] == stored.count(value)
+        nodes[1] = Node(saved(rng.choice(nodes).machine))
 
 
 def test_instances_stay_equal_when_a_class_that_they_only_call_is_edited() -> None:
     script, node = ORDERS.replace("AMOUNT", "Line(None).is_paid()"), Node()
     for count, text in enumerate([script, script.replace(" is Status", " == Status")], 1):
         assert node.run(Client(script=text).call("add", "Order(1)")) == (False, count)
-
-
-def test_upgrade_of_a_shipped_enum_does_not_change_the_definitions_that_use_it() -> None:
-    scopes = [Client(script=ORDERS.replace("# more members", more)).scope for more in ("", "SENT = 2")]
-    for scope in scopes:
-        calls.encode_call("add", (scope["Line"],), {})
-    shipped = {("__main__", "Status"): scopes[1]["Status"]}
-    assert len({definition_of(scope["Line"], {}) for scope in scopes}) == 2
-    assert len({definition_of(scope["Line"], shipped) for scope in scopes}) == 1
 
 
 def test_values_that_differ_between_runs_do_not_make_instances_unequal() -> None:
