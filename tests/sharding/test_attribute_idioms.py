@@ -10,7 +10,7 @@ from rayraft import BadCall
 from tests.sharding.test_attributes import KEYS, Object
 
 SOURCE = """
-import collections, heapq, rayraft
+import collections, heapq, logging, rayraft
 
 class Tally:
     def __init__(self, counts):
@@ -22,6 +22,75 @@ class Tally:
     def hit(self, key):
         self.counts[key] = self.counts.get(key, 0) + 1
         return self.counts[key]
+
+class Limiter(Tally):
+    def check(self, key):
+        if self.hit(key) > 9:
+            raise ValueError
+
+    def stamp(self, rows, key):
+        rows[key] = self.hit("all")
+
+    def announce(self, key):
+        rayraft.emit(key, self.hit("all"))
+
+    def open(self, key):
+        self.counts[key] = 0
+
+    def bump(self, key):
+        self.counts[key] += 1
+
+class Gate(Tally):
+    def __call__(self, key):
+        assert self.hit(key) < 9
+
+class Seen(set):
+    def once(self, key):
+        if key in self:
+            raise ValueError
+        self.add(key)
+
+class Box:
+    def __init__(self, inner):
+        self.inner = inner
+
+    def forward(self, key):
+        self.inner.check(key)
+
+class Writer:
+    def __init__(self, rows):
+        self.rows, self.number = rows, 0
+
+    def write(self, key):
+        self.number += 1
+        self.rows[key] = self.number
+
+class Wallet:
+    def __init__(self, left):
+        self.left = left
+
+    def spend(self):
+        self.left -= 1
+
+    @staticmethod
+    def verify(count):
+        check_count(count)
+
+def check_count(count):
+    if count > 99:
+        raise ValueError
+
+def copy_to(number, rows, key):
+    rows[key] = number
+
+def count(counts, key):
+    counts[key] = counts.get(key, 0) + 1
+
+def number(shop, key):
+    shop.rows[key] = shop.x
+
+def note(shop):
+    logging.debug("%s", len(shop.rows))
 
 @rayraft.by_key("rows")
 class Shop:
@@ -41,6 +110,9 @@ class Shop:
 
     def save(self, key, value):
         self.rows[key] = value
+
+    def open(self, key):
+        self.x[key] = 0
 """
 DEPENDENCIES = {
     "returned sequence": ("0", "self.x += 1; return self.x"),
@@ -57,7 +129,26 @@ DEPENDENCIES = {
     "limit": ("0", "if self.x > 99: raise ValueError\nself.x += 1"),
     "index with removal": ("collections.defaultdict(set)", "self.x['new'].discard(key); self.x['paid'].add(key)"),
     "helper": ("Tally({})", "return self.x.hit(key)"),
+    "helper that raises": ("Limiter({})", "self.x.check(key)"),
+    "aliased helper": ("Limiter({})", "limiter = self.x; limiter.check(key)"),
+    "nested helper": ("[Box(Limiter({}))]", "self.x[0].forward(key)"),
+    "callable helper": ("Gate({})", "self.x(key)"),
+    "container subclass": ("Seen()", "self.x.once(key)"),
+    "helper that changes an argument": ("Limiter({})", "self.x.stamp(self.rows, key)"),
+    "helper that emits": ("Limiter({})", "self.x.announce(key)"),
+    "helper that holds the rows": ("Writer(self.rows)", "self.x.write(key)"),
+    "helper with required entries": ("Limiter({})", "self.x.open(key); self.x.bump(key)"),
+    "required entries": ("{}", "self.open(key); self.x[key] += 1"),
+    "function that raises": ("0", "self.x += 1; check_count(self.x)"),
+    "static method that raises": ("0", "self.x += 1; Wallet.verify(self.x)"),
+    "function that changes an argument": ("0", "self.x += 1; copy_to(self.x, self.rows, key)"),
+    "function that gets the object": ("0", "self.x += 1; number(self, key)"),
+    "emitted sequence": ("0", "self.x += 1; rayraft.emit('orders', self.x)"),
+    "getattr": ("0", "self.x += 1; return getattr(self, 'x')"),
+    "computed name": ("0", "self.x += 1; name = 'x'; return vars(self)[name]"),
     "opening balance": ("1000", "self.x -= 1"),
+    "opening balance in a dict": ("{'credits': 1000}", "self.x['credits'] -= 1"),
+    "opening balance in a helper": ("Wallet(1000)", "self.x.spend()"),
 }
 STATISTICS = {
     "sum of rows": ("0", "self.x += self.rows[key] + 1"),
@@ -67,6 +158,13 @@ STATISTICS = {
     "append-only index": ("{}", "keys = self.x.setdefault(len(key), []); keys.append(key)"),
     "heap": ("[]", "heapq.heappush(self.x, key)"),
     "helper": ("Tally({})", "self.x.hit('all')"),
+    "helper whose other methods raise": ("Limiter({})", "self.x.hit(key)"),
+    "Counter": ("collections.Counter()", "self.x.update([key]); self.x[key] += 1"),
+    "guarded entries": ("{}", "self.x.setdefault(key, 0); self.x[key] += 1"),
+    "function that counts": ("{}", "count(self.x, key)"),
+    "logged count": ("0", "self.x += 1; logging.debug('%d', self.x)"),
+    "next to a function that raises": ("0", "check_count(len(key)); self.x += 1"),
+    "next to a function that gets the object": ("0", "note(self); self.x += 1"),
 }
 
 

@@ -29,7 +29,7 @@ ATOMS: Final = (type(None), Number, str, bytes, range, Enum, date, time, timedel
 _ACCESSORS: Final = frozenset({"get", "keys", "values", "items", "copy", "index", "count", "irange"})
 _MUTATORS: Final = {name for kind in _CONTAINERS for name in dir(kind)} - {*dir(frozenset), *_ACCESSORS}
 _PURE_BUILTINS: Final = frozenset({"len", "sum", "min", "max", "any", "all", "sorted", "list", "dict", "set", "tuple"})
-_DYNAMIC_NAMES: Final = frozenset({"getattr", "setattr", "delattr", "vars", "__dict__", "__setattr__"})
+DYNAMIC_NAMES: Final = frozenset({"getattr", "setattr", "delattr", "vars", "__dict__", "__setattr__"})
 _LOADS: Final = ("LOAD_ATTR", "LOAD_METHOD", "LOAD_SUPER")
 _STORES: Final = ("STORE_ATTR", "DELETE_ATTR")
 _ITEM_STORES: Final = ("STORE_SUBSCR", "DELETE_SUBSCR", "STORE_SLICE")
@@ -51,16 +51,16 @@ class AttributeUse:
         self.escape_depths: dict[str, int] = {}  # by attribute: the outermost level that reaches unknown code
         self.computed: set[str] = set()  # attributes that are assigned anything but an argument or a constant
         self._stored_elsewhere: set[str] = set()  # on an object that may or may not be ``self``
-        self._is_dynamic = False
+        self.is_dynamic = False  # whether attributes are looked up by name, or the object is passed on
         self._calls: dict[str, set[str]] = {}  # by attribute: the methods that are called on it
         self._depths_without_calls: dict[str, int] = {}
         self.codes: list[CodeType] = []
-        seen: set[FunctionType] = set()
+        self.functions: set[FunctionType] = set()
         functions = [function for name in methods for function in functions_for_attribute(cls, name)]
         for function in functions:  # grows during iteration
-            if function in seen:
+            if function in self.functions:
                 continue
-            seen.add(function)
+            self.functions.add(function)
             called = [*used_globals(function).values(), *closure_values(function).values()]
             functions += [each for each in called if isinstance(each, FunctionType) and not _is_ours(each)]
             for code in nested_code_objects(function.__code__):
@@ -70,7 +70,7 @@ class AttributeUse:
 
     def _scan(self, code: CodeType, *, is_method: bool) -> None:
         steps = [each for each in dis.get_instructions(code) if each.opname != "EXTENDED_ARG"]
-        self._is_dynamic |= is_method and not _DYNAMIC_NAMES.isdisjoint(code.co_names)
+        self.is_dynamic |= is_method and not DYNAMIC_NAMES.isdisjoint(code.co_names)
         for position, step in enumerate(steps):
             if step.opname in _STORES:
                 if stores_on_self(steps, position):
@@ -91,9 +91,11 @@ class AttributeUse:
                     others[step.argval] = min(depth, others.get(step.argval, _NEVER))
                 if depth == _WRITTEN:
                     self.computed.add(step.argval)
+            elif is_method and step.opname.startswith("LOAD_FAST") and step.argval[:1] == ("self",):
+                self.is_dynamic = True  # since Python 3.13, one instruction loads it with the next argument
             elif is_method and loads_self(step) and step.argval not in code.co_cellvars:
                 # The object itself is passed on, to code that may not be among the scanned functions.
-                self._is_dynamic |= not steps[position + 1].opname.startswith((*_LOADS, *_STORES, "COPY", "DUP_TOP"))
+                self.is_dynamic |= not steps[position + 1].opname.startswith((*_LOADS, *_STORES, "COPY", "DUP_TOP"))
 
     def access(self, name: str, value: Any) -> Access:
         """Return what the methods may do to the attribute ``name`` while it holds ``value``."""
@@ -105,7 +107,7 @@ class AttributeUse:
         if depth is not None and _is_mutable(value, depth):
             own_methods = AttributeUse(type(value), self.escape_depths)
             return Access.WRITE if _WRITTEN in own_methods.escape_depths.values() else Access.MAY_WRITE
-        if self._is_dynamic or name in self._stored_elsewhere:
+        if self.is_dynamic or name in self._stored_elsewhere:
             return Access.MAY_WRITE
         return Access.NONE if depth is None else Access.READ
 
@@ -127,7 +129,7 @@ def _are_read_only(methods: set[str], helper: Any) -> bool:
     if isinstance(helper, _CONTAINERS) or not all(any(functions_for_attribute(type(helper), each)) for each in methods):
         return False
     use = AttributeUse(type(helper), methods)
-    if use._is_dynamic or use._stored_elsewhere or _WRITTEN in use.escape_depths.values():
+    if use.is_dynamic or use._stored_elsewhere or _WRITTEN in use.escape_depths.values():
         return False
     if any(ismethoddescriptor(getattr(type(helper), name, None)) for name in use.escape_depths):  # a base class in C
         return False

@@ -16,9 +16,9 @@ from rayraft.machine.sharding.attributes.access import ATOMS
 from rayraft.machine.sharding.attributes.copies import value_digest
 
 
-def mutable_parts(value: Any, boundary: Collection[int]) -> set[int]:
-    """Return the IDs of the mutable objects in ``value``, without looking into those in ``boundary``."""
-    found: set[int] = set()
+def mutable_parts(value: Any, boundary: Collection[int]) -> dict[int, Any]:
+    """Return the mutable objects in ``value`` by ID, without looking into those in ``boundary``."""
+    found: dict[int, Any] = {}
     pending = [value]
     while pending:
         part = pending.pop()
@@ -27,7 +27,7 @@ def mutable_parts(value: Any, boundary: Collection[int]) -> set[int]:
         elif isinstance(part, MethodType):
             pending.append(part.__self__)
         elif id(part) not in found and not isinstance(part, (*ATOMS, FunctionType, ModuleType)):
-            found.add(id(part))
+            found[id(part)] = part
             if id(part) not in boundary and not isinstance(part, DiskDict):
                 pending += attributes_of(part).values()
                 if isinstance(part, (dict, list, set, deque)):
@@ -45,7 +45,7 @@ def row_holders(objects: Collection[Any], containers: Collection[str]) -> dict[i
 
 def digest_without_rows(value: Any, holders: dict[int, str]) -> bytes:
     """Hash a value, but not the rows that it refers to, which move with their keys."""
-    if not mutable_parts(value, holders).isdisjoint(holders):
+    if not mutable_parts(value, holders).keys().isdisjoint(holders):
         with suppress(Exception), current_rows(None):  # what cannot be copied counts as changed along with the rows
             return value_digest(copy.deepcopy(value, dict(holders)))
     return value_digest(value)

@@ -6,17 +6,29 @@ import dis
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
+from itertools import pairwise
 from types import CodeType
-from typing import Final
+from typing import Final, NamedTuple
 
 from rayraft.machine.code.functions import functions_for_attribute
-from rayraft.machine.sharding.attributes.access import is_mutated, loads_self, stores_on_self
+from rayraft.machine.sharding.attributes.access import DYNAMIC_NAMES, is_mutated, loads_self, stores_on_self
 
 OUTCOME: Final = "<outcome>"  # a result, an exception, an argument of another method, or whether an entry is removed
 _BRANCHES: Final = ("POP_JUMP", "FOR_ITER")
 _EXITS: Final = ("RETURN_VALUE", "RETURN_CONST", "RAISE", "YIELD")
 _ENDS: Final = ("STORE_", "DELETE_", "POP_TOP", *_BRANCHES, *_EXITS)
 _REMOVALS: Final = frozenset({"remove", "discard", "pop", "difference_update"})
+_EVERY_ATTRIBUTE: Final = "<every attribute>"  # read by a statement that looks one up by a computed name
+_SERVICES: Final = frozenset({"emit", "after", "on_process_exit"})  # rayraft's functions with a visible effect
+_LOOKUPS: Final = ("BINARY_SUBSCR", "COPY", "DUP_TOP_TWO")  # the last two begin an augmented assignment
+_GUARDS: Final = frozenset({"get", "setdefault"})
+
+
+class Callees(NamedTuple):
+    """The names of the functions that affect their caller in another way than by a return value."""
+
+    with_side_exit: set[str]
+    mutating: set[str]
 
 
 @dataclass
@@ -31,11 +43,24 @@ class _Statement:
 class DataFlow:
     """The data and control dependencies in some methods, regardless of the order of their statements."""
 
-    def __init__(self, cls: type, codes: Iterable[CodeType], *, with_branches: bool = True) -> None:
-        self._cls = cls
+    def __init__(
+        self,
+        cls: type,
+        codes: Iterable[CodeType],
+        callees: Callees | None = None,
+        *,
+        with_branches: bool = True,
+        self_escapes: bool = False,
+    ) -> None:
+        """If ``self_escapes``, any variable may be the object."""
+        self._cls, self._callees, self._self_escapes = cls, callees or Callees(set(), set()), self_escapes
         self._edges: defaultdict[str, set[str]] = defaultdict(set)
+        self.has_side_exit = False  # whether any code raises, or calls one of `_SERVICES`
+        self.mutates_arguments = False
+        self.unguarded_lookups: set[str] = set()  # attributes that are indexed without a check for the key
         for code in codes:
             statements = list(self._statements(code))
+            self.unguarded_lookups |= _unguarded_lookups(statements)
             for position, statement in enumerate(statements):
                 controlled = _controlled_by(statement.steps[-1], statements[position + 1 :]) if with_branches else []
                 for name in statement.reads:
@@ -43,7 +68,7 @@ class DataFlow:
 
     def affected_by(self, *names: str) -> set[str]:
         found: set[str] = set()
-        pending = list(names)
+        pending = [*names, _EVERY_ATTRIBUTE]
         while pending:
             new = self._edges[pending.pop()] - found
             found |= new
@@ -54,6 +79,7 @@ class DataFlow:
         steps, start = list(_instructions(code)), 0
         origins: defaultdict[str, set[str]] = defaultdict(set)  # what a variable may be a part of
         reads: set[str] = set()
+        arguments = {f"{'' if name in code.co_cellvars else id(code)}.{name}" for name in _parameters(code)}
         for end, last in enumerate(steps):
             if not last.opname.startswith(_ENDS):
                 continue
@@ -61,31 +87,83 @@ class DataFlow:
             loaded = {at: name for at in range(len(own)) if (name := _loaded_name(code, own, at))}
             is_bare_store = last.opname.startswith("STORE_") and all(map(loads_self, own[:-1]))
             reads = reads if is_bare_store else {*loaded.values()}  # a loop variable, or one of several targets
+            names = {step.argval for step in own if step.opname in ("LOAD_GLOBAL", "LOAD_DEREF") or _is_attribute(step)}
+            if self._self_escapes:
+                reads = reads | _indirect_reads(own, names)
             writes = {name for at, name in loaded.items() if is_mutated([*own[at + 1 :], last])}
             if last.opname == "POP_TOP" and not writes:  # a call may change its receiver or its first argument
                 writes.update([*loaded.values()][:1])
+            if names & self._callees.mutating:
+                writes.update(name for name in reads if "." not in name or origins[name])
             writes = writes.union(*(origins[name] for name in writes))
+            if not arguments.isdisjoint(writes):
+                self.mutates_arguments = True
+                if self._self_escapes and "self" not in (*code.co_varnames, *code.co_freevars):
+                    writes.add(OUTCOME)  # the argument may be the object
             if last.opname in ("STORE_FAST", "STORE_DEREF"):
                 writes.add(variable := _variable(code, last))
                 for first in [*loaded.values()][:1] or reads:
                     origins[variable] |= {first, *origins[first]}
             elif last.opname == "STORE_ATTR" and stores_on_self(steps, end):
                 writes.add(last.argval)
-            if self._affects_outcome(own, reads):
+            has_side_exit = last.opname.startswith("RAISE") or bool(names & (_SERVICES | self._callees.with_side_exit))
+            self.has_side_exit |= has_side_exit
+            if has_side_exit or self._affects_outcome(own, reads):
                 writes.add(OUTCOME)
             yield _Statement(own, reads, writes)
 
     def _affects_outcome(self, steps: list[dis.Instruction], reads: set[str]) -> bool:
         last = steps[-1].opname
         if last.startswith(_EXITS):
-            return last.startswith("RAISE") or any(step.argval is not None for step in steps[-2:]) or bool(reads)
-        methods = {step.argval for step in steps if step.opname in ("LOAD_ATTR", "LOAD_METHOD")}
+            return any(step.argval is not None for step in steps[-2:]) or bool(reads)
+        methods = {step.argval for step in steps if _is_attribute(step)}
         if (last == "DELETE_SUBSCR" or methods & _REMOVALS) and any("." in name for name in reads):
             return True
         for position, step in enumerate(steps):
-            if step.opname in ("LOAD_ATTR", "LOAD_METHOD") and any(functions_for_attribute(self._cls, step.argval)):
+            if _is_attribute(step) and any(functions_for_attribute(self._cls, step.argval)):
                 return position == 1 and loads_self(steps[0])
         return False
+
+
+def _parameters(code: CodeType) -> set[str]:
+    return {*code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]} - {"self"}
+
+
+def _indirect_reads(steps: list[dis.Instruction], names: set[str]) -> set[str]:
+    """Return the attributes that a statement may read through another variable than ``self``, or dynamically."""
+    reads = {step.argval for owner, step in pairwise(steps) if _is_variable(owner) and _is_attribute(step)}
+    for position, step in enumerate(steps):
+        if loads_self(step) and names & DYNAMIC_NAMES:
+            following = steps[position + 1]
+            if following.opname == "LOAD_CONST":
+                reads.add(str(following.argval))
+            elif not _is_attribute(following) or following.argval in DYNAMIC_NAMES:
+                reads.add(_EVERY_ATTRIBUTE)
+    return reads
+
+
+def _unguarded_lookups(statements: list[_Statement]) -> set[str]:
+    """Return the attributes in which a function looks up a variable's value, and so may raise KeyError."""
+    indexed, guarded = set[str](), set[str]()
+    for steps in (statement.steps for statement in statements):
+        for position, (step, first) in enumerate(pairwise(steps)):
+            second = steps[min(position + 2, len(steps) - 1)]
+            if not _is_attribute(step):
+                continue
+            is_write = _is_variable(first) and second.opname == "STORE_SUBSCR"
+            if is_write or first.opname == "CONTAINS_OP" or (_is_attribute(first) and first.argval in _GUARDS):
+                guarded.add(step.argval)
+            elif _is_variable(first) and (second.opname in _LOOKUPS or second.argrepr == "[]"):
+                indexed.add(step.argval)
+    return indexed - guarded
+
+
+def _is_variable(step: dis.Instruction) -> bool:
+    return step.opname.startswith(("LOAD_FAST", "LOAD_DEREF"))
+
+
+def _is_attribute(step: dis.Instruction) -> bool:
+    return step.opname in ("LOAD_ATTR", "LOAD_METHOD")
 
 
 def _instructions(code: CodeType) -> Iterator[dis.Instruction]:
@@ -106,9 +184,9 @@ def _variable(code: CodeType, step: dis.Instruction) -> str:
 
 def _loaded_name(code: CodeType, steps: list[dis.Instruction], position: int) -> str:
     step = steps[position]
-    if step.opname.startswith(("LOAD_FAST", "LOAD_DEREF")):
+    if _is_variable(step):
         return "" if loads_self(step) else _variable(code, step)
-    if step.opname in ("LOAD_ATTR", "LOAD_METHOD"):
+    if _is_attribute(step):
         before = [each for each in steps[:position] if each.opname not in ("COPY", "DUP_TOP")]
         return step.argval if before and loads_self(before[-1]) else ""
     return ""

@@ -9,11 +9,13 @@ from math import inf
 from typing import Any, Final
 
 from rayraft.errors import BadCall
+from rayraft.machine.code.layout import attributes_of
 from rayraft.machine.marks import marked_methods, method_route
-from rayraft.machine.sharding.attributes.access import Access, AttributeUse
+from rayraft.machine.sharding.attributes.access import ATOMS, Access, AttributeUse
 from rayraft.machine.sharding.attributes.aliases import digest_without_rows, mutable_parts, row_holders
 from rayraft.machine.sharding.attributes.copies import MISSING, unpartitioned_attributes
 from rayraft.machine.sharding.attributes.flow import OUTCOME, DataFlow
+from rayraft.machine.sharding.attributes.helpers import callees_of, have_effects
 from rayraft.machine.sharding.attributes.initial import InitialValues, is_empty
 from rayraft.machine.sharding.moves.partitions import containers_of
 
@@ -54,6 +56,11 @@ class AttributeRoles:
     def _second_initial(self) -> InitialValues:
         return self._construct()
 
+    @cached_property
+    def _keyed_flow(self) -> DataFlow:
+        use = self._keyed_methods
+        return DataFlow(type(self._object), use.codes, callees_of(use.functions), self_escapes=use.is_dynamic)
+
     def names(self, *roles: AttributeRole) -> list[str]:
         return [name for name, role in self.roles.items() if role in roles]
 
@@ -78,9 +85,17 @@ class AttributeRoles:
     def _can_restart(self, name: str) -> bool:
         """Return whether the keys that move to a new shard can do with the initial value of a per-shard attribute."""
         affected, initial = self._keyed_flow.affected_by(name), self.initial.values.get(name)
+        value = self.values[name]
         if not affected.isdisjoint({OUTCOME, *containers_of(self._object)}):
             return False  # a sequence number, or entries that stay behind
-        if self._is_only_shard and name in affected and type(initial) in (int, float) and 0 < (initial or 0) < inf:
+        has_new_entries = type(value) is dict and value.keys() - _parts_by_key(initial).keys()
+        if has_new_entries and name in self._keyed_flow.unguarded_lookups:
+            return False  # a moved key's entry would be missing
+        holders = row_holders([self._object], containers_of(self._object))
+        parts = mutable_parts(value, holders)
+        if not holders.keys().isdisjoint(parts) or have_effects(parts.values(), self._keyed_methods.codes):
+            return False
+        if self._is_only_shard and (name in affected if _is_balance(initial) else _has_used_balance(initial, value)):
             return False  # an opening balance would count once per shard
         return self.initial.is_certain(name)
 
@@ -88,7 +103,7 @@ class AttributeRoles:
         """Give changed attributes that share an object one role, since it cannot be both copied and reset."""
         holders = row_holders([self._object], containers_of(self._object))
         parts = {
-            name: mutable_parts(value, holders) - holders.keys()
+            name: mutable_parts(value, holders).keys() - holders.keys()
             for name, value in self.values.items()
             if self.digests[name] != self._digest(self.initial.values.get(name, MISSING))
         }
@@ -119,7 +134,6 @@ class AttributeRoles:
         commands = {name for name, mark in marks.items() if mark.is_command}
         self._keyed_commands = AttributeUse(cls, keyed & commands)
         self._keyed_methods = AttributeUse(cls, keyed)
-        self._keyed_flow = DataFlow(cls, self._keyed_methods.codes)
         self._all_methods = AttributeUse(cls, marks)
         self._broadcasts = [
             (AttributeUse(cls, [name]), bool(route.parameters))
@@ -188,3 +202,27 @@ class AttributeRoles:
             if is_empty(initial) and (self.initial.is_exact or is_unused)
             else AttributeRole.AMBIGUOUS
         )
+
+
+def _is_balance(value: Any) -> bool:
+    return type(value) in (int, float) and 0 < value < inf
+
+
+def _has_used_balance(initial: Any, value: Any) -> bool:
+    """Return whether a positive number inside an initial value has changed since."""
+    pairs, seen = [(initial, value)], set[int]()
+    for before, now in pairs:  # grows during iteration
+        if _is_balance(before):
+            if type(now) in (int, float) and now != before:
+                return True
+        elif not isinstance(before, ATOMS) and id(before) not in seen:
+            seen.add(id(before))
+            current = _parts_by_key(now)
+            pairs += [(part, current.get(key)) for key, part in _parts_by_key(before).items()]
+    return False
+
+
+def _parts_by_key(value: Any) -> dict[Any, Any]:
+    if isinstance(value, (list, tuple)):
+        return dict(enumerate(value))
+    return value if isinstance(value, dict) else attributes_of(value)
