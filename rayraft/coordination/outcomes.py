@@ -13,7 +13,6 @@ import traceback
 from collections.abc import Callable, Iterable
 from functools import cache, partial
 from pathlib import Path
-from types import MemberDescriptorType
 from typing import Any, Final, NamedTuple, NoReturn, TypeAlias
 
 from rayraft.client.config import DEFAULT_MAX_CALL_BYTES
@@ -23,6 +22,8 @@ from rayraft.errors import BadCall, CommandFailed, FlowStopped, Unreadable
 from rayraft.machine.arguments import PLAIN_TYPES, pickle_value
 from rayraft.machine.code.unpickling import loads_result
 from rayraft.machine.coordination.retries import MAX_ERROR
+from rayraft.machine.fidelity.fallback import without_fallback
+from rayraft.machine.fidelity.subclasses import exception_fields
 
 Serializer: TypeAlias = Callable[[Any], bytes]
 DEFAULT_MAX_PAYLOAD_BYTES = 16 << 20  # less than for other calls, because a history stays in every node's memory
@@ -211,7 +212,9 @@ def _pack_chain(error: BaseException, dumps: Serializer, outer: BaseException | 
     nodes, lost = [], ""
     for each in errors:  # the list grows during iteration
         members = [link(member) for member in each.exceptions] if isinstance(each, _EXCEPTION_GROUPS) else None
-        if (data := _pack_single_error(each, dumps)) is None:
+        with without_fallback():  # a client on another version of Python has none
+            data = _pack_single_error(each, dumps)
+        if data is None:
             substitute, lost = CommandFailed(traceback_of(each)), lost or type(each).__name__
             vars(substitute)[LOST_TYPE_ATTRIBUTE] = type(each).__name__
             data = pickle_value(substitute)
@@ -234,7 +237,7 @@ def _pack_single_error(error: BaseException, dumps: Serializer, enclosing: tuple
         attributes = {name: part(value) for name, value in vars(error).items()}
         if isinstance(error, _EXCEPTION_GROUPS):
             return dumps((type(error), error.message, attributes))
-        slots = {name: part(value) for name, value in _slot_attributes(error).items()}
+        slots = {name: part(value) for name, value in exception_fields(error).items()}
         return dumps(_PicklesAsCall(rebuild_error, type(error), tuple(map(part, error.args)), attributes, slots))
 
     for pack_it in (in_parts,) if isinstance(error, _EXCEPTION_GROUPS) else (partial(dumps, error), in_parts):
@@ -249,16 +252,9 @@ def _pack_single_error(error: BaseException, dumps: Serializer, enclosing: tuple
     return usable
 
 
-def _slot_attributes(error: BaseException) -> dict[str, Any]:
-    """Return the attributes of an error that are not in its ``__dict__``, such as ``errno``."""
-    members = [each for base in type(error).__mro__ for each in vars(base).values()]
-    names = [each.__name__ for each in members if type(each) is MemberDescriptorType]
-    return {name: value for name in names if name[:2] != "__" and (value := getattr(error, name, None)) is not None}
-
-
 def _is_faithful_copy(copy: Any, error: BaseException) -> bool:
     def shape(each: Any) -> Any:
-        parts = dict(enumerate(each.args)) | vars(each) | _slot_attributes(each)
+        parts = dict(enumerate(each.args)) | vars(each) | exception_fields(each)
         return type(each), str(each), {name: type(part) not in PLAIN_TYPES or (part,) for name, part in parts.items()}
 
     return bool(shape(copy) == shape(error))

@@ -35,10 +35,11 @@ from rayraft.machine.arguments import (
 from rayraft.machine.code import cloudpickle_private
 from rayraft.machine.code.by_value import reduce_with_slots
 from rayraft.machine.code.canonical import Purpose
-from rayraft.machine.code.definition import with_stamp
+from rayraft.machine.code.definition import resolve_namesakes, was_sent, with_stamp
 from rayraft.machine.code.former_names import ModuleAndName
 from rayraft.machine.code.unpickling import loads_call, loads_own_state, loads_result
 from rayraft.machine.error_text import describe_pickled_error
+from rayraft.machine.fidelity.fallback import without_fallback
 from rayraft.machine.parts import Part, PartList
 from rayraft.machine.sealed import Sealed
 from rayraft.machine.yielding import gil_yielding_stream
@@ -118,7 +119,8 @@ class Raised:
     def error(self) -> BaseException:
         error: BaseException
         try:
-            error = loads_result(self.pickled)
+            with without_fallback():  # the node has loaded it, so the caller's class is a different one
+                error = loads_result(self.pickled)
         except Unreadable as cause:
             error = self.substitute()
             error.__cause__ = cause
@@ -187,6 +189,7 @@ class PickledParts:
 
 class _ArgumentPartsPickler(ValuePickler):
     parts: PartList | None = None  # the output, while it refers to buffers
+    script_classes: dict[int, tuple[type, bool]]  # by ID; see `resolve_namesakes`
 
     def reducer_override(self, obj: Any) -> Any:
         if self.parts is not None and not self.parts.before_reducing(type(obj)):
@@ -195,6 +198,7 @@ class _ArgumentPartsPickler(ValuePickler):
             return NotImplemented
         reduced = super().reducer_override(obj)
         if type(reduced) is tuple and reduced[-1] is cloudpickle_private.class_setstate:
+            self.script_classes.setdefault(id(obj), (obj, was_sent(obj)))
             return with_stamp(obj, reduced)
         return reduced
 
@@ -235,11 +239,16 @@ def encode_call(
             raise BadCall(
                 f"an argument of {method}() is too large to send ({error}). Split it across several calls"
             ) from error
-    parts = PartList()
     try:
-        pickler = (_PlainScalarPickler if PLAIN_SCALARS in sealed else _ArgumentPartsPickler)(parts, PICKLE_PROTOCOL)
-        pickler.parts = parts
-        pickler.dump((method, args, kwargs))
+        for _ in range(2):
+            parts = PartList()
+            pickler = (_PlainScalarPickler if PLAIN_SCALARS in sealed else _ArgumentPartsPickler)(
+                parts, PICKLE_PROTOCOL
+            )
+            pickler.parts, pickler.script_classes = parts, {}
+            pickler.dump((method, args, kwargs))
+            if len(pickler.script_classes) < 2 or not resolve_namesakes([*pickler.script_classes.values()]):
+                break
         if (size := sum(map(len, parts))) > LARGE_CALL_BYTES:
             return join([_BINARY_HEADER.pack(_BINARY_TAG, size), *parts])
     except Exception as error:

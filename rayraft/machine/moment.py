@@ -1,52 +1,24 @@
-"""The apply context: log time, timers, the change feed and fencing tokens for a user's methods."""
+"""Log time, timers, the change feed and fencing tokens for a user's methods."""
 
 from __future__ import annotations
 
 import inspect
 import threading
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from numbers import Real
 from typing import Any
 
 from rayraft.errors import BadCall
+from rayraft.machine.apply_context import APPLY_CONTEXT as APPLY_CONTEXT
 from rayraft.machine.calls import encode_call
-from rayraft.machine.code.canonical import Purpose
 from rayraft.machine.disk.rows import CURRENT
 from rayraft.machine.feed import encode_value
-from rayraft.machine.requests import CLASS_RULES, TIMER_RULES
+from rayraft.machine.requests import TIMER_RULES
 from rayraft.machine.services import Services
 from rayraft.machine.timer_target import scheduled_method_name
 from rayraft.machine.timers import AtEnd, Timer
 from rayraft.parameters import Duration, to_seconds
-
-
-class ApplyContext:
-    """The context of the command or query that is running. A node runs one at a time."""
-
-    __slots__ = ("bootstrap_time", "leader_validated_calls", "rules", "services", "time")
-
-    def __init__(self) -> None:
-        self.time: int | None = None  # log time in ms; None outside a node
-        self.bootstrap_time = 0  # Unix time in s of the group's bootstrap, restore or recovery; 0 if unknown
-        self.rules = 0  # those of the command's `CommandBatch`
-        self.services: Services | None = None  # set only while a command runs
-        self.leader_validated_calls = False  # the leader was able to unpickle the command's arguments
-
-    @property
-    def command_purpose(self) -> Purpose:
-        """How the running command treats the script classes in its arguments."""
-        return Purpose.COMMAND if self.rules >= CLASS_RULES else Purpose.LEGACY_COMMAND
-
-    @contextmanager
-    def during_init(self) -> Iterator[None]:
-        """Run ``__init__`` at log time 0, so that every node constructs the same object."""
-        before, self.time = self.time, 0
-        try:
-            yield
-        finally:
-            self.time = before
 
 
 class QueryTime(threading.local):
@@ -57,7 +29,6 @@ class QueryTime(threading.local):
 
 
 QUERY_TIME = QueryTime()
-APPLY_CONTEXT = ApplyContext()
 _ARGUMENT_NOT_GIVEN: Any = object()
 
 

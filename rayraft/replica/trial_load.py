@@ -39,8 +39,8 @@ def save_with_trial_load(machine: StateMachine, save: SaveStateCallback) -> Save
         save(cast(BinaryIO, tee))
         if tee.copy is not None and (error := _load_error(machine, tee.copy)):
             raise pickle.UnpicklingError(
-                f"the state can be pickled but not unpickled ({error}). Remove that object with a command, and store "
-                "plain values instead or give its class a __reduce__ method"
+                f"the state can be pickled but not unpickled ({error}). Remove that object with a command, or fix "
+                "its class's __setstate__ or __reduce__ method"
             )
 
     return save_and_load

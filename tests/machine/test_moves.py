@@ -25,6 +25,7 @@ from rayraft.machine.sharding.moves.index import RowIndex
 from rayraft.sharding import transfer
 from tests.machine.shards import Shards
 from tests.machine.support import for_both_stores, run
+from tests.machine.test_fallback import Broken, Point
 
 USERS = [f"user-{number}" for number in range(16)]
 
@@ -227,7 +228,7 @@ def test_reshard_splits_the_rows_of_one_large_shard_key_into_size_limited_comman
     assert shards.largest_command == 5_000
 
 
-@pytest.mark.parametrize("value", [threading.Lock(), UnreadableError("a", "b")], ids=["pickling", "unpickling"])
+@pytest.mark.parametrize("value", [threading.Lock(), Point(1, 2), Broken()], ids=["pickling", "unpickling", "hook"])
 def test_failed_reshard_loses_no_rows_and_can_be_reverted(value: Any) -> None:
     shards = filled(Mail)
     shards.machines[0]._object.rows["a"] = value

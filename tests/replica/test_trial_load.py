@@ -25,6 +25,22 @@ class Declined(Exception):
         super().__init__(code, card)
 
 
+class Outdated:
+    def __getstate__(self) -> dict[str, int]:
+        return {"size": 1}
+
+    def __setstate__(self, state: dict[str, int]) -> None:
+        self.length = state["length"]
+
+
+class Misreduced:
+    def __init__(self, size: int = 1) -> None:
+        self.size = size
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return Misreduced, (1, 2)
+
+
 class Proxy:
     def __init__(self) -> None:
         self.target = "text"
@@ -58,7 +74,7 @@ class Shelf:
     @rayraft.command
     def add(self, kind: str) -> None:
         kinds = {"exception": lambda: Declined(card="x"), "proxy": Proxy, "rows": Index, "crash": NotForkSafe}
-        self.items.append(kinds[kind]())
+        self.items.append((kinds | {"setstate": Outdated, "reduce": Misreduced})[kind]())
 
     @rayraft.command
     def pop(self) -> None:
@@ -104,7 +120,7 @@ def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Node]:
     made.service.stop()
 
 
-@pytest.mark.parametrize(("kind", "cause"), [("exception", "Declined.__init__"), ("proxy", "in __getattr__")])
+@pytest.mark.parametrize(("kind", "cause"), [("reduce", "Misreduced.__init__"), ("setstate", "in __setstate__")])
 def test_state_that_cannot_be_unpickled_survives_by_its_log(node: Node, kind: str, cause: str) -> None:
     node.run("add", kind)
     assert cause in node.snapshot_error()
@@ -113,8 +129,8 @@ def test_state_that_cannot_be_unpickled_survives_by_its_log(node: Node, kind: st
     assert node.snapshot_error() == ""
 
 
-@pytest.mark.parametrize("kind", ["rows", "crash"])
-def test_state_that_loads_only_outside_a_fork_is_saved(node: Node, kind: str) -> None:
+@pytest.mark.parametrize("kind", ["rows", "crash", "exception", "proxy"])
+def test_state_that_loads_only_outside_a_fork_or_with_the_fallback_is_saved(node: Node, kind: str) -> None:
     node.run("add", kind)
     assert node.snapshot_error() == ""
     node.restart()
@@ -122,7 +138,7 @@ def test_state_that_loads_only_outside_a_fork_is_saved(node: Node, kind: str) ->
 
 
 def test_backup_that_could_not_be_restored_fails(node: Node) -> None:
-    node.run("add", "exception")
+    node.run("add", "setstate")
     ticket = node.service.backup_begin()
     with pytest.raises(rayraft.StorageError, match="pickled but not unpickled"):
         until(lambda: node.service.backup_header(ticket))

@@ -26,7 +26,7 @@ from rayraft.machine.code.functions import underlying_functions
 from rayraft.machine.digest import digest_of
 
 ClassDefinition: TypeAlias = tuple[Any, ...]
-STAMP_ATTRIBUTE = "__rayraft_definition__"  # holds the stamp and an unused item
+STAMP_ATTRIBUTE = "__rayraft_definition__"  # holds the stamp, and an empty tuple that the stored format requires
 # A class's stamp and ID. If threads race to add them, the first entry wins.
 _first_sent: Callable[[type], list[tuple[bytes, str]]] = cache_per_class(lambda cls: [])
 
@@ -44,6 +44,30 @@ def with_stamp(cls: type, reduced: tuple[Any, ...]) -> tuple[Any, ...]:
     if not state[0].get("_is_protocol"):  # `isinstance` would require the attribute
         state[0][STAMP_ATTRIBUTE] = stamp, ()
     return make, (*arguments, class_id, extra), state, *rest
+
+
+def resolve_namesakes(classes: list[tuple[type, bool]]) -> bool:
+    """Give the classes of one call distinct definitions or else one ID, and return whether the call has changed.
+
+    Each class comes with whether an earlier call has sent it. Nodes have merged such classes already, but new ones
+    come from a factory. Otherwise a call's effect would depend on the IDs that each node remembers.
+    """
+    if len({cls.__name__ for cls, _ in classes}) == len(classes):
+        return False
+    groups: dict[Any, list[tuple[type, bool]]] = {}
+    for cls, is_known in classes:
+        if (definition := definition_of(cls, {})) is not None:
+            # The methods of a dataclass with slots refer to a namesake without them.
+            groups.setdefault((definition, "__slots__" in vars(cls)), []).append((cls, is_known))
+    changes: list[tuple[type, tuple[bytes, str]]] = []
+    for group in groups.values():
+        new = [cls for cls, is_known in group if not is_known and STAMP_ATTRIBUTE not in vars(cls)][:-1]
+        first, *merged = (cls for cls, _ in group if not any(cls is each for each in new))
+        changes += [(cls, (os.urandom(8), os.urandom(16).hex())) for cls in new]
+        changes += [(cls, _first_sent(first)[0]) for cls in merged if _first_sent(cls)[0] != _first_sent(first)[0]]
+    for cls, sent in changes:
+        _first_sent(cls)[0] = sent
+    return bool(changes)
 
 
 def was_sent(cls: type) -> bool:

@@ -14,6 +14,7 @@ import re
 import sys
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextvars import ContextVar
+from functools import partial
 from typing import Any, BinaryIO, cast, get_origin
 
 from rayraft.buffers import LARGE_BYTES, join
@@ -23,6 +24,7 @@ from rayraft.machine.code.by_value import original_class
 from rayraft.machine.code.canonical import Purpose, canonicalize, is_in_use, is_original, set_class_state
 from rayraft.machine.code.former_names import ModuleAndName, classes_by_former_name, former_names, moved_class_hint
 from rayraft.machine.code.modules import MAIN_MODULE, Overlay
+from rayraft.machine.fidelity.fallback import load_with_fallback
 from rayraft.machine.fidelity.identity import Owner
 from rayraft.machine.foreign import legacy_builtin_type, open_if_possible
 from rayraft.machine.parts import Part, PartStream
@@ -71,7 +73,7 @@ class ShippedClasses(dict[ModuleAndName, type]):
 def load_with_class_mapping(stream: BinaryIO, names: Mapping[ModuleAndName, type]) -> Any:
     """Unpickle, substituting the class in ``names`` for any class with the same module and name."""
     unpickler = _StateUnpickler(stream, names.get)
-    value = unpickler.load()
+    value = _load_state(unpickler, stream)
     canonicalize(unpickler.all_created_classes, Purpose.STATE, names)
     return value
 
@@ -79,7 +81,7 @@ def load_with_class_mapping(stream: BinaryIO, names: Mapping[ModuleAndName, type
 def class_names_in_pickle(state: bytes) -> set[ModuleAndName]:
     """Return the names of all classes and functions that a pickled state refers to."""
     asked: set[ModuleAndName] = set()
-    ClassMappingUnpickler(io.BytesIO(state), asked.add).load()
+    _load_state(ClassMappingUnpickler(stream := io.BytesIO(state), asked.add), stream)
     return asked
 
 
@@ -90,7 +92,17 @@ def class_ids_in_pickle(data: bytes) -> frozenset[bytes]:
 
 def loads_own_state(data: bytes) -> Any:
     """Unpickle a state or call that this process has pickled."""
-    return ClassMappingUnpickler(io.BytesIO(data)).load()
+    return _load_state(ClassMappingUnpickler(stream := io.BytesIO(data)), stream)
+
+
+def _load_state(unpickler: ClassMappingUnpickler, stream: BinaryIO) -> Any:
+    start = stream.tell()
+
+    def rewind() -> BinaryIO:
+        stream.seek(start)
+        return stream
+
+    return load_with_fallback(unpickler, rewind)
 
 
 def load_object(cls: type, pickled_state: bytes) -> Any:
@@ -153,10 +165,10 @@ def loads_with_unpickler(
             return pickle.loads(data)
         except Exception:  # the slow path resolves former names and reports what is missing
             pass
-    unpickler = make(data)
+    unpickler, reopen = make(data), partial(_open_result, data)
     try:
-        result = unpickler.load()
-        return make(data).load() if unpickler.match_local_classes() else result
+        result = load_with_fallback(unpickler, reopen)
+        return load_with_fallback(make(data), reopen) if unpickler.match_local_classes() else result
     except RayraftError:
         raise
     except Exception as error:
@@ -166,6 +178,10 @@ def loads_with_unpickler(
             "value is intact. Install or import what is missing here"
             + (f". {moved_class_hint(sought)}" if sought else "")
         ) from error
+
+
+def _open_result(data: bytes | list[Part]) -> BinaryIO:
+    return cast(BinaryIO, PartStream(data)) if isinstance(data, list) else io.BytesIO(data)
 
 
 class ClassMappingUnpickler(pickle.Unpickler):
@@ -296,8 +312,7 @@ class ResultUnpickler(ClassMappingUnpickler):
     _local_classes: dict[str, tuple[Any, type | None]] = {}  # noqa: RUF012
 
     def __init__(self, data: bytes | list[Part]) -> None:
-        stream = cast(BinaryIO, PartStream(data)) if isinstance(data, list) else io.BytesIO(data)
-        super().__init__(stream, _imported_class)
+        super().__init__(_open_result(data), _imported_class)
         self._new_classes_by_id: dict[str, type] = {}
         self.last_class_looked_up: ModuleAndName = ("", "")  # the last class that was looked up
 

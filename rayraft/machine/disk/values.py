@@ -22,6 +22,7 @@ import google_crc32c
 
 from rayraft.machine.code.modules import MAIN_MODULE, SITE_DIRECTORIES
 from rayraft.machine.digest_content import content_digest
+from rayraft.machine.fidelity.fallback import load_with_fallback
 from rayraft.machine.recursion import PICKLE_PROTOCOL
 from rayraft.machine.sealed import Sealed
 
@@ -145,9 +146,9 @@ def decode_record(record: bytes, classes: list[type], find: FindGlobal | None = 
     if tag == _MOVED_PICKLE:
         positions, data = _split_moved_pickle(data)
         classes = [classes[position] for position in positions]
-    return (
-        pickle.loads(data) if tag == _SCALAR or not (classes or find) else _RecordUnpickler(data, classes, find).load()
-    )
+    if tag == _SCALAR or not (classes or find):
+        return pickle.loads(data)
+    return load_with_fallback(_RecordUnpickler(data, classes, find), lambda: io.BytesIO(data))
 
 
 def with_class_positions(record: bytes, positions: list[int]) -> bytes:

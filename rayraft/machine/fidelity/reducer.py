@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import gc
 import io
-from collections import Counter, OrderedDict, defaultdict
+from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from operator import getitem
 from types import FunctionType, MappingProxyType, MethodType
@@ -16,6 +16,7 @@ from rayraft.machine.fidelity.arrays import ArrayReducer
 from rayraft.machine.fidelity.constants import constants_of, is_sentinel
 from rayraft.machine.fidelity.identity import reduce_owner, reduce_owner_method, reduce_sentinel
 from rayraft.machine.fidelity.losses import Losses
+from rayraft.machine.fidelity.subclasses import subclass_reducer
 from rayraft.machine.fidelity.survey import Survey, Traversal, is_pandas_class, is_subclass
 from rayraft.machine.fidelity.tensors import TensorReducer, reduce_optimizer, reduce_untyped_storage
 
@@ -72,11 +73,6 @@ def _reducer_chooser(owners: Sequence[Any], traverse: Traversal, losses: Losses)
         losses.add(view, "a memoryview")
         return NotImplemented
 
-    def reduce_counter(obj: Any) -> Any:
-        if getattr(obj, "__dict__", None):
-            losses.add(obj, "the attributes of a Counter or defaultdict")
-        return NotImplemented
-
     def choose(kind: type) -> Reduce | None:
         if kind is FunctionType or issubclass(kind, type):
             return reduce_code
@@ -88,8 +84,8 @@ def _reducer_chooser(owners: Sequence[Any], traverse: Traversal, losses: Losses)
             return _reduce_dict_view
         if kind is memoryview:
             return reduce_memoryview
-        if kind is not defaultdict and kind.__reduce__ in (Counter.__reduce__, defaultdict.__reduce__):
-            return reduce_counter
+        if (reduce_subclass := subclass_reducer(kind)) is not None:
+            return reduce_subclass
         if is_subclass(kind, "numpy", "ndarray"):
             return arrays.reduce
         if is_subclass(kind, "torch", "Tensor"):

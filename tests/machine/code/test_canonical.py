@@ -167,6 +167,46 @@ def test_classes_from_one_factory_stay_distinct_within_a_call() -> None:
         assert each.ask(client.call("amounts")) == [1, 2]
 
 
+FACTORY = """
+from dataclasses import dataclass
+
+def make(number):
+    @dataclass(slots={rate} == 1)
+    class Fee:
+        def amount(self):
+            return __class__ and number
+
+    return Fee
+
+kinds = [make(number) for number in range(3)]
+"""
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_replicas_agree_on_classes_from_one_factory(seed: int) -> None:
+    rng = random.Random(seed)
+    clients, nodes = [Client(seed % 2, script=FACTORY) for _ in range(3)], [Node(), Node()]
+    for _ in range(12):
+        client, values = rng.choice(clients), [f"kinds[{number}]()" for number in rng.sample(range(3), 2)]
+        packet = client.call(*rng.choice([("extend", *values), ("extend", *values), ("add", values[0]), ("clear",)]))
+        results = [node.run(packet) for node in nodes]
+        assert type(results[0]) is list or results[0] == results[1]
+        assert nodes[0].ask(client.call("amounts")) == nodes[1].ask(client.call("amounts"))
+        packet = client.call("quote", values[1])
+        assert nodes[0].ask(packet)[1] == nodes[1].ask(packet)[1]
+        nodes[1] = Node(saved(rng.choice(nodes).machine))
+
+
+@pytest.mark.parametrize("slots", [0, 1])
+def test_classes_from_one_factory_stay_distinct_once_they_were_sent_together(slots: int) -> None:
+    client, node = Client(slots, script=FACTORY), Node()
+    node.run(client.call("extend", "kinds[0]()", "kinds[1]()", "kinds[2]()"))
+    for number in (1, 0, 2):
+        node = Node(saved(node.machine))
+        assert node.run(client.call("add", f"kinds[{number}]()")) == (number, 2)
+    assert node.ask(client.call("amounts")) == [0, 1, 2, 1, 0, 2]
+
+
 @pytest.mark.parametrize("route", ["result", "sealed value", "routing", "sandbox"])
 def test_clients_own_class_is_not_overwritten_by_its_pickle(route: str) -> None:
     client = Client()
