@@ -30,6 +30,10 @@ class ApplyContext:
         """How the running command treats the script classes in its arguments."""
         return Purpose.COMMAND if self.rules >= CLASS_RULES else Purpose.LEGACY_COMMAND
 
+    def predates(self, rules: int) -> bool:
+        """Return whether a command is running that was logged before these rules."""
+        return self.services is not None and self.rules < rules
+
     @contextmanager
     def during_init(self) -> Iterator[None]:
         """Run ``__init__`` at log time 0, so that every node constructs the same object."""

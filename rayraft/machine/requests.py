@@ -27,7 +27,7 @@ _BATCH_POSITION_BITS = 20
 # A change to what a command does needs a new version of the rules, because logged entries must replay unchanged.
 TIMER_RULES = 1  # `rayraft.after` accepts a timedelta, and rejects the methods of other objects
 CLASS_RULES = 1  # a command updates the script classes in its arguments
-FALLBACK_RULES = 1  # a command loads stored values that only the fallback unpickler can load
+FALLBACK_RULES = 1  # a command stores and loads values that plain pickle changes or cannot load
 FRAGMENT_RULES = 2  # an entry may hold a `Fragment`
 LATEST_RULES = FRAGMENT_RULES
 RequestKey: TypeAlias = tuple[int, int]  # (session, number)

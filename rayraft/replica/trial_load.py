@@ -2,6 +2,7 @@
 
 1. The trial runs in a process of its own, because unpickling runs user code and redefines classes.
 2. Only an error in the state fails the snapshot. A trial that hangs, crashes or lacks a resource proves nothing.
+3. Once the ordinary unpickler has failed, the state counts as loadable only if the fallback finishes.
 """
 
 from __future__ import annotations
@@ -10,10 +11,12 @@ import io
 import os
 import pickle
 import traceback
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import Any, BinaryIO, cast
 
+from rayraft.machine.fidelity.fallback import without_fallback
 from rayraft.machine.protocol import StateMachine
 from rayraft.machine.recursion import set_recursion_headroom
 from rayraft.replica.forked import ChildFailed, fork
@@ -39,19 +42,27 @@ def save_with_trial_load(machine: StateMachine, save: SaveStateCallback) -> Save
         save(cast(BinaryIO, tee))
         if tee.copy is not None and (error := _load_error(machine, tee.copy)):
             raise pickle.UnpicklingError(
-                f"the state can be pickled but not unpickled ({error}). Remove that object with a command, or fix "
-                "its class's __setstate__ or __reduce__ method"
+                f"the state can be pickled but not unpickled ({error}). Remove that object with a command, and store "
+                "plain values instead or give its class a working __reduce__ method"
             )
 
     return save_and_load
 
 
 def _load_error(machine: StateMachine, state: BinaryIO) -> str:
+    error = _trial(machine, state, without_fallback)
+    return error if error and _trial(machine, state, nullcontext) != "" else ""
+
+
+def _trial(machine: StateMachine, state: BinaryIO, context: Callable[[], AbstractContextManager[None]]) -> str | None:
+    """Return the error in the state, "" if it loads, or None if the trial proves nothing."""
+
     def load() -> bytes:
         set_recursion_headroom()
         state.seek(0)
         try:
-            machine.trial_load(state)
+            with context():
+                machine.trial_load(state)
         except _STATE_ERRORS as error:
             function = traceback.extract_tb(error.__traceback__, -1)[0].name
             where = f", in {function}" if function.startswith("__") else ""
@@ -62,7 +73,7 @@ def _load_error(machine: StateMachine, state: BinaryIO) -> str:
         # A new thread gets a new OpenMP pool. The forking thread's pool has lost its workers, so it would hang.
         child = fork(lambda: ThreadPoolExecutor(1).submit(load).result(), background=False)
         return child.wait(TRIAL_SECONDS).decode()
-    return ""
+    return None
 
 
 class _Tee:

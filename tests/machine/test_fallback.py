@@ -5,8 +5,10 @@ from __future__ import annotations
 import io
 import pickle
 import random
+import threading
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable
+from contextlib import nullcontext
 from dataclasses import dataclass
 from typing import Any
 
@@ -18,7 +20,7 @@ from rayraft.machine.code.classes import pack_class
 from rayraft.machine.code.unpickling import loads
 from rayraft.machine.moment import APPLY_CONTEXT
 from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
-from rayraft.machine.recursion import dumps
+from rayraft.machine.recursion import dumps, use_compact_pickle_memo
 from rayraft.machine.requests import LATEST_RULES
 from tests.machine.support import ask, restored, run, saved
 
@@ -104,6 +106,63 @@ class Labeled(Counter[str]):
         self.label = label
 
 
+class Shadowed(OSError):
+    def __init__(self, code: int) -> None:
+        super().__init__(code)
+
+    @property
+    def errno(self) -> Any:
+        return self.args[0]
+
+
+class Recent(OrderedDict[Any, Any]):
+    def __init__(self, limit: int = 2) -> None:
+        super().__init__()
+        self.limit = limit
+
+    def __getitem__(self, key: Any) -> Any:
+        self.move_to_end(key)
+        return super().__getitem__(key)
+
+    def __setitem__(self, key: Any, value: Any) -> None:
+        super().__setitem__(key, value)
+        if len(self) > self.limit:
+            del self[next(iter(self))]
+
+    def __repr__(self) -> str:
+        return repr([*self])
+
+
+class Prefixed(dict[str, Any]):
+    def __setitem__(self, key: str, value: Any) -> None:
+        super().__setitem__(f"x-{key}", value)
+
+
+class Tags(set[int]):
+    def __init__(self, owner: str, items: Any = ()) -> None:
+        super().__init__(items)
+        self.owner = owner
+
+
+class FrozenTags(frozenset[int]):
+    def __new__(cls, owner: str, items: Any = ()) -> FrozenTags:
+        made = super().__new__(cls, items)
+        vars(made).update(owner=owner)
+        return made
+
+
+class Locked(Counter[str]):
+    def __init__(self, items: Any = ()) -> None:
+        super().__init__(items)
+        self.lock = threading.Lock()
+
+
+def filled(mapping: Any) -> Any:
+    for key in "edcba":
+        mapping[key] = [mapping]
+    return mapping
+
+
 class Neighbors(set[Any]):
     pass
 
@@ -136,25 +195,33 @@ def tree() -> Tree:
 CONTAINERS = {"set": set, "frozenset": frozenset, "dict": dict.fromkeys, "Counter": Counter, "subclass": Neighbors}
 UNLOADABLE: dict[str, Callable[[], Any]] = {
     "exception": lambda: Declined(402, card="x"),
-    "OSError": lambda: Missing("a.txt"),
     "frozen exception": lambda: Frozen(3),
     "proxy": Proxy,
     "tuple": lambda: Point(1, 2),
-    "__new__": lambda: Interned("a"),
     "OrderedDict": lambda: Cache(2),
     "list": Audited,
     "deque": lambda: Window(size=3),
-    "defaultdict": tree,
     **{f"cycle in a {name}": lambda kind=kind: graph(kind) for name, kind in CONTAINERS.items()},
 }
-VALUES = UNLOADABLE | {"message": lambda: Formatted(7), "Counter": lambda: Labeled("aab", "letters")}
+# Plain pickle changes these, or omits a part of them.
+VALUES = UNLOADABLE | {
+    "message": lambda: Formatted(7),
+    "OSError": lambda: Missing("a.txt"),
+    "property": lambda: Shadowed(5),
+    "defaultdict": tree,
+    "Counter": lambda: Labeled("aab", "letters"),
+    "LRU cache": lambda: filled(Recent(limit=5)),
+    "dict": lambda: filled(Prefixed()),
+    "set": lambda: Tags("ann", [1, 2]),
+    "frozenset": lambda: FrozenTags("ann", [1, 2]),
+}
 
 
 def describe(value: Any) -> Any:
     if type(value) is list:
         assert all(each in vertex.edges and each is value[each.name] for vertex in value for each in vertex.edges)
         return [(type(vertex.edges), sorted(each.name for each in vertex.edges)) for vertex in value]
-    text = None if isinstance(value, (Proxy, Interned)) else (str(value), repr(value))
+    text = None if isinstance(value, Proxy) else (str(value), repr(value))
     return type(value), text, vars(value), getattr(value, "size", None)
 
 
@@ -196,6 +263,47 @@ def test_value_survives_a_rollback_an_upgrade_and_a_snapshot(kind: str) -> None:
     assert machine.digest() == digest
     run(machine, UPGRADE_COMMAND, 0, pack_class(NewShelf))
     assert describe(restored(Shelf, saved(machine))._object.items["key"]) == describe(VALUES[kind]())
+
+
+@pytest.mark.parametrize("kind", VALUES)
+def test_value_survives_on_disk(kind: str) -> None:
+    machine = ObjectMachine(Shelf)
+    run(machine, "put", kind, "rows")
+    assert describe(machine._object.rows["key"]) == describe(VALUES[kind]())
+
+
+@pytest.mark.parametrize("kind", ["OSError", "defaultdict"])
+def test_result_that_would_lack_what_its_constructor_sets_is_unreadable(kind: str) -> None:
+    machine = ObjectMachine(Shelf)
+    run(machine, "put", kind, "rows")
+    with pytest.raises(rayraft.Unreadable):
+        ask(machine, "get")
+
+
+class Dotted(defaultdict[str, Any]):
+    __getattr__, __setattr__ = defaultdict.__getitem__, defaultdict.__setitem__
+
+    def __init__(self) -> None:
+        super().__init__(Dotted)
+
+
+@pytest.mark.parametrize("memo", [nullcontext, use_compact_pickle_memo])
+def test_containers_load_without_rayraft_and_gain_no_keys(memo: Any) -> None:
+    dotted = Dotted()
+    dotted.a.b = 1
+    with memo():
+        data = dumps([dotted, filled(Recent(limit=5))])
+    copy, cache = pickle.loads(data)
+    assert b"rayraft" not in data
+    assert (copy, copy.default_factory, [*cache]) == ({"a": {"b": 1}}, Dotted, [*"edcba"])
+
+
+def test_counter_whose_constructor_creates_a_lock_is_saved_with_a_warning(caplog: pytest.LogCaptureFixture) -> None:
+    machine = ObjectMachine(Shelf)
+    machine._object.items["key"] = Locked("aab")
+    copy = restored(Shelf, saved(machine))._object.items["key"]
+    assert (copy, copy.lock.locked()) == ({"a": 2, "b": 1}, False)
+    assert "the attributes of a Counter" in caplog.text
 
 
 @pytest.mark.parametrize("kind", UNLOADABLE)
@@ -253,7 +361,9 @@ def crowd() -> Crowd:
     return made
 
 
-@pytest.mark.parametrize(("make", "cause"), [(crowd, "AttributeError"), (Broken, "bad hook")])
+@pytest.mark.parametrize(
+    ("make", "cause"), [(crowd, "AttributeError"), (Broken, "bad hook"), (lambda: Interned("a"), "__new__")]
+)
 def test_state_that_cannot_be_loaded_whole_is_refused(make: Callable[[], Any], cause: str) -> None:
     machine = ObjectMachine(Shelf)
     machine._object.items["key"] = make()

@@ -12,6 +12,7 @@ import pytest
 
 import rayraft
 from rayraft.machine.calls import decode_results, encode_call, unwrap_result
+from rayraft.machine.fidelity import fallback
 from rayraft.machine.requests import Status, encode_open_session, encode_request
 from rayraft.ray.process.service import NodeService
 from rayraft.ray.spec import NodeSpec
@@ -135,6 +136,12 @@ def test_state_that_loads_only_outside_a_fork_or_with_the_fallback_is_saved(node
     assert node.snapshot_error() == ""
     node.restart()
     node.run("pop")
+
+
+def test_state_that_the_fallback_cannot_verify_survives_by_its_log(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(fallback, "_load_in_two_passes", lambda *_: os._exit(1))
+    node.run("add", "proxy")
+    assert "in __getattr__" in node.snapshot_error()
 
 
 def test_backup_that_could_not_be_restored_fails(node: Node) -> None:

@@ -10,7 +10,7 @@ from rayraft import BadCall
 from tests.sharding.test_attributes import KEYS, Object
 
 SOURCE = """
-import collections, heapq, logging, rayraft
+import collections, decimal, functools, heapq, logging, rayraft
 
 class Tally:
     def __init__(self, counts):
@@ -39,6 +39,23 @@ class Limiter(Tally):
 
     def bump(self, key):
         self.counts[key] += 1
+
+    def close(self, key):
+        del self.counts[key]
+
+    def trace(self, key):
+        logging.debug("saw %s", key)
+        self.hit(key)
+
+class Policy:
+    def check(self, count):
+        check_count(count)
+
+class Checked:
+    def __init__(self, count):
+        check_count(count)
+
+POLICY = Policy()
 
 class Gate(Tally):
     def __call__(self, key):
@@ -79,6 +96,8 @@ class Wallet:
 def check_count(count):
     if count > 99:
         raise ValueError
+
+cached_check, partial_check = functools.cache(check_count), functools.partial(check_count)
 
 def copy_to(number, rows, key):
     rows[key] = number
@@ -143,6 +162,13 @@ DEPENDENCIES = {
     "static method that raises": ("0", "self.x += 1; Wallet.verify(self.x)"),
     "function that changes an argument": ("0", "self.x += 1; copy_to(self.x, self.rows, key)"),
     "function that gets the object": ("0", "self.x += 1; number(self, key)"),
+    "another attribute that raises": ("0; self.policy = Policy()", "self.x += 1; self.policy.check(self.x)"),
+    "global that raises": ("0", "self.x += 1; POLICY.check(self.x)"),
+    "constructor that raises": ("0", "self.x += 1; Checked(self.x)"),
+    "cached function": ("0", "self.x += 1; cached_check(self.x)"),
+    "partial function": ("0", "self.x += 1; partial_check(self.x)"),
+    "helper that removes entries": ("Limiter({})", "self.x.open(key); self.x.close(key); self.x.open(key)"),
+    "decimal balance": ("decimal.Decimal(1000)", "self.x -= 1"),
     "emitted sequence": ("0", "self.x += 1; rayraft.emit('orders', self.x)"),
     "getattr": ("0", "self.x += 1; return getattr(self, 'x')"),
     "computed name": ("0", "self.x += 1; name = 'x'; return vars(self)[name]"),
@@ -159,6 +185,7 @@ STATISTICS = {
     "heap": ("[]", "heapq.heappush(self.x, key)"),
     "helper": ("Tally({})", "self.x.hit('all')"),
     "helper whose other methods raise": ("Limiter({})", "self.x.hit(key)"),
+    "helper that logs": ("Limiter({})", "self.x.trace(key)"),
     "Counter": ("collections.Counter()", "self.x.update([key]); self.x[key] += 1"),
     "guarded entries": ("{}", "self.x.setdefault(key, 0); self.x[key] += 1"),
     "function that counts": ("{}", "count(self.x, key)"),
@@ -235,3 +262,9 @@ def test_setting_in_a_helper_with_read_only_methods_needs_no_hook() -> None:
     for count in (2, 1):
         shards.reshard(count)
         assert shards.order_all() == {1}
+
+
+def test_setting_that_deepcopy_would_change_is_copied_whole() -> None:
+    shards = used("None", "pass", "self.x = collections.Counter('aab'); self.x.label = 'letters'")
+    shards.reshard(2)
+    assert [each.label for each in shards.values("x")] == ["letters"] * 2

@@ -22,7 +22,7 @@ from rayraft.machine.class_cache import cache_per_class
 from rayraft.machine.code import cloudpickle_private
 from rayraft.machine.code.fingerprint import bytecode_fingerprint
 from rayraft.machine.code.former_names import ModuleAndName
-from rayraft.machine.code.functions import underlying_functions
+from rayraft.machine.code.functions import closure_values, underlying_functions
 from rayraft.machine.digest import digest_of
 
 ClassDefinition: TypeAlias = tuple[Any, ...]
@@ -47,27 +47,47 @@ def with_stamp(cls: type, reduced: tuple[Any, ...]) -> tuple[Any, ...]:
 
 
 def resolve_namesakes(classes: list[tuple[type, bool]]) -> bool:
-    """Give the classes of one call distinct definitions or else one ID, and return whether the call has changed.
+    """Give the classes of one call distinct stamps or else one ID, and return whether the call has changed.
 
-    Each class comes with whether an earlier call has sent it. Nodes have merged such classes already, but new ones
-    come from a factory. Otherwise a call's effect would depend on the IDs that each node remembers.
+    Otherwise its effect would depend on the IDs that each node remembers. Each class comes with whether an earlier
+    call has sent it.
     """
     if len({cls.__name__ for cls, _ in classes}) == len(classes):
         return False
     groups: dict[Any, list[tuple[type, bool]]] = {}
     for cls, is_known in classes:
-        if (definition := definition_of(cls, {})) is not None:
+        if (definition := definition_of(cls, {})) is not None and (sent := _first_sent(cls)):
             # The methods of a dataclass with slots refer to a namesake without them.
-            groups.setdefault((definition, "__slots__" in vars(cls)), []).append((cls, is_known))
-    changes: list[tuple[type, tuple[bytes, str]]] = []
-    for group in groups.values():
-        new = [cls for cls, is_known in group if not is_known and STAMP_ATTRIBUTE not in vars(cls)][:-1]
-        first, *merged = (cls for cls, _ in group if not any(cls is each for each in new))
-        changes += [(cls, (os.urandom(8), os.urandom(16).hex())) for cls in new]
-        changes += [(cls, _first_sent(first)[0]) for cls in merged if _first_sent(cls)[0] != _first_sent(first)[0]]
-    for cls, sent in changes:
-        _first_sent(cls)[0] = sent
-    return bool(changes)
+            groups.setdefault((definition, sent[0][0], "__slots__" in vars(cls)), []).append((cls, is_known))
+    return any([_resolve_group(group) for group in groups.values()])  # noqa: C419  # every group must be resolved
+
+
+def _resolve_group(group: list[tuple[type, bool]]) -> bool:
+    """A factory's classes stay apart. A notebook cell that runs again creates the class that nodes already have."""
+    keeper, is_known = next((each for each in group if each[1]), group[-1])
+    others = [cls for cls, _ in group if _first_sent(cls)[0] != _first_sent(keeper)[0]]
+    variants: list[bytes] = []
+    for cls in others:
+        variants.append(variant := _variant_digest(cls))
+        if is_known and variant == _variant_digest(keeper):
+            _first_sent(cls)[0] = _first_sent(keeper)[0]
+        else:
+            stamp = digest_of((_first_sent(cls)[0][0], variant, variants.count(variant)))[:8]
+            _first_sent(cls)[0] = stamp, os.urandom(16).hex()
+    return bool(others)
+
+
+def _variant_digest(cls: type) -> bytes:
+    """Hash what a factory may have given a class: its attributes, and the closures of its methods."""
+    attributes = _attributes(cls)
+    functions, closures = [each for value in attributes.values() for each in underlying_functions(value)], []
+    for function in functions:  # grows during iteration
+        closures.append(values := closure_values(function))
+        functions += [each for each in values.values() if isinstance(each, FunctionType) and each not in functions]
+    try:
+        return digest_of(_portable([attributes, closures]))
+    except Exception:  # a closure may hold anything
+        return os.urandom(8)
 
 
 def was_sent(cls: type) -> bool:

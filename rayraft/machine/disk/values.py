@@ -20,10 +20,13 @@ from typing import Any
 import cloudpickle
 import google_crc32c
 
+from rayraft.machine.apply_context import APPLY_CONTEXT
 from rayraft.machine.code.modules import MAIN_MODULE, SITE_DIRECTORIES
 from rayraft.machine.digest_content import content_digest
 from rayraft.machine.fidelity.fallback import load_with_fallback
+from rayraft.machine.fidelity.subclasses import subclass_reducer
 from rayraft.machine.recursion import PICKLE_PROTOCOL
+from rayraft.machine.requests import FALLBACK_RULES
 from rayraft.machine.sealed import Sealed
 
 MAX_VALUE_BYTES = 64 << 20
@@ -63,7 +66,8 @@ class _RecordPickler(cloudpickle.Pickler):  # type: ignore[misc]
             return _class_at, (self._classes.index(obj),)
         if hasattr(type(obj), "_is_disk_dict"):
             raise TypeError("it contains a DiskDict. Use one DiskDict with tuples as keys instead")
-        return super().reducer_override(obj)
+        reduce = None if APPLY_CONTEXT.predates(FALLBACK_RULES) else subclass_reducer(type(obj), lambda *_: None)
+        return super().reducer_override(obj) if reduce is None else reduce(obj)
 
 
 class _RecordUnpickler(pickle.Unpickler):

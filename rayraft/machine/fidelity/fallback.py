@@ -1,4 +1,4 @@
-"""Load a value that pickle can save but not load, although its classes define no pickling hooks.
+"""Load the common values that pickle can save but not load.
 
 Pickle calls a class's own methods on incomplete objects. It hashes a key in a cycle before the key has attributes,
 looks up ``__setstate__`` through ``__getattr__``, and calls a subclass's constructor with the arguments of its base's.
@@ -17,11 +17,11 @@ from typing import Any, BinaryIO, ClassVar
 
 from rayraft.errors import RayraftError
 from rayraft.machine.apply_context import APPLY_CONTEXT
-from rayraft.machine.fidelity.subclasses import builtin_base, overrides
+from rayraft.machine.fidelity.subclasses import PICKLING_HOOKS, builtin_base, is_whole_without_constructor, overrides
 from rayraft.machine.requests import FALLBACK_RULES
 
 _INCOMPLETE_OBJECT_ERRORS = (AssertionError, AttributeError, LookupError, RecursionError, TypeError, ValueError)
-_HOOKS = "__reduce__", "__reduce_ex__", "__getstate__", "__setstate__", "__getnewargs__"
+_VALUE_TYPES = (tuple, str, bytes, int, float)
 _is_enabled: ContextVar[bool] = ContextVar("rayraft_fallback", default=True)
 
 
@@ -39,8 +39,7 @@ def load_with_fallback(unpickler: pickle.Unpickler, reopen: Callable[[], BinaryI
     try:
         return unpickler.load()
     except _INCOMPLETE_OBJECT_ERRORS as error:
-        is_legacy_command = APPLY_CONTEXT.services is not None and APPLY_CONTEXT.rules < FALLBACK_RULES
-        if isinstance(error, RayraftError) or is_legacy_command or not _is_enabled.get():
+        if isinstance(error, RayraftError) or APPLY_CONTEXT.predates(FALLBACK_RULES) or not _is_enabled.get():
             raise
         try:
             return _load_in_two_passes(unpickler.find_class, reopen)
@@ -65,7 +64,7 @@ def _load_in_two_passes(find_class: Callable[[str, str], Any], reopen: Callable[
 def _builtin_method(cls: type, name: str) -> Any:
     """Return a method of the nearest built-in base, unless the class has pickling hooks, which may rely on its own."""
     methods = (getattr(base, name) for base in cls.__mro__ if name in vars(base) and not overrides(base, name))
-    return getattr(cls, name) if overrides(cls, *_HOOKS) else next(methods, None) or getattr(cls, name)
+    return getattr(cls, name) if overrides(cls, *PICKLING_HOOKS) else next(methods, None) or getattr(cls, name)
 
 
 def _set_attributes(obj: Any, state: Any) -> None:
@@ -137,22 +136,24 @@ class _FallbackUnpickler(pickle._Unpickler):
 
     def load_newobj(self) -> None:
         cls, args = self.stack.pop(-2), self.stack.pop()
-        new = _builtin_method(cls, "__new__")
         try:
-            obj = cls.__new__(cls, *args)  # it may return a singleton
+            obj = cls.__new__(cls, *args)
         except TypeError:
-            obj = new(cls, *args)
-        if new is object.__new__:
+            if not issubclass(cls, _VALUE_TYPES):  # its ``__new__`` may keep one instance per value
+                raise
+            obj = _builtin_method(cls, "__new__")(cls, *args)
+        if cls.__new__ is object.__new__:
             self.instances.append(obj := obj if self._reused is None else next(self._reused))
         self.stack.append(obj)
 
     def load_reduce(self) -> None:
         make, args = self.stack.pop(-2), self.stack.pop()
-        if not isinstance(make, type) or (base := builtin_base(make)) is None:
+        base = builtin_base(make) if isinstance(make, type) else None
+        if base in (set, frozenset) and not self._are_hashable(args[0]):
+            args = ((),)
+        if base is None or not is_whole_without_constructor(make, base):
             self.stack.append(make(*args))
             return
-        if base in (set, frozenset) and not self._are_hashable(args[0]):
-            args = ()
         self.stack.append(obj := base.__new__(make, *args))
         if base is not frozenset:
             base.__init__(obj, *args)

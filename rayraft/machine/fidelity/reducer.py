@@ -84,7 +84,7 @@ def _reducer_chooser(owners: Sequence[Any], traverse: Traversal, losses: Losses)
             return _reduce_dict_view
         if kind is memoryview:
             return reduce_memoryview
-        if (reduce_subclass := subclass_reducer(kind)) is not None:
+        if (reduce_subclass := subclass_reducer(kind, losses.add)) is not None:
             return reduce_subclass
         if is_subclass(kind, "numpy", "ndarray"):
             return arrays.reduce

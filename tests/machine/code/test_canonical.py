@@ -207,6 +207,22 @@ def test_classes_from_one_factory_stay_distinct_once_they_were_sent_together(slo
     assert node.ask(client.call("amounts")) == [0, 1, 2, 1, 0, 2]
 
 
+@pytest.mark.parametrize("queried", [[0], [1], [0, 1]])
+def test_classes_from_one_factory_are_distinct_in_a_call_after_queries_have_sent_them(queried: list[int]) -> None:
+    client, node = Client(script=FACTORY), Node()
+    for number in queried:
+        node.ask(client.call("quote", f"kinds[{number}]()"))
+    node.run(client.call("extend", "kinds[0]()", "kinds[1]()"))
+    assert node.ask(client.call("amounts")) == [0, 1]
+
+
+def test_class_of_a_notebook_cell_that_ran_again_equals_the_first_in_one_call() -> None:
+    client, node = Client(script=FACTORY), Node()
+    node.run(client.call("add", "kinds[0]()"))
+    node.run(client.call("extend", "make(0)()", "kinds[0]()"))
+    assert node.run(Client(script=FACTORY).call("add", "kinds[0]()")) == (0, 4)
+
+
 @pytest.mark.parametrize("route", ["result", "sealed value", "routing", "sandbox"])
 def test_clients_own_class_is_not_overwritten_by_its_pickle(route: str) -> None:
     client = Client()

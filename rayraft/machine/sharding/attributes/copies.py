@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import copy
-from collections.abc import Iterable, Mapping
+from collections import deque
+from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
+from types import FunctionType, MethodType, ModuleType
 from typing import Any, Final
 
 from rayraft.machine.code.layout import attributes_of, set_attribute
 from rayraft.machine.digest_content import content_digest
 from rayraft.machine.disk.disk_dict import DiskDict
 from rayraft.machine.disk.rows import current_rows
+from rayraft.machine.fidelity.subclasses import builtin_base
 from rayraft.machine.recursion import dump_object, dumps
+from rayraft.machine.sharding.attributes.access import ATOMS
 from rayraft.machine.sharding.moves.partitions import containers_of, is_key_value
 from rayraft.machine.state import has_custom_state, object_state, query_only_cached_properties, state_attributes
 
@@ -41,6 +45,25 @@ def _is_picklable(value: Any) -> bool:
     return True
 
 
+def mutable_parts(value: Any, boundary: Collection[int]) -> dict[int, Any]:
+    """Return the mutable objects in ``value`` by ID, without looking into those in ``boundary``."""
+    found: dict[int, Any] = {}
+    pending = [value]
+    while pending:
+        part = pending.pop()
+        if isinstance(part, (tuple, frozenset)):
+            pending += part
+        elif isinstance(part, MethodType):
+            pending.append(part.__self__)
+        elif id(part) not in found and not isinstance(part, (*ATOMS, FunctionType, ModuleType)):
+            found[id(part)] = part
+            if id(part) not in boundary and not isinstance(part, DiskDict):
+                pending += attributes_of(part).values()
+                if isinstance(part, (dict, list, set, deque)):
+                    pending += part.values() if isinstance(part, dict) else part
+    return found
+
+
 def value_digest(value: Any) -> bytes:
     return b"" if value is MISSING else content_digest(value)
 
@@ -60,6 +83,7 @@ def dump_without_rows(obj: Any, values: Mapping[str, Any], origins: Iterable[Any
         if is_key_value(obj):
             attributes |= {"_keys": type(obj._keys)(attributes["_data"]), "_notes": None}
         attributes |= values
+        memo |= _parts_to_share(values, memo)
         for name, value in values.items():
             with suppress(TypeError):  # ``__getstate__`` may convert what cannot be copied
                 attributes[name] = value if value is MISSING else copy.deepcopy(value, memo)
@@ -69,6 +93,17 @@ def dump_without_rows(obj: Any, values: Mapping[str, Any], origins: Iterable[Any
             if value is not MISSING:
                 set_attribute(new, name, value)
         return dump_object(new, memo[id(obj)])
+
+
+def _parts_to_share(values: Any, replaced: Collection[int]) -> dict[int, Any]:
+    """Return the objects that `copy.deepcopy` could change as pickle does, and that need no copy, by ID."""
+    shared: dict[int, Any] = {}
+    for key, part in mutable_parts([*values.values()], replaced).items():
+        if key not in shared and builtin_base(type(part)) is not None:
+            inner = mutable_parts(part, replaced)
+            if inner.keys().isdisjoint(replaced) and not any(isinstance(each, DiskDict) for each in inner.values()):
+                shared |= inner
+    return shared
 
 
 def _empty_like(container: Any) -> Any:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dis
+import inspect
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
@@ -21,6 +22,7 @@ _REMOVALS: Final = frozenset({"remove", "discard", "pop", "difference_update"})
 _EVERY_ATTRIBUTE: Final = "<every attribute>"  # read by a statement that looks one up by a computed name
 _SERVICES: Final = frozenset({"emit", "after", "on_process_exit"})  # rayraft's functions with a visible effect
 _LOOKUPS: Final = ("BINARY_SUBSCR", "COPY", "DUP_TOP_TWO")  # the last two begin an augmented assignment
+_LOGGING: Final = frozenset({"print", "debug", "info", "warning", "error", "exception"})
 _GUARDS: Final = frozenset({"get", "setdefault"})
 
 
@@ -55,7 +57,7 @@ class DataFlow:
         """If ``self_escapes``, any variable may be the object."""
         self._cls, self._callees, self._self_escapes = cls, callees or Callees(set(), set()), self_escapes
         self._edges: defaultdict[str, set[str]] = defaultdict(set)
-        self.has_side_exit = False  # whether any code raises, or calls one of `_SERVICES`
+        self.has_side_exit = False  # whether any code raises, removes an entry, or calls one of `_SERVICES`
         self.mutates_arguments = False
         self.unguarded_lookups: set[str] = set()  # attributes that are indexed without a check for the key
         for code in codes:
@@ -91,8 +93,8 @@ class DataFlow:
             if self._self_escapes:
                 reads = reads | _indirect_reads(own, names)
             writes = {name for at, name in loaded.items() if is_mutated([*own[at + 1 :], last])}
-            if last.opname == "POP_TOP" and not writes:  # a call may change its receiver or its first argument
-                writes.update([*loaded.values()][:1])
+            if last.opname == "POP_TOP" and not writes and names.isdisjoint(_LOGGING):
+                writes.update([*loaded.values()][:1])  # a call may change its receiver or its first argument
             if names & self._callees.mutating:
                 writes.update(name for name in reads if "." not in name or origins[name])
             writes = writes.union(*(origins[name] for name in writes))
@@ -107,6 +109,7 @@ class DataFlow:
             elif last.opname == "STORE_ATTR" and stores_on_self(steps, end):
                 writes.add(last.argval)
             has_side_exit = last.opname.startswith("RAISE") or bool(names & (_SERVICES | self._callees.with_side_exit))
+            has_side_exit |= _removes_entry(own, reads)
             self.has_side_exit |= has_side_exit
             if has_side_exit or self._affects_outcome(own, reads):
                 writes.add(OUTCOME)
@@ -116,17 +119,21 @@ class DataFlow:
         last = steps[-1].opname
         if last.startswith(_EXITS):
             return any(step.argval is not None for step in steps[-2:]) or bool(reads)
-        methods = {step.argval for step in steps if _is_attribute(step)}
-        if (last == "DELETE_SUBSCR" or methods & _REMOVALS) and any("." in name for name in reads):
-            return True
         for position, step in enumerate(steps):
             if _is_attribute(step) and any(functions_for_attribute(self._cls, step.argval)):
                 return position == 1 and loads_self(steps[0])
         return False
 
 
+def _removes_entry(steps: list[dis.Instruction], reads: set[str]) -> bool:
+    methods = {step.argval for step in steps if _is_attribute(step)}
+    is_removal = steps[-1].opname == "DELETE_SUBSCR" or bool(methods & _REMOVALS)
+    return is_removal and any("." in name for name in reads)
+
+
 def _parameters(code: CodeType) -> set[str]:
-    return {*code.co_varnames[: code.co_argcount + code.co_kwonlyargcount]} - {"self"}
+    names, star, double_star = inspect.getargs(code)
+    return {name for name in (*names, star, double_star) if name not in (None, "self")}
 
 
 def _indirect_reads(steps: list[dis.Instruction], names: set[str]) -> set[str]:

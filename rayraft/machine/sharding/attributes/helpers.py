@@ -6,25 +6,40 @@ The answers err on the side of an effect, because a refused reshard loses nothin
 from __future__ import annotations
 
 import sys
-from collections.abc import Collection, Iterable, Iterator
-from types import CodeType, FunctionType, ModuleType
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from functools import cache, partial
+from types import CodeType, FunctionType, MethodType, ModuleType
 from typing import Any, Final
 
-from rayraft.machine.code.functions import closure_values, functions_for_attribute, nested_code_objects, used_globals
+from rayraft.machine.code.functions import (
+    closure_values,
+    functions_for_attribute,
+    nested_code_objects,
+    underlying_functions,
+    used_globals,
+)
 from rayraft.machine.code.layout import attributes_of
 from rayraft.machine.disk.values import is_package_class
 from rayraft.machine.sharding.attributes.flow import Callees, DataFlow
 
 _IMPLICIT_METHODS: Final = tuple(
-    f"__{name}__" for name in ("call", "enter", "exit", "getitem", "setitem", "delitem", "contains", "iadd", "isub")
+    f"__{name}__"
+    for name in ("call", "enter", "exit", "getitem", "setitem", "delitem", "setattr", "contains", "iadd", "isub")
 )
+_CACHED_FUNCTION: Final = type(cache(len))
+# These raise for an invalid argument, not because of a state.
+_TRUSTED_PACKAGES: Final = sys.stdlib_module_names | {"rayraft", "sortedcontainers"}
 
 
-def callees_of(functions: Iterable[FunctionType]) -> Callees:
-    """Return the effects of the functions that these ones call by name."""
+def callees_of(functions: Collection[FunctionType], attributes: Mapping[str, Any]) -> Callees:
+    """Return the effects of what ``functions`` call by name, in their globals or in an object's ``attributes``."""
+    names = {name for function in functions for name in _names_in(function)}
+    named = {pair for function in functions for pair in _named_functions(function)}
+    named.update(pair for name, value in attributes.items() for pair in _functions_in(name, value, names))
+    classes = _classes_of(attributes.values())
     callees = Callees(set(), set())
-    for name, function in {pair for each in functions for pair in _named_functions(each)}:
-        flow = DataFlow(object, _reachable_code([function], []))
+    for name, function in named:
+        flow = DataFlow(object, _reachable_code([function], classes))
         if flow.has_side_exit:
             callees.with_side_exit.add(name)
         if flow.mutates_arguments:
@@ -32,10 +47,9 @@ def callees_of(functions: Iterable[FunctionType]) -> Callees:
     return callees
 
 
-def have_effects(helpers: Collection[Any], codes: Iterable[CodeType]) -> bool:
+def have_effects(helpers: Collection[Any], codes: Iterable[CodeType], initial_keys: Collection[Any]) -> bool:
     """Return whether the methods of ``helpers`` that ``codes`` may call can raise, emit or change an argument."""
-    classes = [*{id(type(each)): type(each) for each in helpers}.values()]
-    names = {name for code in codes for name in code.co_names}
+    classes, names = _classes_of(helpers), {name for code in codes for name in code.co_names}
     functions = [
         function
         for cls in classes
@@ -43,12 +57,21 @@ def have_effects(helpers: Collection[Any], codes: Iterable[CodeType]) -> bool:
         for function in functions_for_attribute(cls, name)
     ]
     flow = DataFlow(object, _reachable_code(functions, classes))
-    has_entries = any(
-        type(value) is dict and value and name in flow.unguarded_lookups
+    needs_entries = any(
+        name in flow.unguarded_lookups and has_added_entries(value, initial_keys)
         for each in helpers
         for name, value in attributes_of(each).items()
     )
-    return flow.has_side_exit or flow.mutates_arguments or has_entries
+    return flow.has_side_exit or flow.mutates_arguments or needs_entries
+
+
+def has_added_entries(value: Any, initial_keys: Collection[Any]) -> bool:
+    """Return whether a dict has keys for which its initial value would raise KeyError."""
+    return isinstance(value, dict) and not hasattr(type(value), "__missing__") and bool(value.keys() - initial_keys)
+
+
+def _classes_of(values: Iterable[Any]) -> list[type]:
+    return [*{id(type(each)): type(each) for each in values}.values()]
 
 
 def _reachable_code(functions: list[FunctionType], classes: list[type]) -> Iterator[CodeType]:
@@ -64,19 +87,30 @@ def _reachable_code(functions: list[FunctionType], classes: list[type]) -> Itera
                 yield code
 
 
+def _names_in(function: FunctionType) -> set[str]:
+    return {name for code in nested_code_objects(function.__code__) for name in code.co_names}
+
+
 def _named_functions(function: FunctionType) -> Iterator[tuple[str, FunctionType]]:
-    """Yield the functions in a function's globals and closure, and in the modules and classes there."""
-    names = {name for code in nested_code_objects(function.__code__) for name in code.co_names}
+    names = _names_in(function)
     for name, value in (used_globals(function) | closure_values(function)).items():
-        if isinstance(value, ModuleType):
-            yield from ((each, vars(value)[each]) for each in names if isinstance(vars(value).get(each), FunctionType))
-        elif isinstance(value, type):
-            yield from ((each, found) for each in names for found in functions_for_attribute(value, each))
-        elif isinstance(value, FunctionType):
-            yield name, value
+        yield from _functions_in(name, value, names)
+
+
+def _functions_in(name: str, value: Any, members: set[str]) -> Iterator[tuple[str, FunctionType]]:
+    """Yield the functions that run if the variable ``name``, or one of its ``members``, is called."""
+    if isinstance(value, ModuleType):
+        for member in members & vars(value).keys():
+            yield from _functions_in(member, vars(value)[member], set())
+    elif isinstance(value, (partial, MethodType)):
+        yield from _functions_in(name, value.func if isinstance(value, partial) else value.__func__, members)
+    elif isinstance(value, (FunctionType, _CACHED_FUNCTION)):
+        yield from ((name, each) for each in underlying_functions(value))
+    else:
+        cls, calls = (value, ("__init__", "__post_init__")) if isinstance(value, type) else (type(value), ("__call__",))
+        yield from ((name, each) for call in calls for each in functions_for_attribute(cls, call))
+        yield from ((member, each) for member in members for each in functions_for_attribute(cls, member))
 
 
 def _is_analyzed(function: FunctionType) -> bool:
-    """The standard library raises for invalid arguments, not for a state."""
-    package = (function.__module__ or "").partition(".")[0]
-    return package != "rayraft" and package not in sys.stdlib_module_names
+    return (function.__module__ or "").partition(".")[0] not in _TRUSTED_PACKAGES

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from decimal import Decimal
 from enum import Enum, auto
+from fractions import Fraction
 from functools import cached_property
 from math import inf
 from typing import Any, Final
@@ -12,15 +14,16 @@ from rayraft.errors import BadCall
 from rayraft.machine.code.layout import attributes_of
 from rayraft.machine.marks import marked_methods, method_route
 from rayraft.machine.sharding.attributes.access import ATOMS, Access, AttributeUse
-from rayraft.machine.sharding.attributes.aliases import digest_without_rows, mutable_parts, row_holders
-from rayraft.machine.sharding.attributes.copies import MISSING, unpartitioned_attributes
+from rayraft.machine.sharding.attributes.aliases import digest_without_rows, row_holders
+from rayraft.machine.sharding.attributes.copies import MISSING, mutable_parts, unpartitioned_attributes
 from rayraft.machine.sharding.attributes.flow import OUTCOME, DataFlow
-from rayraft.machine.sharding.attributes.helpers import callees_of, have_effects
+from rayraft.machine.sharding.attributes.helpers import callees_of, has_added_entries, have_effects
 from rayraft.machine.sharding.attributes.initial import InitialValues, is_empty
 from rayraft.machine.sharding.moves.partitions import containers_of
 
 SPLIT_HOOK: Final = "__rayraft_split__"  # returns the values of attributes for a new shard
 MERGE_HOOK: Final = "__rayraft_merge__"  # takes over the attributes of a removed shard
+_AMOUNTS: Final = (int, float, Decimal, Fraction)
 
 
 class AttributeRole(Enum):
@@ -59,7 +62,8 @@ class AttributeRoles:
     @cached_property
     def _keyed_flow(self) -> DataFlow:
         use = self._keyed_methods
-        return DataFlow(type(self._object), use.codes, callees_of(use.functions), self_escapes=use.is_dynamic)
+        callees = callees_of(use.functions, self.values)
+        return DataFlow(type(self._object), use.codes, callees, self_escapes=use.is_dynamic)
 
     def names(self, *roles: AttributeRole) -> list[str]:
         return [name for name, role in self.roles.items() if role in roles]
@@ -88,12 +92,12 @@ class AttributeRoles:
         value = self.values[name]
         if not affected.isdisjoint({OUTCOME, *containers_of(self._object)}):
             return False  # a sequence number, or entries that stay behind
-        has_new_entries = type(value) is dict and value.keys() - _parts_by_key(initial).keys()
-        if has_new_entries and name in self._keyed_flow.unguarded_lookups:
+        keys = {key for part in mutable_parts(initial, ()).values() if isinstance(part, dict) for key in part}
+        if name in self._keyed_flow.unguarded_lookups and has_added_entries(value, keys):
             return False  # a moved key's entry would be missing
         holders = row_holders([self._object], containers_of(self._object))
         parts = mutable_parts(value, holders)
-        if not holders.keys().isdisjoint(parts) or have_effects(parts.values(), self._keyed_methods.codes):
+        if not holders.keys().isdisjoint(parts) or have_effects(parts.values(), self._keyed_methods.codes, keys):
             return False
         if self._is_only_shard and (name in affected if _is_balance(initial) else _has_used_balance(initial, value)):
             return False  # an opening balance would count once per shard
@@ -205,7 +209,7 @@ class AttributeRoles:
 
 
 def _is_balance(value: Any) -> bool:
-    return type(value) in (int, float) and 0 < value < inf
+    return isinstance(value, _AMOUNTS) and type(value) is not bool and 0 < value < inf
 
 
 def _has_used_balance(initial: Any, value: Any) -> bool:
@@ -213,7 +217,7 @@ def _has_used_balance(initial: Any, value: Any) -> bool:
     pairs, seen = [(initial, value)], set[int]()
     for before, now in pairs:  # grows during iteration
         if _is_balance(before):
-            if type(now) in (int, float) and now != before:
+            if isinstance(now, _AMOUNTS) and now != before:
                 return True
         elif not isinstance(before, ATOMS) and id(before) not in seen:
             seen.add(id(before))
@@ -223,6 +227,8 @@ def _has_used_balance(initial: Any, value: Any) -> bool:
 
 
 def _parts_by_key(value: Any) -> dict[Any, Any]:
+    if hasattr(type(value), "tolist"):  # an array or a tensor
+        value = [value.tolist()]
     if isinstance(value, (list, tuple)):
         return dict(enumerate(value))
     return value if isinstance(value, dict) else attributes_of(value)
