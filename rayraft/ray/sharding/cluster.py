@@ -132,12 +132,13 @@ def distribute_leaders(
 
 
 def _voter_locations(groups: Mapping[int, Cluster]) -> dict[int, dict[NodeId, Place]]:
-    """Return the machine of each voter in each shard."""
+    """Return the machine of each voter in each shard. Raises NoQuorum."""
     homes = {}
     for number, group in groups.items():
         group.refresh()
-        places = node_locations(received_reports(group.reports()).values())
-        homes[number] = {node: places[node] for node in group.configuration().voters if node in places}
+        leader, status = group.leader_report()  # unlike `reports`, this waits while all nodes restart
+        places = node_locations([leader, *received_reports(group.reports()).values()])
+        homes[number] = {node: places[node] for node in status.configuration.voters if node in places}
     return homes
 
 

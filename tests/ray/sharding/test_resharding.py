@@ -50,6 +50,18 @@ def test_reshard_retries_the_bootstrap_of_a_new_shard_after_a_failure(
     assert kv.get("a") == 1
 
 
+def test_leaders_are_distributed_although_all_nodes_of_a_shard_miss_a_report(
+    options: dict[str, Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    kv = rayraft.start(KeyValue, shards=2, **options)
+    kv.cluster.groups[0].prefer_leader()
+    restarting = ray.exceptions.ActorUnavailableError("it is restarting", None)
+    with monkeypatch.context() as patch:
+        patch.setattr(rayraft.Cluster, "reports", lambda group, *args: dict.fromkeys(group.nodes, restarting))
+        kv.cluster._distribute_leaders()  # the last step of `reshard` and `rebalance`
+    assert all(group.configuration().preferred for group in kv.cluster)
+
+
 def test_clients_keep_working_during_a_reshard(options: dict[str, Any]) -> None:
     kv = rayraft.start(KeyValue, shards=2, **options)
     kv.options(in_parts=True).put_many(dict.fromkeys(KEYS, 0))
