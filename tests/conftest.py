@@ -22,6 +22,7 @@ from hypothesis import settings
 
 from rayraft.lab.bench import quiet
 from rayraft.lab.offline import offline_environment
+from rayraft.machine.apply_context import APPLY_CONTEXT
 from rayraft.ray.process.priority import set_niceness
 
 pytest_plugins = ["tests.s3", "tests.azurite", "tests.suites", "tests.stalls", "tests.leaks"]
@@ -77,6 +78,12 @@ def _restore_niceness() -> Iterator[None]:
     yield
     if os.nice(0) != niceness:
         set_niceness(niceness)
+
+
+@pytest.fixture(autouse=True)
+def _restore_rules(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A replica inside a test sets the rules of the whole process, which later tests would inherit."""
+    monkeypatch.setattr(APPLY_CONTEXT, "rules", APPLY_CONTEXT.rules)
 
 
 @pytest.fixture(autouse=True)

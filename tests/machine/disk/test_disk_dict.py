@@ -24,7 +24,7 @@ from rayraft.machine.disk.references import Sharing, sharing
 from rayraft.machine.disk.tables import StoredTable
 from rayraft.machine.moment import APPLY_CONTEXT
 from rayraft.machine.objects import ObjectMachine
-from rayraft.machine.requests import pack_calls
+from rayraft.machine.requests import LATEST_RULES, pack_calls
 from rayraft.testing import Sandbox
 from tests.machine.disk.support import FlakyEngine, on_engine, restarted
 from tests.machine.support import ask, run
@@ -116,13 +116,22 @@ def test_unpicklable_in_place_change_is_reported_and_keeps_the_old_value(
     assert ask(machine, "all") == {"a": [1]}
 
 
-class Unloadable(Exception):
+class NeedsFallback(Exception):
     def __init__(self, first: int, second: int) -> None:
         super().__init__(first + second)
 
 
-def test_a_value_that_cannot_be_unpickled_can_be_deleted(machine: ObjectMachine) -> None:
-    run(machine, "do", lambda self: self.seen.update(bad=Unloadable(1, 2)))
+class Unloadable(NeedsFallback):
+    def __reduce__(self) -> Any:
+        return Unloadable, ()
+
+
+@pytest.mark.parametrize(("rules", "kind"), [(0, NeedsFallback), (0, Unloadable), (LATEST_RULES, Unloadable)])
+def test_a_value_that_cannot_be_unpickled_can_be_deleted(
+    machine: ObjectMachine, monkeypatch: pytest.MonkeyPatch, rules: int, kind: type
+) -> None:
+    monkeypatch.setattr(APPLY_CONTEXT, "rules", rules)
+    run(machine, "do", lambda self: self.seen.update(bad=kind(1, 2)))
     with pytest.raises(TypeError, match=r"the value at key 'bad' cannot be unpickled.*remove it with del"):
         run(machine, "do", lambda self: self.seen.popitem())
     run(machine, "do", lambda self: self.seen.__delitem__("bad"))
