@@ -13,7 +13,8 @@ FIRST_MODULE = """
 import threading, pytest, rayraft, tests.leaks
 from rayraft.client.client import Client
 from rayraft.machine.code.former_names import classes_by_former_name
-from rayraft.machine.code.canonical import Purpose, canonical_classes, canonicalize
+from rayraft.machine.code.purpose import Purpose
+from rayraft.machine.code.canonical import canonical_classes, canonicalize
 from tests.client.support import Scripted
 
 planted = {}

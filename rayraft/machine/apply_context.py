@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
-from rayraft.machine.code.canonical import Purpose
+from rayraft.machine.code.purpose import Purpose
 from rayraft.machine.requests import CLASS_RULES
 
 if TYPE_CHECKING:

@@ -34,9 +34,9 @@ from rayraft.machine.arguments import (
 )
 from rayraft.machine.code import cloudpickle_private
 from rayraft.machine.code.by_value import reduce_with_slots
-from rayraft.machine.code.canonical import Purpose
 from rayraft.machine.code.definition import resolve_namesakes, was_sent, with_stamp
 from rayraft.machine.code.former_names import ModuleAndName
+from rayraft.machine.code.purpose import Purpose
 from rayraft.machine.code.unpickling import loads_call, loads_own_state, loads_result
 from rayraft.machine.error_text import describe_pickled_error
 from rayraft.machine.fidelity.fallback import without_fallback

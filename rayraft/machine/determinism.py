@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 import msgspec
 
-from rayraft.errors import BadCall, CommandFailed, StateDiverged
+from rayraft.errors import BadCall, ClassNotLoadable, CommandFailed, StateDiverged
 from rayraft.machine.calls import Call, decode_call, decode_results, encode_call, unwrap_result
 from rayraft.machine.code.by_value import pickle_with_visitor
 from rayraft.machine.code.class_state import ClassState, class_state_message
@@ -31,7 +31,7 @@ from rayraft.machine.code.classes import unpack_class
 from rayraft.machine.digest_content import content_digest
 from rayraft.machine.marks import marked_methods
 from rayraft.machine.moment import APPLY_CONTEXT
-from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
+from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine, RollbackFailed
 from rayraft.machine.recursion import save_to_bytes, set_recursion_headroom
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.requests import (
@@ -262,7 +262,13 @@ def _apply_command(machine: ObjectMachine, number: int, command: bytes) -> bytes
     APPLY_CONTEXT.time, APPLY_CONTEXT.bootstrap_time, APPLY_CONTEXT.leader_validated_calls = number * 1000, 0, False
     APPLY_CONTEXT.rules = LATEST_RULES
     set_recursion_headroom()
-    return machine.apply(pack_calls([command]))
+    try:
+        return machine.apply(pack_calls([command]))
+    except RollbackFailed as error:
+        raise ClassNotLoadable(
+            f"{describe_command(command)} cannot be rolled back, because the state cannot be unpickled "
+            f"({error.__cause__!r}). Check that every object in it survives pickle.loads(pickle.dumps(...))"
+        ) from error.__cause__
 
 
 def _check_in_process(machine: ObjectMachine, calls: list[Call]) -> tuple[list[bytes], bytes]:

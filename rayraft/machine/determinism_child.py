@@ -11,12 +11,13 @@ import pickle
 import random
 import sys
 import time
+from contextlib import suppress
 from typing import Any
 
 from rayraft.machine.calls import encode_results
 from rayraft.machine.code.classes import load_initial_class
 from rayraft.machine.determinism import ReplayedState, ReplayWork, describe_command
-from rayraft.machine.objects import ObjectMachine
+from rayraft.machine.objects import ObjectMachine, RollbackFailed
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.requests import pack_calls, unpack_calls
 
@@ -36,7 +37,8 @@ class StateRecordingMachine(ObjectMachine):
 
     def apply(self, packet: bytes) -> bytes:
         for command in unpack_calls(packet):
-            super().apply(pack_calls([command]))
+            with suppress(RollbackFailed):  # `check_determinism` reports it from its own process
+                super().apply(pack_calls([command]))
             self._last_applied_command = (self.log_index, command)
             self.commands_applied += 1
             if (

@@ -35,7 +35,7 @@ from rayraft.machine.calls import (
     load_call,
     may_need_unpickling,
 )
-from rayraft.machine.code.canonical import Purpose, dry_run
+from rayraft.machine.code.canonical import dry_run
 from rayraft.machine.code.class_state import ClassState, WithClassState
 from rayraft.machine.code.classes import (
     LoadedClass,
@@ -48,6 +48,7 @@ from rayraft.machine.code.classes import (
 from rayraft.machine.code.compatibility import CompatibilityCheck, visit_objects
 from rayraft.machine.code.migration import MIGRATE_HOOK, check_state_is_readable, migrate
 from rayraft.machine.code.modules import unpack_sources
+from rayraft.machine.code.purpose import Purpose
 from rayraft.machine.code.successors import StoredClasses, list_stored_classes
 from rayraft.machine.code.unpicklable import explain_pickle_error
 from rayraft.machine.code.unpickling import (
@@ -74,7 +75,7 @@ from rayraft.machine.oversized import CALLS_PER_SIZE_CHECK, ResultSizeBudget, Un
 from rayraft.machine.paused_runs import COUNT_PAUSED_RUNS, bind_pause_commands, count_paused_runs, is_coordinator
 from rayraft.machine.query_guard import QueryGuard, attribute_digests
 from rayraft.machine.recursion import dump, dump_object, dumps, has_deep_stack, is_recursion_error, with_deep_stack
-from rayraft.machine.requests import pack_calls, view_calls
+from rayraft.machine.requests import ROLLBACK_RULES, pack_calls, view_calls
 from rayraft.machine.services import Services, WithServices
 from rayraft.machine.sharding import commands as shard_commands
 from rayraft.machine.sharding.attributes.commands import AttributeCommands
@@ -82,7 +83,7 @@ from rayraft.machine.sharding.moves.commands import READ_PAGE, Mover
 from rayraft.machine.sharding.moves.strays import initial_row_digests
 from rayraft.machine.sharding.rollout import Rollout, check_rollout, record_upgrade, rollout_of
 from rayraft.machine.shards import BROADCAST_CALL, STALE_BROADCAST_CALL, raise_wrong_shard
-from rayraft.machine.state import object_state
+from rayraft.machine.state import added_attributes, object_state
 from rayraft.machine.user_code import UserCall
 
 log = logging.getLogger("rayraft")
@@ -92,6 +93,10 @@ FIRE_TIMER_COMMAND = "__rayraft_later__"  # runs a scheduled call that is due
 MAX_TRACEBACKS = 16  # errors per packet that include a traceback
 _NOT_UPGRADED = Upgraded(0, b"")
 _BLANK_KEY = "blank"  # marks the snapshot of a machine without a state, such as a witness
+
+
+class RollbackFailed(BaseException):
+    """The object has a part of an atomic command's changes. It is not an `Exception`, so it counts as a crash."""
 
 
 class ObjectMachine:
@@ -163,7 +168,7 @@ class ObjectMachine:
 
     def _move_disk_dicts_to_disk(self) -> None:
         """Reload the state if it has a DiskDict from an argument or a default, as a node that restores it would."""
-        if has_disk_dict_in_memory(lambda: object_state(self._object)):
+        if has_disk_dict_in_memory(lambda: (object_state(self._object), added_attributes(self._object))):
             self.rows.store_open_values()
             self._object = load_object(self.cls, dump_object(self._object))
 
@@ -264,7 +269,17 @@ class ObjectMachine:
             with self.rows.transaction():
                 return action()
         except BaseException:
-            self._roll_back_to(before)
+            try:
+                self._roll_back_to(before)
+            except Exception as error:
+                if APPLY_CONTEXT.predates(ROLLBACK_RULES):
+                    raise
+                raise RollbackFailed(
+                    f"an atomic command or a merge hook of {self.cls.__name__} cannot be rolled back, because the "
+                    f"state cannot be unpickled ({type(error).__name__}: {error}). The node restarts to discard the "
+                    "command's changes. If the group gets stuck, run `rayraft skip NAME`, then remove that value or "
+                    "fix its class"
+                ) from error
             self.services.roll_back(checkpoint)
             raise
 
@@ -411,7 +426,7 @@ class ObjectMachine:
                         raise BadCall(self._unknown_method_message(name))
                     result = methods[name](*args, **kwargs)
                 results.append(result if type(result) in PLAIN_TYPES else keep(result))
-            except RowFault:
+            except (RowFault, RollbackFailed):
                 raise
             except BaseException as error:  # a user's method may raise anything, and the caller receives it
                 if isinstance(error, ClassNotLoadable) and methods is self._commands:
@@ -460,16 +475,23 @@ class ObjectMachine:
             name, args, kwargs = self._load_call(decode_msgpack_call(later.call))
             try:
                 if not self.mover.defers_expiry(name, args):
-                    self.mover.command(name, None)(*args, **kwargs)
+                    self._run_scheduled(name, partial(self.mover.command(name, None), *args, **kwargs))
             finally:
                 self.rows.store_open_values()
-        except (ClassNotLoadable, RowFault):
+        except (ClassNotLoadable, RowFault, RollbackFailed):
             raise
         except BaseException as error:  # there is no caller to receive it
             if self.recorder is not None:
                 self.recorder.errors.append((TIMER_POSITION, error))
             text = "the call of %s.%s scheduled by rayraft.after raised %s: %s"
             log.warning(text, self.cls.__name__, later.method, type(error).__name__, error)
+
+    def _run_scheduled(self, name: str, call: Callable[[], Any]) -> None:
+        mark = self._marked_methods.get(name)
+        if mark is not None and mark.atomic and not APPLY_CONTEXT.predates(ROLLBACK_RULES):
+            self.atomically(call)
+        else:
+            call()
 
     def _run_broadcast_query(self, last: int, call: bytes) -> Any:
         """Run a query addressed to all shards, or to this shard only, if this shard has never been resharded."""

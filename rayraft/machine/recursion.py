@@ -15,14 +15,17 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from types import BuiltinFunctionType, FunctionType, ModuleType
-from typing import Any, BinaryIO, TypeVar
+from typing import Any, BinaryIO, TypeVar, cast
 
 import cloudpickle
 
+from rayraft.machine.apply_context import APPLY_CONTEXT
+from rayraft.machine.fidelity.identity import with_added_attributes
 from rayraft.machine.fidelity.losses import Losses
 from rayraft.machine.fidelity.reducer import Reduce, code_reducer, state_reducer
 from rayraft.machine.memo import CompactMemo
-from rayraft.machine.state import object_state
+from rayraft.machine.requests import SUBCLASS_RULES
+from rayraft.machine.state import added_attributes, object_state
 from rayraft.per_process import per_process_lock
 from rayraft.portability import IS_WINDOWS
 
@@ -99,7 +102,23 @@ def dump(value: Any, stream: BinaryIO, owners: Sequence[Any] = (), limit: int = 
     bytes, the search for shared memory gives up there too.
     """
     with dumping_state():
-        return dump_faithfully(value, stream, owners, limit)
+        if not (added := owners and added_attributes(owners[0])) or APPLY_CONTEXT.predates(SUBCLASS_RULES):
+            return dump_faithfully(value, stream, owners, limit)
+        kept = {name: each for name, each in added.items() if _is_picklable(each, owners, limit)}
+        losses = dump_faithfully(with_added_attributes(value, kept), stream, owners, limit)
+        for name in added.keys() - kept.keys():
+            losses.add(added[name], f"the unpicklable attribute {name!r}")
+        return losses
+
+
+def _is_picklable(value: Any, owners: Sequence[Any], limit: int) -> bool:
+    try:
+        dump_faithfully(value, cast(BinaryIO, _CountingSink(limit)), owners, limit)
+    except (MemoryError, _SizeLimitExceeded):
+        raise
+    except Exception as error:
+        return is_recursion_error(error)
+    return True
 
 
 def dump_faithfully(
@@ -132,7 +151,9 @@ def dump_faithfully(
 def _new_pickler(stream: Any, reduce: Reduce) -> Any:
     compact = getattr(_thread_state, "compact", False)
     pickler: Any
-    if compact or (PYTHON_FRAMES_USE_HEAP and has_deep_stack()):
+    if (substitute := getattr(_thread_state, "substitute", None)) is not None:
+        pickler = _SubstitutingPickler(stream, reduce, substitute)
+    elif compact or (PYTHON_FRAMES_USE_HEAP and has_deep_stack()):
         pickler = _DeepPickler(stream, reduce)
     else:
         pickler = cloudpickle.Pickler(stream, PICKLE_PROTOCOL)
@@ -142,6 +163,10 @@ def _new_pickler(stream: Any, reduce: Reduce) -> Any:
     return pickler
 
 
+class _SizeLimitExceeded(ValueError):
+    pass
+
+
 class _CountingSink:
     def __init__(self, limit: int) -> None:
         self.size, self.limit = 0, limit
@@ -149,7 +174,7 @@ class _CountingSink:
     def write(self, data: Any) -> None:
         self.size += memoryview(data).nbytes
         if self.size > self.limit:
-            raise ValueError("size limit exceeded")
+            raise _SizeLimitExceeded("size limit exceeded")
 
 
 @contextmanager
@@ -173,6 +198,19 @@ def dumps(value: Any) -> bytes:
 def dump_object(obj: Any, *aliases: Any) -> bytes:
     """Pickle an object's state for `load_object`. References to ``aliases`` become references to the object."""
     return save_to_bytes(lambda stream: dump(object_state(obj), stream, (obj, *aliases)))
+
+
+def dump_with_substitutes(obj: Any, substitute: Callable[[Any], Any]) -> bytes:
+    """Like `dump_object`, but slower, and with ``substitute(part)`` in place of each part of the state."""
+
+    def save(stream: BinaryIO) -> None:
+        _thread_state.substitute = substitute
+        try:
+            dump(object_state(obj), stream, (obj,))
+        finally:
+            _thread_state.substitute = None
+
+    return save_to_bytes(save)
 
 
 def save_to_bytes(save: Callable[[BinaryIO], object]) -> bytes:
@@ -203,6 +241,15 @@ class _DeepPickler(pickle._Pickler):
 
     def reducer_override(self, obj: Any) -> Any:
         return NotImplemented if type(obj) in _BUILTIN_DATA_TYPES else self._reduce(obj)
+
+
+class _SubstitutingPickler(_DeepPickler):
+    def __init__(self, stream: BinaryIO, reduce: Reduce, substitute: Callable[[Any], Any]) -> None:
+        super().__init__(stream, reduce)
+        self._substitute = substitute
+
+    def save(self, obj: Any, save_persistent_id: bool = True) -> None:
+        pickle._Pickler.save(self, self._substitute(obj), save_persistent_id)  # type: ignore[attr-defined]
 
 
 def nesting_depth(value: Any) -> int:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import copyreg
 import dis
 import inspect
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from functools import cached_property
 from types import FunctionType
 from typing import Any
@@ -13,12 +13,19 @@ from typing import Any
 from rayraft.errors import BadConfiguration
 from rayraft.machine.class_cache import cache_per_class
 from rayraft.machine.code.functions import functions_for_attribute, nested_code_objects, used_globals
+from rayraft.machine.code.layout import attributes_of, set_attribute
 from rayraft.machine.marks import marked_methods
 
+_STORE_MODULE_PREFIX = "rayraft.machine.keyvalue"
+_STORE_ATTRIBUTES = frozenset({"_data", "_keys", "_notes"})
 
-def object_from_state(cls: type, state: Any, blank: Any = None) -> Any:
+
+def object_from_state(cls: type, state: Any, blank: Any = None, added: Mapping[str, Any] = {}) -> Any:
     """Build an object from the result of `object_state`, as pickle does. Fill ``blank``, if there is one."""
     obj: Any = object.__new__(cls) if blank is None else blank
+    if added and saves_added_attributes(cls):  # first, because ``__setstate__`` may rebuild them
+        for name, value in added.items():
+            set_attribute(obj, name, value)
     if state is not None and hasattr(cls, "__setstate__"):  # an empty instance's ``__getattr__`` may recurse
         obj.__setstate__(state)
         return obj
@@ -37,6 +44,24 @@ def object_state(obj: Any) -> Any:
         obj = _copy_without_attributes(obj, caches)
     reduced = obj.__reduce_ex__(2)
     return reduced[2] if len(reduced) > 2 else None
+
+
+def added_attributes(obj: Any) -> dict[str, Any]:
+    """Return the attributes of a `KeyValue` subclass that its inherited ``__getstate__`` omits.
+
+    Groups store the source of `KeyValue` and log digests of its state, so these are saved next to that state.
+    """
+    cls: type = type(obj)
+    if not saves_added_attributes(cls):
+        return {}
+    omitted = _STORE_ATTRIBUTES | query_only_cached_properties(cls)
+    return {name: value for name, value in attributes_of(obj).items() if name not in omitted}
+
+
+@cache_per_class
+def saves_added_attributes(cls: type) -> bool:
+    saver = str(getattr(getattr(cls, "__getstate__", None), "__module__", ""))
+    return saver.startswith(_STORE_MODULE_PREFIX) and not cls.__module__.startswith(_STORE_MODULE_PREFIX)
 
 
 def _copy_without_attributes(obj: Any, names: frozenset[str]) -> Any:

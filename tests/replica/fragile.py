@@ -8,7 +8,7 @@ from typing import Any
 from rayraft.machine.calls import decode_call
 from rayraft.machine.keyvalue import KeyValue
 from rayraft.machine.marks import command
-from rayraft.machine.objects import ObjectMachine
+from rayraft.machine.objects import ObjectMachine, RollbackFailed
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.requests import Status, unpack_calls
 from rayraft.raft.repairs import Repair
@@ -67,7 +67,7 @@ class FragileGroup(Group):
     def _survive(self, node: NodeId, act: Callable[[], None]) -> None:
         try:
             act()
-        except Death:
+        except (Death, RollbackFailed):
             self.deaths += 1
             self.kill(node)
             self.start(node)

@@ -17,7 +17,6 @@ from collections import ChainMap
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
-from enum import Enum, auto
 from types import MemberDescriptorType
 from typing import Any
 from weakref import WeakValueDictionary
@@ -25,21 +24,13 @@ from weakref import WeakValueDictionary
 from rayraft.machine.code import cloudpickle_private
 from rayraft.machine.code.definition import ClassDefinition, definition_of, was_sent
 from rayraft.machine.code.former_names import ModuleAndName
+from rayraft.machine.code.purpose import Purpose
 from rayraft.machine.fidelity.constants import pinned_classes
 
 _canonical_classes: WeakValueDictionary[ClassDefinition, type] = WeakValueDictionary()
 _unpickled_classes: WeakValueDictionary[int, type] = WeakValueDictionary()  # by ID
 _classes_in_use: WeakValueDictionary[int, type] = WeakValueDictionary()  # by ID; the state may have instances
 _is_dry_run: ContextVar[bool] = ContextVar("rayraft_is_dry_run", default=False)
-
-
-class Purpose(Enum):
-    """What a pickle is loaded for, which determines its effect on the canonical classes."""
-
-    QUERY = auto()  # none; also for validation and routing
-    COMMAND = auto()  # it adds its new classes and updates the others
-    LEGACY_COMMAND = auto()  # logged before `CLASS_RULES`; it only adds its new classes
-    STATE = auto()  # its classes replace the existing ones, as its objects do
 
 
 def qualified_class_name(cls: type) -> str:

@@ -36,8 +36,8 @@ from rayraft.machine.code.unpickling import ShippedClasses, loads
 from rayraft.machine.disk.disk_dict import DiskDict, check_class_attributes
 from rayraft.machine.fidelity.identity import Owner
 from rayraft.machine.marks import marked_methods
-from rayraft.machine.recursion import dumping_state, dumps
-from rayraft.machine.state import object_from_state, object_state
+from rayraft.machine.recursion import dump_object, dumping_state
+from rayraft.machine.state import added_attributes, object_from_state, object_state
 from rayraft.versions import pickled_as
 
 MIGRATE_HOOK = "__rayraft_migrate__"  # a class method that builds the new object from the old one
@@ -71,10 +71,10 @@ def new_attributes(old: Any, loaded: LoadedClass, founding: bytes) -> NewAttribu
     if same_format and made.keys() <= before:  # avoids copying a large state
         return NO_NEW_ATTRIBUTES
     try:
-        state = object_state(old)
+        state, owner = object_state(old), Owner(cls)
         if hasattr(cls, "__setstate__"):  # it may mutate its argument
-            state = loads(dumps(state), loaded.names)
-        carried = object_from_state(cls, state)
+            state = owner.load(loads, dump_object(old), loaded.names)
+        carried = owner.build(state)
     except MemoryError:
         raise
     except Exception:  # `migrate` fails the same way and reports it
@@ -108,7 +108,7 @@ def _constructor_attributes(loaded: LoadedClass, founding: bytes, old: Any) -> t
         _, args, kwargs = loads(founding, loaded.names)
         made = loaded.cls(*args, **kwargs)
         attributes = attributes_of(made)
-        return attributes, set(attributes_of(object_from_state(loaded.cls, object_state(made))))
+        return attributes, {*attributes_of(object_from_state(loaded.cls, object_state(made))), *added_attributes(made)}
     except Exception:  # the constructor's signature has changed, so inspect its code instead
         never_set = declared_attributes(type(old)) - attributes_of(old).keys()
         names = declared_attributes(loaded.cls) - never_set
@@ -147,7 +147,7 @@ def migrate(
         owner, aliases = Owner(loaded.cls), []
         content = owner.load(loads, state, loaded.names)
         if MIGRATE_HOOK in vars(loaded.cls) and not is_migrated:  # an inherited hook was written for an earlier upgrade
-            new = getattr(loaded.cls, MIGRATE_HOOK)(object_from_state(old, content))
+            new = getattr(loaded.cls, MIGRATE_HOOK)(object_from_state(old, content, added=owner.added))
             if owner.referenced is not None:
                 aliases = [owner.referenced]
                 if hasattr(new, "__dict__"):  # the checks that follow also visit the alias

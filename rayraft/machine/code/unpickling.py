@@ -21,9 +21,10 @@ from rayraft.buffers import LARGE_BYTES, join
 from rayraft.errors import RayraftError, Unreadable
 from rayraft.machine.code import cloudpickle_private
 from rayraft.machine.code.by_value import original_class
-from rayraft.machine.code.canonical import Purpose, canonicalize, is_in_use, is_original, set_class_state
+from rayraft.machine.code.canonical import canonicalize, is_in_use, is_original, set_class_state
 from rayraft.machine.code.former_names import ModuleAndName, classes_by_former_name, former_names, moved_class_hint
 from rayraft.machine.code.modules import MAIN_MODULE, Overlay
+from rayraft.machine.code.purpose import Purpose
 from rayraft.machine.fidelity.fallback import load_with_fallback
 from rayraft.machine.fidelity.identity import Owner
 from rayraft.machine.foreign import legacy_builtin_type, open_if_possible

@@ -1,7 +1,7 @@
 """Keep the identity of what a state refers to but does not contain: the replicated object (its owner), and sentinels.
 
-Snapshots name `load_owner`, `load_owner_state` and `load_sentinel`, so never rename them. Each is looked up with a
-fallback, so a version without them loads a copy, as plain pickle does.
+Snapshots name `load_owner`, `load_owner_state`, `load_added_attributes` and `load_sentinel`, so never rename them. Each
+is looked up with a fallback, so a version without them loads what plain pickle would.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable
 from contextvars import ContextVar
+from operator import getitem
 from types import MethodType
 from typing import Any
 
@@ -25,6 +26,7 @@ class Owner:
     def __init__(self, cls: type, referenced: Any = None) -> None:
         self.cls = cls
         self.referenced = referenced  # the instance, if the state refers to it
+        self.added: dict[str, Any] = {}  # see `added_attributes`
 
     def load(self, unpickle: Callable[..., Any], *args: Any) -> Any:
         """Return the state from ``unpickle(*args)``."""
@@ -35,7 +37,7 @@ class Owner:
             _loading.reset(token)
 
     def build(self, state: Any) -> Any:
-        return object_from_state(self.cls, state, self.referenced)
+        return object_from_state(self.cls, state, self.referenced, self.added)
 
 
 def load_owner(cls: type) -> Any:
@@ -57,6 +59,14 @@ def load_owner_state(obj: Any, state: Any) -> None:
         object_from_state(type(obj), state, obj)
 
 
+def load_added_attributes(saved: tuple[Any, dict[str, Any]], _: int) -> Any:
+    """The signature is that of the fallback, `getitem`."""
+    state, added = saved
+    if (owner := _loading.get()) is not None:
+        owner.added = added
+    return state
+
+
 def load_sentinel(_: None, name: str, copy: Any) -> Any:
     """The signature is that of the fallback, `getattr`."""
     owner = _loading.get()
@@ -66,6 +76,11 @@ def load_sentinel(_: None, name: str, copy: Any) -> Any:
 def _if_available(function: Callable[..., Any], fallback: Any) -> Deferred:
     modules = Deferred(getattr, sys, "modules")
     return Deferred(getattr, Deferred(dict.get, modules, __name__), function.__name__, fallback)
+
+
+def with_added_attributes(state: Any, added: dict[str, Any]) -> Any:
+    """Return a value that unpickles as ``state``, and leaves ``added`` with the `Owner`."""
+    return Deferred(_if_available(load_added_attributes, getitem), (state, added), 0) if added else state
 
 
 def reduce_owner(obj: Any) -> tuple[Any, ...]:

@@ -12,6 +12,7 @@ from typer.testing import CliRunner
 import rayraft
 from rayraft.cli import app
 from rayraft.errors import CommandFailed
+from tests.replica.test_failed_rollback import Bank
 from tests.support import until
 
 pytestmark = pytest.mark.cluster
@@ -62,6 +63,18 @@ def test_start_reports_a_command_that_crashes_the_node_on_replay(
 def are_stuck(handle: rayraft.Handle) -> bool:
     found = [getattr(report, "replica", None) for report in handle.cluster.status().values()]
     return all(replica is not None and replica.stuck is not None for replica in found)
+
+
+@pytest.mark.slow
+def test_atomic_command_that_cannot_be_rolled_back_can_be_skipped(start_group: Callable[..., rayraft.Handle]) -> None:
+    bank = start_group(Bank, "bank", timeout_s=300)
+    bank.deposit(10)
+    overdraft = bank.withdraw.remote(30)
+    until(lambda: are_stuck(bank), "that all are stuck")
+    assert bank.cluster.skip_command() == "withdraw(30)"
+    with pytest.raises(CommandFailed, match="was skipped by an operator"):
+        overdraft.result()
+    assert bank.deposit(1) == 11
 
 
 Mended.__name__ = Mended.__qualname__ = "Pictures"

@@ -1,0 +1,127 @@
+"""The attributes that a subclass adds to `KeyValue` are part of its state."""
+
+from __future__ import annotations
+
+import ctypes
+import threading
+from typing import Any
+
+import pytest
+
+import rayraft
+from rayraft.machine.apply_context import APPLY_CONTEXT
+from rayraft.machine.code.classes import pack_class
+from rayraft.machine.fidelity import identity
+from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
+from rayraft.machine.requests import LATEST_RULES
+from rayraft.testing import Sandbox
+from tests.machine.support import ask, restored, run, saved
+from tests.sharding.test_attributes import Object
+
+
+class Audited(rayraft.KeyValue):
+    def __init__(self) -> None:
+        super().__init__()
+        self.writes, self.log = 0, list[str]()
+
+    @rayraft.command(key="key")
+    def order(self, key: str) -> None:
+        self.put(key, 1)
+        self.writes += 1
+        self.log.append(key)
+
+    @rayraft.command(key="key", atomic=True)
+    def fail(self, key: str) -> None:
+        self.order(key)
+        raise ZeroDivisionError
+
+    @rayraft.query(merge=list)
+    def audit(self) -> tuple[int, list[str]]:
+        return self.writes, self.log
+
+    def __rayraft_merge__(self, other: Audited) -> None:
+        self.writes += other.writes
+        self.log += other.log
+
+
+class AuditedOnDisk(Audited, rayraft.DiskKeyValue):
+    pass
+
+
+class Migrated(Audited):
+    @classmethod
+    def __rayraft_migrate__(cls, old: Any) -> Migrated:
+        new = cls()
+        vars(new).update(vars(old))
+        return new
+
+
+@pytest.fixture(autouse=True)
+def latest_rules(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(APPLY_CONTEXT, "rules", LATEST_RULES)
+
+
+def used(cls: type = Audited) -> ObjectMachine:
+    machine = ObjectMachine(cls)
+    run(machine, "order", "a")
+    return machine
+
+
+@pytest.mark.parametrize(("old", "new"), [(Audited, Migrated), (Audited, AuditedOnDisk), (AuditedOnDisk,) * 2])
+def test_attributes_survive_a_rollback_an_upgrade_and_a_snapshot(old: type, new: type) -> None:
+    machine = used(old)
+    with pytest.raises(ZeroDivisionError):
+        run(machine, "fail", "b")
+    run(machine, UPGRADE_COMMAND, 0, pack_class(new))
+    machine = restored(old, saved(machine))
+    assert (ask(machine, "audit"), ask(machine, "scan")) == ((1, ["a"]), [("a", 1)])
+
+
+@pytest.mark.parametrize("cls", [Audited, AuditedOnDisk])
+def test_attributes_survive_a_reshard(cls: type) -> None:
+    shards = Object(cls)
+    shards.upgrade(cls)
+    for count in (3, 1):
+        shards.order_all()
+        shards.reshard(count)
+    assert (shards.values("writes"), len(shards.values("log")[0])) == ([24], 24)
+
+
+class Rebuilt(Audited):
+    def __setstate__(self, state: Any) -> None:
+        super().__setstate__(state)
+        self.log = ["rebuilt"]
+
+
+def test_setstate_replaces_only_the_attributes_that_it_sets() -> None:
+    run(machine := used(), UPGRADE_COMMAND, 0, pack_class(Rebuilt))
+    assert ask(machine, "audit") == ask(restored(Audited, saved(machine)), "audit") == (1, ["rebuilt"])
+
+
+def test_constructor_attributes_reach_the_replicas() -> None:
+    with Sandbox() as sandbox:
+        store = sandbox.start(Audited)
+        store.order("a")
+        assert store.audit() == (1, ["a"])
+
+
+@pytest.mark.parametrize("lock", [threading.Lock(), ctypes.pointer(ctypes.c_int())])
+def test_unpicklable_attribute_is_omitted_with_a_warning(lock: Any, caplog: pytest.LogCaptureFixture) -> None:
+    machine = used()
+    machine._object.lock = lock
+    assert ask(restored(Audited, saved(machine)), "audit") == (1, ["a"])
+    assert "the unpicklable attribute 'lock'" in caplog.text
+
+
+def test_earlier_version_loads_the_keys_and_gets_the_same_digest(monkeypatch: pytest.MonkeyPatch) -> None:
+    snapshot = saved(machine := used())
+    monkeypatch.delattr(identity, "load_added_attributes")
+    copy = restored(Audited, snapshot)
+    assert (ask(copy, "scan"), copy.digest()) == ([("a", 1)], machine.digest())
+
+
+def test_log_of_an_earlier_release_replays_without_them(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(APPLY_CONTEXT, "rules", 0)
+    with pytest.raises(ZeroDivisionError):
+        run(machine := used(), "fail", "b")
+    assert not hasattr(machine._object, "writes")
