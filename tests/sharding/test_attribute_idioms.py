@@ -168,6 +168,8 @@ DEPENDENCIES = {
     "cached function": ("0", "self.x += 1; cached_check(self.x)"),
     "partial function": ("0", "self.x += 1; partial_check(self.x)"),
     "helper that removes entries": ("Limiter({})", "self.x.open(key); self.x.close(key); self.x.open(key)"),
+    "table of functions": ("0; self.checks = [check_count]", "self.x += 1; self.checks[0](self.x)"),
+    "function in a variable": ("0", "self.x += 1\nfor check in [check_count]: check(self.x)"),
     "decimal balance": ("decimal.Decimal(1000)", "self.x -= 1"),
     "emitted sequence": ("0", "self.x += 1; rayraft.emit('orders', self.x)"),
     "getattr": ("0", "self.x += 1; return getattr(self, 'x')"),

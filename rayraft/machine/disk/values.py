@@ -110,11 +110,11 @@ def is_package_class(cls: type) -> bool:
     """Return whether a class comes from an installed package, so that an upgrade can change its instances' hashes."""
     module = str(cls.__module__)
     is_ours = module.partition(".")[0] in (MAIN_MODULE, "rayraft")
-    return not is_ours and _is_installed(getattr(sys.modules.get(module), "__file__", None) or "")
+    return not is_ours and is_installed(getattr(sys.modules.get(module), "__file__", None) or "")
 
 
 @lru_cache(maxsize=1024)
-def _is_installed(file: str) -> bool:
+def is_installed(file: str) -> bool:
     return not SITE_DIRECTORIES.isdisjoint(Path(file).parts)
 
 

@@ -48,25 +48,27 @@ class AttributeUse:
     """What some methods of a class, and the functions that they call, do with attributes."""
 
     def __init__(self, cls: type, methods: Iterable[str]) -> None:
+        self.methods = set(methods)
         self.escape_depths: dict[str, int] = {}  # by attribute: the outermost level that reaches unknown code
         self.computed: set[str] = set()  # attributes that are assigned anything but an argument or a constant
         self._stored_elsewhere: set[str] = set()  # on an object that may or may not be ``self``
         self.is_dynamic = False  # whether attributes are looked up by name, or the object is passed on
+        self.is_incomplete = False  # whether other code may use the object too; see `object_escapes`
         self._calls: dict[str, set[str]] = {}  # by attribute: the methods that are called on it
         self._depths_without_calls: dict[str, int] = {}
         self.codes: list[CodeType] = []
         self.functions: set[FunctionType] = set()
-        functions = [function for name in methods for function in functions_for_attribute(cls, name)]
+        functions = [function for name in self.methods for function in functions_for_attribute(cls, name)]
         for function in functions:  # grows during iteration
             if function in self.functions:
                 continue
             self.functions.add(function)
             called = [*used_globals(function).values(), *closure_values(function).values()]
-            functions += [each for each in called if isinstance(each, FunctionType) and not _is_ours(each)]
+            functions += [each for each in called if isinstance(each, FunctionType) and not is_ours(each)]
             for code in nested_code_objects(function.__code__):
                 functions += [each for name in code.co_names for each in functions_for_attribute(cls, name)]
                 self.codes.append(code)
-                self._scan(code, is_method=not _is_ours(function) and "." in function.__qualname__)
+                self._scan(code, is_method=not is_ours(function) and "." in function.__qualname__)
 
     def _scan(self, code: CodeType, *, is_method: bool) -> None:
         steps = [each for each in dis.get_instructions(code) if each.opname != "EXTENDED_ARG"]
@@ -107,7 +109,7 @@ class AttributeUse:
         if depth is not None and _is_mutable(value, depth):
             own_methods = AttributeUse(type(value), self.escape_depths)
             return Access.WRITE if _WRITTEN in own_methods.escape_depths.values() else Access.MAY_WRITE
-        if self.is_dynamic or name in self._stored_elsewhere:
+        if self.is_dynamic or self.is_incomplete or name in self._stored_elsewhere:
             return Access.MAY_WRITE
         return Access.NONE if depth is None else Access.READ
 
@@ -138,7 +140,7 @@ def _are_read_only(methods: set[str], helper: Any) -> bool:
     )
 
 
-def _is_ours(function: FunctionType) -> bool:
+def is_ours(function: FunctionType) -> bool:
     return (function.__module__ or "").startswith("rayraft.")
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 from collections import deque
 from collections.abc import Collection, Iterable, Mapping
-from contextlib import suppress
+from functools import partial
 from types import FunctionType, MethodType, ModuleType
 from typing import Any, Final
 
@@ -13,8 +13,7 @@ from rayraft.machine.code.layout import attributes_of, set_attribute
 from rayraft.machine.digest_content import content_digest
 from rayraft.machine.disk.disk_dict import DiskDict
 from rayraft.machine.disk.rows import current_rows
-from rayraft.machine.fidelity.subclasses import builtin_base
-from rayraft.machine.recursion import dump_object, dumps
+from rayraft.machine.recursion import dump_with_substitutes, dumps
 from rayraft.machine.sharding.attributes.access import ATOMS
 from rayraft.machine.sharding.moves.partitions import containers_of, is_key_value
 from rayraft.machine.state import has_custom_state, object_state, query_only_cached_properties, state_attributes
@@ -61,6 +60,8 @@ def mutable_parts(value: Any, boundary: Collection[int]) -> dict[int, Any]:
                 pending += attributes_of(part).values()
                 if isinstance(part, (dict, list, set, deque)):
                     pending += part.values() if isinstance(part, dict) else part
+                elif isinstance(part, partial):
+                    pending += [part.func, part.args, *part.keywords.values()]
     return found
 
 
@@ -73,37 +74,29 @@ def dump_without_rows(obj: Any, values: Mapping[str, Any], origins: Iterable[Any
 
     References to ``obj``, to the ``origins`` of the values or to their containers lead to the copy and its containers.
     """
-    with current_rows(None):  # so that a DiskDict is pickled with its items
-        new: Any = object.__new__(type(obj))
+    new: Any = copy.copy(obj) if hasattr(obj, "__pydantic_private__") else object.__new__(type(obj))
+    substitutes: dict[int, Any] = {}
+
+    def substitute(part: Any) -> Any:
+        if type(part) is DiskDict and id(part) not in substitutes:  # its rows stay on this node's disk
+            with current_rows(None):
+                substitutes[id(part)] = DiskDict(part.items())
+            originals.append(part)
+        return substitutes.get(id(part), part)
+
+    originals: list[Any] = []  # keeps their IDs from being reused
+    with current_rows(None):
         attributes = {name: _empty_like(container) for name, container in containers_of(obj).items()}
-        memo: dict[int, Any] = {}
-        for origin in (obj, *origins):
-            memo[id(origin)] = new
-            memo |= {id(getattr(origin, name)): empty for name, empty in attributes.items() if hasattr(origin, name)}
-        if is_key_value(obj):
-            attributes |= {"_keys": type(obj._keys)(attributes["_data"]), "_notes": None}
-        attributes |= values
-        memo |= _parts_to_share(values, memo)
-        for name, value in values.items():
-            with suppress(TypeError):  # ``__getstate__`` may convert what cannot be copied
-                attributes[name] = value if value is MISSING else copy.deepcopy(value, memo)
-        if hasattr(obj, "__pydantic_private__"):
-            new = copy.copy(obj)
-        for name, value in (attributes_of(obj) | attributes).items():
-            if value is not MISSING:
-                set_attribute(new, name, value)
-        return dump_object(new, memo[id(obj)])
-
-
-def _parts_to_share(values: Any, replaced: Collection[int]) -> dict[int, Any]:
-    """Return the objects that `copy.deepcopy` could change as pickle does, and that need no copy, by ID."""
-    shared: dict[int, Any] = {}
-    for key, part in mutable_parts([*values.values()], replaced).items():
-        if key not in shared and builtin_base(type(part)) is not None:
-            inner = mutable_parts(part, replaced)
-            if inner.keys().isdisjoint(replaced) and not any(isinstance(each, DiskDict) for each in inner.values()):
-                shared |= inner
-    return shared
+    substitutes |= {id(empty): empty for empty in attributes.values()}
+    for origin in (obj, *origins):
+        substitutes[id(origin)] = new
+        substitutes |= {id(getattr(origin, name)): empty for name, empty in attributes.items() if hasattr(origin, name)}
+    if is_key_value(obj):
+        attributes |= {"_keys": type(obj._keys)(attributes["_data"]), "_notes": None}
+    for name, value in (attributes_of(obj) | attributes | dict(values)).items():
+        if value is not MISSING:
+            set_attribute(new, name, value)
+    return dump_with_substitutes(new, substitute)
 
 
 def _empty_like(container: Any) -> Any:

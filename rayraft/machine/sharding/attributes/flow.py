@@ -78,7 +78,7 @@ class DataFlow:
         return found
 
     def _statements(self, code: CodeType) -> Iterator[_Statement]:
-        steps, start = list(_instructions(code)), 0
+        steps, start = list(instructions(code)), 0
         origins: defaultdict[str, set[str]] = defaultdict(set)  # what a variable may be a part of
         reads: set[str] = set()
         arguments = {f"{'' if name in code.co_cellvars else id(code)}.{name}" for name in _parameters(code)}
@@ -89,7 +89,7 @@ class DataFlow:
             loaded = {at: name for at in range(len(own)) if (name := _loaded_name(code, own, at))}
             is_bare_store = last.opname.startswith("STORE_") and all(map(loads_self, own[:-1]))
             reads = reads if is_bare_store else {*loaded.values()}  # a loop variable, or one of several targets
-            names = {step.argval for step in own if step.opname in ("LOAD_GLOBAL", "LOAD_DEREF") or _is_attribute(step)}
+            names = {step.argval for step in own if step.opname in ("LOAD_GLOBAL", "LOAD_DEREF") or is_attribute(step)}
             if self._self_escapes:
                 reads = reads | _indirect_reads(own, names)
             writes = {name for at, name in loaded.items() if is_mutated([*own[at + 1 :], last])}
@@ -109,7 +109,7 @@ class DataFlow:
             elif last.opname == "STORE_ATTR" and stores_on_self(steps, end):
                 writes.add(last.argval)
             has_side_exit = last.opname.startswith("RAISE") or bool(names & (_SERVICES | self._callees.with_side_exit))
-            has_side_exit |= _removes_entry(own, reads)
+            has_side_exit |= _removes_entry(own, reads) or _calls_variable(own)
             self.has_side_exit |= has_side_exit
             if has_side_exit or self._affects_outcome(own, reads):
                 writes.add(OUTCOME)
@@ -120,13 +120,23 @@ class DataFlow:
         if last.startswith(_EXITS):
             return any(step.argval is not None for step in steps[-2:]) or bool(reads)
         for position, step in enumerate(steps):
-            if _is_attribute(step) and any(functions_for_attribute(self._cls, step.argval)):
+            if is_attribute(step) and any(functions_for_attribute(self._cls, step.argval)):
                 return position == 1 and loads_self(steps[0])
         return False
 
 
+def _calls_variable(steps: list[dis.Instruction]) -> bool:
+    """Return whether a statement only calls the function in a local variable, which may be any function."""
+    first = next(step for step in steps if step.opname != "PUSH_NULL")
+    if not first.opname.startswith("LOAD_FAST") or steps[-1].opname != "POP_TOP" or "CALL" not in steps[-2].opname:
+        return False
+    return not is_attribute(steps[steps.index(first) + 1]) and not any(
+        is_attribute(step) and owner.opname.startswith("BINARY_") for owner, step in pairwise(steps)
+    )
+
+
 def _removes_entry(steps: list[dis.Instruction], reads: set[str]) -> bool:
-    methods = {step.argval for step in steps if _is_attribute(step)}
+    methods = {step.argval for step in steps if is_attribute(step)}
     is_removal = steps[-1].opname == "DELETE_SUBSCR" or bool(methods & _REMOVALS)
     return is_removal and any("." in name for name in reads)
 
@@ -138,13 +148,13 @@ def _parameters(code: CodeType) -> set[str]:
 
 def _indirect_reads(steps: list[dis.Instruction], names: set[str]) -> set[str]:
     """Return the attributes that a statement may read through another variable than ``self``, or dynamically."""
-    reads = {step.argval for owner, step in pairwise(steps) if _is_variable(owner) and _is_attribute(step)}
+    reads = {step.argval for owner, step in pairwise(steps) if is_variable(owner) and is_attribute(step)}
     for position, step in enumerate(steps):
         if loads_self(step) and names & DYNAMIC_NAMES:
             following = steps[position + 1]
             if following.opname == "LOAD_CONST":
                 reads.add(str(following.argval))
-            elif not _is_attribute(following) or following.argval in DYNAMIC_NAMES:
+            elif not is_attribute(following) or following.argval in DYNAMIC_NAMES:
                 reads.add(_EVERY_ATTRIBUTE)
     return reads
 
@@ -155,25 +165,25 @@ def _unguarded_lookups(statements: list[_Statement]) -> set[str]:
     for steps in (statement.steps for statement in statements):
         for position, (step, first) in enumerate(pairwise(steps)):
             second = steps[min(position + 2, len(steps) - 1)]
-            if not _is_attribute(step):
+            if not is_attribute(step):
                 continue
-            is_write = _is_variable(first) and second.opname == "STORE_SUBSCR"
-            if is_write or first.opname == "CONTAINS_OP" or (_is_attribute(first) and first.argval in _GUARDS):
+            is_write = is_variable(first) and second.opname == "STORE_SUBSCR"
+            if is_write or first.opname == "CONTAINS_OP" or (is_attribute(first) and first.argval in _GUARDS):
                 guarded.add(step.argval)
-            elif _is_variable(first) and (second.opname in _LOOKUPS or second.argrepr == "[]"):
+            elif is_variable(first) and (second.opname in _LOOKUPS or second.argrepr == "[]"):
                 indexed.add(step.argval)
     return indexed - guarded
 
 
-def _is_variable(step: dis.Instruction) -> bool:
+def is_variable(step: dis.Instruction) -> bool:
     return step.opname.startswith(("LOAD_FAST", "LOAD_DEREF"))
 
 
-def _is_attribute(step: dis.Instruction) -> bool:
+def is_attribute(step: dis.Instruction) -> bool:
     return step.opname in ("LOAD_ATTR", "LOAD_METHOD")
 
 
-def _instructions(code: CodeType) -> Iterator[dis.Instruction]:
+def instructions(code: CodeType) -> Iterator[dis.Instruction]:
     """Yield the instructions, and split those that access two variables since Python 3.13."""
     for step in dis.get_instructions(code):
         if "FAST" in step.opname and type(step.argval) is tuple:
@@ -191,9 +201,9 @@ def _variable(code: CodeType, step: dis.Instruction) -> str:
 
 def _loaded_name(code: CodeType, steps: list[dis.Instruction], position: int) -> str:
     step = steps[position]
-    if _is_variable(step):
+    if is_variable(step):
         return "" if loads_self(step) else _variable(code, step)
-    if _is_attribute(step):
+    if is_attribute(step):
         before = [each for each in steps[:position] if each.opname not in ("COPY", "DUP_TOP")]
         return step.argval if before and loads_self(before[-1]) else ""
     return ""

@@ -8,7 +8,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from functools import cache, partial
-from types import CodeType, FunctionType, MethodType, ModuleType
+from types import CodeType, FunctionType, MappingProxyType, MethodType, ModuleType
 from typing import Any, Final
 
 from rayraft.machine.code.functions import (
@@ -106,6 +106,11 @@ def _functions_in(name: str, value: Any, members: set[str]) -> Iterator[tuple[st
         yield from _functions_in(name, value.func if isinstance(value, partial) else value.__func__, members)
     elif isinstance(value, (FunctionType, _CACHED_FUNCTION)):
         yield from ((name, each) for each in underlying_functions(value))
+        if type(registry := getattr(value, "registry", None)) is MappingProxyType:  # `functools.singledispatch`
+            yield from ((name, each) for function in registry.values() for each in underlying_functions(function))
+    elif type(value) in (dict, MappingProxyType, list, tuple):  # a dispatch table
+        for each in filter(callable, value.values() if isinstance(value, Mapping) else value):
+            yield from _functions_in(name, each, members)
     else:
         cls, calls = (value, ("__init__", "__post_init__")) if isinstance(value, type) else (type(value), ("__call__",))
         yield from ((name, each) for call in calls for each in functions_for_attribute(cls, call))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from decimal import Decimal
 from enum import Enum, auto
 from fractions import Fraction
@@ -13,9 +13,10 @@ from typing import Any, Final
 from rayraft.errors import BadCall
 from rayraft.machine.code.layout import attributes_of
 from rayraft.machine.marks import marked_methods, method_route
-from rayraft.machine.sharding.attributes.access import ATOMS, Access, AttributeUse
+from rayraft.machine.sharding.attributes.access import ATOMS, Access, AttributeUse, constant_attributes
 from rayraft.machine.sharding.attributes.aliases import digest_without_rows, row_holders
 from rayraft.machine.sharding.attributes.copies import MISSING, mutable_parts, unpartitioned_attributes
+from rayraft.machine.sharding.attributes.escapes import back_references, object_escapes
 from rayraft.machine.sharding.attributes.flow import OUTCOME, DataFlow
 from rayraft.machine.sharding.attributes.helpers import callees_of, has_added_entries, have_effects
 from rayraft.machine.sharding.attributes.initial import InitialValues, is_empty
@@ -50,6 +51,8 @@ class AttributeRoles:
             self._scan(type(obj))
             self.roles = {name: self._role(name, value) for name, value in sorted(self.values.items())}
             self._reconcile_aliases()
+            for name in filter(self._has_unknown_writer, self.names(AttributeRole.UNCHANGED)):
+                self.roles[name] = AttributeRole.AMBIGUOUS
 
     @cached_property
     def initial(self) -> InitialValues:
@@ -88,6 +91,8 @@ class AttributeRoles:
 
     def _can_restart(self, name: str) -> bool:
         """Return whether the keys that move to a new shard can do with the initial value of a per-shard attribute."""
+        if self._keyed_methods.is_incomplete:
+            return False
         affected, initial = self._keyed_flow.affected_by(name), self.initial.values.get(name)
         value = self.values[name]
         if not affected.isdisjoint({OUTCOME, *containers_of(self._object)}):
@@ -132,17 +137,21 @@ class AttributeRoles:
         return given
 
     def _scan(self, cls: type) -> None:
-        marks = marked_methods(cls)
+        marks, references = marked_methods(cls), back_references(self._object)
+
+        def scan(methods: Iterable[str]) -> AttributeUse:
+            use = AttributeUse(cls, methods)
+            use.is_incomplete = object_escapes(self._object, use, references)
+            return use
+
         routes = {name: method_route(mark) for name, mark in marks.items()}
         keyed = {name for name, route in routes.items() if route is None or route.key or route.keys or route.prefix}
         commands = {name for name, mark in marks.items() if mark.is_command}
-        self._keyed_commands = AttributeUse(cls, keyed & commands)
-        self._keyed_methods = AttributeUse(cls, keyed)
-        self._all_methods = AttributeUse(cls, marks)
+        self._keyed_commands = scan(keyed & commands)
+        self._keyed_methods = scan(keyed)
+        self._all_methods = scan(marks)
         self._broadcasts = [
-            (AttributeUse(cls, [name]), bool(route.parameters))
-            for name in commands - keyed
-            if (route := routes[name]) is not None
+            (scan([name]), bool(route.parameters)) for name in commands - keyed if (route := routes[name]) is not None
         ]
         self._shard_data = {*containers_of(self._object)} | {
             name for name, value in self.values.items() if self._keyed_commands.access(name, value) > Access.READ
@@ -172,6 +181,8 @@ class AttributeRoles:
         self, name: str, keyed: Access, writers: list[tuple[AttributeUse, bool]]
     ) -> AttributeRole:
         """Return the role of an attribute that commands to all shards write."""
+        if any(use.is_incomplete for use, _ in writers):
+            return AttributeRole.AMBIGUOUS
         # For the writers whose result does not depend on a shard's own data: whether they take arguments.
         uniform = [has_input for use, has_input in writers if not self._derives_from_shard_data(use, name)]
         if keyed == Access.WRITE:  # a counter that is reset, unless the broadcast sets a quota or a flag
@@ -206,6 +217,16 @@ class AttributeRoles:
             if is_empty(initial) and (self.initial.is_exact or is_unused)
             else AttributeRole.AMBIGUOUS
         )
+
+    def _has_unknown_writer(self, name: str) -> bool:
+        """Return whether only a call can explain a changed value. A constructor may read a file that changes."""
+        cls, value, initial = type(self._object), self.values[name], self.initial.values.get(name, MISSING)
+        if self.initial.is_upgraded or self.digests[name] == self._digest(initial):
+            return False
+        if name in self.given and self.digests[name] == self._digest(self.given[name]):
+            return False
+        is_fixed = self.initial.is_exact and (is_empty(initial) or name in constant_attributes(cls))
+        return is_fixed and AttributeUse(cls, ["__setstate__"]).access(name, value) < Access.WRITE
 
 
 def _is_balance(value: Any) -> bool:
