@@ -66,6 +66,14 @@ def pytest_configure(config: pytest.Config) -> None:
     os.environ.update(RAY_SERVE_PROXY_READY_CHECK_TIMEOUT_S="120", RAY_SERVE_PROXY_HEALTH_CHECK_TIMEOUT_S="120")
 
 
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Tests get `--no-links` through `pytestconfig`, so all others would only repeat the run with links."""
+    if config.getoption("--no-links"):
+        unaffected = {item for item in items if "pytestconfig" not in getattr(item, "fixturenames", ())}
+        config.hook.pytest_deselected(items=[*unaffected])
+        items[:] = [item for item in items if item not in unaffected]
+
+
 def pytest_collection_finish() -> None:
     gc.freeze()  # or each collection of garbage goes through all modules and tests again
     gc.set_threshold(20_000)  # simulations and models make many objects, and few cycles
