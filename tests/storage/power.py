@@ -20,6 +20,7 @@ import pytest
 from rayraft.raft.types import Entry, HardState, SnapshotMeta
 from rayraft.storage import rocks_open
 from rayraft.storage.rocks import RocksLogStore
+from rayraft.storage.rocks_logs import read_records
 from rayraft.storage.sync_watermark import SyncPoint, SyncWatermark
 from tests.storage.support import ALL, THREE, entry
 
@@ -82,7 +83,7 @@ class History:
         self.moments: list[Moment] = []
         self._synced = self._sizes()
         self._durable = 0
-        self._lock = threading.Lock()  # a background sync ends on another thread
+        self._lock = threading.RLock()  # a background sync ends on another thread
         self._note()
 
     def _sizes(self) -> dict[str, int]:
@@ -106,10 +107,13 @@ class History:
             last, state = log.last_index(), log.hard_state()
             if rng.random() < 0.4:
                 if self.in_background:
-                    log.start_sync()  # the next write or sync finishes it
+                    log.finish_sync()
+                    with self._lock:  # the moment always precedes the end of the sync, whichever thread is faster
+                        log.start_sync()  # the next write or sync finishes it
+                        self._note()
                 else:
                     log.sync()
-                self._note()
+                    self._note()
                 continue
             term = max(1, state.term) + (rng.random() < 0.2)
             low = max(state.commit, log.snapshot().index, last - rng.choice([0, 0, 0, 2])) + 1
@@ -145,7 +149,7 @@ class History:
             if name > newest_synced and rng.random() < 0.2:
                 break  # a name that was not synced, and so are all after it
             written = (self.path / "rocksdb" / name).read_bytes()[:size]
-            (to / "rocksdb" / name).write_bytes(torn(written, synced, rng) + bytes(rng.choice(ZEROS)))
+            (to / "rocksdb" / name).write_bytes(padded(torn(written, synced, rng), written, rng.choice(ZEROS)))
         if flip:
             name = rng.choice([name for name, size in moment.synced.items() if size])
             with open(to / "rocksdb" / name, "r+b") as file:
@@ -168,6 +172,16 @@ def torn(data: bytes, synced: int, rng: random.Random) -> bytes:
         found += data[at:end] if kind == "there" else bytes(end - at) if kind == "zeros" else rng.randbytes(end - at)
         at = end
     return bytes(found[: rng.choice([len(data), rng.randint(synced, len(data))])])
+
+
+def padded(left: bytes, written: bytes, zeros: int) -> bytes:
+    """Append zeros to what is left of a file, unless they would complete a record except for one bit.
+
+    That file would equal one with a flipped bit, which the log must reject. A disk loses only whole sectors.
+    """
+    end = next((each.end_offset for each in read_records(written, checked=False) if each.end_offset > len(left)), 0)
+    lost_bits = int.from_bytes(written[len(left) : end], "little").bit_count()
+    return left if lost_bits == 1 and len(left) % SECTOR else left + bytes(zeros)
 
 
 def small_buffers(patch: pytest.MonkeyPatch) -> None:
