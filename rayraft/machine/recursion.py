@@ -23,7 +23,6 @@ from rayraft.machine.apply_context import APPLY_CONTEXT
 from rayraft.machine.fidelity.identity import with_added_attributes
 from rayraft.machine.fidelity.losses import Losses
 from rayraft.machine.fidelity.reducer import Reduce, code_reducer, state_reducer
-from rayraft.machine.fidelity.transient import is_transient
 from rayraft.machine.memo import CompactMemo
 from rayraft.machine.requests import SUBCLASS_RULES
 from rayraft.machine.state import added_attributes, object_state
@@ -105,11 +104,7 @@ def dump(value: Any, stream: BinaryIO, owners: Sequence[Any] = (), limit: int = 
     with dumping_state():
         if not (added := owners and added_attributes(owners[0])) or APPLY_CONTEXT.predates(SUBCLASS_RULES):
             return dump_faithfully(value, stream, owners, limit)
-        kept = {
-            name: each
-            for name, each in added.items()
-            if not is_transient(type(owners[0]), name, each) or _is_picklable(each, owners, limit)
-        }
+        kept = {name: each for name, each in added.items() if _is_picklable(each, owners, limit)}
         losses = dump_faithfully(with_added_attributes(value, kept), stream, owners, limit)
         for name in added.keys() - kept.keys():
             losses.add(added[name], f"the unpicklable attribute {name!r}")

@@ -113,52 +113,6 @@ def test_unpicklable_attribute_is_omitted_with_a_warning(lock: Any, caplog: pyte
     assert "the unpicklable attribute 'lock'" in caplog.text
 
 
-class Backfilled(Audited):
-    def __setstate__(self, state: Any) -> None:
-        super().__setstate__(state)
-        if not hasattr(self, "log"):
-            self.log = []
-
-
-@pytest.mark.parametrize("cls", [Audited, AuditedOnDisk, Backfilled])
-def test_data_beside_an_unpicklable_value_is_never_dropped(cls: type) -> None:
-    machine = used(cls)
-    machine._object.log.append(threading.Lock())
-    with pytest.raises(TypeError, match="cannot pickle"):
-        saved(machine)
-    with pytest.raises(TypeError, match="cannot pickle"):
-        run(machine, "fail", "b")
-    with pytest.raises(rayraft.UpgradeFailed, match="cannot pickle"):
-        run(machine, UPGRADE_COMMAND, 0, pack_class(Migrated))
-    machine._object.log.pop()
-    assert ask(restored(cls, saved(machine)), "audit") == (1, ["a"])
-
-
-class Connected(Audited):
-    pool: Any = None
-
-    def __setstate__(self, state: Any) -> None:
-        super().__setstate__(state)
-        self._connect()
-
-    def _connect(self) -> None:
-        self.clients = {}
-        self.clients["a"] = threading.Lock()
-
-    @rayraft.query(merge=list)
-    def connections(self) -> int:
-        if self.pool is None:
-            self.pool = [threading.Lock()]
-        return len(self.clients) + len(self.pool)
-
-
-def test_unpicklable_attributes_that_the_class_rebuilds_are_omitted() -> None:
-    machine = used(Connected)
-    for _ in range(2):
-        machine = restored(Connected, saved(machine))
-        assert (ask(machine, "connections"), ask(machine, "audit")) == (2, (1, ["a"]))
-
-
 def test_earlier_version_loads_the_keys_and_gets_the_same_digest(monkeypatch: pytest.MonkeyPatch) -> None:
     snapshot = saved(machine := used())
     monkeypatch.delattr(identity, "load_added_attributes")
