@@ -18,7 +18,7 @@ from rayraft.ray.operate.environments import in_group_environment
 from rayraft.ray.operate.group import cluster_id_in, serving_leader
 from rayraft.ray.operate.locations import current_group_record, publish_locations
 from rayraft.ray.operate.provisioning import MachineShortfall
-from rayraft.ray.operate.relocation import DiskFinder, relocate, stranded_nodes
+from rayraft.ray.operate.relocation import DiskFinder, expected_locations, relocate, stranded_nodes
 from rayraft.ray.placement import Machine, Place, eligible_machines, free_machines
 from rayraft.ray.registry import GroupRecord, make_record, save_record
 from rayraft.ray.reports import node_locations, received_reports, running_replicas, status_with_newest_log
@@ -102,6 +102,7 @@ class ReconcilePass:
             self._spec_template = replace(template, cluster_id=self._group_record.cluster_id)
         now = time.monotonic()
         self._node_moves = self._find_moves()
+        self._expected_locations = expected_locations(stored, self._node_moves)
         if not self._node_moves:  # moves are urgent
             self._survey_new_machines()
         self.view = self._build_group_view(now)
@@ -342,7 +343,7 @@ class ReconcilePass:
             spec = replace(spec, replaces=known.replaces, ordered=known.ordered)
         self._cache.unresponsive_periods.pop(node, None)  # its new process gets the full time to start
         with deadline(OPERATION_TIMEOUT_SECONDS):
-            relocate(self._cluster, record, spec)
+            relocate(self._cluster, record, spec, self._expected_locations)
 
     def _recreate_actor(self, node: NodeId) -> None:
         spec = self._cache.specs.get(node)

@@ -7,6 +7,8 @@ Invariants (`check_moves` verifies the first three):
 3. A node stays on a machine that is up, has its disk and is not draining.
 4. The old actor is killed first. A process that survives behind a partition still holds the directory's lease
    (`rayraft.storage.lease`), so the new process waits.
+5. A plan expires when the record shows a move that is not part of it. Shards plan independently but move each other's
+   cohosted nodes, so a mix of two plans could put two members on one machine.
 """
 
 from __future__ import annotations
@@ -14,7 +16,7 @@ from __future__ import annotations
 import contextlib
 import threading
 import time
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence, Set
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -181,8 +183,13 @@ class DiskFinder:
         return plan_moves(group, sure, DiskSurvey(answers, candidates), up)
 
 
-def relocate(cluster: GroupActors, group: GroupRecord, spec: NodeSpec) -> None:
-    """Replace a node's actor according to ``spec``. Do nothing if another process has just done so.
+def expected_locations(stored: GroupRecord | None, moves: Mapping[NodeId, NodeSpec]) -> set[tuple[NodeId, Place]]:
+    """Return the locations that the record, read as ``stored`` before planning, may hold while ``moves`` run."""
+    return {*(stored.places.items() if stored else ()), *((node, spec.home) for node, spec in moves.items())}
+
+
+def relocate(cluster: GroupActors, group: GroupRecord, spec: NodeSpec, expected: Set[tuple[NodeId, Place]]) -> None:
+    """Replace a node's actor according to ``spec``, unless another process has just done so or the plan has expired.
 
     If the node's host is down, the other shards' nodes on that host move too, provided the new machine has their disks.
     """
@@ -190,6 +197,9 @@ def relocate(cluster: GroupActors, group: GroupRecord, spec: NodeSpec) -> None:
         node, running = spec.node_id, list_groups()
         old = cluster.actor(node) if node in cluster.nodes else None
         if old != _actor_of(spec, running):
+            return
+        stored = find_record(spec.group)
+        if stored and stored.cluster_id == group.cluster_id and stored.places.items() - expected - group.places.items():
             return
         up = alive_machines(spec.placement.label)
         is_up = any(machine.is_at(group.places[node]) for machine in up)

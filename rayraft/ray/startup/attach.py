@@ -19,7 +19,7 @@ from rayraft.ray.operate.deadlines import deadline_expired, independent_deadline
 from rayraft.ray.operate.group import initial_voters, newest_class_report, serving_leader
 from rayraft.ray.operate.locations import current_group_record
 from rayraft.ray.operate.provisioning import MachineShortfall
-from rayraft.ray.operate.relocation import DiskFinder, relocate, stranded_nodes
+from rayraft.ray.operate.relocation import DiskFinder, expected_locations, relocate, stranded_nodes
 from rayraft.ray.operate.repairing import wait_for_leader
 from rayraft.ray.operate.upgrades import code_differences, stored_class_differences
 from rayraft.ray.reports import Reports, node_locations, received_reports, running_replicas
@@ -101,11 +101,11 @@ class StrandedNodeRelocator:
         """Move nodes to the machines that have their disks, and request more machines. Return whether any node
         moved.
         """
-        record = current_group_record(cluster.name, reports)
-        if record is None:
+        stored = current_group_record(cluster.name, reports)
+        if stored is None:
             return False
-        rules, homes = record.template.placement, node_locations(received_reports(reports).values(), record)
-        record, up = replace(record, places={node: homes[node] for node in record.places}), alive_machines(rules.label)
+        rules, homes = stored.template.placement, node_locations(received_reports(reports).values(), stored)
+        record, up = replace(stored, places={node: homes[node] for node in stored.places}), alive_machines(rules.label)
         serving = running_replicas(reports)  # only the supervisor moves nodes off draining machines
         stranded = [
             node
@@ -114,7 +114,7 @@ class StrandedNodeRelocator:
         ]
         moves = self._disk_finder.find_moves(record, stranded, up)
         for spec in moves.values():
-            relocate(cluster, record, spec)
+            relocate(cluster, record, spec, expected_locations(stored, moves))
         down = [
             home
             for node, home in record.places.items()
