@@ -1,4 +1,4 @@
-"""Plans that several supervisors make for one group never put two members on one machine."""
+"""Interleaving whole moves from several supervisors' plans keeps a group's members on separate machines."""
 
 from __future__ import annotations
 

@@ -10,6 +10,7 @@ from rayraft.lab.simulation.archive import ArchivedDeployment
 from rayraft.lab.simulation.archive_damage import Damage
 from rayraft.lab.simulation.campaign import Setting
 from rayraft.lab.simulation.features import INGREDIENTS
+from rayraft.lab.simulation.invariants import Invariants
 from rayraft.lab.simulation.world import World
 from rayraft.raft.raft import Raft
 from rayraft.replica.archiving import Archiving
@@ -29,6 +30,14 @@ class PinnedSeed(NamedTuple):
 
 def mixed_run(seed: int) -> None:
     Simulation(Setting(only=INLINE_SYNCS).plan(seed)).run()
+
+
+def default_run(seed: int) -> None:
+    Simulation(Setting().plan(seed)).run()
+
+
+def archive_run(seed: int) -> None:
+    Simulation(Setting(presets=("archive",)).plan(seed)).run()
 
 
 def run_with_a_store_rollback(seed: int) -> None:
@@ -67,6 +76,16 @@ def the_loss_window_is_checked_during_a_repair(patch: Patch) -> None:
     edit_method(patch, ArchivedDeployment, "check_durability", "self._wait_for_repair()", "pass")
 
 
+def the_loss_window_is_checked_during_a_gap(patch: Patch) -> None:
+    """The simulator raises a false alarm while the snapshot that replaces an overflowed backlog is in flight."""
+    edit_method(patch, ArchivedDeployment, "_check_loss_window", "leader.store.first_index()", "0")
+
+
+def a_linearizable_read_counts_as_too_stale(patch: Patch) -> None:
+    """The simulator raises a false alarm when a stale read falls back to ReadIndex and the node then stalls."""
+    edit_method(patch, Invariants, "on_read_reply", "min(committed, ", "(")
+
+
 def an_unreachable_removed_node_is_awaited(patch: Patch) -> None:
     """The simulator waits for a removed node to stop, although the only voter that it knows has lost its disk."""
     all_members = "map(self.nodes.get, self.invariants.configuration.members())"
@@ -87,6 +106,8 @@ PINNED_SEEDS = [
     PinnedSeed(1770, mixed_run, a_new_witness_serves_reads, "violates linearizable reads"),
     PinnedSeed(2469, mixed_run, reattaching_resets_the_lag, "violates .*lag="),
     PinnedSeed(1003039, run_with_a_store_rollback, the_loss_window_is_checked_during_a_repair, "violates slow store"),
+    PinnedSeed(3571, default_run, the_loss_window_is_checked_during_a_gap, "violates slow store"),
+    PinnedSeed(20, archive_run, a_linearizable_read_counts_as_too_stale, "violates stale reads"),
     PinnedSeed(14481, run_with_lost_disks, an_unreachable_removed_node_is_awaited, "violates liveness"),
     PinnedSeed(1284, run_with_a_refused_disk, a_delayed_report_ends_probation, "^stale disk"),
     PinnedSeed(1695, run_with_a_refused_disk, a_delayed_report_ends_probation, "^stale disk"),

@@ -486,7 +486,10 @@ class ArchivedDeployment(Deployment):
         while self.scheduler.now < begun + 2.0 + window:
             self.scheduler.run_until(self.scheduler.now + RECOVERY_POLL_SECONDS)
             due = [index for time, index in group.acknowledgments if begun <= time <= self.scheduler.now - window]
-            late += [index for index in due if index > len(self.rules.archived.entries)]
+            archived = len(self.rules.archived.entries)
+            # A gap begins with the compaction, which `ArchiveInvariants.on_compaction` checks, not with its record.
+            if leader is None or leader.store.first_index() <= archived + 1:
+                late += [index for index in due if index > archived]
         has_same_leader = group.serving_leader is leader and len(group.invariants.leader_by_term) == leaders
         if late and has_same_leader and gaps == self.trace.event_counts["archive: gaps"]:
             raise self._fail(invariant, f"entry {late[0]} was not archived within {window:.2f} s")

@@ -23,7 +23,7 @@ Numbers in parentheses refer to the invariants in the design.
 - monotonic: the term, commit index and applied index never decrease, and a restart never goes below the durable values.
 - linearizable reads: a read sees everything that was committed on any node when the read began, whether it is served by
   ReadIndex, under a lease or by a follower.
-- stale reads: a stale read sees everything that was committed at least ``max_age`` earlier.
+- stale reads: a stale read is linearizable, or sees everything that was committed ``max_age`` before its reply.
 - lease: while a leader holds a lease, no later term has a leader.
 - linearizable history: a single order of the operations explains all replies (checked at the end of a run).
 - log time: between two commands in a log, log time never advances faster than the fastest clock. A new leader continues
@@ -586,7 +586,8 @@ class Invariants:
             # With a drift bound, the node's own clock measures the age. Without one, any node's clock may.
             judges = [node] if self._world.plan.max_clock_drift is not None else self._nodes
             oldest = self._world.now - max_age / min(self._nodes[judge].clock.min_rate for judge in judges)
-            name, least = "stale reads", bisect_right(self._commit_times, oldest)
+            # A linearizable read meets every bound, however long its reply is delayed.
+            name, least = "stale reads", min(committed, bisect_right(self._commit_times, oldest))
         applied = self._observed_node_states[node].applied
         if applied < least:
             raise self.fail(name, f"node {node} served a {how.name} read at index {applied}; expected at least {least}")
