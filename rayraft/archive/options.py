@@ -37,7 +37,8 @@ class Archive:
         url: An ``s3://``, ``gs://`` or ``az://`` URL, or a directory that is mounted on every machine.
         retention_days: How far back a point-in-time restore can go. The latest state is kept regardless of its age.
         max_backlog_bytes: How much log each node keeps for the archive during an outage. Beyond that, the archive
-            catches up with a snapshot, and the interval in between cannot be restored.
+            catches up with a snapshot, and the interval in between cannot be restored. Uploaded entries count until the
+            group commits its progress, at least every 16 MiB or quarter of this limit.
         interval_s: The time between uploads under load, from 0.05 to 5 seconds.
     """
 

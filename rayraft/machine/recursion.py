@@ -104,6 +104,7 @@ def dump(value: Any, stream: BinaryIO, owners: Sequence[Any] = (), limit: int = 
     with dumping_state():
         if not (added := owners and added_attributes(owners[0])) or APPLY_CONTEXT.predates(SUBCLASS_RULES):
             return dump_faithfully(value, stream, owners, limit)
+        # Failing, or saving a part, would break a subclass that creates a resource whenever its attribute is missing.
         kept = {name: each for name, each in added.items() if _is_picklable(each, owners, limit)}
         losses = dump_faithfully(with_added_attributes(value, kept), stream, owners, limit)
         for name in added.keys() - kept.keys():

@@ -113,6 +113,23 @@ def test_unpicklable_attribute_is_omitted_with_a_warning(lock: Any, caplog: pyte
     assert "the unpicklable attribute 'lock'" in caplog.text
 
 
+class Explicit(Audited):
+    def __getstate__(self) -> Any:
+        return super().__getstate__(), self.writes, self.log
+
+    def __setstate__(self, state: Any) -> None:
+        keys, self.writes, self.log = state
+        super().__setstate__(keys)
+
+
+def test_own_getstate_fails_the_snapshot_instead_of_omitting_an_attribute() -> None:
+    machine = restored(Explicit, saved(used(Explicit)))
+    assert (ask(machine, "audit"), ask(machine, "scan")) == ((1, ["a"]), [("a", 1)])
+    machine._object.log.append(threading.Lock())
+    with pytest.raises(TypeError, match="cannot pickle"):
+        saved(machine)
+
+
 def test_earlier_version_loads_the_keys_and_gets_the_same_digest(monkeypatch: pytest.MonkeyPatch) -> None:
     snapshot = saved(machine := used())
     monkeypatch.delattr(identity, "load_added_attributes")
