@@ -150,7 +150,7 @@ class Handle:
             timeout_s: The timeout for each call, in seconds.
             read: One of the modes above.
             max_staleness_s: The maximum age of the state, in seconds. Implies ``"stale"`` if ``read`` is omitted.
-                The duration of the call adds to it.
+                The limit excludes the call's duration.
             fence: A lock that this process holds (`Held`), or its ``fence`` string. If a later holder of the lock has
                 already called this object, each command raises StaleFence and has no effect.
             trace: True prints a latency breakdown for each command. A function receives the breakdown as a `Trace`, on

@@ -19,9 +19,10 @@ from rayraft.machine.code.unpickling import loads
 from rayraft.machine.fidelity.identity import Owner
 from rayraft.machine.recursion import dumps
 from rayraft.machine.services import Services
-from rayraft.machine.sharding.attributes.copies import dump_without_rows, unpartitioned_attributes, value_digest
+from rayraft.machine.sharding.attributes.copies import dump_without_rows, value_digest
 from rayraft.machine.sharding.attributes.initial import InitialValues
 from rayraft.machine.sharding.attributes.roles import MERGE_HOOK, SPLIT_HOOK, AttributeRole, AttributeRoles
+from rayraft.machine.sharding.attributes.unpartitioned import UnpartitionedAttributes
 from rayraft.machine.sharding.moves.commands import Mover
 from rayraft.machine.sharding.moves.state import MOVED, RECEIVED, SENDING
 
@@ -34,6 +35,8 @@ SEED_SHARD: Final = "__rayraft_seed_shard__"
 VACATE_SHARD: Final = "__rayraft_vacate_shard__"
 STAGE_ATTRIBUTES: Final = "__rayraft_stage_attributes__"
 MERGE_ATTRIBUTES: Final = "__rayraft_merge_attributes__"
+
+_CONVERTED: Final = "<converted>"  # matches no value of another shard, so that an empty shard is always seeded
 
 
 class AttributeSurvey(msgspec.Struct):
@@ -110,7 +113,8 @@ class AttributeCommands:
                 survey.settings = roles.names(AttributeRole.SETTING)
                 survey.per_shard = roles.names(AttributeRole.PER_SHARD, AttributeRole.AMBIGUOUS)
             else:
-                survey.digests = _digests(self._values())
+                own = UnpartitionedAttributes(machine._object)
+                survey.digests = _digests(self._class_values() | own.values | dict.fromkeys(own.converted, _CONVERTED))
         return msgspec.msgpack.encode(survey)
 
     def read_seed(self, class_digest: bytes, digests: dict[str, bytes]) -> bytes:
@@ -121,7 +125,7 @@ class AttributeCommands:
             if unknown := roles.unknown():
                 raise BadCall(unknown_values_message(machine._loaded_class.cls.__name__, unknown))
             values = roles.values_for_new_shard()
-            if (class_digest, digests) == (self._class_digest(), _digests(values)):
+            if not roles.attributes.converted and (class_digest, digests) == (self._class_digest(), _digests(values)):
                 return b""
             own = attributes_of(machine._object)
             in_class = {("", name): values.pop(name) for name in self._class_values() if name not in own}
@@ -155,7 +159,7 @@ class AttributeCommands:
         return {name: value for (_, name), value in self._machine._class_state.changed_attributes().items()}
 
     def _values(self) -> dict[str, Any]:
-        return self._class_values() | unpartitioned_attributes(self._machine._object)
+        return self._class_values() | UnpartitionedAttributes(self._machine._object).values
 
     def _class_digest(self) -> bytes:
         return value_digest(tuple(self._machine._last_upgrade))

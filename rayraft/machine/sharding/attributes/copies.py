@@ -13,35 +13,11 @@ from rayraft.machine.code.layout import attributes_of, set_attribute
 from rayraft.machine.digest_content import content_digest
 from rayraft.machine.disk.disk_dict import DiskDict
 from rayraft.machine.disk.rows import current_rows
-from rayraft.machine.recursion import dump_with_substitutes, dumps
+from rayraft.machine.recursion import dump_with_substitutes
 from rayraft.machine.sharding.attributes.access import ATOMS
 from rayraft.machine.sharding.moves.partitions import containers_of, is_key_value
-from rayraft.machine.state import has_custom_state, object_state, query_only_cached_properties, state_attributes
 
 MISSING: Final[Any] = object()  # the value of an attribute that is not set
-_KEY_VALUE_METADATA: Final = ("_keys", "_notes")  # these move with the keys
-
-
-def unpartitioned_attributes(obj: Any) -> dict[str, Any]:
-    """Return the attributes that belong to the state but do not move with keys."""
-    cls: type = type(obj)
-    everything = attributes_of(obj)
-    excluded = {*containers_of(obj), *query_only_cached_properties(cls), *_KEY_VALUE_METADATA * is_key_value(obj)}
-    found = {name: each for name, each in everything.items() if name not in excluded and not name.startswith("__")}
-    if not found or not has_custom_state(cls):
-        return found
-    stored = None if is_key_value(obj) else state_attributes(object_state(obj))
-    if stored and stored.keys() <= everything.keys():
-        return {name: each for name, each in found.items() if name in stored}
-    return {name: each for name, each in found.items() if _is_picklable(each)}
-
-
-def _is_picklable(value: Any) -> bool:
-    try:
-        dumps(value)
-    except Exception:
-        return False
-    return True
 
 
 def mutable_parts(value: Any, boundary: Collection[int]) -> dict[int, Any]:

@@ -14,12 +14,13 @@ from rayraft.errors import BadCall
 from rayraft.machine.code.layout import attributes_of
 from rayraft.machine.marks import marked_methods, method_route
 from rayraft.machine.sharding.attributes.access import ATOMS, Access, AttributeUse, constant_attributes
-from rayraft.machine.sharding.attributes.aliases import digest_without_rows, row_holders
-from rayraft.machine.sharding.attributes.copies import MISSING, mutable_parts, unpartitioned_attributes
+from rayraft.machine.sharding.attributes.aliases import row_holders
+from rayraft.machine.sharding.attributes.copies import MISSING, mutable_parts
 from rayraft.machine.sharding.attributes.escapes import back_references, object_escapes
 from rayraft.machine.sharding.attributes.flow import OUTCOME, DataFlow
 from rayraft.machine.sharding.attributes.helpers import callees_of, has_added_entries, have_effects
 from rayraft.machine.sharding.attributes.initial import InitialValues, is_empty
+from rayraft.machine.sharding.attributes.unpartitioned import UnpartitionedAttributes
 from rayraft.machine.sharding.moves.partitions import containers_of
 
 SPLIT_HOOK: Final = "__rayraft_split__"  # returns the values of attributes for a new shard
@@ -43,8 +44,9 @@ class AttributeRoles:
     ) -> None:
         """``class_values`` holds the class attributes that have changed."""
         self._object, self._construct, self._is_only_shard = obj, construct, is_only_shard
-        self.values = {**class_values, **unpartitioned_attributes(obj)}
-        self.digests = {name: self._digest(value) for name, value in self.values.items()}
+        self.attributes = UnpartitionedAttributes(obj)
+        self.values = {**class_values, **self.attributes.values}
+        self.digests = {name: self._digest(name, value) for name, value in self.values.items()}
         self.given = self._call_split_hook()
         self.roles: dict[str, AttributeRole] = {}
         if self.values:
@@ -85,9 +87,8 @@ class AttributeRoles:
         }
         return self.values | reset | self.given
 
-    def _digest(self, value: Any, *owners: Any) -> bytes:
-        objects = [self._object, *self.initial.objects, *owners]
-        return digest_without_rows(value, row_holders(objects, containers_of(self._object)))
+    def _digest(self, name: str, value: Any, *owners: Any) -> bytes:
+        return self.attributes.digest(name, value, *self.initial.objects, *owners)
 
     def _can_restart(self, name: str) -> bool:
         """Return whether the keys that move to a new shard can do with the initial value of a per-shard attribute."""
@@ -114,7 +115,7 @@ class AttributeRoles:
         parts = {
             name: mutable_parts(value, holders).keys() - holders.keys()
             for name, value in self.values.items()
-            if self.digests[name] != self._digest(self.initial.values.get(name, MISSING))
+            if self.digests[name] != self._digest(name, self.initial.values.get(name, MISSING))
         }
         for name in self.names(AttributeRole.PER_SHARD):
             for other in (each for each in parts if not parts[each].isdisjoint(parts.get(name, ()))):
@@ -163,9 +164,9 @@ class AttributeRoles:
     def _role(self, name: str, value: Any) -> AttributeRole:
         digest, initial = self.digests[name], self.initial.values.get(name, MISSING)
         keyed = self._keyed_commands.access(name, value)
-        if digest == self._digest(initial) and (keyed <= Access.READ or self.initial.is_certain(name)):
+        if digest == self._digest(name, initial) and (keyed <= Access.READ or self.initial.is_certain(name)):
             return AttributeRole.UNCHANGED
-        if name in self.given and digest == self._digest(self.given[name]):
+        if name in self.given and digest == self._digest(name, self.given[name]):
             if is_empty(value):
                 return AttributeRole.UNCHANGED
             if keyed < Access.WRITE:
@@ -201,12 +202,12 @@ class AttributeRoles:
 
     def _role_of_constant(self, name: str, value: Any, initial: Any) -> AttributeRole:
         """Return the role of an attribute that only a constructor, a migration or an earlier class has written."""
-        if self._digest(initial) != self._digest(
-            self._second_initial.values.get(name, MISSING), *self._second_initial.objects
+        if self._digest(name, initial) != self._digest(
+            name, self._second_initial.values.get(name, MISSING), *self._second_initial.objects
         ):
             return AttributeRole.RANDOM
         first = self.initial.first_values.get(name, MISSING)
-        if not self.initial.is_upgraded or self.digests[name] == self._digest(first):
+        if not self.initial.is_upgraded or self.digests[name] == self._digest(name, first):
             return AttributeRole.UNCHANGED
         if self._is_read_by_key(name) or any(use.access(name, value) for use, _ in self._broadcasts):
             return AttributeRole.SETTING
@@ -221,9 +222,9 @@ class AttributeRoles:
     def _has_unknown_writer(self, name: str) -> bool:
         """Return whether only a call can explain a changed value. A constructor may read a file that changes."""
         cls, value, initial = type(self._object), self.values[name], self.initial.values.get(name, MISSING)
-        if self.initial.is_upgraded or self.digests[name] == self._digest(initial):
+        if self.initial.is_upgraded or self.digests[name] == self._digest(name, initial):
             return False
-        if name in self.given and self.digests[name] == self._digest(self.given[name]):
+        if name in self.given and self.digests[name] == self._digest(name, self.given[name]):
             return False
         is_fixed = self.initial.is_exact and (is_empty(initial) or name in constant_attributes(cls))
         return is_fixed and AttributeUse(cls, ["__setstate__"]).access(name, value) < Access.WRITE

@@ -1,0 +1,156 @@
+"""Reshards keep the data of attributes that only their class's ``__getstate__`` can save."""
+
+from __future__ import annotations
+
+import sqlite3
+import threading
+from typing import Any
+
+import pytest
+
+import rayraft
+from rayraft import BadCall
+from tests.sharding.test_attributes import KEYS, Object
+
+
+class Journal:
+    def __init__(self, *lines: str) -> None:
+        self.lock, self.lines = threading.Lock(), list(lines)
+
+    def add(self, line: str) -> None:
+        self.lines.append(line)
+
+    def read(self) -> list[str]:
+        return sorted(self.lines)
+
+
+class Database:
+    def __init__(self, *lines: str) -> None:
+        self.connection = sqlite3.connect(":memory:")
+        self.connection.execute("create table lines (line)")
+        for line in lines:
+            self.add(line)
+
+    def add(self, line: str) -> None:
+        self.connection.execute("insert into lines values (?)", (line,))
+
+    def read(self) -> list[str]:
+        return sorted(line for (line,) in self.connection.execute("select line from lines"))
+
+    def __del__(self) -> None:
+        self.connection.close()
+
+
+def plain_class(journal: type, key: str) -> type:
+    @rayraft.by_key("bills")
+    class Plain:
+        def __init__(self) -> None:
+            self.bills: dict[str, int] = {}
+
+        def put(self, customer: str, amount: int) -> None:
+            self.bills[customer] = amount
+
+        def __getstate__(self) -> Any:
+            return {"bills": self.bills, key: self.journal.read()}
+
+        def __setstate__(self, state: Any) -> None:
+            self.bills, self.journal, self.lock = state["bills"], journal(*state[key]), threading.Lock()
+
+    return Plain
+
+
+def store_class(journal: type, base: type) -> type:
+    class Store(base):
+        def __getstate__(self) -> Any:
+            with self.lock:
+                return super().__getstate__(), self.journal.read()
+
+        def __setstate__(self, state: Any) -> None:
+            super().__setstate__(state[0])
+            self.journal, self.lock = journal(*state[1]), threading.Lock()
+
+    return Store
+
+
+@pytest.fixture(params=[Journal, Database])
+def journal(request: pytest.FixtureRequest) -> type:
+    return request.param
+
+
+@pytest.fixture(params=["journal", "renamed", "lock", rayraft.KeyValue, rayraft.DiskKeyValue])
+def base(request: pytest.FixtureRequest, journal: type) -> type:
+    class Base((plain_class if isinstance(request.param, str) else store_class)(journal, request.param)):
+        def __init__(self) -> None:
+            super().__init__()
+            self.journal, self.lock = journal(), threading.Lock()
+
+    return Base
+
+
+def journaling(base: type, *, has_hooks: bool) -> type:
+    class Shop(base):
+        @rayraft.command(key="customer")
+        def order(self, customer: str) -> None:
+            with self.lock:
+                self.put(customer, 1)
+                self.journal.add(customer)
+
+        if has_hooks:
+
+            def __rayraft_split__(self) -> dict[str, Any]:
+                return {"journal": type(self.journal)()}
+
+            def __rayraft_merge__(self, other: Any) -> None:
+                for line in other.journal.read():
+                    self.journal.add(line)
+
+    return Shop
+
+
+def lines(shards: Object) -> list[str]:
+    return sorted(line for journal in shards.values("journal") for line in journal.read())
+
+
+def test_shard_with_such_data_is_removed_only_with_a_merge_hook(base: type) -> None:
+    shards = Object(journaling(base, has_hooks=False), 3)
+    shards.order_all()
+    with pytest.raises(BadCall, match=r"would lose its Shop\.journal\b"):
+        shards.reshard(1)
+    shards.upgrade(journaling(base, has_hooks=True))
+    shards.reshard(1)
+    shards.restart()
+    assert lines(shards) == sorted(KEYS)
+
+
+def test_returning_shard_does_not_repeat_merged_data(base: type) -> None:
+    shards = Object(journaling(base, has_hooks=True))
+    for count in (3, 1, 3, 2):
+        shards.order_all()
+        shards.reshard(count)
+    assert lines(shards) == sorted(KEYS * 4)
+
+
+def test_unchanged_attribute_needs_no_hook(base: type) -> None:
+    shards = Object(journaling(base, has_hooks=False))
+    for count in (3, 1):
+        shards.reshard(count)
+    shards.order_all()
+    assert lines(shards) == sorted(KEYS)
+
+
+def test_setting_reaches_new_shards(base: type) -> None:
+    class Shop(base):
+        @rayraft.command(key="customer")
+        def order(self, customer: str) -> None:
+            self.put(customer, 1)
+
+        @rayraft.command(merge=list)
+        def announce(self, line: str) -> None:
+            self.journal.add(line)
+
+    shards = Object(Shop)
+    shards.tell(0, "announce", "sale")
+    shards.order_all()
+    for count in (2, 3, 1):
+        shards.reshard(count)
+        assert lines(shards) == ["sale"] * count
