@@ -87,6 +87,26 @@ def test_attributes_survive_a_reshard(cls: type) -> None:
     assert (shards.values("writes"), len(shards.values("log")[0])) == ([24], 24)
 
 
+@pytest.mark.parametrize("store", [rayraft.KeyValue, rayraft.DiskKeyValue])
+def test_own_timers_block_a_reshard_but_ttls_do_not(store: type, monkeypatch: pytest.MonkeyPatch) -> None:
+    class Reminders(store):
+        @rayraft.command(key="key")
+        def order(self, key: str) -> None:
+            rayraft.after(100, self.put, key, "due")
+
+    monkeypatch.setattr(APPLY_CONTEXT, "time", 5000)
+    shards = Object(Reminders)
+    run(shards.machines[0], "put", "a", 1, ttl=100)
+    shards.reshard(3)
+    shards.order_all()
+    with pytest.raises(rayraft.BadCall, match=r"rayraft\.after"):
+        shards.reshard(1)
+    assert shards.call("get", "a") == 1
+    monkeypatch.setattr(APPLY_CONTEXT, "rules", 0)  # the moves in an earlier release's log still succeed
+    shards.reshard(1)
+    assert len(shards.table.joined) == 1
+
+
 class Rebuilt(Audited):
     def __setstate__(self, state: Any) -> None:
         super().__setstate__(state)

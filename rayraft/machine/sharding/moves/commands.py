@@ -24,6 +24,7 @@ from rayraft.machine.code.unpickling import loads_call
 from rayraft.machine.disk.rows import RowStore
 from rayraft.machine.moment import APPLY_CONTEXT
 from rayraft.machine.parting import check_reshardable
+from rayraft.machine.requests import SUBCLASS_RULES
 from rayraft.machine.routes import HASH_SLOT_COUNT, Route
 from rayraft.machine.services import Services
 from rayraft.machine.sharding.moves.definitions import check_definitions, class_id, loads_for
@@ -174,7 +175,7 @@ class Mover:
         _check_hooks(type(obj))
         if self._shard.initial_shard_count:
             return ""
-        if self._services.timers.pending_calls and not is_key_value(obj):
+        if self._has_unmovable_timers():
             return self._timers_reason()
         rows = ((name, key) for name, each in containers_of(obj).items() for key in islice(each, SAMPLED_ROWS))
         misplaced = (self._misplaced_reason(name, key) for name, key in rows if slot_for_row(key) == NO_SLOT)
@@ -283,11 +284,19 @@ class Mover:
         shard = self._shard
         if shard.begin_move(number):
             move = self._begin(number, SENDING, slots)
-            if self._services.timers.pending_calls and not is_key_value(self._object):
+            is_exempt = is_key_value(self._object) and APPLY_CONTEXT.predates(SUBCLASS_RULES)
+            if not is_exempt and self._has_unmovable_timers():
                 self._abort(move, self._timers_reason())
         elif shard.last_export is not None and shard.last_export.move_number == number:
             return MoveStatus(LEGACY)
         return self._status(self._move(number))
+
+    def _has_unmovable_timers(self) -> bool:
+        timers = self._services.timers
+        if not is_key_value(self._object):
+            return bool(timers.pending_calls)
+        is_subclass = not writes_only_routed_keys(type(self._object))  # otherwise, skip the scan of all TTLs
+        return is_subclass and bool(timers.scheduled_methods() - {EXPIRY_METHOD})
 
     def _timers_reason(self) -> str:
         return (
