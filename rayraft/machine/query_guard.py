@@ -64,10 +64,11 @@ class ShallowSnapshot(NamedTuple):
         names = [name for name, value in held.items() if attributes.get(name, self) is not value or id(value) in grown]
         return names + [name for name in attributes if name not in held]
 
-    def restore(self, attributes: dict[str, Any]) -> None:
+    def restore(self, attributes: dict[str, Any], exempt: Set[str] = frozenset()) -> None:
         """Restore the attributes and drop the newest items of grown containers. Other changes inside them remain."""
+        restored = self.attributes | {name: attributes[name] for name in attributes.keys() & exempt}
         attributes.clear()
-        attributes.update(self.attributes)
+        attributes.update(restored)
         for container, size in zip(self.containers, self.sizes, strict=True):
             if isinstance(container, dict):
                 while len(container) > size:
@@ -111,6 +112,7 @@ class QueryGuard:
         self._shallow_snapshot: ShallowSnapshot | None = None  # current, unless a query has mutated the object
         # Attributes outside the state: caches, and anything that `__getstate__` omits, such as connections.
         self._query_only_caches = {*query_only_cached_properties(loaded.cls)}
+        self._replaced_by_getstate: set[str] = set()  # their old values may be consumed, like a drained queue
         # Cached properties that commands read.
         self._caches_read_by_commands = cached_property_names(loaded.cls) - self._query_only_caches
         self._unfilled_caches: Set[str] = set()  # the shared caches that no command has filled
@@ -192,7 +194,7 @@ class QueryGuard:
         self._shallow_snapshot = None
         if not self._changed_state_attributes(before):
             return results
-        before.restore(attributes)
+        before.restore(attributes, self._replaced_by_getstate)
         checks = self._remaining_checks
         self._schedule_full_checks(dict.fromkeys(checks, len(packet)))  # an upper bound on the number of calls
         try:
@@ -208,7 +210,10 @@ class QueryGuard:
         """Return the changed attributes (`ShallowSnapshot.changed_attributes`) that are part of the state."""
         changed = [name for name in before.changed_attributes(self._attributes) if name not in self._query_only_caches]
         if changed and has_custom_state(type(self._object)):
+            held = self._attributes.copy()
             state = object_state(self._object)
+            self._replaced_by_getstate.update(n for n, value in held.items() if self._attributes.get(n) is not value)
+            self._query_only_caches |= self._replaced_by_getstate
             saved = state if isinstance(state, dict) else {}
             self._query_only_caches.update(
                 n for n in changed if n not in saved and self._attributes.get(n, self) is not state
@@ -283,7 +288,7 @@ class QueryGuard:
         changed = self._changed_state_attributes(before)
         if copy is None:
             if changed:
-                before.restore(self._attributes)
+                before.restore(self._attributes, self._replaced_by_getstate)
         elif changed or self._pickle_state(before, 2 * len(copy) + SMALL_STATE_BYTES) != copy:
             old = loads_own_state(copy)
             changed = _changed_keys(attribute_digests(old), attribute_digests(object_state(self._object)))

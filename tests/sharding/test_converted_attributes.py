@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import csv
+import gc
+import io
+import queue
 import sqlite3
 import threading
 from typing import Any
@@ -10,6 +14,8 @@ import pytest
 
 import rayraft
 from rayraft import BadCall
+from rayraft.machine.sharding.attributes.commands import READ_ATTRIBUTES
+from tests.machine.support import ask
 from tests.sharding.test_attributes import KEYS, Object
 
 
@@ -154,3 +160,87 @@ def test_setting_reaches_new_shards(base: type) -> None:
     for count in (2, 3, 1):
         shards.reshard(count)
         assert lines(shards) == ["sale"] * count
+
+
+class WithCursor(plain_class(Database, "journal")):
+    def __init__(self) -> None:
+        self.__setstate__({"bills": {}, "journal": []})
+
+    def __setstate__(self, state: Any) -> None:
+        super().__setstate__(state)
+        self.cursor = self.journal.connection.cursor()
+
+    def __del__(self) -> None:
+        if hasattr(self, "journal"):
+            self.journal.connection.close()
+
+    @rayraft.command(key="customer")
+    def order(self, customer: str) -> None:
+        self.cursor.execute("insert into lines values (?)", (customer,))
+
+
+@rayraft.by_key("bills")
+class WithWriter:
+    def __init__(self) -> None:
+        self.__setstate__(({}, io.StringIO()))
+
+    def __getstate__(self) -> Any:
+        return self.bills, self.journal
+
+    def __setstate__(self, state: Any) -> None:
+        self.bills, self.journal = state
+        self.writer = csv.writer(self.journal)
+
+    @rayraft.command(key="customer")
+    def order(self, customer: str) -> None:
+        self.writer.writerow([customer])
+
+
+@pytest.mark.parametrize("cls", [WithCursor, WithWriter])
+def test_data_written_through_a_wrapper_needs_a_merge_hook(cls: type) -> None:
+    shards = Object(cls, 3)
+    shards.order_all()
+    with pytest.raises(BadCall, match=r"would lose its .*\.journal"):
+        shards.reshard(1)
+
+
+def test_growing_neither_duplicates_nor_closes_a_database() -> None:
+    shards = Object(WithCursor)
+    shards.order_all()
+    shards.reshard(3)
+    gc.collect()
+    assert lines(shards) == sorted(KEYS)
+
+
+@rayraft.by_key("bills")
+class Draining:
+    def __init__(self) -> None:
+        self.__setstate__({"bills": {}, "notices": []})
+
+    def __getstate__(self) -> Any:
+        state = {"bills": self.bills, "notices": [self.notices.get() for _ in range(self.notices.qsize())]}
+        self.__setstate__(state)
+        return state
+
+    def __setstate__(self, state: Any) -> None:
+        self.bills, self.notices = state["bills"], queue.Queue()
+        for notice in state["notices"]:
+            self.notices.put(notice)
+
+    @rayraft.command(merge=list)
+    def announce(self, notice: str) -> None:
+        self.notices.put(notice)
+
+    @rayraft.query(key="customer")
+    def count(self, customer: str) -> int:
+        return self.notices.qsize()
+
+
+def test_getstate_may_drain_and_replace_a_queue() -> None:
+    shards = Object(Draining)
+    shards.tell(0, "announce", "sale")
+    assert {shards.call("count", key) for key in KEYS} == {1}
+    ask(shards.machines[0], READ_ATTRIBUTES)
+    for count in (3, 1):
+        shards.reshard(count)
+        assert {shards.call("count", key) for key in KEYS} == {1}

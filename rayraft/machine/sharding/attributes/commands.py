@@ -19,10 +19,10 @@ from rayraft.machine.code.unpickling import loads
 from rayraft.machine.fidelity.identity import Owner
 from rayraft.machine.recursion import dumps
 from rayraft.machine.services import Services
-from rayraft.machine.sharding.attributes.copies import dump_without_rows, value_digest
+from rayraft.machine.sharding.attributes.copies import dump_without_rows, unpartitioned_attributes, value_digest
+from rayraft.machine.sharding.attributes.hidden import hidden_attributes
 from rayraft.machine.sharding.attributes.initial import InitialValues
 from rayraft.machine.sharding.attributes.roles import MERGE_HOOK, SPLIT_HOOK, AttributeRole, AttributeRoles
-from rayraft.machine.sharding.attributes.unpartitioned import UnpartitionedAttributes
 from rayraft.machine.sharding.moves.commands import Mover
 from rayraft.machine.sharding.moves.state import MOVED, RECEIVED, SENDING
 
@@ -35,8 +35,6 @@ SEED_SHARD: Final = "__rayraft_seed_shard__"
 VACATE_SHARD: Final = "__rayraft_vacate_shard__"
 STAGE_ATTRIBUTES: Final = "__rayraft_stage_attributes__"
 MERGE_ATTRIBUTES: Final = "__rayraft_merge_attributes__"
-
-_CONVERTED: Final = "<converted>"  # matches no value of another shard, so that an empty shard is always seeded
 
 
 class AttributeSurvey(msgspec.Struct):
@@ -113,8 +111,8 @@ class AttributeCommands:
                 survey.settings = roles.names(AttributeRole.SETTING)
                 survey.per_shard = roles.names(AttributeRole.PER_SHARD, AttributeRole.AMBIGUOUS)
             else:
-                own = UnpartitionedAttributes(machine._object)
-                survey.digests = _digests(self._class_values() | own.values | dict.fromkeys(own.converted, _CONVERTED))
+                values = self._values()  # hidden data matches no other shard's, so that it gets replaced
+                survey.digests = _digests(values) | dict.fromkeys(hidden_attributes(machine._object, values), b"")
         return msgspec.msgpack.encode(survey)
 
     def read_seed(self, class_digest: bytes, digests: dict[str, bytes]) -> bytes:
@@ -125,16 +123,24 @@ class AttributeCommands:
             if unknown := roles.unknown():
                 raise BadCall(unknown_values_message(machine._loaded_class.cls.__name__, unknown))
             values = roles.values_for_new_shard()
-            if not roles.attributes.converted and (class_digest, digests) == (self._class_digest(), _digests(values)):
+            is_comparable = values.keys() <= roles.values.keys() - roles.hidden.keys()
+            if is_comparable and (class_digest, digests) == (self._class_digest(), _digests(values)):
                 return b""
             own = attributes_of(machine._object)
             in_class = {("", name): values.pop(name) for name in self._class_values() if name not in own}
-            state = dump_without_rows(machine._object, values, roles.initial.objects if roles.values else ())
+            new = {
+                name: each
+                for name, each in values.items()
+                if name not in roles.values or each is not roles.values[name]
+            }
+            state = dump_without_rows(machine._object, new, roles.initial.objects if values else ())
             return msgspec.msgpack.encode((*machine._last_upgrade, state, dumps(in_class)))
 
     def read_attributes(self) -> bytes:
         with self._naming_errors("sent to another shard"):
-            return dump_without_rows(self._machine._object, self._values())
+            own = attributes_of(self._machine._object)
+            inherited = {name: each for name, each in self._values().items() if name not in own}
+            return dump_without_rows(self._machine._object, inherited)
 
     def _roles(self) -> AttributeRoles:
         shard = self._machine.services.shard
@@ -159,7 +165,7 @@ class AttributeCommands:
         return {name: value for (_, name), value in self._machine._class_state.changed_attributes().items()}
 
     def _values(self) -> dict[str, Any]:
-        return self._class_values() | UnpartitionedAttributes(self._machine._object).values
+        return self._class_values() | unpartitioned_attributes(self._machine._object)
 
     def _class_digest(self) -> bytes:
         return value_digest(tuple(self._machine._last_upgrade))

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import copy
 from collections import deque
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 from functools import partial
+from queue import Queue, SimpleQueue
 from types import FunctionType, MethodType, ModuleType
 from typing import Any, Final
 
@@ -13,11 +15,64 @@ from rayraft.machine.code.layout import attributes_of, set_attribute
 from rayraft.machine.digest_content import content_digest
 from rayraft.machine.disk.disk_dict import DiskDict
 from rayraft.machine.disk.rows import current_rows
-from rayraft.machine.recursion import dump_with_substitutes
+from rayraft.machine.recursion import dump_with_substitutes, dumps
 from rayraft.machine.sharding.attributes.access import ATOMS
 from rayraft.machine.sharding.moves.partitions import containers_of, is_key_value
+from rayraft.machine.state import has_custom_state, object_state, query_only_cached_properties, state_attributes
 
 MISSING: Final[Any] = object()  # the value of an attribute that is not set
+_KEY_VALUE_METADATA: Final = ("_keys", "_notes")  # these move with the keys
+_CONSUMABLE_TYPES: Final = (Iterator, Queue, SimpleQueue)
+_unfinalized: Final[list[Any]] = []  # emptied copies, whose ``__del__`` would release what the original still uses
+
+
+def other_attributes(obj: Any) -> dict[str, Any]:
+    """Return the attributes that do not move with keys."""
+    cls: type = type(obj)
+    excluded = {*containers_of(obj), *query_only_cached_properties(cls), *_KEY_VALUE_METADATA * is_key_value(obj)}
+    return {name: each for name, each in attributes_of(obj).items() if not (name in excluded or name.startswith("__"))}
+
+
+def unpartitioned_attributes(obj: Any) -> dict[str, Any]:
+    """Return those `other_attributes` that belong to the state and can be pickled."""
+    if not (found := other_attributes(obj)) or not has_custom_state(type(obj)):
+        return found
+    stored = {} if is_key_value(obj) else state_attributes(object_state(obj)) or {}
+    is_by_name = stored and stored.keys() <= attributes_of(obj).keys()
+    return {
+        name: each
+        for name, each in other_attributes(obj).items()  # ``__getstate__`` may have replaced some
+        if stored.get(name, MISSING) is each or ((name in stored or not is_by_name) and _is_picklable(each))
+    }
+
+
+@contextmanager
+def shallow_copy(obj: Any, values: Mapping[str, Any]) -> Iterator[Any]:
+    """Yield a temporary object that shares the attributes of ``obj``, except for ``values``."""
+    new: Any = copy.copy(obj) if hasattr(obj, "__pydantic_private__") else object.__new__(type(obj))
+    own = attributes_of(obj)
+    try:
+        for name, value in (own | dict(values)).items():
+            if value is not MISSING:
+                set_attribute(new, name, value)
+        yield new
+    finally:
+        for name, value in attributes_of(new).items():  # ``__getstate__`` may consume a shared value and replace it
+            if isinstance(shared := own.get(name), _CONSUMABLE_TYPES) and value is not shared and name not in values:
+                set_attribute(obj, name, value)
+        if hasattr(type(new), "__del__"):
+            _unfinalized.append(new)
+            for name in attributes_of(new):
+                with suppress(AttributeError):
+                    object.__delattr__(new, name)
+
+
+def _is_picklable(value: Any) -> bool:
+    try:
+        dumps(value)
+    except Exception:
+        return False
+    return True
 
 
 def mutable_parts(value: Any, boundary: Collection[int]) -> dict[int, Any]:
@@ -46,11 +101,10 @@ def value_digest(value: Any) -> bytes:
 
 
 def dump_without_rows(obj: Any, values: Mapping[str, Any], origins: Iterable[Any] = ()) -> bytes:
-    """Pickle the state of a copy of ``obj`` that has no rows, and has ``values`` as its unpartitioned attributes.
+    """Pickle the state of a copy of ``obj`` that has no rows, and has ``values`` in place of those attributes.
 
     References to ``obj``, to the ``origins`` of the values or to their containers lead to the copy and its containers.
     """
-    new: Any = copy.copy(obj) if hasattr(obj, "__pydantic_private__") else object.__new__(type(obj))
     substitutes: dict[int, Any] = {}
 
     def substitute(part: Any) -> Any:
@@ -64,15 +118,13 @@ def dump_without_rows(obj: Any, values: Mapping[str, Any], origins: Iterable[Any
     with current_rows(None):
         attributes = {name: _empty_like(container) for name, container in containers_of(obj).items()}
     substitutes |= {id(empty): empty for empty in attributes.values()}
-    for origin in (obj, *origins):
-        substitutes[id(origin)] = new
+    for origin in (owners := (obj, *origins)):
         substitutes |= {id(getattr(origin, name)): empty for name, empty in attributes.items() if hasattr(origin, name)}
     if is_key_value(obj):
         attributes |= {"_keys": type(obj._keys)(attributes["_data"]), "_notes": None}
-    for name, value in (attributes_of(obj) | attributes | dict(values)).items():
-        if value is not MISSING:
-            set_attribute(new, name, value)
-    return dump_with_substitutes(new, substitute)
+    with shallow_copy(obj, attributes | dict(values)) as new:
+        substitutes |= {id(owner): new for owner in owners}
+        return dump_with_substitutes(new, substitute)
 
 
 def _empty_like(container: Any) -> Any:

@@ -14,13 +14,13 @@ from rayraft.errors import BadCall
 from rayraft.machine.code.layout import attributes_of
 from rayraft.machine.marks import marked_methods, method_route
 from rayraft.machine.sharding.attributes.access import ATOMS, Access, AttributeUse, constant_attributes
-from rayraft.machine.sharding.attributes.aliases import row_holders
-from rayraft.machine.sharding.attributes.copies import MISSING, mutable_parts
+from rayraft.machine.sharding.attributes.aliases import digest_without_rows, row_holders
+from rayraft.machine.sharding.attributes.copies import MISSING, mutable_parts, unpartitioned_attributes
 from rayraft.machine.sharding.attributes.escapes import back_references, object_escapes
 from rayraft.machine.sharding.attributes.flow import OUTCOME, DataFlow
 from rayraft.machine.sharding.attributes.helpers import callees_of, has_added_entries, have_effects
+from rayraft.machine.sharding.attributes.hidden import digest_of_changes, hidden_attributes, wraps
 from rayraft.machine.sharding.attributes.initial import InitialValues, is_empty
-from rayraft.machine.sharding.attributes.unpartitioned import UnpartitionedAttributes
 from rayraft.machine.sharding.moves.partitions import containers_of
 
 SPLIT_HOOK: Final = "__rayraft_split__"  # returns the values of attributes for a new shard
@@ -44,17 +44,22 @@ class AttributeRoles:
     ) -> None:
         """``class_values`` holds the class attributes that have changed."""
         self._object, self._construct, self._is_only_shard = obj, construct, is_only_shard
-        self.attributes = UnpartitionedAttributes(obj)
-        self.values = {**class_values, **self.attributes.values}
-        self.digests = {name: self._digest(name, value) for name, value in self.values.items()}
+        self.values = {**class_values, **unpartitioned_attributes(obj)}
+        self.digests = {name: self._digest(value) for name, value in self.values.items()}
+        self.hidden = hidden_attributes(obj, self.values)
+        self._hidden_changes = digest_of_changes(obj, self.hidden, self.initial) if self.hidden else b""
         self.given = self._call_split_hook()
         self.roles: dict[str, AttributeRole] = {}
-        if self.values:
+        if self.values or self._hidden_changes:
             self._scan(type(obj))
             self.roles = {name: self._role(name, value) for name, value in sorted(self.values.items())}
             self._reconcile_aliases()
             for name in filter(self._has_unknown_writer, self.names(AttributeRole.UNCHANGED)):
                 self.roles[name] = AttributeRole.AMBIGUOUS
+        if self._hidden_changes:
+            self.values |= self.hidden
+            self.digests |= dict.fromkeys(self.hidden, self._hidden_changes)
+            self.roles |= dict.fromkeys(self.hidden, self._role_of_hidden())
 
     @cached_property
     def initial(self) -> InitialValues:
@@ -85,10 +90,13 @@ class AttributeRoles:
             name: self.initial.values.get(name, MISSING)
             for name in self.names(AttributeRole.PER_SHARD, AttributeRole.RANDOM)
         }
-        return self.values | reset | self.given
+        is_copied = self._hidden_changes and self.hidden.keys().isdisjoint(reset)
+        hidden = {} if is_copied else {name: self.initial.values.get(name) for name in self.hidden}
+        return self.values | reset | hidden | self.given
 
-    def _digest(self, name: str, value: Any, *owners: Any) -> bytes:
-        return self.attributes.digest(name, value, *self.initial.objects, *owners)
+    def _digest(self, value: Any, *owners: Any) -> bytes:
+        objects = [self._object, *self.initial.objects, *owners]
+        return digest_without_rows(value, row_holders(objects, containers_of(self._object)))
 
     def _can_restart(self, name: str) -> bool:
         """Return whether the keys that move to a new shard can do with the initial value of a per-shard attribute."""
@@ -115,7 +123,7 @@ class AttributeRoles:
         parts = {
             name: mutable_parts(value, holders).keys() - holders.keys()
             for name, value in self.values.items()
-            if self.digests[name] != self._digest(name, self.initial.values.get(name, MISSING))
+            if self.digests[name] != self._digest(self.initial.values.get(name, MISSING))
         }
         for name in self.names(AttributeRole.PER_SHARD):
             for other in (each for each in parts if not parts[each].isdisjoint(parts.get(name, ()))):
@@ -133,7 +141,7 @@ class AttributeRoles:
         ):
             raise BadCall(
                 f"{cls.__name__}.{SPLIT_HOOK} returned {given!r:.100}. Return a dict with values for any of "
-                f"{sorted(self.values)}"
+                f"{sorted(self.values | self.hidden)}"
             )
         return given
 
@@ -154,8 +162,9 @@ class AttributeRoles:
         self._broadcasts = [
             (scan([name]), bool(route.parameters)) for name in commands - keyed if (route := routes[name]) is not None
         ]
+        values = self.values | self.hidden if self._hidden_changes else self.values
         self._shard_data = {*containers_of(self._object)} | {
-            name for name, value in self.values.items() if self._keyed_commands.access(name, value) > Access.READ
+            name for name, value in values.items() if self._keyed_commands.access(name, value) > Access.READ
         }
 
     def _is_read_by_key(self, name: str) -> bool:
@@ -164,19 +173,30 @@ class AttributeRoles:
     def _role(self, name: str, value: Any) -> AttributeRole:
         digest, initial = self.digests[name], self.initial.values.get(name, MISSING)
         keyed = self._keyed_commands.access(name, value)
-        if digest == self._digest(name, initial) and (keyed <= Access.READ or self.initial.is_certain(name)):
+        if digest == self._digest(initial) and (keyed <= Access.READ or self.initial.is_certain(name)):
             return AttributeRole.UNCHANGED
-        if name in self.given and digest == self._digest(name, self.given[name]):
+        if name in self.given and digest == self._digest(self.given[name]):
             if is_empty(value):
                 return AttributeRole.UNCHANGED
             if keyed < Access.WRITE:
                 return AttributeRole.SETTING
+        return self._role_from_writers(name, value) or self._role_of_constant(name, value, initial)
+
+    def _role_of_hidden(self) -> AttributeRole:
+        """Give the hidden attributes one role, because a command may change a database through its cursor."""
+        roles = {role for name, value in self.hidden.items() if (role := self._role_from_writers(name, value))}
+        if not roles:  # an earlier class may have written them
+            return AttributeRole.AMBIGUOUS if self.initial.is_upgraded else AttributeRole.UNCHANGED
+        return roles.pop() if len(roles) == 1 else AttributeRole.AMBIGUOUS
+
+    def _role_from_writers(self, name: str, value: Any) -> AttributeRole | None:
+        keyed = self._keyed_commands.access(name, value)
         writers = [(use, has_input) for use, has_input in self._broadcasts if use.access(name, value) > Access.READ]
         if writers:
             return self._role_with_broadcasts(name, keyed, writers)
         if keyed == Access.WRITE or (keyed == Access.MAY_WRITE and self.initial.is_exact):
             return AttributeRole.PER_SHARD
-        return AttributeRole.AMBIGUOUS if keyed == Access.MAY_WRITE else self._role_of_constant(name, value, initial)
+        return AttributeRole.AMBIGUOUS if keyed == Access.MAY_WRITE else None
 
     def _role_with_broadcasts(
         self, name: str, keyed: Access, writers: list[tuple[AttributeUse, bool]]
@@ -202,12 +222,12 @@ class AttributeRoles:
 
     def _role_of_constant(self, name: str, value: Any, initial: Any) -> AttributeRole:
         """Return the role of an attribute that only a constructor, a migration or an earlier class has written."""
-        if self._digest(name, initial) != self._digest(
-            name, self._second_initial.values.get(name, MISSING), *self._second_initial.objects
+        if self._digest(initial) != self._digest(
+            self._second_initial.values.get(name, MISSING), *self._second_initial.objects
         ):
             return AttributeRole.RANDOM
         first = self.initial.first_values.get(name, MISSING)
-        if not self.initial.is_upgraded or self.digests[name] == self._digest(name, first):
+        if not self.initial.is_upgraded or self.digests[name] == self._digest(first):
             return AttributeRole.UNCHANGED
         if self._is_read_by_key(name) or any(use.access(name, value) for use, _ in self._broadcasts):
             return AttributeRole.SETTING
@@ -222,10 +242,14 @@ class AttributeRoles:
     def _has_unknown_writer(self, name: str) -> bool:
         """Return whether only a call can explain a changed value. A constructor may read a file that changes."""
         cls, value, initial = type(self._object), self.values[name], self.initial.values.get(name, MISSING)
-        if self.initial.is_upgraded or self.digests[name] == self._digest(name, initial):
+        if self.initial.is_upgraded or self.digests[name] == self._digest(initial):
             return False
-        if name in self.given and self.digests[name] == self._digest(name, self.given[name]):
+        if name in self.given and self.digests[name] == self._digest(self.given[name]):
             return False
+        holders = row_holders([self._object], containers_of(self._object))
+        for other, wrapper in self.hidden.items():
+            if self._keyed_commands.access(other, wrapper) > Access.READ and wraps(wrapper, value, holders):
+                return True
         is_fixed = self.initial.is_exact and (is_empty(initial) or name in constant_attributes(cls))
         return is_fixed and AttributeUse(cls, ["__setstate__"]).access(name, value) < Access.WRITE
 
