@@ -27,6 +27,7 @@ from rayraft.machine.generators import RandomGenerator, find_generators
 from rayraft.machine.marks import marked_methods
 from rayraft.machine.recursion import dump
 from rayraft.machine.state import (
+    CONSUMABLE_TYPES,
     cached_property_names,
     has_custom_state,
     object_state,
@@ -210,7 +211,7 @@ class QueryGuard:
         """Return the changed attributes (`ShallowSnapshot.changed_attributes`) that are part of the state."""
         changed = [name for name in before.changed_attributes(self._attributes) if name not in self._query_only_caches]
         if changed and has_custom_state(type(self._object)):
-            held = self._attributes.copy()
+            held = {name: each for name, each in self._attributes.items() if isinstance(each, CONSUMABLE_TYPES)}
             state = object_state(self._object)
             self._replaced_by_getstate.update(n for n, value in held.items() if self._attributes.get(n) is not value)
             self._query_only_caches |= self._replaced_by_getstate

@@ -7,6 +7,7 @@ import dis
 import inspect
 from collections.abc import Iterator, Mapping
 from functools import cached_property
+from queue import Queue, SimpleQueue
 from types import FunctionType
 from typing import Any
 
@@ -16,6 +17,7 @@ from rayraft.machine.code.functions import functions_for_attribute, nested_code_
 from rayraft.machine.code.layout import attributes_of, set_attribute
 from rayraft.machine.marks import marked_methods
 
+CONSUMABLE_TYPES = (Iterator, Queue, SimpleQueue)  # to save one, ``__getstate__`` may drain and replace it
 _STORE_MODULE_PREFIX = "rayraft.machine.keyvalue"
 _STORE_ATTRIBUTES = frozenset({"_data", "_keys", "_notes"})
 

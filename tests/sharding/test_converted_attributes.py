@@ -244,3 +244,57 @@ def test_getstate_may_drain_and_replace_a_queue() -> None:
     for count in (3, 1):
         shards.reshard(count)
         assert {shards.call("count", key) for key in KEYS} == {1}
+
+
+@pytest.mark.parametrize("container", [dict, rayraft.DiskDict])
+def test_getstate_never_sees_the_live_rows_with_a_reset_attribute(container: type) -> None:
+    @rayraft.by_key("bills")
+    class Pruning:
+        def __init__(self) -> None:
+            self.__setstate__({"bills": container(), "plans": []})
+
+        def __getstate__(self) -> Any:
+            for plans in self.bills.values():
+                plans &= self.active
+            return {"bills": self.bills, "plans": self.plans}
+
+        def __setstate__(self, state: Any) -> None:
+            vars(self).update(state, active={*state["plans"]})
+
+        @rayraft.command(merge=list)
+        def announce(self, plan: str) -> None:
+            self.plans, self.active = [plan], {plan}
+
+        @rayraft.command(key="customer")
+        def order(self, customer: str) -> None:
+            self.bills[customer] = {"gold"}
+
+    shards = Object(Pruning)
+    shards.tell(0, "announce", "gold")
+    shards.order_all()
+    for count in (3, 1):
+        shards.reshard(count)
+    assert [*shards.values("bills")[0].values()] == [{"gold"}] * len(KEYS)
+
+
+def test_lazily_created_resource_needs_no_hook() -> None:
+    @rayraft.by_key("bills")
+    class Lazy:
+        def __init__(self) -> None:
+            self.bills, self.rates = {}, [1]
+
+        def __getstate__(self) -> Any:
+            return {name: value for name, value in vars(self).items() if not isinstance(value, Journal)}
+
+        @rayraft.command(key="customer")
+        def order(self, customer: str) -> None:
+            if not hasattr(self, "journal"):
+                self.journal = Journal()
+            self.journal.add(customer)
+            self.bills[customer] = self.bills.get(customer, 0) + 1
+
+    shards = Object(Lazy)
+    for count in (3, 1):
+        shards.order_all()
+        shards.reshard(count)
+    assert shards.values("bills") == [dict.fromkeys(KEYS, 2)]

@@ -7,7 +7,6 @@ from collections import deque
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from functools import partial
-from queue import Queue, SimpleQueue
 from types import FunctionType, MethodType, ModuleType
 from typing import Any, Final
 
@@ -18,11 +17,16 @@ from rayraft.machine.disk.rows import current_rows
 from rayraft.machine.recursion import dump_with_substitutes, dumps
 from rayraft.machine.sharding.attributes.access import ATOMS
 from rayraft.machine.sharding.moves.partitions import containers_of, is_key_value
-from rayraft.machine.state import has_custom_state, object_state, query_only_cached_properties, state_attributes
+from rayraft.machine.state import (
+    CONSUMABLE_TYPES,
+    has_custom_state,
+    object_state,
+    query_only_cached_properties,
+    state_attributes,
+)
 
 MISSING: Final[Any] = object()  # the value of an attribute that is not set
 _KEY_VALUE_METADATA: Final = ("_keys", "_notes")  # these move with the keys
-_CONSUMABLE_TYPES: Final = (Iterator, Queue, SimpleQueue)
 _unfinalized: Final[list[Any]] = []  # emptied copies, whose ``__del__`` would release what the original still uses
 
 
@@ -58,7 +62,7 @@ def shallow_copy(obj: Any, values: Mapping[str, Any]) -> Iterator[Any]:
         yield new
     finally:
         for name, value in attributes_of(new).items():  # ``__getstate__`` may consume a shared value and replace it
-            if isinstance(shared := own.get(name), _CONSUMABLE_TYPES) and value is not shared and name not in values:
+            if isinstance(shared := own.get(name), CONSUMABLE_TYPES) and value is not shared and name not in values:
                 set_attribute(obj, name, value)
         if hasattr(type(new), "__del__"):
             _unfinalized.append(new)
@@ -116,7 +120,7 @@ def dump_without_rows(obj: Any, values: Mapping[str, Any], origins: Iterable[Any
 
     originals: list[Any] = []  # keeps their IDs from being reused
     with current_rows(None):
-        attributes = {name: _empty_like(container) for name, container in containers_of(obj).items()}
+        attributes = {name: empty_like(container) for name, container in containers_of(obj).items()}
     substitutes |= {id(empty): empty for empty in attributes.values()}
     for origin in (owners := (obj, *origins)):
         substitutes |= {id(getattr(origin, name)): empty for name, empty in attributes.items() if hasattr(origin, name)}
@@ -127,7 +131,7 @@ def dump_without_rows(obj: Any, values: Mapping[str, Any], origins: Iterable[Any
         return dump_with_substitutes(new, substitute)
 
 
-def _empty_like(container: Any) -> Any:
+def empty_like(container: Any) -> Any:
     if type(container) in (dict, set, DiskDict):
         return type(container)()
     empty = copy.copy(container)  # keeps the factory of a defaultdict

@@ -2,22 +2,27 @@
 
 from __future__ import annotations
 
+import copy
 import gc
 import threading
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from types import FunctionType, ModuleType
 from typing import Any, Final
 
+from rayraft.machine.code.layout import set_attribute
+from rayraft.machine.disk.disk_dict import DiskDict
+from rayraft.machine.disk.rows import current_rows
 from rayraft.machine.sharding.attributes.access import ATOMS
 from rayraft.machine.sharding.attributes.aliases import digest_without_rows, row_holders
-from rayraft.machine.sharding.attributes.copies import MISSING, other_attributes, shallow_copy, value_digest
+from rayraft.machine.sharding.attributes.copies import MISSING, empty_like, other_attributes, shallow_copy, value_digest
 from rayraft.machine.sharding.attributes.initial import InitialValues
 from rayraft.machine.sharding.moves.partitions import containers_of
 from rayraft.machine.state import object_state, saves_added_attributes
 
 _LOCK_TYPES: Final = (type(threading.Lock()), type(threading.RLock()), threading.Condition)
 _MAX_WRAPPER_DEPTH: Final = 3  # references from a wrapper to what it writes
+_MAX_STATE_DEPTH, _MAX_STATE_FIELDS = 3, 100  # bound the search for rows in a state
 
 
 def hidden_attributes(obj: Any, saved: dict[str, Any]) -> dict[str, Any]:
@@ -29,35 +34,77 @@ def hidden_attributes(obj: Any, saved: dict[str, Any]) -> dict[str, Any]:
 
 def digest_of_changes(obj: Any, hidden: dict[str, Any], initial: InitialValues) -> bytes:
     """Hash the parts of the state that resetting ``hidden`` would change. Return b"" if there are none."""
-    holders, state = row_holders([obj, *initial.objects], containers_of(obj)), object_state(obj)
-    with shallow_copy(obj, {name: initial.values.get(name) for name in hidden}) as reset:
-        try:
-            baseline = object_state(reset)
-        except Exception:
-            baseline = MISSING
-        changes = [*_differences(state, baseline, holders)]
-    return value_digest(changes) if changes else b""
+    rows, state = containers_of(obj), object_state(obj)
+    if type(state) is dict:
+        plain = rows | {name: each for name, each in other_attributes(obj).items() if isinstance(each, ATOMS)}
+        if all(plain.get(name, MISSING) is part for name, part in state.items()):
+            return b""
+    # Only rows that ``__getstate__`` converts need copies.
+    needed = {name for name, each in rows.items() if not isinstance(each, DiskDict) and not _contains(state, each)}
+    for absent in (MISSING, None):  # ``__getstate__`` may require a lazily created attribute
+        values = {name: initial.values.get(name, absent) for name in hidden}
+        with suppress(Exception), _detached_copy(obj, values, needed) as reset:
+            holders = row_holders([obj, reset, *initial.objects], rows)
+            emptied = [(each, getattr(reset, name)) for name, each in rows.items() if name not in needed]
+            changes = [*_differences(state, object_state(reset), emptied, holders)]
+            return value_digest(changes) if changes else b""
+    return digest_without_rows(state, row_holders([obj], rows))
 
 
-def _differences(state: Any, baseline: Any, holders: dict[int, str]) -> Iterator[bytes]:
-    with suppress(Exception):  # much faster than hashing copied rows, but arrays have no truth value
-        if state is baseline or (state == baseline) is True:
-            return
-    if type(state) is type(baseline) is dict and state.keys() == baseline.keys():
+@contextmanager
+def _detached_copy(obj: Any, values: dict[str, Any], with_rows: set[str]) -> Iterator[Any]:
+    """Yield a copy whose ``__getstate__`` cannot change the data of ``obj``."""
+    rows = containers_of(obj)
+    own = rows | {name: each for name, each in other_attributes(obj).items() if not isinstance(each, _LOCK_TYPES)}
+    with current_rows(None):
+        empty = {name: empty_like(each) for name, each in rows.items() if name not in with_rows}
+    with shallow_copy(obj, own | empty | values) as new:
+        memo = {id(obj): new} | {id(rows[name]): each for name, each in empty.items()}
+        for name in own.keys() - empty.keys() - values.keys():
+            if type(own[name]) is dict and {*map(type, own[name].values())} <= {*ATOMS}:  # much faster
+                set_attribute(new, name, memo.setdefault(id(own[name]), own[name].copy()))
+            elif not isinstance(own[name], DiskDict):  # a query cannot write to it
+                set_attribute(new, name, copy.deepcopy(own[name], memo))
+        yield new
+
+
+def _equal(first: Any, second: Any) -> bool:
+    if first is second or isinstance(first, DiskDict) or isinstance(second, DiskDict):
+        return first is second
+    with suppress(Exception):  # arrays have no truth value
+        return (first == second) is True
+    return False
+
+
+def _contains(state: Any, rows: Any, depth: int = _MAX_STATE_DEPTH) -> bool:
+    parts = state.values() if type(state) is dict else state if type(state) in (tuple, list) else ()
+    is_searched = depth > 0 and len(parts) <= _MAX_STATE_FIELDS
+    return _equal(state, rows) or (is_searched and any(_contains(part, rows, depth - 1) for part in parts))
+
+
+def _differences(state: Any, baseline: Any, emptied: list[tuple[Any, Any]], holders: dict[int, str]) -> Iterator[bytes]:
+    is_rows = any(_equal(state, rows) and _equal(baseline, empty) for rows, empty in emptied)
+    if is_rows or _equal(state, baseline):
+        return
+    if type(state) is type(baseline) is dict and all(baseline[key] is None for key in baseline.keys() - state.keys()):
         for key, part in state.items():
-            yield from _differences(part, baseline[key], holders)
-    elif type(state) is type(baseline) is tuple and len(state) == len(baseline):
+            yield from _differences(part, baseline.get(key, ...), emptied, holders)
+    elif type(state) is type(baseline) in (tuple, list) and len(state) == len(baseline):
         for part, other in zip(state, baseline, strict=True):
-            yield from _differences(part, other, holders)
+            yield from _differences(part, other, emptied, holders)
     elif (digest := digest_without_rows(state, holders)) != digest_without_rows(baseline, holders):
         yield digest
 
 
-def wraps(wrapper: Any, value: Any, holders: dict[int, str]) -> bool:
-    """Return whether ``wrapper`` can write to ``value``, as a CSV writer does to its buffer."""
-    level, ends = [wrapper], (*ATOMS, type, FunctionType, ModuleType)
+def reachable(value: Any, holders: dict[int, str]) -> set[int]:
+    """Return the IDs of ``value`` and of the objects that it can write to."""
+    found, level, ends = {id(value)}, [value], (*ATOMS, type, FunctionType, ModuleType)
     for _ in range(_MAX_WRAPPER_DEPTH):
         level = [each for each in gc.get_referents(*level) if not isinstance(each, ends) and id(each) not in holders]
-        if any(each is value for each in level):
-            return True
-    return False
+        found.update(map(id, level))
+    return found
+
+
+def wraps(wrapper: Any, value: Any, holders: dict[int, str]) -> bool:
+    """Return whether ``wrapper`` can write to ``value``, as a CSV writer does to its buffer."""
+    return not isinstance(value, ATOMS) and id(value) in reachable(wrapper, holders)

@@ -19,7 +19,7 @@ from rayraft.machine.sharding.attributes.copies import MISSING, mutable_parts, u
 from rayraft.machine.sharding.attributes.escapes import back_references, object_escapes
 from rayraft.machine.sharding.attributes.flow import OUTCOME, DataFlow
 from rayraft.machine.sharding.attributes.helpers import callees_of, has_added_entries, have_effects
-from rayraft.machine.sharding.attributes.hidden import digest_of_changes, hidden_attributes, wraps
+from rayraft.machine.sharding.attributes.hidden import digest_of_changes, hidden_attributes, reachable, wraps
 from rayraft.machine.sharding.attributes.initial import InitialValues, is_empty
 from rayraft.machine.sharding.moves.partitions import containers_of
 
@@ -91,7 +91,7 @@ class AttributeRoles:
             for name in self.names(AttributeRole.PER_SHARD, AttributeRole.RANDOM)
         }
         is_copied = self._hidden_changes and self.hidden.keys().isdisjoint(reset)
-        hidden = {} if is_copied else {name: self.initial.values.get(name) for name in self.hidden}
+        hidden = {} if is_copied else {name: each for name, each in self.initial.values.items() if name in self.hidden}
         return self.values | reset | hidden | self.given
 
     def _digest(self, value: Any, *owners: Any) -> bytes:
@@ -187,6 +187,12 @@ class AttributeRoles:
         roles = {role for name, value in self.hidden.items() if (role := self._role_from_writers(name, value))}
         if not roles:  # an earlier class may have written them
             return AttributeRole.AMBIGUOUS if self.initial.is_upgraded else AttributeRole.UNCHANGED
+        if roles == {AttributeRole.PER_SHARD}:  # a value that no writer reaches may be a setting
+            holders = row_holders([self._object], containers_of(self._object))
+            parts = {name: reachable(value, holders) for name, value in self.hidden.items()}
+            written = {i for name in parts if self._role_from_writers(name, self.hidden[name]) for i in parts[name]}
+            if any(map(written.isdisjoint, parts.values())):
+                return AttributeRole.AMBIGUOUS
         return roles.pop() if len(roles) == 1 else AttributeRole.AMBIGUOUS
 
     def _role_from_writers(self, name: str, value: Any) -> AttributeRole | None:
