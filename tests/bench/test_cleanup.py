@@ -108,6 +108,12 @@ def test_directory_is_deleted_under_any_machine_name(tmp_path: Path) -> None:
     assert [path.name for path in tmp_path.rglob("*")] == ["m1", "other"]
 
 
+def test_parents_created_under_a_machine_name_are_deleted(tmp_path: Path) -> None:
+    with DataDirSettings(tmp_path / "m/{machine}/x").directory() as directory:
+        (tmp_path / "m/m1/x" / directory.name).mkdir(parents=True)
+    assert [*tmp_path.iterdir()] == []
+
+
 def test_closed_janitor_signals_nothing() -> None:
     with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as child, janitor.Janitor() as guard:
         guard.signal_if_orphaned(child.pid, signal.SIGKILL)

@@ -11,6 +11,7 @@ import pytest
 from rich.console import Console
 
 import rayraft
+from rayraft.lab.bench.load.run import run_load
 from rayraft.lab.bench.notebook import NotebookReport
 from rayraft.lab.bench.observe import describe_group, record_description
 from rayraft.lab.bench.plan import Plan, SharedGroup
@@ -177,3 +178,38 @@ def test_own_object_is_described_by_its_nodes(ray_cluster: None, tmp_path: Path,
     for shown in outputs(report):
         assert "fsync OFF" in shown
         assert "3 nodes" not in shown
+
+
+@pytest.mark.cluster
+@pytest.mark.long
+def test_own_object_reports_its_client_and_archive_settings(ray_cluster: None, tmp_path: Path) -> None:
+    settings = rayraft.Settings(client=rayraft.ClientConfig(packet_calls=1))
+    archive = rayraft.Archive(tmp_path / "archive", interval_s=0.5)
+    kv = rayraft.start(
+        rayraft.KeyValue, name="tuned", nodes=1, data_dir=tmp_path / "data", settings=settings, archive=archive
+    )
+    try:
+        report = rayraft.benchmark(kv.increment, arguments=("visits",), seconds=0.2, callers=2)
+    finally:
+        kv.cluster.shutdown()
+    [group] = report.groups("increment")
+    assert (group.nodes["archive_scheme"], group.nodes["archive_interval_s"]) == (["file"], [0.5])
+    assert report.repeats[0]["increment"].details["handle"]["packet_calls"] == 1
+
+
+@pytest.mark.cluster
+@pytest.mark.long
+def test_write_amplification_excludes_the_warm_up(ray_cluster: None, monkeypatch: pytest.MonkeyPatch) -> None:
+    commands = []
+
+    def counting(*args: Any) -> Any:
+        commands.append((result := run_load(*args)).command_count)
+        return result
+
+    monkeypatch.setattr("rayraft.lab.bench.plan.run_load", counting)
+    monkeypatch.setattr("rayraft.lab.bench.sections.memory._bytes_written", lambda _: {1: 7 * sum(commands)})
+    report = rayraft.benchmark(
+        "write-amplification", nodes=1, records=2000, seconds=1, warmup=0.2, batch=10, outstanding=20
+    )
+    [results] = report.repeats[0].values()
+    assert [row["node_bytes"] for row in results.details["rows"]] == [7, 7, 7]

@@ -193,6 +193,11 @@ def test_each_caller_gets_distinct_keys_from_a_single_shard() -> None:
         assert len({key for keys in callers for key in keys}) == len(callers) * KEYS_PER_CALL
 
 
+@pytest.mark.parametrize("records", [1, 5, 20, 256, 1500])
+def test_callers_of_a_small_store_get_the_same_number_of_keys(records: int) -> None:
+    assert len({*map(len, keys_per_caller(records, 2))}) == 1
+
+
 def test_latency_breakdown_averages_the_traces_around_each_percentile() -> None:
     traces = [Trace("put", *([0.0] * 8), answer=float(place)) for place in range(100, 0, -1)]
     assert span_breakdowns(traces)["p50"].total == pytest.approx(50.5)

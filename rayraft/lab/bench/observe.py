@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextvars import ContextVar
 from dataclasses import asdict
 from typing import Any, Final, TypeAlias
+from urllib.parse import urlsplit
 
 from rayraft.errors import RayraftError
 from rayraft.lab.bench.report.groups import GroupDescription
@@ -75,6 +76,11 @@ def summarize(
             return None
         members.append(newest.configuration)
         facts.append({"archive": any(replica.archive is not None for replica in replicas)})
+        facts += [
+            {"archive_scheme": urlsplit(archive.url).scheme or "file", "archive_interval_s": archive.interval}
+            for replica in replicas
+            if (archive := replica.archive)
+        ]
         for node in newest.configuration.members():
             if report := reports.get(node):
                 name = f"{number}/{node}" if len(shards) > 1 else str(node)

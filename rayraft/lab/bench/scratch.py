@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from rayraft.lab.bench.cluster_janitor import ClusterJanitor, delete_on_other_machines
+from rayraft.lab.bench.load.bottleneck import warn
 from rayraft.lab.janitor import Janitor, delete_directories, missing_directories
 from rayraft.ray.placement import MACHINE_NAME_PLACEHOLDER
 
@@ -75,6 +76,9 @@ def scratch_directory(parent: Path | None = None, *, keep: bool = False) -> Iter
     with contextlib.ExitStack() as stack:
         if not keep:
             pattern, created = directory_pattern(path), missing_directories(parent)
+            created += [
+                each for each in map(directory_pattern, path.parents) if each not in created and not glob.glob(each)
+            ]
             janitor = _janitor.get() or stack.enter_context(Janitor())
             janitor.delete_if_empty(created)
             janitor.delete(pattern)
@@ -82,5 +86,7 @@ def scratch_directory(parent: Path | None = None, *, keep: bool = False) -> Iter
                 cluster_janitor.delete(pattern, created)
             stack.callback(delete_on_other_machines, pattern)
             stack.callback(delete_directories, [pattern])  # now, because the next section needs the space
+        else:
+            warn(f"kept {path}", f"The data is kept in {path}.")
         path.mkdir(mode=0o700, parents=True)
         yield path

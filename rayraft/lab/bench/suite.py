@@ -61,7 +61,9 @@ def run_sections(
     """
     chosen = sections if isinstance(sections, Mapping) else {name: SECTIONS[name] for name in check_sections(sections)}
     report, stage = report or Report.of(plan), stage or ProgressDisplay(console)
-    if not chosen.keys().isdisjoint(ETCD_SECTIONS) and (version := etcd_version(plan.etcd or "etcd")):
+    if any(chosen.get(name) is SECTIONS[name] for name in ETCD_SECTIONS) and (
+        version := etcd_version(plan.etcd or "etcd")
+    ):
         report.surroundings["etcd"] = version
     with reserve_machines(_max_nodes(plan, chosen), stage.print_line):
         host = report.surroundings
@@ -90,7 +92,8 @@ def _run_section(
     samples = [metric.samples for metric in results.figures() if metric.samples is not None]
     rates = [metric.value for metric in results.figures() if metric.unit is Unit.PER_SECOND]
     if (samples or rates) and not any((*samples, *rates)):
-        warnings["no calls"] = "No call completed, so nothing was measured. Increase --seconds or --rate."
+        advice = "" if "errors" in warnings else " Increase --seconds or --rate."
+        warnings["no calls"] = f"No call completed, so nothing was measured.{advice}"
     groups = distinct([recorded.values()])
     if any("tmpfs" in group.nodes.get("file_system", ()) for group in groups):
         warnings["tmpfs"] = "The data is on tmpfs, where fsync costs nothing. Choose a data directory on a disk."

@@ -99,7 +99,7 @@ def render_page(report: Report, drawn: list[Plot]) -> str:
         versions += [
             (name, text) for name, text in peers.details.get("versions", {}).items() if name not in report.surroundings
         ]
-        versions += [(name, f"not measured: {why}") for name, why in peers.details["left_out"].items()]
+        versions += [(name, f"not measured: {why}") for name, why in peers.details.get("left_out", {}).items()]
     about = "".join(
         f"<li>{escape(line)}</li>" for line in [*report.describe_groups(str), report.about, *highlights(figures)]
     )

@@ -62,6 +62,8 @@ def plot_report(report: Report) -> Iterator[Plot]:
     for name, last in report.sections.items():
         results = report.results(name)
         section, nodes = split_size(name)
+        if "handle" in last.details:  # a user's method may have the name of a section
+            section = ""
         if section in ("curve", "offered"):
             repeats = [one[name].as_json() for one in report.repeats if name in one]
             nodes = results.groups[0].voters if results.groups else nodes or report.settings["nodes"]

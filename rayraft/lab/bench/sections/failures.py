@@ -205,7 +205,7 @@ def recovery(plan: Plan, stage: ProgressDisplay) -> Results:
             load = target.put_only_load(ClientStyle.PACKED, plan.in_flight, batch, operations=more, turn=len(points))
             target.run(f"Writing {more:,} more commands", load)
             written += more
-            with stage.phase("Killing a follower and waiting for it to recover"):
+            with stage.phase("Killing a node and waiting for it to recover"):
                 points.append(RecoverySample(written, *_measure_recovery(target.handle.cluster)))
         return recovery_results(plan.put_value_bytes, plan.batch, points, target.verify().intact)
 
@@ -220,7 +220,7 @@ def recovery_results(size: int, batch: int, points: Sequence[RecoverySample], in
     # Otherwise there is too little data.
     if len({*commands}) > 1 and (slope := linear_regression(commands, times).slope) > 0:
         rows.append(Row("replay throughput", {replay: rate_metric("replay", 1 / slope)}))
-    title = f"Follower recovery: batches of {batch:,}, {size}-byte values"
+    title = f"Node recovery: batches of up to {batch:,}, {size}-byte values"
     details = {"value_size": size, "batch": batch, "points": points}
     return Results(title, rows, first_header="commands since the last snapshot", details=details, intact=intact)
 

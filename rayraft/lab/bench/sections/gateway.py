@@ -60,7 +60,8 @@ def gateway(plan: Plan, stage: ProgressDisplay) -> Results:
                     raise
                 left_out[name] = str(why)
                 stage.print_line(escape(f"Skipping {name}: {why}"))
-        batches = LoadShape(plan.in_flight, max(2, plan.put_many_size))
+        size = plan.put_many_size
+        batches = LoadShape(plan.in_flight, size if size > 1 else plan.adjust("batch", 2, "a batch needs two puts"))
         measured = []
         for contest, shape, entrants in ((SEQUENTIAL, LoadShape(1), systems), (BATCHED, batches, systems[:2])):
             shapes = {system.name: shape for system in entrants}

@@ -6,7 +6,7 @@ import contextlib
 import os
 import time
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from statistics import fmean
 from typing import Final
@@ -101,10 +101,11 @@ def writes(plan: Plan, stage: ProgressDisplay) -> Results:
             ("single", ClientStyle.PIPELINED, plan.outstanding),
             ("packed", ClientStyle.PACKED, plan.in_flight),
         ):
+            load = target.put_only_load(style, width, plan.batch, seconds=plan.seconds / 2)
+            target.warm_up(load)
             wait_until_caught_up(target.handle.cluster)
             before = _bytes_written(target.handle)
-            load = target.put_only_load(style, width, plan.batch, seconds=plan.seconds / 2)
-            result = target.run(f"Bytes written: {CLIENT_STYLE_LABELS[shape]} puts", load)
+            result = replace(target, warmup=0).run(f"Bytes written: {CLIENT_STYLE_LABELS[shape]} puts", load)
             wait_until_caught_up(target.handle.cluster)
             after = _bytes_written(target.handle)
             each = [

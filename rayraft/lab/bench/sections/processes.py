@@ -87,6 +87,7 @@ def processes(plan: Plan, stage: ProgressDisplay) -> Results:
                 hosts: list[str] = ray.get([loader.host.remote() for loader in loaders])
             for count in plan.processes:
                 each = max(1, plan.outstanding // count)
+                plan.adjust("outstanding", each * count, "the calls are divided evenly among the client processes")
                 load = Load(
                     PUT_ONLY_WORKLOAD,
                     records,

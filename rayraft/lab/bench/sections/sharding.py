@@ -53,8 +53,9 @@ class ScalingPoint:
     groups: int
     puts: float  # per second
     reads: float
-    latency: Latency  # per call with `KEYS_PER_CALL` puts
+    latency: Latency  # per call
     verification: Verification
+    keys_per_call: int = KEYS_PER_CALL
 
 
 def shards(plan: Plan, stage: ProgressDisplay) -> Results:
@@ -84,8 +85,9 @@ def scaling_results(value_size: int, points: Sequence[ScalingPoint], *, is_emula
                 f"{name}_of_{first.machines}" if point is not first else "", ratio
             )
         rows.append(Row(f"{point.machines}", {**cells, **point.latency.compact_cells()}))
+    sizes = ", then ".join(dict.fromkeys(str(point.keys_per_call) for point in points))
     notes = (
-        f"puts, reads: keys/s, with {CALLERS_PER_SHARD} callers per shard and {KEYS_PER_CALL} keys per call; "
+        f"puts, reads: keys/s, with up to {CALLERS_PER_SHARD} callers per shard and {sizes} keys per call; "
         "speedup: over the first row",
         "p50 to max: latency of one batch of puts",
         *[EMULATION_NOTE] * is_emulated,
@@ -104,6 +106,7 @@ def _measure_scaling(plan: Plan, stage: ProgressDisplay, machines: list[str], gr
     where: dict[str, Any] = {"placement": machines, "allow_colocated": len(machines) < plan.nodes}
     with plan.preloaded_group(stage, shards=groups, supervise=False, **where, **SHARDED_TIMEOUTS) as target:
         callers = keys_per_caller(target.records, groups)
+        size = len(callers[0])
         puts = [lambda keys=keys: target.verifier.put_many(target.handle, keys)() for keys in callers]
         gets = [partial(target.handle.get_many, [key_name(key) for key in keys]) for keys in callers]
         with stage.phase("Puts and reads"):
@@ -112,23 +115,21 @@ def _measure_scaling(plan: Plan, stage: ProgressDisplay, machines: list[str], gr
         return ScalingPoint(
             len(machines),
             groups,
-            KEYS_PER_CALL * written.rate,
-            KEYS_PER_CALL * read.rate,
+            size * written.rate,
+            size * read.rate,
             written.latency,
             target.verify(),
+            size,
         )
 
 
 def keys_per_caller(records: int, groups: int) -> list[list[int]]:
-    """Assign each caller up to `KEYS_PER_CALL` keys from a single shard, so that a call involves only one shard."""
+    """Assign each caller the same number of keys, up to `KEYS_PER_CALL`, from a single shard."""
     by_group: dict[int, list[int]] = {}
     for key in range(records):
         by_group.setdefault(initial_shard_for_key(key_name(key), groups), []).append(key)
-    chunks = (
-        keys[at : at + KEYS_PER_CALL]
-        for keys in by_group.values()
-        for at in range(0, CALLERS_PER_SHARD * KEYS_PER_CALL, KEYS_PER_CALL)
-    )
+    size = max(1, min(KEYS_PER_CALL, min(map(len, by_group.values())) // CALLERS_PER_SHARD))
+    chunks = (keys[at : at + size] for keys in by_group.values() for at in range(0, CALLERS_PER_SHARD * size, size))
     return [keys for keys in chunks if keys]
 
 
@@ -137,7 +138,8 @@ def keys_per_caller(records: int, groups: int) -> list[list[int]]:
 
 def reshard(plan: Plan, stage: ProgressDisplay) -> Results:
     """Doubling the number of shards under write load."""
-    groups, keys = max(1, plan.shards // 2), max(plan.snapshot_keys, plan.record_count)
+    groups = plan.adjust("shards", 2 * max(1, plan.shards // 2), "doubling gives an even number") // 2
+    keys = plan.adjust("snapshot_keys", max(plan.snapshot_keys, plan.record_count), "the keys include --records")
     with plan.preloaded_group(stage, shards=groups, supervise=False, **SHARDED_TIMEOUTS) as target:
         handle: Any = target.handle
         parts = handle.options(chunked=True)
@@ -158,7 +160,9 @@ def reshard(plan: Plan, stage: ProgressDisplay) -> Results:
         missing, verification = keys - handle.count(), target.verify()
         record_group(handle)
     waits = [Latency.of(result.latencies()) for result in (before, during)]
-    return resharding_results(groups, keys, took, (before.rate, during.rate), waits, missing, verification)
+    results = resharding_results(groups, keys, took, (before.rate, during.rate), waits, missing, verification)
+    values = f"{target.records:,} keys hold {plan.put_value_bytes}-byte values, and any others small integers"
+    return replace(results, notes=(values, *results.notes))
 
 
 def resharding_results(

@@ -5,12 +5,13 @@ from __future__ import annotations
 import math
 from collections import Counter, deque
 from collections.abc import Callable
-from dataclasses import replace
+from dataclasses import asdict, replace
 from itertools import count
 from typing import Any, Final
 
 import cloudpickle
 
+from rayraft.client.config import ClientConfig
 from rayraft.client.handle import Handle, Method
 from rayraft.console import format_duration, format_rate
 from rayraft.lab.bench.load.bottleneck import check_errors, collect_warnings, warn
@@ -160,7 +161,7 @@ def _handle_of(method: Any) -> Handle | None:
 
 
 def _handle_options(handle: Handle | None) -> dict[str, Any]:
-    """Return the arguments of `Handle.options` that are in effect."""
+    """Return the arguments of `Handle.options` that are in effect, and the non-default client settings."""
     if isinstance(handle, ShardedHandle):
         shard = handle._shard_handle(handle._router.routing, 0)
         return _handle_options(shard.options(chunked=handle._in_parts))
@@ -176,7 +177,11 @@ def _handle_options(handle: Handle | None) -> dict[str, Any]:
         "trace": settings.trace is not None,
         "chunked": settings.chunked,
     }
-    return {name: "inf" if value == math.inf else value for name, value in options.items() if value}  # valid JSON
+    options, defaults = {name: value for name, value in options.items() if value}, asdict(ClientConfig())
+    options = {
+        name: value for name, value in asdict(settings.access.config).items() if value != defaults[name]
+    } | options
+    return {name: "inf" if value == math.inf else value for name, value in options.items()}  # valid JSON
 
 
 def _measure_loads(name: str, loads: MethodLoads, plan: Plan, stage: ProgressDisplay) -> Results:
