@@ -213,3 +213,22 @@ def test_write_amplification_excludes_the_warm_up(ray_cluster: None, monkeypatch
     )
     [results] = report.repeats[0].values()
     assert [row["node_bytes"] for row in results.details["rows"]] == [7, 7, 7]
+
+
+@pytest.mark.cluster
+@pytest.mark.long
+def test_methods_may_have_the_names_of_sections(ray_cluster: None, tmp_path: Path) -> None:
+    class Network:
+        @rayraft.command
+        def peers(self) -> None: ...
+
+        @rayraft.query
+        def curve(self) -> None: ...
+
+    network = rayraft.start(Network, name="namesake", nodes=1, data_dir=tmp_path / "data")
+    try:
+        rayraft.benchmark(network.peers, network.curve, seconds=0.5, callers=2, html=tmp_path / "out")
+    finally:
+        network.cluster.shutdown()
+    [page] = (tmp_path / "out").glob("*.html")
+    assert "etcd is version" not in page.read_text()

@@ -61,7 +61,7 @@ def run_sections(
     """
     chosen = sections if isinstance(sections, Mapping) else {name: SECTIONS[name] for name in check_sections(sections)}
     report, stage = report or Report.of(plan), stage or ProgressDisplay(console)
-    if any(chosen.get(name) is SECTIONS[name] for name in ETCD_SECTIONS) and (
+    if not chosen.keys().isdisjoint(ETCD_SECTIONS) and (
         version := etcd_version(plan.etcd or "etcd")
     ):
         report.surroundings["etcd"] = version
@@ -133,7 +133,8 @@ def _run_and_print_sections(
                 with contextlib.suppress(OSError):  # the terminal may have hung up
                     stage.print_line(f"The run ended early in section {section_label(name)}.")
                 raise
-            if split_size(name)[0] in ETCD_SECTIONS and "etcd" in report.surroundings:
+            is_method = "handle" in results.details
+            if not is_method and split_size(name)[0] in ETCD_SECTIONS and "etcd" in report.surroundings:
                 results = replace(results, notes=(*results.notes, f"etcd is version {report.surroundings['etcd']}"))
             report.add(repeat, name, results)
             console.print(results.table())
