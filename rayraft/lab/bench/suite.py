@@ -61,9 +61,7 @@ def run_sections(
     """
     chosen = sections if isinstance(sections, Mapping) else {name: SECTIONS[name] for name in check_sections(sections)}
     report, stage = report or Report.of(plan), stage or ProgressDisplay(console)
-    if not chosen.keys().isdisjoint(ETCD_SECTIONS) and (
-        version := etcd_version(plan.etcd or "etcd")
-    ):
+    if not chosen.keys().isdisjoint(ETCD_SECTIONS) and (version := etcd_version(plan.etcd or "etcd")):
         report.surroundings["etcd"] = version
     with reserve_machines(_max_nodes(plan, chosen), stage.print_line):
         host = report.surroundings
