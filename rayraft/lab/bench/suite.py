@@ -131,8 +131,8 @@ def _run_and_print_sections(
                 with contextlib.suppress(OSError):  # the terminal may have hung up
                     stage.print_line(f"The run ended early in section {section_label(name)}.")
                 raise
-            is_method = "handle" in results.details
-            if not is_method and split_size(name)[0] in ETCD_SECTIONS and "etcd" in report.surroundings:
+            measures_etcd = not results.is_user_method and split_size(name)[0] in ETCD_SECTIONS
+            if measures_etcd and "etcd" in report.surroundings:
                 results = replace(results, notes=(*results.notes, f"etcd is version {report.surroundings['etcd']}"))
             report.add(repeat, name, results)
             console.print(results.table())

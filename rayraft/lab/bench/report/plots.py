@@ -62,7 +62,7 @@ def plot_report(report: Report) -> Iterator[Plot]:
     for name, last in report.sections.items():
         results = report.results(name)
         section, nodes = split_size(name)
-        if "handle" in last.details:  # a user's method may have the name of a section
+        if last.is_user_method:
             section = ""
         if section in ("curve", "offered"):
             repeats = [one[name].as_json() for one in report.repeats if name in one]

@@ -54,6 +54,11 @@ class Results:
     groups: Sequence[GroupDescription] = ()  # the groups that were measured
 
     @property
+    def is_user_method(self) -> bool:
+        """Whether these measure a user's method, which may have the name of a section."""
+        return "handle" in self.details
+
+    @property
     def columns(self) -> list[str]:
         return list(dict.fromkeys(column for row in self.rows for column in row.cells))
 
