@@ -138,7 +138,7 @@ class ObjectMachine:
         self._use_class(self._initial_class, _NOT_UPGRADED)
         self._constructor = partial(cls, *args, **(kwargs or {}))
         self._initial_rows: list[bytes] | None = None
-        self.mover = Mover(self.services, self.rows, self.initial_rows)
+        self.mover = Mover(self.services, self.rows, self.initial_rows, self._reload)
         self.attributes = AttributeCommands(self)
         self.is_blank = True
         self._object: Any = None
@@ -282,6 +282,9 @@ class ObjectMachine:
                 ) from error
             self.services.roll_back(checkpoint)
             raise
+
+    def _reload(self) -> None:
+        self._roll_back_to(dump_object(self._object))
 
     def _roll_back_to(self, pickled_state: bytes) -> None:
         """Replace the object with one from `dump_object`. The rows must be the same as they were then."""

@@ -30,6 +30,7 @@ CLASS_RULES = 1  # a command updates the script classes in its arguments
 FALLBACK_RULES = 1  # a command stores and loads values that plain pickle changes or cannot load
 ROLLBACK_RULES = 1  # timers roll back atomic commands too, and a node stops if a rollback fails
 SUBCLASS_RULES = 1  # rollbacks and upgrades keep the attributes of a `KeyValue` subclass, and its timers block moves
+RELOAD_RULES = 1  # a move reloads an object whose `__getstate__` omits attributes
 FRAGMENT_RULES = 2  # an entry may hold a `Fragment`
 LATEST_RULES = FRAGMENT_RULES
 RequestKey: TypeAlias = tuple[int, int]  # (session, number)

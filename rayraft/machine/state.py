@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copyreg
 import dis
 import inspect
 from collections.abc import Iterator, Mapping
@@ -43,7 +42,7 @@ def object_state(obj: Any) -> Any:
     cls: type = type(obj)
     caches = query_only_cached_properties(cls)
     if caches and not caches.isdisjoint(vars(obj)):
-        obj = _copy_without_attributes(obj, caches)
+        return _state_without_attributes(obj, caches)
     reduced = obj.__reduce_ex__(2)
     return reduced[2] if len(reduced) > 2 else None
 
@@ -66,14 +65,15 @@ def saves_added_attributes(cls: type) -> bool:
     return saver.startswith(_STORE_MODULE_PREFIX) and not cls.__module__.startswith(_STORE_MODULE_PREFIX)
 
 
-def _copy_without_attributes(obj: Any, names: frozenset[str]) -> Any:
-    """Return a shallow copy without ``names``. The state itself cannot be filtered, as it may have any form."""
-    copy: Any = object.__new__(type(obj))
-    vars(copy).update({name: value for name, value in vars(obj).items() if name not in names})
-    for name in copyreg._slotnames(type(obj)):  # type: ignore[attr-defined]
-        if hasattr(obj, name):
-            setattr(copy, name, getattr(obj, name))
-    return copy
+def _state_without_attributes(obj: Any, names: frozenset[str]) -> Any:
+    """Hide ``names`` from ``__getstate__``. The state may have any form, and a copy would run ``__del__``."""
+    own = vars(obj)
+    object.__setattr__(obj, "__dict__", {name: value for name, value in own.items() if name not in names})
+    try:
+        return object_state(obj)
+    finally:
+        own.update({name: value for name, value in vars(obj).items() if isinstance(value, CONSUMABLE_TYPES)})
+        object.__setattr__(obj, "__dict__", own)
 
 
 def _split_state(state: Any) -> tuple[Any, Any]:

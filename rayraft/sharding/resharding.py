@@ -38,6 +38,7 @@ MAX_INDEX_BATCHES: Final = 25
 SMALL_MOVE_BYTES, SMALL_MOVE_ROWS = 512 << 10, 1_000
 MIN_SHARE_OF_COMPARED_ROWS: Final = 1 / 64  # each move compares a whole dict with its index, so their number is bounded
 MAX_MOVE_BYTES: Final = 8 << 20  # a single slot may exceed it
+RELOADING_GROWTH, MAX_RELOADING_MOVE_BYTES = 32, 128 << 20  # a reload costs the same for a move of any size
 MAX_MOVE_ATTEMPTS: Final = 5  # in a row, if rows keep changing during the copy
 MAX_SURVEYS: Final = 3  # settings differ between shards while a command to all of them is under way
 
@@ -178,6 +179,8 @@ def _run_transfer(transfer: Transfer, table: Table, initial_shards: int, *, abor
 def _growth(transfer: Transfer, timer: CommandTimer) -> float:
     """Return the factor by which the next move's number of slots differs from this one's."""
     size, rows = max(1, transfer.size), max(1, transfer.rows)
+    if transfer.reloads:
+        return min(RELOADING_GROWTH, MAX_RELOADING_MOVE_BYTES / size)
     by_time = max(TARGET_MOVE_SECONDS, min(timer.latency.values())) / max(timer.work_seconds, 1e-6)
     at_least = max(
         min(SMALL_MOVE_BYTES / size, SMALL_MOVE_ROWS / rows), MIN_SHARE_OF_COMPARED_ROWS * transfer.compared_rows / rows

@@ -54,6 +54,7 @@ class Transfer:
         slots = set(move.slots)
         self._expendable = [row for slot, row in expendable if slot in slots]
         self.size = self.rows = self.compared_rows = 0  # what this process has copied, and what finding that cost
+        self.reloads = False  # whether both shards reload their whole object for each move
         self.reason: str | None = None  # why the move was aborted; empty if another attempt may succeed
 
     def run(self, table: Table, *, abort: bool = False) -> Steps[Table]:
@@ -123,6 +124,7 @@ class Transfer:
                 break
             self.size, self.rows = self.size + len(page["data"]), self.rows + page["rows"]
             self.compared_rows = page["compared"]
+            self.reloads |= page.get("reloads", False)
             checksum, rest = yield from self._stage(page["data"])
             target = yield from self._step(move.target, STORE_PAGE, move.slots, checksum, rest, self._expendable)
             if target.class_id != source.class_id:

@@ -14,9 +14,11 @@ from rayraft.machine.code.classes import pack_class
 from rayraft.machine.fidelity import identity
 from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
 from rayraft.machine.requests import LATEST_RULES
+from rayraft.machine.routes import slot_for_key
+from rayraft.machine.sharding.moves.commands import DECIDE_MOVE
 from rayraft.testing import Sandbox
 from tests.machine.support import ask, restored, run, saved
-from tests.sharding.test_attributes import Object
+from tests.sharding.test_attributes import KEYS, Object
 
 
 class Audited(rayraft.KeyValue):
@@ -105,6 +107,21 @@ def test_own_timers_block_a_reshard_but_ttls_do_not(store: type, monkeypatch: py
     monkeypatch.setattr(APPLY_CONTEXT, "rules", 0)  # the moves in an earlier release's log still succeed
     shards.reshard(1)
     assert len(shards.table.joined) == 1
+
+
+def test_own_timer_that_starts_during_a_move_aborts_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    class Reminders(rayraft.KeyValue):
+        @rayraft.command(key="key")
+        def order(self, key: str) -> None:
+            rayraft.after(100, self.put, key, "due")
+
+    monkeypatch.setattr(APPLY_CONTEXT, "time", 5000)
+    shards = Object(Reminders)
+    steps = shards.until(2, DECIDE_MOVE)
+    owns = shards.machines[0].services.shard.owns
+    shards.call("order", next(key for key in KEYS if owns(slot_for_key(key))))
+    with pytest.raises(rayraft.BadCall, match=r"rayraft\.after"):
+        list(steps)
 
 
 class Rebuilt(Audited):

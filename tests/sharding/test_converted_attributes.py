@@ -8,6 +8,7 @@ import io
 import queue
 import sqlite3
 import threading
+from functools import cached_property
 from typing import Any
 
 import pytest
@@ -212,6 +213,19 @@ def test_growing_neither_duplicates_nor_closes_a_database() -> None:
     assert lines(shards) == sorted(KEYS)
 
 
+def test_saving_without_a_cached_property_does_not_close_a_database() -> None:
+    class Shop(WithCursor):
+        @cached_property
+        def size(self) -> int:
+            return len(self.bills)
+
+    shards = Object(Shop)
+    assert shards.values("size") == [0]
+    shards.machines[0].digest()
+    shards.order_all()
+    assert lines(shards) == sorted(KEYS)
+
+
 @rayraft.by_key("bills")
 class Draining:
     def __init__(self) -> None:
@@ -298,3 +312,37 @@ def test_lazily_created_resource_needs_no_hook() -> None:
         shards.order_all()
         shards.reshard(count)
     assert shards.values("bills") == [dict.fromkeys(KEYS, 2)]
+
+
+class Document:
+    """Like an entity, it equals every version of itself."""
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Document)
+
+    def __setitem__(self, key: str, value: int) -> None:
+        setattr(self, key, value)
+
+
+@pytest.mark.parametrize("copies_rows", [False, True])
+@pytest.mark.parametrize("kind", [Document, dict])
+def test_data_that_equals_its_initial_value_or_the_rows_needs_a_merge_hook(kind: type, copies_rows: bool) -> None:
+    @rayraft.by_key("bills")
+    class Shop:
+        def __init__(self) -> None:
+            self.__setstate__({"items": kind(), "bills": {}})
+
+        def __getstate__(self) -> Any:
+            return {"items": self.guarded[0], "bills": self.bills.copy() if copies_rows else self.bills}
+
+        def __setstate__(self, state: Any) -> None:
+            self.bills, self.guarded = state["bills"], (state["items"], threading.Lock())
+
+        @rayraft.command(key="customer")
+        def order(self, customer: str) -> None:
+            self.bills[customer] = self.guarded[0][customer] = 1
+
+    shards = Object(Shop, 3)
+    shards.order_all()
+    with pytest.raises(BadCall, match=r"would lose its Shop\.guarded"):
+        shards.reshard(1)

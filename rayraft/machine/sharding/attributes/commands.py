@@ -139,7 +139,7 @@ class AttributeCommands:
     def read_attributes(self) -> bytes:
         with self._naming_errors("sent to another shard"):
             own = attributes_of(self._machine._object)
-            inherited = {name: each for name, each in self._values().items() if name not in own}
+            inherited = {name: each for name, each in self._class_values().items() if name not in own}
             return dump_without_rows(self._machine._object, inherited)
 
     def _roles(self) -> AttributeRoles:

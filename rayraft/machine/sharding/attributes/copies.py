@@ -105,7 +105,7 @@ def value_digest(value: Any) -> bytes:
 
 
 def dump_without_rows(obj: Any, values: Mapping[str, Any], origins: Iterable[Any] = ()) -> bytes:
-    """Pickle the state of a copy of ``obj`` that has no rows, and has ``values`` in place of those attributes.
+    """Pickle the state of a copy of ``obj`` that has no rows, and whose attributes ``values`` overrides.
 
     References to ``obj``, to the ``origins`` of the values or to their containers lead to the copy and its containers.
     """

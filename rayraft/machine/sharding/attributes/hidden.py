@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import copy
 import gc
-import threading
-from collections.abc import Iterator
+import pickle
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from operator import is_
 from types import FunctionType, ModuleType
 from typing import Any, Final
 
@@ -18,9 +19,9 @@ from rayraft.machine.sharding.attributes.aliases import digest_without_rows, row
 from rayraft.machine.sharding.attributes.copies import MISSING, empty_like, other_attributes, shallow_copy, value_digest
 from rayraft.machine.sharding.attributes.initial import InitialValues
 from rayraft.machine.sharding.moves.partitions import containers_of
+from rayraft.machine.sharding.moves.reloading import LOCK_TYPES
 from rayraft.machine.state import object_state, saves_added_attributes
 
-_LOCK_TYPES: Final = (type(threading.Lock()), type(threading.RLock()), threading.Condition)
 _MAX_WRAPPER_DEPTH: Final = 3  # references from a wrapper to what it writes
 _MAX_STATE_DEPTH, _MAX_STATE_FIELDS = 3, 100  # bound the search for rows in a state
 
@@ -29,23 +30,23 @@ def hidden_attributes(obj: Any, saved: dict[str, Any]) -> dict[str, Any]:
     """Return the attributes that are not ``saved`` as they are, but whose data may be."""
     cls: type = type(obj)
     found = {} if saves_added_attributes(cls) else other_attributes(obj)
-    return {name: each for name, each in found.items() if name not in saved and not isinstance(each, _LOCK_TYPES)}
+    return {name: each for name, each in found.items() if name not in saved and not isinstance(each, LOCK_TYPES)}
 
 
-def digest_of_changes(obj: Any, hidden: dict[str, Any], initial: InitialValues) -> bytes:
+def digest_of_changes(obj: Any, hidden: dict[str, Any], construct: Callable[[], InitialValues]) -> bytes:
     """Hash the parts of the state that resetting ``hidden`` would change. Return b"" if there are none."""
     rows, state = containers_of(obj), object_state(obj)
     if type(state) is dict:
         plain = rows | {name: each for name, each in other_attributes(obj).items() if isinstance(each, ATOMS)}
         if all(plain.get(name, MISSING) is part for name, part in state.items()):
             return b""
-    # Only rows that ``__getstate__`` converts need copies.
-    needed = {name for name, each in rows.items() if not isinstance(each, DiskDict) and not _contains(state, each)}
+    saved, initial = _saved_rows(state, rows), construct()
+    needed = rows.keys() - saved.keys()  # only rows that ``__getstate__`` converts need copies
     for absent in (MISSING, None):  # ``__getstate__`` may require a lazily created attribute
         values = {name: initial.values.get(name, absent) for name in hidden}
         with suppress(Exception), _detached_copy(obj, values, needed) as reset:
             holders = row_holders([obj, reset, *initial.objects], rows)
-            emptied = [(each, getattr(reset, name)) for name, each in rows.items() if name not in needed]
+            emptied = [(each, getattr(reset, name)) for name, each in saved.items()]
             changes = [*_differences(state, object_state(reset), emptied, holders)]
             return value_digest(changes) if changes else b""
     return digest_without_rows(state, row_holders([obj], rows))
@@ -55,7 +56,7 @@ def digest_of_changes(obj: Any, hidden: dict[str, Any], initial: InitialValues) 
 def _detached_copy(obj: Any, values: dict[str, Any], with_rows: set[str]) -> Iterator[Any]:
     """Yield a copy whose ``__getstate__`` cannot change the data of ``obj``."""
     rows = containers_of(obj)
-    own = rows | {name: each for name, each in other_attributes(obj).items() if not isinstance(each, _LOCK_TYPES)}
+    own = rows | {name: each for name, each in other_attributes(obj).items() if not isinstance(each, LOCK_TYPES)}
     with current_rows(None):
         empty = {name: empty_like(each) for name, each in rows.items() if name not in with_rows}
     with shallow_copy(obj, own | empty | values) as new:
@@ -68,23 +69,44 @@ def _detached_copy(obj: Any, values: dict[str, Any], with_rows: set[str]) -> Ite
         yield new
 
 
-def _equal(first: Any, second: Any) -> bool:
+def _is_same(first: Any, second: Any) -> bool:
+    """Compare two values faster than by their digests, with false negatives. An ``__eq__`` may ignore fields."""
     if first is second or isinstance(first, DiskDict) or isinstance(second, DiskDict):
         return first is second
     with suppress(Exception):  # arrays have no truth value
-        return (first == second) is True
+        return (first == second) is True and pickle.dumps(first) == pickle.dumps(second)
     return False
 
 
-def _contains(state: Any, rows: Any, depth: int = _MAX_STATE_DEPTH) -> bool:
+def _is_shallow_copy(part: Any, rows: Any) -> bool:
+    if isinstance(part, dict) and isinstance(rows, dict):
+        return part.keys() == rows.keys() and all(map(is_, map(part.get, rows), rows.values()))
+    return part is rows or (isinstance(part, set) and part == rows)
+
+
+def _parts(state: Any, depth: int = _MAX_STATE_DEPTH) -> Iterator[Any]:
+    yield state
     parts = state.values() if type(state) is dict else state if type(state) in (tuple, list) else ()
-    is_searched = depth > 0 and len(parts) <= _MAX_STATE_FIELDS
-    return _equal(state, rows) or (is_searched and any(_contains(part, rows, depth - 1) for part in parts))
+    for part in parts if depth > 0 and len(parts) <= _MAX_STATE_FIELDS else ():
+        yield from _parts(part, depth - 1)
+
+
+def _saved_rows(state: Any, rows: dict[str, Any]) -> dict[str, Any]:
+    """Return the one part of ``state`` that stands for each unconverted container. Other parts may equal it."""
+    parts = {id(part): part for part in _parts(state)}
+    found = {name: parts.pop(id(each), each) for name, each in rows.items() if id(each) in parts}
+    for name, each in rows.items():
+        copies = (key for key, part in parts.items() if name not in found and _is_shallow_copy(part, each))
+        if isinstance(each, DiskDict):
+            found[name] = each
+        elif (key := next(copies, None)) is not None:
+            found[name] = parts.pop(key)
+    return found
 
 
 def _differences(state: Any, baseline: Any, emptied: list[tuple[Any, Any]], holders: dict[int, str]) -> Iterator[bytes]:
-    is_rows = any(_equal(state, rows) and _equal(baseline, empty) for rows, empty in emptied)
-    if is_rows or _equal(state, baseline):
+    is_rows = any(state is rows and _is_shallow_copy(baseline, empty) for rows, empty in emptied)
+    if is_rows or _is_same(state, baseline):
         return
     if type(state) is type(baseline) is dict and all(baseline[key] is None for key in baseline.keys() - state.keys()):
         for key, part in state.items():

@@ -47,7 +47,7 @@ class AttributeRoles:
         self.values = {**class_values, **unpartitioned_attributes(obj)}
         self.digests = {name: self._digest(value) for name, value in self.values.items()}
         self.hidden = hidden_attributes(obj, self.values)
-        self._hidden_changes = digest_of_changes(obj, self.hidden, self.initial) if self.hidden else b""
+        self._hidden_changes = digest_of_changes(obj, self.hidden, lambda: self.initial) if self.hidden else b""
         self.given = self._call_split_hook()
         self.roles: dict[str, AttributeRole] = {}
         if self.values or self._hidden_changes:
@@ -184,13 +184,14 @@ class AttributeRoles:
 
     def _role_of_hidden(self) -> AttributeRole:
         """Give the hidden attributes one role, because a command may change a database through its cursor."""
-        roles = {role for name, value in self.hidden.items() if (role := self._role_from_writers(name, value))}
+        by_name = {name: role for name, value in self.hidden.items() if (role := self._role_from_writers(name, value))}
+        roles = {*by_name.values()}
         if not roles:  # an earlier class may have written them
             return AttributeRole.AMBIGUOUS if self.initial.is_upgraded else AttributeRole.UNCHANGED
         if roles == {AttributeRole.PER_SHARD}:  # a value that no writer reaches may be a setting
             holders = row_holders([self._object], containers_of(self._object))
             parts = {name: reachable(value, holders) for name, value in self.hidden.items()}
-            written = {i for name in parts if self._role_from_writers(name, self.hidden[name]) for i in parts[name]}
+            written = {i for name in by_name for i in parts[name]}
             if any(map(written.isdisjoint, parts.values())):
                 return AttributeRole.AMBIGUOUS
         return roles.pop() if len(roles) == 1 else AttributeRole.AMBIGUOUS

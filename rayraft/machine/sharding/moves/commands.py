@@ -8,7 +8,7 @@ from __future__ import annotations
 import reprlib
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import compress, islice
 from operator import not_
@@ -24,7 +24,7 @@ from rayraft.machine.code.unpickling import loads_call
 from rayraft.machine.disk.rows import RowStore
 from rayraft.machine.moment import APPLY_CONTEXT
 from rayraft.machine.parting import check_reshardable
-from rayraft.machine.requests import SUBCLASS_RULES
+from rayraft.machine.requests import RELOAD_RULES, SUBCLASS_RULES
 from rayraft.machine.routes import HASH_SLOT_COUNT, Route
 from rayraft.machine.services import Services
 from rayraft.machine.sharding.moves.definitions import check_definitions, class_id, loads_for
@@ -40,6 +40,7 @@ from rayraft.machine.sharding.moves.partitions import (
     slot_for_row,
     writes_only_routed_keys,
 )
+from rayraft.machine.sharding.moves.reloading import clear_cached_properties, needs_reload
 from rayraft.machine.sharding.moves.state import (
     ABORTED,
     DELETING,
@@ -108,10 +109,14 @@ class Mover:
        other writes raise or abort the move.
     3. How the state changes never depends on the index's progress, on sizes, or on a recorded stray write, which can
        all differ between nodes. Those only reach the operator.
+    4. After a move, the attributes outside the state are those of an object that was loaded from a snapshot.
     """
 
-    def __init__(self, services: Services, rows: RowStore, initial_rows: Callable[[], list[bytes]]) -> None:
-        self._services, self._rows, self._initial_rows = services, rows, initial_rows
+    def __init__(
+        self, services: Services, rows: RowStore, initial_rows: Callable[[], list[bytes]], reload: Callable[[], None]
+    ) -> None:
+        """``reload`` replaces the object with an unpickled copy, and calls `bind`."""
+        self._services, self._rows, self._initial_rows, self._reload = services, rows, initial_rows, reload
         self._object: Any = None
         self._names: Mapping[ModuleAndName, type] = {}
         self._watch: StrayWatch | None = None
@@ -220,6 +225,15 @@ class Mover:
             count -= len(keys)
         if not view.disk_usage()[0]:
             self._finish(move, MOVED if move.phase == DELETING else ABORTED, serves=False)
+            with suppress(Exception):  # the move is decided, so it must end
+                self._refresh()
+
+    def _refresh(self) -> bool:
+        """Bring the attributes outside the state in line with the rows. Return whether the object is a new one."""
+        clear_cached_properties(self._object)
+        if is_reloaded := not APPLY_CONTEXT.predates(RELOAD_RULES) and needs_reload(self._object):
+            self._reload()
+        return is_reloaded
 
     def _finish(self, move: MoveState, phase: str, *, serves: bool) -> None:
         expired = move.expired_keys if serves else []
@@ -284,12 +298,18 @@ class Mover:
         shard = self._shard
         if shard.begin_move(number):
             move = self._begin(number, SENDING, slots)
-            is_exempt = is_key_value(self._object) and APPLY_CONTEXT.predates(SUBCLASS_RULES)
-            if not is_exempt and self._has_unmovable_timers():
+            if self._timers_block_move():
                 self._abort(move, self._timers_reason())
+            else:
+                with suppress(Exception):  # `read_page` names a row that cannot be pickled
+                    self._refresh()  # ``__getstate__`` may add buffered writes to the rows
         elif shard.last_export is not None and shard.last_export.move_number == number:
             return MoveStatus(LEGACY)
         return self._status(self._move(number))
+
+    def _timers_block_move(self) -> bool:
+        is_exempt = is_key_value(self._object) and APPLY_CONTEXT.predates(SUBCLASS_RULES)
+        return not is_exempt and self._has_unmovable_timers()
 
     def _has_unmovable_timers(self) -> bool:
         timers = self._services.timers
@@ -317,6 +337,7 @@ class Mover:
             "data": encode_page(self._object, page, self._names),
             "rows": page.row_count,
             "compared": view.compared_rows,
+            "reloads": cursor is None and needs_reload(self._object),
         }
 
     def decide(self, number: int, receipt: list[int] | None, reason: str, count: int) -> MoveStatus:
@@ -327,7 +348,7 @@ class Mover:
         has_new_timers = self._services.timers.last_timer_id != move.last_timer_id
         if receipt is None:
             self._abort(move, reason)
-        elif has_new_timers and not is_key_value(self._object):
+        elif has_new_timers and (not is_key_value(self._object) or self._timers_block_move()):
             self._abort(move, self._timers_reason())
         # The target has compared the values. Their hashes differ between the nodes of a nondeterministic class.
         elif (view := self._view(move.slots)).tally()[:2] != tuple(receipt[:2]):
@@ -360,6 +381,8 @@ class Mover:
             self._drop_expendable_rows(slots, expendable)
             self._begin(number, RECEIVING, slots)
         move = self._move(number)
+        if move.phase == RECEIVED:  # the operator that sent the last page may have got an error
+            return self._confirm(move, self._view(move.slots))
         if move.phase != RECEIVING or crc32(data) != checksum:  # another operator has used the fragments
             return self._status(move)
         with self._naming_errors():
@@ -376,7 +399,20 @@ class Mover:
         view = self._view(move.slots)
         # Without a match, the source's rows have changed between pages.
         move.phase = RECEIVED if page.matches(view) else DISCARDING
-        return self._status(move, view)
+        return self._confirm(move, view) if move.phase == RECEIVED else self._status(move, view)
+
+    def _confirm(self, move: MoveState, view: SlotView) -> MoveStatus:
+        """Return the receipt, or raise BadCall unless the received rows survive a snapshot."""
+        status = self._status(move, view)
+        with self._naming_errors():
+            is_reloaded = self._refresh()
+        if is_reloaded and self._view(move.slots).tally()[:2] != status.receipt[:2]:
+            raise BadCall(
+                f"{type(self._object).__name__}.__getstate__ and __setstate__ do not preserve the rows that move to "
+                f"shard {self._shard.number}. Nothing was lost. Save every row of the `by_key` attributes, even if no "
+                "index lists it. Then upgrade the object and reshard again"
+            )
+        return status
 
     def _drop_expendable_rows(self, slots: list[int], expendable: list[bytes]) -> None:
         rows = self._view(slots).keys(len(expendable) + 1)
