@@ -31,7 +31,7 @@ from rayraft.machine.code.classes import unpack_class
 from rayraft.machine.digest_content import content_digest
 from rayraft.machine.marks import marked_methods
 from rayraft.machine.moment import APPLY_CONTEXT
-from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine, RollbackFailed
+from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
 from rayraft.machine.recursion import save_to_bytes, set_recursion_headroom
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.requests import (
@@ -45,6 +45,7 @@ from rayraft.machine.requests import (
     request_commands,
     request_header,
 )
+from rayraft.machine.state import RollbackFailed
 from rayraft.machine.user_class import unwrap_user_class
 from rayraft.raft.types import Entry, EntryKind
 

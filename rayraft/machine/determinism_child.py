@@ -17,9 +17,10 @@ from typing import Any
 from rayraft.machine.calls import encode_results
 from rayraft.machine.code.classes import load_initial_class
 from rayraft.machine.determinism import ReplayedState, ReplayWork, describe_command
-from rayraft.machine.objects import ObjectMachine, RollbackFailed
+from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.requests import pack_calls, unpack_calls
+from rayraft.machine.state import RollbackFailed
 
 _CLOCK_SHIFT_SECONDS = 1_000_003.7  # how far the second process's clock is ahead
 

@@ -79,11 +79,12 @@ from rayraft.machine.requests import ROLLBACK_RULES, pack_calls, view_calls
 from rayraft.machine.services import Services, WithServices
 from rayraft.machine.sharding import commands as shard_commands
 from rayraft.machine.sharding.attributes.commands import AttributeCommands
+from rayraft.machine.sharding.attributes.reloading import ObjectReloader
 from rayraft.machine.sharding.moves.commands import READ_PAGE, Mover
 from rayraft.machine.sharding.moves.strays import initial_row_digests
 from rayraft.machine.sharding.rollout import Rollout, check_rollout, record_upgrade, rollout_of
 from rayraft.machine.shards import BROADCAST_CALL, STALE_BROADCAST_CALL, raise_wrong_shard
-from rayraft.machine.state import added_attributes, object_state
+from rayraft.machine.state import RollbackFailed, added_attributes, object_state
 from rayraft.machine.user_code import UserCall
 
 log = logging.getLogger("rayraft")
@@ -93,10 +94,6 @@ FIRE_TIMER_COMMAND = "__rayraft_later__"  # runs a scheduled call that is due
 MAX_TRACEBACKS = 16  # errors per packet that include a traceback
 _NOT_UPGRADED = Upgraded(0, b"")
 _BLANK_KEY = "blank"  # marks the snapshot of a machine without a state, such as a witness
-
-
-class RollbackFailed(BaseException):
-    """The object has a part of an atomic command's changes. It is not an `Exception`, so it counts as a crash."""
 
 
 class ObjectMachine:
@@ -138,7 +135,7 @@ class ObjectMachine:
         self._use_class(self._initial_class, _NOT_UPGRADED)
         self._constructor = partial(cls, *args, **(kwargs or {}))
         self._initial_rows: list[bytes] | None = None
-        self.mover = Mover(self.services, self.rows, self.initial_rows, self._reload)
+        self.mover = Mover(self.services, self.rows, self.initial_rows, ObjectReloader(self._roll_back_to))
         self.attributes = AttributeCommands(self)
         self.is_blank = True
         self._object: Any = None
@@ -282,9 +279,6 @@ class ObjectMachine:
                 ) from error
             self.services.roll_back(checkpoint)
             raise
-
-    def _reload(self) -> None:
-        self._roll_back_to(dump_object(self._object))
 
     def _roll_back_to(self, pickled_state: bytes) -> None:
         """Replace the object with one from `dump_object`. The rows must be the same as they were then."""

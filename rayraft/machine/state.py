@@ -21,6 +21,10 @@ _STORE_MODULE_PREFIX = "rayraft.machine.keyvalue"
 _STORE_ATTRIBUTES = frozenset({"_data", "_keys", "_notes"})
 
 
+class RollbackFailed(BaseException):
+    """The object is inconsistent, and cannot be reloaded. It is not an `Exception`, so it counts as a crash."""
+
+
 def object_from_state(cls: type, state: Any, blank: Any = None, added: Mapping[str, Any] = {}) -> Any:
     """Build an object from the result of `object_state`, as pickle does. Fill ``blank``, if there is one."""
     obj: Any = object.__new__(cls) if blank is None else blank
@@ -72,7 +76,9 @@ def _state_without_attributes(obj: Any, names: frozenset[str]) -> Any:
     try:
         return object_state(obj)
     finally:
-        own.update({name: value for name, value in vars(obj).items() if isinstance(value, CONSUMABLE_TYPES)})
+        own.update(vars(obj))  # ``__getstate__`` may flush a buffer
+        for name in own.keys() - vars(obj).keys() - names:
+            del own[name]
         object.__setattr__(obj, "__dict__", own)
 
 

@@ -8,9 +8,10 @@ from typing import Any
 from rayraft.machine.calls import decode_call
 from rayraft.machine.keyvalue import KeyValue
 from rayraft.machine.marks import command
-from rayraft.machine.objects import ObjectMachine, RollbackFailed
+from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.requests import Status, unpack_calls
+from rayraft.machine.state import RollbackFailed
 from rayraft.raft.repairs import Repair
 from rayraft.raft.types import NodeId
 from rayraft.replica import Replica

@@ -8,8 +8,9 @@ import pytest
 
 import rayraft
 from rayraft.machine.apply_context import APPLY_CONTEXT
-from rayraft.machine.objects import FIRE_TIMER_COMMAND, ObjectMachine, RollbackFailed
+from rayraft.machine.objects import FIRE_TIMER_COMMAND, ObjectMachine
 from rayraft.machine.requests import LATEST_RULES
+from rayraft.machine.state import RollbackFailed
 from rayraft.raft.repairs import Repair
 from tests.machine.support import run
 from tests.replica.fragile import FragileGroup, retry

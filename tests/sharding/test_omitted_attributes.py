@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import logging
+import re
 import threading
-from functools import cached_property
+from contextlib import suppress
+from functools import cache, cached_property
 from typing import Any
 
 import pytest
@@ -13,6 +15,7 @@ import rayraft
 from rayraft import BadCall
 from rayraft.machine.apply_context import APPLY_CONTEXT
 from rayraft.machine.sharding.moves.commands import DECIDE_MOVE, PREPARE_RESHARD
+from rayraft.machine.state import RollbackFailed
 from tests.sharding.test_attributes import KEYS, Object
 
 
@@ -53,7 +56,7 @@ class Buffered(Indexed):
 
 class Filtering(Indexed):
     def __getstate__(self) -> Any:
-        return {"bills": {customer: self.bills[customer] for customer in sorted(self.index)}}
+        return {"bills": {customer: self.bills[customer] for customer in sorted(self.index) if customer in self.bills}}
 
 
 class Pruning(Indexed):
@@ -61,6 +64,96 @@ class Pruning(Indexed):
         for customer in self.bills.keys() - self.index:
             del self.bills[customer]
         return {"bills": self.bills}
+
+
+class Warmed(Buffered):
+    def __setstate__(self, state: Any) -> None:
+        self.bills, self.cache = state["bills"], dict(state["bills"])
+
+
+class Absent(Indexed):
+    def __setstate__(self, state: Any) -> None:
+        vars(self).update(state)
+        if self.bills:
+            self.index = {*self.bills}
+
+    @rayraft.command(key="customer")
+    def order(self, customer: str) -> int:
+        self.index = getattr(self, "index", None) or set()
+        return super().order(customer)
+
+
+class Blanked(Absent):
+    def __getstate__(self) -> Any:
+        return {"bills": self.bills, "index": None}
+
+    def __rayraft_split__(self) -> dict[str, Any]:
+        return {"index": None}
+
+    def __rayraft_merge__(self, other: Any) -> None:
+        pass
+
+
+class Forgetful(dict):
+    def __reduce__(self) -> Any:
+        return Forgetful, ()
+
+
+@rayraft.by_key("bills")
+class WithHelper:
+    def __init__(self) -> None:
+        self.bills, self.cache = {}, Forgetful()
+
+    order = Cached.order
+
+
+@pytest.mark.parametrize("cls", [Absent, Blanked, WithHelper])
+def test_attribute_may_be_unset_or_have_its_own_hooks(cls: type) -> None:
+    shards = Object(cls)
+    for expected, count in enumerate((3, 1, 2), 1):
+        assert shards.order_all() == {expected}
+        shards.reshard(count)
+
+
+def test_rows_stay_if_a_cache_would_restore_them_on_their_old_shard() -> None:
+    shards = Object(Warmed)
+    shards.order_all()
+    shards.restart()
+    with pytest.raises(BadCall, match="would still save the rows"):
+        shards.reshard(2)
+    assert shards.order_all() == {2}
+
+
+@pytest.mark.parametrize(("step", "outcome"), [(PREPARE_RESHARD, BadCall), (DECIDE_MOVE, RollbackFailed)])
+def test_failed_reload_never_leaves_a_stale_index(step: str, outcome: type, monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail(self: Any, state: Any) -> None:
+        raise OSError("too many open files")
+
+    shards = Object(Indexed, 2)
+    shards.order_all()
+    steps = shards.until(1, step)
+    monkeypatch.setattr(shards.machines[1].cls, "__setstate__", fail)
+    with pytest.raises(outcome, match=r"cannot be reloaded.*too many open files"):
+        list(steps)
+
+
+def test_buffer_is_flushed_once_beside_a_cached_property() -> None:
+    class Shop(Buffered):
+        def __getstate__(self) -> Any:
+            self.bills.update({customer: self.bills.get(customer, 0) + 1 for customer in self.cache})
+            self.cache = {}
+            return {"bills": self.bills}
+
+        @cached_property
+        def currency(self) -> str:
+            return "EUR"
+
+    shards = Object(Shop)
+    shards.order_all()
+    assert shards.values("currency") == ["EUR"]
+    shards.machines[0].digest()
+    shards.restart()
+    assert shards.order_all() == {2}
 
 
 @pytest.mark.parametrize("container", [dict, rayraft.DiskDict])
@@ -109,18 +202,26 @@ def test_reloading_object_moves_in_few_batches() -> None:
     assert sum(step.method == DECIDE_MOVE for step in shards.steps(2, first_slots=8)) == 3
 
 
-def test_locks_loggers_and_cached_properties_need_no_reload() -> None:
+def test_constants_and_memoized_results_need_no_reload() -> None:
     class Shop(Indexed):
+        def __getstate__(self) -> Any:
+            return {"bills": dict(self.bills)}
+
         def __setstate__(self, state: Any) -> None:
-            vars(self).update(state, lock=threading.Lock(), log=logging.getLogger("shop"))
+            vars(self).update(state, lock=threading.Lock(), log=logging.getLogger("shop"), pattern=re.compile("a"))
 
         @rayraft.command(key="customer")
         def order(self, customer: str) -> None:
             self.bills[customer] = 1
-            vars(self).pop("customers", None)
+            with suppress(AttributeError):
+                del self.customers
 
         @cached_property
         def customers(self) -> set[str]:
+            return self.find()
+
+        @cache  # noqa: B019
+        def find(self) -> set[str]:
             return {*self.bills}
 
     shards = Object(Shop)

@@ -26,7 +26,7 @@ _IMPLICIT_METHODS: Final = tuple(
     f"__{name}__"
     for name in ("call", "enter", "exit", "getitem", "setitem", "delitem", "setattr", "contains", "iadd", "isub")
 )
-_CACHED_FUNCTION: Final = type(cache(len))
+CACHED_FUNCTION: Final[Any] = type(cache(len))
 # These raise for an invalid argument, not because of a state.
 _TRUSTED_PACKAGES: Final = sys.stdlib_module_names | {"rayraft", "sortedcontainers"}
 
@@ -104,7 +104,7 @@ def _functions_in(name: str, value: Any, members: set[str]) -> Iterator[tuple[st
             yield from _functions_in(member, vars(value)[member], set())
     elif isinstance(value, (partial, MethodType)):
         yield from _functions_in(name, value.func if isinstance(value, partial) else value.__func__, members)
-    elif isinstance(value, (FunctionType, _CACHED_FUNCTION)):
+    elif isinstance(value, (FunctionType, CACHED_FUNCTION)):
         yield from ((name, each) for each in underlying_functions(value))
         if type(registry := getattr(value, "registry", None)) is MappingProxyType:  # `functools.singledispatch`
             yield from ((name, each) for function in registry.values() for each in underlying_functions(function))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import gc
 import pickle
+import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from operator import is_
@@ -19,9 +20,9 @@ from rayraft.machine.sharding.attributes.aliases import digest_without_rows, row
 from rayraft.machine.sharding.attributes.copies import MISSING, empty_like, other_attributes, shallow_copy, value_digest
 from rayraft.machine.sharding.attributes.initial import InitialValues
 from rayraft.machine.sharding.moves.partitions import containers_of
-from rayraft.machine.sharding.moves.reloading import LOCK_TYPES
 from rayraft.machine.state import object_state, saves_added_attributes
 
+LOCK_TYPES: Final = (type(threading.Lock()), type(threading.RLock()), threading.Condition)
 _MAX_WRAPPER_DEPTH: Final = 3  # references from a wrapper to what it writes
 _MAX_STATE_DEPTH, _MAX_STATE_FIELDS = 3, 100  # bound the search for rows in a state
 
@@ -40,7 +41,7 @@ def digest_of_changes(obj: Any, hidden: dict[str, Any], construct: Callable[[], 
         plain = rows | {name: each for name, each in other_attributes(obj).items() if isinstance(each, ATOMS)}
         if all(plain.get(name, MISSING) is part for name, part in state.items()):
             return b""
-    saved, initial = _saved_rows(state, rows), construct()
+    saved, initial = saved_rows(state, rows), construct()
     needed = rows.keys() - saved.keys()  # only rows that ``__getstate__`` converts need copies
     for absent in (MISSING, None):  # ``__getstate__`` may require a lazily created attribute
         values = {name: initial.values.get(name, absent) for name in hidden}
@@ -84,16 +85,17 @@ def _is_shallow_copy(part: Any, rows: Any) -> bool:
     return part is rows or (isinstance(part, set) and part == rows)
 
 
-def _parts(state: Any, depth: int = _MAX_STATE_DEPTH) -> Iterator[Any]:
+def outer_parts(state: Any, depth: int = _MAX_STATE_DEPTH) -> Iterator[Any]:
+    """Yield a value, and the items of its small dicts, tuples and lists."""
     yield state
     parts = state.values() if type(state) is dict else state if type(state) in (tuple, list) else ()
     for part in parts if depth > 0 and len(parts) <= _MAX_STATE_FIELDS else ():
-        yield from _parts(part, depth - 1)
+        yield from outer_parts(part, depth - 1)
 
 
-def _saved_rows(state: Any, rows: dict[str, Any]) -> dict[str, Any]:
+def saved_rows(state: Any, rows: dict[str, Any]) -> dict[str, Any]:
     """Return the one part of ``state`` that stands for each unconverted container. Other parts may equal it."""
-    parts = {id(part): part for part in _parts(state)}
+    parts = {id(part): part for part in outer_parts(state)}
     found = {name: parts.pop(id(each), each) for name, each in rows.items() if id(each) in parts}
     for name, each in rows.items():
         copies = (key for key, part in parts.items() if name not in found and _is_shallow_copy(part, each))

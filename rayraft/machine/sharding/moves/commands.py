@@ -5,14 +5,15 @@ Each is idempotent and reports the shard's phase, so any number of operators can
 
 from __future__ import annotations
 
+import logging
 import reprlib
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import contextmanager
 from functools import partial
 from itertools import compress, islice
 from operator import not_
-from typing import Any, Final
+from typing import Any, Final, Protocol
 from zlib import crc32
 
 import cloudpickle
@@ -24,7 +25,7 @@ from rayraft.machine.code.unpickling import loads_call
 from rayraft.machine.disk.rows import RowStore
 from rayraft.machine.moment import APPLY_CONTEXT
 from rayraft.machine.parting import check_reshardable
-from rayraft.machine.requests import RELOAD_RULES, SUBCLASS_RULES
+from rayraft.machine.requests import SUBCLASS_RULES
 from rayraft.machine.routes import HASH_SLOT_COUNT, Route
 from rayraft.machine.services import Services
 from rayraft.machine.sharding.moves.definitions import check_definitions, class_id, loads_for
@@ -40,7 +41,6 @@ from rayraft.machine.sharding.moves.partitions import (
     slot_for_row,
     writes_only_routed_keys,
 )
-from rayraft.machine.sharding.moves.reloading import clear_cached_properties, needs_reload
 from rayraft.machine.sharding.moves.state import (
     ABORTED,
     DELETING,
@@ -61,6 +61,8 @@ from rayraft.machine.sharding.moves.strays import (
     row_digest,
 )
 from rayraft.machine.shards import Shard
+
+log = logging.getLogger("rayraft")
 
 # Logs contain these names.
 PREPARE_RESHARD: Final = "__rayraft_prepare_reshard__"
@@ -101,6 +103,16 @@ class Readiness(msgspec.Struct):
 decode_readiness = msgspec.msgpack.Decoder(Readiness).decode
 
 
+class Reloader(Protocol):
+    """Keeps the attributes outside the state in line with the rows. Both methods raise BadCall."""
+
+    def reload(self, obj: Any, *, has_changed: bool) -> bool:
+        """Return whether a copy has replaced ``obj``, through `Mover.bind`. ``has_changed`` refers to its rows."""
+
+    def check_departure(self, obj: Any, keys: Mapping[str, Collection[Any]]) -> bool:
+        """Check that these rows in memory would stay deleted. Return whether moves reload ``obj``."""
+
+
 class Mover:
     """The resharding side of one state machine.
 
@@ -113,10 +125,10 @@ class Mover:
     """
 
     def __init__(
-        self, services: Services, rows: RowStore, initial_rows: Callable[[], list[bytes]], reload: Callable[[], None]
+        self, services: Services, rows: RowStore, initial_rows: Callable[[], list[bytes]], reloader: Reloader
     ) -> None:
-        """``reload`` replaces the object with an unpickled copy, and calls `bind`."""
-        self._services, self._rows, self._initial_rows, self._reload = services, rows, initial_rows, reload
+        self._services, self._rows, self._initial_rows, self._reloader = services, rows, initial_rows, reloader
+        self._reload_error = ""  # from the source's last reload on this node
         self._object: Any = None
         self._names: Mapping[ModuleAndName, type] = {}
         self._watch: StrayWatch | None = None
@@ -225,15 +237,15 @@ class Mover:
             count -= len(keys)
         if not view.disk_usage()[0]:
             self._finish(move, MOVED if move.phase == DELETING else ABORTED, serves=False)
-            with suppress(Exception):  # the move is decided, so it must end
-                self._refresh()
+            self._try_reload(has_changed=True)  # the move is decided, so it must end
 
-    def _refresh(self) -> bool:
-        """Bring the attributes outside the state in line with the rows. Return whether the object is a new one."""
-        clear_cached_properties(self._object)
-        if is_reloaded := not APPLY_CONTEXT.predates(RELOAD_RULES) and needs_reload(self._object):
-            self._reload()
-        return is_reloaded
+    def _try_reload(self, *, has_changed: bool) -> None:
+        self._reload_error = ""
+        try:
+            self._reloader.reload(self._object, has_changed=has_changed)
+        except BadCall as error:
+            self._reload_error = str(error)
+            log.warning("%s", error)
 
     def _finish(self, move: MoveState, phase: str, *, serves: bool) -> None:
         expired = move.expired_keys if serves else []
@@ -301,8 +313,7 @@ class Mover:
             if self._timers_block_move():
                 self._abort(move, self._timers_reason())
             else:
-                with suppress(Exception):  # `read_page` names a row that cannot be pickled
-                    self._refresh()  # ``__getstate__`` may add buffered writes to the rows
+                self._try_reload(has_changed=False)  # ``__getstate__`` may add buffered writes to the rows
         elif shard.last_export is not None and shard.last_export.move_number == number:
             return MoveStatus(LEGACY)
         return self._status(self._move(number))
@@ -333,12 +344,11 @@ class Mover:
             return None
         view = self._view(move.slots)
         page = read_page(self._object, self._services, view, cursor, max_bytes, move.started_at)
-        return {
-            "data": encode_page(self._object, page, self._names),
-            "rows": page.row_count,
-            "compared": view.compared_rows,
-            "reloads": cursor is None and needs_reload(self._object),
-        }
+        data = encode_page(self._object, page, self._names)  # first, because its error names the row
+        if self._reload_error:
+            raise BadCall(self._reload_error)
+        reloads = cursor is None and self._reloader.check_departure(self._object, page.in_memory)
+        return {"data": data, "rows": page.row_count, "compared": view.compared_rows, "reloads": reloads}
 
     def decide(self, number: int, receipt: list[int] | None, reason: str, count: int) -> MoveStatus:
         """Let go of the rows if the target's ``receipt`` matches them, and delete up to ``count``. Otherwise abort."""
@@ -404,8 +414,7 @@ class Mover:
     def _confirm(self, move: MoveState, view: SlotView) -> MoveStatus:
         """Return the receipt, or raise BadCall unless the received rows survive a snapshot."""
         status = self._status(move, view)
-        with self._naming_errors():
-            is_reloaded = self._refresh()
+        is_reloaded = self._reloader.reload(self._object, has_changed=True)
         if is_reloaded and self._view(move.slots).tally()[:2] != status.receipt[:2]:
             raise BadCall(
                 f"{type(self._object).__name__}.__getstate__ and __setstate__ do not preserve the rows that move to "

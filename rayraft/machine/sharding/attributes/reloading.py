@@ -1,0 +1,75 @@
+"""Reload an object when its rows move, so that it rebuilds its indexes and caches."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping
+from typing import Any
+
+from rayraft.errors import BadCall
+from rayraft.machine.apply_context import APPLY_CONTEXT
+from rayraft.machine.code.unpickling import load_object
+from rayraft.machine.recursion import dump_object
+from rayraft.machine.requests import RELOAD_RULES
+from rayraft.machine.sharding.attributes.access import AttributeUse
+from rayraft.machine.sharding.attributes.derived import derived_attributes
+from rayraft.machine.sharding.attributes.helpers import CACHED_FUNCTION
+from rayraft.machine.sharding.moves.partitions import containers_of
+from rayraft.machine.state import RollbackFailed, query_only_cached_properties
+
+
+class ObjectReloader:
+    """Implements the `Reloader` of a `Mover`."""
+
+    def __init__(self, replace: Callable[[bytes], None]) -> None:
+        """``replace`` replaces the object with one from `dump_object`."""
+        self._replace = replace
+
+    def reload(self, obj: Any, *, has_changed: bool) -> bool:
+        _clear_caches(obj)
+        try:
+            if APPLY_CONTEXT.predates(RELOAD_RULES) or not derived_attributes(obj):
+                return False
+            self._replace(dump_object(obj))
+        except Exception as error:
+            problem = f"a {type(obj).__name__} cannot be reloaded for a reshard ({type(error).__name__}: {error})"
+            # These may affect only this node, which would diverge with a stale index.
+            if isinstance(error, MemoryError) or (has_changed and isinstance(error, OSError)):
+                raise RollbackFailed(f"{problem}. The node restarts. Check its memory and its files") from error
+            raise BadCall(f"{problem}. Fix its __getstate__ or __setstate__, upgrade it, and reshard again") from None
+        return True
+
+    def check_departure(self, obj: Any, keys: Mapping[str, Collection[Any]]) -> bool:
+        derived = derived_attributes(obj)
+        inputs = derived.intersection(AttributeUse(type(obj), ["__getstate__"]).escape_depths)
+        if inputs - containers_of(obj).keys() and any(keys.values()) and _restores_deleted_rows(obj, keys):
+            raise BadCall(
+                f"{type(obj).__name__}.__getstate__ would still save the rows that leave this shard. Nothing was lost. "
+                "Save only the rows of the `by_key` attributes, or leave write buffers empty in __setstate__. Then "
+                "upgrade the object and reshard again"
+            )
+        return bool(derived)
+
+
+def _clear_caches(obj: Any) -> None:
+    cls: type = type(obj)
+    for name in query_only_cached_properties(cls):
+        vars(obj).pop(name, None)
+    for member in (each for base in cls.__mro__ for each in vars(base).values()):
+        if isinstance(member, CACHED_FUNCTION):  # its keys would also keep a replaced object alive
+            member.cache_clear()
+
+
+def _restores_deleted_rows(obj: Any, keys: Mapping[str, Collection[Any]]) -> bool:
+    try:
+        copy = load_object(type(obj), dump_object(obj))
+    except Exception:  # ``__setstate__`` may write to a `DiskDict`, which a query cannot
+        return False
+    for name, leaving in keys.items():
+        rows = getattr(copy, name)
+        for key in filter(rows.__contains__, leaving):
+            (rows.remove if isinstance(rows, set) else rows.pop)(key)
+    try:
+        copy = load_object(type(obj), dump_object(copy))
+    except LookupError:
+        return True
+    return any(key in getattr(copy, name) for name, leaving in keys.items() for key in leaving)
