@@ -250,3 +250,15 @@ def test_sequential_runs_for_the_given_time_and_threads_applies_clients(ray_clus
 @pytest.mark.parametrize("value", [True, 1, "true", False, 0])
 def test_switch_accepts_values_that_mean_what_they_evaluate_to(value: object) -> None:
     assert bool(parse_request(["reads"], {"keep": value}).plan.disks.keep) is bool(value)
+
+
+@pytest.mark.parametrize("section", ["workers", "steady-state"])
+def test_quick_run_has_caller_processes_for_a_section_that_needs_them(section: str) -> None:
+    assert parse_request([section], {}, quick=True).plan.caller_processes == Plan().caller_processes
+    assert parse_request([section], {"caller_processes": 2}, quick=True).plan.caller_processes == 2
+    assert not parse_request([], {}, quick=True).plan.caller_processes
+
+
+def test_quick_run_reports_a_size_that_overrides_keys() -> None:
+    plan = parse_request(["snapshots"], {"keys": 100, "snapshot_keys": 500}, quick=True).plan
+    assert (plan.snapshot_keys, plan.option_warnings) == (500, ("snapshot_keys overrides the size that keys implies.",))

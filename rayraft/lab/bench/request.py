@@ -72,6 +72,8 @@ def parse_request(
     selected = selected or [*(QUICK_SECTIONS if quick else default_sections(plan, given))]
     sections = _resolve([*selected, *["memory"] * bool(given.get("memory"))], given.get("arguments", ()))
     keys = {name: name if SECTIONS.get(name) is run else USER_METHODS for name, run in sections.items()}
+    if "caller_processes" not in given and not {"workers", "steady_state"}.isdisjoint(keys.values()):
+        plan = replace(plan, caller_processes=Plan().caller_processes)  # a quick run has none, but these need them
     check_plan(plan, [key for key in keys.values() if key != USER_METHODS], USER_METHODS in keys.values())
 
     repeats, cores = given.get("repeats", 1), given.get("cores", 0.0)
@@ -100,6 +102,9 @@ def parse_request(
         warnings += _unused_arguments(given["arguments"], [each._name for each in selected if _is_method(each)])
     if "keys" in given and keys.keys().isdisjoint(QUICK_KEYS_SECTIONS):
         warnings.append(f"{spell('keys')} is ignored: it applies to {', '.join(QUICK_KEYS_SECTIONS)}.")
+    elif "keys" in given:
+        sizes = [name for name in ("snapshot_keys", "recovery_commands", "memory_commands") if name in given]
+        warnings += [f"{spell(name)} overrides the size that {spell('keys')} implies." for name in sizes]
     plan = replace(plan, option_warnings=tuple(warnings))
     return Request(plan, sections, repeats, outputs, address, machines, cores)
 
