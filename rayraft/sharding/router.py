@@ -228,15 +228,16 @@ class Router:
     def wait_for_table(self, condition: Callable[[Table], bool], timeout_s: float) -> Table:
         """Poll the routing table until it satisfies ``condition``, and return it. Raise CommandTimeout."""
         deadline, backoff = time.monotonic() + timeout_s, Backoff(INITIAL_BACKOFF, MAX_BACKOFF)
-        while not condition(table := self.fetch_table()):
+        while True:
+            try:
+                if condition(table := self.fetch_table()):
+                    return table
+                reason = f"keys were still moving between shards after {timeout_s} s"
+            except CommandTimeout:  # a large move may block the first shard
+                reason = f"shard 0 did not reply with the routing table within {timeout_s} s. Check `rayraft status`"
             if time.monotonic() > deadline:
-                raise CommandTimeout(
-                    "a call to all shards was not sent because keys were still moving between shards after "
-                    f"{timeout_s} s",
-                    outcome_known=True,
-                )
+                raise CommandTimeout(f"a call to all shards was not sent because {reason}", outcome_known=True)
             time.sleep(backoff.next_delay())
-        return table
 
     # --- the router thread --------------------------------------------------------------------------------------------
 

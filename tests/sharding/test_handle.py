@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import pickle
 from itertools import chain
 from typing import Any
@@ -70,6 +71,17 @@ def test_a_call_to_all_shards_times_out_if_one_keeps_refusing_it(
     monkeypatch.setattr(kv._router, "wait_for_table", lambda *_: None)
     with pytest.raises(CommandTimeout, match="the shards disagree") as raised:
         kv.options(timeout_s=0.01).count()
+    assert raised.value.outcome_known
+
+
+def test_wait_for_the_routing_table_lasts_as_long_as_the_call_allows(
+    kv: ShardedHandle, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    router, silence = kv._router, CommandTimeout("no reply")
+    monkeypatch.setattr(router, "fetch_table", Mock(side_effect=[silence, router.table, silence]))
+    assert router.wait_for_table(lambda _: True, math.inf) is router.table
+    with pytest.raises(CommandTimeout, match="shard 0 did not reply") as raised:
+        router.wait_for_table(lambda _: True, -1)
     assert raised.value.outcome_known
 
 

@@ -129,6 +129,7 @@ class Mover:
     ) -> None:
         self._services, self._rows, self._initial_rows, self._reloader = services, rows, initial_rows, reloader
         self._reload_error = ""  # from the source's last reload on this node
+        self._confirmed_move: MoveState | None = None  # spares a second operator's page another reload
         self._object: Any = None
         self._names: Mapping[ModuleAndName, type] = {}
         self._watch: StrayWatch | None = None
@@ -391,7 +392,7 @@ class Mover:
             self._drop_expendable_rows(slots, expendable)
             self._begin(number, RECEIVING, slots)
         move = self._move(number)
-        if move.phase == RECEIVED:  # the operator that sent the last page may have got an error
+        if move.phase == RECEIVED and move is not self._confirmed_move:  # the last page may have raised
             return self._confirm(move, self._view(move.slots))
         if move.phase != RECEIVING or crc32(data) != checksum:  # another operator has used the fragments
             return self._status(move)
@@ -421,6 +422,7 @@ class Mover:
                 f"shard {self._shard.number}. Nothing was lost. Save every row of the `by_key` attributes, even if no "
                 "index lists it. Then upgrade the object and reshard again"
             )
+        self._confirmed_move = move
         return status
 
     def _drop_expendable_rows(self, slots: list[int], expendable: list[bytes]) -> None:
