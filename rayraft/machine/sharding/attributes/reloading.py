@@ -25,9 +25,11 @@ class ObjectReloader:
         self._replace = replace
 
     def reload(self, obj: Any, *, has_changed: bool) -> bool:
+        if APPLY_CONTEXT.predates(RELOAD_RULES):
+            return False
         _clear_caches(obj)
         try:
-            if APPLY_CONTEXT.predates(RELOAD_RULES) or not derived_attributes(obj):
+            if not derived_attributes(obj):
                 return False
             self._replace(dump_object(obj))
         except Exception as error:
