@@ -7,6 +7,7 @@ import random
 import shutil
 import threading
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -57,9 +58,9 @@ class PowerLosses:
         with self._lock:
             source, snapshot = self._group.directories[self._node], self._group.logs[self._node].snapshot()
             image = self._group.copy_disk(self._node)
-            for path in image.glob("snapshots/**/*"):
+            for path in filter(Path.is_file, image.glob("snapshots/**/*")):
                 original = source / path.relative_to(image)
-                if path.is_file() and original.exists():
+                with suppress(FileNotFoundError):  # a thread removes discarded snapshots
                     info = original.stat()
                     if (info.st_ino, info.st_size) not in self._synced:
                         path.write_bytes(bytes(self._rng.randrange(info.st_size + 1)))
@@ -85,6 +86,7 @@ def check_power_losses(group: DiskGroup, patch: pytest.MonkeyPatch, share: float
         group.catch_up()
         losses.take_image()
     losses.is_on = False
+    assert not group.failures
     assert group[node].counters.snapshots_installed == 1
     assert {snapshot.index for _, snapshot in losses.images} >= states.keys()
     for image, snapshot in losses.images:
