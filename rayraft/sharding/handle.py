@@ -395,7 +395,7 @@ class AllShardsResult(MergedResult):
         self._method, self._args, self._kwargs, self._encoded = method, args, kwargs, encoded
         self._retries_end: float | None = None
         if self._is_command and method._router.table.version:
-            method._router.wait_for_table(lambda table: table.settled, timeout_of(method._handle))
+            self._wait_for_moves()
         super().__init__(self._send(), self._merge_results)
 
     @property
@@ -448,10 +448,13 @@ class AllShardsResult(MergedResult):
                 "holds which keys. If no reshard is running, check whether a shard was started on older disks",
                 outcome_known=not is_command,
             )
-        self._method._router.wait_for_table(
-            lambda table: table.settled if is_command else table.move is None, timeout_of(self._method._handle)
-        )
+        self._wait_for_moves()
         self._results = self._send()
+
+    def _wait_for_moves(self) -> None:
+        router, timeout_s = self._method._router, timeout_of(self._method._handle)
+        router.wait_for_table(lambda table: table.settled if self._is_command else table.move is None, timeout_s)
+        router.wait_for_resends(timeout_s)
 
     def result(self, timeout_s: Duration | None = None, *, timeout: Duration | None = None) -> Any:
         """Wait for all shards and return their merged results, or raise the first shard's error."""

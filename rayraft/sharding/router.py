@@ -153,8 +153,16 @@ class Router:
 
     @property
     def has_calls_to_resend(self) -> bool:
-        """Whether calls still wait here for a move that has finished."""
-        return bool(self._calls_awaiting_move) and self.table.move is None
+        """Whether a call to all shards could overtake calls that wait here, or in the client of a removed shard.
+
+        Any other rejected call has halted its client, which then refuses the call to all shards too.
+        """
+        return len(self.routing.handles) > len(self.table.joined) or bool(self._calls_awaiting_move)
+
+    def wait_for_resends(self, timeout_s: float) -> None:
+        """Wait until `has_calls_to_resend` is false. Raise CommandTimeout."""
+        if self.has_calls_to_resend:
+            self._wait_for_move(lambda: not self.has_calls_to_resend, timeout_s)
 
     def wake(self, *refusing: Client) -> None:
         """Make the router thread refresh the routing table and resend rejected calls."""
@@ -178,7 +186,10 @@ class Router:
 
     def wait_for_new_routing(self, routing: Routing, timeout_s: float) -> None:
         """Wait until ``routing`` is replaced. Raise CommandTimeout."""
-        if not self._wait(lambda: self.routing is not routing, timeout_s):
+        self._wait_for_move(lambda: self.routing is not routing, timeout_s)
+
+    def _wait_for_move(self, condition: Callable[[], bool], timeout_s: float) -> None:
+        if not self._wait(condition, timeout_s):
             raise CommandTimeout(
                 f"the call was not sent because its keys were still moving between shards after {timeout_s} s. If "
                 "resharding was interrupted, run it again to resume it",
