@@ -54,7 +54,7 @@ class Transfer:
         slots = set(move.slots)
         self._expendable = [row for slot, row in expendable if slot in slots]
         self.size = self.rows = self.compared_rows = 0  # what this process has copied, and what finding that cost
-        self.reloads = False  # whether both shards reload their whole object for each move
+        self.reloads = False  # whether both shards reload or search their whole object for each move
         self.reason: str | None = None  # why the move was aborted; empty if another attempt may succeed
 
     def run(self, table: Table, *, abort: bool = False) -> Steps[Table]:

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import copyreg
 import logging
 import re
 import threading
+from collections import deque
 from contextlib import suppress
 from functools import cache, cached_property
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -14,6 +17,7 @@ import pytest
 import rayraft
 from rayraft import BadCall
 from rayraft.machine.apply_context import APPLY_CONTEXT
+from rayraft.machine.sharding.attributes.reloading import MAX_QUICK_SEARCH_REFERENCES
 from rayraft.machine.sharding.moves.commands import DECIDE_MOVE, PREPARE_RESHARD
 from rayraft.machine.state import RollbackFailed
 from tests.sharding.test_attributes import KEYS, Object
@@ -115,6 +119,80 @@ def test_attribute_may_be_unset_or_have_its_own_hooks(cls: type) -> None:
         shards.reshard(count)
 
 
+class Registered(dict):
+    pass
+
+
+@rayraft.by_key("bills")
+class Striped:
+    def __init__(self, cache: type, container: type, depth: int, stripes: int) -> None:
+        self.bills, self.caches, self.depth = {}, container([cache() for _ in range(stripes)]), depth
+        for _ in range(depth):
+            self.caches = SimpleNamespace(inner=self.caches)
+
+    @rayraft.command(key="customer")
+    def order(self, customer: str) -> int:
+        caches = self.caches
+        for _ in range(self.depth):
+            caches = caches.inner
+        self.bills[customer] = caches[-1][customer] = (caches[-1].get(customer) or self.bills.get(customer, 0)) + 1
+        return self.bills[customer]
+
+
+class StripedWithHooks(Striped):
+    def __rayraft_split__(self) -> dict[str, Any]:
+        return {"caches": [Registered()]}
+
+    def __rayraft_merge__(self, other: Any) -> None:
+        pass
+
+
+@pytest.mark.parametrize(
+    ("cls", "shape"),
+    [
+        (Striped, (Forgetful, list, 0, 128)),
+        (Striped, (Forgetful, deque, 0, 1)),
+        (Striped, (Forgetful, tuple, 20, 1)),
+        (StripedWithHooks, (Registered, list, 0, 1)),
+    ],
+)
+def test_cache_is_found_anywhere_in_an_attribute(cls: type, shape: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(copyreg.dispatch_table, Registered, lambda _: (Registered, ()))
+    shards = Object(cls, 1, *shape)
+    for expected, count in enumerate((3, 1, 2), 1):
+        assert shards.order_all() == {expected}
+        shards.reshard(count)
+
+
+class Report:
+    def __init__(self, bills: dict[str, int]) -> None:
+        self.bills = bills
+
+    @property
+    @cache  # noqa: B019
+    def total(self) -> int:
+        return len(self.bills)
+
+
+@rayraft.by_key("bills")
+class Reporting:
+    def __init__(self, prices: int = 0) -> None:
+        self.bills: dict[str, int] = {}
+        self.report, self.prices = Report(self.bills), [1] * prices
+
+    @rayraft.command(key="customer")
+    def order(self, customer: str) -> None:
+        self.bills[customer] = 1
+
+
+def test_memoized_property_of_a_helper_is_cleared() -> None:
+    shards = Object(Reporting)
+    shards.order_all()
+    for count in (1, 3, 1):
+        shards.reshard(count)
+        assert sum(report.total for report in shards.values("report")) == len(KEYS)
+
+
 def test_rows_stay_if_a_cache_would_restore_them_on_their_old_shard() -> None:
     shards = Object(Warmed)
     shards.order_all()
@@ -196,8 +274,9 @@ def test_log_of_an_earlier_release_replays_without_reloads(monkeypatch: pytest.M
     assert shards.order_all() == {1, 2}
 
 
-def test_reloading_object_moves_in_few_batches() -> None:
-    shards = Object(Indexed)
+@pytest.mark.parametrize(("cls", "argument"), [(Indexed, dict), (Reporting, MAX_QUICK_SEARCH_REFERENCES)])
+def test_object_moves_in_few_batches_if_each_reloads_or_searches_it(cls: type, argument: Any) -> None:
+    shards = Object(cls, 1, argument)
     shards.order_all()
     assert sum(step.method == DECIDE_MOVE for step in shards.steps(2, first_slots=8)) == 3
 

@@ -5,17 +5,21 @@ The answer errs on the side of a derived attribute, because a needless reload on
 
 from __future__ import annotations
 
+import copyreg
 import logging
 import sys
 from math import inf
-from typing import Any, Final
+from types import FrameType, FunctionType, ModuleType
+from typing import Any, Final, NamedTuple
 
 from rayraft.machine.code.layout import attributes_of
+from rayraft.machine.disk.disk_dict import DiskDict
 from rayraft.machine.marks import marked_methods
 from rayraft.machine.sharding.attributes.access import ATOMS, Access, AttributeUse, stores_on_self
 from rayraft.machine.sharding.attributes.copies import other_attributes
 from rayraft.machine.sharding.attributes.flow import instructions
-from rayraft.machine.sharding.attributes.hidden import LOCK_TYPES, outer_parts, saved_rows
+from rayraft.machine.sharding.attributes.helpers import CACHED_FUNCTION
+from rayraft.machine.sharding.attributes.parts import LOCK_TYPES, outer_parts, saved_rows, types_in
 from rayraft.machine.sharding.moves.partitions import containers_of
 from rayraft.machine.state import object_state
 
@@ -24,17 +28,33 @@ _HOOKS: Final = ("__getstate__", "__setstate__", "__reduce__", "__reduce_ex__")
 # Their hooks omit nothing that depends on rows.
 _LIBRARIES: Final = {*sys.stdlib_module_names, "rayraft", "attr", "pydantic", "numpy", "pandas", "sklearn", "torch"}
 _PLACEHOLDERS: Final = (None, 0, -1, inf, -inf, "", b"")  # ``__getstate__`` may save these in place of a value
-_MAX_HELPER_DEPTH: Final = 3
+# Pickle saves these by name or not at all, and they lead to the rest of the process.
+_CODE: Final = (FunctionType, CACHED_FUNCTION, ModuleType, FrameType)
 
 
-def derived_attributes(obj: Any) -> set[str]:
-    """Return the attributes that state hooks omit or convert, including those that are not set yet."""
+class Derivations(NamedTuple):
+    attributes: set[str]  # those that state hooks omit or convert, including those that are not set yet
+    classes: list[type]  # of the object and its helpers, which may memoize their methods
+    references: int  # followed to find the helpers
+
+
+def find_derivations(obj: Any) -> Derivations:
     cls, rows = type(obj), containers_of(obj)
     values = {name: each for name, each in other_attributes(obj).items() if not isinstance(each, _UNRELATED_TO_ROWS)}
-    boundary = {id(obj), *map(id, rows.values())}
-    found = {name for name, value in values.items() if _contains_hooks(value, boundary)}
-    if not _has_hooks(cls):
-        return found
+    boundary, ends = {id(obj), *map(id, rows.values())}, (*ATOMS, *_UNRELATED_TO_ROWS, *_CODE, DiskDict)
+    attributes, classes, references = set[str](), [cls], 0
+    for name, value in values.items():
+        helpers, count = types_in(value, boundary, ends)
+        classes, references = classes + helpers, references + count
+        if any(map(_has_hooks, helpers)):
+            attributes.add(name)
+    if _has_hooks(cls):
+        attributes |= _omitted_or_converted(obj, values)
+    return Derivations(attributes, classes, references)
+
+
+def _omitted_or_converted(obj: Any, values: dict[str, Any]) -> set[str]:
+    cls, rows, found = type(obj), containers_of(obj), set[str]()
     state, use = object_state(obj), AttributeUse(cls, marked_methods(cls))
     parts = {id(part): part for part in outer_parts(state)}
     for name, value in values.items():
@@ -48,20 +68,10 @@ def derived_attributes(obj: Any) -> set[str]:
 
 
 def _has_hooks(cls: type) -> bool:
-    modules = (getattr(getattr(cls, hook, None), "__module__", "") for hook in _HOOKS)
+    hooks = [getattr(cls, name, None) for name in _HOOKS]
+    hooks += [reducer for kind, reducer in copyreg.dispatch_table.items() if kind is cls]
+    modules = (getattr(hook, "__module__", "") for hook in hooks)
     return any(module and module.partition(".")[0] not in _LIBRARIES for module in modules)
-
-
-def _contains_hooks(value: Any, boundary: set[int]) -> bool:
-    level, seen = [value], set(boundary)
-    for _ in range(_MAX_HELPER_DEPTH):
-        parts = {id(part): part for each in level if id(each) not in seen for part in outer_parts(each, depth=1)}
-        helpers = [part for key, part in parts.items() if key not in seen and not isinstance(part, ATOMS)]
-        if any(_has_hooks(type(helper)) for helper in helpers):
-            return True
-        seen.update(parts)
-        level = [part for helper in helpers for part in attributes_of(helper).values()]
-    return False
 
 
 def _assigned(use: AttributeUse) -> set[str]:

@@ -3,14 +3,10 @@
 from __future__ import annotations
 
 import copy
-import gc
 import pickle
-import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from operator import is_
-from types import FunctionType, ModuleType
-from typing import Any, Final
+from typing import Any
 
 from rayraft.machine.code.layout import set_attribute
 from rayraft.machine.disk.disk_dict import DiskDict
@@ -19,12 +15,9 @@ from rayraft.machine.sharding.attributes.access import ATOMS
 from rayraft.machine.sharding.attributes.aliases import digest_without_rows, row_holders
 from rayraft.machine.sharding.attributes.copies import MISSING, empty_like, other_attributes, shallow_copy, value_digest
 from rayraft.machine.sharding.attributes.initial import InitialValues
+from rayraft.machine.sharding.attributes.parts import LOCK_TYPES, is_shallow_copy, saved_rows
 from rayraft.machine.sharding.moves.partitions import containers_of
 from rayraft.machine.state import object_state, saves_added_attributes
-
-LOCK_TYPES: Final = (type(threading.Lock()), type(threading.RLock()), threading.Condition)
-_MAX_WRAPPER_DEPTH: Final = 3  # references from a wrapper to what it writes
-_MAX_STATE_DEPTH, _MAX_STATE_FIELDS = 3, 100  # bound the search for rows in a state
 
 
 def hidden_attributes(obj: Any, saved: dict[str, Any]) -> dict[str, Any]:
@@ -79,35 +72,8 @@ def _is_same(first: Any, second: Any) -> bool:
     return False
 
 
-def _is_shallow_copy(part: Any, rows: Any) -> bool:
-    if isinstance(part, dict) and isinstance(rows, dict):
-        return part.keys() == rows.keys() and all(map(is_, map(part.get, rows), rows.values()))
-    return part is rows or (isinstance(part, set) and part == rows)
-
-
-def outer_parts(state: Any, depth: int = _MAX_STATE_DEPTH) -> Iterator[Any]:
-    """Yield a value, and the items of its small dicts, tuples and lists."""
-    yield state
-    parts = state.values() if type(state) is dict else state if type(state) in (tuple, list) else ()
-    for part in parts if depth > 0 and len(parts) <= _MAX_STATE_FIELDS else ():
-        yield from outer_parts(part, depth - 1)
-
-
-def saved_rows(state: Any, rows: dict[str, Any]) -> dict[str, Any]:
-    """Return the one part of ``state`` that stands for each unconverted container. Other parts may equal it."""
-    parts = {id(part): part for part in outer_parts(state)}
-    found = {name: parts.pop(id(each), each) for name, each in rows.items() if id(each) in parts}
-    for name, each in rows.items():
-        copies = (key for key, part in parts.items() if name not in found and _is_shallow_copy(part, each))
-        if isinstance(each, DiskDict):
-            found[name] = each
-        elif (key := next(copies, None)) is not None:
-            found[name] = parts.pop(key)
-    return found
-
-
 def _differences(state: Any, baseline: Any, emptied: list[tuple[Any, Any]], holders: dict[int, str]) -> Iterator[bytes]:
-    is_rows = any(state is rows and _is_shallow_copy(baseline, empty) for rows, empty in emptied)
+    is_rows = any(state is rows and is_shallow_copy(baseline, empty) for rows, empty in emptied)
     if is_rows or _is_same(state, baseline):
         return
     if type(state) is type(baseline) is dict and all(baseline[key] is None for key in baseline.keys() - state.keys()):
@@ -118,17 +84,3 @@ def _differences(state: Any, baseline: Any, emptied: list[tuple[Any, Any]], hold
             yield from _differences(part, other, emptied, holders)
     elif (digest := digest_without_rows(state, holders)) != digest_without_rows(baseline, holders):
         yield digest
-
-
-def reachable(value: Any, holders: dict[int, str]) -> set[int]:
-    """Return the IDs of ``value`` and of the objects that it can write to."""
-    found, level, ends = {id(value)}, [value], (*ATOMS, type, FunctionType, ModuleType)
-    for _ in range(_MAX_WRAPPER_DEPTH):
-        level = [each for each in gc.get_referents(*level) if not isinstance(each, ends) and id(each) not in holders]
-        found.update(map(id, level))
-    return found
-
-
-def wraps(wrapper: Any, value: Any, holders: dict[int, str]) -> bool:
-    """Return whether ``wrapper`` can write to ``value``, as a CSV writer does to its buffer."""
-    return not isinstance(value, ATOMS) and id(value) in reachable(wrapper, holders)

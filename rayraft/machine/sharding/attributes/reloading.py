@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
-from typing import Any
+from types import FunctionType
+from typing import Any, Final
 
 from rayraft.errors import BadCall
 from rayraft.machine.apply_context import APPLY_CONTEXT
@@ -11,10 +12,12 @@ from rayraft.machine.code.unpickling import load_object
 from rayraft.machine.recursion import dump_object
 from rayraft.machine.requests import RELOAD_RULES
 from rayraft.machine.sharding.attributes.access import AttributeUse
-from rayraft.machine.sharding.attributes.derived import derived_attributes
+from rayraft.machine.sharding.attributes.derived import find_derivations
 from rayraft.machine.sharding.attributes.helpers import CACHED_FUNCTION
 from rayraft.machine.sharding.moves.partitions import containers_of
 from rayraft.machine.state import RollbackFailed, query_only_cached_properties
+
+MAX_QUICK_SEARCH_REFERENCES: Final = 100_000  # about as long as an ordinary move takes
 
 
 class ObjectReloader:
@@ -23,42 +26,52 @@ class ObjectReloader:
     def __init__(self, replace: Callable[[bytes], None]) -> None:
         """``replace`` replaces the object with one from `dump_object`."""
         self._replace = replace
+        self.is_slow = False
 
     def reload(self, obj: Any, *, has_changed: bool) -> bool:
         if APPLY_CONTEXT.predates(RELOAD_RULES):
             return False
-        _clear_caches(obj)
+        cls: type = type(obj)
+        for name in query_only_cached_properties(cls):
+            vars(obj).pop(name, None)
         try:
-            if not derived_attributes(obj):
+            _clear_memoized_methods([cls])  # first, because ``__getstate__`` may call them
+            derived = find_derivations(obj)
+            _clear_memoized_methods(derived.classes)
+            self.is_slow = bool(derived.attributes) or derived.references > MAX_QUICK_SEARCH_REFERENCES
+            if not derived.attributes:
                 return False
             self._replace(dump_object(obj))
         except Exception as error:
-            problem = f"a {type(obj).__name__} cannot be reloaded for a reshard ({type(error).__name__}: {error})"
+            problem = f"a {cls.__name__} cannot be reloaded for a reshard ({type(error).__name__}: {error})"
             # These may affect only this node, which would diverge with a stale index.
             if isinstance(error, MemoryError) or (has_changed and isinstance(error, OSError)):
                 raise RollbackFailed(f"{problem}. The node restarts. Check its memory and its files") from error
             raise BadCall(f"{problem}. Fix its __getstate__ or __setstate__, upgrade it, and reshard again") from None
         return True
 
-    def check_departure(self, obj: Any, keys: Mapping[str, Collection[Any]]) -> bool:
-        derived = derived_attributes(obj)
-        inputs = derived.intersection(AttributeUse(type(obj), ["__getstate__"]).escape_depths)
-        if inputs - containers_of(obj).keys() and any(keys.values()) and _restores_deleted_rows(obj, keys):
+    def check_departure(self, obj: Any, keys: Mapping[str, Collection[Any]]) -> None:
+        inputs = AttributeUse(type(obj), ["__getstate__"]).escape_depths.keys() - containers_of(obj).keys()
+        if not inputs or not any(keys.values()) or inputs.isdisjoint(find_derivations(obj).attributes):
+            return
+        if _restores_deleted_rows(obj, keys):
             raise BadCall(
                 f"{type(obj).__name__}.__getstate__ would still save the rows that leave this shard. Nothing was lost. "
                 "Save only the rows of the `by_key` attributes, or leave write buffers empty in __setstate__. Then "
                 "upgrade the object and reshard again"
             )
-        return bool(derived)
 
 
-def _clear_caches(obj: Any) -> None:
-    cls: type = type(obj)
-    for name in query_only_cached_properties(cls):
-        vars(obj).pop(name, None)
-    for member in (each for base in cls.__mro__ for each in vars(base).values()):
-        if isinstance(member, CACHED_FUNCTION):  # its keys would also keep a replaced object alive
+def _clear_memoized_methods(classes: list[type]) -> None:
+    """Besides being stale, their entries would keep a replaced object alive."""
+    members = [each for cls in classes for base in cls.__mro__ for each in vars(base).values()]
+    for member in members:  # grows during iteration
+        if isinstance(member, CACHED_FUNCTION):
             member.cache_clear()
+        elif isinstance(member, property):
+            members.append(member.fget)
+        elif isinstance(member, FunctionType):
+            members.append(getattr(member, "__wrapped__", None))
 
 
 def _restores_deleted_rows(obj: Any, keys: Mapping[str, Collection[Any]]) -> bool:

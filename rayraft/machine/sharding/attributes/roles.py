@@ -19,8 +19,9 @@ from rayraft.machine.sharding.attributes.copies import MISSING, mutable_parts, u
 from rayraft.machine.sharding.attributes.escapes import back_references, object_escapes
 from rayraft.machine.sharding.attributes.flow import OUTCOME, DataFlow
 from rayraft.machine.sharding.attributes.helpers import callees_of, has_added_entries, have_effects
-from rayraft.machine.sharding.attributes.hidden import digest_of_changes, hidden_attributes, reachable, wraps
+from rayraft.machine.sharding.attributes.hidden import digest_of_changes, hidden_attributes
 from rayraft.machine.sharding.attributes.initial import InitialValues, is_empty
+from rayraft.machine.sharding.attributes.parts import reachable, wraps
 from rayraft.machine.sharding.moves.partitions import containers_of
 
 SPLIT_HOOK: Final = "__rayraft_split__"  # returns the values of attributes for a new shard

@@ -106,11 +106,13 @@ decode_readiness = msgspec.msgpack.Decoder(Readiness).decode
 class Reloader(Protocol):
     """Keeps the attributes outside the state in line with the rows. Both methods raise BadCall."""
 
+    is_slow: bool  # whether the last reload on this node took time that does not depend on the size of the move
+
     def reload(self, obj: Any, *, has_changed: bool) -> bool:
         """Return whether a copy has replaced ``obj``, through `Mover.bind`. ``has_changed`` refers to its rows."""
 
-    def check_departure(self, obj: Any, keys: Mapping[str, Collection[Any]]) -> bool:
-        """Check that these rows in memory would stay deleted. Return whether moves reload ``obj``."""
+    def check_departure(self, obj: Any, keys: Mapping[str, Collection[Any]]) -> None:
+        """Check that these rows in memory would stay deleted."""
 
 
 class Mover:
@@ -121,7 +123,7 @@ class Mover:
        other writes raise or abort the move.
     3. How the state changes never depends on the index's progress, on sizes, or on a recorded stray write, which can
        all differ between nodes. Those only reach the operator.
-    4. After a move, the attributes outside the state are those of an object that was loaded from a snapshot.
+    4. The target issues its receipt only once it has rebuilt the attributes outside the state for the received rows.
     """
 
     def __init__(
@@ -348,8 +350,9 @@ class Mover:
         data = encode_page(self._object, page, self._names)  # first, because its error names the row
         if self._reload_error:
             raise BadCall(self._reload_error)
-        reloads = cursor is None and self._reloader.check_departure(self._object, page.in_memory)
-        return {"data": data, "rows": page.row_count, "compared": view.compared_rows, "reloads": reloads}
+        if cursor is None:
+            self._reloader.check_departure(self._object, page.in_memory)
+        return {"data": data, "rows": page.row_count, "compared": view.compared_rows, "reloads": self._reloader.is_slow}
 
     def decide(self, number: int, receipt: list[int] | None, reason: str, count: int) -> MoveStatus:
         """Let go of the rows if the target's ``receipt`` matches them, and delete up to ``count``. Otherwise abort."""
@@ -467,6 +470,7 @@ class Mover:
             assert not any(map(shard.owns, shard.move.slots)), "2: moving slots are not served"
             assert shard.move.is_over or shard.is_resharding, "2: stray writes are refused during a move"
             assert shard.move.is_over != bool(shard.move.slots), "2: a move has slots until it is over"
+        assert self._confirmed_move is None or self._confirmed_move.phase != RECEIVING, "4: all rows have arrived"
 
 
 def _encoded(step: Callable[..., msgspec.Struct], /, *args: Any) -> bytes:

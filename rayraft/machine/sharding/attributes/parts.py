@@ -1,0 +1,86 @@
+"""Look inside a state or an attribute without pickling it."""
+
+from __future__ import annotations
+
+import gc
+import threading
+from collections.abc import Collection, Iterator
+from contextlib import suppress
+from itertools import compress
+from operator import is_
+from types import FunctionType, ModuleType
+from typing import Any, Final
+
+from rayraft.machine.disk.disk_dict import DiskDict
+from rayraft.machine.sharding.attributes.access import ATOMS
+
+LOCK_TYPES: Final = (type(threading.Lock()), type(threading.RLock()), threading.Condition)
+_MAX_WRAPPER_DEPTH: Final = 3  # references from a wrapper to what it writes
+_MAX_STATE_DEPTH, _MAX_STATE_FIELDS = 3, 100  # bound the search for rows in a state
+
+
+def is_shallow_copy(part: Any, rows: Any) -> bool:
+    if isinstance(part, dict) and isinstance(rows, dict):
+        return part.keys() == rows.keys() and all(map(is_, map(part.get, rows), rows.values()))
+    return part is rows or (isinstance(part, set) and part == rows)
+
+
+def outer_parts(state: Any, depth: int = _MAX_STATE_DEPTH) -> Iterator[Any]:
+    """Yield a value, and the items of its small dicts, tuples and lists."""
+    yield state
+    parts = state.values() if type(state) is dict else state if type(state) in (tuple, list) else ()
+    for part in parts if depth > 0 and len(parts) <= _MAX_STATE_FIELDS else ():
+        yield from outer_parts(part, depth - 1)
+
+
+def saved_rows(state: Any, rows: dict[str, Any]) -> dict[str, Any]:
+    """Return the one part of ``state`` that stands for each unconverted container. Other parts may equal it."""
+    parts = {id(part): part for part in outer_parts(state)}
+    found = {name: parts.pop(id(each)) for name, each in rows.items() if id(each) in parts}
+    for name, each in rows.items():
+        copies = (key for key, part in parts.items() if name not in found and is_shallow_copy(part, each))
+        if isinstance(each, DiskDict):
+            found[name] = each
+        elif (key := next(copies, None)) is not None:
+            found[name] = parts.pop(key)
+    return found
+
+
+def reachable(value: Any, holders: dict[int, str]) -> set[int]:
+    """Return the IDs of ``value`` and of the objects that it can write to."""
+    found, level, ends = {id(value)}, [value], (*ATOMS, type, FunctionType, ModuleType)
+    for _ in range(_MAX_WRAPPER_DEPTH):
+        level = [each for each in gc.get_referents(*level) if not isinstance(each, ends) and id(each) not in holders]
+        found.update(map(id, level))
+    return found
+
+
+def wraps(wrapper: Any, value: Any, holders: dict[int, str]) -> bool:
+    """Return whether ``wrapper`` can write to ``value``, as a CSV writer does to its buffer."""
+    return not isinstance(value, ATOMS) and id(value) in reachable(wrapper, holders)
+
+
+def types_in(value: Any, boundary: set[int], ends: tuple[type, ...]) -> tuple[list[type], int]:
+    """Return the types in ``value`` at any depth, and how many references that took to follow.
+
+    This skips the objects in ``boundary`` and the instances of ``ends``, and does not look into them.
+    """
+    found, seen, level, references = dict[int, type](), set(boundary), [value], 0
+    while level:  # each step runs in C, because an attribute may have millions of parts
+        references += len(level)
+        wanted = {key for key, kind in _types_by_id(level).items() if not issubclass(kind, ends)}
+        level = [*compress(level, map(wanted.__contains__, map(id, map(type, level))))] if wanted else []
+        parts = dict(zip(map(id, level), level, strict=True))
+        for key in parts.keys() & seen:
+            del parts[key]
+        seen.update(parts)
+        found |= _types_by_id(parts.values())
+        level = gc.get_referents(*parts.values())
+    return [*found.values()], references
+
+
+def _types_by_id(values: Collection[Any]) -> dict[int, type]:
+    kinds = [*map(type, values)]
+    with suppress(TypeError):  # a metaclass can make its classes unhashable
+        kinds = [*set(kinds)]
+    return {id(kind): kind for kind in kinds}
