@@ -23,6 +23,7 @@ from hypothesis import settings
 from rayraft.lab.bench import quiet
 from rayraft.lab.offline import offline_environment
 from rayraft.machine.apply_context import APPLY_CONTEXT
+from rayraft.machine.requests import LATEST_RULES
 from rayraft.ray.process.priority import set_niceness
 
 pytest_plugins = ["tests.s3", "tests.azurite", "tests.suites", "tests.stalls", "tests.leaks"]
@@ -112,6 +113,12 @@ def _no_stray_ray() -> Iterator[None]:
 def _benchmarks_do_not_wait(monkeypatch: pytest.MonkeyPatch) -> None:
     """The other tests keep the machine busy."""
     monkeypatch.setattr(quiet, "MAX_SAMPLES", 0)
+
+
+@pytest.fixture
+def latest_rules(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Without a replica, commands would run as if from an earlier release's log."""
+    monkeypatch.setattr(APPLY_CONTEXT, "rules", LATEST_RULES)
 
 
 @pytest.fixture

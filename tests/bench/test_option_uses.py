@@ -26,7 +26,7 @@ from rayraft.lab.bench.request import PLAN_OPTIONS, RUN_OPTIONS, parse_request
 from rayraft.lab.bench.sections.index import SECTIONS
 from rayraft.lab.bench.sections.throughput import _with_value_size
 from rayraft.lab.bench.sections.user_methods import method_section
-from rayraft.lab.bench.sections.uses import FIXED_OPTIONS, OPTIONS_BY_SECTION, USER_METHODS
+from rayraft.lab.bench.sections.uses import FIXED_OPTIONS, OPTIONS_BY_SECTION, OVERRIDDEN_BY, USER_METHODS
 from tests.bench.option_reads import options_read, options_replaced
 from tests.bench.support import plain, text, throughput
 
@@ -95,6 +95,7 @@ def test_each_option_is_applied_or_reported(section: str, monkeypatch: pytest.Mo
         (["threads"], {"clients": 2, "callers": 3}, ["callers is ignored by threads: clients takes precedence."]),
         (["ycsb"], {"clients": 2, "outstanding": 3}, ["outstanding is ignored by ycsb: clients takes precedence."]),
         ([METHOD], {"rate": 9, "callers": 3}, ["callers is ignored by deposit: rate takes precedence."]),
+        (["disk"], {"seconds": 1, "disk_references": "memory"}, ["seconds is ignored by disk: it applies to etcd"]),
         (["group-size"], {"nodes": 5}, ["nodes is ignored by group-size: give a list of sizes"]),
         (["tls", "reads"], {"address": "head:6379"}, ["address is ignored by tls"]),
         (["reads"], {"machines": 3, "keep": True}, ["keep is ignored"]),
@@ -109,6 +110,17 @@ def test_warnings_depend_on_the_other_options_and_sections(
     found = warnings(*what, **options)
     assert len(found) == len(expected)
     assert all(map(str.startswith, found, expected)), found
+
+
+@pytest.mark.parametrize(
+    ("section", "option", "other"), [(*pair, other) for pair, others in OVERRIDDEN_BY.items() for other in others]
+)
+def test_option_that_another_overrides_is_reported(section: str, option: str, other: str) -> None:
+    [warning] = warnings(
+        METHOD if section == USER_METHODS else section, **{each: VALUES.get(each, 40) for each in (option, other)}
+    )
+    assert warning.startswith(f"{option} is ignored by ")
+    assert warning.endswith(f"{other} takes precedence.")
 
 
 def test_address_causes_a_warning_if_ray_is_already_connected(monkeypatch: pytest.MonkeyPatch) -> None:

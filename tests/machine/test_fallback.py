@@ -21,8 +21,9 @@ from rayraft.machine.code.unpickling import loads
 from rayraft.machine.moment import APPLY_CONTEXT
 from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
 from rayraft.machine.recursion import dumps, use_compact_pickle_memo
-from rayraft.machine.requests import LATEST_RULES
 from tests.machine.support import ask, restored, run, saved
+
+pytestmark = pytest.mark.usefixtures("latest_rules")
 
 
 class Declined(Exception):
@@ -246,11 +247,6 @@ class Shelf:
 
 class NewShelf(Shelf):
     pass
-
-
-@pytest.fixture(autouse=True)
-def latest_rules(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(APPLY_CONTEXT, "rules", LATEST_RULES)
 
 
 @pytest.mark.parametrize("kind", VALUES)

@@ -13,12 +13,13 @@ from rayraft.machine.apply_context import APPLY_CONTEXT
 from rayraft.machine.code.classes import pack_class
 from rayraft.machine.fidelity import identity
 from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
-from rayraft.machine.requests import LATEST_RULES
 from rayraft.machine.routes import slot_for_key
 from rayraft.machine.sharding.moves.commands import DECIDE_MOVE
 from rayraft.testing import Sandbox
 from tests.machine.support import ask, restored, run, saved
 from tests.sharding.test_attributes import KEYS, Object
+
+pytestmark = pytest.mark.usefixtures("latest_rules")
 
 
 class Audited(rayraft.KeyValue):
@@ -56,11 +57,6 @@ class Migrated(Audited):
         new = cls()
         vars(new).update(vars(old))
         return new
-
-
-@pytest.fixture(autouse=True)
-def latest_rules(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(APPLY_CONTEXT, "rules", LATEST_RULES)
 
 
 def used(cls: type = Audited) -> ObjectMachine:

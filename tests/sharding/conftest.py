@@ -4,11 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from rayraft.machine.apply_context import APPLY_CONTEXT
-from rayraft.machine.requests import LATEST_RULES
-
 
 @pytest.fixture(autouse=True)
-def _latest_rules(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Without a replica, commands would run as if from an earlier release's log."""
-    monkeypatch.setattr(APPLY_CONTEXT, "rules", LATEST_RULES)
+def _latest_rules(latest_rules: None) -> None:
+    pass

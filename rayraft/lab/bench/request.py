@@ -13,7 +13,7 @@ from rayraft.lab.bench.emulated import check_placement
 from rayraft.lab.bench.ignored_options import ignored_option_warnings
 from rayraft.lab.bench.plan import PLAN_FIELDS_BY_OPTION, Plan, unknown_option_error
 from rayraft.lab.bench.report.outputs import Outputs
-from rayraft.lab.bench.report.targets import QUICK_SECTIONS, quick_options, quick_plan
+from rayraft.lab.bench.report.targets import QUICK_SECTIONS, SIZES_PER_KEY, quick_options, quick_plan
 from rayraft.lab.bench.sections.index import SECTIONS, SectionFunction
 from rayraft.lab.bench.sections.user_methods import method_section
 from rayraft.lab.bench.sections.uses import USER_METHODS
@@ -63,17 +63,14 @@ def parse_request(
     if "channels" in given:  # an older name
         given["links"] = given.pop("channels") and given.get("links", True)
     chosen = {name: value for name, value in given.items() if name in PLAN_OPTIONS}
-    if quick:
-        plan = quick_plan(Plan.from_options(defaults=quick_options(given.get("keys")), **chosen))
-    else:
-        plan = Plan.from_options(**chosen)
+    plan = Plan.from_options(defaults=quick_options(given.get("keys")) if quick else {}, **chosen)
 
     selected: list[Any] = [*what, *_section_names(given["only"])] if "only" in given else [*what]
     selected = selected or [*(QUICK_SECTIONS if quick else default_sections(plan, given))]
     sections = _resolve([*selected, *["memory"] * bool(given.get("memory"))], given.get("arguments", ()))
     keys = {name: name if SECTIONS.get(name) is run else USER_METHODS for name, run in sections.items()}
-    if "caller_processes" not in given and not {"workers", "steady_state"}.isdisjoint(keys.values()):
-        plan = replace(plan, caller_processes=Plan().caller_processes)  # a quick run has none, but these need them
+    if quick:
+        plan = quick_plan(plan, keys.values())
     check_plan(plan, [key for key in keys.values() if key != USER_METHODS], USER_METHODS in keys.values())
 
     repeats, cores = given.get("repeats", 1), given.get("cores", 0.0)
@@ -103,7 +100,7 @@ def parse_request(
     if "keys" in given and keys.keys().isdisjoint(QUICK_KEYS_SECTIONS):
         warnings.append(f"{spell('keys')} is ignored: it applies to {', '.join(QUICK_KEYS_SECTIONS)}.")
     elif "keys" in given:
-        sizes = [name for name in ("snapshot_keys", "recovery_commands", "memory_commands") if name in given]
+        sizes = [name for name in SIZES_PER_KEY if name in given]
         warnings += [f"{spell(name)} overrides the size that {spell('keys')} implies." for name in sizes]
     plan = replace(plan, option_warnings=tuple(warnings))
     return Request(plan, sections, repeats, outputs, address, machines, cores)

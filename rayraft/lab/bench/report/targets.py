@@ -6,7 +6,7 @@ defined for: a result from a five-node group, or with fsync off, does not count.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 from statistics import median
 from typing import Any, Final, NamedTuple, TypeAlias
@@ -42,17 +42,18 @@ QUICK_SECTIONS: Final = (
 QUICK_KEYS: Final = 50_000
 # Printed below the table.
 TARGETS_FOOTNOTE: Final = "target: the value rayraft should reach; a / b is the ratio of two results from this run"
+SIZES_PER_KEY = {"snapshot_keys": 1, "recovery_commands": 4, "memory_commands": 2}
 
 
 def quick_options(keys: int | None = None) -> dict[str, int]:
     """Return the options whose defaults are smaller in `rayraft bench quick`."""
-    keys = keys or QUICK_KEYS
-    sizes = {"snapshot_keys": keys, "recovery_commands": 4 * keys, "memory_commands": 2 * keys}
+    sizes = {name: factor * (keys or QUICK_KEYS) for name, factor in SIZES_PER_KEY.items()}
     return {"seconds": 2, "records": 16_000, "commands": 600, **sizes}
 
 
-def quick_plan(plan: Plan) -> Plan:
+def quick_plan(plan: Plan, sections: Iterable[str] = ()) -> Plan:
     """Return ``plan`` without the measurements that no target depends on, unless the user asked for them."""
+    needs_callers = "caller_processes" in plan.given or not {"workers", "steady_state"}.isdisjoint(sections)
     return replace(
         plan,
         value_sizes=plan.value_sizes if "value_sizes" in plan.given else (1 << 20,),
@@ -62,7 +63,7 @@ def quick_plan(plan: Plan) -> Plan:
         recovery_parts=(0.02, 1.0),
         snapshots=1,
         turns=1,
-        caller_processes=plan.caller_processes if "caller_processes" in plan.given else 0,
+        caller_processes=plan.caller_processes if needs_callers else 0,
         shared=SharedGroup(),
     )
 
