@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
+import math
 import sys
 import time
 import weakref
@@ -36,8 +36,9 @@ from rayraft.machine.calls import encode_call
 from rayraft.machine.routes import Route, hash_tag, lookup_by_key_slot, slot_for_key
 from rayraft.machine.routing_table import SLOT_IN_TRANSIT, Table, decode_table, encode_table
 from rayraft.machine.shards import Elsewhere, encode_broadcast
-from rayraft.parameters import Duration, normalize_arguments
+from rayraft.parameters import ANY_DURATION, Duration, normalize_arguments
 from rayraft.per_process import per_process_lock
+from rayraft.sharding.retry import SharedRetry
 from rayraft.sharding.router import Router, Routing
 from rayraft.versions import pickled_as, stored_with
 
@@ -388,12 +389,15 @@ class AllShardsResult(MergedResult):
     must have seen, and is retried if any shard's latest move differs.
     """
 
-    __slots__ = ("_args", "_encoded", "_kwargs", "_method", "_retries_end")
+    __slots__ = ("_args", "_encoded", "_kwargs", "_method", "_next_retry", "_retries_end")
     _mergeable_errors = (Elsewhere,)
 
     def __init__(self, method: ShardedMethod, args: tuple[Any, ...], kwargs: dict[str, Any], encoded: bytes) -> None:
         self._method, self._args, self._kwargs, self._encoded = method, args, kwargs, encoded
         self._retries_end: float | None = None
+        self._next_retry = SharedRetry()
+        if self._is_command and not method._route.any_time:
+            method._router.probe_for_first_reshard()
         if self._is_command and method._router.table.version:
             self._wait_for_moves()
         super().__init__(self._send(), self._merge_results)
@@ -450,26 +454,37 @@ class AllShardsResult(MergedResult):
             )
         self._wait_for_moves()
         self._results = self._send()
+        self._next_retry = SharedRetry()  # last, and waiters read it first: it never belongs to older results
 
     def _wait_for_moves(self) -> None:
         router, timeout_s = self._method._router, timeout_of(self._method._handle)
-        router.wait_for_table(lambda table: table.settled if self._is_command else table.move is None, timeout_s)
-        router.wait_for_resends(timeout_s)
+        if self._is_command:  # with older routing, only some of the clients might accept it
+            router.wait_for_resends(timeout_s, router.wait_for_table(lambda table: table.settled, timeout_s).version)
+        else:
+            router.wait_for_table(lambda table: table.move is None, timeout_s)
+            router.wait_for_resends(timeout_s)
 
     def result(self, timeout_s: Duration | None = None, *, timeout: Duration | None = None) -> Any:
         """Wait for all shards and return their merged results, or raise the first shard's error."""
         while True:
-            try:
+            retry = self._next_retry
+            with contextlib.suppress(Elsewhere):
                 return super().result(timeout_s, timeout=timeout)
-            except Elsewhere:
-                self._retry()
+            given = timeout if timeout_s is None else timeout_s
+            seconds = math.inf if given is None else ANY_DURATION.check("timeout", given)  # a retry times out by itself
+            if not retry.start(self._retry).wait(seconds):
+                raise CommandTimeout(
+                    f"{self._method._name} is still waiting for keys to move between shards after {seconds:g} s. Call "
+                    "result() again to keep waiting",
+                    outcome_known=not self._is_command,
+                )
 
     def __await__(self) -> Generator[Any, None, Any]:
         while True:
-            try:
+            retry = self._next_retry
+            with contextlib.suppress(Elsewhere):
                 return (yield from super().__await__())
-            except Elsewhere:
-                yield from asyncio.to_thread(self._retry).__await__()
+            yield from retry.start(self._retry).__await__()
 
 
 class ShardedBatch:

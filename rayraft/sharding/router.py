@@ -34,6 +34,7 @@ log = logging.getLogger("rayraft")
 INITIAL_BACKOFF, MAX_BACKOFF = 0.002, 0.2  # seconds between polls while keys are moving
 MAX_CONCURRENT_CONNECTS = 8  # new shards that a client connects to concurrently
 TABLE_TIMEOUT_SECONDS = 5.0  # timeout for fetching the routing table from the first shard
+PROBE_INTERVAL_SECONDS, PROBE_TIMEOUT_SECONDS = 0.1, 1.0  # see `Router.probe_for_first_reshard`
 BROADCAST_IN_BATCH_MESSAGE = (
     "once an object has been resharded, a batch cannot include a command without a key, so this batch had no effect. "
     "Call that command outside the batch"
@@ -103,7 +104,10 @@ class Router:
         self.name = name  # the object's name
         self.table = table or Table.first(len(handles))
         owners = _initial_shard_by_slot(len(handles)) if table is None else table.owner_of_slots()
-        self.routing = Routing(owners, tuple(handles))
+        if len(self.table.joined) > len(handles):  # pickled before its router had connected to the new shards
+            owners = [owner if owner < len(handles) else SLOT_IN_TRANSIT for owner in owners]
+        self.routing, self._routing_version = Routing(owners, tuple(handles)), self.table.version
+        self._next_probe_at = 0.0
         self._routes, self._connect = routes, connect
         self._on_keys_moved = partial(_wake_router, weakref.ref(self), name, routes, connect)
         self._on_unreachable = partial(_refresh_router, weakref.ref(self))
@@ -159,10 +163,18 @@ class Router:
         """
         return len(self.routing.handles) > len(self.table.joined) or bool(self._calls_awaiting_move)
 
-    def wait_for_resends(self, timeout_s: float) -> None:
-        """Wait until `has_calls_to_resend` is false. Raise CommandTimeout."""
-        if self.has_calls_to_resend:
-            self._wait_for_move(lambda: not self.has_calls_to_resend, timeout_s)
+    def wait_for_resends(self, timeout_s: float, version: int = 0) -> None:
+        """Wait until the routing has this table version, and `has_calls_to_resend` is false. Raise CommandTimeout."""
+
+        def is_caught_up() -> bool:
+            return self._routing_version >= version and not self.has_calls_to_resend
+
+        if not (is_caught_up() or self._wait(is_caught_up, timeout_s)):
+            raise CommandTimeout(
+                f"a call to all shards was not sent because earlier calls had not reached their new shards after "
+                f"{timeout_s} s. Check `rayraft status`, and resume the reshard if it was interrupted",
+                outcome_known=True,
+            )
 
     def wake(self, *refusing: Client) -> None:
         """Make the router thread refresh the routing table and resend rejected calls."""
@@ -186,10 +198,7 @@ class Router:
 
     def wait_for_new_routing(self, routing: Routing, timeout_s: float) -> None:
         """Wait until ``routing`` is replaced. Raise CommandTimeout."""
-        self._wait_for_move(lambda: self.routing is not routing, timeout_s)
-
-    def _wait_for_move(self, condition: Callable[[], bool], timeout_s: float) -> None:
-        if not self._wait(condition, timeout_s):
+        if not self._wait(lambda: self.routing is not routing, timeout_s):
             raise CommandTimeout(
                 f"the call was not sent because its keys were still moving between shards after {timeout_s} s. If "
                 "resharding was interrupted, run it again to resume it",
@@ -223,18 +232,31 @@ class Router:
 
     # --- the routing table --------------------------------------------------------------------------------------------
 
-    def fetch_table(self) -> Table:
+    def fetch_table(self, timeout_s: float = TABLE_TIMEOUT_SECONDS) -> Table:
         """Fetch the routing table from the first shard."""
         asker = self._table_client
         if asker is None or asker[0].closed or not asker[0].process.is_current:
-            client = client_of(self.routing.handles[0], TABLE_TIMEOUT_SECONDS).successor(keeps_links=True)
+            client = client_of(self.routing.handles[0], timeout_s).successor(keeps_links=True)
             asker = self._table_client = client, client.hold()
-        data = asker[0].query(encode_call(ROUTING_TABLE, (), {}), TABLE_TIMEOUT_SECONDS, waits=True).result()
+        data = asker[0].query(encode_call(ROUTING_TABLE, (), {}), timeout_s, waits=True).result()
         table = decode_stored_table(data, len(self.routing.handles))
         with self._routing_changed:
             if table.version >= self.table.version:
                 self.table = table
         return table
+
+    def probe_for_first_reshard(self) -> None:
+        """Update a table that has never changed, without slowing down a burst of calls or waiting out an outage.
+
+        A shard that refuses a command to all shards still applies the commands behind it, so a retry is out of order.
+        """
+        if self.table.version or time.monotonic() < self._next_probe_at:
+            return
+        try:
+            self.fetch_table(PROBE_TIMEOUT_SECONDS)
+            self._next_probe_at = time.monotonic() + PROBE_INTERVAL_SECONDS
+        except RayraftError:  # the command reports it
+            self._next_probe_at = time.monotonic() + TABLE_TIMEOUT_SECONDS
 
     def wait_for_table(self, condition: Callable[[Table], bool], timeout_s: float) -> Table:
         """Poll the routing table until it satisfies ``condition``, and return it. Raise CommandTimeout."""
@@ -306,7 +328,7 @@ class Router:
         with self._routing_changed:
             if owners != routing.shard_by_slot or losers or len(handles) != len(routing.handles):
                 self.routing = Routing(owners, tuple(handles[:groups]))
-            self._wakeups_handled = served
+            self._routing_version, self._wakeups_handled = table.version, served
             self._routing_changed.notify_all()
         for handle in handles[groups:]:  # close last: a caller that finds one closed looks for newer routing
             handle.close()

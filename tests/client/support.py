@@ -289,7 +289,7 @@ class FlakyGroup:
     def _run(self) -> None:
         while True:
             with self._news:
-                self._news.wait_for(lambda: self._todo or self._ended, WAIT_TIMEOUT)
+                self._news.wait_for(lambda: self._todo or self._ended)
                 if self._ended:
                     return
                 what = self._todo.pop(self.rng.randrange(len(self._todo)))

@@ -1,20 +1,26 @@
-"""A call to all shards never overtakes its caller's commands while the router resends them."""
+"""A call to all shards runs once, and in order with its caller's other commands, across a reshard."""
 
 from __future__ import annotations
 
+import asyncio
 import threading
+from collections.abc import Iterator
 from typing import Any
 
 import pytest
 
 from rayraft.client.durability import QUORUM
+from rayraft.errors import CommandTimeout
 from rayraft.machine.calls import encode_call
 from rayraft.machine.routes import slot_for_key
-from rayraft.machine.sharding.moves.commands import BEGIN_SENDING
+from rayraft.machine.sharding.moves.commands import BEGIN_SENDING, DECIDE_MOVE
+from rayraft.sharding import router
+from rayraft.sharding.handle import ShardedHandle
 from rayraft.sharding.operations import ShardCommand
 from tests.client.support import WAIT_TIMEOUT
 from tests.sharding.support import Spread, side_by_side, spread
-from tests.support import until
+from tests.sharding.test_resharding import PEOPLE
+from tests.support import HANG_TIMEOUT, until
 
 pytestmark = pytest.mark.long
 
@@ -23,19 +29,23 @@ def person_in(slots: Any) -> str:
     return next(who for who in map(str, range(1 << 20)) if slot_for_key(who) in slots)
 
 
-def hold_command(diary: Spread, kv: Any) -> None:
-    """Hold a command for a move that is in the routing table, but that its source has not begun."""
+def reshard_until(diary: Spread, count: int, method: str) -> None:
     order = diary.order
 
     def interrupt(step: ShardCommand) -> Any:
-        if step.method == BEGIN_SENDING:
+        if step.method == method:
             raise InterruptedError
         return order(step)
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(diary, "order", interrupt)
         with pytest.raises(InterruptedError):
-            diary.reshard(3)
+            diary.reshard(count)
+
+
+def hold_command(diary: Spread, kv: Any) -> None:
+    """Hold a command for a move that is in the routing table, but that its source has not begun."""
+    reshard_until(diary, 3, BEGIN_SENDING)
     who = person_in(kv._router.fetch_table().move.slots)
     kv._router.send(encode_call("note", (who, 0), {}), None, WAIT_TIMEOUT, QUORUM)
 
@@ -74,3 +84,77 @@ def test_call_follows_a_command_after_its_move(method: str, is_held: bool, monke
 
         side_by_side(lambda: results.append(getattr(kv, method).remote()), resume)
         assert results[0].result() == 1
+
+
+@pytest.fixture
+def diary(monkeypatch: pytest.MonkeyPatch) -> Iterator[Spread]:
+    monkeypatch.setattr(router, "PROBE_TIMEOUT_SECONDS", WAIT_TIMEOUT)  # the network loses requests
+    with spread(0, 2) as diary:
+        diary.handle().options(chunked=True).note_all(dict.fromkeys(PEOPLE, 0))
+        yield diary
+
+
+def notes(diary: Spread) -> set[tuple[int, ...]]:
+    return {*map(tuple, diary.handle().read_all(PEOPLE).values())}
+
+
+def test_command_of_a_stale_handle_runs_in_order_although_nobody_waits_for_it(diary: Spread) -> None:
+    diary.reshard(3)
+    (kv := diary.handle()).sign.remote()
+    for who in PEOPLE:
+        kv.note(who, 1)
+    assert notes(diary) == {(0, -1, 1)}
+
+
+def test_command_of_a_stale_handle_waits_for_an_interrupted_reshard(diary: Spread) -> None:
+    reshard_until(diary, 3, DECIDE_MOVE)
+    with pytest.raises(CommandTimeout, match="was not sent"):
+        diary.handle().options(timeout_s=0.05).sign()
+    diary.reshard(3)
+    assert notes(diary) == {(0,)}
+
+
+def refused_command(diary: Spread, patch: pytest.MonkeyPatch, timeout_s: float) -> Any:
+    """Return the result of a command that has lost the race with a move, which is still in progress."""
+    patch.setattr(router.Router, "probe_for_first_reshard", lambda self: None)
+    reshard_until(diary, 1, DECIDE_MOVE)
+    until((result := diary.handle().options(timeout_s=HANG_TIMEOUT).sign.remote()).done)
+    result._method._handle._timeout_s = timeout_s  # only for the retry
+    return result
+
+
+def test_refused_command_runs_once_for_all_waiters(diary: Spread, monkeypatch: pytest.MonkeyPatch) -> None:
+    result = refused_command(diary, monkeypatch, HANG_TIMEOUT)
+
+    async def wait() -> list[Any]:
+        cancelled, *tasks = [asyncio.ensure_future(result) for _ in range(3)]
+        await asyncio.sleep(0)  # starts the tasks
+        cancelled.cancel()
+        await asyncio.to_thread(diary.reshard, 1)
+        return await asyncio.gather(*tasks, asyncio.to_thread(result.result))
+
+    assert asyncio.run(wait()) == [len(PEOPLE)] * 3
+    assert notes(diary) == {(0, -1)}
+
+
+def test_refused_command_continues_after_a_short_wait(diary: Spread, monkeypatch: pytest.MonkeyPatch) -> None:
+    result = refused_command(diary, monkeypatch, HANG_TIMEOUT)
+    with pytest.raises(CommandTimeout, match="still waiting") as raised:
+        result.result(timeout_s=0)
+    diary.reshard(1)
+    assert (raised.value.outcome_known, result.result(), notes(diary)) == (False, len(PEOPLE), {(0, -1)})
+
+
+def test_command_that_was_reported_as_not_sent_never_runs(diary: Spread, monkeypatch: pytest.MonkeyPatch) -> None:
+    result = refused_command(diary, monkeypatch, 0.05)
+    for _ in range(2):
+        with pytest.raises(CommandTimeout, match=r"was not sent|was refused"):
+            result.result()
+        diary.reshard(1)
+    assert notes(diary) == {(0,)}
+
+
+def test_handle_may_be_pickled_with_a_table_that_lists_more_shards(diary: Spread) -> None:
+    table = diary.reshard(3)
+    kv: Any = ShardedHandle((), diary.spread, router=diary.spread.router([*map(diary.connect, range(2))], table))
+    assert kv.read_all(PEOPLE) == {who: [0] for who in PEOPLE}
