@@ -7,11 +7,12 @@ import logging
 import re
 import threading
 from collections import deque
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import cache, cached_property
 from types import SimpleNamespace
 from typing import Any
 
+import numpy
 import pytest
 
 import rayraft
@@ -119,6 +120,14 @@ def test_attribute_may_be_unset_or_have_its_own_hooks(cls: type) -> None:
         shards.reshard(count)
 
 
+class Enclosed:
+    def __init__(self, items: list[Any]) -> None:
+        self.get = lambda position: items[position]
+
+    def __getitem__(self, position: int) -> Any:
+        return self.get(position)
+
+
 class Registered(dict):
     pass
 
@@ -153,6 +162,8 @@ class StripedWithHooks(Striped):
         (Striped, (Forgetful, list, 0, 128)),
         (Striped, (Forgetful, deque, 0, 1)),
         (Striped, (Forgetful, tuple, 20, 1)),
+        (Striped, (Forgetful, numpy.array, 0, 2)),
+        (Striped, (Forgetful, Enclosed, 0, 1)),
         (StripedWithHooks, (Registered, list, 0, 1)),
     ],
 )
@@ -191,6 +202,83 @@ def test_memoized_property_of_a_helper_is_cleared() -> None:
     for count in (1, 3, 1):
         shards.reshard(count)
         assert sum(report.total for report in shards.values("report")) == len(KEYS)
+
+
+class LazyIndex:
+    def __init__(self, owner: Any) -> None:
+        self.owner, self.itself = owner, self
+
+    @cached_property
+    def customers(self) -> set[str]:
+        return {*self.owner.bills}
+
+
+class OmittedLazyIndex(LazyIndex):
+    def __getstate__(self) -> Any:
+        return {"owner": self.owner}
+
+
+class UnhashedIndex:
+    def __init__(self, owner: Any) -> None:
+        self.customers: set[str] = set()
+
+    def __rayraft_digest__(self) -> Any:
+        return ()
+
+
+@rayraft.by_key("bills")
+class WithIndex:
+    def __init__(self, index: type) -> None:
+        self.bills: dict[str, int] = {}
+        self.index = index(self)
+
+    @rayraft.command(key="customer")
+    def order(self, customer: str) -> int:
+        self.bills[customer] = self.bills[customer] + 1 if customer in self.index.customers else 1
+        self.index.customers.add(customer)
+        return self.bills[customer]
+
+
+@pytest.mark.parametrize(("before", "after"), [(1, 3), (3, 1)])
+@pytest.mark.parametrize("index", [LazyIndex, UnhashedIndex, OmittedLazyIndex])
+def test_index_that_digests_skip_is_refused_unless_it_is_rebuilt(index: type, before: int, after: int) -> None:
+    shards = Object(WithIndex, before, index)
+    shards.order_all()
+    with nullcontext() if index is OmittedLazyIndex else pytest.raises(BadCall, match=r"WithIndex\.index"):
+        shards.reshard(after)
+    assert shards.order_all() == {2}
+
+
+class Tariff:
+    @cached_property
+    def fees(self) -> dict[str, int]:
+        return {"order": 1}
+
+    @cached_property
+    def weekend(self) -> Tariff:
+        return Tariff()
+
+
+@rayraft.by_key("bills")
+class WithTariff:
+    def __init__(self, increase: int) -> None:
+        self.bills: dict[str, int] = {}
+        self.tariff, self.increase = Tariff(), increase
+
+    @rayraft.command(key="customer")
+    def order(self, customer: str) -> None:
+        self.tariff.weekend.fees["order"] += self.increase
+        self.bills[customer] = self.tariff.weekend.fees["order"]
+
+
+@pytest.mark.parametrize(("before", "after"), [(1, 3), (3, 1)])
+@pytest.mark.parametrize("increase", [0, 1])
+def test_cached_property_of_a_helper_needs_hooks_only_if_it_holds_data(increase: int, before: int, after: int) -> None:
+    shards = Object(WithTariff, before, increase)
+    shards.order_all()
+    with pytest.raises(BadCall, match=r"WithTariff\.tariff") if increase else nullcontext():
+        shards.reshard(after)
+    assert len(shards.table.joined) == (before if increase else after)
 
 
 def test_rows_stay_if_a_cache_would_restore_them_on_their_old_shard() -> None:

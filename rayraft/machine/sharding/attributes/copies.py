@@ -7,18 +7,23 @@ from collections import deque
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from functools import partial
+from inspect import getattr_static
 from types import FunctionType, MethodType, ModuleType
 from typing import Any, Final
 
+from rayraft.machine.class_cache import cache_per_class
 from rayraft.machine.code.layout import attributes_of, set_attribute
-from rayraft.machine.digest_content import content_digest
+from rayraft.machine.digest import DIGEST_HOOK, digest_of
+from rayraft.machine.digest_content import content_of
 from rayraft.machine.disk.disk_dict import DiskDict
 from rayraft.machine.disk.rows import current_rows
 from rayraft.machine.recursion import dump_with_substitutes, dumps
 from rayraft.machine.sharding.attributes.access import ATOMS
+from rayraft.machine.sharding.attributes.parts import is_user_defined
 from rayraft.machine.sharding.moves.partitions import containers_of, is_key_value
 from rayraft.machine.state import (
     CONSUMABLE_TYPES,
+    cached_property_names,
     has_custom_state,
     object_state,
     query_only_cached_properties,
@@ -101,7 +106,22 @@ def mutable_parts(value: Any, boundary: Collection[int]) -> dict[int, Any]:
 
 
 def value_digest(value: Any) -> bytes:
-    return b"" if value is MISSING else content_digest(value)
+    return b"" if value is MISSING else digest_of(value, _saved_content)
+
+
+def _saved_content(value: Any) -> Any:
+    """Include what the digests of replicas skip, because a reshard would drop it or leave it stale."""
+    cls: type = type(value)
+    has_unhashed_state = user_cached_properties(cls) or is_user_defined(getattr(cls, DIGEST_HOOK, None))
+    if (content := content_of(value)) is value and has_unhashed_state:
+        with suppress(TypeError):  # it needs a registered reducer
+            return cls, [[*part] if isinstance(part, Iterator) else part for part in value.__reduce_ex__(4)[1:]]
+    return content
+
+
+@cache_per_class
+def user_cached_properties(cls: type) -> list[str]:
+    return sorted(name for name in cached_property_names(cls) if is_user_defined(getattr_static(cls, name).func))
 
 
 def dump_without_rows(obj: Any, values: Mapping[str, Any], origins: Iterable[Any] = ()) -> bytes:

@@ -7,9 +7,8 @@ from __future__ import annotations
 
 import copyreg
 import logging
-import sys
 from math import inf
-from types import FrameType, FunctionType, ModuleType
+from types import FrameType, ModuleType
 from typing import Any, Final, NamedTuple
 
 from rayraft.machine.code.layout import attributes_of
@@ -19,17 +18,15 @@ from rayraft.machine.sharding.attributes.access import ATOMS, Access, AttributeU
 from rayraft.machine.sharding.attributes.copies import other_attributes
 from rayraft.machine.sharding.attributes.flow import instructions
 from rayraft.machine.sharding.attributes.helpers import CACHED_FUNCTION
-from rayraft.machine.sharding.attributes.parts import LOCK_TYPES, outer_parts, saved_rows, types_in
+from rayraft.machine.sharding.attributes.parts import LOCK_TYPES, is_user_defined, outer_parts, saved_rows, types_in
 from rayraft.machine.sharding.moves.partitions import containers_of
 from rayraft.machine.state import object_state
 
 _UNRELATED_TO_ROWS: Final = (*LOCK_TYPES, logging.Logger, logging.LoggerAdapter)
 _HOOKS: Final = ("__getstate__", "__setstate__", "__reduce__", "__reduce_ex__")
-# Their hooks omit nothing that depends on rows.
-_LIBRARIES: Final = {*sys.stdlib_module_names, "rayraft", "attr", "pydantic", "numpy", "pandas", "sklearn", "torch"}
 _PLACEHOLDERS: Final = (None, 0, -1, inf, -inf, "", b"")  # ``__getstate__`` may save these in place of a value
 # Pickle saves these by name or not at all, and they lead to the rest of the process.
-_CODE: Final = (FunctionType, CACHED_FUNCTION, ModuleType, FrameType)
+_CODE: Final = (CACHED_FUNCTION, ModuleType, FrameType)
 
 
 class Derivations(NamedTuple):
@@ -70,8 +67,7 @@ def _omitted_or_converted(obj: Any, values: dict[str, Any]) -> set[str]:
 def _has_hooks(cls: type) -> bool:
     hooks = [getattr(cls, name, None) for name in _HOOKS]
     hooks += [reducer for kind, reducer in copyreg.dispatch_table.items() if kind is cls]
-    modules = (getattr(hook, "__module__", "") for hook in hooks)
-    return any(module and module.partition(".")[0] not in _LIBRARIES for module in modules)
+    return any(map(is_user_defined, hooks))
 
 
 def _assigned(use: AttributeUse) -> set[str]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import sys
 import threading
 from collections.abc import Collection, Iterator
 from contextlib import suppress
@@ -17,6 +18,13 @@ from rayraft.machine.sharding.attributes.access import ATOMS
 LOCK_TYPES: Final = (type(threading.Lock()), type(threading.RLock()), threading.Condition)
 _MAX_WRAPPER_DEPTH: Final = 3  # references from a wrapper to what it writes
 _MAX_STATE_DEPTH, _MAX_STATE_FIELDS = 3, 100  # bound the search for rows in a state
+# Their hooks and caches hide nothing that depends on rows.
+_LIBRARIES: Final = {*sys.stdlib_module_names, "rayraft", "attr", "pydantic", "numpy", "pandas", "sklearn", "torch"}
+
+
+def is_user_defined(class_or_function: Any) -> bool:
+    module = getattr(class_or_function, "__module__", "")
+    return bool(module) and module.partition(".")[0] not in _LIBRARIES
 
 
 def is_shallow_copy(part: Any, rows: Any) -> bool:
@@ -66,7 +74,7 @@ def types_in(value: Any, boundary: set[int], ends: tuple[type, ...]) -> tuple[li
     This skips the objects in ``boundary`` and the instances of ``ends``, and does not look into them.
     """
     found, seen, level, references = dict[int, type](), set(boundary), [value], 0
-    while level:  # each step runs in C, because an attribute may have millions of parts
+    while level:  # most steps run in C, because an attribute may have millions of parts
         references += len(level)
         wanted = {key for key, kind in _types_by_id(level).items() if not issubclass(kind, ends)}
         level = [*compress(level, map(wanted.__contains__, map(id, map(type, level))))] if wanted else []
@@ -74,9 +82,25 @@ def types_in(value: Any, boundary: set[int], ends: tuple[type, ...]) -> tuple[li
         for key in parts.keys() & seen:
             del parts[key]
         seen.update(parts)
-        found |= _types_by_id(parts.values())
-        level = gc.get_referents(*parts.values())
+        found |= (kinds := _types_by_id(parts.values()))
+        if any(issubclass(kind, (FunctionType, _array_type())) for kind in kinds.values()):
+            level = [each for part in parts.values() for each in _referents(part)]
+        else:
+            level = gc.get_referents(*parts.values())
     return [*found.values()], references
+
+
+def _array_type() -> Any:
+    return getattr(sys.modules.get("numpy"), "ndarray", ())
+
+
+def _referents(value: Any) -> list[Any]:
+    """Like `gc.get_referents`, without a function's globals and with an array's elements."""
+    if type(value) is FunctionType:
+        return [value.__closure__, value.__defaults__, value.__kwdefaults__, vars(value)]
+    if issubclass(type(value), _array_type()) and value.dtype == object:
+        return [*value.flat, *gc.get_referents(value)]
+    return gc.get_referents(value)
 
 
 def _types_by_id(values: Collection[Any]) -> dict[int, type]:

@@ -70,7 +70,7 @@ def _clear_memoized_methods(classes: list[type]) -> None:
             member.cache_clear()
         elif isinstance(member, property):
             members.append(member.fget)
-        elif isinstance(member, FunctionType):
+        elif isinstance(member, (FunctionType, staticmethod, classmethod)):
             members.append(getattr(member, "__wrapped__", None))
 
 

@@ -45,6 +45,7 @@ class AttributeRoles:
     ) -> None:
         """``class_values`` holds the class attributes that have changed."""
         self._object, self._construct, self._is_only_shard = obj, construct, is_only_shard
+        self._initial_digests: dict[str, bytes] = {}
         self.values = {**class_values, **unpartitioned_attributes(obj)}
         self.digests = {name: self._digest(value) for name, value in self.values.items()}
         self.hidden = hidden_attributes(obj, self.values)
@@ -99,6 +100,11 @@ class AttributeRoles:
         objects = [self._object, *self.initial.objects, *owners]
         return digest_without_rows(value, row_holders(objects, containers_of(self._object)))
 
+    def _initial_digest(self, name: str) -> bytes:
+        if name not in self._initial_digests:
+            self._initial_digests[name] = self._digest(self.initial.values.get(name, MISSING))
+        return self._initial_digests[name]
+
     def _can_restart(self, name: str) -> bool:
         """Return whether the keys that move to a new shard can do with the initial value of a per-shard attribute."""
         if self._keyed_methods.is_incomplete:
@@ -124,7 +130,7 @@ class AttributeRoles:
         parts = {
             name: mutable_parts(value, holders).keys() - holders.keys()
             for name, value in self.values.items()
-            if self.digests[name] != self._digest(self.initial.values.get(name, MISSING))
+            if self.digests[name] != self._initial_digest(name)
         }
         for name in self.names(AttributeRole.PER_SHARD):
             for other in (each for each in parts if not parts[each].isdisjoint(parts.get(name, ()))):
@@ -174,7 +180,7 @@ class AttributeRoles:
     def _role(self, name: str, value: Any) -> AttributeRole:
         digest, initial = self.digests[name], self.initial.values.get(name, MISSING)
         keyed = self._keyed_commands.access(name, value)
-        if digest == self._digest(initial) and (keyed <= Access.READ or self.initial.is_certain(name)):
+        if digest == self._initial_digest(name) and (keyed <= Access.READ or self.initial.is_certain(name)):
             return AttributeRole.UNCHANGED
         if name in self.given and digest == self._digest(self.given[name]):
             if is_empty(value):
@@ -230,7 +236,7 @@ class AttributeRoles:
 
     def _role_of_constant(self, name: str, value: Any, initial: Any) -> AttributeRole:
         """Return the role of an attribute that only a constructor, a migration or an earlier class has written."""
-        if self._digest(initial) != self._digest(
+        if self._initial_digest(name) != self._digest(
             self._second_initial.values.get(name, MISSING), *self._second_initial.objects
         ):
             return AttributeRole.RANDOM
@@ -250,7 +256,7 @@ class AttributeRoles:
     def _has_unknown_writer(self, name: str) -> bool:
         """Return whether only a call can explain a changed value. A constructor may read a file that changes."""
         cls, value, initial = type(self._object), self.values[name], self.initial.values.get(name, MISSING)
-        if self.initial.is_upgraded or self.digests[name] == self._digest(initial):
+        if self.initial.is_upgraded or self.digests[name] == self._initial_digest(name):
             return False
         if name in self.given and self.digests[name] == self._digest(self.given[name]):
             return False
