@@ -389,13 +389,14 @@ class AllShardsResult(MergedResult):
     must have seen, and is retried if any shard's latest move differs.
     """
 
-    __slots__ = ("_args", "_encoded", "_kwargs", "_method", "_next_retry", "_retries_end")
+    __slots__ = ("_args", "_attempt", "_encoded", "_kwargs", "_method", "_retries", "_retries_end")
     _mergeable_errors = (Elsewhere,)
 
     def __init__(self, method: ShardedMethod, args: tuple[Any, ...], kwargs: dict[str, Any], encoded: bytes) -> None:
         self._method, self._args, self._kwargs, self._encoded = method, args, kwargs, encoded
         self._retries_end: float | None = None
-        self._next_retry = SharedRetry()
+        self._attempt = 0
+        self._retries: dict[int, SharedRetry] = {}  # by refused attempt
         if self._is_command and not method._route.any_time:
             method._router.probe_for_first_reshard()
         if self._is_command and method._router.table.version:
@@ -443,6 +444,9 @@ class AllShardsResult(MergedResult):
             )
         raise Elsewhere
 
+    def _retry_once(self, attempt: int) -> SharedRetry:
+        return self._retries.setdefault(attempt, SharedRetry()).start(self._retry)
+
     def _retry(self) -> None:
         is_command, timeout_s = self._is_command, timeout_of(self._method._handle)
         self._retries_end = self._retries_end or time.monotonic() + timeout_s
@@ -454,7 +458,7 @@ class AllShardsResult(MergedResult):
             )
         self._wait_for_moves()
         self._results = self._send()
-        self._next_retry = SharedRetry()  # last, and waiters read it first: it never belongs to older results
+        self._attempt += 1  # last, and waiters read it first, so an old refusal never retries a newer attempt
 
     def _wait_for_moves(self) -> None:
         router, timeout_s = self._method._router, timeout_of(self._method._handle)
@@ -467,12 +471,12 @@ class AllShardsResult(MergedResult):
     def result(self, timeout_s: Duration | None = None, *, timeout: Duration | None = None) -> Any:
         """Wait for all shards and return their merged results, or raise the first shard's error."""
         while True:
-            retry = self._next_retry
+            attempt = self._attempt
             with contextlib.suppress(Elsewhere):
                 return super().result(timeout_s, timeout=timeout)
             given = timeout if timeout_s is None else timeout_s
             seconds = math.inf if given is None else ANY_DURATION.check("timeout", given)  # a retry times out by itself
-            if not retry.start(self._retry).wait(seconds):
+            if not self._retry_once(attempt).wait(seconds):
                 raise CommandTimeout(
                     f"{self._method._name} is still waiting for keys to move between shards after {seconds:g} s. Call "
                     "result() again to keep waiting",
@@ -481,10 +485,10 @@ class AllShardsResult(MergedResult):
 
     def __await__(self) -> Generator[Any, None, Any]:
         while True:
-            retry = self._next_retry
+            attempt = self._attempt
             with contextlib.suppress(Elsewhere):
                 return (yield from super().__await__())
-            yield from retry.start(self._retry).__await__()
+            yield from self._retry_once(attempt).__await__()
 
 
 class ShardedBatch:

@@ -39,6 +39,7 @@ SMALL_MOVE_BYTES, SMALL_MOVE_ROWS = 512 << 10, 1_000
 MIN_SHARE_OF_COMPARED_ROWS: Final = 1 / 64  # each move compares a whole dict with its index, so their number is bounded
 MAX_MOVE_BYTES: Final = 8 << 20  # a single slot may exceed it
 RELOADING_GROWTH, MAX_RELOADING_MOVE_BYTES = 32, 128 << 20  # a reload costs the same for a move of any size
+DRAIN_ROUND_TRIPS: Final = 4
 MAX_MOVE_ATTEMPTS: Final = 5  # in a row, if rows keep changing during the copy
 MAX_SURVEYS: Final = 3  # settings differ between shards while a command to all of them is under way
 
@@ -87,6 +88,7 @@ def reshard_concurrently(
     on_progress: ProgressCallback = lambda table: None,
     first_slots: int = FIRST_MOVE_HASH_SLOTS,
     new_id: NewId = random_id,
+    drain_seconds: float = 0.0,
 ) -> Plan[Table]:
     """Distribute the keys evenly over ``groups`` shards and return the final routing table.
 
@@ -94,6 +96,8 @@ def reshard_concurrently(
     after each move, and the first move covers ``first_slots`` slots. Raises BadConfiguration if another process
     requests a different number meanwhile, and BadCall if rows or attributes cannot move. Every row is then served by
     one shard.
+
+    Commands to all shards that are already in flight get ``drain_seconds`` and a few round trips to complete.
     """
     timer = CommandTimer(clock)
     table = decode_stored_table((yield from timer.run(_read_table_command(0))), initial_shards)
@@ -113,6 +117,8 @@ def reshard_concurrently(
         raise BadCall(obstacle)
     if table.groups != groups:  # before starting shards: an empty shard that the table does not need is stopped
         table = yield from _swap_table(table, table.resized(groups), initial_shards)
+        if drain_seconds:  # clients now hold back new commands to all shards, which a move could split
+            yield Pause(drain_seconds + DRAIN_ROUND_TRIPS * timer.latency[0])
     # A stray row stays with its command only if its whole shard moves at once.
     has_strays = any(each.stray for each in readiness.values())
     slots, failures, inherited = first_slots, 0, table.move

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import threading
 from collections.abc import Iterator
 from typing import Any
@@ -16,7 +17,8 @@ from rayraft.machine.routes import slot_for_key
 from rayraft.machine.sharding.moves.commands import BEGIN_SENDING, DECIDE_MOVE
 from rayraft.sharding import router
 from rayraft.sharding.handle import ShardedHandle
-from rayraft.sharding.operations import ShardCommand
+from rayraft.sharding.operations import Concurrently, Pause, ShardCommand, run_plan
+from rayraft.sharding.resharding import reshard_concurrently
 from tests.client.support import WAIT_TIMEOUT
 from tests.sharding.support import Spread, side_by_side, spread
 from tests.sharding.test_resharding import PEOPLE
@@ -112,6 +114,23 @@ def test_command_of_a_stale_handle_waits_for_an_interrupted_reshard(diary: Sprea
         diary.handle().options(timeout_s=0.05).sign()
     diary.reshard(3)
     assert notes(diary) == {(0,)}
+
+
+def test_command_in_flight_can_complete_after_a_reshard_has_recorded_its_target(diary: Spread) -> None:
+    kv, signed = diary.handle(), list[int]()
+    kv._router._next_probe_at = math.inf  # it has just seen the table
+
+    def execute(step: Any) -> Any:
+        if isinstance(step, Pause) and not signed:
+            table = diary.handle()._router.fetch_table()
+            assert (step.seconds, table.groups, table.last, table.move) == (7, 1, 0, None)
+            signed.append(kv.sign())
+        if isinstance(step, Concurrently):
+            return [*map(diary.order, step.commands)]
+        return diary.order(step) if isinstance(step, ShardCommand) else None
+
+    run_plan(reshard_concurrently(2, 1, float, drain_seconds=7), execute)
+    assert (signed, notes(diary)) == ([len(PEOPLE)], {(0, -1)})
 
 
 def refused_command(diary: Spread, patch: pytest.MonkeyPatch, timeout_s: float) -> Any:

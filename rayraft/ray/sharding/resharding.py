@@ -38,6 +38,7 @@ from rayraft.sharding.resharding import ProgressCallback, abort_move, reshard_co
 from rayraft.storage.identity import successor_cluster_id
 
 REQUEST_TIMEOUT_SECONDS = 60.0  # timeout for one admin request, so that a shard without a quorum is reported
+DRAIN_SECONDS = 1.0  # well above the router's `PROBE_INTERVAL_SECONDS`
 ABORT_TIMEOUT_SECONDS = 10.0  # for ending the move in progress after a timeout or Ctrl-C
 MAX_START_ATTEMPTS = 5  # attempts to start new shards
 BOOTSTRAP_ABANDONED_AFTER_SECONDS = 30.0  # until then, another client may be bootstrapping a new shard
@@ -93,7 +94,10 @@ def reshard(shard: FindShard, initial_shards: int, groups: int, on_progress: Pro
                 "rayraft. Wait for it or replace it, then reshard again"
             )
         try:
-            run_plan(reshard_concurrently(initial_shards, groups, time.monotonic, on_progress), execute)
+            plan = reshard_concurrently(
+                initial_shards, groups, time.monotonic, on_progress, drain_seconds=DRAIN_SECONDS
+            )
+            run_plan(plan, execute)
         except (NoQuorum, CommandTimeout, KeyboardInterrupt):
             # Otherwise the keys in transit stay unavailable until another process resumes the move.
             with contextlib.suppress(RayraftError), independent_deadline(ABORT_TIMEOUT_SECONDS):
