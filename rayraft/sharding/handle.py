@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
-import math
 import sys
 import time
 import weakref
@@ -38,7 +38,6 @@ from rayraft.machine.routing_table import SLOT_IN_TRANSIT, Table, decode_table, 
 from rayraft.machine.shards import Elsewhere, encode_broadcast
 from rayraft.parameters import ANY_DURATION, Duration, normalize_arguments
 from rayraft.per_process import per_process_lock
-from rayraft.sharding.retry import SharedRetry
 from rayraft.sharding.router import Router, Routing
 from rayraft.versions import pickled_as, stored_with
 
@@ -273,7 +272,7 @@ class ShardedMethod:
         route = self._route
         keys = route.all_keys(args, kwargs)
         if keys is None:
-            return self.broadcast(args, kwargs)
+            return self.broadcast(args, kwargs, waits=waits)
         owners = lookup_by_key_slot(keys, routing.shard_by_slot) or {0}
         if len(owners) == 1:
             method = self._method(routing, owners.pop())
@@ -298,11 +297,13 @@ class ShardedMethod:
         results = [self._send_part(methods[number], *given) for number, given in parts.items()]
         return MergedResult(results, lambda answers: route.merge_results(self._name, answers, args, kwargs))
 
-    def broadcast(self, args: tuple[Any, ...], kwargs: dict[str, Any], encoded: bytes = b"") -> AllShardsResult:
+    def broadcast(
+        self, args: tuple[Any, ...], kwargs: dict[str, Any], encoded: bytes = b"", *, waits: bool = False
+    ) -> AllShardsResult:
         """Send a call to all shards. ``encoded`` is the call, if another handle has already encoded it."""
         if self._route.keys and len(self._router.table.joined) > 1:
             self._router.fetch_table()  # it needs a single shard, and the others may have been removed
-        return AllShardsResult(self, args, kwargs, encoded)
+        return AllShardsResult(self, args, kwargs, encoded, waits=waits)
 
     def _send_part(self, method: Method, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Result:
         try:
@@ -386,21 +387,24 @@ class AllShardsResult(MergedResult):
     """The result of a call to all shards.
 
     No key may be missing from the results or appear twice. The call therefore specifies the latest move that each shard
-    must have seen, and is retried if any shard's latest move differs.
+    must have seen, and is retried if any shard's latest move differs. A command is retried only within a blocking
+    call: otherwise it could run after its caller's later commands, or once for each waiter.
     """
 
-    __slots__ = ("_args", "_attempt", "_encoded", "_kwargs", "_method", "_retries", "_retries_end")
+    __slots__ = ("_args", "_encoded", "_kwargs", "_may_retry", "_method", "_retries_end")
     _mergeable_errors = (Elsewhere,)
 
-    def __init__(self, method: ShardedMethod, args: tuple[Any, ...], kwargs: dict[str, Any], encoded: bytes) -> None:
+    def __init__(
+        self, method: ShardedMethod, args: tuple[Any, ...], kwargs: dict[str, Any], encoded: bytes, *, waits: bool
+    ) -> None:
         self._method, self._args, self._kwargs, self._encoded = method, args, kwargs, encoded
         self._retries_end: float | None = None
-        self._attempt = 0
-        self._retries: dict[int, SharedRetry] = {}  # by refused attempt
-        if self._is_command and not method._route.any_time:
-            method._router.probe_for_first_reshard()
-        if self._is_command and method._router.table.version:
-            self._wait_for_moves()
+        is_ordered = (is_command := self._is_command) and not method._route.any_time
+        self._may_retry = waits or not is_ordered
+        if is_ordered:
+            method._router.probe_for_first_reshard(timeout_of(method._handle))
+        if is_command and method._router.table.version:
+            self._wait_for_moves(timeout_of(method._handle))
         super().__init__(self._send(), self._merge_results)
 
     @property
@@ -444,10 +448,14 @@ class AllShardsResult(MergedResult):
             )
         raise Elsewhere
 
-    def _retry_once(self, attempt: int) -> SharedRetry:
-        return self._retries.setdefault(attempt, SharedRetry()).start(self._retry)
-
-    def _retry(self) -> None:
+    def _retry(self, wait_s: float | None = None) -> None:
+        if not self._may_retry:
+            self._method._router.wake()
+            raise CommandTimeout(
+                f"{self._method._name} had no effect, because keys moved between shards before it arrived. "
+                "Send it again",
+                outcome_known=True,
+            )
         is_command, timeout_s = self._is_command, timeout_of(self._method._handle)
         self._retries_end = self._retries_end or time.monotonic() + timeout_s
         if time.monotonic() > self._retries_end:
@@ -456,12 +464,11 @@ class AllShardsResult(MergedResult):
                 "holds which keys. If no reshard is running, check whether a shard was started on older disks",
                 outcome_known=not is_command,
             )
-        self._wait_for_moves()
+        self._wait_for_moves(timeout_s if wait_s is None else wait_s)
         self._results = self._send()
-        self._attempt += 1  # last, and waiters read it first, so an old refusal never retries a newer attempt
 
-    def _wait_for_moves(self) -> None:
-        router, timeout_s = self._method._router, timeout_of(self._method._handle)
+    def _wait_for_moves(self, timeout_s: float) -> None:
+        router = self._method._router
         if self._is_command:  # with older routing, only some of the clients might accept it
             router.wait_for_resends(timeout_s, router.wait_for_table(lambda table: table.settled, timeout_s).version)
         else:
@@ -471,24 +478,18 @@ class AllShardsResult(MergedResult):
     def result(self, timeout_s: Duration | None = None, *, timeout: Duration | None = None) -> Any:
         """Wait for all shards and return their merged results, or raise the first shard's error."""
         while True:
-            attempt = self._attempt
-            with contextlib.suppress(Elsewhere):
+            try:
                 return super().result(timeout_s, timeout=timeout)
-            given = timeout if timeout_s is None else timeout_s
-            seconds = math.inf if given is None else ANY_DURATION.check("timeout", given)  # a retry times out by itself
-            if not self._retry_once(attempt).wait(seconds):
-                raise CommandTimeout(
-                    f"{self._method._name} is still waiting for keys to move between shards after {seconds:g} s. Call "
-                    "result() again to keep waiting",
-                    outcome_known=not self._is_command,
-                )
+            except Elsewhere:
+                given = timeout if timeout_s is None else timeout_s
+                self._retry(None if given is None else ANY_DURATION.check("timeout", given))
 
     def __await__(self) -> Generator[Any, None, Any]:
         while True:
-            attempt = self._attempt
-            with contextlib.suppress(Elsewhere):
+            try:
                 return (yield from super().__await__())
-            yield from self._retry_once(attempt).__await__()
+            except Elsewhere:
+                yield from asyncio.to_thread(self._retry).__await__()
 
 
 class ShardedBatch:

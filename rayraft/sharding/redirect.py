@@ -195,7 +195,7 @@ def _broadcast(sharded: ShardedHandle, one: RejectedCalls, after: Sequence[Rejec
     try:
         name, args, kwargs = decode_user_call(call)
         method = ShardedMethod(RedirectedHandle(sharded, settings), name)
-        result = freeze_result(method.broadcast(args, kwargs, call).result())
+        result = freeze_result(method.broadcast(args, kwargs, call, waits=True).result())
     except BaseException as error:  # the user's method may raise anything
         result = Raised.of(error)
     packet.complete(Reply(decoded=[result]))

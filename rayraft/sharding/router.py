@@ -34,7 +34,7 @@ log = logging.getLogger("rayraft")
 INITIAL_BACKOFF, MAX_BACKOFF = 0.002, 0.2  # seconds between polls while keys are moving
 MAX_CONCURRENT_CONNECTS = 8  # new shards that a client connects to concurrently
 TABLE_TIMEOUT_SECONDS = 5.0  # timeout for fetching the routing table from the first shard
-PROBE_INTERVAL_SECONDS, PROBE_TIMEOUT_SECONDS = 0.1, 1.0  # see `Router.probe_for_first_reshard`
+PROBE_INTERVAL_SECONDS, PROBE_TIMEOUT_SECONDS = 0.1, 2.0  # see `Router.probe_for_first_reshard`
 BROADCAST_IN_BATCH_MESSAGE = (
     "once an object has been resharded, a batch cannot include a command without a key, so this batch had no effect. "
     "Call that command outside the batch"
@@ -245,15 +245,15 @@ class Router:
                 self.table = table
         return table
 
-    def probe_for_first_reshard(self) -> None:
+    def probe_for_first_reshard(self, timeout_s: float) -> None:
         """Update a table that has never changed, without slowing down a burst of calls or waiting out an outage.
 
-        A shard that refuses a command to all shards still applies the commands behind it, so a retry is out of order.
+        A command to all shards needs this beforehand, because a shard that refuses it applies the commands behind it.
         """
         if self.table.version or time.monotonic() < self._next_probe_at:
             return
         try:
-            self.fetch_table(PROBE_TIMEOUT_SECONDS)
+            self.fetch_table(min(timeout_s, PROBE_TIMEOUT_SECONDS))
             self._next_probe_at = time.monotonic() + PROBE_INTERVAL_SECONDS
         except RayraftError:  # the command reports it
             self._next_probe_at = time.monotonic() + TABLE_TIMEOUT_SECONDS

@@ -110,21 +110,19 @@ def test_command_of_a_stale_handle_runs_in_order_although_nobody_waits_for_it(di
 
 def test_command_of_a_stale_handle_waits_for_an_interrupted_reshard(diary: Spread) -> None:
     reshard_until(diary, 3, DECIDE_MOVE)
-    with pytest.raises(CommandTimeout, match="was not sent"):
-        diary.handle().options(timeout_s=0.05).sign()
-    diary.reshard(3)
-    assert notes(diary) == {(0,)}
+    kv = diary.handle().options(timeout_s=HANG_TIMEOUT)
+    side_by_side(kv.sign, lambda: until(lambda: kv._router.table.version) and diary.reshard(3))
+    assert notes(diary) == {(0, -1)}
 
 
-def test_command_in_flight_can_complete_after_a_reshard_has_recorded_its_target(diary: Spread) -> None:
-    kv, signed = diary.handle(), list[int]()
-    kv._router._next_probe_at = math.inf  # it has just seen the table
+def test_command_in_flight_can_complete_after_a_reshard_has_recorded_its_target(diary: Spread, stale: Any) -> None:
+    signed: list[int] = []
 
     def execute(step: Any) -> Any:
         if isinstance(step, Pause) and not signed:
             table = diary.handle()._router.fetch_table()
             assert (step.seconds, table.groups, table.last, table.move) == (7, 1, 0, None)
-            signed.append(kv.sign())
+            signed.append(stale.sign())
         if isinstance(step, Concurrently):
             return [*map(diary.order, step.commands)]
         return diary.order(step) if isinstance(step, ShardCommand) else None
@@ -133,44 +131,39 @@ def test_command_in_flight_can_complete_after_a_reshard_has_recorded_its_target(
     assert (signed, notes(diary)) == ([len(PEOPLE)], {(0, -1)})
 
 
-def refused_command(diary: Spread, patch: pytest.MonkeyPatch, timeout_s: float) -> Any:
-    """Return the result of a command that has lost the race with a move, which is still in progress."""
-    patch.setattr(router.Router, "probe_for_first_reshard", lambda self: None)
+@pytest.fixture
+def stale(diary: Spread) -> Any:
+    """Return a handle whose commands lose the race with a reshard."""
+    kv = diary.handle()
+    kv._router._next_probe_at = math.inf
+    return kv
+
+
+def test_refused_command_never_runs_after_later_commands(diary: Spread, stale: Any) -> None:
+    diary.reshard(3)
+    result = stale.sign.remote()
+    for who in PEOPLE:
+        stale.note(who, 1)
+
+    async def wait() -> Any:
+        return await asyncio.gather(result, asyncio.to_thread(result.result), return_exceptions=True)
+
+    assert [(type(error), error.outcome_known) for error in asyncio.run(wait())] == [(CommandTimeout, True)] * 2
+    assert notes(diary) == {(0, 1)}
+
+
+def test_blocking_call_resends_a_refused_command(diary: Spread, stale: Any) -> None:
+    diary.reshard(3)
+    assert (stale.sign(), notes(diary)) == (len(PEOPLE), {(0, -1)})
+
+
+def test_refused_query_continues_after_a_short_wait(diary: Spread) -> None:
     reshard_until(diary, 1, DECIDE_MOVE)
-    until((result := diary.handle().options(timeout_s=HANG_TIMEOUT).sign.remote()).done)
-    result._method._handle._timeout_s = timeout_s  # only for the retry
-    return result
-
-
-def test_refused_command_runs_once_for_all_waiters(diary: Spread, monkeypatch: pytest.MonkeyPatch) -> None:
-    result = refused_command(diary, monkeypatch, HANG_TIMEOUT)
-
-    async def wait() -> list[Any]:
-        cancelled, *tasks = [asyncio.ensure_future(result) for _ in range(3)]
-        await asyncio.sleep(0)  # starts the tasks
-        cancelled.cancel()
-        await asyncio.to_thread(diary.reshard, 1)
-        return await asyncio.gather(*tasks, asyncio.to_thread(result.result))
-
-    assert asyncio.run(wait()) == [len(PEOPLE)] * 3
-    assert notes(diary) == {(0, -1)}
-
-
-def test_refused_command_continues_after_a_short_wait(diary: Spread, monkeypatch: pytest.MonkeyPatch) -> None:
-    result = refused_command(diary, monkeypatch, HANG_TIMEOUT)
-    with pytest.raises(CommandTimeout, match="still waiting") as raised:
-        result.result(timeout_s=0)
+    until((count := diary.handle().options(timeout_s=HANG_TIMEOUT).count.remote()).done)
+    with pytest.raises(CommandTimeout, match=r" 0\.01 s"):
+        count.result(timeout_s=0.01)
     diary.reshard(1)
-    assert (raised.value.outcome_known, result.result(), notes(diary)) == (False, len(PEOPLE), {(0, -1)})
-
-
-def test_command_that_was_reported_as_not_sent_never_runs(diary: Spread, monkeypatch: pytest.MonkeyPatch) -> None:
-    result = refused_command(diary, monkeypatch, 0.05)
-    for _ in range(2):
-        with pytest.raises(CommandTimeout, match=r"was not sent|was refused"):
-            result.result()
-        diary.reshard(1)
-    assert notes(diary) == {(0,)}
+    assert count.result() == len(PEOPLE)
 
 
 def test_handle_may_be_pickled_with_a_table_that_lists_more_shards(diary: Spread) -> None:
