@@ -100,6 +100,9 @@ def main(home: Path) -> None:
 
         until(lambda: not empty())
         seen["panels without data"] = empty()
+        # Nodes export their first metrics seconds apart, and each counts as down until it does.
+        assert until(lambda: prometheus.answers("count(max by (node) (ray_rayraft_members)) == 3"))
+        until(lambda: "RayraftNodeDown" not in prometheus.firing())
         seen["well"] = sorted(prometheus.firing())
         leader = kv.cluster.leader()
         kill(leader)
