@@ -12,7 +12,6 @@ import site
 import sys
 import tempfile
 from collections.abc import Callable, Iterator
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -26,7 +25,7 @@ from rayraft.machine.apply_context import APPLY_CONTEXT
 from rayraft.machine.requests import LATEST_RULES
 from rayraft.ray.process.priority import set_niceness
 
-pytest_plugins = ["tests.s3", "tests.azurite", "tests.suites", "tests.stalls", "tests.leaks"]
+pytest_plugins = ["tests.s3", "tests.azurite", "tests.suites", "tests.soak", "tests.stalls", "tests.leaks"]
 
 # Each node is a process of its own, and starts half a second sooner with bytecode that is stored.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
@@ -46,10 +45,6 @@ LIGHT_RAY = {
 WORKER_SITE = Path(__file__).with_name("worker_site")
 
 
-def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--no-links", action="store_true", help="Groups use Ray's remote calls alone.")
-
-
 def pytest_configure(config: pytest.Config) -> None:
     """Give the tests, and every Ray that they start, a temporary home. Packages and caches stay where they are."""
     os.environ.setdefault("PYTHONUSERBASE", site.getuserbase())
@@ -65,14 +60,6 @@ def pytest_configure(config: pytest.Config) -> None:
     os.environ["RAY_worker_niceness"] = "5"  # noqa: SIM112  # at Ray's 15, a test's load starves a starting worker
     # By default, Ray Serve kills a proxy that a busy machine does not start within about 15 s.
     os.environ.update(RAY_SERVE_PROXY_READY_CHECK_TIMEOUT_S="120", RAY_SERVE_PROXY_HEALTH_CHECK_TIMEOUT_S="120")
-
-
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Tests get `--no-links` through `pytestconfig`, so all others would only repeat the run with links."""
-    if config.getoption("--no-links"):
-        unaffected = {item for item in items if "pytestconfig" not in getattr(item, "fixturenames", ())}
-        config.hook.pytest_deselected(items=[*unaffected])
-        items[:] = [item for item in items if item not in unaffected]
 
 
 def pytest_collection_finish() -> None:
@@ -122,12 +109,6 @@ def latest_rules(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
-def with_links(pytestconfig: pytest.Config) -> None:
-    if pytestconfig.getoption("--no-links"):
-        pytest.skip("it is about links")
-
-
-@pytest.fixture
 def no_planned_snapshots(monkeypatch: pytest.MonkeyPatch) -> None:
     """Groups take no snapshot when they stop or go idle, so a restart or a restore replays their log."""
     monkeypatch.setattr("rayraft.ray.settings.IDLE_SNAPSHOT_DELAY_SECONDS", None)
@@ -172,23 +153,21 @@ def ray_cluster() -> Iterator[None]:
 
 
 @pytest.fixture
-def start_group(ray_cluster: None, tmp_path: Path, pytestconfig: pytest.Config) -> Iterator[Callable[..., Any]]:
+def start_group(ray_cluster: None, tmp_path: Path) -> Iterator[Callable[..., Any]]:
     """Return a function that starts groups in the test's own directory. They are shut down after the test."""
-    with starting(tmp_path, pytestconfig) as start:
+    with starting(tmp_path) as start:
         yield start
 
 
 @pytest.fixture(scope="module")
-def start_shared(
-    ray_cluster: None, tmp_path_factory: pytest.TempPathFactory, pytestconfig: pytest.Config
-) -> Iterator[Callable[..., Any]]:
+def start_shared(ray_cluster: None, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[..., Any]]:
     """Return a function that starts groups for all tests of a file."""
-    with starting(tmp_path_factory.mktemp("shared"), pytestconfig) as start:
+    with starting(tmp_path_factory.mktemp("shared")) as start:
         yield start
 
 
 @contextlib.contextmanager
-def starting(directory: Path, config: pytest.Config) -> Iterator[Callable[..., Any]]:
+def starting(directory: Path) -> Iterator[Callable[..., Any]]:
     import rayraft
     from rayraft.ray.cluster import find_cluster
 
@@ -199,8 +178,6 @@ def starting(directory: Path, config: pytest.Config) -> Iterator[Callable[..., A
         options.setdefault("data_dir", directory / name)
         options.setdefault("allow_colocated", True)
         options.setdefault("supervise", False)
-        if config.getoption("--no-links"):
-            options["settings"] = replace(options.get("settings") or rayraft.Settings(), links=False)
         return rayraft.start(machine, name=name, **options)
 
     start.names = names  # type: ignore[attr-defined]  # for a test that starts one in another way

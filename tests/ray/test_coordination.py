@@ -255,7 +255,6 @@ def test_lock_cli_excludes_others_and_stops_its_job_when_killed(coord: rayraft.H
     holder.wait()
 
 
-@pytest.mark.usefixtures("with_links")
 def test_closed_connection_does_not_release_the_lock_of_a_live_process(coord: rayraft.Handle) -> None:
     keeper = ray.remote(num_cpus=0)(Keeper).remote()
     found = {

@@ -88,7 +88,6 @@ def test_shard_fails_over_before_the_election_timeout_even_without_direct_tcp_li
         kv.cluster.shutdown()
 
 
-@pytest.mark.usefixtures("with_links")
 def test_keepalive_connection_reconnects_to_a_replaced_actor(start_group: Any) -> None:
     rayraft.this_process()
     kv = start_group(rayraft.KeyValue, "moved-lifeline", nodes=1)

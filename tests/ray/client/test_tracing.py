@@ -16,7 +16,6 @@ from rayraft import KeyValue, Settings, Trace
 def test_put_trace_includes_server_side_timings_only_over_direct_tcp_links(
     start_group: Callable[..., Any], links: bool, request: pytest.FixtureRequest
 ) -> None:
-    links = links and not request.config.getoption("--no-links")
     handle = start_group(KeyValue, f"traced-{links}", settings=Settings(links=links))
     traces: SimpleQueue[Trace] = SimpleQueue()
     traced = handle.options(trace=traces.put)

@@ -65,7 +65,6 @@ def test_status_changes_are_described_as_readable_events() -> None:
 
 
 @pytest.mark.cluster
-@pytest.mark.usefixtures("with_links")
 def test_events_command_shows_leader_loss_and_the_new_election(start_group: Callable[..., rayraft.Handle]) -> None:
     kv = start_group(rayraft.KeyValue, "eventful")
     kv.put("a", 1)

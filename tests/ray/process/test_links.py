@@ -24,7 +24,7 @@ from rayraft.ray.spec import NodeReport
 from tests.ray.support import Ledger, assert_equal_states, signal_node
 from tests.support import until
 
-pytestmark = [pytest.mark.cluster, pytest.mark.usefixtures("with_links")]
+pytestmark = pytest.mark.cluster
 Start = Callable[..., rayraft.Handle]
 
 

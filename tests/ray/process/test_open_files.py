@@ -20,7 +20,7 @@ from rayraft.ray.spec import NodeReport
 from tests.ray.support import report, signal_node
 from tests.support import until
 
-pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.usefixtures("with_links")]
+pytestmark = [pytest.mark.cluster, pytest.mark.long]
 LIMIT = 1024
 
 

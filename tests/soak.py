@@ -1,0 +1,36 @@
+"""A pytest plugin that lets `make soak` run the generated tests on fresh seeds.
+
+A test that generates its input asks the `seeds` fixture for a range. It normally gets a short, fixed one, so that its
+outcome never depends on chance. With `--soak FIRST`, only these tests run, on longer ranges that begin at FIRST.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+import pytest
+
+
+@dataclass(frozen=True)
+class Seeds:
+    first: int | None  # None outside a soak
+
+    def __call__(self, count: int, *, soak: int) -> range:
+        """Return the first ``count`` seeds, or in a soak, that many fresh ones."""
+        return range(count) if self.first is None else range(self.first, self.first + soak)
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--soak", type=int, metavar="FIRST", help="Run only the generated tests, on seeds from FIRST.")
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    if config.getoption("--soak") is not None:
+        others = {item for item in items if "seeds" not in getattr(item, "fixturenames", ())}
+        config.hook.pytest_deselected(items=[*others])
+        items[:] = [item for item in items if item not in others]
+
+
+@pytest.fixture(scope="session")
+def seeds(pytestconfig: pytest.Config) -> Seeds:
+    return Seeds(pytestconfig.getoption("--soak"))
