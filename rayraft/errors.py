@@ -49,6 +49,10 @@ class Unreadable(RayraftError):
     """A stored value cannot be unpickled here: a module or class is missing, or its Ray cluster has shut down."""
 
 
+class UnreadableException(CommandFailed, Unreadable):
+    """The method raised an exception that cannot be unpickled here. The message has its type and text."""
+
+
 class StateDiverged(RayraftError):
     """Nodes that applied the same commands have different states.
 

@@ -148,7 +148,7 @@ def _load_exception(data: bytes, raised: Raised | None = None) -> Any:
     with suppress(Exception):
         if _is_complete(error := load_with_stubs(data)):
             return error
-    return (raised or Raised(data)).substitute()
+    return CommandFailed((raised or Raised(data)).describe())
 
 
 def load_routes(data: bytes, version: PythonVersion) -> dict[str, Route]:

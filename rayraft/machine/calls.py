@@ -21,7 +21,7 @@ import msgspec
 
 from rayraft import errors
 from rayraft.buffers import LARGE_BYTES, join
-from rayraft.errors import BadCall, CommandFailed, RayraftError, Unreadable
+from rayraft.errors import BadCall, CommandFailed, RayraftError, Unreadable, UnreadableException
 from rayraft.machine.arguments import (
     PICKLE_PROTOCOL,
     PLAIN_SCALARS,
@@ -112,9 +112,9 @@ class Raised:
     def frames(self) -> str:
         return self.where.partition(_SUMMARY_SEPARATOR)[0]
 
-    def substitute(self) -> CommandFailed:
-        """Return an error with the type name and text of an exception that cannot be unpickled here."""
-        return CommandFailed(self.where.partition(_SUMMARY_SEPARATOR)[2] or describe_pickled_error(self.pickled))
+    def describe(self) -> str:
+        """Return the type name and text of an exception that cannot be unpickled here."""
+        return self.where.partition(_SUMMARY_SEPARATOR)[2] or describe_pickled_error(self.pickled)
 
     def error(self) -> BaseException:
         error: BaseException
@@ -122,7 +122,7 @@ class Raised:
             with without_fallback():  # the node has loaded it, so the caller's class is a different one
                 error = loads_result(self.pickled)
         except Unreadable as cause:
-            error = self.substitute()
+            error = UnreadableException(self.describe())
             error.__cause__ = cause
         if self.where and hasattr(error, "add_note"):  # Python 3.11 and later
             error.add_note(f"Raised on a node of the group (most recent call last):\n{self.frames}")

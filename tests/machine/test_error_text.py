@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pickle
 import sys
 from typing import Any
 
@@ -40,5 +41,8 @@ def test_name_and_text_survive_a_missing_or_incompatible_class(
     with pytest.raises(rayraft.CommandFailed, match=f"^{name}: 5 short") as caught:
         unwrap_result(raised)
     assert isinstance(caught.value.__cause__, rayraft.Unreadable)
+    for copy in caught.value, pickle.loads(pickle.dumps(caught.value)):  # Ray pickles the error of a task
+        assert isinstance(copy, rayraft.CommandFailed)
+        assert isinstance(copy, rayraft.Unreadable)  # what programs for 1.0.0 catch
     with pytest.raises(rayraft.CommandFailed, match=f"^{name}: .?5"):  # as from a session or an older node
         unwrap_result(decode_results(stored)[0])

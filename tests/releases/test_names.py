@@ -87,6 +87,7 @@ NAMES = {
         "StorageError",
         "TooStale",
         "Unreadable",
+        "UnreadableException",
         "UpgradeFailed",
         "WrongArchive",
         "WrongDirectory",
