@@ -43,6 +43,7 @@ FORKED_CALL_MESSAGE = (
     "result before forking"
 )
 CLOSED_MESSAGE = "the handle was closed before the call received a reply"
+DROPPED_MESSAGE = "the handle was dropped, and the call received no reply before its deadline"
 WRONG_SHARD_MESSAGE = (
     "this group is one shard of a sharded object, and another shard owns the keys of this call, so the call had no "
     "effect. To connect to the whole object, call rayraft.connect(name) with the part of the name before the #"
@@ -309,9 +310,7 @@ class Client(DirectPipeline):
             if ends <= now:
                 if self.redirect is not None:
                     self.redirect.release()
-                self.end_session_and_close(
-                    ClientClosed("the handle was dropped, and the call received no reply before its deadline")
-                )
+                self.end_session_and_close(ClientClosed(DROPPED_MESSAGE))
                 return None
             try:
                 due = min(self._send_due_requests(now, ends), self._polls.send_due(now))
@@ -328,14 +327,25 @@ class Client(DirectPipeline):
             )
         return due
 
+    def expects_replies(self, now: float) -> bool:
+        """Return whether a call would keep this client or its archived sibling open without a handle."""
+        with self._lock:
+            return any(
+                each._pending_calls and each._last_deadline() > now
+                for each in (self, self.archived_sibling)
+                if each is not None and each.process.is_current and not each.closed
+            )
+
     def _idle_close_time(self, now: float) -> float:
         """Return the earliest time at which a client that no handle uses may close (invariant 1)."""
         self._unused_since = min(self._unused_since, now)
         sibling = self.archived_sibling  # it shares this client's lock
         if sibling is not None and sibling._pending_calls and sibling._idle_close_time(now) > now:
             return now + SIBLING_CHECK_SECONDS
-        if not self._pending_calls:
-            return self._unused_since + self._linger_s
+        return self._last_deadline() if self._pending_calls else self._unused_since + self._linger_s
+
+    def _last_deadline(self) -> float:
+        """Return the time after which no pending call needs a reply, which is never while a caller waits."""
         packets, is_there = self._close_packets(), self._endpoints.shutdown_error is None
         if any(packet.waiter_count or (packet.must_deliver and is_there) for packet in packets):
             return inf

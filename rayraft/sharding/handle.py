@@ -101,6 +101,7 @@ class ShardedHandle(Handle):
     ) -> None:
         """``settings`` holds the arguments of each `options` call, in order."""
         self._router = router or spread.router(shards, None)
+        self._keep_alive = self._router.hold()
         self._sharded_object = self._group = spread
         self._in_parts = in_parts
         self._settings = settings
@@ -170,8 +171,7 @@ class ShardedHandle(Handle):
         return ShardedBatch(self)
 
     def close(self) -> None:
-        for handle in self._router.routing.handles:
-            handle.close()
+        self._router.close()
 
     def _method(self, name: str) -> ShardedMethod:  # type: ignore[override]
         return ShardedMethod(self, name)

@@ -14,7 +14,7 @@ from functools import lru_cache, partial
 from typing import Any, NamedTuple, TypeAlias
 
 from rayraft.backoff import Backoff
-from rayraft.client.client import Client, KeepAlive
+from rayraft.client.client import CLOSED_MESSAGE, DROPPED_MESSAGE, Client, KeepAlive
 from rayraft.client.durability import ARCHIVE, QUORUM, archived_client
 from rayraft.client.handle import Handle, client_of, provider_of, with_new_client
 from rayraft.client.interrupts import SafeCondition, wait_for
@@ -90,6 +90,7 @@ class Router:
        new calls go there. Calls with the same key therefore keep their order, and each is executed once.
     3. Calls whose keys are moving between two shards wait for the move to finish. Calls with other keys do not.
     4. One thread at a time does all of this. Other threads only `wake` it and read ``routing`` and ``table``.
+    5. The thread stops when the handles are closed. Once they are dropped, it stops when no call needs a reply.
     """
 
     def __init__(
@@ -108,6 +109,8 @@ class Router:
             owners = [owner if owner < len(handles) else SLOT_IN_TRANSIT for owner in owners]
         self.routing, self._routing_version = Routing(owners, tuple(handles)), self.table.version
         self._next_probe_at = 0.0
+        self._is_closed = False
+        self._keep_alive: Callable[[], KeepAlive | None] = lambda: None  # a weak reference; see `hold`
         self._routes, self._connect = routes, connect
         self._on_keys_moved = partial(_wake_router, weakref.ref(self), name, routes, connect)
         self._on_unreachable = partial(_refresh_router, weakref.ref(self))
@@ -133,6 +136,21 @@ class Router:
         self._wakeups = self._wakeups_handled = 0  # wakeups requested and handled
         self._waiters = 0  # callers waiting for the router thread
         self._thread: threading.Thread | None = None
+
+    def hold(self) -> KeepAlive:
+        """Return the token that every handle must hold, so that the router can tell when all of them are dropped."""
+        with self._routing_changed:
+            if (held := self._keep_alive()) is None:
+                self._keep_alive = weakref.ref(held := KeepAlive())
+            return held
+
+    def close(self) -> None:
+        """Close the clients of all shards. The router thread then fails the calls that wait here, and stops."""
+        self._is_closed = True
+        for handle in self.routing.handles:
+            handle.close()
+        if self._table_client is not None and self._table_client[0].process.is_current:
+            self._table_client[0].close()
 
     def client(self, handle: Handle) -> Client:
         """Return a shard's client, set up to notify this router when keys have moved."""
@@ -292,12 +310,32 @@ class Router:
                 settled = True
             except Exception as error:  # a shard is unavailable, or the Ray head is down
                 log.debug("could not update the routing for %r: %s", self.name, error)
-                settled = not (
-                    self._calls_awaiting_move or self._halted_clients or self._unsent_packets or self._waiters
-                )
+                is_refusing = not all(client.closed for client in [*self._halted_clients])
+                settled = not (self._calls_awaiting_move or is_refusing or self._unsent_packets or self._waiters)
+            wakeups = self._wakeups
+            if (reason := self._reason_to_stop()) is not None:
+                self._fail_waiting(ClientClosed(reason))
+                for client in [*self._halted_clients]:  # their calls wait for this thread too
+                    client.close(ClientClosed(reason))
+                settled, seen = True, wakeups  # clients that cannot reach their shards keep waking this thread
             if not settled:
                 backoff.attempts = backoff.attempts + 1 if self.table.version == version else 0
                 time.sleep(backoff.delay)
+
+    def _reason_to_stop(self) -> str | None:
+        """Return the message for the remaining calls if no caller can use their replies (rule 5), and else None."""
+        if self._is_closed:
+            self.close()  # this thread may have opened clients since
+            return CLOSED_MESSAGE
+        with self._routing_changed:
+            if self._keep_alive() is not None or self._waiters:
+                return None
+            packets = [one.packet for one in self._calls_awaiting_move] + [one[1] for one in self._unsent_packets]
+            clients = [*self._halted_clients, *(provider_of(each).current_client for each in self.routing.handles)]
+        now = time.monotonic()
+        if any(not packet.done and (packet.deadline > now or packet.waiter_count) for packet in packets):
+            return None
+        return None if any(client and client.expects_replies(now) for client in clients) else DROPPED_MESSAGE
 
     def _apply_table(self, table: Table) -> bool:
         """Collect the rejected calls and resend them according to ``table``. Return False if this must be repeated."""

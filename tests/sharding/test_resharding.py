@@ -20,7 +20,8 @@ from rayraft.machine.timers import Timer
 from rayraft.sharding.router import Router, Routing
 from tests.machine.support import for_both_stores
 from tests.sharding.support import Spread, side_by_side, spread
-from tests.support import until
+from tests.soak import Seeds
+from tests.support import HANG_TIMEOUT, until
 
 PEOPLE = [f"person-{number}" for number in range(12)]
 
@@ -123,8 +124,13 @@ def test_multi_shard_calls_during_a_reshard_see_each_key_exactly_once() -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 40))])
-def test_single_and_multi_shard_calls_keep_their_order_during_a_reshard(seed: int) -> None:
+def test_single_and_multi_shard_calls_keep_their_order_during_a_reshard(seeds: Seeds) -> None:
+    for seed in seeds(2, soak=12):
+        print("seed", seed)
+        check_order(seed)
+
+
+def check_order(seed: int) -> None:
     rng = random.Random(seed)
     with spread(seed, 2) as diary:
         diary.handle().options(in_parts=True).note_all(dict.fromkeys(PEOPLE, 0))
@@ -133,7 +139,7 @@ def test_single_and_multi_shard_calls_keep_their_order_during_a_reshard(seed: in
         signed: list[bool] = []
 
         def sign() -> None:
-            kv = diary.handle().options(timeout_s=20)
+            kv = diary.handle().options(timeout_s=HANG_TIMEOUT)
             while not over.is_set():
                 try:
                     assert kv.sign() == len(PEOPLE)
