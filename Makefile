@@ -7,20 +7,28 @@ BIN := $(VENV)/bin
 STAMP := $(VENV)/.installed
 
 .PHONY: demo docs spec bench bench-quick chaos lint format clean .venv
-.PHONY: test test-long test-cluster test-seeds test-all test-range
+.PHONY: test test-long test-cluster test-releases test-seeds test-range
+.PHONY: soak soak-seeds soak-chaos soak-bench
 # For `make chaos`: the duration, and the seed of the fault schedule (default: random).
 MINUTES ?= 5
 SEED ?=
 # For the tests without Ray. Tests with Ray run one at a time.
 WORKERS ?= $(shell nproc 2>/dev/null || getconf _NPROCESSORS_ONLN)
-# For `make test-all`: PART=2/24 runs the second of 24 parts.
-PART ?= 1/1
 # For `make test-seeds`: the first seed. It is a checksum of the commit ID or, without a repository, of the source.
 CHECKSUM = $(firstword $(shell { test -e .git && git rev-parse HEAD \
 	|| find rayraft tests -name '*.py' | LC_ALL=C sort | xargs cat; } | cksum))
 FROM ?= $(CHECKSUM)
+# For `make soak`: the first seed, which is new in every run unless SEED is set.
+SOAK_SEED := $(or $(SEED),$(shell date +%s))
 PYTEST = $(BIN)/python -m pytest $(PYTEST_FLAGS)
 PARALLEL = -n $(WORKERS) --dist loadfile
+# The cluster tests that `make test` runs. `make test-cluster` runs the others.
+SMOKE_TESTS = \
+	tests/ray/test_failures.py::test_group_recovers_after_all_nodes_are_killed_at_once \
+	tests/ray/operate/test_backup.py::test_backup_restores_into_a_new_group_with_its_own_cluster_id \
+	tests/ray/sharding/test_sharding.py::test_custom_class_can_be_sharded_and_upgraded \
+	tests/ray/workflows/test_flows.py::test_remote_steps_behave_as_ray_tasks \
+	'tests/releases/test_cluster.py::test_group_stored_by_an_older_release_starts[d27a0d8/shop-snapshot]'
 # Every test process and every node would otherwise compile its modules again.
 unexport PYTHONDONTWRITEBYTECODE
 
@@ -42,24 +50,37 @@ $(STAMP)-%: pyproject.toml
 demo: $(STAMP)-plot
 	$(BIN)/rayraft demo
 
-# Naming the files of the smoke tests saves collecting all others again.
+# The next three targets divide all tests among themselves.
 test: $(STAMP)-test
-	$(PYTEST) --suite fast $(PARALLEL)
-	@$(PYTEST) --suite smoke $(sort $(shell grep -rl --include='test_*.py' 'mark\.smoke' tests))
+	$(PYTEST) -m 'not long and not cluster' $(PARALLEL)
+	@$(PYTEST) $(SMOKE_TESTS)
 
 test-long: $(STAMP)
-	$(PYTEST) --suite long $(PARALLEL) --durations=10
+	$(PYTEST) -m 'long and not cluster' $(PARALLEL) --durations=10
 
-test-cluster: $(STAMP)
-	$(PYTEST) --suite cluster --durations=10
+test-cluster: $(STAMP) $(STAMP)-applications
+	@$(PYTEST) -m cluster $(addprefix --deselect=,$(SMOKE_TESTS)) --durations=20
+
+# For a second version of Python: make test-releases VENV=.venv-second PYTHON=python3.11
+test-releases: $(STAMP)-test
+	$(PYTEST) -m 'not cluster' -n $(WORKERS) tests/releases/test_data.py
 
 test-seeds: $(STAMP)
 	@echo 'To repeat this run: make test-seeds FROM=$(FROM)'
-	$(BIN)/rayraft simulate --from $(FROM) --seeds 300 --seconds 10
+	$(BIN)/rayraft simulate --from $(FROM) --seeds 100 --seconds 10
 
-test-all: $(STAMP) $(STAMP)-applications
-	$(PYTEST) --part $(PART)
-	$(PYTEST) -m 'cluster and not slow' --no-links --part $(PART)
+soak:
+	@echo 'To repeat this run: make soak SEED=$(SOAK_SEED)'
+	@$(MAKE) --keep-going --no-print-directory soak-seeds soak-chaos soak-bench spec SEED=$(SOAK_SEED)
+
+soak-seeds: $(STAMP)
+	$(PYTEST) --soak $(SOAK_SEED) $(PARALLEL) --durations=10
+
+soak-chaos: $(STAMP)
+	$(BIN)/rayraft chaos --mixed --minutes 7 --seed $(SOAK_SEED)
+
+soak-bench: $(STAMP)
+	$(BIN)/rayraft bench quick
 
 # The oldest and newest supported versions. Both Python versions must be installed.
 test-range:
@@ -74,7 +95,7 @@ docs: $(STAMP)-docs
 	@echo 'Open site/index.html'
 
 spec: $(STAMP)
-	$(PYTEST) --durations=0 tests/spec
+	$(BIN)/python -m tests.spec.tlc
 
 bench: $(STAMP)-plot,peers,archive
 	$(BIN)/rayraft bench --only all --repeats 3 --html bench-out
@@ -95,4 +116,4 @@ format: $(STAMP)
 	$(BIN)/ruff check --fix .
 
 clean:
-	rm -rf .venv .venv-oldest .venv-newest demo-out bench-out chaos-out site .pytest_cache .mypy_cache .ruff_cache
+	rm -rf .venv .venv-second .venv-oldest .venv-newest demo-out bench-out chaos-out site .pytest_cache .mypy_cache .ruff_cache

@@ -25,7 +25,15 @@ from rayraft.machine.apply_context import APPLY_CONTEXT
 from rayraft.machine.requests import LATEST_RULES
 from rayraft.ray.process.priority import set_niceness
 
-pytest_plugins = ["tests.s3", "tests.azurite", "tests.suites", "tests.soak", "tests.stalls", "tests.leaks"]
+pytest_plugins = [
+    "tests.s3",
+    "tests.azurite",
+    "tests.markers",
+    "tests.skips",
+    "tests.soak",
+    "tests.stalls",
+    "tests.leaks",
+]
 
 # Each node is a process of its own, and starts half a second sooner with bytecode that is stored.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)

@@ -43,7 +43,7 @@ BACKGROUND_THREADS = (
     "rayraft-standby",
     "ThreadPoolExecutor-",
 )
-UNCHECKED_MARKERS = frozenset({"cluster", "long", "slow"})  # their threads are not checked
+UNCHECKED_MARKERS = frozenset({"cluster", "long"})  # their threads are not checked
 COLLECT_AFTER_SECONDS = 0.25
 PASSED = pytest.StashKey[bool]()
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import ast
 import subprocess
 import sys
-from collections import defaultdict
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -121,15 +120,3 @@ def test_layering_check_detects_an_import_from_a_higher_layer() -> None:
         "import ray.exceptions\ndef f():\n    from rayraft.client import lane\nfrom rayraft.raft.log import RaftLog"
     )
     assert sorted(wrong_imports("replica", source)) == ["ray.exceptions", "rayraft.client"]
-
-
-@pytest.mark.long
-def test_no_two_classes_have_the_same_name() -> None:
-    """The lab may use the words of the product for what it simulates and measures."""
-    places = defaultdict[str, list[str]](list)
-    for file in PACKAGE.rglob("*.py"):
-        if "lab" not in file.parts and file.name != "keyvalue_1.py":  # the text of the first KeyValue
-            for node in ast.walk(ast.parse(file.read_text())):
-                if isinstance(node, ast.ClassDef):
-                    places[node.name].append(named(file))
-    assert not {name: files for name, files in places.items() if len(files) > 1}

@@ -51,7 +51,7 @@ def test_fixtures_survive(): assert remains("session") and remains("module") and
 def test_exiting_thread(): threading.Timer(0.05, int).start()
 def test_thread(): leak_thread()
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_unchecked_thread(): leak_thread()
 
 def test_failure():
@@ -69,7 +69,7 @@ def test_only_the_session_survives(): assert [*map(remains, ["session", "module"
 def test_leaks_are_removed_or_fail_only_the_leaking_test(tmp_path: Path) -> None:
     (tmp_path / "test_first.py").write_text(FIRST_MODULE)
     (tmp_path / "test_second.py").write_text(SECOND_MODULE)
-    command = [sys.executable, "-m", "pytest", "-p", "tests.leaks", "-o", "markers=slow"]
+    command = [sys.executable, "-m", "pytest", "-p", "tests.leaks", "-o", "markers=long"]
     environment = os.environ | {"PYTHONPATH": str(Path(__file__).parents[1]), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
     done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
     assert "1 failed, 9 passed, 1 error" in done.stdout, done.stdout

@@ -2,60 +2,22 @@
 
 from __future__ import annotations
 
-import argparse
 import os
 import re
 import shutil
 import subprocess
 import sys
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 
-from tests.suites import GUARANTEE_TESTS, parse_part, select_part, suite_of
-
 ROOT = Path(__file__).parent.parent
-IDS = [f"test_{file:02}.py::test_{number}" for file in range(40) for number in range(3)]
-ITEMS = [SimpleNamespace(nodeid=id) for id in IDS]
 needs_tools = pytest.mark.skipif(not (shutil.which("make") and shutil.which("git")), reason="needs make and git")
-
-
-@pytest.mark.parametrize("parts", [1, 7, 200])
-def test_splitting_the_suite_puts_every_test_in_exactly_one_part(parts: int) -> None:
-    assert sorted(item.nodeid for part in range(1, parts + 1) for item in select_part(ITEMS, part, parts)) == IDS
-
-
-@pytest.mark.parametrize("text", ["0/4", "5/4", "4", "a/b", "-1/4"])
-def test_invalid_part_argument_is_rejected(text: str) -> None:
-    with pytest.raises(argparse.ArgumentTypeError, match="K from 1 to N"):
-        parse_part(text)
-
-
-@pytest.mark.parametrize(
-    ("markers", "suite"),
-    [
-        ("", "fast"),
-        ("long", "long"),
-        ("slow", "extended"),
-        ("cluster", "cluster"),
-        ("cluster long", "extended"),
-        ("cluster long ci", "cluster"),
-        ("cluster long smoke", "smoke"),
-    ],
-)
-def test_markers_select_the_suite(markers: str, suite: str) -> None:
-    assert suite_of("tests/test_any.py::test_any", markers.split()) == suite
-
-
-def test_ci_runs_every_cited_test_even_if_it_is_slow() -> None:
-    assert {suite_of(f"{test}[case]", ["slow"]) for test in GUARANTEE_TESTS} == {"long"}
-    assert {suite_of(test, ["slow", "cluster"]) for test in GUARANTEE_TESTS} == {"cluster"}
 
 
 def run_pytest(directory: Path, source: str, *options: str) -> subprocess.CompletedProcess[str]:
     (directory / "test_sample.py").write_text(f"import pytest\n{source}\n")
-    command = [sys.executable, "-m", "pytest", "-p", "tests.suites", *options]
+    command = [sys.executable, "-m", "pytest", "-p", "tests.markers", "-p", "tests.skips", "-p", "tests.soak", *options]
     environment = {"PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
     return subprocess.run(command, cwd=directory, env=environment, capture_output=True, text=True, check=False)
 
@@ -83,8 +45,15 @@ def test_tests_on_the_shared_ray_are_cluster_tests_and_run_last(tmp_path: Path) 
         "@pytest.mark.cluster\ndef test_own(): pass\n"
         "def test_fast(): pass"
     )
-    output = run_pytest(tmp_path, source, "--suite", "cluster", "--verbose").stdout
+    output = run_pytest(tmp_path, source, "-m", "cluster", "--verbose").stdout
     assert re.findall(r"::(\w+) PASSED", output) == ["test_own", "test_shared"]
+
+
+@pytest.mark.long
+def test_soak_runs_only_generated_tests_on_other_seeds(tmp_path: Path) -> None:
+    source = "def test_generated(seeds): print('got', *seeds(2, soak=3))\ndef test_other(): print('got nothing')"
+    assert re.findall("got (.*)", run_pytest(tmp_path, source, "-s").stdout) == ["0 1", "nothing"]
+    assert re.findall("got (.*)", run_pytest(tmp_path, source, "-s", "--soak", "70").stdout) == ["70 71 72"]
 
 
 def run(directory: Path, *command: str) -> str:
