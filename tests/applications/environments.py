@@ -1,4 +1,4 @@
-"""Virtual environments with old and new releases of NumPy and pandas. All other packages come from the current one."""
+"""A virtual environment with old releases of NumPy and pandas. All other packages come from the current one."""
 
 from __future__ import annotations
 
@@ -10,10 +10,8 @@ import sys
 import venv
 from pathlib import Path
 
-# Newer releases of SciPy and PyArrow may require NumPy 2.
-OLD = "numpy==1.26.4", "pandas==2.2.3", "pytz", "tzdata", "pyarrow==17.0.0", "scipy==1.17.1"
-NEW = "numpy==2.4.6", "pandas==3.1.2"
-PYTHON_VERSIONS = (3, 11), (3, 12)  # those for which both sets have wheels
+# Newer releases of PyArrow may require NumPy 2.
+OLD = "numpy==1.26.4", "pandas==2.2.3", "pytz", "tzdata", "pyarrow==17.0.0"
 
 
 def create_environment(directory: Path, requirements: tuple[str, ...]) -> Path:

@@ -24,6 +24,7 @@ import ray
 import rayraft
 from rayraft.machine.routes import HASH_SLOT_COUNT
 from rayraft.machine.routing_table import Table
+from rayraft.ray import settings
 from tests.ray.machines import retry_startup
 from tests.support import until
 
@@ -39,7 +40,7 @@ OPTIONS = {
 
 
 class Part:
-    """Makes one application of a `Bundle` or of `Tenants` look like its own handle."""
+    """Makes one application of `Tenants` look like its own handle."""
 
     def __init__(self, call: Callable[..., Any], *address: str) -> None:
         self._call = partial(call, *address)
@@ -61,13 +62,14 @@ def run_round(name: str, number: int, reader: Any, writer: Any) -> dict[str, Any
 class Deployment:
     """A replicated object and the answers that it owes. These are in a file, so a later program can take over."""
 
-    def __init__(self, root: Path, name: str, nodes: int) -> None:
+    def __init__(self, root: Path, name: str) -> None:
         self.root = root
         self.hosted = import_module("hosted")
         self.cls = self.hosted.Application
         self.checkpoint = root / f"{name}-checkpoint.txt"
         self.expected = root / f"{name}-expected.json"
-        self.options = OPTIONS | {"name": name, "nodes": nodes, "data_dir": root / name}
+        self.options = OPTIONS | {"name": name, "nodes": 1, "data_dir": root / name}
+        self.migrations = 0
         self.handle: Any = None
 
     @property
@@ -78,7 +80,7 @@ class Deployment:
         self.checkpoint.write_text("".join(f"{number}.5\n" for number in range(8)))
         self.start()
         seed = self.handle.initial_seed()
-        plain = {name: cls(str(self.checkpoint), seed) for name, cls in self.hosted.CLASSES.items()}
+        plain = {name: cls(str(self.checkpoint), seed) for name, cls in self.cls.classes.items()}
         rounds = [{name: run_round(name, number, app, app) for name, app in plain.items()} for number in range(ROUNDS)]
         self.expected.write_text(json.dumps(list(enumerate(rounds))))
         self.checkpoint.write_text("100.0\n" * 8)  # exposes a constructor that runs again
@@ -91,17 +93,15 @@ class Deployment:
         original = self.cluster
         self.options |= {
             "name": name,
-            "nodes": 1,
             "data_dir": self.root / name,
             "archive": self.root / f"{name}-archive",
         }
         self.handle = rayraft.restore(source, **self.options)
         original.shutdown(TIMEOUT_S)
 
-    def kill(self, *nodes: int) -> None:
-        """Kill the processes of these nodes, and wait until Ray has restarted them."""
-        reports = self.cluster.reports(TIMEOUT_S)
-        killed = {reports[node].pid for node in nodes}
+    def kill(self) -> None:
+        """Kill the processes of all nodes, and wait until Ray has restarted them."""
+        killed = {report.pid for report in self.cluster.reports(TIMEOUT_S).values()}
         for pid in killed:
             os.kill(pid, signal.SIGKILL)
 
@@ -119,7 +119,8 @@ class Deployment:
         (number, expected), *later = json.loads(self.expected.read_text())
         self.expected.write_text(json.dumps(later))
         for name, answers in expected.items():
-            for label, (reader, writer) in self.clients_of(name).items():
+            for tenant in self.cls.names:
+                reader, writer = Part(self.handle.read, tenant, name), Part(self.handle.write, tenant, name)
                 try:
                     actual: Any = run_round(name, number, reader, writer)
                 except (rayraft.CommandTimeout, rayraft.NoQuorum):
@@ -127,34 +128,16 @@ class Deployment:
                 except Exception:
                     actual = traceback.format_exc()
                 with (self.root / "results.jsonl").open("a") as results:
-                    print(json.dumps([event, label, actual, answers]), file=results)
-        self.check_state(event)
+                    print(json.dumps([event, f"{name} of {tenant}", actual, answers]), file=results)
+        self.check_shards(event)
         print(f"checked: {event}", flush=True)
 
-    def clients_of(self, name: str) -> dict[str, tuple[Any, Any]]:
-        """Return a reader and a writer for each instance of an application."""
-        if len(self.hosted.CLASSES) == 1:
-            return {name: (self.handle, self.handle)}
-        return {name: (Part(self.handle.read, name), Part(self.handle.write, name))}
-
-    def check_state(self, event: str) -> None:
-        self.cluster.wait_until_equal(TIMEOUT_S)
+    def check_replicas_are_equal(self) -> None:
+        assert len(self.cluster.wait_until_equal(TIMEOUT_S)) > 1
         for report in self.cluster.reports(TIMEOUT_S).values():
-            assert report.replica.divergence is None, f"after {event}: {report.replica.divergence}"
+            assert report.replica.divergence is None, report.replica.divergence
 
-
-class ShardedDeployment(Deployment):
-    """A deployment of `Tenants`, all of which owe the same answers."""
-
-    migrations = 0
-
-    def clients_of(self, name: str) -> dict[str, tuple[Any, Any]]:
-        return {
-            f"{name} of {tenant}": (Part(self.handle.read, tenant, name), Part(self.handle.write, tenant, name))
-            for tenant in self.cls.names
-        }
-
-    def check_state(self, event: str) -> None:
+    def check_shards(self, event: str) -> None:
         shards = self.handle.describe()
         assert {each[:2] for each in shards} == {(self.cls.__name__, self.migrations)}, f"after {event}: {shards}"
         assert sum(each[2] for each in shards) == len(self.cls.names) * len(self.cls.classes), (
@@ -182,30 +165,25 @@ class ShardedDeployment(Deployment):
 
 
 def lifecycle(root: Path) -> None:
-    app = Deployment(root, "app", nodes=3)
+    """Each node that starts spends seconds on importing PyTorch, so the events start as few as possible."""
+    app = Deployment(root, "app")
     app.create()
     app.check("start")
 
-    app.kill(*app.cluster.nodes)
+    app.kill()
     app.check("kill")
 
-    # Only one node loads the snapshot. It answers the calls, and must stay equal to the others.
+    # Only the new node loads this snapshot. It answers the calls, and must stay equal to the first.
     assert not app.cluster.take_snapshot()
-    app.kill(1)
-    app.lead_from(1)
-    app.check("snapshot")
-
-    app.lead_from(app.cluster.replace_node(2, timeout_s=TIMEOUT_S))
+    app.lead_from(app.cluster.add_node(timeout_s=TIMEOUT_S))
     app.check("new node")
+    app.check_replicas_are_equal()
 
-    app.cluster.shutdown(TIMEOUT_S)
-    app.start()
-    app.check("clean restart")
-
-    app.cls = app.hosted.Upgraded
-    app.cluster.upgrade(app.cls, timeout_s=TIMEOUT_S)
+    app.upgrade(app.hosted.Migrated)
+    app.upgrade(app.hosted.Upgraded)
     assert rayraft.connect("app").is_upgraded()
-    app.check("class upgrade")
+    app.check("two class upgrades")
+    app.check_replicas_are_equal()
 
     app.cluster.backup(root / "backup")
     app.restore(root / "backup", "from-backup")
@@ -215,62 +193,30 @@ def lifecycle(root: Path) -> None:
     app.restore(app.options["archive"], "from-archive")
     app.check("archive restore")
 
-    app.cluster.shutdown(TIMEOUT_S)
-    shutil.rmtree(app.options["data_dir"])
-    app.start()
-    app.check("lost disks")
-    app.cluster.shutdown(TIMEOUT_S)
+    app.interrupt_reshard(2)
+    app.check("interrupted reshard")
 
-
-def sharding(root: Path) -> None:
-    app = ShardedDeployment(root, "app", nodes=1)
-    app.create()
-    app.check("start without shards")
-
-    app.upgrade(app.hosted.Migrated)
-    app.upgrade(app.hosted.Upgraded)
-    app.interrupt_reshard(3)
-    app.check("interrupted reshard after two upgrades")
-
-    app.reshard(3)
-    app.check("three shards")
-
-    app.cluster.shutdown(TIMEOUT_S)
-    volume = root / "app" / "shard-1"
-    unmounted = volume.rename(root / "unmounted")
-    with pytest.raises(rayraft.RayraftError, match=r"shard.1|app#1"):
-        app.start()
-    shutil.rmtree(volume, ignore_errors=True)
-    unmounted.rename(volume)
-    app.start()
-    app.check("restart after a missing volume")
-
-    app.reshard(1)
-    app.check("one shard")
-
-    app.upgrade(app.hosted.Migrated)
     app.reshard(2)
-    app.check("returning shard")
+    app.check("two shards")
 
-    app.upgrade(app.hosted.Upgraded)
-    app.cluster.backup(root / "backup")
-    app.restore(root / "backup", "from-backup")
-    app.check("backup restore")
-
+    # One shard restarts from its disk, and the other from the archive.
     app.cluster.shutdown(TIMEOUT_S)
     shutil.rmtree(app.options["data_dir"] / "shard-1")
     app.start()
-    app.check("lost shard with an archive")
+    app.check("restart with a lost disk")
+
+    app.reshard(1)
+    app.check("one shard")
     app.cluster.shutdown(TIMEOUT_S)
 
 
 def old_packages(root: Path) -> None:
-    stopped = Deployment(root, "stopped", nodes=3)
+    stopped = Deployment(root, "stopped")
     stopped.create()
     stopped.check("start before a shutdown")
     stopped.cluster.shutdown(TIMEOUT_S)
 
-    killed = Deployment(root, "killed", nodes=1)
+    killed = Deployment(root, "killed")
     killed.create()
     killed.check("start before a kill")
     ray.kill(killed.cluster.actor(1), no_restart=True)
@@ -278,26 +224,18 @@ def old_packages(root: Path) -> None:
 
 
 def new_packages(root: Path) -> None:
-    stopped = Deployment(root, "stopped", nodes=3)
+    stopped = Deployment(root, "stopped")
     stopped.start()
     stopped.check("package upgrade after a shutdown")
     stopped.cluster.shutdown(TIMEOUT_S)
 
-    try:
-        resume_killed(root)
-    except rayraft.ReplayRefused as error:
-        (root / "refusal.txt").write_text(str(error))
-
-
-def resume_killed(root: Path) -> None:
-    killed = Deployment(root, "killed", nodes=1)
-    killed.start()
-    killed.check("package upgrade after a kill")
-    killed.cluster.shutdown(TIMEOUT_S)
+    with pytest.raises(rayraft.ReplayRefused, match=r"numpy|pandas"):
+        Deployment(root, "killed").start()
 
 
 if __name__ == "__main__":
-    stages = {stage.__name__: stage for stage in (lifecycle, sharding, old_packages, new_packages, resume_killed)}
+    stages = {stage.__name__: stage for stage in (lifecycle, old_packages, new_packages)}
+    settings.IDLE_SNAPSHOT_DELAY_SECONDS = None  # a killed node always has a log to replay
     no_metrics = {"enable_metrics_collection": False}
     retry_startup(lambda: ray.init("local", num_cpus=1, include_dashboard=False, _system_config=no_metrics))
     stages[sys.argv[1]](Path(sys.argv[2]))

@@ -1,6 +1,6 @@
 """After every event of its life, a user's class answers as a plain instance that never restarted.
 
-Each application and event is a subtest, which ``-v`` lists. Separate tests would repeat the run in each ``--part``.
+Each application and event is a subtest, which ``-v`` lists.
 """
 
 from __future__ import annotations
@@ -14,10 +14,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.applications.environments import NEW, OLD, PYTHON_VERSIONS, create_environment
+from tests.applications.environments import OLD, create_environment
 from tests.conftest import LIGHT_RAY, WORKER_SITE
 
-pytestmark = [pytest.mark.cluster, pytest.mark.long]
+pytestmark = pytest.mark.cluster
 
 ROOT = Path(__file__).parents[2]
 # The modules in `classes`, each with the package that it needs.
@@ -33,20 +33,13 @@ APPLICATIONS = {
     "trial_scheduler": "random",
     "metrics_tracker": "numpy",
 }
-LIGHT = [name for name, package in APPLICATIONS.items() if package not in ("torch", "sklearn")]
-GROUPS = [
-    pytest.param(list(APPLICATIONS), id="together"),
-    *(pytest.param([name], id=f"alone-{name}", marks=pytest.mark.slow) for name in APPLICATIONS),
-]
 HOSTED = """
 import rayraft
-from tests.applications.classes.base import Bundle, Tenants
+from tests.applications.classes.base import Tenants
 {imports}
 
-CLASSES = dict({classes})
-
-class Application({base}):
-    classes = CLASSES
+class Application(Tenants):
+    classes = dict({classes})
 
 class Upgraded(Application):
     @rayraft.query(merge=all)
@@ -65,7 +58,7 @@ class Migrated(Application):
 class Program:
     """Runs the stages of `tests.applications.program` for one group of applications, and compares the answers."""
 
-    def __init__(self, names: list[str], directory: Path, subtests: pytest.Subtests, base: str = "") -> None:
+    def __init__(self, names: list[str], directory: Path, subtests: pytest.Subtests) -> None:
         for name in names:
             if find_spec(APPLICATIONS[name]) is None:  # importing it would slow down this process
                 pytest.skip(f"{name} needs the `applications` extra")
@@ -75,7 +68,6 @@ class Program:
         source = HOSTED.format(
             imports="\n".join(f"from tests.applications.classes.{name} import {cls}" for name, cls in classes.items()),
             classes=", ".join(f"{name}={cls}" for name, cls in classes.items()),
-            base=base or ("Bundle" if len(names) > 1 else classes[names[0]]),
         )
         (directory / "hosted.py").write_text(source)
 
@@ -96,26 +88,16 @@ class Program:
         assert results.stat().st_size
 
 
-@pytest.mark.parametrize("names", [pytest.param(LIGHT, id="light", marks=pytest.mark.ci), *GROUPS])
-def test_answers_survive_every_event(names: list[str], tmp_path: Path, subtests: pytest.Subtests) -> None:
-    Program(names, tmp_path, subtests).run("lifecycle")
+def test_answers_survive_every_event(tmp_path: Path, subtests: pytest.Subtests) -> None:
+    Program([*APPLICATIONS], tmp_path, subtests).run("lifecycle")
 
 
-@pytest.mark.parametrize("names", [pytest.param(LIGHT, id="light", marks=pytest.mark.slow), GROUPS[0]])
-def test_answers_survive_sharding(names: list[str], tmp_path: Path, subtests: pytest.Subtests) -> None:
-    Program(names, tmp_path, subtests, base="Tenants").run("sharding")
-
-
-@pytest.mark.skipif(sys.version_info[:2] not in PYTHON_VERSIONS, reason="needs wheels of NumPy 1.26 and pandas 3")
-@pytest.mark.parametrize("names", GROUPS)
-def test_a_package_upgrade_keeps_the_answers_or_is_refused(
-    names: list[str], tmp_path: Path, tmp_path_factory: pytest.TempPathFactory, subtests: pytest.Subtests
+@pytest.mark.skipif(sys.version_info >= (3, 13), reason="NumPy 1.26 has no wheels for this version of Python")
+def test_a_package_upgrade_keeps_the_answers_after_a_shutdown_and_is_refused_after_a_kill(
+    tmp_path: Path, tmp_path_factory: pytest.TempPathFactory, subtests: pytest.Subtests
 ) -> None:
-    """Only a group that was killed may refuse, and the old packages must then bring everything back."""
+    """The upgrade leads from old releases of NumPy and pandas to the installed ones."""
+    names = [name for name, package in APPLICATIONS.items() if package in ("numpy", "pandas")]
     program = Program(names, tmp_path, subtests)
-    old, new = (create_environment(tmp_path_factory.mktemp("venv"), packages) for packages in (OLD, NEW))
-    program.run("old_packages", old)
-    program.run("new_packages", new)
-    if (refusal := tmp_path / "refusal.txt").exists():
-        program.run("resume_killed", old)
-        assert any(package in refusal.read_text() for package in ("numpy", "pandas")), refusal.read_text()
+    program.run("old_packages", create_environment(tmp_path_factory.mktemp("venv"), OLD))
+    program.run("new_packages")

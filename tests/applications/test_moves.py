@@ -20,7 +20,7 @@ from tests.machine.shards import Shards
 from tests.machine.support import ask, run
 from tests.sharding.upgrade_support import execute_on, new_class, shard_class
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.long
 
 
 def execute(shards: Shards, operation: Any) -> Any:

@@ -1,4 +1,4 @@
-"""The base class of the applications, and classes that host several of them."""
+"""The base class of the applications, and the class that hosts them."""
 
 import secrets
 
@@ -16,27 +16,12 @@ class Seeded:
         return self.seed
 
 
-class Bundle(Seeded):
-    """Lets applications share node processes, whose start is most of a test's cost."""
-
-    classes: dict
-
-    def __init__(self, checkpoint, seed=None):
-        super().__init__(seed)
-        self.parts = {name: cls(checkpoint, self.seed) for name, cls in self.classes.items()}
-
-    @rayraft.command
-    def write(self, part, method, *args):
-        return getattr(self.parts[part], method)(*args)
-
-    @rayraft.query
-    def read(self, part, method, *args):
-        return getattr(self.parts[part], method)(*args)
-
-
 @rayraft.by_key("parts")
 class Tenants(Seeded):
-    """Gives the applications a key: each tenant has its own instances, which move between shards with it."""
+    """Lets the applications share node processes, whose start is most of a test's cost.
+
+    It also gives them a key: each tenant has its own instances, which move between shards with it.
+    """
 
     classes: dict
     names = "maps", "search", "ads"  # the first stays in shard 0, and the last moves in every reshard
