@@ -8,7 +8,7 @@ import logging
 import sys
 import weakref
 from asyncio import _get_running_loop as running_loop
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import CancelledError
 from contextlib import suppress
 from datetime import datetime
@@ -56,7 +56,7 @@ from rayraft.coordination.replay.code import (
     pack_code_as_source,
 )
 from rayraft.coordination.replay.execution import RunExecution
-from rayraft.coordination.replay.identity import NO_RECEIVER, Receiver, call_hash, stable_content
+from rayraft.coordination.replay.identity import NO_RECEIVER, WITH_ENUM_NAMES, Receiver, call_hash, stable_content
 from rayraft.coordination.replay.results import StepResult
 from rayraft.coordination.replay.runtime import backend_for, workflow_runtime
 from rayraft.coordination.replay.worker import ContinueAsNew, acquire_run, execute_run
@@ -470,12 +470,13 @@ class Flow(Primitive):
             signature, False, self._timeout, submitter, self._is_detached, code.modules.digest, is_cleanup=is_cleanup
         )
         response = UNSIGNED if data and not features_of(group).lifecycle else None
+        older_hashes = self._older_hashes(signature)
         while True:
             if response == NO_MODULES:
                 submission = submission._replace(sources=code.modules.sources)
             elif response == UNSIGNED and (yield from self._may_replace_code(signature, keep=keep)):
                 submission = submission._replace(compared=True)
-            elif response == CONFLICT and submission.signature == signature != (older := self._older_hash(signature)):
+            elif response == CONFLICT and (older := next(older_hashes, None)):
                 submission = submission._replace(signature=older)
             elif response == CONFLICT and (yield from self._has_equal_arguments()):
                 submission = submission._replace(signature=b"", compared=True)
@@ -489,11 +490,12 @@ class Flow(Primitive):
             if response not in (NO_MODULES, UNSIGNED, CONFLICT):
                 return response
 
-    def _older_hash(self, signature: bytes) -> bytes:
-        """Return ``signature`` as earlier versions stored it, with arrays and frames hashed as they are pickled."""
-        if self._function is None or hash_run_arguments(self._function) != signature:
-            return signature
-        return call_hash("", *_run_arguments(self._function)).hash
+    def _older_hashes(self, signature: bytes) -> Iterator[bytes]:
+        """Yield the other forms of ``signature``. Earlier versions hashed arrays, frames and enums as they pickle."""
+        if self._function is not None and hash_run_arguments(self._function) == signature:
+            arguments = _run_arguments(self._function)
+            with_names = [call_hash("", *arguments, convert=convert).hash for convert in WITH_ENUM_NAMES]
+            yield from sorted({call_hash("", *arguments).hash, *with_names} - {signature})
 
     def _may_replace_code(self, signature: bytes, *, keep: bool) -> WaitGenerator[bool]:
         """Return whether a run stored without an argument hash may get this code, by comparing its arguments."""

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple, TypeAlias
 
 import cloudpickle
 
+from rayraft.machine.digest_enums import is_default_pickled_enum
 from rayraft.machine.digest_graph import DIGEST_SIZE, Graph, Vertex
 from rayraft.machine.digest_tensors import tensor_content
 from rayraft.machine.recursion import with_deep_stack
@@ -215,7 +216,7 @@ def _hash_object(hasher: Any, value: Any, walk: _Walk) -> None:
         _hash_value(hasher, _RawBytes(tensor[1]), walk)
         return
     try:
-        reduced = _reduce_without_copy(value)
+        reduced = (type(value), (value._value_,)) if is_default_pickled_enum(value) else _reduce_without_copy(value)
     except Exception:
         hasher.update(cloudpickle.dumps(value))
         return

@@ -8,10 +8,12 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
+from enum import Enum
 from typing import Any
 
 from rayraft.machine.class_cache import cache_per_class
 from rayraft.machine.digest import DIGEST_HOOK, digest_of
+from rayraft.machine.digest_enums import enum_by_name
 
 _X87_MANTISSA_BITS, _X87_BYTES = 63, 10  # the rest of a long double on x86 is padding
 
@@ -28,12 +30,18 @@ def content_of(value: Any) -> Any:
     return value if convert is None or hasattr(kind, DIGEST_HOOK) else convert(value)
 
 
-class ContentTracker:
-    """A `content_of` that records whether it has replaced anything."""
+def content_with_enum_names(value: Any) -> Any:
+    """The `content_of` of rayraft 1.1.0 on a Python that pickles enums by name."""
+    return content_of(enum_by_name(value))
 
-    has_replaced = False
+
+class ContentTracker:
+    """A `content_of` that records whether it has replaced anything, and whether it has seen an enum member."""
+
+    has_replaced = has_enums = False
 
     def __call__(self, value: Any) -> Any:
+        self.has_enums |= issubclass(type(value), Enum)
         content = content_of(value)
         self.has_replaced |= content is not value
         return content

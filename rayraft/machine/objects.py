@@ -726,14 +726,14 @@ class ObjectMachine:
     def attribute_digests(self) -> dict[str, bytes]:
         return attribute_digests(getattr(self.cls, DIGEST_HOOK, object_state)(self._object))
 
-    def digest(self, stand_in: Callable[[Any], Any] = content_of) -> bytes:
+    def digest(self, stand_in: Callable[[Any], Any] | None = None) -> bytes:
         """Return a hash of the state. Logs contain these, and those of rayraft's own classes must never change."""
         with self._reading_state():
             self.rows.raise_fault()
             state = None if self.is_blank else getattr(self.cls, DIGEST_HOOK, object_state)(self._object)
             used = self.services.summary()
             hashed = (*self._last_upgrade, *used, state) if self.version or used else state
-            return digest_of(hashed, None if self.guard is None else stand_in)
+            return digest_of(hashed, stand_in or (None if self.guard is None else content_of))
 
 
 def _rejection_reason(error: BaseException) -> str:

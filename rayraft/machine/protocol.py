@@ -138,7 +138,7 @@ class StateMachine(Protocol):
         """Unequal digests prove a difference only if their tags are equal (`rayraft.machine.digest_tags`)."""
 
     def tagged_digest(self) -> bytes:
-        """Return `digest` and one more byte, which is 1 if the hash would be the same under every tag."""
+        """Return `digest` and one more byte: `IS_PORTABLE` if the hash is the same under every tag, or `HAS_ENUMS`."""
 
     def object_digest(self) -> bytes:
         """Return a hash of the object alone, which a group restored from a backup shares."""

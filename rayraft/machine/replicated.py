@@ -15,7 +15,7 @@ from rayraft.machine.archive_state import ArchiveState, Attach, decode_control
 from rayraft.machine.calls import encode_call, encode_tracebacks, view_if_large
 from rayraft.machine.code.modules import DISK_KEYVALUE_MODULE, KEYVALUE_MODULE
 from rayraft.machine.code.packages import InstalledPackages, UsedPackages
-from rayraft.machine.digest_tags import FOREIGN_ROWS, TaggedContent, tag_of
+from rayraft.machine.digest_tags import FOREIGN_ROWS, TaggedContent, UnchangedContent, has_foreign_rows, tag_of
 from rayraft.machine.fragments import Reassembly
 from rayraft.machine.moment import APPLY_CONTEXT
 from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
@@ -257,7 +257,7 @@ class ReplicatedMachine:
         APPLY_CONTEXT.time = self.sessions.time
         self.machine.restore(stream)
         self._start_recording()
-        self._has_foreign_rows = saved.digest_tag != tag_of(self.environment) and self.rows.has_package_objects
+        self._has_foreign_rows = has_foreign_rows(self.rows, saved.digest_tag, self.environment)
         self.machine.reject_calls(self.archive.fenced)
 
     def trial_load(self, stream: BinaryIO) -> None:
@@ -281,11 +281,14 @@ class ReplicatedMachine:
         return tag + FOREIGN_ROWS if tag and self._has_foreign_rows else tag
 
     def object_digest(self) -> bytes:
-        return self.machine.digest(TaggedContent(tag)) if (tag := self.digest_tag) else self.machine.digest()
+        return self.machine.digest(self._content()) if self.digest_tag else self.machine.digest()
 
     def tagged_digest(self) -> bytes:
-        content = TaggedContent(self.digest_tag)
-        return self._with_sessions(self.machine.digest(content)) + bytes([content.is_portable])
+        content = self._content()
+        return self._with_sessions(self.machine.digest(content)) + bytes([content.flags])
+
+    def _content(self) -> UnchangedContent:
+        return UnchangedContent() if self.machine.guard is None else TaggedContent(self.digest_tag)
 
     def digest(self) -> bytes:
         """Return a hash of the state and the sessions, both of which are replicated."""

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field, replace
 import msgspec
 
 from rayraft.machine.determinism import Evidence
-from rayraft.machine.digest_tags import UNTAGGED
+from rayraft.machine.digest_tags import ENUMS_TAG, HAS_ENUMS, IS_PORTABLE, UNTAGGED
 from rayraft.machine.protocol import StateMachine
 from rayraft.machine.query_guard import CHECKS_AFTER_DIVERGENCE
 from rayraft.raft.quorum import UNBOUNDED_INDEX, majority
@@ -211,8 +211,7 @@ class DivergenceCheck:
             self._digested_index, pauses = self.latest_digest_index, self._apply_pause.pause_count
             if tag := self._machine.digest_tag:
                 self._comparison.tags[self._raft.id] = tag
-            compute = self._machine.tagged_digest if tag else self._machine.digest
-            self.digester.start(compute, self._apply_pause.at(self._digested_index))
+            self.digester.start(self._machine.tagged_digest, self._apply_pause.at(self._digested_index))
             self._paused_for_last_digest = self._apply_pause.pause_count > pauses
 
     def _poll_digester(self) -> None:
@@ -229,8 +228,11 @@ class DivergenceCheck:
         self._counters.digests += bool(digest)
         newest = self._comparison
         if index == newest.index:
-            if digest and self._raft.id in newest.tags:
-                digest, newest.is_portable = digest[:-1], bool(digest[-1])
+            if digest:
+                digest, flags = digest[:-1], digest[-1]
+                newest.is_portable = bool(flags & IS_PORTABLE)
+                if flags & HAS_ENUMS:
+                    newest.tags.setdefault(self._raft.id, ENUMS_TAG)
             newest.digests[self._raft.id] = digest or None
             waiting, newest.early_verdict = newest.early_verdict, None
             if waiting is not None:

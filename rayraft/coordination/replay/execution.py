@@ -43,6 +43,7 @@ from rayraft.coordination.replay.history import (
 from rayraft.coordination.replay.holdings import RunHoldings
 from rayraft.coordination.replay.identity import (
     NO_RECEIVER,
+    WITH_ENUM_NAMES,
     CallHash,
     ImplicitStepInputs,
     LegacyStepKeys,
@@ -127,7 +128,7 @@ class RunExecution(Holding):
         self.stop_exception: StopExecution | None = None
         self.backend = backend_for(mailbox.coordinator)
         self._inbox: Inbox | None = None
-        self._has_warned_of_size = False
+        self._has_warned_of_size = self._has_hashed_enums = False
         super().__init__(mailbox, ticket, None, uptime())
         self.fence = f"{self.coordinator.name}/flow/{name}:{token}"
 
@@ -363,6 +364,14 @@ class RunExecution(Holding):
             as_pickled = call_hash(name + receiver.as_pickled, args, kwargs, visit, lists)
             if as_pickled.hash in self.history.loaded_hashes:
                 return as_pickled
+        self._has_hashed_enums |= tracker.has_enums  # the tracker does not see the items that ``lists`` has cached
+        may_have_names = self.history.unreplayed_keys and (self._has_hashed_enums or receiver.with_enum_names)
+        if may_have_names and hashed.hash not in self.history.loaded_hashes:
+            identities = receiver.with_enum_names or (receiver.by_content, receiver.as_pickled)
+            for identity, convert in zip(identities, WITH_ENUM_NAMES, strict=True):
+                older = call_hash(name + identity, args, kwargs, convert=convert).hash
+                if older in self.history.loaded_hashes:
+                    return hashed._replace(hash=older)
         return hashed
 
     def _check_history_size(self, call: str) -> None:

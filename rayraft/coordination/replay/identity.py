@@ -23,10 +23,13 @@ from rayraft.coordination.replay.results import StepResult
 from rayraft.coordination.replay.runtime import workflow_runtime
 from rayraft.machine.arguments import PLAIN_TYPES
 from rayraft.machine.digest import DIGEST_HOOK, digest_of
-from rayraft.machine.digest_content import ContentTracker, content_of
+from rayraft.machine.digest_content import ContentTracker, content_of, content_with_enum_names
+from rayraft.machine.digest_enums import enum_by_name
 
 Convert = Callable[[Any], Any]  # returns what to hash in place of an object
 HASH_BYTES: Final = 8
+# How 1.1.0 and the versions before it hashed calls on a Python that pickles enums by name.
+WITH_ENUM_NAMES: Final[tuple[Convert, ...]] = content_with_enum_names, enum_by_name
 _repr = Repr()
 _repr.maxother = _repr.maxstring = 40
 
@@ -41,11 +44,13 @@ class Receiver(NamedTuple):
 
     by_content: str = ""
     as_pickled: str = ""
+    with_enum_names: tuple[str, ...] = ()  # for each of `WITH_ENUM_NAMES`, if the object holds enum members
 
     @classmethod
     def of(cls, identify: Callable[[Convert], str]) -> Receiver:
         by_content = identify(tracker := ContentTracker())
-        return cls(by_content, identify(_unchanged) if tracker.has_replaced else by_content)
+        as_pickled = identify(_unchanged) if tracker.has_replaced else by_content
+        return cls(by_content, as_pickled, tuple(map(identify, WITH_ENUM_NAMES)) if tracker.has_enums else ())
 
 
 NO_RECEIVER: Final = Receiver()

@@ -200,6 +200,10 @@ class RowStore:
         """Whether any table holds instances of classes from installed packages."""
         return any(getattr(user, "has_package_objects", False) for user in list(self._table_users))
 
+    def may_have_enum_names(self) -> bool:
+        """Return whether any table may have a row whose enum members were hashed by name."""
+        return any(getattr(user, "may_have_enum_names", bool)() for user in list(self._table_users))
+
     def drop_unused_tables(self) -> None:
         """Delete the rows of DiskDicts that no longer exist. Call this between commands. Raises a StorageError."""
         used, unused = set(self._table_users.values()), set[int]()

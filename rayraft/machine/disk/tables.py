@@ -7,12 +7,14 @@ import threading
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from enum import Enum
 from functools import partial
 from typing import Any, NamedTuple, Protocol
 
 from sortedcontainers import SortedDict
 
 from rayraft.errors import BadCall
+from rayraft.machine.digest_enums import may_have_enum_names
 from rayraft.machine.disk.keys import decode_key
 from rayraft.machine.disk.rows import TABLE_PREFIX_BYTES, RowStore, table_prefix
 from rayraft.machine.disk.values import (
@@ -29,6 +31,7 @@ from rayraft.machine.disk.values import (
 
 MISSING: Any = object()
 FIRST_PAGE_ROWS, MAX_PAGE_ROWS = 2, 1024
+MAX_SEARCHED_ROWS, MAX_SEARCHED_BYTES = 1_000_000, 256 << 20  # these bound the delay of a node's start
 _HASH_MODULUS = 1 << 8 * HASH_BYTES
 _READ_ONLY_MESSAGE = "a query cannot change a DiskDict, because it runs on only one node: mark it with @rayraft.command"
 
@@ -188,6 +191,28 @@ class StoredTable:
     def has_package_objects(self) -> bool:
         return any(map(is_package_class, self._classes))
 
+    @property
+    def has_enums(self) -> bool:
+        return any(issubclass(cls, Enum) for cls in self._classes)
+
+    @property
+    def has_version_dependent_hashes(self) -> bool:
+        """Whether other packages or an earlier rayraft may hash the same rows differently."""
+        return self.has_package_objects or self.has_enums
+
+    def may_have_enum_names(self) -> bool:
+        """Search for a row that was pickled, and so perhaps hashed, with enum names. Assume one in a large table."""
+        if not self.has_enums:
+            return False
+        if self.length > MAX_SEARCHED_ROWS:
+            return True
+        searched = 0
+        for _, record in self.records(b""):
+            searched += len(record)
+            if searched > MAX_SEARCHED_BYTES or may_have_enum_names(record):
+                return True
+        return False
+
     def contains(self, key: bytes) -> bool:
         return self._rows.get(self._prefix + key) is not None
 
@@ -304,8 +329,8 @@ class StoredTable:
         self._rows.put_many(records, old)
 
     def _has_same_content(self, row_key: bytes, record: bytes, old: bytes | None) -> bool:
-        """Return whether two hashes differ only because ``old`` was written with other packages."""
-        if old is None or not self.has_package_objects:
+        """Return whether two hashes differ only because ``old`` was written with other versions."""
+        if old is None or not self.has_version_dependent_hashes:
             return False
         try:
             rehashed = encode_record(row_key[TABLE_PREFIX_BYTES:], decode_record(old, self._classes), [])

@@ -57,8 +57,8 @@ from rayraft.machine.sharding.moves.strays import (
     MAX_INITIAL_ROWS,
     StrayWatch,
     StrayWrite,
+    is_initial_row,
     is_resolved,
-    row_digest,
 )
 from rayraft.machine.shards import Shard
 
@@ -215,7 +215,11 @@ class Mover:
         rows = self._view({NO_SLOT, *unowned} - (shard.move.slots if shard.move else set())).keys(MAX_INITIAL_ROWS + 1)
         initial = set(self._initial_rows() if rows else ())
         for name, key in rows:
-            if slot_for_row(key) == NO_SLOT or not initial or row_digest(name, getattr(obj, name), key) not in initial:
+            if (
+                slot_for_row(key) == NO_SLOT
+                or not initial
+                or not is_initial_row(name, getattr(obj, name), key, initial)
+            ):
                 return Readiness(True, self._stray_reason(), self._misplaced_reason(name, key))
         expendable = [(slot_for_row(key), cloudpickle.dumps((name, key))) for name, key in rows]
         return Readiness(True, self._stray_reason(), "", expendable)

@@ -15,7 +15,8 @@ from operator import is_
 from typing import Any, NamedTuple
 
 from rayraft.errors import BadCall
-from rayraft.machine.digest_content import content_digest
+from rayraft.machine.digest import digest_of
+from rayraft.machine.digest_content import content_of, content_with_enum_names
 from rayraft.machine.disk.disk_dict import DiskDict, stored_table_of
 from rayraft.machine.disk.keys import decode_key
 from rayraft.machine.disk.rows import TABLE_PREFIX_BYTES, RowStore
@@ -208,8 +209,13 @@ def initial_row_digests(obj: Any) -> list[bytes]:
     return digests
 
 
-def row_digest(name: str, container: Any, key: Any) -> bytes:
-    return content_digest((name, key, b"" if isinstance(container, set) else content_digest(container[key])))
+def row_digest(name: str, container: Any, key: Any, stand_in: Callable[[Any], Any] = content_of) -> bytes:
+    return digest_of((name, key, b"" if isinstance(container, set) else digest_of(container[key], stand_in)), stand_in)
+
+
+def is_initial_row(name: str, container: Any, key: Any, initial: set[bytes]) -> bool:
+    """Return whether a row is among the `initial_row_digests`, which an earlier version may have stored."""
+    return any(row_digest(name, container, key, each) in initial for each in (content_of, content_with_enum_names))
 
 
 def is_resolved(stray: StrayWrite, obj: Any, routes: Mapping[str, Route]) -> bool:
