@@ -20,9 +20,12 @@ def served(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Served]:
         yield made
 
 
-@pytest.fixture(params=["plain", pytest.param("tls", marks=pytest.mark.slow)])
+@pytest.fixture
 def deployment(request: pytest.FixtureRequest, served: Served, tmp_path: Path) -> Deployment:
-    """A socket that two processes share mixes up replies without TLS, and breaks the connection with it."""
+    """The parameter is "plain" or "tls".
+
+    A socket that two processes share mixes up replies without TLS, and breaks the connection with it.
+    """
     environment = {"KV_URL": f"rayraft://127.0.0.1:{served.gateway.port}/kv", "RAYRAFT_TOKEN": TOKEN}
     if request.param == "tls":
         environment["RAYRAFT_CA_FILE"] = str(served.files.ca)

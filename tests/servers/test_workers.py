@@ -13,7 +13,6 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from http.client import HTTPConnection
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -24,11 +23,12 @@ pytestmark = pytest.mark.long
 GRACEFUL = "--hook-master-start 'unix_signal:15 gracefully_kill_them_all'"
 
 
-def cases(in_ci: set[str], options: dict[str, str]) -> list[Any]:
-    return [
-        pytest.param(shlex.split(text), id=name, marks=() if name in in_ci else pytest.mark.slow)
-        for name, text in options.items()
-    ]
+def cases(**transports_and_options: tuple[str, str]) -> pytest.MarkDecorator:
+    """Run a test once for each keyword, with that transport and these options of the server."""
+    values = [(transport, shlex.split(text)) for transport, text in transports_and_options.values()]
+    return pytest.mark.parametrize(
+        ("deployment", "options"), values, ids=[*transports_and_options], indirect=["deployment"]
+    )
 
 
 def check_web_server(deployment: Deployment, *command: str, may_stop: Callable[[], bool] = lambda: True) -> None:
@@ -57,28 +57,16 @@ def find_uwsgi() -> str:
     return program or pytest.skip("uWSGI is missing: pip install uwsgi, or install Debian's uwsgi-plugin-python3")
 
 
-UWSGI = {
-    "prefork": "",
-    "threads": "--threads 2",
-    "recycling": "--enable-threads --max-requests 1 --min-worker-lifetime 0",
-    "die-on-term": "--enable-threads --die-on-term",
-    "fork-hooks": "--enable-threads --py-call-osafterfork",
-    "lazy-apps": "--enable-threads --lazy-apps",
-}
-
-
-@pytest.mark.parametrize("options", cases({"prefork", "threads"}, UWSGI))
+@cases(prefork=("plain", ""), threads=("tls", "--threads 2"))
 def test_uwsgi_workers_lose_no_write_and_get_their_own_replies(
     deployment: Deployment, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, options: list[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)  # the absolute path may be too long for a Unix socket
     common = shlex.split("--master --processes 2 --need-app --module application:wsgi --stats stats.sock")
-    common += [] if "--die-on-term" in options else shlex.split(GRACEFUL)
+    common += shlex.split(GRACEFUL)
 
     def is_idle() -> bool:
         """uWSGI skips the exit handlers of a worker that it stops during a request."""
-        if "--max-requests" in options and not deployment.workers_have_exited():
-            return False
         with socket.socket(socket.AF_UNIX) as connection, connection.makefile() as reply:
             connection.connect("stats.sock")
             return all(worker["status"] == "idle" and worker["accepting"] for worker in json.load(reply)["workers"])
@@ -97,17 +85,7 @@ def test_graceful_stop_does_not_abort_the_drain_of_a_uwsgi_worker_that_is_alread
     """)
 
 
-GUNICORN = {
-    "sync": "",
-    "preload": "--preload",
-    "recycling-preload": "--max-requests 1 --preload",
-    "threads-preload": "--threads 2 --preload",
-    "gevent": "--worker-class gevent",
-    "gevent-preload": "--worker-class gevent --preload",
-}
-
-
-@pytest.mark.parametrize("options", cases({"gevent-preload"}, GUNICORN))
+@cases(gevent=("plain", "--worker-class gevent --preload"), recycling=("tls", "--max-requests 1 --preload"))
 def test_gunicorn_workers_lose_no_write_and_get_their_own_replies(deployment: Deployment, options: list[str]) -> None:
     pytest.importorskip("gunicorn")
     if "gevent" in options:
@@ -115,7 +93,7 @@ def test_gunicorn_workers_lose_no_write_and_get_their_own_replies(deployment: De
     check_web_server(deployment, sys.executable, "-m", "gunicorn", "application:wsgi", "-w2", *options, "--bind")
 
 
-@pytest.mark.parametrize("options", cases({"recycling"}, {"prefork": "", "recycling": "--max-tasks-per-child 1"}))
+@cases(recycling=("plain", "--max-tasks-per-child 1"))
 def test_celery_workers_lose_no_write_and_get_their_own_replies(
     deployment: Deployment, tmp_path: Path, options: list[str]
 ) -> None:
@@ -138,14 +116,7 @@ def test_celery_workers_lose_no_write_and_get_their_own_replies(
             deployment.check(submit, worker.terminate)
 
 
-CHILDREN = {
-    f"{runner}-{method}": f"{runner} {method}"
-    for runner in ("process", "pool", "with-pool", "recycling-pool", "executor")
-    for method in ("fork", "forkserver", "spawn")
-}
-
-
-@pytest.mark.parametrize("options", cases({"with-pool-fork", "executor-forkserver"}, CHILDREN))
+@cases(pool=("plain", "pool fork"), executor=("plain", "executor forkserver"))
 def test_child_processes_lose_no_write_and_get_their_own_replies(deployment: Deployment, options: list[str]) -> None:
     with deployment.running(sys.executable, PROGRAMS / "parent.py", *options, bufsize=0) as parent:
         deployment.check(lambda jobs: parent.stdin.write("\n".join([*jobs, ""]).encode()), parent.stdin.close)

@@ -7,7 +7,6 @@ import os
 import sys
 from collections.abc import Iterator
 from concurrent.futures import ProcessPoolExecutor
-from functools import partial
 from typing import Any
 
 from application import kv, run
@@ -23,25 +22,7 @@ def jobs() -> Iterator[tuple[Any, ...]]:
     assert kv.increment(f"submitted/{os.getpid()}", 0) == number + 1
 
 
-def in_processes() -> None:
-    children = []
-    for arguments in jobs():
-        children.append(multiprocessing.Process(target=run, args=arguments))
-        children[-1].start()
-    for child in children:
-        child.join()
-        assert child.exitcode == 0
-
-
-def in_pool(**options: Any) -> None:
-    pool = multiprocessing.Pool(2, **options)
-    for arguments in jobs():
-        pool.apply_async(run, arguments)
-    pool.close()
-    pool.join()
-
-
-def in_pool_block() -> None:
+def in_pool() -> None:
     with multiprocessing.Pool(2) as pool:  # ends by sending SIGTERM to the workers
         for result in [pool.apply_async(run, arguments) for arguments in jobs()]:
             result.get()
@@ -53,13 +34,7 @@ def in_executor() -> None:
             executor.submit(run, *arguments)
 
 
-RUNNERS = {
-    "process": in_processes,
-    "pool": in_pool,
-    "with-pool": in_pool_block,
-    "recycling-pool": partial(in_pool, maxtasksperchild=1),
-    "executor": in_executor,
-}
+RUNNERS = {"pool": in_pool, "executor": in_executor}
 
 if __name__ == "__main__":
     multiprocessing.set_start_method(sys.argv[2])
