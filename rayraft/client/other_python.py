@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final, NoReturn
 
-from rayraft.errors import BadCall, Unreadable
+from rayraft.errors import BadCall, CommandFailed, Unreadable
 from rayraft.machine.calls import (
     FENCED_CALL_METHOD,
     REJECTED_CALL,
