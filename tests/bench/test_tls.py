@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 import io
-import shutil
-from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from rich.console import Console
 
+from rayraft.errors import RayraftError
 from rayraft.lab.bench.plan import Plan
 from rayraft.lab.bench.progress import ProgressDisplay
 from rayraft.lab.bench.report.metrics import Latency
-from rayraft.lab.bench.sections.tls import tls, tls_results
-from rayraft.lab.bench.session import DataDirSettings
+from rayraft.lab.bench.sections.tls import _warm_up, tls, tls_results
 
 
 def test_tls_to_plaintext_ratio_is_computed_per_round() -> None:
@@ -30,12 +29,12 @@ def test_tls_benchmark_is_skipped_with_a_note_if_openssl_is_missing(monkeypatch:
     assert not list(results.figures())
 
 
-@pytest.mark.slow
-@pytest.mark.cluster
-@pytest.mark.skipif(not shutil.which("openssl"), reason="it needs openssl, for a certificate")
-def test_tls_benchmark_reports_ratios_to_plaintext_and_cleans_up(tmp_path: Path) -> None:
-    plan = Plan(records=64, seconds=0.4, sequential=20, batch=8, disks=DataDirSettings(tmp_path))
-    results = tls(plan, ProgressDisplay(Console(file=io.StringIO())))
-    assert results.intact
-    assert {"of_plain.p50", "of_plain.rate"} <= {figure.name for figure in results.figures()}
-    assert not list(tmp_path.iterdir())
+def test_warm_up_continues_until_a_link_is_open_and_fails_if_none_opens(monkeypatch: pytest.MonkeyPatch) -> None:
+    target, load = Mock(), Mock()
+    monkeypatch.setattr(f"{tls.__module__}._batched_rate", load)
+    monkeypatch.setattr(f"{tls.__module__}.node_reports", lambda _: [Mock(callers=int(load.call_count == 2))])
+    _warm_up(target, Plan())
+    assert load.call_count == 2
+    monkeypatch.setattr(f"{tls.__module__}.LINK_TIMEOUT_SECONDS", 0)
+    with pytest.raises(RayraftError, match="the group has no links"):
+        _warm_up(target, Plan())

@@ -37,12 +37,14 @@ from rayraft.lab.bench.report.results import Results, Row
 from rayraft.lab.bench.scratch import scratch_directory
 from rayraft.lab.bench.session import bench_session, node_reports
 from rayraft.ray.offers import TLS_FILE_VARIABLES
+from rayraft.ray.operate.deadlines import poll
 
 T = TypeVar("T")
 TITLE: Final = "TLS links compared with plain links"
 SIDES: Final = {"plain": "plain links", "tls": "TLS links"}  # metric prefix: display name
 LATENCY_ROUNDS: Final = 20
 MIN_THROUGHPUT_ROUNDS: Final = 4
+LINK_TIMEOUT_SECONDS: Final = 30.0
 
 
 def tls(plan: Plan, stage: ProgressDisplay) -> Results:
@@ -142,9 +144,11 @@ def serve(descriptor: int) -> None:
 
 
 def _warm_up(target: GroupUnderTest, plan: Plan) -> None:
-    _batched_rate(target, replace(plan, seconds=max(plan.warmup, min(1.0, plan.seconds))))
-    if not any(report.callers for report in node_reports(target.handle)):
-        raise RayraftError("the group has no links, so there is nothing to compare: see the nodes' logs")
+    for _attempt in poll(LINK_TIMEOUT_SECONDS):  # on a busy machine, a short warm-up can end before the handshake
+        _batched_rate(target, replace(plan, seconds=max(plan.warmup, min(1.0, plan.seconds))))
+        if any(report.callers for report in node_reports(target.handle)):
+            return
+    raise RayraftError("the group has no links, so there is nothing to compare: see the nodes' logs")
 
 
 def _describe(target: GroupUnderTest, plan: Plan) -> GroupDescription | None:
