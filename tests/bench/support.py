@@ -7,8 +7,10 @@ import io
 from collections.abc import Callable, Collection, Generator
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
+from types import SimpleNamespace
 from typing import Any
 
+import pytest
 from rich.console import Console
 
 from rayraft.client.trace import STEPS
@@ -50,6 +52,11 @@ from rayraft.machine.steps import FOLLOWER_SPANS
 
 GAPS = FailoverTimes([0.1, 0.3, 0.2], [1.0, 2.0, 3.0], 500)
 FAILOVER = GAPS.results(Verification(keys=10))
+
+
+def hide_etcd(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Sections then measure rayraft alone. Comparing with etcd first compiles its client, which takes a minute."""
+    monkeypatch.setattr("rayraft.lab.bench.peers.etcd_binary.shutil", SimpleNamespace(which=lambda _: None))
 
 
 def named(results: Results) -> dict[str, float]:

@@ -12,6 +12,7 @@ import re
 import shlex
 import subprocess
 import sys
+from collections.abc import Callable
 from pathlib import Path
 from types import ModuleType
 
@@ -23,31 +24,38 @@ from tests.docs.pages import blocks, commands
 
 # They take minutes, never end, or change the machine. `test_commands.py` reads their options.
 NOT_HERE = (
-    *("make", "pip", "git", "cd", "mkdir", "python -m tests", "python tests/"),
+    *("make", "pip", "apt-get", "git", "cd", "mkdir", "python -m tests", "python tests/"),
     *("ray get-auth-token", "ray start --address", "ray stop"),
     *("rayraft demo", "rayraft bench", "rayraft chaos", "rayraft simulate", "rayraft ui"),
     *("kubectl", "sbatch", "ray up", "ray exec", "ray job", "serve run", "KUBERAY_CRDS="),  # see `test_deploy.py`
     *("rayraft gateway", 'rayraft get "rayraft://', "export RAYRAFT_TOKEN", "openssl", "ssh"),  # see tests/gateway/
 )
 TOKEN = Path.home() / ".ray" / "auth_token"  # of the cluster of the tests: a page has another home
+_DEFAULT_SIZE = re.compile(r"^(?!.*nodes=).*rayraft\.(start|restore)\(.*(?=data_dir=)", re.MULTILINE)
 _PRINT = re.compile(r"^(?P<indent> *)print\((?P<what>.*)\)  # (?P<shown>.+)$")
 
 
-def program(page: Path) -> str:
+def program(page: Path, edit: Callable[[str], str] = str, skipped: tuple[str, ...] = NOT_HERE) -> str:
+    """``edit`` rewrites each Python block and each command, and must keep the number of lines."""
     lines = [""] * (len(page.read_text().splitlines()) + 1)
     for block in blocks(page):
         here = block.line - 1
         if block.language == "python" and block.title:
-            lines[here] = f"_session.write({block.title!r}, {block.text!r})"
+            lines[here] = f"_session.write({block.title!r}, {edit(block.text)!r})"
         elif block.language == "python":
-            text = block.text.splitlines()
+            text = edit(block.text).splitlines()
             lines[here : here + len(text)] = [_PRINT.sub(_compared, line) for line in text]
         elif block.language == "console":
             for command in commands(block):
-                if not command.text.startswith(NOT_HERE):
-                    lines[command.line - 1] = f"_session.shell({command.text!r}, {command.output!r})"
+                if not command.text.startswith(skipped):
+                    lines[command.line - 1] = f"_session.shell({edit(command.text)!r}, {command.output!r})"
     lines[0] = "import tests.docs.session as _session"  # the page's own title is there
     return "\n".join(lines) + "\n"
+
+
+def on_one_node(code: str) -> str:
+    """Give each group of the default size one node, because starting the nodes takes most of an example's time."""
+    return _DEFAULT_SIZE.sub(r"\g<0>nodes=1, ", code)
 
 
 def _compared(line: re.Match[str]) -> str:
@@ -57,11 +65,12 @@ def _compared(line: re.Match[str]) -> str:
 begun: list[str] = []  # the page has begun a Ray cluster, in words or by `ray.init`
 
 
-def run(script: Path, patch: pytest.MonkeyPatch) -> None:
-    """Run a page as `python` would, in the folder of ``script``, which is the reader's home.
+def run(script: Path, text: str, patch: pytest.MonkeyPatch) -> None:
+    """Save a program as ``script`` and run it as `python` would. Its folder is the reader's home.
 
     The Ray cluster of the tests stands for the one that the page begins.
     """
+    script.write_text(text)
     begun.clear()
     patch.setattr(ray, "init", lambda *_, **__: begun.append("ray.init"))
     patch.chdir(script.parent)
@@ -73,7 +82,7 @@ def run(script: Path, patch: pytest.MonkeyPatch) -> None:
     patch.setitem(sys.modules, "__main__", main)
     before = set(sys.modules)
     try:
-        exec(compile(script.read_text(), str(script), "exec"), vars(main))
+        exec(compile(text, str(script), "exec"), vars(main))
     finally:
         for name in set(sys.modules) - before:
             if str(getattr(sys.modules[name], "__file__", "")).startswith(str(script.parent)):

@@ -1,48 +1,43 @@
-"""The parts of the clients page that `test_examples.py` cannot run: a notebook's kernel, a gateway and Ray Client."""
+"""The walk-through in docs/getting-started/clients.md works from a script, a notebook and a laptop."""
 
 from __future__ import annotations
 
 import os
 import re
 import shlex
-import socket
 import subprocess
 import sys
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 import ray
 
-import rayraft
 from rayraft.gateway.url import DEFAULT_PORT
 from rayraft.lab.offline import offline_environment
-from rayraft.ray.cluster import shut_down
 from rayraft.ray.names import list_groups
 from tests.docs.pages import ROOT, blocks, commands
-from tests.docs.session import TOKEN
+from tests.docs.session import NOT_HERE, TOKEN, on_one_node, program, run, shell
+from tests.docs.support import free_port
 from tests.ray.client.support import client_server
 
-pytestmark = [pytest.mark.cluster, pytest.mark.long]
-BLOCKS = list(blocks(ROOT / "docs/getting-started/clients.md"))
+PAGE = ROOT / "docs/getting-started/clients.md"
+BLOCKS = list(blocks(PAGE))
 FILES = {block.title: block.text for block in BLOCKS if block.title}
 COMMANDS = [command.text for block in BLOCKS if block.language == "console" for command in commands(block)]
 CELLS = [block.text for block in BLOCKS if not block.title and "rayraft.start(Scores" in block.text]
 
 
 @pytest.fixture
-def head(ray_cluster: None, tmp_path: Path) -> Iterator[dict[str, str]]:
+def head(no_groups: None, tmp_path: Path) -> dict[str, str]:
     """Return the environment of a terminal on the cluster's head, whose home is ``tmp_path``."""
     environment = {name: value for name, value in os.environ.items() if name != "XDG_STATE_HOME"}
-    yield environment | {
+    return environment | {
         **offline_environment(tmp_path),
         "PYTHONPATH": str(ROOT),
         "RAY_ADDRESS": ray.get_runtime_context().gcs_address,
         "RAY_AUTH_MODE": "token",
         "RAY_AUTH_TOKEN_PATH": str(TOKEN),
     }
-    for name in list_groups().keys() & {"stats", "scores"}:
-        shut_down(name)
 
 
 def python(environment: dict[str, str], *arguments: str) -> str:
@@ -52,37 +47,48 @@ def python(environment: dict[str, str], *arguments: str) -> str:
     return done.stdout.strip()
 
 
-def shown(program: str) -> str:
+def shown(code: str) -> str:
     """Return the output that the page shows for a program."""
-    (output,) = re.findall(r"^print\(.*\)  # (.+)$", program, re.MULTILINE)
+    (output,) = re.findall(r"^print\(.*\)  # (.+)$", code, re.MULTILINE)
     return output
 
 
-def test_documented_laptop_examples_connect_through_the_gateway_and_through_ray_client(
-    head: dict[str, str], tmp_path: Path
+def smaller(code: str) -> str:
+    """Only `stats` keeps its three nodes, which the page lists."""
+    return code if 'name="stats"' in code else on_one_node(code).replace("options = {", 'options = {"nodes": 1, ')
+
+
+def test_clients_walk_through_works_from_a_script_a_gateway_and_ray_client(
+    head: dict[str, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Both machines are this one, so the tunnel is left out and free ports replace the default ones."""
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = str(free.getsockname()[1])
-    start, stop = (shlex.split(line)[1:] for line in COMMANDS if line.startswith("rayraft gateway"))
-    (token,) = re.findall(r"^ssh HEAD cat (\S+) > token$", "\n".join(COMMANDS), re.MULTILINE)
+    (shut_down,) = [line for line in COMMANDS if line.startswith("rayraft shutdown")]
     (home := tmp_path / "laptop").mkdir()
     laptop = {name: value for name, value in head.items() if name != "RAY_ADDRESS"} | offline_environment(home)
 
-    assert python(head, "-c", FILES["count.py"]).endswith("run 1")
-    with rayraft.connect("stats") as kv:
-        kv.increment("runs")  # the script's second run
-    python(head, "-m", "rayraft.cli", *start, "--port", port)
+    run(tmp_path / "clients.py", program(PAGE, smaller, (*NOT_HERE, shut_down)), monkeypatch)
+    connect_through_a_gateway(head, laptop)
+    connect_through_ray_client(head, laptop)
+    shell(shut_down, "")
+    assert "stats" not in list_groups()
+
+
+def connect_through_a_gateway(head: dict[str, str], laptop: dict[str, str]) -> None:
+    start, stop = (shlex.split(line)[1:] for line in COMMANDS if line.startswith("rayraft gateway"))
+    (token,) = re.findall(r"^ssh HEAD cat (\S+) > token$", "\n".join(COMMANDS), re.MULTILINE)
+    python(head, "-m", "rayraft.cli", *start, "--port", port := str(free_port()))
     try:
-        (home / "token").write_text((tmp_path / token).read_text())
-        program = FILES["laptop.py"].replace(str(DEFAULT_PORT), port)
-        assert python(laptop, "-c", program) == shown(program)
+        Path(laptop["HOME"], "token").write_text(Path(head["HOME"], token).read_text())
+        code = FILES["laptop.py"].replace(str(DEFAULT_PORT), port)
+        assert python(laptop, "-c", code) == shown(code)
     finally:
         python(head, "-m", "rayraft.cli", *stop, "--port", port)
 
+
+def connect_through_ray_client(head: dict[str, str], laptop: dict[str, str]) -> None:
     with client_server(head["RAY_ADDRESS"]) as port:
-        program = FILES["admin.py"].replace("HEAD:10001", f"127.0.0.1:{port}")
-        assert python(laptop, "-c", program).endswith(shown(program))
+        code = FILES["admin.py"].replace("HEAD:10001", f"127.0.0.1:{port}")
+        assert python(laptop, "-c", code).endswith(shown(code))
 
 
 def test_notebook_state_survives_reruns_edits_and_a_kernel_restart(head: dict[str, str], tmp_path: Path) -> None:
@@ -94,7 +100,7 @@ def test_notebook_state_survives_reruns_edits_and_a_kernel_restart(head: dict[st
         nbclient.NotebookClient(notebook, timeout=120).execute(cwd=str(tmp_path), env=head)
         return ["".join(output.get("text", "") for output in cell.outputs) for cell in notebook.cells]
 
-    define, edit, move = CELLS
+    define, edit, move = map(smaller, CELLS)
     (tmp_path / "scoring.py").write_text(FILES["scoring.py"])
     first, rerun, refused = run_in_new_kernel(define, define, edit.replace("upgrade=True, ", "").split("print")[0])
     assert "1" in first.splitlines()

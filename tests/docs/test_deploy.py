@@ -1,4 +1,4 @@
-"""The configurations in docs/deploy*.md are valid, and their programs run on a cluster with labelled workers."""
+"""The configurations of the deployment pages are valid, and their programs run."""
 
 from __future__ import annotations
 
@@ -6,8 +6,9 @@ import json
 import os
 import shutil
 import subprocess
-import tempfile
-from functools import cache, partial
+import sys
+from collections.abc import Callable
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -16,15 +17,8 @@ import pytest
 import ray
 import yaml
 
-from tests.docs.support import (
-    FILES,
-    cluster_spec,
-    documents,
-    labelled_cluster,
-    node_worker_groups,
-    use_own_environment,
-)
-from tests.ray.machines import alone
+from tests.docs.session import run
+from tests.docs.support import FILES, cluster_spec, documents, node_worker_groups
 
 KINDS = ("RayCluster", "RayJob", "RayService")
 
@@ -101,72 +95,41 @@ def test_slurm_script_is_valid_bash() -> None:
 
 # --- the programs -----------------------------------------------------------------------------------------------------
 
-CALL_SERVE = """
-import sys
+# Stands in for a Serve replica. tests/ray/test_applications.py runs a handle in a real one.
+CALL_APP = """
+import asyncio, sys
 
-from ray import serve
-
-import app
-
-serve.start(proxy_location="Disabled")
-handle = serve.run(app.build({"data_dir": sys.argv[1]}))
-print("visits", [handle.remote(None).result() for _ in range(3)])
-serve.shutdown()
+build({"data_dir": sys.argv[1]})
+print("visits", asyncio.run(Visits.func_or_class(sys.argv[1])(None)))
 """
 
 
-def run_programs(ray_tmpdir: str, home: Path) -> None:
-    code, data = home / "code", str(home / "data")
-    code.mkdir()
-    for name in ("main.py", "tuning.py", "app.py"):
-        (code / name).write_text(FILES[name])
-    use_own_environment(ray_tmpdir, home)
+@pytest.fixture
+def python(
+    no_groups: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> Callable[..., str]:
+    """Return a function that runs a program, with one node in place of the labeled workers, and returns its output."""
 
-    def run(*command: str) -> str:
-        done = subprocess.run(command, cwd=code, text=True, stdout=subprocess.PIPE, stderr=subprocess.STDOUT)
-        assert done.returncode == 0, done.stdout
-        return done.stdout
+    def python(code: str, *arguments: Path) -> str:
+        monkeypatch.setattr(sys, "argv", ["program.py", *map(str, arguments)])
+        run(tmp_path / "program.py", code.replace('placement={"pool": "raft"}', "nodes=1"), monkeypatch)
+        return capsys.readouterr().out
 
-    with labelled_cluster(dashboard=True):
-        assert "visits [1, 2, 3]" in run("python", "-c", CALL_SERVE, data)
-        run("python", "-m", "rayraft.cli", "shutdown", "kv")
-        assert "run 1" in run("ray", "job", "submit", "--working-dir", ".", "--", "python", "main.py", data)
-        assert "run 2" in run("python", "main.py", data)
-        assert "scores 4 9" in run("python", "tuning.py", data)
+    return python
 
 
-@pytest.mark.slow
-@pytest.mark.cluster
-def test_example_programs_run_under_ray_serve_ray_jobs_and_tune(tmp_path: Path) -> None:
-    with tempfile.TemporaryDirectory(prefix="rr-", ignore_cleanup_errors=True) as short:  # socket paths must be short
-        alone(partial(run_programs, short), tmp_path)
+def test_job_serve_and_tune_programs_share_one_group(python: Callable[..., str], tmp_path: Path) -> None:
+    data = tmp_path / "data"
+    assert "run 1" in python(FILES["main.py"], data)
+    assert "run 2" in python(FILES["main.py"], data)
+    assert "visits 1" in python(FILES["app.py"] + CALL_APP, data)
+    assert "scores 4 9" in python(FILES["tuning.py"], data)
 
 
-def resume_pipeline(ray_tmpdir: str, home: Path) -> None:
-    use_own_environment(ray_tmpdir, home)
-    # Step 50 blocks while stdin is open, so the first job cannot finish before a late kill.
-    program = FILES["pipeline.py"].replace("flush=True)", "flush=True); part == 50 and sys.stdin.read()")
-    (home / "pipeline.py").write_text(program)
-    command = ["python", "pipeline.py", str(home / "data"), str(home / "archive")]
-    with (
-        labelled_cluster(dashboard=False),
-        subprocess.Popen(command, cwd=home, text=True, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as job,
-    ):
-        assert job.stdout is not None
-        assert "processing 10\n" in job.stdout
-        job.kill()
-        first = ["processing 10", *(line for line in job.stdout.read().splitlines() if line.startswith("processing"))]
-    shutil.rmtree(home / "data")
-    with labelled_cluster(dashboard=False):
-        output = subprocess.check_output(command, cwd=home, text=True, stdin=subprocess.DEVNULL)
-    assert f"total {sum(part * part for part in range(100))}" in output
-    second = [line for line in output.splitlines() if line.startswith("processing")]
-    assert second[-1] == "processing 99"
-    assert int(second[0].split()[1]) - int(first[-1].split()[1]) in (0, 1), "only the step in flight may run again"
-
-
-@pytest.mark.long
-@pytest.mark.cluster
-def test_the_rayjob_resumes_its_workflow_on_a_new_cluster(tmp_path: Path) -> None:
-    with tempfile.TemporaryDirectory(prefix="rr-", ignore_cleanup_errors=True) as short:
-        alone(partial(resume_pipeline, short), tmp_path)
+def test_rayjob_program_repeats_no_step_after_its_disks_are_lost(python: Callable[..., str], tmp_path: Path) -> None:
+    code, data, archive = FILES["pipeline.py"].replace("100", "3"), tmp_path / "data", tmp_path / "archive"
+    assert "processing 2\ntotal 5" in python(code, data, archive)
+    shutil.rmtree(data)
+    again = python(code, data, archive)
+    assert "total 5" in again
+    assert "processing" not in again

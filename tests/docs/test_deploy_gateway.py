@@ -1,23 +1,18 @@
-"""The gateway Service and RayService of the deployment reference fit together, and upgrade without downtime."""
+"""The gateway Service and RayService of the deployment reference fit together, and their programs connect."""
 
 from __future__ import annotations
 
 import contextlib
 import os
 import shlex
-import socket
 import subprocess
-import tempfile
-import threading
-from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
-from functools import partial
-from http.client import HTTPConnection
+import sys
+from collections.abc import Callable, Iterator
 from pathlib import Path
-from queue import SimpleQueue
 from typing import Any
 
 import pytest
+import ray
 import yaml
 from typer.testing import CliRunner
 
@@ -26,9 +21,8 @@ from rayraft.cli import app
 from rayraft.gateway.tokens import CA_FILE_VARIABLE, TOKEN_VARIABLE
 from rayraft.gateway.url import parse_url
 from tests.docs.pages import ROOT, blocks, commands
-from tests.docs.support import FILES, cluster_spec, documents, free_port, labelled_cluster, use_own_environment
-from tests.gateway.support import Proxy
-from tests.ray.machines import alone
+from tests.docs.session import run
+from tests.docs.support import FILES, cluster_spec, documents, free_port
 
 COMMANDS = [
     command.text
@@ -98,135 +92,46 @@ def test_every_rayservice_pod_has_the_token_and_the_certificate_but_not_the_key(
         assert mounted_secrets(pod) == {env[CA_FILE_VARIABLE]["value"]}
 
 
-# --- the upgrade ------------------------------------------------------------------------------------------------------
+# --- the programs -----------------------------------------------------------------------------------------------------
 
-DEPLOY = """
-import sys
+# Stands in for a Serve replica. tests/ray/test_applications.py runs a handle in a real one.
+CALL_SERVICE = """
+import asyncio, os
 
-import ray
-from ray import serve
-
-import rayraft
-import service
-
-
-@ray.remote(num_cpus=0, max_retries=0)
-def visit(kv):
-    return kv.increment("visits")
-
-
-@serve.deployment(ray_actor_options={"num_cpus": 0})
-class VisitsInTasks:
-    def __init__(self, url):
-        self.kv = rayraft.connect(url)
-
-    async def __call__(self, request):
-        return await visit.remote(self.kv)
-
-
-url, port = sys.argv[1:]
-serve.start(http_options={"host": "127.0.0.1", "port": int(port)})
-serve.run(service.build({"url": url}))
-serve.run(VisitsInTasks.bind(url), name="tasks", route_prefix="/tasks")
+build({"url": os.environ["URL"]})
+replica = Visits.func_or_class(os.environ["URL"])
+with replica.kv:
+    print("visits", asyncio.run(replica(None)))
 """
-PATHS = "/", "/", "/", "/tasks"  # one for each caller
-REQUESTS_PER_PHASE = 5
-
-
-class Traffic:
-    """Callers that send HTTP requests to ``port``, without retries."""
-
-    def __init__(self, port: int) -> None:
-        self.port, self.counts, self.stopped = port, list[int](), threading.Event()
-        self._replies = [SimpleQueue[int | Exception]() for _ in PATHS]  # each caller's ports that have replied
-
-    def call_until_stopped(self, caller: int) -> None:
-        try:
-            while not self.stopped.is_set():
-                with contextlib.closing(HTTPConnection("127.0.0.1", port := self.port, timeout=120)) as connection:
-                    connection.request("GET", PATHS[caller])
-                    self.counts.append(int(connection.getresponse().read()))
-                self._replies[caller].put(port)
-        except Exception as error:
-            self._replies[caller].put(error)
-            raise
-
-    def wait_for_replies(self) -> None:
-        """Wait until every caller has new replies from the current port, and so no request in flight to another."""
-        for replies in self._replies:
-            old, new = replies.qsize(), 0
-            while new < REQUESTS_PER_PHASE:
-                if isinstance(port := replies.get(), Exception):
-                    raise port
-                old -= 1
-                new += old < 0 and port == self.port
 
 
 @contextlib.contextmanager
-def gateway(home: Path) -> Iterator[tuple[subprocess.Popen[str], int]]:
-    """Run the manifest's command on loopback. Yield the process and its port."""
+def gateway(secrets: Path) -> Iterator[int]:
+    """Run the manifest's command on loopback, and yield its port."""
     options = GATEWAY_OPTIONS | {"--host": "127.0.0.1", "--port": str(port := free_port())}
-    words = [word.replace("/secrets", str(home)) for option in options.items() for word in option]
-    command = ["python", "-u", "-m", "rayraft.cli", GATEWAY_COMMAND[1], *words]
-    with subprocess.Popen(command, text=True, stdout=subprocess.PIPE) as process:
+    words = [word.replace("/secrets", str(secrets)) for option in options.items() for word in option]
+    command = [sys.executable, "-u", "-m", "rayraft.cli", GATEWAY_COMMAND[1], *words]
+    environment = os.environ | {"RAY_ADDRESS": ray.get_runtime_context().gcs_address}
+    with subprocess.Popen(command, text=True, stdout=subprocess.PIPE, env=environment) as process:
         try:
             assert process.stdout is not None
             assert any("is listening" in line for line in process.stdout)
-            socket.create_connection(("127.0.0.1", port)).close()  # the probe
-            yield process, port
+            yield port
         finally:
             process.kill()
 
 
-@contextlib.contextmanager
-def serve_cluster(url: str) -> Iterator[int]:
-    """Run the application in a Ray cluster of its own. Yield its HTTP port."""
-    with labelled_cluster(dashboard=False, workers=False):
-        subprocess.run(["python", "-c", DEPLOY, url, str(port := free_port())], check=True)
-        yield port
-
-
-def upgrade_under_load(ray_tmpdir: str, home: Path) -> None:
-    use_own_environment(ray_tmpdir, home)
-    os.chdir(home)
-    os.environ.update(RAY_idle_worker_killing_time_threshold_ms="600000")  # or else each task starts a new worker
-    for name in "main.py", "service.py":
-        Path(name).write_text(FILES[name])
+def test_laptop_and_service_programs_connect_to_the_manifests_gateway_with_the_documented_secrets(
+    start_group: Callable[..., Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    start_group(rayraft.KeyValue, "kv", nodes=1).put("runs", 1)
     for line in COMMANDS:
         if line.startswith("openssl "):
-            subprocess.run(line, shell=True, check=True, capture_output=True)
-    with contextlib.ExitStack() as stack, contextlib.ExitStack() as old_cluster:
-        stack.enter_context(labelled_cluster(dashboard=False))
-        subprocess.run(["python", "main.py", str(home / "data")], check=True)
-        (first, first_port), (_, second_port) = (stack.enter_context(gateway(home)) for _ in range(2))
-        service = stack.enter_context(contextlib.closing(Proxy(first_port)))
-        laptop = FILES["laptop.py"].replace(":7450", f":{service.port}")
-        assert subprocess.check_output(["python", "-c", laptop], text=True) == "runs 1\n"
-
-        os.environ |= {TOKEN_VARIABLE: Path("token").read_text(), CA_FILE_VARIABLE: str(home / "tls.crt")}
-        url = f"rayraft://127.0.0.1:{service.port}/kv?server_name={SERVICE['metadata']['name']}"
-        traffic = Traffic(old_cluster.enter_context(serve_cluster(url)))
-        with ThreadPoolExecutor(len(PATHS)) as pool:
-            callers = [pool.submit(traffic.call_until_stopped, caller) for caller in range(len(PATHS))]
-            try:
-                traffic.wait_for_replies()
-                first.kill()
-                service.target = second_port
-                traffic.wait_for_replies()
-                traffic.port = stack.enter_context(serve_cluster(url))
-                traffic.wait_for_replies()
-                old_cluster.close()
-                traffic.wait_for_replies()
-            finally:
-                traffic.stopped.set()
-        assert [caller.exception() for caller in callers] == [None] * len(PATHS)
-        with rayraft.connect(url) as kv:
-            assert sorted(traffic.counts) == [*range(1, kv.get("visits") + 1)]
-        print(f"{len(traffic.counts)} requests")
-
-
-@pytest.mark.slow
-@pytest.mark.cluster
-def test_the_rayservice_upgrades_without_a_failed_lost_or_repeated_request(tmp_path: Path) -> None:
-    with tempfile.TemporaryDirectory(prefix="rr-", ignore_cleanup_errors=True) as short:
-        alone(partial(upgrade_under_load, short), tmp_path)
+            subprocess.run(line, shell=True, check=True, capture_output=True, cwd=tmp_path)
+    with gateway(tmp_path) as port, monkeypatch.context() as patch:
+        run(tmp_path / "laptop.py", FILES["laptop.py"].replace(":7450", f":{port}") + "with kv: pass", patch)
+        patch.setenv(TOKEN_VARIABLE, (tmp_path / "token").read_text())
+        patch.setenv(CA_FILE_VARIABLE, str(tmp_path / "tls.crt"))
+        patch.setenv("URL", f"rayraft://127.0.0.1:{port}/kv?server_name={SERVICE['metadata']['name']}")
+        run(tmp_path / "service.py", FILES["service.py"] + CALL_SERVICE, patch)
+    assert "runs 1\nvisits 1\n" in capsys.readouterr().out

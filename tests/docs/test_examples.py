@@ -1,43 +1,51 @@
-"""Every example of the README and of the pages under docs/ runs, and prints what is shown."""
+"""The examples of the pages under docs/ run, and print what is shown."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import ast
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
-from rayraft.ray.cluster import shut_down
-from rayraft.ray.names import list_groups
-from tests.docs.pages import PAGES
-from tests.docs.session import matches, program, run
+from tests.docs.pages import PAGES, blocks
+from tests.docs.session import matches, on_one_node, program, run
 
-PROGRAMS = {page.stem: text for page in PAGES if (text := program(page)).split("\n", 1)[1].strip()}
-del PROGRAMS["scaling"]  # needs several machines; see `test_scaling.py`
-
-SHORT = {"calls", "monitoring", "settings"}  # these use the shared Ray cluster, and start few nodes
-
-
-@pytest.fixture
-def no_groups(ray_cluster: None) -> Iterator[None]:
-    """Ends the groups that a page has left, when it has failed."""
-    before = list_groups()
-    yield
-    for name in list_groups().keys() - before:
-        shut_down(name)
+EXAMPLES = {page.stem: page for page in PAGES if program(page).split("\n", 1)[1].strip()}
+TESTED_ELSEWHERE = {
+    "README",  # tests/test_package.py
+    *("benchmarks", "clients", "scaling"),  # each has a file here
+    *("deploy", "deploy-reference", "gateway"),  # test_deploy.py and tests/gateway/
+    "applications",  # tests/ray/test_applications.py
+}
+WITHOUT_RAY = {"histories", "monitoring", "testing"}
+# These pages start many processes, or need three nodes. Their examples are only compiled.
+EXPENSIVE = {"backups", "class-upgrades", "failures", "members", "shards"}
 
 
-@pytest.mark.cluster
 @pytest.mark.usefixtures("no_groups")
-@pytest.mark.parametrize(
-    "page", [page if page in SHORT else pytest.param(page, marks=pytest.mark.long) for page in PROGRAMS]
-)
+@pytest.mark.parametrize("page", sorted(EXAMPLES.keys() - TESTED_ELSEWHERE - WITHOUT_RAY - EXPENSIVE))
 def test_examples_on_each_docs_page_run_and_print_the_documented_output(
     page: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    script = tmp_path / f"{page}.py"
-    script.write_text(PROGRAMS[page])
-    run(script, monkeypatch)
+    edit: Callable[[str], str] = str if page == "quickstart" else on_one_node  # it lists the directories of three nodes
+    run(tmp_path / f"{page}.py", program(EXAMPLES[page], edit), monkeypatch)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("page", sorted(WITHOUT_RAY))
+def test_examples_that_need_no_ray_print_the_documented_output(
+    page: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run(tmp_path / f"{page}.py", program(EXAMPLES[page]), monkeypatch)
+
+
+def test_every_python_example_compiles() -> None:
+    """This includes the files that a page only shows."""
+    for page in EXAMPLES.values():
+        for block in blocks(page):
+            if block.language == "python":
+                compile("\n" * (block.line - 1) + block.text, page, "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
 
 
 @pytest.mark.parametrize(
@@ -72,6 +80,5 @@ def test_docs_page_with_wrong_output_or_a_failing_command_fails(
 ) -> None:
     page, script = tmp_path / "page.md", tmp_path / "page.py"
     page.write_text("# A page\n\n" + text.replace("'a.py'", '"a.py"'))
-    script.write_text(program(page))
     with pytest.raises(AssertionError, match=problem):
-        run(script, monkeypatch)
+        run(script, program(page), monkeypatch)

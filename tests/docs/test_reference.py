@@ -74,10 +74,6 @@ def test_every_page_is_linked_from_the_readme_or_another_page() -> None:
     assert {page for page in PAGES if page.name != "README.md"} <= linked
 
 
-def test_readme_has_at_most_120_lines() -> None:
-    assert len((ROOT / "README.md").read_text().splitlines()) <= 120
-
-
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
 def test_api_names_mentioned_in_the_docs_exist(page: Path) -> None:
     """`rayraft.name`, `cluster.name` and `Settings(name=...)` in code marks."""

@@ -29,7 +29,7 @@ from tests.docs.support import free_port
 from tests.ray.machines import alone
 from tests.support import until
 
-pytestmark = [pytest.mark.cluster, pytest.mark.long]
+pytestmark = pytest.mark.cluster
 
 PAGE = ROOT / "docs/getting-started/scaling.md"
 INLINE_CODE = re.findall(r"`([^`]+)`", prose(PAGE))

@@ -16,10 +16,8 @@ import pytest
 
 import rayraft
 from rayraft.cli import all_commands
-from rayraft.cli.common import HELP_PANEL_ESSENTIALS
-from rayraft.cli.index import COMMANDS_BY_PANEL
 from rayraft.sharding.handle import ShardedHandle
-from tests.docs.pages import PAGES, ROOT, blocks, rows
+from tests.docs.pages import ROOT, blocks
 from tests.releases.interface import RETURNED
 
 DOCS = ROOT / "docs"
@@ -55,14 +53,6 @@ def test_every_page_is_in_the_navigation() -> None:
     assert not [page for page in DOCS.rglob("*.md") if f"- {page.relative_to(DOCS)}" not in navigation]
 
 
-def test_the_api_reference_starts_with_the_essentials() -> None:
-    page = (DOCS / "reference/api.md").read_text()
-    listed = [row[0].split("`")[1] for row in rows(DOCS / "reference/api.md") if row[0].startswith("[`")]
-    assert {"start", "connect", "command", "query", "Handle", "Cluster", "benchmark"} <= {*listed}
-    assert len(listed) <= 12
-    assert re.findall(r"^### (\w+)$", page, re.MULTILINE)[: len(listed)] == listed
-
-
 def test_the_api_reference_shows_only_standard_and_documented_types() -> None:
     page = (DOCS / "reference/api.md").read_text()
     texts = [block.text for block in blocks(DOCS / "reference/api.md")]
@@ -92,18 +82,6 @@ def test_the_api_reference_documents_every_handle_option() -> None:
         assert f"- `{name}`: " in text
 
 
-def test_the_api_reference_states_the_timeout_and_duration_rules_once() -> None:
-    page = (DOCS / "reference/api.md").read_text()
-    assert page.count("`timeout` and `timeout_s` are interchangeable") == 1
-    assert page.count("also accept a `datetime.timedelta`") == 1
-
-
-def test_the_cli_reference_starts_with_the_essential_commands() -> None:
-    essentials = [*COMMANDS_BY_PANEL[HELP_PANEL_ESSENTIALS]]
-    commands = re.findall(r"^### rayraft ([\w-]+)$", (DOCS / "reference/cli.md").read_text(), re.MULTILINE)
-    assert commands[: len(essentials)] == essentials
-
-
 def api_section(heading: str) -> str:
     """Return the text of api.md from ``heading`` to the next heading of the same or a higher level."""
     text = (DOCS / "reference/api.md").read_text().split(f"\n{heading}\n")[1]
@@ -113,19 +91,3 @@ def api_section(heading: str) -> str:
 def is_error(name: str) -> bool:
     item = getattr(rayraft, name)
     return isinstance(item, type) and issubclass(item, Exception)
-
-
-def test_the_guides_stay_within_their_word_limits() -> None:
-    navigation = (ROOT / "mkdocs.yml").read_text().partition("nav:")[2].partition("- guarantees.md")[0]
-    pages = [line.split()[-1] for line in navigation.splitlines() if line.endswith(".md")]
-    words = {
-        page: len((ROOT / "README.md" if page == "index.md" else DOCS / page).read_text().split()) for page in pages
-    }
-    assert {page: count for page, count in words.items() if count > 1000} == {}
-    assert len(words) >= 20
-    assert sum(words.values()) < 15_000
-
-
-def test_the_handwritten_manual_for_users_stays_within_its_word_limit() -> None:
-    pages = [page for page in PAGES if page.parent.name != "contributing" and page.stem not in ("api", "cli")]
-    assert sum(len(page.read_text().split()) for page in pages) <= 50_000

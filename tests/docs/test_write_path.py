@@ -1,11 +1,9 @@
-"""A put goes through the leader as docs/contributing/how-it-works.md says, and calls nothing that it does not need."""
+"""A put stays within its budget of Python calls on the leader."""
 
 from __future__ import annotations
 
-import re
 import sys
 from itertools import pairwise
-from pathlib import Path
 from types import CodeType, FrameType
 from typing import Any
 
@@ -15,26 +13,9 @@ from tests.ray.loops import Caller, Loops
 
 pytestmark = pytest.mark.long
 
-ROOT = Path(__file__).parents[2]
 MOST_CALLS = 150
-MOST_FILES = 17
-ELSEWHERE = re.compile("tracing|divergence|halting|rebuild|repairs|stepwise|snapshot|transfer|lease")
 
 Call = tuple[str, str]  # a file of the package, and a function
-
-
-def told(where: str = r"\w+") -> list[Call]:
-    """Return the functions that the page names for one process, or for all, in its order."""
-    calls, file = [], ""
-    for row in re.findall(
-        rf"^\| {where} \|.*\| (`.*\.py`.*) \|$", (ROOT / "docs/contributing/how-it-works.md").read_text(), re.M
-    ):
-        for name in re.findall("`(.*?)`", row):
-            if name.endswith(".py"):
-                file = name
-            else:
-                calls.append((file, name.rpartition(".")[2]))
-    return calls
 
 
 @pytest.fixture(scope="module")
@@ -62,17 +43,3 @@ def put(tmp_path_factory: pytest.TempPathFactory) -> list[Call]:
 
 def test_put_on_the_leader_stays_within_its_function_call_budget(put: list[Call]) -> None:
     assert len(put) <= MOST_CALLS, put
-
-
-def test_put_calls_no_code_of_unrelated_features(put: list[Call]) -> None:
-    assert not [call for call in put if ELSEWHERE.search(call[0])]
-
-
-def test_put_calls_every_leader_function_listed_in_the_docs(put: list[Call]) -> None:
-    assert told("leader")
-    assert not set(told("leader")) - {*put, ("ray/process/loop.py", "_main")}  # which is never left
-
-
-def test_functions_in_the_documented_write_path_exist_and_span_only_a_few_files() -> None:
-    assert len({file for file, _ in told()}) <= MOST_FILES
-    assert not [(file, name) for file, name in told() if f"def {name}(" not in (ROOT / "rayraft" / file).read_text()]

@@ -1,0 +1,17 @@
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+
+from rayraft.ray.cluster import shut_down
+from rayraft.ray.names import list_groups
+
+
+@pytest.fixture
+def no_groups(ray_cluster: None) -> Iterator[None]:
+    """Shut down the groups that a page leaves running."""
+    before = list_groups()
+    yield
+    for name in list_groups().keys() - before:
+        shut_down(name)
