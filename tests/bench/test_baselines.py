@@ -5,7 +5,6 @@ from __future__ import annotations
 import threading
 from pathlib import Path
 
-import pytest
 from rocksdict import Rdict
 
 from rayraft.lab.bench.load.baselines import DurableWriteActor, replicated_write_baseline
@@ -25,7 +24,6 @@ def test_baseline_store_close_waits_for_writes_in_flight(tmp_path: Path) -> None
         writer.join()
 
 
-@pytest.mark.cluster
 def test_closing_the_replicated_write_baseline_releases_its_database_locks(ray_cluster: None, tmp_path: Path) -> None:
     with replicated_write_baseline(tmp_path, nodes=3, threads=2) as flow:
         flow.put(b"payload")

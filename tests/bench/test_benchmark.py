@@ -80,9 +80,8 @@ def test_benchmark_plan_parses_command_line_style_options() -> None:
     assert (plan.value_sizes, plan.offered, plan.settings.links) == ((16, 32), (0.5, 1.0), False)
 
 
-@pytest.mark.cluster
-def test_benchmark_measures_the_methods_of_a_user_class(ray_cluster: None, tmp_path: Path) -> None:
-    bank: Any = rayraft.start(Bank, name="bank", nodes=1, data_dir=tmp_path / "bank")
+def test_benchmark_measures_the_methods_of_a_user_class(start_group: Callable[..., Any], tmp_path: Path) -> None:
+    bank = start_group(Bank, "bank", nodes=1)
     arguments = {"deposit": lambda number: (f"account {number % 10}", 1)}
     result = rayraft.benchmark(
         bank.deposit, bank.total, arguments=arguments, seconds=0.5, repeats=2, callers=4, data_dir=tmp_path
@@ -98,19 +97,6 @@ def test_benchmark_measures_the_methods_of_a_user_class(ray_cluster: None, tmp_p
     assert len(result.compare(result).changes) == len(figures)
     with pytest.raises(ValueError, match="less than nothing"):  # not a result full of errors
         rayraft.benchmark(bank.deposit, arguments=("mine", -1), seconds=0.5)
-    bank.cluster.shutdown()
-
-
-@pytest.mark.cluster
-def test_report_names_the_options_of_a_sharded_handle(start_group: Callable[..., Any]) -> None:
-    store = start_group(rayraft.KeyValue, "handle-options", nodes=1, shards=2)
-    before, after = (
-        rayraft.benchmark(handle.get, arguments=str, seconds=0.2, warmup=0, rate=100)
-        for handle in (store, store.options(max_staleness_s=60))
-    )
-    assert "read=stale, max_staleness_s=60" in repr(after)
-    assert "handle.read: linearizable and stale (in get)" in after.compare(before).differences
-    assert after.figures()["get.fixed.errors"].values == [0]
 
 
 def test_methods_need_no_ray_and_their_results_survive_a_later_failure(

@@ -58,7 +58,6 @@ def test_failed_put_counts_as_an_error_and_has_no_latency() -> None:
     assert errors == {"Overloaded": 1}
 
 
-@pytest.mark.cluster
 def test_callers_write_their_own_keys_and_detect_a_lost_write(start_group: Callable[..., Any]) -> None:
     store = start_group(KeyValue, "callers", nodes=1)
     with start_callers(store, 2, range(16, 18), 32, 0) as callers:

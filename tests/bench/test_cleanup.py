@@ -136,48 +136,45 @@ with DataDirSettings(root / "a/b").directory() as gone, DataDirSettings(root / "
 
 GROUPS = """
 from rayraft.lab.bench.peers.processes import PeerCluster
-disks = DataDirSettings(Path(sys.argv[2]), keep=sys.argv[3] == "True")
-with bench_session(sys.argv[1]), temporary_group(disks, nodes=1, shards=2) as store, disks.directory() as directory:
-    peers = PeerCluster([], directory / "peers", 1)
+disks, kept = DataDirSettings(Path(sys.argv[2], "new/data")), DataDirSettings(Path(sys.argv[2], "kept"), keep=True)
+with bench_session(sys.argv[1]), temporary_group(disks, **json.loads(sys.argv[3])) as store, disks.directory() as gone:
+    peers = PeerCluster([], gone / "peers", 1)
     peers.start([["sleep", "600"]])
-    ready(store.cluster.name, ray.get(peers.actors[0].pid.remote()))
+    with kept.directory() as directory:
+        (directory / "file").touch()
+        ready(store.cluster.name, ray.get(peers.actors[0].pid.remote()))
 """
 
 
-@pytest.mark.cluster
-@pytest.mark.parametrize("keep", [False, pytest.param(True, marks=pytest.mark.long)])
 def test_shared_cluster_is_cleaned_when_the_driver_dies_with_all_its_processes(
-    start_group: Callable[..., Any], tmp_path: Path, keep: bool
+    start_group: Callable[..., Any], tmp_path: Path
 ) -> None:
-    own, data = start_group(rayraft.KeyValue, "bench-own", nodes=1), tmp_path / "new/data"
-    with driver(GROUPS, ray.get_runtime_context().gcs_address, data, keep) as (process, (name, peer)):
+    own, address = start_group(rayraft.KeyValue, "bench-own", nodes=1), ray.get_runtime_context().gcs_address
+    with driver(GROUPS, address, tmp_path, json.dumps({"nodes": 1, "shards": 2})) as (process, (name, peer)):
         assert janitor_actors()
+        assert [*tmp_path.glob("new/**/node-1")]
         for pid in descendants(process.pid):
             os.kill(pid, signal.SIGKILL)
     eventually(lambda: not janitor_actors() and not is_running(peer), "the janitor or the peer remains")
     assert not [actor for actor in actor_names() if actor.startswith(name)]
     assert find_record(f"{name}#0") is None
-    assert bool([*data.rglob("node-1")]) == data.parent.exists() == keep
+    assert not (tmp_path / "new").exists()
+    assert [*tmp_path.glob("kept/*/file")]
     own.put("still", b"running")
 
 
-@pytest.mark.cluster
-@pytest.mark.long
-@pytest.mark.parametrize("options", [{}, {"shards": 2}], ids=["group", "shards"])
-@pytest.mark.parametrize("keep", [False, True])
+@pytest.mark.parametrize(("keep", "options"), [(False, {"shards": 2}), (True, {})], ids=["deleted", "kept"])
 def test_only_kept_data_gets_a_final_snapshot(
     ray_cluster: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, keep: bool, options: dict[str, int]
 ) -> None:
     taken: list[StopSnapshots] = []
     monkeypatch.setattr(StopSnapshots, "take", lambda self, *_, **__: taken.append(self))
-    with temporary_group(DataDirSettings(tmp_path, keep), nodes=1, **options) as store:
+    with temporary_group(DataDirSettings(tmp_path, keep), nodes=1, supervise=False, **options) as store:
         store.put("key", "value")
     assert bool(taken) == any(tmp_path.iterdir()) == keep
     assert not [actor for actor in actor_names() if actor.startswith(store.cluster.name)]
 
 
-@pytest.mark.cluster
-@pytest.mark.long
 def test_interrupted_shutdown_is_finished_when_the_session_ends(
     ray_cluster: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -193,17 +190,16 @@ def test_interrupted_shutdown_is_finished_when_the_session_ends(
 
 
 @pytest.mark.cluster
-@pytest.mark.long
 def test_killed_driver_leaves_nothing_of_its_own_ray(tmp_path: Path) -> None:
     short = os.environ.get("RAY_TMPDIR", "/tmp")  # socket paths are limited in length
-    with driver(GROUPS, "local", tmp_path / "data", False, TMPDIR=str(tmp_path), RAY_TMPDIR=short) as (process, _):
+    options = json.dumps({"nodes": 1})
+    with driver(GROUPS, "local", tmp_path, options, TMPDIR=str(tmp_path), RAY_TMPDIR=short) as (process, _):
         started = descendants(process.pid)
     eventually(lambda: not any(map(is_running, started)), "processes remain")
-    assert not [*tmp_path.glob("data"), *tmp_path.glob("rayraft*")]
+    assert not [*tmp_path.glob("new"), *tmp_path.glob("rayraft*")]
 
 
 @pytest.mark.skipif(why_not() is not None, reason="machines cannot be emulated here")
-@pytest.mark.cluster
 @pytest.mark.long
 def test_killed_driver_leaves_no_emulated_machine(tmp_path: Path) -> None:
     program = f"""

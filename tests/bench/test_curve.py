@@ -23,6 +23,7 @@ from rayraft.lab.bench.sections.curve import OpenLoop, measure_curves
 from rayraft.lab.bench.sections.index import SECTIONS
 from rayraft.lab.bench.selection import default_sections
 from rayraft.lab.bench.suite import expand_sizes
+from tests.bench.support import hide_etcd
 
 STAGE = ProgressDisplay(Console(quiet=True))
 
@@ -107,15 +108,21 @@ def test_invalid_options_are_rejected_before_ray_starts(options: dict[str, Any],
         rayraft.benchmark("kills", **options)
 
 
-@pytest.mark.long
-@pytest.mark.cluster
-def test_curve_benchmark_runs_on_a_real_group_and_writes_json_and_csv(ray_cluster: None, tmp_path: Path) -> None:
+def test_curve_and_ycsb_run_at_a_fixed_rate_and_write_json_and_csv(
+    ray_cluster: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    hide_etcd(monkeypatch)
     files = {"json": tmp_path / "a.json", "csv": tmp_path / "a.csv"}
     report = rayraft.benchmark(
-        "curve", "workload", nodes=1, rate=200, seconds=1, warmup=0.1, records=200, workload="F", **files
+        "curve", "workload", nodes=1, rate=200, seconds=0.5, warmup=0.1, records=200, workload="F,put", **files
     )
     saved = json.loads(files["json"].read_text())["repeats"][0]
     assert not report.broken
     assert all(one["points"][0]["latency"]["count"] for one in saved["curve"]["curves"])
-    assert saved["workload"]["rows"]["F"]["offered"] == 200
+    rows = saved["workload"]["rows"]
+    assert {name: {*row["latency"]} for name, row in rows.items()} == {
+        "F": {"read", "read-modify-write"},
+        "put": {"update"},
+    }
+    assert [(row["offered"], row["verification"]["lost"]) for row in rows.values()] == [(200, 0)] * 2
     assert "curve.rayraft.1.200.p50" in files["csv"].read_text()

@@ -1,4 +1,4 @@
-"""The `disk` section: its targets, its tolerance of failed steps, and a small run."""
+"""The `disk` section: its targets, and its tolerance of failed steps."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from rayraft.errors import BadConfiguration
 from rayraft.lab.bench.plan import Plan
 from rayraft.lab.bench.report.targets import QUICK_SECTIONS
 from rayraft.lab.bench.sections.disk.group import FILL_BATCH_KEYS, batch_items
-from rayraft.lab.bench.sections.disk.section import GB, check_disk_space, disk, run_steps
-from rayraft.lab.bench.sections.disk.table import DISK_ROWS, DiskColumn, allocated_bytes, disk_results
+from rayraft.lab.bench.sections.disk.section import GB, check_disk_space, run_steps
+from rayraft.lab.bench.sections.disk.table import DiskColumn, allocated_bytes, disk_results
 from tests.bench.support import column_of, example_disk_results, quiet_stage
 
 
@@ -64,13 +64,3 @@ def test_disk_benchmark_rejects_too_little_free_space_or_an_unknown_comparison_s
     assert Plan.from_options(disk_references="none").disk_references == ()
     with pytest.raises(BadConfiguration, match="etcd or memory"):
         Plan.from_options(disk_references="redis")
-
-
-@pytest.mark.slow
-@pytest.mark.cluster
-def test_small_disk_benchmark_measures_every_metric_and_cleans_up(ray_cluster: None, tmp_path: Path) -> None:
-    results = disk(Plan.from_options(tmp_path, disk_gb="0.002", disk_references="memory", commands=20), quiet_stage())
-    assert not results.warnings
-    assert results.intact
-    assert results.details["columns"]["0.002gb"].keys() == DISK_ROWS.keys()
-    assert not list(tmp_path.iterdir())

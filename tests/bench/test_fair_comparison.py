@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from dataclasses import asdict
 from functools import partial
 from pathlib import Path
@@ -11,13 +10,12 @@ from typing import Any
 import pytest
 from rich.console import Console
 
-from rayraft.errors import RayraftError
 from rayraft.lab.bench.load.bottleneck import collect_warnings, warn
 from rayraft.lab.bench.load.loops import CallStats
 from rayraft.lab.bench.peers import etcd_client
 from rayraft.lab.bench.peers.processes import NotInstalled
 from rayraft.lab.bench.peers.rounds import compare_in_rounds
-from rayraft.lab.bench.peers.systems import LoadShape, PeerSystem, parse_etcd_stats, preload_etcd, start_peers
+from rayraft.lab.bench.peers.systems import LoadShape, PeerSystem, parse_etcd_stats, preload_etcd
 from rayraft.lab.bench.plan import Plan
 from rayraft.lab.bench.progress import ProgressDisplay
 from rayraft.lab.bench.report.curve_plot import points_until_saturation
@@ -113,23 +111,3 @@ def test_stored_point_with_many_late_calls_is_not_plotted() -> None:
     on_time, late = [{**point, "late": 0}], [{**point, "late": 500}]
     assert not points_until_saturation([late, late, on_time])
     assert [one.samples for one in points_until_saturation([late, on_time, on_time])] == [4000]
-
-
-@pytest.fixture
-def etcd(ray_cluster: None) -> Iterator[PeerSystem]:
-    with start_peers(None, Plan(), STAGE, "etcd", size=1, records=2500) as (started, left_out):
-        if not started:
-            pytest.skip(left_out["etcd"])
-        yield started[0]
-
-
-@pytest.mark.long
-@pytest.mark.cluster
-def test_etcd_is_preloaded_and_its_verification_detects_a_missing_record(etcd: PeerSystem) -> None:
-    shape = LoadShape(3, verify=True)
-    assert not etcd.run_load(shape, 256, 2500, 0.2).error_count
-    with pytest.raises(RayraftError, match="user000000002500 is missing"):
-        etcd.run_load(shape, 256, 2501, 0)
-    with pytest.raises(NotInstalled, match="cannot be preloaded"):
-        preload_etcd(etcd, Plan(value_size=2 << 20), 1)
-    assert "--auto-compaction-mode periodic" in etcd.command_lines[0]

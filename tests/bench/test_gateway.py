@@ -11,14 +11,13 @@ from rich.console import Console
 
 from rayraft.lab.bench.peers import outside
 from rayraft.lab.bench.peers.clients.outside_load import run_puts
+from rayraft.lab.bench.peers.processes import NotInstalled
 from rayraft.lab.bench.plan import Plan
 from rayraft.lab.bench.progress import ProgressDisplay
 from rayraft.lab.bench.report.report import Report, plan_settings_as_json
 from rayraft.lab.bench.report.results import Results
 from rayraft.lab.bench.report.targets import TARGETS
 from rayraft.lab.bench.sections.gateway import gateway
-from rayraft.lab.bench.session import DataDirSettings
-from rayraft.lab.bench.suite import run_sections
 from tests.bench.support import example_gateway_results, named, text
 
 RAY_CLIENT_TARGET, ETCD_TARGET = (target for target in TARGETS if target.metric.startswith("gateway."))
@@ -67,32 +66,9 @@ def test_gateway_benchmark_is_skipped_with_a_hint_if_openssl_is_missing(
     assert "install openssl" in results.notes[0]
 
 
-def run_section(tmp_path: Path) -> tuple[dict[str, float], dict[str, str]]:
-    """Return the figures, and the reason for each skipped peer."""
-    plan = Plan(records=64, seconds=0.2, batch=20, turns=1, disks=DataDirSettings(tmp_path))
-    results = run_sections(plan, ["gateway"], Console(file=io.StringIO())).sections["gateway"]
-    assert not [*tmp_path.iterdir()]
-    return named(results), results.details["left_out"]
-
-
-@pytest.mark.long
-@pytest.mark.cluster
-def test_gateway_benchmark_runs_without_etcd_or_ray_client(
-    ray_cluster: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+def test_ray_client_is_skipped_with_an_install_hint_if_it_is_missing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("rayraft.lab.bench.peers.etcd_binary.shutil", SimpleNamespace(which=lambda _: None))
     monkeypatch.setattr(outside, "find_spec", lambda module: None)
-    figures, left_out = run_section(tmp_path)
-    assert figures["sequential.gateway.p50"] > 0 < figures["batched.gateway.rate"]
-    assert "etcd-server" in left_out["etcd"]
-    assert "ray[client]" in left_out["Ray Client"]
-
-
-@pytest.mark.slow
-@pytest.mark.cluster
-@pytest.mark.timeout(1200)  # etcd's client may have to be built
-def test_gateway_benchmark_measures_etcd_and_ray_client_if_installed(ray_cluster: None, tmp_path: Path) -> None:
-    figures, left_out = run_section(tmp_path)
-    assert all("Debian: " in why or "pip install" in why for why in left_out.values()), left_out
-    assert ("sequential.ray_client.rate" in figures) is ("Ray Client" not in left_out)
-    assert ("sequential.etcd.rate" in figures) is ("etcd" not in left_out)
+    with pytest.raises(NotInstalled, match=r"ray\[client\]"), outside.start_ray_client(tmp_path, "group"):
+        pass

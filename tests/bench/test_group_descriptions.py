@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+from collections.abc import Callable
 from dataclasses import fields, replace
 from pathlib import Path
 from typing import Any
@@ -14,7 +15,7 @@ import rayraft
 from rayraft.lab.bench.load.run import run_load
 from rayraft.lab.bench.notebook import NotebookReport
 from rayraft.lab.bench.observe import describe_group, record_description
-from rayraft.lab.bench.plan import Plan, SharedGroup
+from rayraft.lab.bench.plan import Plan
 from rayraft.lab.bench.report.compare import compare
 from rayraft.lab.bench.report.groups import GroupDescription
 from rayraft.lab.bench.report.html_report import render_page
@@ -22,6 +23,7 @@ from rayraft.lab.bench.report.plots import draw_section_results
 from rayraft.lab.bench.report.report import Report, plan_settings_as_json
 from rayraft.lab.bench.report.results import Results, Row
 from rayraft.lab.bench.suite import run_sections
+from rayraft.testing import Sandbox
 from tests.bench.support import SURROUNDINGS, kills, latency, plain
 
 FACTS: dict[str, list[Any]] = {"class": ["Bank"], "fsync": [False], "links": [True], "tls": [True], "ray": ["2.99"]}
@@ -151,54 +153,41 @@ def test_plot_has_bars_or_is_left_out(monkeypatch: pytest.MonkeyPatch) -> None:
     assert [len(figure.axes[0].patches) for figure in figures] == [2]
 
 
-@pytest.mark.cluster
-@pytest.mark.long
-def test_each_section_records_its_groups_even_if_it_reuses_one(ray_cluster: None) -> None:
-    plan = Plan(nodes=1, seconds=0.1, records=200, callers=2, group_sizes=(1, 3), shared=SharedGroup())
-    report = run_sections(replace(plan, group_pipes=False), ["callers", "coroutines", "nodes"], Console(quiet=True))
-    described = {name: [(group.voters, group.records) for group in report.groups(name)] for name in report.sections}
-    assert described == {"callers": [(1, 200)], "coroutines": [(1, 200)], "nodes": [(1, 200), (3, 200)]}
-
-
-@pytest.mark.cluster
-@pytest.mark.parametrize("shards", [1, pytest.param(2, marks=pytest.mark.long)])
-def test_own_object_is_described_by_its_nodes(ray_cluster: None, tmp_path: Path, shards: int) -> None:
-    options: dict[str, Any] = {"shards": shards} if shards > 1 else {}
-    settings = rayraft.Settings(fsync=False, links=shards > 1, election_timeout=2)
-    kv = rayraft.start(rayraft.KeyValue, name="described", nodes=1, data_dir=tmp_path, settings=settings, **options)
-    try:
-        report = rayraft.benchmark(kv.increment, arguments=("visits",), seconds=0.2, callers=2)
-    finally:
-        kv.cluster.shutdown()
-    [group] = report.groups("increment")
+def check_description(report: Report, method: str, shards: int, links: bool) -> GroupDescription:
+    [group] = report.groups(method)
     assert (group.shards, group.voters, len(group.machines), group.unresponsive) == (shards, shards, 1, 0)
-    expected = {"class": "KeyValue", "fsync": False, "links": shards > 1, "tls": False, "election_timeout": 2}
+    expected = {"class": "KeyValue", "fsync": False, "links": links, "tls": False, "election_timeout": 2}
     assert {name: group.nodes[name] for name in expected} == {name: [value] for name, value in expected.items()}
     assert group.nodes["rayraft"] == [rayraft.__version__]
     for shown in outputs(report):
         assert "fsync OFF" in shown
         assert "3 nodes" not in shown
+    return group
 
 
-@pytest.mark.cluster
-@pytest.mark.long
-def test_own_object_reports_its_client_and_archive_settings(ray_cluster: None, tmp_path: Path) -> None:
-    settings = rayraft.Settings(client=rayraft.ClientConfig(packet_calls=1))
-    archive = rayraft.Archive(tmp_path / "archive", interval_s=0.5)
-    kv = rayraft.start(
-        rayraft.KeyValue, name="tuned", nodes=1, data_dir=tmp_path / "data", settings=settings, archive=archive
-    )
-    try:
-        report = rayraft.benchmark(kv.increment, arguments=("visits",), seconds=0.2, callers=2)
-    finally:
-        kv.cluster.shutdown()
-    [group] = report.groups("increment")
+def test_own_object_is_described_by_its_nodes(start_group: Callable[..., Any], tmp_path: Path) -> None:
+    client, archive = rayraft.ClientConfig(packet_calls=1), rayraft.Archive(tmp_path / "archive", interval_s=0.5)
+    settings = rayraft.Settings(fsync=False, links=False, election_timeout=2, client=client)
+    kv = start_group(rayraft.KeyValue, "described", nodes=1, settings=settings, archive=archive)
+    report = rayraft.benchmark(kv.increment, arguments=("visits",), seconds=0.2, callers=2)
+    group = check_description(report, "increment", shards=1, links=False)
     assert (group.nodes["archive_scheme"], group.nodes["archive_interval_s"]) == (["file"], [0.5])
     assert report.repeats[0]["increment"].details["handle"]["packet_calls"] == 1
 
 
-@pytest.mark.cluster
-@pytest.mark.long
+def test_report_describes_a_sharded_object_and_the_options_of_its_handle(start_group: Callable[..., Any]) -> None:
+    settings = rayraft.Settings(fsync=False, election_timeout=2)
+    store = start_group(rayraft.KeyValue, "handle-options", nodes=1, shards=2, settings=settings)
+    before, after = (
+        rayraft.benchmark(handle.get, arguments=str, seconds=0.2, warmup=0, rate=100)
+        for handle in (store, store.options(max_staleness_s=60))
+    )
+    check_description(before, "get", shards=2, links=True)
+    assert "read=stale, max_staleness_s=60" in repr(after)
+    assert "handle.read: linearizable and stale (in get)" in after.compare(before).differences
+    assert after.figures()["get.fixed.errors"].values == [0]
+
+
 def test_write_amplification_excludes_the_warm_up(ray_cluster: None, monkeypatch: pytest.MonkeyPatch) -> None:
     commands = []
 
@@ -209,15 +198,16 @@ def test_write_amplification_excludes_the_warm_up(ray_cluster: None, monkeypatch
     monkeypatch.setattr("rayraft.lab.bench.plan.run_load", counting)
     monkeypatch.setattr("rayraft.lab.bench.sections.memory._bytes_written", lambda _: {1: 7 * sum(commands)})
     report = rayraft.benchmark(
-        "write-amplification", nodes=1, records=2000, seconds=1, warmup=0.2, batch=10, outstanding=20
+        "write-amplification", nodes=1, records=2000, seconds=0.4, warmup=0.1, batch=10, outstanding=20
     )
     [results] = report.repeats[0].values()
     assert [row["node_bytes"] for row in results.details["rows"]] == [7, 7, 7]
 
 
-@pytest.mark.cluster
 @pytest.mark.long
-def test_methods_may_have_the_names_of_sections(ray_cluster: None, tmp_path: Path) -> None:
+def test_methods_may_have_the_names_of_sections(tmp_path: Path) -> None:
+    pytest.importorskip("matplotlib")
+
     class Network:
         @rayraft.command
         def peers(self) -> None: ...
@@ -225,10 +215,8 @@ def test_methods_may_have_the_names_of_sections(ray_cluster: None, tmp_path: Pat
         @rayraft.query
         def curve(self) -> None: ...
 
-    network = rayraft.start(Network, name="namesake", nodes=1, data_dir=tmp_path / "data")
-    try:
-        rayraft.benchmark(network.peers, network.curve, seconds=0.5, callers=2, html=tmp_path / "out")
-    finally:
-        network.cluster.shutdown()
+    with Sandbox() as sandbox:
+        network: Any = sandbox.start(Network)
+        rayraft.benchmark(network.peers, network.curve, seconds=0.2, rate=100, html=tmp_path / "out")
     [page] = (tmp_path / "out").glob("*.html")
     assert "etcd is version" not in page.read_text()

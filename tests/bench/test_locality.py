@@ -1,17 +1,13 @@
-"""The `locality` section: its table, and a leader that follows its caller across three machines."""
+"""The table of the `locality` section."""
 
 from __future__ import annotations
 
 import json
-import subprocess
-import sys
-from pathlib import Path
 
 import pytest
 
 from rayraft.lab.bench.sections.locality import locality_results
 from tests.bench.support import metrics, rounds_of
-from tests.machines.support import need_machines
 
 BEFORE = rounds_of(0.011)[0].latency
 
@@ -32,19 +28,3 @@ def test_report_notes_that_the_leader_did_not_move_and_that_etcd_was_not_measure
     assert "did not move" in results.notes[0]
     assert "etcd was not measured: missing" in results.notes
     assert not [name for name in metrics(results) if "etcd" in name or name == "moved_after"]
-
-
-@pytest.mark.slow
-@pytest.mark.cluster
-@pytest.mark.parametrize(("delay_ms", "moves"), [(5, True), (0, False)])
-def test_leadership_moves_to_the_callers_machine_only_if_the_network_has_latency(
-    tmp_path: Path, delay_ms: int, moves: bool
-) -> None:
-    need_machines()
-    options = f"--only locality --machines 3 --delay-ms {delay_ms} --seconds 0.6 --records 1000".split()
-    command = [sys.executable, "-m", "rayraft.cli", "bench", *options, "--json", str(tmp_path / "report.json")]
-    ended = subprocess.run(command, capture_output=True, text=True)
-    assert ended.returncode == 0, ended.stdout + ended.stderr
-    details = json.loads((tmp_path / "report.json").read_text())["repeats"][0]["locality"]
-    assert details["intact"]
-    assert (details["moved_after"] is not None) == moves

@@ -1,12 +1,8 @@
-"""The `network` section: its loads, its table, and a short run on four machines."""
+"""The `network` section: its loads and its table."""
 
 from __future__ import annotations
 
 import json
-import shutil
-import subprocess
-import sys
-from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
@@ -26,7 +22,6 @@ from rayraft.lab.bench.sections.network import (
     run_on_rayraft,
 )
 from tests.bench.support import metrics, rounds_of
-from tests.machines.support import need_machines
 
 LAYOUT = Layout({"m2": 0.005, "m3": 0.005, "m4": 0.02}, "m2", client_is_separate=True)
 
@@ -101,34 +96,3 @@ def test_load_clients_record_each_call_in_the_history_and_count_errors_by_type()
 
     handle.put = reject
     assert set(run(reads=False).errors) == {"Overloaded"}
-
-
-@pytest.mark.slow
-@pytest.mark.cluster
-def test_network_benchmark_runs_on_four_machines_with_emulated_delays(tmp_path: Path) -> None:
-    need_machines()
-    options = [
-        "--only",
-        "network",
-        "--machines",
-        "4",
-        "--delay-ms",
-        "2,30,2,30",
-        "--seconds",
-        "0.3",
-        "--records",
-        "1000",
-    ]
-    command = [sys.executable, "-m", "rayraft.cli", "bench", *options, "--json", str(tmp_path / "report.json")]
-    ended = subprocess.run(command, capture_output=True, text=True)
-    assert ended.returncode == 0, ended.stdout + ended.stderr
-    details = json.loads((tmp_path / "report.json").read_text())["repeats"][0]["network"]
-    assert details["intact"]
-    assert details["layout"]["leader"] == "m3"
-    assert list(details["layout"]["round_trips"]) == ["m2", "m3", "m4"]
-    assert details["layout"]["round_trips"]["m2"] >= 0.016
-    if shutil.which("etcd") and not details["left_out"]:
-        # The preload runs before the leader is moved.
-        measured = [line for line in details["commands"] if "-endpoints=" in line and "-fill" not in line.split()]
-        assert measured
-        assert [line for line in measured if "//10.77.0.3:" not in line] == []

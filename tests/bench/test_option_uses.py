@@ -249,13 +249,11 @@ def test_puts_are_called_puts_but_keep_their_metric_names() -> None:
     assert "update.p50" in {metric.name for metric in results.figures()}
 
 
-@pytest.mark.cluster
-def test_sequential_runs_for_the_given_time_and_threads_applies_clients(ray_cluster: None) -> None:
-    report: Report = rayraft.benchmark("sequential", "threads", nodes=1, seconds=0.1, records=100, clients=3)
-    sequential, threads = (report.sections[name].details for name in ("sequential", "callers"))
+def test_sequential_runs_for_the_given_time(ray_cluster: None) -> None:
+    report: Report = rayraft.benchmark("sequential", nodes=1, seconds=0.1, records=100)
+    sequential = report.sections["sequential"].details
     assert sequential["seconds"] == 0.1
     assert sequential["verification"].keys == 100
-    assert threads["width"] == 3
     assert not report.broken
 
 

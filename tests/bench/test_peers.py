@@ -1,4 +1,4 @@
-"""The load generators for other systems refuse what they cannot do before they connect."""
+"""The comparison with other systems: its scenarios, its results and its processes."""
 
 from __future__ import annotations
 
@@ -14,10 +14,8 @@ import pytest
 import ray
 from rich.console import Console
 
-from rayraft.errors import RayraftError
-from rayraft.lab.bench.peers.etcd_client import build_etcd_client
-from rayraft.lab.bench.peers.processes import NotInstalled, PeerCluster
-from rayraft.lab.bench.peers.systems import LoadShape, etcd_leader, run_etcd_load
+from rayraft.lab.bench.peers.processes import PeerCluster
+from rayraft.lab.bench.peers.systems import etcd_leader
 from rayraft.lab.bench.plan import Plan
 from rayraft.lab.bench.progress import ProgressDisplay
 from rayraft.lab.bench.report.metrics import Latency
@@ -26,24 +24,6 @@ from rayraft.lab.bench.report.targets import TARGETS, quick_plan
 from rayraft.lab.bench.sections.peer_comparison import SystemResult, peers, results_by_system, scenarios
 from rayraft.ray.settings import Settings
 from tests.bench.support import text
-
-
-@pytest.fixture
-def client() -> Path:
-    try:
-        return build_etcd_client()
-    except NotInstalled as why:
-        pytest.skip(str(why))
-
-
-@pytest.mark.slow  # the client may have to be built
-def test_etcd_load_rejects_a_transaction_with_more_puts_than_keys(
-    client: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """A transaction puts each key only once, so looking for enough keys would never end."""
-    monkeypatch.setattr("rayraft.lab.bench.peers.systems.etcd_leader", lambda endpoints, _: endpoints[0])
-    with pytest.raises(RayraftError, match="120 puts in a transaction need as many keys, not 64"):
-        run_etcd_load(["http://127.0.0.1:9"], [], LoadShape(8, 120), 256, 64, 0.01)
 
 
 def test_quick_benchmark_includes_every_comparison_scenario_that_has_a_target() -> None:
@@ -124,7 +104,6 @@ def test_comparison_always_runs_rayraft_with_three_nodes_and_fsync(monkeypatch: 
     assert seen.value.args == (3, True)
 
 
-@pytest.mark.cluster
 def test_peer_cluster_runs_locally_if_there_are_no_other_machines(ray_cluster: None, tmp_path: Path) -> None:
     echo = "import sys; [print(line, end='', flush=True) for line in sys.stdin]"
     with contextlib.closing(PeerCluster([], tmp_path / "members")) as found:

@@ -76,7 +76,6 @@ def test_full_report_renders_a_table_for_every_section(report: Report) -> None:
         assert text(section.table()).strip()
 
 
-@pytest.mark.slow
 def test_html_report_is_self_contained(report: Report, tmp_path: Path) -> None:
     pytest.importorskip("matplotlib")
     page = write_report(report, tmp_path / "out").read_text()
@@ -170,12 +169,10 @@ def test_notebook_report_shows_tables_and_plots_or_an_install_hint(
     assert ("pip install" in shown) is not installed
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("section", list(SECTIONS))
-def test_html_report_renders_for_each_section_alone(section: str, tmp_path: Path) -> None:
-    pytest.importorskip("matplotlib")
-    alone = Report(SURROUNDINGS, plan_settings_as_json(Plan()), [{section: everything(1.0)[section]}])
-    assert f'<h2 id="{section}">' in write_report(alone, tmp_path).read_text()
+def test_html_page_renders_for_each_section_alone() -> None:
+    for section, results in everything(1.0).items():
+        alone = Report(SURROUNDINGS, plan_settings_as_json(Plan()), [{section: results}])
+        assert f'<h2 id="{section}">' in render_page(alone, [])
 
 
 def test_shard_scaling_is_reported_relative_to_the_fewest_machines(report: Report) -> None:

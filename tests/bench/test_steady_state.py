@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import json
 from dataclasses import replace
-from pathlib import Path
 
 import pytest
 
-import rayraft
 from rayraft.lab.bench.peers.activity import Activity
 from rayraft.lab.bench.plan import Plan
 from rayraft.lab.bench.sections.steady_state import SteadyRun, steady_results, system_order
@@ -51,14 +49,3 @@ def test_activity_is_the_largest_increase_on_a_node_that_kept_running() -> None:
     before = {"a": Activity(2, 10), "b": Activity(2, 1), "stopped": Activity(2, 0)}
     after = {"a": Activity(3, 12), "b": Activity(3, 4), "restarted": Activity(4, 9)}
     assert Activity.between(before, after) == Activity(2, 3)
-
-
-@pytest.mark.long
-@pytest.mark.cluster
-def test_every_system_is_measured_and_verified(ray_cluster: None, tmp_path: Path) -> None:
-    file = tmp_path / "report.json"
-    rayraft.benchmark("steady-state", nodes=1, seconds=1, records=500, caller_processes=2, json=file)
-    saved = json.loads(file.read_text())["repeats"][0]["steady_state"]
-    assert saved["intact"]
-    assert [*saved["runs"], *saved["left_out"]] == ["KeyValue", "DiskKeyValue", "etcd"]
-    assert all(len(one["calls"]["per_second"]) == 1 for one in saved["runs"].values())

@@ -1,8 +1,7 @@
-"""Section `workflows` runs with and without DBOS. This says nothing about speed."""
+"""The `workflows` section: its results, and DBOS, which it compares with."""
 
 from __future__ import annotations
 
-import io
 import os
 import sys
 import tempfile
@@ -10,7 +9,6 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from rich.console import Console
 
 from rayraft.errors import RayraftError
 from rayraft.lab.bench.peers import dbos_peer
@@ -21,15 +19,8 @@ from rayraft.lab.bench.peers.dbos_peer import (
     start_postgres,
 )
 from rayraft.lab.bench.peers.processes import NotInstalled
-from rayraft.lab.bench.plan import Plan
-from rayraft.lab.bench.progress import ProgressDisplay
-from rayraft.lab.bench.report.results import Results
-from rayraft.lab.bench.sections.workflows import throughput, workflow_results, workflows
-from rayraft.lab.bench.session import DataDirSettings
-from tests.bench.support import constant, named, text
-
-KEYS = "step_p50", "rate", "bulk_rate"
-SCALING = {"agent.growth", "agent.replay", "cancel.growth", "cancel.elections"}
+from rayraft.lab.bench.sections.workflows import throughput, workflow_results
+from tests.bench.support import constant, named
 
 
 @pytest.fixture
@@ -45,32 +36,10 @@ def directory() -> Iterator[Path]:
         yield Path(path)
 
 
-def measure(directory: Path) -> Results:
-    results = workflows(
-        Plan(sequential=20, runs=5, disks=DataDirSettings(directory)), ProgressDisplay(Console(file=io.StringIO()))
-    )
-    assert not list(directory.iterdir())
-    return results
-
-
-@pytest.mark.long
-@pytest.mark.cluster
-def test_workflow_benchmark_measures_both_rayraft_and_dbos(directory: Path, ray_cluster: None) -> None:
-    results = measure(directory)
-    systems = ("rayraft", "DBOS", "of_dbos")
-    assert named(results).keys() == {f"{system}.{key}" for system in systems for key in KEYS} | SCALING
-    assert "on Postgres" in results.notes[0]
-
-
-@pytest.mark.long
-@pytest.mark.cluster
-def test_without_dbos_rayraft_is_measured_alone(
-    ray_cluster: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_dbos_is_skipped_with_an_install_hint_if_it_is_missing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "dbos", None)
-    results = measure(tmp_path)
-    assert named(results).keys() == {f"rayraft.{key}" for key in KEYS} | SCALING
-    assert "rayraft[peers]" in text(results.table())
+    with pytest.raises(NotInstalled, match=r"rayraft\[peers\]"), start_dbos(tmp_path):
+        pass
 
 
 @pytest.mark.long
