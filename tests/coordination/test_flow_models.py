@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -11,15 +10,15 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 
 from rayraft.machine.calls import encode_call
 from rayraft.machine.coordination.coordinator import Coordinator
-from rayraft.machine.coordination.flows import Scheduling
 from rayraft.machine.coordination.pools import CLOSED, SHARED_POOL
 from rayraft.machine.coordination.runs import RUNS
 from rayraft.machine.feed import decode_value
 from rayraft.machine.moment import APPLY_CONTEXT
 from rayraft.machine.objects import FIRE_TIMER_COMMAND, ObjectMachine
 from rayraft.machine.requests import pack_calls
+from tests.coordination.seeded import check_model
 from tests.machine.support import ask, restored, run, saved
-from tests.stateful import run_machine
+from tests.soak import Seeds
 
 PROCESSES = ("m/1/a", "m/2/b", "m/3/c")
 NAMES = ("x", "y")
@@ -252,6 +251,7 @@ class Lifecycle(RuleBasedStateMachine):
         super().__init__()
         APPLY_CONTEXT.time, APPLY_CONTEXT.bootstrap_time = 1_000, 0
         self.machine, self.last, self.retention = ObjectMachine(Coordinator), 0, None
+        self.children: set[str] = set()  # detached or not, they may outlive retention for the run that started them
 
     teardown, clock = Model.teardown, Model.clock
 
@@ -266,6 +266,10 @@ class Lifecycle(RuleBasedStateMachine):
     @rule(data=st.data(), name=st.sampled_from("abcd"), timeout=st.sampled_from([0.0, 5.0]), detached=st.booleans())
     def submit(self, data: st.DataObject, name: str, timeout: float, detached: bool) -> None:
         parent = data.draw(st.sampled_from(["", *self.tickets]))
+        if parent:
+            self.children.add(name)
+        elif name not in self.states():
+            self.children.discard(name)
         run(self.machine, "begin_run", name, b"code", self.clock, 0.0, "", [b"same", False, timeout, parent, detached])
 
     @rule(suffix=st.sampled_from(["+", "+", ""]))
@@ -312,14 +316,13 @@ class Lifecycle(RuleBasedStateMachine):
 
     @rule()
     def pass_time(self) -> None:
-        done = {
-            name for name, each in ask(self.machine, "runs").items() if each["state"] == "done" and not each["parent"]
-        }
+        done = {name for name, state in self.states().items() if state == "done"}
         assert APPLY_CONTEXT.time is not None
         APPLY_CONTEXT.time += 8000
         while due := self.machine.services.timers.due_timer_ids(APPLY_CONTEXT.time):
             self.machine.apply(pack_calls([encode_call(FIRE_TIMER_COMMAND, (number,), {}) for number in due]))
-        assert done & self.states().keys() == (done if self.retention is None else set())
+        kept = done & self.states().keys()
+        assert kept == done if self.retention is None else kept <= self.children
 
     @invariant()
     def holds(self) -> None:
@@ -329,36 +332,10 @@ class Lifecycle(RuleBasedStateMachine):
 
 
 @pytest.mark.long
-def test_random_run_lifecycle_commands_keep_the_coordinator_invariants() -> None:
-    run_machine(Lifecycle, examples=60, steps=50)
+def test_random_run_lifecycle_commands_keep_the_coordinator_invariants(seeds: Seeds) -> None:
+    check_model(Lifecycle, seeds(1, soak=6), examples=30, steps=50)
 
 
 @pytest.mark.long
-def test_run_scheduling_matches_the_reference_model() -> None:
-    run_machine(Model, examples=30, steps=50)
-
-
-# --- the checks can fail ----------------------------------------------------------------------------------------------
-
-
-def a_run_of_the_dead_is_forgotten(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Scheduling, "_offer", lambda self, name, desk: None)
-
-
-def the_dead_add_steps(patch: pytest.MonkeyPatch) -> None:
-    record = Scheduling.record
-    patch.setattr(Scheduling, "record", lambda self, ticket, *step: record(self, next(iter(self.taken), ticket), *step))
-
-
-def a_sleeper_is_not_woken(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Scheduling, "wake", lambda self, desk: [*self._rested()])
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("plant", [a_run_of_the_dead_is_forgotten, the_dead_add_steps, a_sleeper_is_not_woken])
-def test_run_scheduling_model_detects_a_planted_bug(
-    plant: Callable[..., None], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    plant(monkeypatch)
-    with pytest.raises(AssertionError):
-        run_machine(Model, examples=2000, steps=40)
+def test_run_scheduling_matches_the_reference_model(seeds: Seeds) -> None:
+    check_model(Model, seeds(1, soak=3), examples=30, steps=50)

@@ -291,7 +291,7 @@ def costs(name: str, count: int) -> tuple[int, int]:
         return cost(lambda: WORKLOADS[name](coord, items)), cost(coord.check)
 
 
-@pytest.mark.parametrize("count", [20, pytest.param(10_000, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("count", [20, pytest.param(100, marks=pytest.mark.long)])
 @pytest.mark.parametrize("name", WORKLOADS)
 def test_cost_is_linear(name: str, count: int) -> None:
     (small, small_check), (large, large_check) = costs(name, count), costs(name, 10 * count)

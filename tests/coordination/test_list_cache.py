@@ -21,6 +21,8 @@ from rayraft.coordination.replay.classes import Classes
 from rayraft.coordination.replay.identity import ImplicitStepInputs, call_hash
 from rayraft.coordination.replay.lists import Block, ListCache
 from rayraft.machine.digest import digest_of
+from tests.coordination.seeded import check_each
+from tests.soak import Seeds
 
 
 class Role(str, enum.Enum):
@@ -135,17 +137,15 @@ def small_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.long
 @pytest.mark.usefixtures("small_blocks")
-@pytest.mark.parametrize("seeds", [range(6), pytest.param(range(6, 200), marks=pytest.mark.slow)])
-def test_list_cache_does_not_change_step_argument_hashes_or_replay_results(seeds: range) -> None:
-    for seed in seeds:
-        compare_with_uncached(seed)
+def test_list_cache_does_not_change_step_argument_hashes_or_replay_results(seeds: Seeds) -> None:
+    check_each(seeds(6, soak=60), compare_with_uncached)
 
 
 @pytest.mark.usefixtures("small_blocks")
 def test_comparison_with_uncached_hashing_detects_a_planted_bug(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Block, "is_unchanged", lambda _: True)
-    with pytest.raises(AssertionError):
-        test_list_cache_does_not_change_step_argument_hashes_or_replay_results(range(20))
+    with pytest.raises(AssertionError, match=r"seed \d+: AssertionError"):
+        check_each(range(20), compare_with_uncached)
 
 
 def conversation(length: int, make: Any = dict) -> list[Any]:

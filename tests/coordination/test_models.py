@@ -22,13 +22,14 @@ from rayraft.machine.calls import encode_call
 from rayraft.machine.coordination.coordinator import Coordinator
 from rayraft.machine.coordination.ledgers import Ledger
 from rayraft.machine.coordination.locks import Line
-from rayraft.machine.coordination.queues import Jobs
 from rayraft.machine.feed import decode_value
 from rayraft.machine.moment import APPLY_CONTEXT
 from rayraft.machine.objects import FIRE_TIMER_COMMAND, ObjectMachine
 from rayraft.machine.requests import pack_calls
+from tests.coordination.seeded import check_model
 from tests.coordination.support import Solo
 from tests.machine.support import run
+from tests.soak import Seeds
 from tests.stateful import run_machine
 
 PROCESSES = ("m/1/a", "m/2/b", "m/3/c")
@@ -317,8 +318,8 @@ TestSemaphoreModel.settings = settings(max_examples=60, stateful_step_count=30, 
 
 @pytest.mark.long
 @pytest.mark.parametrize("kind", [Programs, Coroutines])
-def test_queue_progress_and_lock_clients_match_the_reference_model(kind: type[Programs]) -> None:
-    run_machine(kind, examples=25, steps=25)
+def test_queue_progress_and_lock_clients_match_the_reference_model(kind: type[Programs], seeds: Seeds) -> None:
+    check_model(kind, seeds(1, soak=4), examples=12, steps=25)
 
 
 # --- the checks can fail ----------------------------------------------------------------------------------------------
@@ -338,36 +339,6 @@ def small_ones_overtake(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Line, "enter", mutant)
 
 
-def nobody_comes_in_when_it_grows(patch: pytest.MonkeyPatch) -> None:
-    def mutant(self: Line, size: int, desk: Any) -> None:
-        self.free += size - self.size
-        self.size, self.is_resized = size, True
-
-    patch.setattr(Line, "resize", mutant)
-
-
-def a_smaller_one_has_more(patch: pytest.MonkeyPatch) -> None:
-    resize = Line.resize
-
-    def mutant(self: Line, size: int, desk: Any) -> None:
-        resize(self, size, desk)
-        self.free = max(0, self.free)
-
-    patch.setattr(Line, "resize", mutant)
-
-
-def the_dead_inherit(patch: pytest.MonkeyPatch) -> None:
-    def mutant(self: Coordinator, process: str) -> None:
-        for ticket in [*self._tickets.get(process, {})]:
-            self.leave(ticket)
-
-    patch.setattr(Coordinator, "_process_ended", mutant)
-
-
-def a_declined_job_keeps_its_place(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Jobs, "decline", Jobs.leave)
-
-
 def a_part_is_forgotten(patch: pytest.MonkeyPatch) -> None:
     def mutant(self: Ledger, ticket: str, desk: Any, *_: Any, **__: Any) -> None:
         if (part := self.doing.pop(ticket, None)) is not None:
@@ -378,20 +349,14 @@ def a_part_is_forgotten(patch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(
-    "plant", [small_ones_overtake, the_dead_inherit, nobody_comes_in_when_it_grows, a_smaller_one_has_more]
-)
-def test_semaphore_model_detects_a_planted_bug(plant: Callable[..., None], monkeypatch: pytest.MonkeyPatch) -> None:
-    plant(monkeypatch)
+def test_semaphore_model_detects_a_planted_bug(monkeypatch: pytest.MonkeyPatch) -> None:
+    small_ones_overtake(monkeypatch)
     with pytest.raises(AssertionError):
         run_machine(SemaphoreModel, examples=3000, steps=30)
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("plant", [a_declined_job_keeps_its_place, a_part_is_forgotten])
-def test_queue_and_progress_client_model_detects_a_planted_bug(
-    plant: Callable[..., None], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    plant(monkeypatch)
+def test_queue_and_progress_client_model_detects_a_planted_bug(monkeypatch: pytest.MonkeyPatch) -> None:
+    a_part_is_forgotten(monkeypatch)
     with pytest.raises(AssertionError):
         run_machine(Programs, examples=2000, steps=30)

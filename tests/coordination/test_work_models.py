@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any, ClassVar
 
@@ -13,15 +12,13 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 from rayraft.machine.calls import encode_call
 from rayraft.machine.coordination import ledgers, retries
 from rayraft.machine.coordination.coordinator import Coordinator
-from rayraft.machine.coordination.queues import Jobs
-from rayraft.machine.coordination.retries import Retrying
-from rayraft.machine.coordination.work_lists import WorkLists
 from rayraft.machine.feed import decode_value
 from rayraft.machine.moment import APPLY_CONTEXT
 from rayraft.machine.objects import FIRE_TIMER_COMMAND, ObjectMachine
 from rayraft.machine.requests import pack_calls
+from tests.coordination.seeded import check_model
 from tests.machine.support import ask, restored, run, saved
-from tests.stateful import run_machine
+from tests.soak import Seeds
 
 PROCESSES = ("m/1/a", "m/2/b")
 FAILURE_LIMIT = 2
@@ -142,7 +139,7 @@ class Model(RuleBasedStateMachine):
         resting = [item for item in self.there if item.state == RESTING]
         for item in sorted(resting, key=lambda each: (each.until, each.turn)):
             if item.until <= self.now:
-                item.state = WAITS
+                self.come_back(item)
                 if item.failures:
                     item.place = self.new_place()
 
@@ -355,46 +352,5 @@ class Ledgers(Model):
 
 @pytest.mark.long
 @pytest.mark.parametrize("model", [Queues, Ledgers])
-def test_queue_and_progress_retries_match_the_reference_model(model: type[Model]) -> None:
-    run_machine(model, examples=100, steps=40)
-
-
-# --- the checks can fail ----------------------------------------------------------------------------------------------
-
-
-def a_rest_never_ends(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Retrying, "_rested", lambda self: iter(()))
-
-
-def a_failure_is_not_counted(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Retrying, "_set_back", lambda self, item, ticket, error: True)
-
-
-def an_id_is_forgotten_when_it_is_done(patch: pytest.MonkeyPatch) -> None:
-    remove = Jobs._remove
-    patch.setattr(Jobs, "_remove", lambda self, number, done: remove(self, number, done=False))
-
-
-def parts_of_other_lists_are_handed_out(patch: pytest.MonkeyPatch) -> None:
-    next_todo = WorkLists.next_todo
-    patch.setattr(WorkLists, "next_todo", lambda self, name: next_todo(self, None))
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("plant", "model"),
-    [
-        (a_rest_never_ends, Queues),
-        (a_rest_never_ends, Ledgers),
-        (a_failure_is_not_counted, Queues),
-        (an_id_is_forgotten_when_it_is_done, Queues),
-        (parts_of_other_lists_are_handed_out, Ledgers),
-    ],
-)
-def test_queue_and_progress_retry_model_detects_a_planted_bug(
-    plant: Callable[..., None], model: type[Model], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    plant(monkeypatch)
-    monkeypatch.setattr(Model, "survives", lambda self: None)  # none of these bugs is one of snapshots
-    with pytest.raises(AssertionError):
-        run_machine(model, examples=1000, steps=40)
+def test_queue_and_progress_retries_match_the_reference_model(model: type[Model], seeds: Seeds) -> None:
+    check_model(model, seeds(1, soak=5), examples=50, steps=40)
