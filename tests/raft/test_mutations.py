@@ -58,7 +58,7 @@ CAUGHT = (AssertionError, pytest.fail.Exception)
 @dataclass
 class Bug:
     name: str
-    wrong: str  # what goes wrong, for `tests/museum.md`
+    wrong: str  # what goes wrong
     target: type | ModuleType
     method: str
     mutant: Any
@@ -266,7 +266,6 @@ def believe_every_tail(self: LeaderRole, raft: Raft, tails: Mapping[NodeId, tupl
 # --- handing over, leases, freshness ----------------------------------------------------------------------------------
 
 on_leader_heard = Elections.on_leader_contact
-may_read = Raft.can_serve_lease_read
 report_down = Raft.report_down
 find_standbys = Standbys.choose_standbys
 on_heartbeat = Raft._on_heartbeat

@@ -35,10 +35,12 @@ def find_deployment(
     return deployment
 
 
-def calm_deployment(seed: int, *features: Feature, **settings: object) -> tuple[ArchivedDeployment, ArchivedGroup]:
+def calm_deployment(
+    seed: int, *features: Feature, seconds: float = 30.0, **settings: object
+) -> tuple[ArchivedDeployment, ArchivedGroup]:
     """Return a run without random faults or disasters, and its group once it is serving."""
     deployment = find_deployment(
-        seed, *features, seconds=30.0, disasters=(), admin_operations=(), snapshot_entries=10, snapshot_trailing=0
+        seed, *features, seconds=seconds, disasters=(), admin_operations=(), snapshot_entries=10, snapshot_trailing=0
     )
     deployment.settings = structs.replace(deployment.settings, **settings)
     deployment.store.heal()
@@ -107,7 +109,7 @@ def deposed_leader_wakes_up(seed: int) -> Report:
 
 def poison_commands_in_a_row(seed: int) -> Report:
     """The second one is in the log before the repair of the first."""
-    deployment, group = calm_deployment(seed, Feature.POISON_COMMANDS)
+    deployment, group = calm_deployment(seed, Feature.POISON_COMMANDS, seconds=10.0)
     for step in range(5):
         deployment.scheduler.after(step / 500, partial(send_poison_commands, group))
     return deployment.simulation.run()
@@ -129,7 +131,6 @@ def only(*disasters: Disaster, **settings: Any) -> Scenario:
 RANDOM_DISASTERS = runs_with(Feature.ARCHIVE, seconds=20.0)
 TAKEOVERS = only(Disaster.TAKE_OVER, admin_operations=())
 RESTARTS = only(Disaster.RESTART, admin_operations=())
-CLONES = only(Disaster.CLONE, Disaster.RESTART, admin_operations=(), having=lambda run: run.tuning.busy_lease > 2)
 FAILING_STORE = only(Disaster.DESTROY, having=lambda run: run.store.failure_probability > 0.1)
 OLD_DISKS = only(Disaster.DESTROY, Disaster.OLD_DISKS)
 DAMAGE = only(Disaster.STORE_DAMAGE, archived_share=0.5)

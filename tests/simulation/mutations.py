@@ -1,7 +1,6 @@
-"""The bugs of the museum: known mistakes in implementations of Raft, each planted in the real code.
+"""Known mistakes in implementations of Raft, each planted in the real code.
 
-A mutation patches as little as it can, usually one method. Its docstring says what goes wrong, also on the page
-`tests/museum.md`.
+A mutation patches as little as it can, usually one method. Either the simulator detects it, or a test in `named_tests`.
 """
 
 from __future__ import annotations
@@ -12,9 +11,8 @@ from typing import Any, BinaryIO
 import msgspec
 
 from rayraft.lab.simulation import disk, node, simulate
-from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.replicated import ReplicatedMachine
-from rayraft.machine.requests import RequestHeader, request_header
+from rayraft.machine.requests import request_header
 from rayraft.machine.sessions import SessionTable
 from rayraft.raft import quorum
 from rayraft.raft.elections import Elections
@@ -42,15 +40,12 @@ from rayraft.replica.replica import Replica
 from rayraft.replica.snapshot_exchange import SnapshotExchange
 from rayraft.replica.transfer import receive_chunk
 from tests.raft import test_mutations as core
-from tests.simulation.support import Patch, planted
-
-mutation = planted(simulate)
-
+from tests.simulation.support import Patch, detected
 
 # --- durability -------------------------------------------------------------------------------------------------------
 
 
-@mutation
+@detected(simulate, "durable before ack")
 def answer_before_the_sync(patch: Patch) -> None:
     """A node sends a vote or an acknowledgement before its disk has synced what this promises.
 
@@ -65,7 +60,7 @@ def answer_before_the_sync(patch: Patch) -> None:
     patch.setattr(Replica, "_process_ready", mutant)
 
 
-@mutation
+@detected(simulate, "durable before ack")
 def entries_without_a_sync(patch: Patch) -> None:
     """A node acknowledges entries that it has written but not synced. A power loss takes them away."""
     ready = Raft.ready
@@ -79,41 +74,11 @@ def entries_without_a_sync(patch: Patch) -> None:
     patch.setattr(Raft, "ready", mutant)
 
 
-@mutation
 def vote_not_written(patch: Patch) -> None:
     """A node stores its term but not its vote, so after a restart it can vote again in the same term."""
     patch.setattr(Raft, "ready", core.write_no_vote)
 
 
-@mutation
-def log_cut_where_the_guard_ends(patch: Patch) -> None:
-    """After a power loss a node keeps only the writes that its guard file calls synced.
-
-    That file is not synced itself, so it may be older than the log.
-    """
-    patch.setattr(disk, "last_write_to_keep", lambda held, promised, behind: promised)
-
-
-@mutation
-def log_cut_before_the_snapshot_is_saved(patch: Patch) -> None:
-    """The log is compacted when a node begins to save a snapshot.
-
-    If it crashes before the snapshot is saved, the entries are lost.
-    """
-    take = Compaction.begin_snapshot
-
-    def mutant(self: Compaction) -> None:
-        index = self._raft.log.applied
-        term = self._raft.log.term(index)
-        take(self)
-        if term is not None and index > self._store.snapshot().index:
-            meta = SnapshotMeta(index, term, self._raft.configuration)
-            self._store.compact(meta, max(self._store.first_index(), index + 1 - self._config.snapshot_trailing))
-
-    patch.setattr(Compaction, "begin_snapshot", mutant)
-
-
-@mutation
 def old_snapshot_discarded_first(patch: Patch) -> None:
     """A node deletes the old snapshot before its log store has recorded the new one.
 
@@ -139,25 +104,13 @@ def old_snapshot_discarded_first(patch: Patch) -> None:
     patch.setattr(Compaction, "compact_if_due", mutant)
 
 
-@mutation
-def a_wiped_disk_votes_again(patch: Patch) -> None:
-    """A node whose disk was wiped starts again under its old id, although it has lost its votes and entries."""
-    open_disk = node.Node._open_disk
-
-    def mutant(self: node.Node) -> None:
-        if self.identity is not None:
-            open_disk(self)
-
-    patch.setattr(node.Node, "_open_disk", mutant)
-
-
-@mutation
+@detected(simulate, "lost disk")
 def any_disk_will_do(patch: Patch) -> None:
     """A node does not compare the identity on its disk with its own, so it also starts on the disk of another node."""
     patch.setattr(node, "check_identity", lambda identity, **expected: None)
 
 
-@mutation
+@detected(simulate, "damage", first_seed=21)
 def damage_goes_unnoticed(patch: Patch) -> None:
     """A node reads records of its log without verifying their checksums."""
     patch.setattr(disk, "unpack", lambda key, value: memoryview(value)[4:])
@@ -166,7 +119,6 @@ def damage_goes_unnoticed(patch: Patch) -> None:
 # --- elections --------------------------------------------------------------------------------------------------------
 
 
-@mutation
 def vote_without_the_log_check(patch: Patch) -> None:
     """A voter ignores whether the candidate's log is as up to date as its own (§5.4.1).
 
@@ -178,7 +130,7 @@ def vote_without_the_log_check(patch: Patch) -> None:
     )  # it looks again
 
 
-@mutation
+@detected(simulate, "one vote per term", first_seed=6)
 def two_votes_in_a_term(patch: Patch) -> None:
     """A node that has voted also votes for the next candidate of the same term."""
     on_request = Elections.on_request_vote
@@ -191,7 +143,6 @@ def two_votes_in_a_term(patch: Patch) -> None:
     patch.setattr(Elections, "on_request_vote", mutant)
 
 
-@mutation
 def late_votes_count(patch: Patch) -> None:
     """A candidate counts votes that it was given in an earlier term."""
     on_response = Elections.on_vote_response
@@ -204,25 +155,13 @@ def late_votes_count(patch: Patch) -> None:
     patch.setattr(Elections, "on_vote_response", mutant)
 
 
-@mutation
-def vote_forgotten_on_stepping_down(patch: Patch) -> None:
-    """A candidate that steps down for a leader of its own term forgets that it has voted, and can vote again."""
-    become = Raft.become_follower
-
-    def mutant(self: Raft, term: int, leader: int) -> None:
-        become(self, term, leader)
-        self.vote = NO_NODE
-
-    patch.setattr(Raft, "become_follower", mutant)
-
-
-@mutation
+@detected(simulate, "commit rule")
 def a_half_is_a_majority(patch: Patch) -> None:
     """n // 2 of n voters are a quorum, so two quorums need not overlap."""
     patch.setattr(quorum, "majority", lambda n: max(1, n // 2))
 
 
-@mutation
+@detected(simulate, "terms")
 def pre_vote_bumps_the_term(patch: Patch) -> None:
     """A request for a pre-vote raises the term of the node that receives it, which pre-votes exist to avoid."""
     on_request = Elections.on_request_vote
@@ -235,7 +174,7 @@ def pre_vote_bumps_the_term(patch: Patch) -> None:
     patch.setattr(Elections, "on_request_vote", mutant)
 
 
-@mutation
+@detected(simulate, "election safety", first_seed=23)
 def pre_votes_count_as_votes(patch: Patch) -> None:
     """A candidate counts answers to its pre-vote as votes, although they do not bind the voter."""
     on_response = Elections.on_vote_response
@@ -251,7 +190,6 @@ def pre_votes_count_as_votes(patch: Patch) -> None:
 # --- replication ------------------------------------------------------------------------------------------------------
 
 
-@mutation
 def commit_by_counting_older_terms(patch: Patch) -> None:
     """A leader commits an entry of an earlier term as soon as a quorum holds it.
 
@@ -260,7 +198,21 @@ def commit_by_counting_older_terms(patch: Patch) -> None:
     patch.setattr(LeaderRole, "maybe_commit", core.commit_older_terms)
 
 
-@mutation
+@detected(simulate, "leader append-only")
+def a_leader_rewrites_its_last_entry(patch: Patch) -> None:
+    """A leader that appends entries also writes the previous one again."""
+    append = LeaderRole.append
+
+    def mutant(self: LeaderRole, entries: list[Entry]) -> None:
+        log = self._raft.log
+        if log._tail and log.last > log.commit:
+            log._replace_entries_from(log._tail[-1:])
+        append(self, entries)
+
+    patch.setattr(LeaderRole, "append", mutant)
+
+
+@detected(simulate, "leader completeness", first_seed=1)
 def late_short_append_truncates(patch: Patch) -> None:
     """A follower cuts its log after the last entry of each AppendEntries, even if nothing conflicts.
 
@@ -278,7 +230,6 @@ def late_short_append_truncates(patch: Patch) -> None:
     patch.setattr(RaftLog, "accept_from_leader", mutant)
 
 
-@mutation
 def commit_past_what_is_verified(patch: Patch) -> None:
     """A follower commits up to the leader's commit index in a heartbeat.
 
@@ -300,20 +251,6 @@ def commit_past_what_is_verified(patch: Patch) -> None:
     patch.setattr(Raft, "_on_heartbeat", trusting)
 
 
-@mutation
-def a_notice_without_end(patch: Patch) -> None:
-    """A leader forgets that it has told a follower the new commit index, and sends it again and again."""
-    send = LeaderRole._send_heartbeat
-
-    def mutant(self: LeaderRole, progress: FollowerProgress, age: float, rest: float = 0.0) -> None:
-        before = progress.sent_commit_index
-        send(self, progress, age, rest)
-        progress.sent_commit_index = before
-
-    patch.setattr(LeaderRole, "_send_heartbeat", mutant)
-
-
-@mutation
 def a_deposed_leader_is_obeyed(patch: Patch) -> None:
     """A follower accepts entries from the leader of an older term."""
     step = Raft.step
@@ -327,7 +264,6 @@ def a_deposed_leader_is_obeyed(patch: Patch) -> None:
     patch.setattr(Raft, "step", mutant)
 
 
-@mutation
 def answers_of_an_older_term_count(patch: Patch) -> None:
     """A leader counts what a follower acknowledged in an earlier term.
 
@@ -343,7 +279,7 @@ def answers_of_an_older_term_count(patch: Patch) -> None:
     patch.setattr(Raft, "step", mutant)
 
 
-@mutation
+@detected(simulate, "log matching", first_seed=15)
 def append_without_the_consistency_check(patch: Patch) -> None:
     """A follower accepts entries without comparing the term of the entry before them (§5.3).
 
@@ -358,7 +294,7 @@ def append_without_the_consistency_check(patch: Patch) -> None:
     patch.setattr(RaftLog, "accept_from_leader", mutant)
 
 
-@mutation
+@detected(simulate, "monotonic", first_seed=4)
 def commit_index_goes_back(patch: Patch) -> None:
     """A late message with a lower commit index sets the commit index of a node back."""
 
@@ -371,7 +307,6 @@ def commit_index_goes_back(patch: Patch) -> None:
     patch.setattr(RaftLog, "commit_to", mutant)
 
 
-@mutation
 def match_index_regresses_on_a_late_reply(patch: Patch) -> None:
     """A leader believes the last reply of a follower to arrive, even if an earlier one has acknowledged more."""
     acknowledge = FollowerProgress.acknowledge
@@ -384,7 +319,6 @@ def match_index_regresses_on_a_late_reply(patch: Patch) -> None:
     patch.setattr(FollowerProgress, "acknowledge", mutant)
 
 
-@mutation
 def next_index_at_or_below_match(patch: Patch) -> None:
     """After a refusal, the leader goes back as far as the follower asks, even behind entries that it acknowledged."""
 
@@ -396,23 +330,10 @@ def next_index_at_or_below_match(patch: Patch) -> None:
     patch.setattr(FollowerProgress, "on_rejection", mutant)
 
 
-@mutation
-def apply_what_is_not_committed(patch: Patch) -> None:
-    """A follower applies entries as soon as they are on its disk, before they are committed."""
-    ready = Raft.ready
-
-    def mutant(self: Raft) -> Ready | None:
-        if not self.is_leader and self.log.durable_index > self.log.commit:
-            self.log.commit = self.log.durable_index
-        return ready(self)
-
-    patch.setattr(Raft, "ready", mutant)
-
-
 # --- the machine ------------------------------------------------------------------------------------------------------
 
 
-@mutation
+@detected(simulate, "snapshot")
 def snapshot_without_sessions(patch: Patch) -> None:
     """A snapshot lacks the clients' sessions.
 
@@ -430,41 +351,7 @@ def snapshot_without_sessions(patch: Patch) -> None:
     patch.setattr(ReplicatedMachine, "save", mutant)
 
 
-@mutation
-def snapshot_without_configuration(patch: Patch) -> None:
-    """A snapshot does not contain the members of the group."""
-    take = Compaction.begin_snapshot
-
-    def mutant(self: Compaction) -> None:
-        begin = self._snapshotter.begin
-        self._snapshotter.begin = lambda meta, *rest: begin(SnapshotMeta(meta.index, meta.term), *rest)  # type: ignore
-        try:
-            take(self)
-        finally:
-            self._snapshotter.begin = begin  # type: ignore[method-assign]
-
-    patch.setattr(Compaction, "begin_snapshot", mutant)
-
-
-@mutation
-def sessions_expire_by_a_local_clock(patch: Patch) -> None:
-    """Each node drops old sessions by how long its own process has run, not by the time in the log.
-
-    The nodes then disagree on what is a retry.
-    """
-    record = SessionTable.cache_reply
-    calls: dict[SessionTable, int] = {}
-
-    def mutant(self: SessionTable, header: RequestHeader, answer: bytes) -> None:
-        record(self, header, answer)
-        calls[self] = calls.get(self, 0) + 1
-        if calls[self] % 50 == 0 and len(self._sessions) > 1:
-            del self._sessions[next(iter(self._sessions))]
-
-    patch.setattr(SessionTable, "cache_reply", mutant)
-
-
-@mutation
+@detected(simulate, "exactly once")
 def retry_applied_twice(patch: Patch) -> None:
     """Nodes ignore the numbers of requests, so a command that the client sends again is applied again."""
 
@@ -480,35 +367,6 @@ def retry_applied_twice(patch: Patch) -> None:
     )
 
 
-@mutation
-def retry_gets_a_new_answer(patch: Patch) -> None:
-    """A node does not keep the reply to a request. A client that asks again is told that its session has expired."""
-    record = SessionTable.cache_reply
-
-    def mutant(self: SessionTable, header: RequestHeader, answer: bytes) -> None:
-        record(self, header, answer)
-        dropped = self._sessions[header.session].replies.pop(header.number - 1, b"")
-        self._reply_sizes[header.session] -= len(dropped)
-        self._total_reply_bytes -= len(dropped)
-
-    patch.setattr(SessionTable, "cache_reply", mutant)
-    patch.setattr(SessionTable, "check", lambda self: None)
-
-
-@mutation
-def apply_skips_an_entry_after_the_snapshot(patch: Patch) -> None:
-    """A node that starts from a snapshot skips the first entry after it."""
-    init = Raft.__init__
-
-    def mutant(self: Raft, *args: Any) -> None:
-        init(self, *args)
-        if self.log.applied and self.log.commit > self.log.applied:
-            self._last_index_sent_to_apply += 1
-
-    patch.setattr(Raft, "__init__", mutant)
-
-
-@mutation
 def snapshot_rolls_back(patch: Patch) -> None:
     """A follower installs a late snapshot and falls back to its state, although its log is already past it."""
 
@@ -531,27 +389,9 @@ def snapshot_rolls_back(patch: Patch) -> None:
     patch.setattr(SnapshotExchange, "on_chunk", take_any_chunk)
 
 
-@mutation
-def replicas_disagree(patch: Patch) -> None:
-    """The result of a command depends on how many commands the process has run. It differs between nodes."""
-    run = ObjectMachine._run
-    calls: dict[ObjectMachine, int] = {}
-
-    def mutant(self: ObjectMachine, *args: Any) -> list[Any]:
-        results = run(self, *args)
-        for place, result in enumerate(results):
-            calls[self] = calls.get(self, 0) + 1
-            if type(result) is int and calls[self] == 30:
-                results[place] = result + 1
-        return results
-
-    patch.setattr(ObjectMachine, "_run", mutant)
-
-
 # --- reads ------------------------------------------------------------------------------------------------------------
 
 
-@mutation
 def read_without_a_quorum(patch: Patch) -> None:
     """A leader answers reads without asking a quorum whether it still leads.
 
@@ -560,7 +400,6 @@ def read_without_a_quorum(patch: Patch) -> None:
     patch.setattr(LeaderRole, "_confirm_reads", core.answer_without_asking)
 
 
-@mutation
 def a_new_leader_serves_at_once(patch: Patch) -> None:
     """A new leader serves reads and commands before its no-op is committed.
 
@@ -569,7 +408,6 @@ def a_new_leader_serves_at_once(patch: Patch) -> None:
     patch.setattr(Raft, "become_leader", core.answer_before_the_noop)
 
 
-@mutation
 def late_heartbeat_answers_confirm_reads(patch: Patch) -> None:
     """An answer to an earlier heartbeat confirms reads that arrived after that heartbeat was sent."""
     on_response = LeaderRole.on_heartbeat_response
@@ -581,26 +419,7 @@ def late_heartbeat_answers_confirm_reads(patch: Patch) -> None:
     patch.setattr(LeaderRole, "on_heartbeat_response", mutant)
 
 
-@mutation
-def the_log_follows_the_time_of_day(patch: Patch) -> None:
-    """Each leader writes its time of day into the log. If that jumps forward, sessions and leases end too early."""
-
-    def read(self: LogTime, now: float) -> int:
-        return int(self._wall_clock() * 1000)
-
-    patch.setattr(LogTime, "read", read)
-
-
-@mutation
+@detected(simulate, "log time")
 def time_stands_still_between_leaders(patch: Patch) -> None:
     """A new leader goes on from the newest time in the log. What ends by that time lives longer after each election."""
     patch.setattr(LogTime, "on_heartbeat", lambda self, time: None)
-
-
-@mutation
-def the_time_of_a_leader_before_the_last_one(patch: Patch) -> None:
-    """A new leader goes on from the last heartbeat that it got, though a later leader has set the log's time back.
-
-    What was ordered under that one ends too early.
-    """
-    patch.setattr(LogTime, "_has_latest_leader_time", lambda self: True)

@@ -24,15 +24,18 @@ Scenario = Callable[[int], Report]  # runs one seed
 class PlantedBug(NamedTuple):
     plant: Plant
     scenario: Scenario
-    invariants: tuple[str, ...]  # the violations that count as a detection; any, if it is empty
+    invariant: str
+    first_seed: int
 
 
-PLANTED_BUGS: dict[str, PlantedBug] = {}
+PLANTED_BUGS: list[PlantedBug] = []
 
 
-def planted(scenario: Scenario, *invariants: str) -> Callable[[Plant], Plant]:
+def detected(scenario: Scenario, invariant: str, *, first_seed: int = 0) -> Callable[[Plant], Plant]:
+    """Register a bug that violates ``invariant`` in some runs. To save time, ``first_seed`` is one of them."""
+
     def register(plant: Plant) -> Plant:
-        PLANTED_BUGS[plant.__name__] = PlantedBug(plant, scenario, invariants)
+        PLANTED_BUGS.append(PlantedBug(plant, scenario, invariant, first_seed))
         return plant
 
     return register

@@ -2,9 +2,31 @@
 
 from __future__ import annotations
 
+import pytest
+
 from rayraft.raft.types import EntryKind
+from tests.seeded import run_each
+from tests.simulation import archive_scenarios as scenarios
 from tests.simulation.archive_scenarios import calm_deployment
-from tests.simulation.support import invoke
+from tests.simulation.support import Scenario, invoke
+from tests.soak import Seeds
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "scenario",
+    [
+        scenarios.restart_during_an_outage,
+        scenarios.clone_during_an_outage,
+        scenarios.downtime_during_an_outage,
+        scenarios.deposed_leader_wakes_up,
+        scenarios.poison_commands_in_a_row,
+        scenarios.takeover_after_replacements,
+        scenarios.shards_lose_their_disks,
+    ],
+)
+def test_archive_keeps_its_invariants_in_a_rare_situation(scenario: Scenario, seeds: Seeds) -> None:
+    assert all(report.commits for report in run_each(scenario, seeds(1, soak=3)))
 
 
 def test_idle_group_does_not_keep_appending_archive_progress_entries_to_its_log() -> None:

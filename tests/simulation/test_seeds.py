@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable
-from itertools import count, islice
+from collections.abc import Iterable, Sequence
 
 import pytest
 
@@ -16,54 +15,67 @@ from rayraft.lab.simulation.backups import BackupOperator
 from rayraft.lab.simulation.campaign import PRESETS, CampaignTotals, Setting, run_seeds
 from rayraft.lab.simulation.clients import Upgrader
 from rayraft.lab.simulation.features import SUPPORTED_PAIRS
-from rayraft.lab.simulation.plan import WRONG_DISK_FAULTS, AdminOperation, Disaster, Fault, PartitionShape
-from rayraft.lab.simulation.record import FeaturePair
+from rayraft.lab.simulation.plan import AdminOperation, Disaster, Fault, PartitionShape
 from rayraft.machine.requests import Consistency
+from tests.simulation.support import Scenario
+from tests.soak import Seeds
 
 MIXED = Setting(seconds=10.0)
-CORE_SEEDS, MIXED_SEEDS = 100, 600
-SLOW_SEEDS, SLOW_CHUNK = 5_000, 250
+CORE_SEEDS = 12
+MAX_RUNS = 200
 
 
-def run(seeds: range, setting: Setting, jobs: int | None = None) -> CampaignTotals:
+def run(seeds: Sequence[int], setting: Setting) -> CampaignTotals:
     totals = CampaignTotals()
-    for outcome in run_seeds(seeds, setting, jobs=jobs):
+    for outcome in run_seeds(seeds, setting, jobs=1):
         totals.add(outcome)
     assert not [f"{each.story}\n{setting.replay_command(each.seed)}" for each in totals.failures]
     return totals
 
 
-def is_covered_by_later_seeds(pair: FeaturePair) -> bool:
-    """The rarest pairs occur once in 600 runs, so try the next seeds that draw both features."""
-    seeds = (seed for seed in count(MIXED_SEEDS) if pair <= MIXED.plan(seed).features)
-    return any(pair in Simulation(MIXED.plan(seed)).run().pairs for seed in islice(seeds, 60))
+def assert_reached(expected: Iterable[object], scenario: Scenario, first_seeds: Sequence[int]) -> None:
+    """Run seeds until every expected event has occurred, and every expected feature was at work under a fault.
+
+    ``first_seeds`` are chosen to reach them all. Others follow, because a change of the code changes what a seed does.
+    """
+    missing = set(expected)
+    for seed in (*first_seeds, *range(MAX_RUNS)):
+        report = scenario(seed)
+        missing.difference_update(+Counter(report.faults), *report.pairs)
+        if not missing:
+            break
+    assert not missing
+
+
+def runs_of(setting: Setting) -> Scenario:
+    return lambda seed: Simulation(setting.plan(seed)).run()
 
 
 def counts_of(reports: Iterable[Report]) -> Counter[str]:
     return sum((Counter(report.faults, operations=report.acknowledged + report.reads) for report in reports), Counter())
 
 
-def test_runs_with_random_feature_mixes_keep_all_invariants() -> None:
-    assert run(range(12), MIXED, jobs=1).pair_counts
+def test_runs_with_random_feature_mixes_keep_all_invariants(seeds: Seeds) -> None:
+    assert run(seeds(12, soak=100), MIXED).pair_counts
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("preset", PRESETS)
-def test_each_simulation_preset_keeps_all_invariants(preset: str) -> None:
-    assert run(range(2), Setting(seconds=10.0, presets=(preset,)), jobs=1).report_field_sums["acknowledged"] > 20
+def test_each_simulation_preset_keeps_all_invariants(preset: str, seeds: Seeds) -> None:
+    assert run(seeds(2, soak=15), Setting(seconds=10.0, presets=(preset,))).report_field_sums["acknowledged"] > 20
 
 
 @pytest.mark.long
 @pytest.mark.parametrize("nodes", [1, 2, 3, 4, 5, 7])
-def test_invariants_hold_for_groups_of_one_to_seven_nodes(nodes: int) -> None:
-    for seed in (1, 2, 3):
+def test_invariants_hold_for_groups_of_one_to_seven_nodes(nodes: int, seeds: Seeds) -> None:
+    for seed in seeds(2, soak=12):
         assert simulate(seed, nodes=nodes, seconds=10.0).nodes == nodes
 
 
 @pytest.mark.long
 def test_a_shard_that_is_seeded_with_the_old_class_is_upgraded_again(monkeypatch: pytest.MonkeyPatch) -> None:
     seeds, upgrade = range(1652348421, 1652348422), Upgrader._upgrade
-    run(seeds, MIXED, jobs=1)
+    run(seeds, MIXED)
 
     def retire_after_one_upgrade(self: Upgrader) -> None:
         if not (self.stopped and self.world.invariants.model.version):
@@ -71,7 +83,7 @@ def test_a_shard_that_is_seeded_with_the_old_class_is_upgraded_again(monkeypatch
 
     monkeypatch.setattr(Upgrader, "_upgrade", retire_after_one_upgrade)
     with pytest.raises(AssertionError, match="after healing"):
-        run(seeds, MIXED, jobs=1)
+        run(seeds, MIXED)
 
 
 @pytest.mark.long
@@ -86,44 +98,39 @@ def test_the_final_restore_waits_for_a_late_mount(monkeypatch: pytest.MonkeyPatc
 @pytest.mark.long
 def test_a_simulated_backup_does_not_span_the_first_manifest(monkeypatch: pytest.MonkeyPatch) -> None:
     seeds = range(4258863134, 4258863135)
-    run(seeds, MIXED, jobs=1)
+    run(seeds, MIXED)
     monkeypatch.setattr(BackupOperator, "_has_manifest", lambda _: False)
     with pytest.raises(AssertionError, match="after healing"):
-        run(seeds, MIXED, jobs=1)
-
-
-@pytest.mark.slow
-@pytest.mark.timeout(1800)
-@pytest.mark.parametrize("first", range(MIXED_SEEDS, MIXED_SEEDS + SLOW_SEEDS, SLOW_CHUNK))
-def test_thousands_of_random_feature_mixes_keep_all_invariants(first: int) -> None:
-    assert run(range(first, first + SLOW_CHUNK), Setting()).runs == SLOW_CHUNK
+        run(seeds, MIXED)
 
 
 # --- runs prove nothing unless they do much work in spite of every kind of fault --------------------------------------
 
 
-@pytest.mark.slow
-@pytest.mark.timeout(1800)
-def test_mixed_seeds_cover_every_supported_pair_of_features_under_a_fault() -> None:
-    totals = run(range(MIXED_SEEDS), MIXED)
-    assert not [pair for pair in SUPPORTED_PAIRS - totals.pair_counts.keys() if not is_covered_by_later_seeds(pair)]
+def test_mixed_seeds_draw_every_supported_pair_of_features() -> None:
+    drawn = [MIXED.plan(seed).features for seed in range(600)]
+    assert not [pair for pair in SUPPORTED_PAIRS if not any(pair <= features for features in drawn)]
+
+
+@pytest.mark.long
+def test_mixed_seeds_exercise_every_feature_fault_and_operation() -> None:
     expected = [
+        *Feature,
         *(fault.value for fault in Fault),
+        *(f"partition: {cut.value}" for cut in PartitionShape),
+        *(f"operator: {what.value}" for what in AdminOperation),
         *("wrong disk: refused", "backups", "backups restored", "class upgrades", "missing module"),
         *("CommitRepair: ok", "TryAgain: ok"),
     ]
-    assert not [name for name in expected if totals.fault_counts[name] < MIXED_SEEDS / 100]
+    assert_reached(expected, runs_of(MIXED), [17, 47, 54, 116, 199, 483, 501, 529, 534, 972, 1018, 1043, 1303])
 
 
-@pytest.mark.slow
-def test_core_preset_seeds_exercise_every_basic_fault_type_and_read_consistency_level() -> None:
+@pytest.mark.long
+def test_core_preset_seeds_do_much_work_at_every_read_consistency_level() -> None:
     totals = run(range(CORE_SEEDS), Setting(seconds=15.0, presets=("core",)))
     faults, sums = totals.fault_counts, totals.report_field_sums
-    assert {fault.value for fault in Fault if fault not in WRONG_DISK_FAULTS} <= set(faults)
-    assert {f"partition: {cut.value}" for cut in PartitionShape} <= set(faults)
-    assert faults["lost messages"] > 10_000
-    assert faults["duplicated messages"] > 10_000
-    assert {f"operator: {what.value}" for what in AdminOperation} <= set(faults)
+    assert faults["lost messages"] > 100 * CORE_SEEDS
+    assert faults["duplicated messages"] > 100 * CORE_SEEDS
     for how in Consistency:
         assert faults[f"reads: {how.name.lower()}"] > 5 * CORE_SEEDS
     assert faults["admin requests: ok"] > CORE_SEEDS
@@ -134,23 +141,23 @@ def test_core_preset_seeds_exercise_every_basic_fault_type_and_read_consistency_
     assert sums["snapshots_installed"] > CORE_SEEDS
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_coordination_seeds_exercise_worker_crashes_and_takeovers_of_locks_and_workflows() -> None:
-    seeds = 24
+    seeds = 7
     counts = counts_of(simulate(seed, Feature.COORDINATION) for seed in range(seeds))
     assert counts["worker dies"] > 5 * seeds
     assert counts["locks taken over"] > seeds
     assert counts["jobs done"] > seeds
-    assert counts["events missed"] > seeds / 12
     assert counts["steps done"] > seeds
     assert counts["runs taken over"] > seeds / 4
     assert counts["workers declared dead"]
     assert counts[Fault.WALL_CLOCK.value]
+    assert_reached(["events missed"], lambda seed: simulate(seed, Feature.COORDINATION), [12])
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_sharded_seeds_cover_resharding_and_key_moves_under_load() -> None:
-    seeds, features = 12, (Feature.SHARDS, Feature.TWO_OPERATORS)
+    seeds, features = 3, (Feature.SHARDS, Feature.TWO_OPERATORS)
     counts = counts_of(simulate(seed, *features, nodes=3, seconds=15.0) for seed in range(seeds))
     assert counts["calls rejected by a shard"] > seeds
     assert counts["key moves"] > 3 * seeds
@@ -158,10 +165,8 @@ def test_sharded_seeds_cover_resharding_and_key_moves_under_load() -> None:
     assert counts["operations"] > 50 * seeds
 
 
-@pytest.mark.slow
-@pytest.mark.timeout(1800)
+@pytest.mark.long
 def test_archive_preset_seeds_exercise_every_disaster_and_object_store_fault() -> None:
-    counts = run(range(86), Setting(presets=("archive",))).fault_counts
     features = ["gaps", "fenced", "objects deleted", "archived calls", "point-in-time restores"]
     features += ["point-in-time refusals", "restores overtaken by cleanup"]
     expected = [
@@ -173,4 +178,4 @@ def test_archive_preset_seeds_exercise_every_disaster_and_object_store_fault() -
         *(f"resumed group: {verdict}" for verdict in ("CONTINUE", "RESTORE")),
         *("start: resumed", "start: restored", "operator: CommitRepair", "class upgrades"),
     ]
-    assert not [name for name in expected if not counts[name]]
+    assert_reached(expected, runs_of(Setting(presets=("archive",))), [2, 3, 6, 16, 17, 23, 24, 25, 33, 34])

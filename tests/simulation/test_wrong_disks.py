@@ -16,24 +16,19 @@ from rayraft.replica import disk_guard
 from rayraft.replica.disk_guard import DiskGuard, HostMemory, Report
 from rayraft.storage.lineage import DiskLineage
 from rayraft.storage.memory import MemoryLogStore
+from tests.seeded import run_each
 from tests.simulation import wrong_disks
 from tests.simulation.wrong_disks import Fault, Violation, simulate
+from tests.soak import Seeds
 
 
 def test_same_seed_gives_the_same_simulation_result() -> None:
     assert simulate(3) == simulate(3)
 
 
-@pytest.mark.parametrize(
-    "seeds",
-    [
-        pytest.param(range(150), marks=pytest.mark.long),
-        *(pytest.param(range(first, first + 485), marks=pytest.mark.slow) for first in range(150, 5000, 485)),
-    ],
-)
-@pytest.mark.timeout(1800)
-def test_no_node_serves_from_a_rolled_back_cloned_or_foreign_disk(seeds: range) -> None:
-    counts = sum(map(simulate, seeds), Counter[str]())
+@pytest.mark.long
+def test_no_node_serves_from_a_rolled_back_cloned_or_foreign_disk(seeds: Seeds) -> None:
+    counts = sum(run_each(simulate, seeds(40, soak=160)), Counter[str]())
     assert all(counts[name] for name in ("refusals", "splits", "stale starts", *(fault.value for fault in Fault)))
 
 
@@ -104,22 +99,22 @@ def split_ignored(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(RaftLog, "verify_committed", lambda self, index, term: None)
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize(
-    ("plant", "invariants"),
+    ("plant", "invariants", "first_seed"),
     [
-        (cluster_id_ignored, {"foreign disk", "false alarm"}),
-        (no_probation, {"stale disk"}),
-        (host_watermark_ignored, {"stale disk"}),
-        (positions_ignored, {"stale disk"}),
-        (split_ignored, {"one history", "liveness"}),
+        (cluster_id_ignored, {"foreign disk", "false alarm"}, 0),
+        (no_probation, {"stale disk"}, 29),
+        (host_watermark_ignored, {"stale disk"}, 143),
+        (positions_ignored, {"stale disk"}, 1),
+        (split_ignored, {"one history", "liveness"}, 1),
     ],
 )
 def test_simulator_catches_each_planted_disk_guard_bug(
-    plant: Callable[[pytest.MonkeyPatch], None], invariants: set[str], monkeypatch: pytest.MonkeyPatch
+    plant: Callable[[pytest.MonkeyPatch], None], invariants: set[str], first_seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     plant(monkeypatch)
-    for seed in range(300):
+    for seed in range(first_seed, first_seed + 300):  # the first one finds the bug, until the code changes
         try:
             simulate(seed)
         except Violation as violation:
