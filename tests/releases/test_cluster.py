@@ -19,15 +19,16 @@ from tests.releases.support import Sample, samples, settings_for, users_code
 
 pytestmark = pytest.mark.cluster
 Start = Callable[..., rayraft.Handle]
-IN_EVERY_RUN = {"d27a0d8/members": pytest.mark.ci, "d27a0d8/shop-snapshot": pytest.mark.smoke}
-
-
-def chosen() -> list[Any]:
-    """Return all groups, most of them for slow runs only: `test_data` opens their nodes without Ray."""
-    return [
-        pytest.param(*each.values, id=each.id, marks=[*each.marks, IN_EVERY_RUN.get(each.id, pytest.mark.slow)])
-        for each in samples()
-    ]
+# One sample of each release, or of the nearest commit that has any. `test_data` opens all of them without Ray.
+ON_RAY = {
+    "0.1.0 at d27a0d8": "d27a0d8/shop-snapshot",
+    "0.1.0 at b13eb54": "cae7ef1/coordination",
+    "0.1.0 at 6081178": "6081178/members",
+    "0.2.0": "6814500/families",
+    "1.0.0": "5771ab7/spread",
+    "1.1.0": "571d4df/weights-snapshot",
+}
+BY_ID = {each.id: each for each in samples()}
 
 
 def check(handle: rayraft.Handle, found: dict[str, Any]) -> None:
@@ -35,7 +36,7 @@ def check(handle: rayraft.Handle, found: dict[str, Any]) -> None:
         assert shown(getattr(handle, method)(*args)) == answer
 
 
-@pytest.mark.parametrize("sample", chosen())
+@pytest.mark.parametrize("sample", [BY_ID[each] for each in ON_RAY.values()])
 def test_group_stored_by_an_older_release_starts(
     sample: Sample, start_group: Start, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -60,6 +61,10 @@ def test_group_stored_by_an_older_release_starts(
     assert (list(members.voters), list(members.learners)) == (found["voters"], found["learners"])
     for resume in deferred:
         resume()
+    if "parent/0" in found.get("runs", ()):  # its worker and its runtime environment are gone
+        child = rayraft.Flow(handle, "parent/0")
+        child.send("go")
+        assert child.result(120) == ((0, "before"), "go", ("end", "after"))
 
 
 @pytest.mark.parametrize("sample", samples(backups=True)[-1:])

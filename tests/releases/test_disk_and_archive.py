@@ -5,7 +5,9 @@ from __future__ import annotations
 import importlib
 import json
 import sys
-from collections.abc import Callable
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -13,11 +15,30 @@ import pytest
 
 import rayraft
 from rayraft.archive.chain import Chain
-from rayraft.archive.restoring import archived_entries, earliest_time, point_at
+from rayraft.archive.restoring import (
+    archived_entries,
+    closing_entry,
+    earliest_time,
+    point_at,
+    point_of,
+    restore_to_disk,
+)
 from rayraft.archive.urls import open_bucket
 from rayraft.archive.verification import verify_archive
+from rayraft.machine.calls import encode_call
+from rayraft.machine.code.classes import pack_class
+from rayraft.machine.code.modules import restoring_overlay
+from rayraft.machine.objects import UPGRADE_COMMAND
+from rayraft.machine.replicated import ReplicatedMachine
+from rayraft.machine.requests import encode_request
+from rayraft.raft.types import Configuration, NodeId
+from rayraft.replica.disk_state import DiskState
+from rayraft.storage.identity import create_identity, seal
+from rayraft.storage.seeding import seed_disk
+from rayraft.storage.state_db import STATE_DIRECTORY, StateDatabase
 from tests.releases.calls import HERE, PROGRAMS, shown
-from tests.support import until
+from tests.releases.support import Founding, StoredGroup, plant
+from tests.replica.support import Caller, ask, result_of
 from tests.tarballs import extract
 
 SAMPLES = sorted(HERE.glob("*/crawl.txz"))
@@ -64,41 +85,82 @@ def test_archive_written_by_an_older_release_supports_point_in_time_restore(samp
     assert sum(map(len, archived_entries(chain, last))) == head.last_index - head.base.index
 
 
-@stored
-@pytest.mark.cluster
+class DiskGroup(StoredGroup):
+    """A stored group of one node, with the database that holds its rows."""
+
+    def start(self, node: NodeId, **more: Any) -> None:
+        disk = self.disks[node]
+        self._machine, self._database = disk.machine(self.founding), StateDatabase(disk.path / STATE_DIRECTORY)
+        super().start(node, disk=DiskState(self._machine.rows, self._database, disk.snapshots()), **more)
+
+    def make_machine(self, node: NodeId) -> ReplicatedMachine:
+        return self._machine
+
+    def close(self) -> None:
+        super().close()
+        self._database.close()
+
+    def ask(self, method: str, *args: Any) -> Any:
+        answers = ask(self.elect(), method, *args)
+        self.until(lambda: answers)
+        return result_of(answers)
+
+    def run(self, method: str, *args: Any, **kwargs: Any) -> Any:
+        caller = Caller(self, self.elect())
+        caller.requests[1] = encode_request(caller.session, 1, 0, [encode_call(method, args, kwargs)])
+        answers = caller.repeat(self.elect(), 1)
+        self.until(lambda: answers)
+        return result_of(answers)
+
+
+@contextmanager
+def opened(data_dir: Path, founding: Founding) -> Iterator[DiskGroup]:
+    with restoring_overlay(), closing(DiskGroup(data_dir, founding)) as group:
+        group.catch_up()
+        yield group
+
+
+def plant_archive(archive: Path, data_dir: Path) -> None:
+    """Give a new group of one node the latest state in an archive, as `rayraft.restore` does."""
+    chain, directory, members = Chain(open_bucket(str(archive))), data_dir / "node-1", Configuration(voters=(1,))
+    point = point_of(chain.url, chain.head())
+    identity = create_identity(directory, group="restored", cluster_id="c", node_id=1, voters=(1,), awaiting=True)
+    seed_disk(directory, identity, members, partial(restore_to_disk, chain, point, closing_entry(point, None), members))
+    seal(directory)
+
+
 @pytest.mark.long
+@stored
 @pytest.mark.parametrize("source", ["data", "backup", "archive"])
 def test_disk_state_from_an_older_release_opens_intact_and_accepts_writes(
-    sample: Path, source: str, start_group: Callable[..., Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    sample: Path, source: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     expected = unpack(sample, tmp_path)
     monkeypatch.syspath_prepend(str(PROGRAMS / "crawl"))
-    cls = importlib.import_module("crawl").Crawl
+    founding: Founding = importlib.import_module("crawl").Crawl, (), {}
     monkeypatch.setitem(sys.modules, "crawl", sys.modules.pop("crawl"))  # so that it is removed after the test
-    if source == "data":
-        crawl = start_group(cls, "crawl", nodes=1, data_dir=tmp_path / "data", archive=False)
-    elif source == "archive":
-        crawl = start_group(cls, "crawl", nodes=1, archive=tmp_path / "archive", takeover=True)
-    else:
-        start_group.names.append("crawl")  # type: ignore[attr-defined]
-        crawl = rayraft.restore(tmp_path / "backup", name="crawl", nodes=1, data_dir=tmp_path / "new", supervise=False)
-    assert shown(crawl.everything()) == expected["everything"]
-    assert crawl.cluster.wait_until_equal()[1][1] == expected["digest"]
-    crawl.visit("today")
-    assert "'today'" in crawl.everything()[0]
+    data_dir = tmp_path / ("data" if source == "data" else "new")
+    if source == "archive":
+        plant_archive(tmp_path / "archive", data_dir)
+    elif source == "backup":
+        founding = plant(tmp_path / "backup", data_dir)
+    with opened(data_dir, founding) as crawl:
+        assert shown(crawl.ask("everything")) == expected["everything"]
+        assert crawl[1].machine.object_digest().hex() == expected["digest"]
+        crawl.run("visit", "today")
+        assert "'today'" in crawl.ask("everything")[0]
 
 
-@pytest.mark.parametrize("sample", sorted(HERE.glob("*/expiring.txz")), ids=lambda path: path.parent.name)
-@pytest.mark.cluster
 @pytest.mark.long
+@pytest.mark.parametrize("sample", sorted(HERE.glob("*/expiring.txz")), ids=lambda path: path.parent.name)
 def test_store_with_ttls_from_an_older_release_loads_unchanged_and_can_be_upgraded(
-    sample: Path, start_group: Callable[..., Any], tmp_path: Path
+    sample: Path, tmp_path: Path
 ) -> None:
-    expected = unpack(sample, tmp_path)
-    store = start_group(rayraft.DiskKeyValue, "expiring", nodes=1, data_dir=tmp_path / "data", upgrade=False)
-    assert store.count() == expected["count"]
-    assert store.cluster.wait_until_equal()[1][1] == expected["digest"]
-    store.cluster.upgrade(rayraft.DiskKeyValue)
-    store.put("key 1", "brief", ttl=0)
-    until(lambda: not store.contains("key 1"))
-    assert store.count() == expected["count"] - 1
+    expected, current = unpack(sample, tmp_path), pack_class(rayraft.DiskKeyValue)
+    with opened(tmp_path / "data", (rayraft.DiskKeyValue, (), {})) as store:
+        assert store.ask("count") == expected["count"]
+        assert store[1].machine.object_digest().hex() == expected["digest"]
+        assert store.run(UPGRADE_COMMAND, 0, current) == 1
+        store.run("put", "key 1", "brief", ttl=0)
+        store.until(lambda: not store.ask("contains", "key 1"))
+        assert store.ask("count") == expected["count"] - 1

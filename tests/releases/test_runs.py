@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import hashlib
 import pickle
+import subprocess
 import sys
-import time
-from datetime import datetime
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -16,9 +14,8 @@ import pytest
 import rayraft
 from rayraft.machine.coordination.runs import RUNS
 from tests.coordination.support import solo
-from tests.releases.calls import PROGRAMS
-from tests.releases.support import samples
-from tests.support import until
+from tests.releases.calls import HERE
+from tests.releases.support import Sample, samples
 
 
 @rayraft.step
@@ -45,89 +42,14 @@ def test_step_results_recorded_by_an_older_release_are_replayed(tmp_path: Path) 
         assert rayraft.Flow(coord, "main", main).result() == ("plain", "from a file")
 
 
-STORED = [each for each in samples() if each.id.endswith("/workflows")]
-
-
-@pytest.mark.cluster
 @pytest.mark.long
-@pytest.mark.parametrize("upgrades", [False, True], ids=["stored coordinator", "upgraded"])
-@pytest.mark.parametrize("sample", STORED)
-def test_workflows_stored_by_an_older_release_resume(
-    sample: Any, upgrades: bool, start_group: Any, tmp_path: Path
-) -> None:
-    """`programs/orders` has their code. Each step says whether it ran before the group was stored, or after."""
+@pytest.mark.parametrize("sample", [each for each in samples() if each.id.endswith(("/workflows", "/families"))])
+def test_workflows_and_schedules_of_an_older_release_resume(sample: Sample, tmp_path: Path) -> None:
+    """The stored coordinator goes on as it is, and after an upgrade. `tests.releases.runs` has the assertions."""
     if sample.found["python"] != [*sys.version_info[:2]]:
         pytest.skip("its runs are stored as bytecode of another Python")
-    coord = start_group(rayraft.Coordinator, "workflows", nodes=1, data_dir=sample.unpack(tmp_path))
-    if upgrades:
-        coord.cluster.upgrade(rayraft.Coordinator)
-        coord = rayraft.connect("workflows")
-    sequential, concurrent, failing, done = (
-        rayraft.Flow(coord, name) for name in ("sequential", "concurrent", "failing", "note")
+    copies = [sample.unpack(tmp_path / name) for name in ("stored", "upgraded")]
+    arguments = sample.path.with_name(sample.found["group"] + ".json"), *copies
+    subprocess.run(
+        [sys.executable, "-m", "tests.releases.runs", *arguments], cwd=HERE.parents[1], check=True, timeout=240
     )
-    sequential.send("approved")
-    concurrent.send("second")
-    assert done.result() == ("done", "before")
-    with pytest.raises(Exception, match="no money"):
-        failing.result()
-    assert failing.retry()
-    assert failing.result(120) == (("first", "before"), "charged")
-    first, second = ("tea", {"amount": 10}, "before"), (("inner", "before"), "before")
-    assert sequential.result(120) == (first, second, True, "no money", "approved", ("last", "after"))
-
-    def visit(number: int, when: str) -> Any:
-        return (number, f"item {number}", when), (number, when)
-
-    found = [visit(2, "before"), visit(1, "before"), ("thread", "before")]
-    assert concurrent.result(120) == (found, "first", "second", [visit(3, "after")])
-
-
-FAMILIES = [each for each in samples() if each.id.endswith("/families")]
-
-
-@pytest.mark.cluster
-@pytest.mark.long
-@pytest.mark.parametrize("upgrades", [False, True], ids=["stored coordinator", "upgraded"])
-@pytest.mark.parametrize("sample", FAMILIES)
-def test_child_workflows_and_schedules_of_an_older_release_resume(
-    sample: Any, upgrades: bool, start_group: Any, tmp_path: Path
-) -> None:
-    """`programs/families` has their code."""
-    if sample.found["python"] != [*sys.version_info[:2]]:
-        pytest.skip("its runs are stored as bytecode of another Python")
-    has_missed_a_tick = time.time() > datetime.fromisoformat(sample.found["tick"]).timestamp()
-    coord = start_group(rayraft.Coordinator, "families", nodes=1, data_dir=sample.unpack(tmp_path))
-    if upgrades:
-        coord.cluster.upgrade(rayraft.Coordinator)
-        coord = rayraft.connect("families")
-        source = (PROGRAMS / "families" / "families.py").read_text().replace('note("end")', 'note("edited")')
-        exec(source, edited := {"__name__": "families"})
-        assert rayraft.Flows(coord).upgrade(edited["tasks"]) == 1
-    run = partial(rayraft.Flow, coord)
-
-    for name in ("parent/0", "parent/1", "tasks", "tasks", "cancelled", "window/2"):
-        run(name).send("go")
-    assert run("failing").retry()
-    end = "end", "after"
-    assert run("parent").result(120) == ([((number, "before"), "go", end) for number in range(2)], end)
-    assert run("failing").result(120) == (("first", "before"), (("first", "before"), "charged"))
-    assert run("witness").result(120) == (("cleanup", "before"), "go", end)
-    assert run("cancelled").status()["state"] == "cancelled"
-    assert run("tasks").result(120) == [((n, "before"), "go", ("edited", "after") if upgrades else end) for n in (1, 2)]
-
-    until(lambda: run("window/3").status()["state"] != "not begun")
-    for name in ("window/1", "window/3"):
-        run(name).send("go")
-    first, second, *others = run("window").result(120)
-    assert (first, second) == (((0, "before"), "before"), ((2, "before"), "after"))
-    assert sorted(others) == [((1, "before"), "after"), ((3, "after"), "after")]
-
-    if "patching" in sample.found["runs"]:
-        run("patching").send("go")
-        assert run("patching").result(120) == (("new", "before"), "go", True)
-
-    assert rayraft.Schedule(coord, "report").next_run() is not None
-    if has_missed_a_tick:
-        until(lambda: coord.runs("report/"))
-        assert run(max(coord.runs("report/"))).result(120) == ("sales", "after")
-    assert run("schedule:report").status()["state"] != "failed"
