@@ -1,10 +1,8 @@
-"""Helpers shared by the chaos tests: a scripted group, a short fault schedule, and reports as text."""
+"""Helpers shared by the chaos tests: a scripted group, and reports as text."""
 
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable
-from itertools import islice
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -14,8 +12,6 @@ from rich.console import Console
 from rayraft.lab.chaos.group import Group
 from rayraft.lab.chaos.machines import Machine
 from rayraft.lab.chaos.records import NodeObservation
-from rayraft.lab.chaos.run import ChaosPlan
-from rayraft.lab.chaos.schedule import Fault
 from rayraft.ray.settings import Settings
 
 
@@ -57,10 +53,3 @@ def text_of(item: object) -> str:
     with console.capture() as captured:
         console.print(item)
     return captured.get()
-
-
-class EachKindOnce(ChaosPlan):
-    """Ends after the first round of its schedule, however slow the computer is."""
-
-    def faults(self) -> Iterable[Fault]:
-        return islice(super().faults(), len(self.kinds))

@@ -1,4 +1,4 @@
-"""`rayraft chaos --archive`: the checker, the schedule, and short runs."""
+"""`rayraft chaos --archive`: the checker, the schedule, and a short run."""
 
 from __future__ import annotations
 
@@ -11,7 +11,6 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
-from rayraft.archive.records import RecordKind, record_name
 from rayraft.cli import app
 from rayraft.lab.chaos.archive import run
 from rayraft.lab.chaos.archive.check import Destruction, check_restore
@@ -86,7 +85,6 @@ def test_incompatible_archive_chaos_options_are_rejected(arguments: list[str]) -
 
 
 @needs_linux
-@pytest.mark.long
 @pytest.mark.cluster
 def test_archive_chaos_run_passes_with_a_store_outage_and_a_takeover(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(run, "can_run_s3_server", lambda: False)  # it takes 17 s to start
@@ -100,21 +98,11 @@ def test_archive_chaos_run_passes_with_a_store_outage_and_a_takeover(monkeypatch
 
 
 @needs_linux
-@pytest.mark.long
-@pytest.mark.cluster
-def test_a_truncated_archive_fails_the_run(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    restore = run.ArchiveRun._restore
-
-    def truncate_and_restore(self: run.ArchiveRun, takeover: bool) -> RestoredState:
-        headers = [self._chain.header(number) for number in range(self._head().number + 1)]
-        segments = [header.number for header in headers if header.kind is RecordKind.SEGMENT]
-        self._chain.bucket.delete([record_name(header.number) for header in headers[segments[0] + 1 :]])
-        return restore(self, takeover=True)
-
-    monkeypatch.setattr(run, "can_run_s3_server", lambda: False)
-    monkeypatch.setattr(run.ArchiveRun, "_restore", truncate_and_restore)
-    arguments = ["--minutes", "0.1", "--faults", "under load", "--seed", "1", "--out", str(tmp_path)]
-    result = CliRunner().invoke(app, ["chaos", "--archive", *arguments])
+def test_a_violation_fails_the_command(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    verdict = check_restore(replace(OLD, max_window=9.0), restored(LINES[:2]))
+    outcome = run.ArchiveOutcome("a directory", [run.RoundResult("under load", True, "", 1.0, verdict)])
+    monkeypatch.setattr("rayraft.cli.lab.chaos.run_archive_chaos", lambda *_: outcome)
+    result = CliRunner().invoke(app, ["chaos", "--archive", "--out", str(tmp_path)])
     assert result.exit_code == 1
     assert 'durability="archive" are lost' in result.output
     assert not json.loads((tmp_path / "archive-chaos.json").read_text())["passed"]

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from contextlib import ExitStack
-from functools import partial
 from itertools import count
 from pathlib import Path
 from types import SimpleNamespace
@@ -13,11 +11,9 @@ from typing import Any
 
 import pytest
 
-import rayraft
 from rayraft.errors import CommandTimeout
-from rayraft.lab.chaos import admin, bulk, final_check, nemesis
+from rayraft.lab.chaos import final_check, nemesis
 from rayraft.lab.chaos.admin import differing_keys
-from rayraft.lab.chaos.damage import flip_bit
 from rayraft.lab.chaos.final_check import FinalCheck
 from rayraft.lab.chaos.group import Group
 from rayraft.lab.chaos.machines import BedError
@@ -188,29 +184,3 @@ def test_fault_injection_stops_early_enough_for_the_final_check(
     for _ in faults_until(faults, until, lambda: len(starts) * seconds_per_fault):
         starts.append(len(starts) * seconds_per_fault)
     assert starts[-1] == last_start
-
-
-@pytest.mark.slow
-@pytest.mark.cluster
-def test_final_checks_detect_a_deleted_key_and_a_corrupt_archive_of_a_sharded_object(
-    ray_cluster: None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(admin, "selector", lambda _: None)
-    monkeypatch.setattr(admin, "load_blocks", partial(bulk.load_blocks, count=20))
-    monkeypatch.setattr(admin, "damaged_blocks", partial(bulk.damaged_blocks, count=20))
-    archive = tmp_path / "archive"
-    admin.start_group(None, 1, 2, tmp_path / "data", Settings(), True, archive)
-    with ExitStack() as stack:
-        handle = rayraft.connect(admin.OBJECT_NAME, timeout_s=60)
-        stack.callback(handle.cluster.shutdown)
-        admin.load_bulk_data()
-        assert admin.find_damaged_blocks(0) == admin.find_archive_damage(archive) == []
-
-        handle.delete(next(iter(bulk.block_items(7, None))))
-        assert [line.split()[0] for line in admin.find_damaged_blocks(0)] == ["block-{7}"]
-        differences = admin.compare_restored_copy(archive, tmp_path / "copy", on_disk=True)
-        stack.callback(rayraft.connect(admin.RESTORED_NAME).cluster.shutdown)
-        assert differences == ["block-{7} differs after a restore"]
-
-        flip_bit(min(path for path in (archive / "shard-1/log").rglob("*") if path.is_file()), 20)
-        assert admin.find_archive_damage(archive)

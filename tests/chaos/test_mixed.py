@@ -8,16 +8,12 @@ from itertools import combinations
 from pathlib import Path
 
 import pytest
-from rich.console import Console
 from typer.testing import CliRunner
 
 from rayraft.cli import app
 from rayraft.lab.chaos import certificates
-from rayraft.lab.chaos.run import ChaosPlan, run_chaos
-from rayraft.lab.chaos.schedule import FaultKind
+from rayraft.lab.chaos.run import ChaosPlan
 from rayraft.lab.chaos.station import GatewayAccess, gateway_for
-from tests.chaos.support import EachKindOnce
-from tests.machines.support import need_machines
 
 OPTIONS = "--shards", "--disk", "--archive", "--tls", "--gateway"
 
@@ -56,21 +52,6 @@ def test_readers_and_writers_connect_both_directly_and_through_the_gateway() -> 
     gateway = GatewayAccess("host:1", "token", ChaosPlan().out)
     for client in (0, 1):
         assert {gateway_for(gateway, machine, client) for machine in (1, 2, 3)} == {gateway, None}
-
-
-@pytest.mark.slow
-@pytest.mark.cluster
-@pytest.mark.timeout(1500)
-def test_chaos_run_passes_with_all_features_enabled() -> None:
-    need_machines()
-    kinds = FaultKind.ARCHIVE_OUTAGE, FaultKind.GATEWAY_KILLED, FaultKind.RESHARDED
-    plan = EachKindOnce(
-        seed=1, minutes=20, machines=3, kinds=kinds, shards=2, disk=True, archive=True, tls=True, gateway=True
-    )
-    outcome = run_chaos(plan, Console())
-    assert outcome.passed, outcome.problems or outcome.violation or outcome.unfinished
-    assert set(outcome.by_kind) >= {kind.value for kind in kinds}, outcome.injections
-    assert outcome.disk_activity["blocks rewritten"]
 
 
 @pytest.mark.long

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterable
+from contextlib import nullcontext
 from itertools import islice
 from pathlib import Path
 from typing import Any
@@ -13,13 +14,15 @@ from rich.console import Console
 
 from rayraft.errors import LostDisk, WrongDirectory
 from rayraft.lab.chaos import images, nemesis
+from rayraft.lab.chaos.group import Group
 from rayraft.lab.chaos.nemesis import Nemesis, RecoveryError, check_refusal
 from rayraft.lab.chaos.records import NodeObservation
 from rayraft.lab.chaos.run import ChaosPlan, run_chaos
 from rayraft.lab.chaos.schedule import DISK_LOSS_FAULTS, UNSHARDED_FAULTS, Fault, FaultKind, random_schedule
 from rayraft.storage.identity import check_identity, create_identity, read_identity
 from tests.chaos.support import ScriptedGroup
-from tests.machines.support import need_machines
+
+pytest_plugins = ["tests.machines.shared"]
 
 WRONG_DISKS = (FaultKind.FOREIGN_DISK, FaultKind.ROLLED_BACK_DISK, FaultKind.CLONED_DISK)
 
@@ -94,14 +97,16 @@ class EveryVariant(ChaosPlan):
 
     def faults(self) -> Iterable[Fault]:
         variants = [(kind, seed) for kind in self.kinds for seed in (0, 1, 5)]
+        variants.remove((FaultKind.FOREIGN_DISK, 5))  # the same as with seed 1, because this fault has no variant
         return [Fault(number, kind, 1.0, 1.0, seed) for number, (kind, seed) in enumerate(variants, 1)]
 
 
-@pytest.mark.slow
 @pytest.mark.cluster
-def test_node_rejects_a_foreign_rolled_back_or_cloned_disk_and_no_write_is_lost() -> None:
-    need_machines()
-    outcome = run_chaos(EveryVariant(machines=3, kinds=tuple(WRONG_DISKS), repeats=1, pause_s=0.05), Console())
+def test_node_rejects_a_foreign_rolled_back_or_cloned_disk_and_no_write_is_lost(
+    group: Group, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(EveryVariant, "make_machines", lambda _: nullcontext(group.machines))
+    outcome = run_chaos(EveryVariant(machines=3, kinds=WRONG_DISKS, repeats=1, pause_s=0.05), Console())
     assert outcome.passed, outcome.recovery_errors or outcome.violation or outcome.lost or outcome.repeated
     assert all(each.refusal and each.whole and not each.failed for each in outcome.injections), outcome.injections
     assert {each.kind for each in outcome.injections} == set(WRONG_DISKS)

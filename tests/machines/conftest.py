@@ -1,4 +1,4 @@
-"""Each test here makes its own machines, which needs root and the network tools."""
+"""Emulated machines need root and the network tools."""
 
 from __future__ import annotations
 

@@ -1,29 +1,18 @@
-"""A group on the machines of the test bed, with clients whose histories are checked."""
+"""Checks for tests on emulated machines."""
 
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
 
 import pytest
 
-from rayraft.lab.chaos.admin import digests
+from rayraft.lab.chaos.final_check import FinalCheck
 from rayraft.lab.chaos.group import Group
-from rayraft.lab.chaos.machines import Machines, RayOptions, why_not
+from rayraft.lab.chaos.machines import HEAD, Machines, why_not
+from rayraft.lab.chaos.records import NodeObservation
 from rayraft.lab.chaos.station import ClientPlan
-from rayraft.ray.settings import Settings
 
-CLIENT_SECONDS = 4.0  # how long clients wait for an answer
-# The computer may be slow: Ray must go on without its head, and must not declare a slow machine dead.
-STEADY = {"RAY_gcs_rpc_server_reconnect_timeout_s": "900", "RAY_health_check_failure_threshold": "100"}
-# A machine that restarts gets its node back only after Ray has declared its former life dead.
-QUICK = {
-    "RAY_gcs_rpc_server_reconnect_timeout_s": "900",
-    "RAY_health_check_period_ms": "1000",
-    "RAY_health_check_timeout_ms": "3000",
-    "RAY_health_check_failure_threshold": "6",
-}
+CLIENTS = ClientPlan(timeout_s=4.0, pause_s=0.03)
 
 
 def need_machines() -> None:
@@ -32,40 +21,27 @@ def need_machines() -> None:
         pytest.skip(f"machines cannot be made here: {reason}")
 
 
-@contextmanager
-def group_on(
-    homes: list[int],
-    machines: int,
-    *,
-    ray: Mapping[str, str] = STEADY,
-    durable_head: bool = True,
-    disk_bytes: Mapping[int, int] | None = None,
-) -> Iterator[Group]:
-    """Start nodes on the machines ``homes`` and clients on every machine. Ray's head runs on machine 1."""
-    need_machines()
-    options = RayOptions(durable_head=durable_head, environment=ray)
-    settings = Settings(election_timeout=2.0, snapshot_entries=2_000, snapshot_trailing=200, digest_entries=500)
-    with Machines(machines, ray=options, disk_bytes=disk_bytes) as bed:
-        group = Group(bed, homes, settings=settings)
-        group.start()
-        group.start_stations(plan=ClientPlan(timeout_s=CLIENT_SECONDS))
-        group.wait_until_whole()
-        yield group
+def leader_on_a_worker(group: Group) -> NodeObservation:
+    """Return the leader, after moving the leadership away from the machine of Ray's head."""
+    leader = group.wait_for_leader()
+    return group.transfer_to(2) if leader.machine == HEAD else leader
+
+
+def commands_of(group: Group, machine: int) -> int:
+    group.poll()
+    return sum(client.startswith(f"m{machine}-") for _, client in group.books.acknowledged)
 
 
 def assert_nothing_lost(group: Group) -> None:
-    """Assert that one order explains all answers so far, and that each acknowledged command was applied once."""
-    verdict = group.verdict()
+    """Stop the clients. Assert that one order explains all answers, and that all replicas have each command once."""
+    group.stop_stations()
+    findings = FinalCheck(group, False, print).run()
+    verdict, (digests,) = findings.verdict, findings.digests.values()
+    assert not findings.unfinished
     assert verdict.good, f"{verdict.history.explain()}\nlost: {verdict.lost[:5]}\ntwice: {verdict.repeated[:5]}"
     assert verdict.commands > 0
-
-
-def assert_equal_states(group: Group) -> None:
-    """Stop the clients, and assert that all replicas have the same state."""
-    group.stop_stations()
-    found = group.machines.call(1, digests)[0]
-    assert len(found) == len(group.homes)
-    assert len(set(found.values())) == 1, found
+    assert len(digests) == len(group.homes)
+    assert len(set(digests.values())) == 1, digests
 
 
 SEND = """

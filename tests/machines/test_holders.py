@@ -7,20 +7,36 @@ from typing import Any
 
 import pytest
 
-from rayraft.lab.chaos.machines import Machines, RayOptions, wait_for
-from tests.machines.support import STEADY
+from rayraft.lab.chaos.group import Group
+from rayraft.lab.chaos.machines import HEAD, selector, wait_for
+from tests.machines.short_silence import ShortSilence
 
-pytestmark = [pytest.mark.slow, pytest.mark.cluster]
+pytest_plugins = ["tests.machines.shared"]
+pytestmark = pytest.mark.cluster
 LONGEST = 200.0  # seconds until the lock of a machine that is cut off is free, on a computer that has much to do
 
 
 def scenes() -> dict[str, Any]:
     """Return what the machines' programs do. Functions in a function travel to them as they are."""
 
-    def start(data: str) -> None:
+    def start(data: Path) -> None:
+        """The group of the dead holder keeps the default silence, so a prompt release cannot be a timeout."""
         import rayraft
 
-        rayraft.start(rayraft.Coordinator, name="coord", data_dir=data, start_timeout_s=300)
+        groups: dict[str, dict[str, Any]] = {
+            "dead": {"nodes": 1, "placement": selector([HEAD])},
+            "cut": {"settings": ShortSilence()},
+        }
+        for name, options in groups.items():
+            rayraft.start(
+                rayraft.Coordinator, name=name, data_dir=data / name, supervise=False, start_timeout_s=300, **options
+            )
+
+    def stop() -> None:
+        import rayraft
+
+        for name in ("dead", "cut"):
+            rayraft.connect(name).cluster.shutdown()
 
     def hold(name: str, said: str, dies: bool) -> None:
         import os
@@ -29,7 +45,7 @@ def scenes() -> dict[str, Any]:
         import rayraft
         from rayraft.client.uptime import uptime
 
-        held = rayraft.Lock(rayraft.connect("coord"), name).acquire()
+        held = rayraft.Lock(rayraft.connect(name), name).acquire()
         assert held is not None
         Path(f"{said}.has").touch()
         while dies and not Path(f"{said}.die").exists():
@@ -44,19 +60,19 @@ def scenes() -> dict[str, Any]:
         import rayraft
         from rayraft.client.uptime import uptime
 
-        lock = rayraft.Lock(rayraft.connect("coord"), name)
+        lock = rayraft.Lock(rayraft.connect(name), name)
         Path(f"{said}.waits").touch()
         assert lock.acquire(timeout=LONGEST) is not None
         Path(f"{said}.got").write_text(str(uptime()))
 
-    return {"start": start, "hold": hold, "take": take}
+    return {"start": start, "stop": stop, "hold": hold, "take": take}
 
 
-def test_lock_passes_to_a_waiter_only_after_the_holder_dies_or_knows_it_lost_the_lock() -> None:
-    play = scenes()
-    with Machines(3, ray=RayOptions(environment=STEADY)) as machines:
-        machines.call(1, play["start"], str(machines.data), timeout_s=400)
-        dead, cut = machines.shared / "dead", machines.shared / "cut"
+def test_lock_passes_to_a_waiter_only_after_the_holder_dies_or_knows_it_lost_the_lock(group: Group) -> None:
+    play, machines = scenes(), group.machines
+    dead, cut = machines.shared / "dead", machines.shared / "cut"
+    with group.one_driver():
+        group.order(play["start"], machines.data)
         for said, dies in ((dead, True), (cut, False)):
             machines.begin_call(3, play["hold"], said.name, str(said), dies)
             wait_for(Path(f"{said}.has").exists, 200.0, "nobody has the lock")
@@ -66,6 +82,8 @@ def test_lock_passes_to_a_waiter_only_after_the_holder_dies_or_knows_it_lost_the
         assert -1 < free_after(dead) < 60, "its machine was asked"
         machines.isolate(3)
         assert free_after(cut) > 0, "it has learned of the loss before"
+        machines.heal()
+        group.order(play["stop"])
 
 
 def free_after(said: Path) -> float:

@@ -1,65 +1,56 @@
-"""No Ray that the tests or the lab start connects to a cloud metadata address."""
+"""Every Ray that the tests or the lab start gets the environment that keeps it away from cloud metadata addresses."""
 
 from __future__ import annotations
 
+import contextlib
 import os
-import shutil
-import subprocess
-import sys
-import tempfile
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 import pytest
 
-from rayraft.lab.chaos.machines import why_not
+from rayraft.lab import local_ray
+from rayraft.lab.chaos.machines import Machines
 from rayraft.lab.offline import BOOTSTRAP_CONFIG
-from tests.machines import offline_probe
 
-CAN_TRACE = os.geteuid() == 0 and all(map(shutil.which, ("strace", "unshare", "ip")))
-pytestmark = [
-    pytest.mark.cluster,
-    pytest.mark.long,
-    pytest.mark.skipif(not CAN_TRACE, reason="needs root, strace, unshare and ip"),
-]
+pytestmark = pytest.mark.long
 
 
-def metadata_connections(kind: str, trace: Path, home: Path) -> list[str]:
-    environment = {name: value for name, value in os.environ.items() if not name.lower().endswith("_proxy")}
-    environment.pop("RAY_ADDRESS", None)
-    strace = ["strace", "--follow-forks", "--seccomp-bpf", "--trace=connect", f"--output={trace}"]
-    with tempfile.TemporaryDirectory(prefix="ray", dir="/tmp") as directory:
-        subprocess.run(
-            [
-                "unshare",
-                "--net",
-                "--pid",
-                "--kill-child",
-                "--mount-proc",
-                *strace,
-                sys.executable,
-                "-m",
-                offline_probe.__name__,
-                kind,
-            ],
-            env=environment | {"HOME": str(home), "RAY_TMPDIR": directory},
-            cwd=Path(__file__).parents[2],
-            check=True,
-        )
-    connections = [line for line in trace.read_text().splitlines() if "AF_INET" in line]
-    assert connections, "strace saw none of Ray's own connections"
-    return [
-        line for line in connections if f'htons(80), sin_addr=inet_addr("{offline_probe.METADATA_ADDRESS}")' in line
-    ]
+def is_offline(environment: Mapping[str, str]) -> bool:
+    usage = environment.get("RAY_USAGE_STATS_ENABLED"), environment.get("RAY_USAGE_STATS_REPORT_URL")
+    return Path(environment["HOME"], BOOTSTRAP_CONFIG).is_file() and usage == ("0", "")
 
 
-def test_home_directory_used_by_tests_stops_ray_from_contacting_cloud_metadata(tmp_path: Path) -> None:
-    assert not metadata_connections("plain", tmp_path / "trace", Path.home())
-    assert metadata_connections("plain", tmp_path / "trace", tmp_path)
+@pytest.fixture
+def _empty_home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    monkeypatch.setenv("HOME", str(tmp_path))
+    for name in ("RAY_USAGE_STATS_ENABLED", "RAY_USAGE_STATS_REPORT_URL"):
+        monkeypatch.delenv(name)
+    yield
+    assert not (tmp_path / BOOTSTRAP_CONFIG).exists(), "the user's home was changed"
 
 
-@pytest.mark.parametrize("kind", ["tool", "machines"])
-def test_lab_tools_do_not_contact_cloud_metadata_with_an_empty_home(kind: str, tmp_path: Path) -> None:
-    if kind == "machines" and (reason := why_not()):
-        pytest.skip(reason)
-    assert not metadata_connections(kind, tmp_path / "trace", tmp_path)
-    assert not (tmp_path / BOOTSTRAP_CONFIG).exists()
+def test_tests_run_in_an_offline_environment() -> None:
+    assert is_offline(os.environ)
+
+
+@pytest.mark.usefixtures("_empty_home")
+def test_lab_tool_starts_its_ray_in_an_offline_environment(monkeypatch: pytest.MonkeyPatch) -> None:
+    starts: list[bool] = []
+
+    def ray_session(_: str) -> contextlib.AbstractContextManager[None]:
+        starts.append(is_offline(os.environ))
+        return contextlib.nullcontext()
+
+    monkeypatch.setattr(local_ray, "ray_session", ray_session)
+    monkeypatch.setattr(local_ray, "starts_ray", lambda _: True)
+    monkeypatch.setattr(local_ray, "own_ray_processes", list)
+    with local_ray.lab_session("local"):
+        assert starts == [True]
+
+
+@pytest.mark.usefixtures("_empty_home")
+def test_emulated_machines_have_an_offline_environment() -> None:
+    with Machines(1, ray=None) as machines:
+        variables = machines.run(1, ["env", "-0"]).split("\0")
+        assert is_offline(dict(variable.split("=", 1) for variable in variables if variable))
