@@ -1,9 +1,8 @@
-"""Ray clusters as people run them: pods that come back under new addresses, and Ray's own autoscaler."""
+"""A Ray cluster with Ray's own autoscaler, and machines and records for tests without Ray."""
 
 from __future__ import annotations
 
 import contextlib
-import itertools
 import json
 import logging
 import os
@@ -24,7 +23,6 @@ from rayraft.ray.registry import GroupRecord, make_record
 from rayraft.ray.settings import Settings
 from rayraft.ray.spec import NodeReport, NodeSpec
 from tests.conftest import LIGHT_RAY
-from tests.ray.machines import retry_startup
 from tests.ray.survey_support import at
 from tests.support import until
 
@@ -39,10 +37,6 @@ def homes(cluster: rayraft.Cluster) -> dict[int, str]:
     cluster.look_again()
     reports = cluster.reports().items()
     return {node: str(each.home) for node, each in reports if isinstance(each, NodeReport) and each.replica is not None}
-
-
-def wait_for_homes(cluster: rayraft.Cluster, machines: set[str]) -> None:
-    until(lambda: set(homes(cluster).values()) == machines, f"nodes on {sorted(machines)}")
 
 
 def live_actors() -> dict[str, str]:
@@ -65,69 +59,11 @@ def own_ray_directory() -> Iterator[str]:
         yield directory
 
 
-class Pods:
-    """A head, and workers that are known by their addresses alone. No address is used twice."""
-
-    def __init__(self, directory: Path, first: int, cpus: int) -> None:
-        from ray.cluster_utils import Cluster
-
-        head = {"num_cpus": cpus, "include_dashboard": False, "object_store_memory": SMALL_STORE}
-        self._cluster = retry_startup(lambda: Cluster(initialize_head=True, head_node_args=head))
-        self._directory, self._numbers = directory, itertools.count(first)
-        self.nodes: dict[str, Any] = {}
-
-    @property
-    def address(self) -> str:
-        return str(self._cluster.address)
-
-    def add(self, labels: Mapping[str, str] = WORKERS, *, installed: bool = True) -> str:
-        """Start a worker and return its address."""
-        address, options = (
-            f"127.0.0.{next(self._numbers)}",
-            {"object_store_memory": SMALL_STORE, "labels": dict(labels)},
-        )
-        if not installed:
-            (self._directory / "sitecustomize.py").write_text("import sys\nsys.modules['rayraft'] = None\n")
-            options["env_vars"] = {"PYTHONPATH": str(self._directory)}
-        self.nodes[address] = retry_startup(
-            lambda: self._cluster.add_node(node_ip_address=address, num_cpus=0, **options)
-        )
-        return address
-
-    def remove(self, address: str) -> None:
-        self._cluster.remove_node(self.nodes.pop(address))
-
-    def drain(self, address: str) -> None:
-        command = [BIN / "ray", "drain-node", "--address", self.address, "--node-id", self.nodes[address].node_id]
-        command += ["--reason", "DRAIN_NODE_REASON_PREEMPTION", "--reason-message", "maintenance"]
-        subprocess.run([*command, "--deadline-remaining-seconds", "600"], check=True, capture_output=True)
-
-    def end(self) -> None:
-        self._cluster.shutdown()
-
-
-@contextlib.contextmanager
-def pods(count: int, *, first: int = 11, cpus: int = 0) -> Iterator[Pods]:
-    """Start a head and ``count`` workers, and connect to them."""
-    import ray
-
-    with own_ray_directory() as directory:
-        cluster = Pods(Path(directory), first, cpus)
-        try:
-            ray.init(address=cluster.address, log_to_driver=False, logging_level=logging.CRITICAL)
-            for _ in range(count):
-                cluster.add()
-            yield cluster
-        finally:
-            ray.shutdown()
-            cluster.end()
-
-
 class Autoscaled:
     """A head whose autoscaler starts workers on this computer."""
 
-    def __init__(self, head: subprocess.Popen[bytes], address: str, dashboard: str) -> None:
-        self._head, self.address, self.dashboard = psutil.Process(head.pid), address, dashboard
+    def __init__(self, head: subprocess.Popen[bytes], address: str) -> None:
+        self._head, self.address = psutil.Process(head.pid), address
 
     def workers(self) -> set[str]:
         """Return Ray's ids of the workers that are up."""
@@ -153,15 +89,13 @@ class Autoscaled:
 
 
 @contextlib.contextmanager
-def autoscaled(
-    node_types: Mapping[str, Mapping[str, Any]], *, version: int, idle_s: float = 600.0, jobs: bool = False
-) -> Iterator[Autoscaled]:
-    """Start a head without CPUs, and connect to it. ``jobs`` adds the dashboard, for `ray job submit`."""
+def autoscaled(node_types: Mapping[str, Mapping[str, Any]]) -> Iterator[Autoscaled]:
+    """Start a head without CPUs, and connect to it."""
     os.environ.update(RAY_AUTH_MODE="token", RAY_AUTH_TOKEN=secrets.token_hex())
     import ray
 
     with own_ray_directory() as directory:
-        cluster = _start_head(Path(directory), node_types, version, idle_s, jobs)
+        cluster = _start_head(Path(directory), node_types)
         try:
             ray.init(cluster.address, log_to_driver=False, logging_level=logging.CRITICAL)
             yield cluster
@@ -170,28 +104,19 @@ def autoscaled(
             cluster.end()
 
 
-def _start_head(
-    directory: Path,
-    node_types: Mapping[str, Mapping[str, Any]],
-    version: int,
-    idle_s: float,
-    jobs: bool,
-    retries: int = 2,
-) -> Autoscaled:
-    """Retry if the head exits, because another test can take one of its ports, or starve it past Ray's timeouts."""
+def _start_head(directory: Path, node_types: Mapping[str, Mapping[str, Any]]) -> Autoscaled:
     import ray
 
-    port, dashboard = free_port(), free_port()
+    port = free_port()
     address = f"{ray.util.get_node_ip_address()}:{port}"
     config, log = directory / "cluster.json", directory / "head.log"
-    config.write_text(json.dumps(_autoscaling_config(node_types, address, idle_s)))
+    config.write_text(json.dumps(_autoscaling_config(node_types, address)))
     options = {
         "port": port,
         "num-cpus": 0,
         "autoscaling-config": config,
         "labels": f"{MACHINE_LABEL}=head",
-        "include-dashboard": str(jobs).lower(),
-        "dashboard-port": dashboard,
+        "include-dashboard": "false",
         "dashboard-agent-listen-port": free_port(),
         "ray-client-server-port": free_port(),
         "min-worker-port": 0,
@@ -201,25 +126,23 @@ def _start_head(
     environment = os.environ | {
         "RAY_FAKE_CLUSTER": "1",
         "AUTOSCALER_UPDATE_INTERVAL_S": "1",
-        "RAY_enable_autoscaler_v2": str(version - 1),
+        "RAY_enable_autoscaler_v2": "1",
         "RAY_CLOUD_INSTANCE_ID": f"{'f' * 51}00000",  # the fake provider's id of the head
     }
     command = [BIN / "ray", "start", "--head", "--block", *(f"--{name}={value}" for name, value in options.items())]
     with log.open("w") as output:
         head = subprocess.Popen(command, env=environment, stdout=output, stderr=output, start_new_session=True)
-    cluster = Autoscaled(head, address, f"http://127.0.0.1:{dashboard}")
+    cluster = Autoscaled(head, address)
     try:
         until(lambda: "Ray runtime started" in log.read_text() or head.poll() is not None, "the head")
+        assert head.poll() is None, log.read_text()
     except BaseException:
         cluster.end()
         raise
-    if head.poll() is None:
-        return cluster
-    assert retries, log.read_text()
-    return _start_head(directory, node_types, version, idle_s, jobs, retries - 1)
+    return cluster
 
 
-def _autoscaling_config(node_types: Mapping[str, Mapping[str, Any]], address: str, idle_s: float) -> dict[str, Any]:
+def _autoscaling_config(node_types: Mapping[str, Mapping[str, Any]], address: str) -> dict[str, Any]:
     workers = {
         name: {"node_config": {}, "min_workers": 0, "max_workers": 1, **given}
         | {"resources": {"CPU": 1, "object_store_memory": SMALL_STORE, **given.get("resources", {})}}
@@ -241,7 +164,7 @@ def _autoscaling_config(node_types: Mapping[str, Mapping[str, Any]], address: st
         | workers,
         "head_node_type": "ray.head.default",
         "max_workers": sum(worker["max_workers"] for worker in workers.values()),
-        "idle_timeout_minutes": idle_s / 60,
+        "idle_timeout_minutes": 10,
         "upscaling_speed": 10,
         "auth": {},
         "docker": {},

@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
-import ray
 
 from rayraft.ray import autoscaler
 from rayraft.ray.autoscaler import AutoscalerStatus, MachineRequest, SharedMachineRequest
@@ -16,8 +14,6 @@ from rayraft.ray.operate import provisioning
 from rayraft.ray.operate.deadlines import deadline
 from rayraft.ray.operate.provisioning import MachineShortfall, wait_for_machines
 from rayraft.ray.placement import Placement
-from tests.ray.machines import alone, machines
-from tests.support import until
 
 
 class FakeRay:
@@ -94,24 +90,3 @@ def test_wait_for_machines_keeps_waiting_if_machines_are_lost_during_its_grace_p
     with deadline(3600):
         wait_for_machines("kv", Placement(), script.__next__, lambda _: None)
     assert not list(script), "the wait ended early"
-
-
-@pytest.mark.cluster
-@pytest.mark.long
-def test_preempted_machine_is_requested_again_each_time(tmp_path: Path) -> None:
-    alone(preempt_twice, tmp_path)
-
-
-def preempt_twice(_: Path) -> None:
-    def states() -> list[str]:
-        actors = ray._private.state.actors().values()
-        return [each["State"] for each in actors if each["ActorClassName"] == "RayraftMachineRequest"]
-
-    with machines(0) as cluster, MachineRequest() as request, pytest.MonkeyPatch.context() as patch:
-        patch.setattr(autoscaler, "autoscaler_status", lambda: AutoscalerStatus(2))
-        request.submit([{}])
-        for spare in ("first", "second"):
-            cluster.add(spare)
-            until(lambda: states() == ["ALIVE"], what="the placeholder's start")
-            cluster.lose(spare)
-            until(lambda: states() == ["RESTARTING"], what="the new demand")

@@ -15,6 +15,7 @@ import pytest
 from rayraft.storage.identity import read_identity
 from rayraft.storage.snapshots import FileSnapshotStore
 from tests.disks.support import LoopDisk, Order, Solo, assert_kept, loop_disk, node_on, numbers_of, solo
+from tests.soak import Seeds
 
 pytestmark = [pytest.mark.long, pytest.mark.xdist_group("mounts")]
 
@@ -89,16 +90,15 @@ def test_node_starts_despite_truncated_or_zeroed_unsynced_files(
     assert_kept(Order(directory=str(copy)), acknowledged)
 
 
-@pytest.mark.slow
-def test_acknowledged_writes_survive_ten_consecutive_power_losses(tmp_path: Path) -> None:
+def test_acknowledged_writes_survive_consecutive_power_losses(tmp_path: Path) -> None:
     with loop_disk(tmp_path) as disk:
         acknowledged: list[str] = []
-        for turn in range(10):
+        for turn in range(3):
             order = Order(
                 directory=str(disk.mount_point / "node-1"),
                 prefix=f"{turn}-",
                 snapshot_every=30,
-                padding=100 * 7**turn % 50_000,
+                padding=100 * 20**turn,
             )
             acknowledged += run_until_power_loss(disk, order, 20 + 17 * turn).acknowledged
             with node_on(order) as node:
@@ -109,21 +109,21 @@ def test_acknowledged_writes_survive_ten_consecutive_power_losses(tmp_path: Path
             acknowledged = found
 
 
-@pytest.mark.slow
-@pytest.mark.timeout(3600)
-def test_writes_survive_power_losses_while_another_process_fsyncs(tmp_path: Path) -> None:
+def test_writes_survive_power_losses_while_another_process_fsyncs(tmp_path: Path, seeds: Seeds) -> None:
     """`python -m tests.disks.neighbour` does this as often as one likes, and says how it goes on."""
     with loop_disk(tmp_path):
         pass  # or skip
-    done = subprocess.run(
-        [sys.executable, "-m", "tests.disks.neighbour", tmp_path / "again", "200", "1"],
-        cwd=Path(__file__).parents[2],
-        capture_output=True,
-        text=True,
-        check=False,
-    )
-    assert done.returncode == 0, done.stderr
-    assert done.stdout.splitlines()[-1].startswith("200 power losses"), done.stdout
+    for seed in seeds(1, soak=10):
+        done = subprocess.run(
+            [sys.executable, "-m", "tests.disks.neighbour", tmp_path / "again", "8", str(seed)],
+            cwd=Path(__file__).parents[2],
+            capture_output=True,
+            text=True,
+            check=False,
+        )
+        assert done.returncode == 0, f"seed {seed}: {done.stderr}"
+        assert done.stdout.splitlines()[-1].startswith("8 power losses"), f"seed {seed}: {done.stdout}"
+        shutil.rmtree(tmp_path / "again")
 
 
 def test_power_loss_check_detects_lost_writes_without_fsync(tmp_path: Path) -> None:

@@ -2,20 +2,28 @@
 
 from __future__ import annotations
 
-import os
 import re
-import shlex
 import subprocess
 import sys
-import tempfile
 from pathlib import Path
+from typing import Any
 
 import pytest
+import ray
 
 from tests.macos.site.sitecustomize import LINUX_ONLY
 from tests.macos.support import ROOT, without_linux
 
 ONLY_NAMES = {"impure_calls.py"}  # a table of the functions that commands must not call
+UNIT_TESTS = (
+    "tests/links/test_hub.py",
+    "tests/links/test_link.py",
+    "tests/replica/test_forked.py",
+    "tests/replica/test_querying.py",
+    "tests/storage/test_snapshots.py",
+    "tests/storage/test_backup.py",
+    "tests/client/test_identity.py",
+)
 IMPORT_ALL = """
 import importlib, pkgutil, rayraft
 for module in pkgutil.walk_packages(rayraft.__path__, "rayraft."):
@@ -51,24 +59,14 @@ def test_every_module_imports_without_linux_only_calls() -> None:
     python("-c", IMPORT_ALL)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    "tests",
-    [
-        "tests/links/test_hub.py tests/links/test_link.py",
-        "tests/replica/test_forked.py",
-        "tests/replica/test_querying.py",
-        "tests/storage/test_snapshots.py tests/storage/test_backup.py",
-        "tests/client/test_identity.py -k 'another or other_machines'",
-    ],
-)
-def test_selected_unit_tests_pass_without_linux_only_calls(tests: str) -> None:
-    python("-m", "pytest", "-q", "-m", "not slow and not long", *shlex.split(tests))
-
-
 @pytest.mark.long
-@pytest.mark.cluster
-def test_local_group_works_without_linux_only_calls(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("RAY_TMPDIR", os.environ.get("RAY_TMPDIR", tempfile.gettempdir()))  # socket paths must be short
-    monkeypatch.setenv("TMPDIR", str(tmp_path))  # snapshots do not queue behind those of other tests
-    python("-m", "tests.macos.local_group", str(tmp_path))
+def test_selected_unit_tests_pass_without_linux_only_calls() -> None:
+    selection = "not test_identity.py or another or other_machines"
+    python(
+        "-m", "pytest", "-q", "-p", "no:cacheprovider", "-m", "not long and not cluster", "-k", selection, *UNIT_TESTS
+    )
+
+
+def test_local_group_works_without_linux_only_calls(start_group: Any, tmp_path: Path) -> None:
+    start_group.names += ["kv", "coord"]
+    python("-m", "tests.macos.local_group", ray.get_runtime_context().gcs_address, str(tmp_path))

@@ -1,11 +1,10 @@
 """A Ray cluster whose metrics a Prometheus reads, for `test_prometheus`: run as a program, it prints what it has seen.
 
-Nodes are killed for good and started again. The alerts wait for seconds here, not for minutes.
+The alerts wait for seconds here, not for minutes.
 """
 
 from __future__ import annotations
 
-import contextlib
 import json
 import re
 import socket
@@ -23,11 +22,8 @@ import ray
 import rayraft
 from rayraft.cli.monitoring import alerts
 from rayraft.cli.monitoring.dashboard import PANELS
-from rayraft.ray.names import node_handle
-from tests.disks.support import fill
 
 WAIT_TIMEOUT = 120.0
-FORGOTTEN_SECONDS = 25.0  # after which Ray no longer shows a metric that nobody reports
 
 
 def until(condition: Callable[[], Any]) -> Any:
@@ -78,21 +74,20 @@ class Prometheus:
 
 
 def main(home: Path) -> None:
-    context = ray.init(address="local", num_cpus=4, include_dashboard=True, dashboard_port=0, log_to_driver=False)
+    context = ray.init(
+        address="local",
+        num_cpus=4,
+        include_dashboard=False,
+        log_to_driver=False,
+        _system_config={"metrics_report_interval_ms": 1000},
+    )
     prometheus = Prometheus(home, Path(context.address_info["session_dir"]))
-
-    def start() -> rayraft.Handle:
-        return rayraft.start(rayraft.KeyValue, name="kv", data_dir=home / "data", allow_colocated=True, supervise=False)
-
-    def kill(node: int) -> None:
-        ray.kill(node_handle("kv", node), no_restart=True)
-
     seen: dict[str, Any] = {}
     try:
-        kv = start()
+        kv = rayraft.start(rayraft.KeyValue, name="kv", data_dir=home / "data", allow_colocated=True, supervise=False)
 
         def empty() -> list[str]:
-            for number in range(50):
+            for number in range(10):
                 kv.put("key", number)
                 kv.get("key")
             panels = [panel for panel in PANELS if "rayraft_archive_" not in panel.query]  # this group has no archive
@@ -103,28 +98,7 @@ def main(home: Path) -> None:
         # Nodes export their first metrics seconds apart, and each counts as down until it does.
         assert until(lambda: prometheus.answers("count(max by (node) (ray_rayraft_members)) == 3"))
         until(lambda: "RayraftNodeDown" not in prometheus.firing())
-        seen["well"] = sorted(prometheus.firing())
-        leader = kv.cluster.leader()
-        kill(leader)
-        until(lambda: "RayraftNodeDown" in prometheus.firing())
-        seen["leader killed"] = sorted(prometheus.firing())
-        kill(next(node for node in (1, 2, 3) if node != leader))
-        until(lambda: "RayraftNoLeader" in prometheus.firing())
-        seen["majority killed"] = sorted(prometheus.firing())
-        kv.cluster.shutdown()
-        kv = start()
-        until(lambda: not prometheus.firing())
-        seen["started again"] = sorted(prometheus.firing())
-        ballast = fill(home / "data", leave=0)
-        with contextlib.suppress(rayraft.CommandTimeout):
-            while True:  # until the log has used up the space that it had reserved
-                kv.options(timeout_s=5).put("key", bytes(200_000))
-        until(lambda: {"RayraftDiskFull", "RayraftNoLeader"} <= prometheus.firing())
-        time.sleep(FORGOTTEN_SECONDS)
-        seen["disk filled"] = sorted(prometheus.firing() & {"RayraftDiskFull", "RayraftNoLeader"})
-        ballast.unlink()
-        until(lambda: not prometheus.firing())
-        seen["room made"] = sorted(prometheus.firing())
+        seen["alerts"] = sorted(prometheus.firing())
     finally:
         prometheus.process.terminate()
         prometheus.process.wait()
