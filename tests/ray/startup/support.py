@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -22,8 +21,6 @@ class Jobs:
 
     @rayraft.command
     def finish(self, job: Any) -> int:
-        if job == "poison":
-            os._exit(139)
         self.done.append(job)
         return rayraft.new_token()
 

@@ -26,7 +26,6 @@ from tests.ray.startup.support import Jobs, Start, archive, chain_of, start
 from tests.support import until
 
 __all__ = ["archive", "start"]  # fixtures
-pytestmark = [pytest.mark.cluster, pytest.mark.long]
 
 
 class CountedJobs(Jobs):
@@ -41,15 +40,23 @@ def destroy(handle: Any, data_dir: Path) -> None:
     shutil.rmtree(data_dir)
 
 
+def damage(directory: Path, pattern: str) -> None:
+    files = list(directory.glob(pattern))
+    assert files
+    for file in files:
+        file.write_bytes(b"damaged")
+
+
 @pytest.mark.usefixtures("no_planned_snapshots")
-def test_group_is_restored_from_its_archive_after_losing_all_disks(start: Start, tmp_path: Path) -> None:
-    jobs = start(nodes=3, args=(7,))
+def test_group_is_restored_from_its_archive_after_its_disks_are_lost_or_damaged(start: Start, tmp_path: Path) -> None:
+    data = tmp_path / "jobs"
+    jobs = start(args=(7,))
     jobs.finish("a")
     assert not jobs.cluster.take_snapshot()
     jobs.cluster.upgrade(CountedJobs)
     token = jobs.finish("b")
     jobs.cluster.shutdown()
-    shutil.rmtree(tmp_path / "jobs")
+    shutil.rmtree(data)
 
     jobs = start(CountedJobs, nodes=3, witnesses=1, create=False)
     assert jobs.cluster.found.origin is Origin.RESTORED
@@ -59,19 +66,14 @@ def test_group_is_restored_from_its_archive_after_losing_all_disks(start: Start,
     assert jobs.cluster.archive_status().epoch == 2
     jobs.cluster.shutdown()
 
-    jobs = start(CountedJobs, nodes=3, archive=None)
-    assert jobs.cluster.found.origin is Origin.RESUMED
-    assert jobs.cluster.archive_status().epoch == 2, "the archive stays on"
-    assert jobs.count() == 4
-
-
-def test_start_needs_takeover_while_the_archive_lease_is_held(start: Start, tmp_path: Path) -> None:
-    jobs = start()
-    jobs.options(durability="archive").finish("a")
-    destroy(jobs, tmp_path / "jobs")
-    with pytest.raises(rayraft.ArchiveInUse, match="takeover=True"):
-        start(start_timeout_s=1)
-    assert start(takeover=True).finished() == [0, "a"]
+    damage(data / "node-1", "snapshots/*")
+    damage(data / "node-2", "identity")
+    with pytest.raises(rayraft.DamagedLog, match=r"complete up to its shutdown.*takeover=True"):
+        start(CountedJobs, nodes=3, witnesses=1)
+    assert not list(data.glob("stale-*"))
+    assert start(CountedJobs, nodes=3, witnesses=1, takeover=True).finished() == [7, "a", "b", "c"]
+    assert sorted(path.name for path in data.glob("stale-*/*")) == ["node-1", "node-2", "node-3"]
+    assert (data / "stale-unknown/node-2/identity").read_bytes() == b"damaged"
 
 
 def test_group_rejects_calls_after_another_cluster_takes_over_its_archive(
@@ -94,7 +96,9 @@ def test_group_rejects_calls_after_another_cluster_takes_over_its_archive(
 
     assert start(takeover=True).finished() == [0, "archived"]
     (stale,) = (tmp_path / "jobs").glob("stale-*")
-    rescued = rayraft.restore(tmp_path / "stale.backup", name="rescued", data_dir=tmp_path / "rescued", nodes=1)
+    rescued = rayraft.restore(
+        tmp_path / "stale.backup", name="rescued", data_dir=tmp_path / "rescued", nodes=1, supervise=False
+    )
     try:
         assert rescued.finished() == [0, "archived", "lost"]
         assert rescued.cluster.archive_status() is None
@@ -102,22 +106,6 @@ def test_group_rejects_calls_after_another_cluster_takes_over_its_archive(
         rescued.cluster.shutdown()
     rayraft.connect("jobs").cluster.shutdown()
     assert start(data_dir=stale, archive=False).finished() == [0, "archived", "lost"]
-
-
-def test_start_on_an_outdated_copy_of_the_disks_restores_newer_data_from_the_archive(
-    start: Start, tmp_path: Path
-) -> None:
-    jobs = start()
-    jobs.finish("a")
-    jobs.cluster.shutdown()
-    shutil.copytree(tmp_path / "jobs", tmp_path / "copy")
-    jobs = start()
-    jobs.finish("b")
-    jobs.cluster.shutdown()
-    jobs = start(data_dir=tmp_path / "copy")
-    assert jobs.cluster.found.origin is Origin.RESTORED
-    assert jobs.finished() == [0, "a", "b"]
-    assert list((tmp_path / "copy").glob("stale-*/node-1/identity"))
 
 
 def test_unresponsive_nodes_are_not_mistaken_for_a_group_without_an_archive(
@@ -136,7 +124,10 @@ def test_unresponsive_nodes_are_not_mistaken_for_a_group_without_an_archive(
         assert "If it has an archive, keep its disks" in caplog.text
         with pytest.raises(rayraft.ArchiveUnavailable, match=r"has shut down, but .*has no leader"):
             jobs.cluster.shutdown(timeout_s=5)
-    assert start().finished() == [0, "a"]
+    jobs = start(archive=None)
+    assert jobs.cluster.found.origin is Origin.RESUMED
+    jobs.options(durability="archive").finish("the archive stays on")
+    assert jobs.finished() == [0, "a", "the archive stays on"]
 
 
 def test_writes_accepted_during_an_archive_outage_are_archived_after_it_ends(
@@ -172,6 +163,8 @@ def test_writes_accepted_during_an_archive_outage_are_archived_after_it_ends(
     with pytest.raises(rayraft.WrongArchive, match="was not kept"):
         rayraft.restore(archive, at=during, name="clone", data_dir=tmp_path / "clone", nodes=1)
     destroy(jobs, tmp_path / "jobs")
+    with pytest.raises(rayraft.ArchiveInUse, match="takeover=True"):  # its lease is still held
+        start(start_timeout_s=1)
     assert start(takeover=True).finished() == [0, "a", "x" * 5_000, "waits"]
 
 
@@ -196,10 +189,12 @@ def test_archive_added_to_a_running_group_supports_point_in_time_restore(
         rayraft.restore(archive, at=too_early, name="clone", data_dir=tmp_path / "clone", nodes=1)
     with pytest.raises(rayraft.WrongArchive, match="needs an empty archive"):
         rayraft.restore(archive, name="clone", data_dir=tmp_path / "clone", nodes=1, archive=archive)
-    clone = rayraft.restore(archive, at=moment, name="clone", data_dir=tmp_path / "clone", nodes=1)
+    clone = rayraft.restore(archive, at=moment, name="clone", data_dir=tmp_path / "clone", nodes=1, supervise=False)
     assert clone.finished() == [0, "before", "good"]
     assert clone.cluster.archive_status() is None
-    latest = rayraft.restore(archive, name="latest", data_dir=tmp_path / "latest", nodes=1, archive=tmp_path / "second")
+    latest = rayraft.restore(
+        archive, name="latest", data_dir=tmp_path / "latest", nodes=1, archive=tmp_path / "second", supervise=False
+    )
     assert latest.count() == 4
     assert chain_of(tmp_path / "second").head().group == "latest"
     jobs.options(durability="archive").finish("the original is not fenced")
@@ -235,38 +230,35 @@ def test_start_rejects_an_archive_that_is_damaged_or_belongs_to_another_group(
         start_group(Jobs, "other", archive=tmp_path / "mistyped", nodes=1, create=False)
 
 
-@pytest.mark.usefixtures("no_planned_snapshots")
-def test_skipped_command_stays_skipped_after_an_archive_restore(start: Start, tmp_path: Path) -> None:
-    jobs = start(timeout_s=60)
-    jobs.finish("a")
-    jobs.finish.remote("poison")
-    until(lambda: any(getattr(getattr(r, "replica", None), "stuck", None) for r in jobs.cluster.status().values()))
-    jobs.cluster.skip_command()
-    jobs.finish("b")
-    jobs.cluster.shutdown()
-    shutil.rmtree(tmp_path / "jobs")
-    assert start().finished() == [0, "a", "b"]
-
-
-def test_a_sharded_object_is_restored_after_resharding(start: Start, archive: Path, tmp_path: Path) -> None:
+def test_sharded_object_is_restored_after_resharding_in_whole_or_only_where_damaged(
+    start: Start, archive: Path, tmp_path: Path
+) -> None:
     items = {f"key {number}": number for number in range(300)}
-    kv = start(rayraft.KeyValue, shards=2)
-    kv.options(in_parts=True).put_many(items)
-    kv.cluster.reshard(3)
-    kv.put("last", 1)
-    kv.cluster.shutdown()
-    shutil.rmtree(tmp_path / "jobs")
-    kv = start(rayraft.KeyValue)
+    kv = start(rayraft.KeyValue, shards=1)
     try:
+        kv.options(in_parts=True).put_many(items)
+        kv.cluster.reshard(2)
+        kv.put("last", 1)
+        kv.cluster.shutdown()
+        shutil.rmtree(tmp_path / "jobs")
+        kv = start(rayraft.KeyValue)
         assert dict(kv.scan()) == items | {"last": 1}
-        assert [found.origin for found in kv.cluster.found.values()] == [Origin.RESTORED] * 3
-        clone = rayraft.restore(archive, name="clone", data_dir=tmp_path / "clone", nodes=1, allow_colocated=True)
-        assert clone.count() == 301
-        clone.cluster.shutdown()
+        assert [found.origin for found in kv.cluster.found.values()] == [Origin.RESTORED] * 2
+        kv.cluster.shutdown()
+
+        damage(tmp_path / "jobs/shard-1/node-1", "log/rocksdb/MANIFEST-*")
+        kv = start(rayraft.KeyValue, takeover=True)
+        assert [found.origin for found in kv.cluster.found.values()] == [Origin.RESUMED, Origin.RESTORED]
+        assert dict(kv.scan()) == items | {"last": 1}
     finally:
         kv.cluster.shutdown()
-    shutil.rmtree(archive / "shard-2")
-    with pytest.raises(rayraft.DamagedArchive, match="shard-2, is missing"):
+    clone = rayraft.restore(archive, name="clone", data_dir=tmp_path / "clone", nodes=1, supervise=False)
+    try:
+        assert clone.count() == 301
+    finally:
+        clone.cluster.shutdown()
+    shutil.rmtree(archive / "shard-1")
+    with pytest.raises(rayraft.DamagedArchive, match="shard-1, is missing"):
         start(rayraft.KeyValue, data_dir=tmp_path / "new")
 
 

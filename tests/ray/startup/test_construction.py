@@ -23,7 +23,6 @@ from rayraft.storage import initial_state
 from rayraft.testing import Sandbox
 from tests.support import until
 
-pytestmark = pytest.mark.long
 VOTERS = (1, 2, 3)
 
 
@@ -79,6 +78,7 @@ def nodes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Nodes]:
     made.call(made, "stop")
 
 
+@pytest.mark.long
 def test_no_other_replica_witness_restart_or_new_node_constructs(nodes: Nodes) -> None:
     construct_once(nodes.call, "c", Configuration(voters=VOTERS, witnesses=(3,)))
     nodes.call(VOTERS, "seal")
@@ -89,6 +89,7 @@ def test_no_other_replica_witness_restart_or_new_node_constructs(nodes: Nodes) -
     assert nodes.digests(1, 2) == {digest}
 
 
+@pytest.mark.long
 def test_interrupted_bootstrap_does_not_mix_the_states_of_two_attempts(nodes: Nodes) -> None:
     construct_once(nodes.call, "c", Configuration(voters=VOTERS))
     nodes.restart(*VOTERS)
@@ -101,12 +102,14 @@ def test_interrupted_bootstrap_does_not_mix_the_states_of_two_attempts(nodes: No
     assert len(nodes.digests(*VOTERS)) == 1
 
 
+@pytest.mark.long
 def test_new_object_does_not_replace_an_interrupted_restore(nodes: Nodes) -> None:
     nodes.call([2], "format", "c", VOTERS, (), True)
     assert nodes.checkpoint.exists()
     assert not should_construct_once(nodes.call, Weights, nodes.call(VOTERS, "report"))
 
 
+@pytest.mark.long
 def test_earlier_group_stops_constructing_at_its_first_snapshot(nodes: Nodes) -> None:
     nodes[1].format("c", (1,))
     nodes[1].seal()
@@ -118,45 +121,36 @@ def test_earlier_group_stops_constructing_at_its_first_snapshot(nodes: Nodes) ->
     assert nodes.digests(1) == before
 
 
+@pytest.mark.long
 def test_node_that_joins_an_earlier_group_without_a_snapshot_constructs_at_the_first_entry(nodes: Nodes) -> None:
     machine = make_blank_machine(nodes.founding)
     ReplicatedMachine(machine).apply(Entry(1, 1, EntryKind.NOOP))
     assert len(machine.live_object().values) == 5000
 
 
+@pytest.mark.long
 def test_sandbox_constructs_once(tmp_path: Path) -> None:
     (checkpoint := tmp_path / "checkpoint").touch()
     with Sandbox() as sandbox:
         sandbox.start(Weights, args=(str(checkpoint),)).change()
 
 
-@pytest.mark.cluster
-def test_no_new_node_restart_or_restore_constructs(start_group: Any, tmp_path: Path) -> None:
-    (checkpoint := tmp_path / "checkpoint").touch()
-    options = {"nodes": 1, "args": (str(checkpoint),), "archive": tmp_path / "archive"}
-    group = start_group(Weights, "once", **options)
-    values = group.read()
-    group.cluster.backup(tmp_path / "backup")
-    group.cluster.add_node()
-    group.cluster.wait_until_equal()
-    group.cluster.shutdown()
-    assert start_group(Weights, "once", **options).read() == values
-    for name in "backup", "archive":
-        start_group.names.append(name)
-        copy = rayraft.restore(tmp_path / name, name=name, nodes=1, data_dir=tmp_path / f"{name}-copy", supervise=False)
-        assert copy.read() == values
-
-
-@pytest.mark.cluster
-@pytest.mark.ci
-def test_new_archive_starts_with_the_constructed_state_and_has_no_gap(start_group: Any, tmp_path: Path) -> None:
+def test_new_node_and_archive_get_the_constructed_state(start_group: Any, tmp_path: Path) -> None:
     (checkpoint := tmp_path / "checkpoint").touch()
     group = start_group(Weights, "once", nodes=1, args=(str(checkpoint),), archive=(archive := tmp_path / "archive"))
+    values = group.read()
     assert group.cluster.archive_status().gaps == ()
     earliest = describe_archive(open_chain(str(archive)), 0.0).restorable_from
-    start_group.names.append("copy")
-    copy = rayraft.restore(archive, at=earliest, name="copy", nodes=1, data_dir=tmp_path / "copy", supervise=False)
-    assert copy.read() == group.read()
+    group.cluster.backup(tmp_path / "backup")
+    group.cluster.transfer_leadership(group.cluster.add_node())
+    group.options(durability="archive").change()  # the new node writes the archive now
+    assert len(group.cluster.wait_until_equal()) == 2
+    for name, at in ("backup", None), ("archive", earliest):
+        start_group.names.append(name)
+        copy = rayraft.restore(
+            tmp_path / name, at=at, name=name, nodes=1, data_dir=tmp_path / f"{name}-copy", supervise=False
+        )
+        assert copy.read() == values
 
 
 @rayraft.by_key("rows")

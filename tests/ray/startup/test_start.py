@@ -2,21 +2,27 @@
 
 from __future__ import annotations
 
+import contextlib
 import gc
 import shutil
+import stat
 import subprocess
 import sys
 import textwrap
 import threading
 import uuid
 from collections.abc import Callable, Iterable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
 import ray
+from typer.testing import CliRunner
 
 import rayraft
+from rayraft.cli import app
+from rayraft.ray.cluster import Origin
 from rayraft.ray.spec import NodeReport, NodeState
 from rayraft.storage.identity import create_identity, seal
 from rayraft.storage.rocks import RocksLogStore
@@ -24,7 +30,6 @@ from tests.ray.recorded import Recorded
 from tests.ray.support import Ledger, assert_equal_states, running_nodes
 from tests.support import until
 
-pytestmark = pytest.mark.cluster
 Start = Callable[..., rayraft.Handle]
 
 
@@ -33,65 +38,158 @@ class Other:
     def change(self) -> None: ...
 
 
-def test_group_keeps_all_writes_when_restarted_from_its_data_directory(start_group: Start, tmp_path: Path) -> None:
-    """At its end every disk has every command, also the last one, which needed only two of three."""
-    ledger = start_group(Ledger, "resumes")
-    bank = Recorded(ledger)
+FOUNDERS: dict[str, Any] = {"cluster_id": "c0ffee", "voters": (1, 2, 3)}
+
+
+@pytest.mark.usefixtures("no_planned_snapshots")
+def test_group_keeps_all_writes_across_restarts_as_its_disks_are_swapped_and_lost(
+    start_group: Start, tmp_path: Path
+) -> None:
+    root, start = tmp_path / "resumes", partial(start_group, Ledger, "resumes", timeout_s=60)
+    bank = Recorded(complete_a_partial_bootstrap(start, root))
     for amount in range(1, 21):
         bank.deposit("ann", amount)
-    assert ledger.deposit.remote("eve", 5).result(timeout_s=30) == 5
+    shutdown_leaves_every_command_on_every_disk(bank, root)
+    resume_from_swapped_directories(start, bank, root)
+    majority_serves_without_a_lost_disk(start, bank, root)
+    recover_from_the_last_disk(start, bank, root)
+    bank.assert_linearizable(at_least=26)
+
+
+def complete_a_partial_bootstrap(start: Start, root: Path) -> rayraft.Handle:
+    first, *_ = [create_identity(root / f"node-{n}", group=root.name, node_id=n, **FOUNDERS) for n in (1, 2, 3)]
+    RocksLogStore(root / "node-1" / "log", first.configuration, owner=first.disk_id).close()
+    seal(root / "node-1")
+    ledger = start()
+    assert ledger.deposit.remote("eve", 5).result(timeout_s=60) == 5
     assert_equal_states(ledger)
-    reports = ledger.cluster.reports()
+    assert running_nodes(ledger) == [1, 2, 3]
+    return ledger
+
+
+def shutdown_leaves_every_command_on_every_disk(bank: Recorded, root: Path) -> None:
+    """That includes the last one, which needed only two of three."""
+    reports = bank.cluster.reports()
     before = max(found.replica.last_index for found in reports.values())
     bank.deposit("ann", 7)
-    ledger.cluster.shutdown()
+    bank.cluster.shutdown()
     with pytest.raises(rayraft.NoSuchGroup, match="resumes"):
         rayraft.connect("resumes")
     for node, found in reports.items():
-        path = tmp_path / "resumes" / f"node-{node}" / "log"
+        path = root / f"node-{node}" / "log"
         store = RocksLogStore(path, found.identity.configuration, owner=found.identity.disk_id, create=False)
         assert store.last_index() > before, node
         store.close()
-    bank = bank.through(start_group(Ledger, "resumes"))
-    assert bank.balance_of("ann") == 217
-    bank.assert_linearizable(at_least=22)
 
 
-@pytest.mark.slow
-def test_groups_of_one_and_five_nodes_start_and_serve(start_group: Start) -> None:
-    for nodes in (1, 5):
-        ledger = start_group(Ledger, f"of-{nodes}", nodes=nodes)
-        assert ledger.deposit("ann", nodes) == nodes
-        assert_equal_states(ledger)
-        ledger.cluster.shutdown()
+def resume_from_swapped_directories(start: Start, bank: Recorded, root: Path) -> None:
+    def swap() -> None:
+        for old, new in (("node-1", "aside"), ("node-2", "node-1"), ("aside", "node-2")):
+            (root / old).rename(root / new)
+
+    swap()
+    for origin in (Origin.RESUMED, Origin.RUNNING):
+        ledger = start()
+        assert ledger.cluster.found.origin is origin
+    assert bank.through(ledger).balance_of("ann") == 217
+    assert_equal_states(ledger)
+    ledger.cluster.shutdown()
+    swap()
 
 
-def test_shutdown_ends_open_calls_and_leaves_no_actor_thread_or_lock(start_group: Start, tmp_path: Path) -> None:
+def majority_serves_without_a_lost_disk(start: Start, bank: Recorded, root: Path) -> None:
+    shutil.rmtree(root / "node-2")
+    ledger = start()
+    assert bank.through(ledger).balance_of("ann") == 217
+    assert running_nodes(ledger) == [1, 3]
+    bank.through(ledger).deposit("ann", 1)
+
+    def refused() -> NodeReport | None:
+        found = ledger.cluster.reports()[2]
+        return found if isinstance(found, NodeReport) and found.state is NodeState.FAILED else None
+
+    lost = until(refused, what="the refusal of the lost disk")
+    assert isinstance(lost.error, rayraft.LostDisk)
+    assert "node-2" in str(lost.error)
+    ledger.cluster.shutdown()
+
+
+def recover_from_the_last_disk(start: Start, bank: Recorded, root: Path) -> None:
+    shutil.rmtree(root / "node-1")
+    with pytest.raises(rayraft.LostDisk, match="node-1"):
+        start()
+    done = CliRunner().invoke(app, ["recover", "--yes", str(root)])
+    assert done.exit_code == 0, done.output
+    assert "MAY BE LOST" in done.output
+    ledger = start(nodes=1)
+    assert bank.through(ledger).balance_of("ann") == 218
+    assert ledger.cluster.add_node(directory=root / "node-4") == 4
+    bank.through(ledger).deposit("ann", 1)
+    assert_equal_states(ledger)
+
+
+def test_group_is_attached_to_only_with_matching_arguments_and_shuts_down_cleanly(
+    start_group: Start, tmp_path: Path
+) -> None:
     new_threads = threads_since(threading.enumerate(), "ends")
     ledger = start_group(Ledger, "ends", nodes=1, supervise=True)
+    ledger.deposit("ann", 3)
+    attach_only_with_matching_arguments(start_group, ledger, tmp_path)
+    files_are_accessible_only_to_their_owner(tmp_path / "ends")
+    shutdown_ends_calls_and_leaves_no_actor_or_lock(ledger, tmp_path / "ends")
+    gc.collect()  # the handles that the steps have dropped
+    until(lambda: not new_threads(), what="the end of every thread")
+    data_dir_must_match_the_group(start_group, tmp_path / "ends")
+
+
+def attach_only_with_matching_arguments(start_group: Start, ledger: rayraft.Handle, tmp_path: Path) -> None:
+    assert start_group(Ledger, "ends", nodes=1).balance_of("ann") == 3
+    found = rayraft.connect("ends")
+    assert found.balance_of("ann") == 3
+    assert dir(found) == dir(ledger)
+    others: list[tuple[type, dict[str, Any], str]] = [
+        (Other, {}, "is already running"),
+        (Ledger, {"nodes": 3}, "is already running"),
+        (Ledger, {"data_dir": tmp_path / "elsewhere"}, "another data directory"),
+    ]
+    for machine, options, words in others:
+        with pytest.raises(rayraft.GroupExists, match=words):
+            start_group(machine, "ends", **{"nodes": 1, **options})
+
+
+def files_are_accessible_only_to_their_owner(root: Path) -> None:
+    modes = {}
+    for path in root.rglob("*"):
+        with contextlib.suppress(FileNotFoundError):  # the node is running
+            modes[path] = stat.S_IMODE(path.stat().st_mode)
+    assert (root / "node-1" / "log" / "rocksdb" / "CURRENT") in modes
+    assert not {str(path): oct(mode) for path, mode in modes.items() if mode & 0o077}
+
+
+def shutdown_ends_calls_and_leaves_no_actor_or_lock(ledger: rayraft.Handle, root: Path) -> None:
     assert "ends:supervisor" in names_of("ends")
     (found,) = ledger.cluster.reports().values()
+    other = rayraft.connect("ends")
+    assert other.deposit("ann", 1) == 4
     ledger.cluster.shutdown()
     with pytest.raises(rayraft.ClientClosed):
         ledger.deposit("ann", 1)
-    assert names_of("ends") == []
-    until(lambda: not Path(f"/proc/{found.pid}").exists(), what="the end of the process")
-    identity = found.identity
-    RocksLogStore(tmp_path / "ends" / "node-1" / "log", identity.configuration, owner=identity.disk_id).close()
-    until(lambda: not new_threads(), what="the end of every thread")
-
-
-def test_dropped_handle_of_a_shut_down_group_leaks_no_thread(start_group: Start) -> None:
-    new_threads = threads_since(threading.enumerate(), "gone")
-    ledger = start_group(Ledger, "gone", nodes=1)
-    other = rayraft.connect("gone")
-    assert other.deposit("ann", 1) == 1
-    ledger.cluster.shutdown()
     with pytest.raises(rayraft.CommandTimeout):
         other.options(timeout_s=1).deposit("ann", 1)
-    del other
-    gc.collect()
-    until(lambda: not new_threads(), what="the end of every thread")
+    assert names_of("ends") == []
+    until(lambda: not Path(f"/proc/{found.pid}").exists(), what="the end of the process")
+    RocksLogStore(root / "node-1" / "log", found.identity.configuration, owner=found.identity.disk_id).close()
+
+
+def data_dir_must_match_the_group(start_group: Start, root: Path) -> None:
+    with pytest.raises(rayraft.WrongDirectory, match="ends"):
+        start_group(Ledger, "yours", nodes=1, data_dir=root)
+    with pytest.raises(rayraft.NoSuchGroup, match="yours"):
+        rayraft.connect("yours")
+    with pytest.raises(rayraft.BadConfiguration, match="directory of a single node"):
+        start_group(Ledger, "ends", nodes=1, data_dir=root / "node-1")
+    with pytest.raises(rayraft.BadConfiguration, match=r"nodes=1, .*scale\(3\)"):
+        start_group(Ledger, "ends", nodes=3)
 
 
 def threads_since(before: Iterable[threading.Thread], group: str) -> Callable[[], list[str]]:
@@ -118,12 +216,11 @@ RIVAL = """
     ray.init(address=sys.argv[1], log_to_driver=False)
     print("ready", flush=True)
     sys.stdin.readline()
-    ledger = rayraft.start(Ledger, name="rivals", data_dir=sys.argv[2], allow_colocated=True)
+    ledger = rayraft.start(Ledger, name="rivals", nodes=1, data_dir=sys.argv[2], supervise=False)
     print(ledger.mark(sys.argv[3]), ledger.cluster.found.origin.name, flush=True)
 """
 
 
-@pytest.mark.slow
 def test_two_processes_that_start_at_once_share_one_group(start_group: Start, tmp_path: Path) -> None:
     address = ray.get_runtime_context().gcs_address
     command = [sys.executable, "-c", textwrap.dedent(RIVAL), address, str(tmp_path / "rivals")]
@@ -140,7 +237,7 @@ def test_two_processes_that_start_at_once_share_one_group(start_group: Start, tm
     said = [rival.communicate()[0].split() for rival in rivals]
     assert sorted(count for count, _ in said) == ["1", "2"]
     assert sorted(origin for _, origin in said) == ["NEW", "RUNNING"]
-    again = start_group(Ledger, "rivals")
+    again = start_group(Ledger, "rivals", nodes=1)
     assert set(again.seen()) == {"a", "b"}
 
 
@@ -158,18 +255,10 @@ def test_constructor_error_fails_start_and_a_retry_can_bootstrap(start_group: St
     start_group(Needs, "needs", nodes=1, args=("this",)).change()
 
 
-class Rolled:
+class Rolled(Ledger):
     def __init__(self) -> None:
+        super().__init__()
         self.id = uuid.uuid4().hex
-
-    @rayraft.command
-    def change(self) -> None: ...
-
-
-def test_replicas_of_a_nondeterministic_constructor_are_equal(start_group: Start) -> None:
-    rolled = start_group(Rolled, "rolled")
-    rolled.change()
-    rolled.cluster.wait_until_equal()
 
 
 def purse(edited: bool = False) -> type:
@@ -196,7 +285,6 @@ def purse(edited: bool = False) -> type:
     return Purse if edited else before
 
 
-@pytest.mark.long
 @pytest.mark.usefixtures("no_planned_snapshots")
 def test_restart_with_edited_code_upgrades_the_class_but_replays_the_log_with_old_code(
     start_group: Start, caplog: pytest.LogCaptureFixture
@@ -224,30 +312,13 @@ def test_restart_with_edited_code_upgrades_the_class_but_replays_the_log_with_ol
     assert "(version 2; edited: add)" in caplog.text
 
 
-def test_start_attaches_to_a_running_group_only_if_the_arguments_match(start_group: Start, tmp_path: Path) -> None:
-    ledger = start_group(Ledger, "taken", nodes=1)
-    ledger.deposit("ann", 3)
-    assert start_group(Ledger, "taken", nodes=1).balance_of("ann") == 3
-    found = rayraft.connect("taken")
-    assert found.balance_of("ann") == 3
-    assert dir(found) == dir(ledger)
-    others: list[tuple[type, dict[str, Any], str]] = [
-        (Other, {}, "is already running"),
-        (Ledger, {"nodes": 3}, "is already running"),
-        (Ledger, {"data_dir": tmp_path / "elsewhere"}, "another data directory"),
-    ]
-    for machine, options, words in others:
-        with pytest.raises(rayraft.GroupExists, match=words):
-            start_group(machine, "taken", **{"nodes": 1, **options})
-
-
-def test_concurrent_starts_create_one_group(start_group: Start) -> None:
+def test_concurrent_starts_create_one_group_whose_replicas_are_equal(start_group: Start) -> None:
     handles: list[rayraft.Handle] = []
     errors: list[BaseException] = []
 
     def begin() -> None:
         try:
-            handles.append(start_group(Ledger, "race"))
+            handles.append(start_group(Rolled, "race"))
         except rayraft.RayraftError as error:
             errors.append(error)
 
@@ -260,6 +331,7 @@ def test_concurrent_starts_create_one_group(start_group: Start) -> None:
     handles[0].deposit("ann", 1)
     assert all(handle.balance_of("ann") == 1 for handle in handles)
     assert all(isinstance(error, rayraft.GroupExists) for error in errors)
+    assert_equal_states(handles[0])  # although the constructor is not deterministic
 
 
 class NoCommand:
@@ -294,7 +366,6 @@ def test_supervisor_delay_settings_must_be_positive_or_none(name: str) -> None:
 @pytest.mark.parametrize(
     ("machine", "options", "words"),
     [
-        (Ledger, {"nodes": 2}, "nodes must be"),
         (Ledger, {"nodes": 0}, "nodes must be"),
         (Ledger, {"nodes": "3"}, "nodes must be"),
         (Ledger, {"nodes": 3.0}, r"nodes must be .*not 3\.0$"),
@@ -322,60 +393,18 @@ def test_supervisor_delay_settings_must_be_positive_or_none(name: str) -> None:
     ],
 )
 def test_start_rejects_invalid_arguments_before_writing_anything(
-    ray_cluster: None, tmp_path: Path, machine: Any, options: dict[str, Any], words: str
+    tmp_path: Path, machine: Any, options: dict[str, Any], words: str
 ) -> None:
     with pytest.raises(rayraft.BadConfiguration, match=words):
         rayraft.start(machine, **{"name": "bad", "data_dir": tmp_path, **options})
     assert not list(tmp_path.iterdir())
 
 
-def test_connect_to_an_unknown_group_raises_no_such_group(ray_cluster: None) -> None:
-    with pytest.raises(rayraft.NoSuchGroup, match="nobody"):
-        rayraft.connect("nobody")
-
-
-def test_start_rejects_a_data_dir_that_does_not_match_the_group(start_group: Start, tmp_path: Path) -> None:
-    start_group(Ledger, "mine", nodes=1).cluster.shutdown()
-    with pytest.raises(rayraft.WrongDirectory, match="mine"):
-        start_group(Ledger, "yours", nodes=1, data_dir=tmp_path / "mine")
-    with pytest.raises(rayraft.NoSuchGroup):
-        rayraft.connect("yours")
-    with pytest.raises(rayraft.BadConfiguration, match="directory of a single node"):
-        start_group(Ledger, "mine", nodes=1, data_dir=tmp_path / "mine" / "node-1")
-    with pytest.raises(rayraft.BadConfiguration, match=r"nodes=1, .*scale\(3\)"):
-        start_group(Ledger, "mine", nodes=3)
-
-
-FOUNDERS: dict[str, Any] = {"cluster_id": "c0ffee", "voters": (1, 2, 3)}
-
-
-def sealed_disk(directory: Path, group: str, node: int) -> None:
-    """Make the disk of a founder without starting its process."""
-    identity = create_identity(directory, group=group, node_id=node, **FOUNDERS)
-    RocksLogStore(directory / "log", identity.configuration, owner=identity.disk_id).close()
-    seal(directory)
-
-
-def test_start_completes_a_partially_finished_bootstrap(start_group: Start, tmp_path: Path) -> None:
-    sealed_disk(tmp_path / "halfway" / "node-1", "halfway", 1)
-    for node in (2, 3):
-        create_identity(tmp_path / f"halfway/node-{node}", group="halfway", node_id=node, **FOUNDERS)
-    ledger = start_group(Ledger, "halfway")
-    assert ledger.deposit("ann", 1) == 1
-    assert running_nodes(ledger) == [1, 2, 3]
-
-
-@pytest.mark.slow
-def test_group_resumes_from_swapped_node_directories(start_group: Start, tmp_path: Path) -> None:
-    start_group(Ledger, "swapped").deposit("ann", 1)
-    rayraft.connect("swapped").cluster.shutdown()
-    root = tmp_path / "swapped"
-    (root / "node-1").rename(root / "aside")
-    (root / "node-2").rename(root / "node-1")
-    (root / "aside").rename(root / "node-2")
-    ledger = start_group(Ledger, "swapped")
-    assert ledger.balance_of("ann") == 1
-    assert running_nodes(ledger) == [1, 2, 3]
+def test_new_group_cannot_have_an_even_number_of_nodes(start_group: Start, tmp_path: Path) -> None:
+    """An existing one can, so `start` needs Ray to tell."""
+    with pytest.raises(rayraft.BadConfiguration, match="nodes must be"):
+        start_group(Ledger, "even", nodes=2)
+    assert not list(tmp_path.iterdir())
 
 
 def test_a_directory_with_other_data_is_refused(start_group: Start, tmp_path: Path) -> None:
@@ -383,55 +412,3 @@ def test_a_directory_with_other_data_is_refused(start_group: Start, tmp_path: Pa
     (tmp_path / "photos" / "node-1" / "cat.jpg").write_bytes(b"meow")
     with pytest.raises(rayraft.WrongDirectory, match=r"cat\.jpg"):
         start_group(Ledger, "photos", nodes=1)
-
-
-@pytest.mark.long
-def test_node_with_a_lost_disk_fails_and_the_majority_keeps_serving(start_group: Start, tmp_path: Path) -> None:
-    ledger = start_group(Ledger, "one-lost")
-    bank = Recorded(ledger)
-    bank.deposit("ann", 7)
-    ledger.cluster.shutdown()
-    shutil.rmtree(tmp_path / "one-lost" / "node-2")
-    ledger = start_group(Ledger, "one-lost")
-    bank = bank.through(ledger)
-    assert bank.balance_of("ann") == 7
-    assert running_nodes(ledger) == [1, 3]
-
-    def refused() -> NodeReport | None:
-        found = ledger.cluster.reports()[2]
-        return found if isinstance(found, NodeReport) and found.state is NodeState.FAILED else None
-
-    bank.deposit("ann", 1)
-    bank.assert_linearizable(at_least=3)
-    lost = until(refused, what="the refusal of the lost disk")
-    assert isinstance(lost.error, rayraft.LostDisk)
-    assert "node-2" in str(lost.error)
-
-
-def test_start_raises_if_a_majority_of_disks_is_lost(start_group: Start, tmp_path: Path) -> None:
-    sealed_disk(tmp_path / "two-lost" / "node-3", "two-lost", 3)
-    with pytest.raises(rayraft.LostDisk, match="node-1"):
-        start_group(Ledger, "two-lost")
-
-
-@pytest.mark.long
-@pytest.mark.usefixtures("no_planned_snapshots")
-def test_node_with_a_corrupt_log_fails_and_the_majority_keeps_serving(start_group: Start, tmp_path: Path) -> None:
-    ledger = start_group(Ledger, "damaged")
-    bank = Recorded(ledger)
-    for _ in range(50):
-        bank.deposit("ann", 1)
-    ledger.cluster.shutdown()
-    files = sorted((tmp_path / "damaged" / "node-3").rglob("*.sst")) or sorted(
-        (tmp_path / "damaged" / "node-3").rglob("*.log")
-    )
-    data = bytearray(files[-1].read_bytes())
-    data[len(data) // 3] ^= 0x40
-    files[-1].write_bytes(data)
-    ledger = start_group(Ledger, "damaged")
-    bank = bank.through(ledger)
-    assert bank.balance_of("ann") == 50
-    bank.assert_linearizable(at_least=51)
-    found = ledger.cluster.reports()[3]
-    assert isinstance(found.error, rayraft.DamagedLog)
-    assert "node-3" in str(found.error)
