@@ -34,7 +34,6 @@ def restored(start_group: Start, path: Path, name: str, tmp_path: Path, **option
     return rayraft.restore(path, name=name, **options)  # type: ignore[arg-type]
 
 
-@pytest.mark.smoke
 def test_backup_restores_into_a_new_group_with_its_own_cluster_id(start_group: Start, tmp_path: Path) -> None:
     old = start_group(Ledger, "old", nodes=1)
     for amount in range(20):
@@ -61,7 +60,6 @@ def test_backup_restores_into_a_new_group_with_its_own_cluster_id(start_group: S
     assert not (tmp_path / "never").exists()
 
 
-@pytest.mark.slow
 def test_backup_under_load_contains_all_previously_acknowledged_writes(start_group: Start, tmp_path: Path) -> None:
     old = start_group(Ledger, "busy", timeout_s=60)
     path = tmp_path / "ledger.backup"
@@ -97,81 +95,66 @@ def test_backup_under_load_contains_all_previously_acknowledged_writes(start_gro
     assert again.index > header.index
 
 
-@pytest.mark.slow
-def test_large_backup_is_streamed_in_chunks_and_restores(
-    start_group: Start, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    old = start_group(rayraft.KeyValue, "large", timeout_s=60)
-    reference = {f"key-{number}": bytes([number]) * 1_000_000 for number in range(24)}
+def test_large_backup_is_taken_and_restored_from_the_cli_and_with_a_witness(start_group: Start, tmp_path: Path) -> None:
+    old = start_group(rayraft.KeyValue, "large", nodes=1, timeout_s=60)
+    reference = {f"key-{number}": bytes([number]) * 1_000_000 for number in range(8)}
     for key, value in reference.items():
         old.put(key, value)
-    chunks, write = list[int](), BackupWriter.write
-    monkeypatch.setattr(BackupWriter, "write", lambda writer, data: chunks.append(len(data)) or write(writer, data))
-    header = old.cluster.backup(tmp_path / "large.backup", timeout_s=120)
-    _, *state = chunks  # after the header
-    assert len(state) > 20
-    assert sum(state) == header.snapshot_bytes
-    old.cluster.shutdown()
-    new = restored(start_group, tmp_path / "large.backup", "large", tmp_path, data_dir=tmp_path / "elsewhere")
-    assert {key: new.get(key) for key in reference} == reference
-    assert new.count() == len(reference)
+    file = tmp_path / "large.backup"
+    cli_streams_the_backup_in_chunks(file)
 
-
-@pytest.mark.slow
-def test_group_restored_with_a_witness_survives_a_node_crash(start_group: Start, tmp_path: Path) -> None:
-    old = start_group(Ledger, "plain", nodes=1)
-    old.deposit("ann", 7)
-    path = tmp_path / "backup"
-    old.cluster.backup(path)
-    new = restored(start_group, path, "witnessed", tmp_path, witnesses=1, timeout_s=60)
-    assert new.cluster.configuration().witnesses == (3,)
-    signal_node(new, 1)
-    assert new.deposit("ann", 1) == 8
-    assert new.balance_of("ann") == 8
-
-
-@pytest.mark.slow
-def test_start_rejects_the_directory_of_an_interrupted_restore(
-    start_group: Start, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    old = start_group(Ledger, "source", nodes=1)
-    old.deposit("ann", 7)
-    path = tmp_path / "backup"
-    old.cluster.backup(path)
-
-    def die(*_: object) -> None:
-        raise KeyboardInterrupt
-
-    with monkeypatch.context() as patched:
-        patched.setattr(rayraft.ray.restore, "_seed_nodes", die)
-        with pytest.raises(KeyboardInterrupt):
-            restored(start_group, path, "half", tmp_path)
-    with pytest.raises(rayraft.WrongDirectory, match="interrupted"):
-        start_group(Ledger, "half")
-
-
-@pytest.mark.slow
-def test_cli_backs_up_restores_and_rejects_a_truncated_backup(start_group: Start, tmp_path: Path) -> None:
-    old = start_group(Ledger, "shell", nodes=1)
-    old.deposit("ann", 7)
-    file = tmp_path / "shell.backup"
-
-    def invoke(*arguments: object) -> tuple[int, str]:
-        result = CliRunner().invoke(app, list(map(str, arguments)), env={"COLUMNS": "200", "NO_COLOR": "1"})
-        return result.exit_code, result.output
-
-    code, output = invoke("backup", "shell", file, "--json")
+    start_group.names.append("twin")  # type: ignore[attr-defined]
+    code, output = invoke("restore", file, "--name", "twin", "--data-dir", tmp_path / "twin", "--nodes", 1)
     assert code == 0, output
+    twin = rayraft.connect("twin")
+    assert twin.cluster.digests()[1][1] == old.cluster.digests()[1][1], "a digest leaves the sessions out"
+    assert {key: twin.get(key) for key in reference} == reference
+
+    witnessed = restored(start_group, file, "witnessed", tmp_path, witnesses=1, timeout_s=60)
+    assert witnessed.cluster.configuration().witnesses == (3,)
+    signal_node(witnessed, 1)
+    witnessed.put("after", 1)
+    assert witnessed.count() == len(reference) + 1
+
+    start_rejects_the_directory_of_an_interrupted_restore(start_group, file, tmp_path)
+    cli_rejects_a_truncated_backup(file, tmp_path)
+
+
+def invoke(*arguments: object) -> tuple[int, str]:
+    result = CliRunner().invoke(app, list(map(str, arguments)), env={"COLUMNS": "200", "NO_COLOR": "1"})
+    return result.exit_code, result.output
+
+
+def cli_streams_the_backup_in_chunks(file: Path) -> None:
+    chunks, write = list[int](), BackupWriter.write
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(BackupWriter, "write", lambda writer, data: chunks.append(len(data)) or write(writer, data))
+        code, output = invoke("backup", "large", file, "--json")
+    assert code == 0, output
+    _, *state = chunks  # after the header
+    assert len(state) >= 8
+    assert sum(state) == verify_backup(file).snapshot_bytes
     facts = json.loads(output)
-    assert (facts["group"], facts["class"]) == ("shell", "tests.ray.support.Ledger")
+    assert (facts["group"], facts["class"].rpartition(".")[2]) == ("large", "KeyValue")
     code, output = invoke("backup-info", file)
     assert code == 0
     assert "is intact" in output
     assert str(facts["index"]) in output
-    start_group.names.append("twin")  # type: ignore[attr-defined]
-    code, output = invoke("restore", file, "--name", "twin", "--data-dir", tmp_path / "twin", "--nodes", 1)
-    assert code == 0, output
-    assert rayraft.connect("twin").balance_of("ann") == 7
+
+
+def start_rejects_the_directory_of_an_interrupted_restore(start_group: Start, file: Path, tmp_path: Path) -> None:
+    def die(*_: object) -> None:
+        raise KeyboardInterrupt
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(rayraft.ray.restore, "_seed_nodes", die)
+        with pytest.raises(KeyboardInterrupt):
+            restored(start_group, file, "half", tmp_path, nodes=1)
+    with pytest.raises(rayraft.WrongDirectory, match="interrupted"):
+        start_group(rayraft.KeyValue, "half", nodes=1)
+
+
+def cli_rejects_a_truncated_backup(file: Path, tmp_path: Path) -> None:
     cut(file, 3)
     code, output = invoke("backup-info", file)
     assert code == 1

@@ -1,22 +1,18 @@
-"""`rayraft events` tells what has happened to a group, in order and each thing once."""
+"""`rayraft events` tells what has happened to a group, in order and each thing once.
+
+The failover in `test_members` runs the command on real nodes.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import replace
 
 import pytest
-import ray
-from typer.testing import CliRunner
 
-import rayraft
-from rayraft.cli import app
 from rayraft.raft.types import Configuration
-from rayraft.ray.names import node_handle
 from rayraft.ray.operate.events import merge_events
 from rayraft.ray.process.observer import describe_changes
 from tests.replica.support import Group
-from tests.support import until
 
 
 def test_group_event_recorded_by_several_nodes_is_merged_into_one() -> None:
@@ -62,24 +58,3 @@ def test_status_changes_are_described_as_readable_events() -> None:
         ("could not take a snapshot: no room", False),
     ]
     assert describe_changes(replace(old, diverged=True), 0, old, 0) == [("matches the other replicas again", False)]
-
-
-@pytest.mark.cluster
-def test_events_command_shows_leader_loss_and_the_new_election(start_group: Callable[..., rayraft.Handle]) -> None:
-    kv = start_group(rayraft.KeyValue, "eventful")
-    kv.put("a", 1)
-    leader = kv.cluster.leader()
-    ray.kill(node_handle("eventful", leader), no_restart=False)
-    kv.put("a", 2)
-
-    def told() -> str:
-        result = CliRunner().invoke(app, ["events", "eventful"])
-        assert result.exit_code == 0, result.output
-        return result.output
-
-    until(lambda: f"lost its connection to the leader, node {leader}" in told())
-    until(lambda: "is unreachable: its events" not in told(), what="the killed node")
-    lines = told().splitlines()
-    assert len([line for line in lines if "became the leader" in line]) >= 2
-    assert CliRunner().invoke(app, ["events", "eventful", "--hours", "0"]).output.strip() == ""
-    assert CliRunner().invoke(app, ["events", "nobody"]).exit_code == 1

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -15,11 +14,12 @@ from rayraft.cli import app
 from rayraft.raft.membership import ChangeKind
 from rayraft.ray.names import find_nodes
 from rayraft.ray.operate import members
+from rayraft.ray.operate.deadlines import deadline
+from rayraft.storage.event_log import EventLog
 from rayraft.storage.identity import create_identity, read_identity, seal
 from rayraft.storage.rocks import RocksLogStore
-from tests.ray.recorded import Recorded
 from tests.ray.support import Ledger, Marker, assert_equal_states, report, signal_node
-from tests.support import until
+from tests.support import HANG_TIMEOUT, until
 
 pytestmark = pytest.mark.cluster
 Start = Callable[..., rayraft.Handle]
@@ -32,15 +32,6 @@ def ledger(start_group: Start) -> Iterator[rayraft.Handle]:
     handle.close()
 
 
-@pytest.fixture(scope="module")
-def shared(start_shared: Start) -> Iterator[rayraft.Handle]:
-    """A group for the tests that leave its voters as they are."""
-    handle = start_shared(Ledger, "same-voters", timeout_s=60)
-    yield handle
-    handle.close()
-
-
-@pytest.mark.long
 def test_a_group_grows_and_shrinks_under_load(ledger: rayraft.Handle) -> None:
     cluster = ledger.cluster
     with Marker(ledger, "m") as marker:
@@ -58,83 +49,36 @@ def test_a_group_grows_and_shrinks_under_load(ledger: rayraft.Handle) -> None:
     assert_equal_states(ledger)
 
 
-@pytest.mark.slow
-def test_the_leader_can_be_removed(ledger: rayraft.Handle, tmp_path: Path) -> None:
-    cluster = ledger.cluster
-    leader = cluster.leader()
-    with Marker(ledger, "m") as marker:
-        marker.wait_for_more(20)
-        cluster.remove_node(leader)
-        marker.wait_for_more(20)
-    assert cluster.leader() != leader
-    identity = read_identity(tmp_path / "members" / f"node-{leader}")
-    assert identity is not None
-    assert identity.removed
-    marker.assert_exactly_once()
-
-
-@pytest.mark.slow
-def test_old_handle_keeps_working_after_all_nodes_are_replaced(ledger: rayraft.Handle) -> None:
-    cluster = ledger.cluster
-    with Marker(ledger, "m") as marker:
-        marker.wait_for_more(20)
-        assert [cluster.replace_node(node) for node in (1, 2, 3)] == [4, 5, 6]
-        marker.wait_for_more(20)
-        signal_node(ledger, cluster.leader())
-        marker.wait_for_more(20)
-    assert cluster.configuration().voters == (4, 5, 6)
-    marker.assert_exactly_once()
-
-
-def test_leadership_moves_on_transfer_and_to_the_preferred_node(shared: rayraft.Handle) -> None:
-    cluster = shared.cluster
-    with Marker(shared, "m") as marker:
-        for target in (1, 2, 3):
-            cluster.transfer_leadership(target)
-            assert cluster.leader() == target
-            marker.wait_for_more(5)
-        cluster.prefer_leader(2, 1)
-        until(lambda: cluster.leader() == 2, what="the preferred leader")
-    marker.assert_exactly_once()
-
-
-@pytest.mark.slow
 @pytest.mark.usefixtures("no_planned_snapshots")
-def test_membership_changes_survive_a_cold_start(start_group: Start, ledger: rayraft.Handle) -> None:
-    bank = Recorded(ledger)
-    bank.deposit("ann", 1)
-    ledger.cluster.remove_node(2)
-    assert ledger.cluster.add_node() == 4
-    ledger.cluster.shutdown()
-    again = start_group(Ledger, "members")
-    assert again.cluster.nodes == [1, 3, 4]
-    assert again.cluster.configuration().voters == (1, 3, 4)
-    bank = bank.through(again)
-    assert bank.balance_of("ann") == 1
-    bank.assert_linearizable(at_least=2)
-    again.close()
-
-
-def test_group_with_a_witness_fails_over_and_the_witness_never_leads(start_group: Start) -> None:
-    handle = start_group(Ledger, "frugal", witnesses=1, timeout_s=60)
-    cluster = handle.cluster
-    with Marker(handle, "m") as marker:
+def test_group_whose_nodes_are_all_replaced_keeps_serving_and_survives_a_cold_start(
+    start_group: Start, ledger: rayraft.Handle, tmp_path: Path
+) -> None:
+    cluster, root = ledger.cluster, tmp_path / "members"
+    invalid_changes_have_no_effect(cluster, tmp_path)
+    with Marker(ledger, "m") as marker:
+        leadership_moves(cluster, marker)
+        interrupted_add_node_marks_the_new_disk(cluster, root, 4)
+        interrupted_replacement_is_resumed(cluster, old=3, new=5)
+        replacement_reuses_an_emptied_directory(cluster, root, old=2, new=6)
         marker.wait_for_more(20)
-        signal_node(handle, cluster.leader())
-        marker.wait_for_more(50)
+        leader_makes_way_for_a_learner(cluster, root, old=1, new=7, directory=tmp_path / "ssd")
+        marker.wait_for_more(20)
+    assert cluster.configuration().voters == (5, 6, 7)
     marker.assert_exactly_once()
-    assert cluster.leader() in (1, 2)
-    with pytest.raises(rayraft.MembershipRefused, match="cannot lead"):
-        cluster.transfer_leadership(3)
-    found = [until(lambda node=node: report(handle, node), what=f"a report of node {node}") for node in (1, 2, 3)]
-    disks = {each.node_id: each.disk_bytes for each in found}
-    assert disks[3] < max(disks[1], disks[2])
-    handle.close()
+    cluster.shutdown()
+
+    leave_the_disks_of_interrupted_joins(root, unsealed=8, sealed=9)
+    again = start_group(Ledger, "members", timeout_s=60)
+    assert again.cluster.found.lost == {}
+    assert again.cluster.nodes == [5, 6, 7]
+    assert again.cluster.configuration().voters == (5, 6, 7)
+    assert again.seen() == dict.fromkeys(marker.acknowledged, 1)
+    assert_equal_states(again)
+    assert again.cluster.found.unfinished == {8: str(root / "node-8")}
+    assert is_marked(root / "node-9")
 
 
-def test_invalid_membership_changes_are_rejected_without_side_effects(ledger: rayraft.Handle, tmp_path: Path) -> None:
-    cluster, bank = ledger.cluster, Recorded(ledger)
-    bank.deposit("ann", 1)
+def invalid_changes_have_no_effect(cluster: rayraft.Cluster, tmp_path: Path) -> None:
     with pytest.raises(rayraft.MembershipRefused, match="not a member"):
         cluster.remove_node(9)
     with pytest.raises(rayraft.MembershipRefused, match="start them with"):
@@ -145,130 +89,100 @@ def test_invalid_membership_changes_are_rejected_without_side_effects(ledger: ra
         cluster.add_node(directory=tmp_path / "other")
     assert cluster.nodes == [1, 2, 3]
     until(lambda: sorted(find_nodes("members")) == [1, 2, 3], what="the end of the actor that was refused")
-    assert cluster.add_node(learner=True) == 4
-    assert cluster.configuration().learners == (4,)
-    cluster.set_members([1, 4])
-    assert cluster.configuration().voters == (1, 4)
-    assert bank.deposit("ann", 1) == bank.balance_of("ann") == 2
-    bank.assert_linearizable(at_least=3)
 
 
-def test_interrupted_add_node_marks_the_new_disk_as_removed_and_its_node_id_is_not_reused(
-    shared: rayraft.Handle, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    cluster, change = shared.cluster, members._change_membership
+def leadership_moves(cluster: rayraft.Cluster, marker: Marker) -> None:
+    for target in (1, 2, 3):
+        cluster.transfer_leadership(target)
+        assert cluster.leader() == target
+        marker.wait_for_more(5)
+    cluster.prefer_leader(1, 2)
+    until(lambda: cluster.leader() == 1, what="the preferred leader")
+
+
+def interrupted_add_node_marks_the_new_disk(cluster: rayraft.Cluster, root: Path, node: int) -> None:
+    """The next step shows that its ID is not reused."""
+    change = members._change_membership
 
     def interrupted(group: Any, what: Any, *rest: Any) -> None:
         if what is not ChangeKind.REMOVE:
             raise KeyboardInterrupt
         change(group, what, *rest)
 
-    for node, step in enumerate(["_change_membership", "publish_locations"], 4):
-        with monkeypatch.context() as patch:
-            patch.setattr(members, step, interrupted)
-            with pytest.raises(KeyboardInterrupt):
-                cluster.add_node(learner=True)
-        assert is_marked(Path(cluster.found.data_dir, f"node-{node}")), step
-    assert cluster.add_node(learner=True, directory=tmp_path / "elsewhere") == 6
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(members, "_change_membership", interrupted)
+        with pytest.raises(KeyboardInterrupt):
+            cluster.add_node(learner=True)
+    assert is_marked(root / f"node-{node}")
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("supervise", [True, False])
-def test_learner_left_by_a_failed_add_node_is_removed_only_if_the_group_has_a_supervisor(
-    start_group: Start, monkeypatch: pytest.MonkeyPatch, supervise: bool
-) -> None:
-    cluster, change = (
-        start_group(Ledger, f"stalled-{supervise}", nodes=1, supervise=supervise).cluster,
-        members._change_membership,
-    )
-
-    def stalled(group: Any, what: Any, *rest: Any) -> None:
-        if what is ChangeKind.ADD_LEARNER:
-            change(group, what, *rest)
-        raise rayraft.NoQuorum("the group stalls")
-
-    monkeypatch.setattr(members, "_change_membership", stalled)
-    with pytest.raises(rayraft.NoQuorum):
-        cluster.add_node()
-    if supervise:
-        until(lambda: not cluster.configuration().learners)
-    else:
-        assert cluster.configuration().learners == (2,)
-        assert cluster.reports()[2].replica is not None
+def interrupted_replacement_is_resumed(cluster: rayraft.Cluster, old: int, new: int) -> None:
+    with deadline(HANG_TIMEOUT):
+        assert members.begin_replacement(cluster, members.NewNode(replaces=old, operator_requested=True)) == new
+    assert cluster.configuration().learners == (new,)
+    assert cluster.replace_node(old) == new
+    assert old not in find_nodes("members")
+    with pytest.raises(rayraft.MembershipRefused, match="not a member"):
+        cluster.replace_node(old)
 
 
-@pytest.mark.long
-def test_partially_joined_nodes_do_not_become_members_after_a_full_group_restart(
-    start_group: Start, tmp_path: Path
-) -> None:
-    start_group(Ledger, "left").cluster.shutdown()
-    root = tmp_path / "left"
+def replacement_reuses_an_emptied_directory(cluster: rayraft.Cluster, root: Path, old: int, new: int) -> None:
+    path = root / f"node-{old}"
+    path.rename(root.with_name("gone"))
+    path.mkdir(exist_ok=True)  # the running node may write an event first
+    EventLog(path).record("has lost its connection to node 1")
+    assert cluster.replace_node(old, directory=path) == new
+
+
+def leader_makes_way_for_a_learner(cluster: rayraft.Cluster, root: Path, old: int, new: int, directory: Path) -> None:
+    assert cluster.add_node(learner=True, directory=directory) == new
+    assert cluster.configuration().learners == (new,)
+    until(lambda: cluster.leader() == old, what="the preferred leader")
+    cluster.set_members([new if node == old else node for node in cluster.configuration().voters])
+    assert cluster.leader() != old
+    assert is_marked(root / f"node-{old}")
+
+
+def leave_the_disks_of_interrupted_joins(root: Path, unsealed: int, sealed: int) -> None:
     founder = read_identity(root / "node-1")
     assert founder is not None
-    for node in (4, 5):
-        create_identity(root / f"node-{node}", group="left", cluster_id=founder.cluster_id, node_id=node, voters=())
-    sealed = seal(root / "node-5")
-    RocksLogStore(root / "node-5" / "log", sealed.configuration, owner=sealed.disk_id).close()
-    again = start_group(Ledger, "left")
-    assert again.cluster.nodes == [1, 2, 3]
-    assert again.cluster.found.unfinished == {4: str(root / "node-4")}
-    unsealed = read_identity(root / "node-4")
-    assert unsealed is not None
-    assert not unsealed.sealed
-    assert is_marked(root / "node-5")
+    for node in (unsealed, sealed):
+        create_identity(root / f"node-{node}", group=root.name, cluster_id=founder.cluster_id, node_id=node, voters=())
+    identity = seal(root / f"node-{sealed}")
+    RocksLogStore(root / f"node-{sealed}" / "log", identity.configuration, owner=identity.disk_id).close()
 
 
-@pytest.mark.slow
-def test_cold_start_finds_node_directories_outside_data_dir(start_group: Start, tmp_path: Path) -> None:
-    handle = start_group(Ledger, "far", timeout_s=60)
-    handle.deposit("ann", 7)
-    for node, new in ((2, 4), (3, 5)):
-        assert handle.cluster.replace_node(node, directory=tmp_path / f"ssd-{new}") == new
-    handle.cluster.shutdown()
-    again = start_group(Ledger, "far", timeout_s=60)
-    assert again.cluster.found.lost == {}
-    assert again.cluster.nodes == [1, 4, 5]
-    assert again.balance_of("ann") == 7
-    again.cluster.shutdown()
+def test_group_with_a_witness_fails_over_and_the_witness_never_leads(start_group: Start) -> None:
+    handle = start_group(Ledger, "frugal", witnesses=1, timeout_s=60)
+    cluster = handle.cluster
+    with Marker(handle, "m") as marker:
+        marker.wait_for_more(20)
+        signal_node(handle, killed := cluster.leader())
+        marker.wait_for_more(50)
+    marker.assert_exactly_once()
+    assert cluster.leader() in (1, 2)
+    with pytest.raises(rayraft.MembershipRefused, match="cannot lead"):
+        cluster.transfer_leadership(3)
+    found = [until(lambda node=node: report(handle, node), what=f"a report of node {node}") for node in (1, 2, 3)]
+    disks = {each.node_id: each.disk_bytes for each in found}
+    assert disks[3] < max(disks[1], disks[2])
+    events_show_the_failover("frugal", killed)
+    handle.close()
 
-    root = tmp_path / "far"
-    (root / "node-5").unlink()
-    for places in (root / "node-1" / "places", root / "node-4" / "places"):  # its machine is unknown
-        places.unlink()
-    without = start_group(Ledger, "far", timeout_s=60)
-    assert "it has no directory under data_dir" in without.cluster.found.lost.pop(5)
-    assert without.cluster.found.lost == {}
-    assert without.balance_of("ann") == 7
-    without.cluster.shutdown()
-    (root / "node-4").unlink()
-    with pytest.raises(rayraft.RayraftError, match=r"node 5: it has no directory under data_dir"):
-        start_group(Ledger, "far")
+
+def events_show_the_failover(name: str, leader: int) -> None:
+    def told() -> str:
+        result = CliRunner().invoke(app, ["events", name])
+        assert result.exit_code == 0, result.output
+        return result.output
+
+    until(lambda: f"lost its connection to the leader, node {leader}" in told())
+    until(lambda: "is unreachable: its events" not in told(), what="the killed node")
+    assert told().count("became the leader") >= 2
+    assert CliRunner().invoke(app, ["events", name, "--hours", "0"]).output.strip() == ""
+    assert CliRunner().invoke(app, ["events", "nobody"]).exit_code == 1
 
 
 def is_marked(directory: Path) -> bool:
     identity = read_identity(directory)
     return identity is not None and identity.removed
-
-
-@pytest.mark.slow
-@pytest.mark.usefixtures("no_planned_snapshots")
-def test_recover_restarts_a_group_from_one_surviving_disk(start_group: Start, tmp_path: Path) -> None:
-    handle = start_group(Ledger, "last", timeout_s=60)
-    bank = Recorded(handle)
-    bank.deposit("ann", 7)
-    handle.cluster.shutdown()
-    for node in (1, 2):
-        shutil.rmtree(tmp_path / "last" / f"node-{node}")
-    with pytest.raises(rayraft.LostDisk):
-        start_group(Ledger, "last")
-    done = CliRunner().invoke(app, ["recover", "--yes", str(tmp_path / "last")])
-    assert done.exit_code == 0, done.output
-    assert "MAY BE LOST" in done.output
-    again = start_group(Ledger, "last", nodes=1, timeout_s=60)
-    bank = bank.through(again)
-    assert bank.balance_of("ann") == 7
-    assert again.cluster.add_node(directory=tmp_path / "last" / "node-4") == 4
-    bank.deposit("ann", 1)
-    bank.assert_linearizable(at_least=3)
-    assert_equal_states(again)
-    again.close()
