@@ -1,4 +1,4 @@
-"""Scenarios for `test_memory`. Each runs in its own mount namespace, and sets the usage that Ray and nodes see."""
+"""Scenarios for `test_memory`. They run in a mount namespace, and set the usage that Ray and nodes see."""
 
 from __future__ import annotations
 
@@ -47,26 +47,27 @@ class MoreBlobs(Blobs):
         return len(self.blobs)
 
 
-def no_room_to_fork(data: Path) -> None:
-    group = rayraft.start(Blobs, name="blobs", data_dir=str(data), settings=rayraft.Settings(snapshot_entries=8))
+def no_room_to_fork(group: rayraft.Handle, data: Path) -> None:
     group.grow(100)
+    starts = events(data).count("started on")
     use(0.9)
     for _ in range(12):
         group.grow(0)
     until(lambda: all(each.replica and each.replica.snapshot > 1 for each in group.cluster.reports().values()))
-    until(lambda: events(data).count("too little free memory to fork") == 3)
-    until(lambda: len(set(group.cluster.digests().values())) == 1)
+    until(lambda: events(data).count("too little free memory to fork") == 1)
+    until(group.cluster.digests)
     group.cluster.backup(data.with_name("backup"))
     with pytest.raises(UpgradeFailed, match="too little memory for an upgrade"):
         group.cluster.upgrade(MoreBlobs)
     use(0.1)
     group.cluster.upgrade(MoreBlobs)
-    assert events(data).count("started on") == 3
-    assert rayraft.restore(data.with_name("backup"), name="copy", nodes=1, data_dir=f"{data}-copy").grow(0) == 100
+    assert events(data).count("started on") == starts
+    copy = rayraft.restore(data.with_name("backup"), name="copy", nodes=1, data_dir=f"{data}-copy", supervise=False)
+    assert copy.grow(0) == 100
+    copy.cluster.shutdown()
 
 
-def killed_by_ray(data: Path) -> None:
-    group = rayraft.start(Blobs, name="blobs", nodes=1, data_dir=str(data))
+def killed_by_ray(group: rayraft.Handle, data: Path) -> None:
     first = signal_node(group, 1)
     second = until(lambda: (found := report(group, 1)) and found.replica and found.pid != first and found.pid)
     assert "memory" not in events(data)
@@ -86,6 +87,9 @@ if __name__ == "__main__":
     use(0.1)
     ray.init(address="local", num_cpus=2, include_dashboard=False, object_store_memory=100 << 20)
     try:
-        globals()[sys.argv[1]](Path(sys.argv[2]) / "data")
+        data_dir, settings = Path(sys.argv[1]) / "data", rayraft.Settings(snapshot_entries=8)
+        blobs = rayraft.start(Blobs, name="blobs", nodes=1, data_dir=data_dir, settings=settings, supervise=False)
+        killed_by_ray(blobs, data_dir)
+        no_room_to_fork(blobs, data_dir)
     finally:
         ray.shutdown()

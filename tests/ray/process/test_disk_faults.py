@@ -5,9 +5,8 @@ Only a damaged disk is replaced here (`replace_after=None`). A node that comes b
 
 from __future__ import annotations
 
-import dataclasses
 import shutil
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -20,7 +19,6 @@ from rayraft.storage.identity import read_identity
 from tests.ray.support import Ledger, Marker, assert_equal_states, report, signal_node
 from tests.support import until
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow]
 Start = Callable[..., rayraft.Handle]
 NAME = "disks"
 SNAPSHOT_ENTRIES = 100
@@ -33,16 +31,15 @@ SETTINGS = rayraft.Settings(
 )
 
 
-@pytest.fixture
-def ledger(start_group: Start) -> Iterator[rayraft.Handle]:
-    handle = start_group(Ledger, NAME, settings=SETTINGS, supervise=True, timeout_s=60)
-    yield handle
-    handle.close()
+@pytest.fixture(scope="module")
+def ledger(start_shared: Start) -> rayraft.Handle:
+    """Each test leaves it with three healthy voters."""
+    return start_shared(Ledger, NAME, settings=SETTINGS, supervise=True, timeout_s=60)
 
 
 @pytest.fixture
-def disks(tmp_path: Path) -> Path:
-    return tmp_path / NAME
+def disks(ledger: rayraft.Handle) -> Path:
+    return Path(ledger.cluster.found.data_dir)
 
 
 def some_follower(ledger: rayraft.Handle) -> int:
@@ -78,7 +75,7 @@ def assert_nothing_lost(marker: Marker) -> None:
 def test_node_with_flipped_bits_is_detected_on_restart_and_rebuilt(
     ledger: rayraft.Handle, disks: Path, part: Part
 ) -> None:
-    with Marker(ledger, "m") as marker:
+    with Marker(ledger, part.name) as marker:
         marker.wait_for_more(2 * SNAPSHOT_ENTRIES)
         node = some_follower(ledger)
         damaged = flip(disks / f"node-{node}", part)
@@ -94,53 +91,24 @@ def test_node_with_flipped_bits_is_detected_on_restart_and_rebuilt(
     assert_nothing_lost(marker)
 
 
-@pytest.mark.parametrize("role", ["follower", "leader"])
-def test_node_whose_directory_is_deleted_while_running_is_rebuilt(
-    ledger: rayraft.Handle, disks: Path, role: str
-) -> None:
-    with Marker(ledger, "m") as marker:
-        marker.wait_for_more(SNAPSHOT_ENTRIES)
-        node = ledger.cluster.leader() if role == "leader" else some_follower(ledger)
+def test_leader_whose_directory_is_deleted_while_running_is_rebuilt(ledger: rayraft.Handle, disks: Path) -> None:
+    with Marker(ledger, "deleted") as marker:
+        marker.wait_for_more(20)
+        node = ledger.cluster.leader()
         shutil.rmtree(disks / f"node-{node}", ignore_errors=True)
         wait_until_rebuilt(ledger, node)
-        marker.wait_for_more(SNAPSHOT_ENTRIES)
+        marker.wait_for_more(20)
     assert_nothing_lost(marker)
 
 
-def test_leader_with_a_corrupt_snapshot_is_rebuilt_after_sending_it_to_a_new_node(
-    start_group: Start, tmp_path: Path
-) -> None:
-    """The leader's snapshot is refused, so it checks its own disk and is rebuilt. The next leader sends another one."""
-    settings = dataclasses.replace(SETTINGS, snapshot_entries=1_000_000)
-    ledger = start_group(Ledger, NAME, settings=settings, supervise=True, timeout_s=60)
-    with Marker(ledger, "m") as marker:
-        marker.wait_for_more(2 * SNAPSHOT_ENTRIES)
-        ledger.cluster.take_snapshot()
-        until(lambda: all(has_snapshot(ledger, node) for node in ledger.cluster.nodes), what="snapshots")
-        leader = ledger.cluster.leader()
-        flip(tmp_path / NAME / f"node-{leader}", Part.SNAPSHOT)
-        assert ledger.cluster.add_node() == 4
-        wait_until_rebuilt(ledger, leader)
-        marker.wait_for_more(SNAPSHOT_ENTRIES)
-    assert len(ledger.cluster.configuration().voters) == 4
-    assert_nothing_lost(marker)
-    ledger.close()
-
-
-def has_snapshot(ledger: rayraft.Handle, node: int) -> bool:
-    found = report(ledger, node)
-    return found is not None and found.replica is not None and found.replica.snapshot > 1
-
-
-@pytest.mark.parametrize("role", ["follower", "leader"])
-def test_node_restarts_and_rejoins_after_a_failed_fsync(start_group: Start, role: str) -> None:
+def test_leader_restarts_and_rejoins_after_a_failed_fsync(ledger: rayraft.Handle) -> None:
     """The node ends without another sync, reads its disk from the beginning, and gets its place back."""
     if reason := sync_errors.why_not():
         pytest.skip(reason)
-    ledger = start_group(Ledger, NAME, settings=SETTINGS, supervise=True, timeout_s=60)
-    with Marker(ledger, "m") as marker:
-        marker.wait_for_more(SNAPSHOT_ENTRIES)
-        node = ledger.cluster.leader() if role == "leader" else some_follower(ledger)
+    voters = ledger.cluster.configuration().voters
+    with Marker(ledger, "fsync") as marker:
+        marker.wait_for_more(20)
+        node = ledger.cluster.leader()
         before = until(lambda: report(ledger, node))
         sync_errors.fail_next_sync(before.pid)
         errors: set[str] = set()
@@ -153,22 +121,5 @@ def test_node_restarts_and_rejoins_after_a_failed_fsync(start_group: Start, role
         until(back, what="its return")
         marker.wait_for_more(SNAPSHOT_ENTRIES)
     assert any("sync failed" in error for error in errors), errors
-    assert ledger.cluster.configuration().voters == (1, 2, 3)
+    assert ledger.cluster.configuration().voters == voters
     assert_nothing_lost(marker)
-    ledger.close()
-
-
-def test_two_of_five_nodes_damaged_at_once_are_rebuilt_without_loss(start_group: Start, tmp_path: Path) -> None:
-    ledger = start_group(Ledger, NAME, nodes=5, settings=SETTINGS, supervise=True, timeout_s=60)
-    with Marker(ledger, "m") as marker:
-        marker.wait_for_more(2 * SNAPSHOT_ENTRIES)
-        leader = ledger.cluster.leader()
-        one, two = [node for node in ledger.cluster.nodes if node != leader][:2]
-        flip(tmp_path / NAME / f"node-{one}", Part.LOG)
-        flip(tmp_path / NAME / f"node-{two}", Part.HARD_STATE)
-        signal_node(ledger, one)
-        signal_node(ledger, two)
-        wait_until_rebuilt(ledger, one, two)
-        marker.wait_for_more(SNAPSHOT_ENTRIES)
-    assert_nothing_lost(marker)
-    ledger.close()

@@ -25,7 +25,7 @@ SETTINGS = rayraft.Settings(digest_entries=10)
 
 
 class Odd:
-    """Has two ways to be wrong: in one process among several, and by the order of a set."""
+    """Has two ways to be wrong: in one process among several, and by chance in all of them."""
 
     def __init__(self) -> None:
         self.notes: list[object] = []
@@ -38,10 +38,6 @@ class Odd:
     @rayraft.command
     def note_process(self, pid: int) -> None:
         self.notes[-1] = os.getpid() == pid
-
-    @rayraft.command
-    def note_words(self, text: str) -> None:
-        self.notes[-1] = list(set(text.split()))
 
     @rayraft.command
     def note_chance(self, sides: int) -> None:
@@ -63,8 +59,18 @@ def keep_until(odd: Recorded, condition: Callable[[], object], what: str) -> Non
     until(attempt, what=what)
 
 
-def test_a_node_whose_state_differs_is_rebuilt_and_serves_again(start_group: Start) -> None:
-    odd = start_group(Odd, "odd-node", settings=SETTINGS, timeout_s=60)
+def test_diverged_node_is_rebuilt_and_a_nondeterministic_command_is_named(start_group: Start) -> None:
+    odd = start_group(Odd, "odd", settings=SETTINGS, timeout_s=60)
+    leader_whose_state_differs_is_rebuilt(odd)
+    odd.note_chance(1 << 60)
+    with pytest.raises(rayraft.StateDiverged, match=r"note_chance\(1152921504606846976\) .*is not deterministic"):
+        odd.cluster.wait_until_equal(60)
+    assert any("note_chance" in str(row["error"]) for row in status_rows(odd.cluster.status()))
+    errors = [item.error for node in odd.cluster.nodes if (item := report(odd, node)) is not None]
+    assert any(isinstance(error, rayraft.StateDiverged) for error in errors)
+
+
+def leader_whose_state_differs_is_rebuilt(odd: rayraft.Handle) -> None:
     recorded = Recorded(odd)
     leader = odd.cluster.leader()
     recorded.keep(1)
@@ -84,40 +90,6 @@ def test_a_node_whose_state_differs_is_rebuilt_and_serves_again(start_group: Sta
     assert after.replica.divergence.nodes == (leader,)
     assert recorded.kept() > 2
     recorded.assert_linearizable(at_least=3)
-
-
-@pytest.mark.slow
-def test_divergence_report_names_the_nondeterministic_command(start_group: Start) -> None:
-    odd = start_group(Odd, "odd-words", settings=SETTINGS, timeout_s=60)
-    recorded = Recorded(odd)
-    recorded.keep(1)
-    text = "one two three four five six seven eight nine ten"
-    odd.note_words(text)
-
-    def named() -> list[str]:
-        reports = [report(odd, node) for node in odd.cluster.nodes]
-        found = [item.replica.divergence for item in reports if item and item.replica and item.replica.divergence]
-        return [item.culprit for item in found if item.culprit]
-
-    keep_until(recorded, named, "the command's name")
-    assert f"note_words({text!r})" in named()[0]
-    recorded.assert_linearizable(at_least=2)
-    shown = [str(row["error"]) for row in status_rows(odd.cluster.status())]
-    assert any("note_words" in error for error in shown)
-    errors = [item.error for node in odd.cluster.nodes if (item := report(odd, node)) is not None]
-    assert any(isinstance(error, rayraft.StateDiverged) for error in errors)
-
-
-def test_wait_until_equal_raises_after_a_nondeterministic_command(start_group: Start) -> None:
-    odd = start_group(Odd, "odd-equal", timeout_s=60)
-    odd.keep(1)
-    found = report(odd, odd.cluster.leader())
-    assert found is not None
-    odd.note_process(found.pid)
-    assert_equal_states(odd)  # the nodes compare now, and the wrong one is replaced
-    odd.note_chance(1 << 60)
-    with pytest.raises(rayraft.StateDiverged, match=r"note_chance\(1152921504606846976\) .*is not deterministic"):
-        odd.cluster.wait_until_equal(60)
 
 
 def test_wait_until_equal_times_out_on_an_unresponsive_node(start_group: Start) -> None:

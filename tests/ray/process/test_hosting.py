@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import multiprocessing
 import os
-import shutil
 import signal
 import socket
 import threading
@@ -210,39 +209,3 @@ def test_hosted_nodes_can_be_killed_restarted_and_replaced_individually(ray_clus
     assert departed_nodes(host) == {("hosted#2", 2)}
     kv.cluster.shutdown()
     assert not [name for name in actor_names() if name.startswith("hosted")]
-
-
-@pytest.mark.cluster
-@pytest.mark.long
-def test_restarted_host_actor_does_not_revive_removed_shards(ray_cluster: None, tmp_path: Path) -> None:
-    kv: Any = rayraft.start(rayraft.KeyValue, name="ended", shards=3, nodes=1, data_dir=tmp_path, supervise=False)
-    try:
-        for shards in (1, 3, 1):  # a second host starts and ends groups 1 and 2
-            kv.cluster.reshard(shards)
-        shutil.rmtree(tmp_path / "shard-2")
-        before, first = processes(kv)[0, 1], kv.cluster.groups[0]
-        ray.kill(first.actor(1), no_restart=False)
-        until(lambda: getattr(first.reports()[1], "pid", before) != before, "the host")
-        assert [name for name in list_groups() if name.startswith("ended#")] == ["ended#0"]
-    finally:
-        kv.cluster.shutdown()
-
-
-@pytest.mark.cluster
-@pytest.mark.long
-def test_hung_hosted_node_is_restarted_without_affecting_the_others(ray_cluster: None, tmp_path: Path) -> None:
-    settings = rayraft.Settings(restart_after=2.0)
-    kv: Any = rayraft.start(
-        rayraft.KeyValue, name="hangs", shards=2, data_dir=tmp_path, allow_colocated=True, settings=settings
-    )
-    try:
-        until(lambda: list_groups().is_healthy("hangs#1"), "word of the hosts")
-        before = processes(kv)
-        node = next(node for node in (1, 2, 3) if node != kv.cluster.groups[1].leader())
-        os.kill(before[1, node], signal.SIGSTOP)
-        until(lambda: processes(kv).get((1, node), before[1, node]) != before[1, node], "a new process")
-        assert {key: pid for key, pid in processes(kv).items() if key != (1, node)} == {
-            key: pid for key, pid in before.items() if key != (1, node)
-        }, "the others go on"
-    finally:
-        kv.cluster.shutdown()

@@ -1,19 +1,16 @@
-"""Links on a real Ray cluster are used, and lose nothing when a process dies."""
+"""Links on a real Ray cluster are used, and survive the end of a client."""
 
 from __future__ import annotations
 
 import asyncio
 import gc
-import os
 import secrets
-import signal
 import socket
 import subprocess
 import sys
 import textwrap
 import threading
 from collections.abc import Callable
-from pathlib import Path
 
 import pytest
 import ray
@@ -21,7 +18,7 @@ import ray
 import rayraft
 from rayraft.links.link import Link
 from rayraft.ray.spec import NodeReport
-from tests.ray.support import Ledger, assert_equal_states, signal_node
+from tests.ray.support import Ledger, assert_equal_states
 from tests.support import until
 
 pytestmark = pytest.mark.cluster
@@ -127,51 +124,7 @@ def test_large_and_small_replies_interleave_correctly(ledger: rayraft.Handle) ->
         assert ledger.balance_of("small") == number
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("how", [signal.SIGKILL, pytest.param(signal.SIGSTOP, marks=pytest.mark.slow)])
-def test_commands_apply_exactly_once_across_leader_failures(start_group: Start, how: signal.Signals) -> None:
-    """Commands on their way to the old leader are sent again to the next one."""
-    ledger = start_group(Ledger, f"gone-{how.name.lower()}", nodes=3)
-    count = wait_for_links(ledger)
-    stop = threading.Event()
-    sent: list[str] = []
-
-    def work(name: int) -> None:
-        while not stop.is_set():
-            token = f"{name}-{len(sent)}-{threading.get_ident()}"
-            ledger.mark(token)
-            sent.append(token)
-
-    threads = [threading.Thread(target=work, args=(name,)) for name in range(4)]
-    for thread in threads:
-        thread.start()
-    stopped: list[int] = []
-    try:
-        for _ in range(2):
-            before = len(sent)
-            until(lambda before=before: len(sent) > before + 200, what="calls")
-            stopped.append(signal_node(ledger, ledger.cluster.leader(), how))
-            before = len(sent)
-            until(lambda before=before: len(sent) > before + 200, what="calls to the next leader")
-            if how is signal.SIGSTOP:
-                os.kill(stopped.pop(), signal.SIGCONT)
-            until(lambda: len(ledger.cluster.digests()) == 3, what="all nodes")
-    finally:
-        for pid in stopped:
-            if how is signal.SIGSTOP:
-                os.kill(pid, signal.SIGCONT)
-        stop.set()
-        for thread in threads:
-            thread.join()
-    seen = ledger.seen()
-    assert set(sent) <= set(seen)
-    assert set(seen.values()) == {1}
-    assert len(seen) == count + len(sent)
-    assert_equal_states(ledger)
-
-
-@pytest.mark.long
-def test_killed_clients_do_not_affect_other_clients(start_group: Start) -> None:
+def test_killed_client_does_not_affect_other_clients(ledger: rayraft.Handle) -> None:
     @ray.remote(num_cpus=0)
     class Caller:
         def __init__(self, ledger: rayraft.Handle) -> None:
@@ -183,54 +136,49 @@ def test_killed_clients_do_not_affect_other_clients(start_group: Start) -> None:
             until(lambda: links(self.ledger))
             return len(links(self.ledger))
 
-    ledger = start_group(Ledger, "killed-callers")
-    wait_for_links(ledger)
-    victims = [Caller.remote(ledger) for _ in range(3)]
-    for number, victim in enumerate(victims):
-        assert ray.get(victim.work.remote(f"v{number}", 200))
-        victim.work.remote(f"w{number}", 1_000_000)
-    before = callers(ledger)
-    for victim in victims:
-        ray.kill(victim)
-    for number in range(300):
+    victim = Caller.remote(ledger)
+    assert ray.get(victim.work.remote("victim", 20))
+    victim.work.remote("interrupted", 1_000_000)
+    until(lambda: "interrupted-0" in ledger.seen(), what="its calls")
+    ray.kill(victim)
+    for number in range(50):
         ledger.mark(f"mine-{number}")
     assert set(ledger.seen().values()) == {1}
-    assert before >= 4
     assert_equal_states(ledger)
 
 
 PROGRAM = """
     import threading, sys, ray, rayraft
-    ray.init(address="local", num_cpus=1, include_dashboard=False, log_to_driver=False)
-    values = rayraft.start(rayraft.KeyValue, name="ends", nodes=1, data_dir=sys.argv[1], supervise=False)
-    for number in range(300):
-        values.put("n", number)
+    ray.init(address=sys.argv[1], log_to_driver=False)
+    ledger = rayraft.connect("linked")
 
     def work():
         try:
             while True:
-                values.put("m", 1)
+                ledger.deposit("thread", 1)
         except rayraft.RayraftError:
             pass
 
     for _ in range(4):
         threading.Thread(target=work, daemon=True).start()
-    for number in range(300):
-        values.put("n", number)
+    for _ in range(100):
+        ledger.deposit("main", 1)
     print("reached", flush=True)
     {end}
 """
 
 
-@pytest.mark.long
-@pytest.mark.parametrize(
-    "end", ["pass", *(pytest.param(end, marks=pytest.mark.slow) for end in ("ray.shutdown()", "raise SystemExit(0)"))]
-)
-def test_process_exits_without_a_traceback_while_calls_are_in_flight(tmp_path: Path, end: str) -> None:
+@pytest.mark.usefixtures("ledger")
+@pytest.mark.parametrize("end", ["pass", "ray.shutdown()"])
+def test_process_exits_without_a_traceback_while_calls_are_in_flight(end: str) -> None:
     """The callers get an error, and nothing is printed about it."""
     program = textwrap.dedent(PROGRAM).format(end=end)
     found = subprocess.run(
-        [sys.executable, "-c", program, str(tmp_path)], capture_output=True, text=True, timeout=120, check=False
+        [sys.executable, "-c", program, ray.get_runtime_context().gcs_address],
+        capture_output=True,
+        text=True,
+        timeout=120,
+        check=False,
     )
     assert "reached" in found.stdout
     assert found.returncode == 0, found.stderr

@@ -9,7 +9,6 @@ import sys
 import tempfile
 import threading
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -66,14 +65,15 @@ def test_a_node_takes_the_oom_score_of_its_raylet() -> None:
     assert int(lowered.stdout) == own
 
 
-def in_container(scenario: str) -> Any:
-    """Run one of `tests.ray.low_memory_scenarios` where Ray and the nodes see cgroup files that it writes."""
+@pytest.mark.cluster
+def test_node_with_little_memory_takes_snapshots_refuses_upgrades_and_reports_why_it_was_killed() -> None:
+    """Run `tests.ray.low_memory_scenarios` where Ray and the nodes see cgroup files that it writes."""
     private = ["unshare", "--mount", "--propagation=private"]
     if os.geteuid() or subprocess.run([*private, "true"], check=False).returncode:
         pytest.skip("a mount namespace needs root")
     with tempfile.TemporaryDirectory(prefix="rr") as directory:
         done = subprocess.run(
-            [*private, sys.executable, "-m", "tests.ray.low_memory_scenarios", scenario, directory],
+            [*private, sys.executable, "-m", "tests.ray.low_memory_scenarios", directory],
             # The Ray of other tests runs without a memory monitor, and leaves that setting in the environment.
             env={**os.environ, "RAY_TMPDIR": directory, "RAY_memory_monitor_refresh_ms": "250"},
             cwd=Path(__file__).parents[3],
@@ -83,15 +83,3 @@ def in_container(scenario: str) -> Any:
             check=False,
         )
     assert done.returncode == 0, done.stderr
-
-
-@pytest.mark.long
-@pytest.mark.cluster
-def test_low_memory_allows_snapshots_and_backups_but_rejects_upgrades() -> None:
-    in_container("no_room_to_fork")
-
-
-@pytest.mark.long
-@pytest.mark.cluster
-def test_only_kills_by_the_ray_memory_monitor_are_blamed_on_memory() -> None:
-    in_container("killed_by_ray")

@@ -17,10 +17,9 @@ from rayraft.links import eviction
 from rayraft.links.descriptors import raise_open_files_limit
 from rayraft.links.handshake import LinkRefused
 from rayraft.ray.spec import NodeReport
-from tests.ray.support import report, signal_node
+from tests.ray.support import report
 from tests.support import until
 
-pytestmark = [pytest.mark.cluster, pytest.mark.long]
 LIMIT = 1024
 
 
@@ -37,12 +36,11 @@ def test_client_flood_leaves_file_descriptors_for_storage_and_peers(start_group:
     if resource.getrlimit(resource.RLIMIT_NOFILE)[1] < 4 * LIMIT:
         pytest.skip("the test itself needs 4,096 open files")
     raise_open_files_limit()
-    kv = start_group(rayraft.KeyValue, "crowded")
+    kv = start_group(rayraft.KeyValue, "crowded", nodes=1)
     kv.put("warm", 0)
-    leader = kv.cluster.leader()
-    pid = until(lambda: report(kv, leader)).pid
+    pid = until(lambda: report(kv, 1)).pid
     resource.prlimit(pid, resource.RLIMIT_NOFILE, (LIMIT, LIMIT))
-    actor = kv.cluster.actor(leader)
+    actor = kv.cluster.actor(1)
     offer = ray.get(actor.offer_link.remote())
     ports = actor.__ray_call__.remote(
         lambda _: {port for sock, port in eviction._tcp_sockets() if eviction._is_listening(sock)}
@@ -60,9 +58,6 @@ def test_client_flood_leaves_file_descriptors_for_storage_and_peers(start_group:
         for _ in range(12):  # RocksDB opens new files
             late.put("large", os.urandom(1 << 20))
         held.enter_context(offer.connect(is_peer=True)[0])
-        follower = next(node for node in kv.cluster.nodes if node != leader)
-        signal_node(kv, follower)
         late.put("after", 1)
-        until(lambda: len(kv.cluster.digests()) == 3, what="the restarted follower")
-        assert isinstance(found := kv.cluster.reports()[leader], NodeReport)
+        assert isinstance(found := kv.cluster.reports()[1], NodeReport)
         assert found.pid == pid

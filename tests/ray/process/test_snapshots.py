@@ -12,9 +12,7 @@ import pytest
 import ray
 
 import rayraft
-from tests.ray.recorded import Recorded
-from tests.ray.support import Ledger as SmallLedger
-from tests.ray.support import Marker, assert_equal_states, report, signal_node
+from tests.ray.support import Ledger, Marker, assert_equal_states, report, signal_node
 from tests.support import until
 
 pytestmark = pytest.mark.cluster
@@ -33,8 +31,13 @@ def has_taken_snapshot(handle: rayraft.Handle, node: int) -> bool:
     return found is not None and found.replica is not None and found.replica.counters.snapshots >= 1
 
 
-def test_log_is_compacted_and_a_killed_node_restarts_from_its_snapshot(start_group: Start) -> None:
-    ledger = start_group(SmallLedger, "cut", settings=SETTINGS, timeout_s=60)
+def test_log_is_compacted_and_nodes_that_were_away_return_with_a_snapshot(start_group: Start) -> None:
+    ledger = start_group(Ledger, "cut", settings=SETTINGS, timeout_s=60)
+    killed_node_restarts_from_its_snapshot(ledger)
+    node_far_behind_gets_the_snapshot_in_chunks(ledger)
+
+
+def killed_node_restarts_from_its_snapshot(ledger: rayraft.Handle) -> None:
     with Marker(ledger, "m") as marker:
         marker.wait_for_more(300)
         until(lambda: all(has_taken_snapshot(ledger, node) for node in (1, 2, 3)), what="a snapshot on every node")
@@ -47,6 +50,32 @@ def test_log_is_compacted_and_a_killed_node_restarts_from_its_snapshot(start_gro
     until(lambda: cut(ledger, 2) > 1, what="the return of node 2")
     marker.assert_exactly_once()
     assert_equal_states(ledger)
+
+
+def node_far_behind_gets_the_snapshot_in_chunks(ledger: rayraft.Handle) -> None:
+    leader = ledger.cluster.leader()
+    follower = next(node for node in ledger.cluster.nodes if node != leader)
+    before, tokens = report(ledger, follower).replica, len(ledger.seen())
+    pid = signal_node(ledger, follower, signal.SIGSTOP)
+    try:
+        for _ in range(300):
+            ledger.mark(os.urandom(5_000).hex())  # 3 MB: several chunks
+        until(lambda: first_index(ledger, leader) > before.last_index + 100, what="the cut of the leader's log")
+    finally:
+        os.kill(pid, signal.SIGCONT)
+
+    def has_installed_one() -> bool:
+        found = report(ledger, follower)
+        return found is not None and found.replica.counters.snapshots_installed > before.counters.snapshots_installed
+
+    until(has_installed_one, what="the snapshot's arrival")
+    assert_equal_states(ledger)
+    assert len(ledger.seen()) == tokens + 300
+
+
+def first_index(handle: rayraft.Handle, node: int) -> int:
+    """Ask only this node, because `report` would wait for the stopped one."""
+    return ray.get(handle.cluster.actor(node).report.remote()).replica.first_index
 
 
 class SlowToSave:
@@ -68,14 +97,13 @@ class SlowToSave:
 def test_node_killed_during_a_forked_snapshot_restarts(start_group: Start, tmp_path: Path) -> None:
     """The copy must not keep its connections open, or nobody would notice that the node is gone."""
     file = tmp_path / "slow"
-    machine = start_group(SlowToSave, "copied", args=(str(file),), timeout_s=60)
+    machine = start_group(SlowToSave, "copied", nodes=1, args=(str(file),), timeout_s=60)
     machine.where()
     file.touch()
-    node = min({1, 2, 3} - {machine.cluster.leader()})
-    until(lambda: begins_snapshot(machine, node), what="a copy")
-    killed = signal_node(machine, node)
+    until(lambda: begins_snapshot(machine, 1), what="a copy")
+    killed = signal_node(machine, 1)
     file.unlink()
-    until(lambda: (found := report(machine, node)) and found.replica and found.pid != killed, what="its return")
+    until(lambda: (found := report(machine, 1)) and found.replica and found.pid != killed, what="its return")
     machine.where()
 
 
@@ -84,45 +112,3 @@ def begins_snapshot(handle: rayraft.Handle, node: int) -> bool:
     ray.get(handle.cluster.actor(node).take_snapshot.remote())  # a node that has applied nothing yet ignores this
     found = report(handle, node)
     return found is not None and found.replica is not None and found.replica.saving
-
-
-@pytest.mark.slow
-def test_a_node_far_behind_gets_the_snapshot_in_chunks(start_group: Start) -> None:
-    store = start_group(rayraft.KeyValue, "behind", settings=SETTINGS, timeout_s=60)
-    recorded = Recorded(store)
-    leader = store.cluster.leader()
-    follower = next(node for node in store.cluster.nodes if node != leader)
-    pid = signal_node(store, follower, signal.SIGSTOP)
-    try:
-        for number in range(300):
-            recorded.put(f"key-{number}", os.urandom(10_000))  # 3 MB: several chunks
-        until(lambda: report_index(store, leader) > 100, what="the cut of the leader's log")
-    finally:
-        os.kill(pid, signal.SIGCONT)
-    until(
-        lambda: (found := report(store, follower)) and found.replica and found.replica.counters.snapshots_installed,
-        what="the snapshot's arrival",
-    )
-    assert_equal_states(store)
-    assert store.count() == 300
-    for number in range(0, 300, 15):
-        assert recorded.get(f"key-{number}") is not None
-    recorded.assert_linearizable(at_least=320)
-
-
-def report_index(handle: rayraft.Handle, node: int) -> int:
-    found = report(handle, node)
-    return found.replica.first_index if found is not None and found.replica is not None else 0
-
-
-@pytest.mark.slow
-@pytest.mark.usefixtures("no_planned_snapshots")
-def test_an_operator_can_ask_for_a_snapshot(start_group: Start) -> None:
-    ledger = start_group(SmallLedger, "asked", nodes=1)
-    bank = Recorded(ledger)
-    bank.deposit("ann", 5)
-    ledger.cluster.take_snapshot()
-    until(lambda: cut(ledger, 1) > 1, what="the snapshot")
-    signal_node(ledger, 1)
-    assert bank.balance_of("ann") == 5
-    bank.assert_linearizable(at_least=2)

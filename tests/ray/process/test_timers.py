@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-import os
-import signal
 import time
 from collections.abc import Callable
 
 import pytest
 
 import rayraft
-
-pytestmark = [pytest.mark.cluster, pytest.mark.long]
+from tests.ray.support import assert_equal_states, signal_node
+from tests.support import until
 
 
 class Offers:
@@ -33,15 +31,12 @@ class Offers:
 
 
 def test_timers_fire_in_order_after_the_leader_is_killed(start_group: Callable[..., rayraft.Handle]) -> None:
-    offers = start_group(Offers, "offers")
+    offers = start_group(Offers, "offers", timeout_s=60)
     begun = offers.offer({"fish": 3, "bicycle": 2})  # one command, because a stall between two would change the order
     assert begun == pytest.approx(time.time(), abs=600)  # a new group begins with the time of day
-    leader = offers.cluster.leader()
-    os.kill(offers.cluster.reports()[leader].pid, signal.SIGKILL)
-    deadline = time.monotonic() + 60
-    while len(ended := offers.all_ended()) < 2:
-        assert time.monotonic() < deadline, ended
-        time.sleep(0.1)
+    signal_node(offers, offers.cluster.leader())
+    until(lambda: len(offers.all_ended()) >= 2, what="both timers")
+    ended = offers.all_ended()
     assert [name for name, _ in ended] == ["bicycle", "fish"]
     assert all(at - begun >= seconds for (_, at), seconds in zip(ended, (2, 3), strict=True))
-    assert len({digest for _, digest in offers.cluster.wait_until_equal(60).values()}) == 1
+    assert_equal_states(offers)

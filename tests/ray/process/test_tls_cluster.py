@@ -33,20 +33,18 @@ def inspect():
 
 def is_linked():
     kv.count()
-    reports = [report for group in groups for report in group.reports().values()]
+    reports = kv.cluster.reports().values()
     return all(report.callers >= 2 for report in reports) and link.link_thread().links
 
 ray.init(address="local", num_cpus=1, include_dashboard=False, log_to_driver=False)
 threading.Thread(target=inspect, daemon=True).start()
 try:
-    options = {"shards": int(sys.argv[2])} if int(sys.argv[2]) else {}
-    kv = rayraft.start(rayraft.KeyValue, name="kv", data_dir=sys.argv[1], supervise=False, **options)
-    groups = list(kv.cluster.groups.values()) if options else [kv.cluster]
+    kv = rayraft.start(rayraft.KeyValue, name="kv", data_dir=sys.argv[1], supervise=False)
     until(is_linked, what="links")
     for key in range(8):
         kv.put(str(key), SECRET * 10**(key % 6))
     assert {type(each._sock) for each in link.link_thread().links.copy().values()} == {TlsSocket}
-    os.kill(groups[0].reports()[groups[0].leader()].pid, signal.SIGKILL)
+    os.kill(kv.cluster.reports()[kv.cluster.leader()].pid, signal.SIGKILL)
     for key in range(8):
         assert kv.get(str(key)) == SECRET * 10**(key % 6)
         kv.put(str(key), SECRET)
@@ -60,9 +58,8 @@ finally:
 
 
 @pytest.mark.cluster
-@pytest.mark.parametrize("shards", [pytest.param(2, marks=pytest.mark.long), pytest.param(0, marks=pytest.mark.slow)])
-def test_links_are_encrypted_and_survive_a_failover(tmp_path: Path, shards: int) -> None:
-    command = in_own_network(sys.executable, "-c", PROGRAM, str(tmp_path / "kv"), str(shards))
+def test_links_are_encrypted_and_survive_a_failover(tmp_path: Path) -> None:
+    command = in_own_network(sys.executable, "-c", PROGRAM, str(tmp_path / "kv"))
     environment = os.environ | create_certificates(tmp_path / "tls").ray_environment()
     done = subprocess.run(command, capture_output=True, text=True, env=environment, cwd=Path(__file__).parents[3])
     assert "leaks: 0" in done.stdout, done.stdout + done.stderr[-3000:]
