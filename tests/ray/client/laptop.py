@@ -16,6 +16,7 @@ import ray
 import rayraft
 
 SHORT, WAIT_TIMEOUT = 0.2, 60.0
+SENT = 2000
 
 
 class Network:
@@ -135,28 +136,18 @@ def lost(port: str, data_dir: str) -> None:
     assert rayraft.connect("remote-kv", timeout_s=WAIT_TIMEOUT).get("a") == 1
 
 
-def multiple(first_port: str, second_port: str, data_dir: str = "") -> None:
-    """With ``data_dir``, the ports belong to different clusters, and the groups are started in the second."""
-    first, second = (
-        ray.init(f"ray://127.0.0.1:{port}", allow_multiple=True, log_to_driver=False)
-        for port in (first_port, second_port)
-    )
+def multiple(port: str) -> None:
+    first, second = (ray.init(f"ray://127.0.0.1:{port}", allow_multiple=True, log_to_driver=False) for _ in range(2))
     with first:
         one, one_coord = (rayraft.connect(name, timeout_s=WAIT_TIMEOUT) for name in ("remote-kv", "remote-coord"))
     with second:
-        if data_dir:
-            for cls, name, shards in ((rayraft.KeyValue, "remote-kv", 2), (rayraft.Coordinator, "remote-coord", None)):
-                rayraft.start(cls, name=name, nodes=1, shards=shards, data_dir=f"{data_dir}/{name}", supervise=False)
         two, two_coord = (rayraft.connect(name, timeout_s=WAIT_TIMEOUT) for name in ("remote-kv", "remote-coord"))
         one.put("owner", 1)
         two.put("owner", 2)
         with pytest.raises(rayraft.ClientClosed, match="allow_multiple"):
             one_coord.cluster.supervision()
-        if data_dir:
-            assert rayraft.Flow(one_coord, "run", abs, -1).start().result(timeout=WAIT_TIMEOUT) == 1
-            assert not [actor for actor in ray.util.list_named_actors(True) if "worker" in actor["name"]]
     with ThreadPoolExecutor(1) as pool:
-        assert pool.submit(one.get, "owner").result() == (1 if data_dir else 2)
+        assert pool.submit(one.get, "owner").result() == 2
     with pytest.raises(rayraft.ClientClosed, match="allow_multiple"):
         rayraft.connect("remote-kv")
 
@@ -164,6 +155,8 @@ def multiple(first_port: str, second_port: str, data_dir: str = "") -> None:
     kept = rayraft.Lock(two_coord, "second").acquire(timeout=WAIT_TIMEOUT)
     assert released is not None
     assert kept is not None
+    for _ in range(SENT):
+        one.increment.remote("drained")
     first.disconnect()
     with pytest.raises(rayraft.ClientClosed):
         one.get("owner")

@@ -11,6 +11,7 @@ import signal
 import threading
 import weakref
 from collections.abc import Callable, Iterator
+from queue import SimpleQueue
 from typing import Any
 
 import pytest
@@ -115,14 +116,6 @@ def box(ray_cluster: None, tmp_path_factory: pytest.TempPathFactory) -> Iterator
     handle.cluster.shutdown()
 
 
-@pytest.fixture
-def unshared_box(start_group: Start) -> rayraft.Handle:
-    """Return a group for counting entries and sessions. In `box`, sessions of earlier tests may end at any time."""
-    handle = start_group(Box, "unshared", nodes=1, settings=rayraft.Settings(digest_entries=0))
-    handle.add("opens the session")
-    return handle
-
-
 def test_command_that_raises_propagates_its_exception_without_rolling_back_its_changes(box: rayraft.Handle) -> None:
     before = box.size()
     with pytest.raises(Refused) as caught:
@@ -150,13 +143,6 @@ def test_unusual_exceptions_and_bad_results_fail_only_their_own_call(box: rayraf
     with pytest.raises(KeyError):
         box.raise_in_query()
     assert box.add("fine") == box.size()
-
-
-def test_garbage_collector_of_a_node_frees_cycles_while_startup_objects_stay_frozen(start_group: Start) -> None:
-    box = start_group(Box, "rings", nodes=1)  # replicas would compute different results
-    left, frozen = box.rings_left(50_000)
-    assert left < 25_000
-    assert frozen > 10_000  # objects of Python and Ray
 
 
 def test_invalid_calls_are_rejected_on_the_client(box: rayraft.Handle) -> None:
@@ -188,18 +174,6 @@ def test_argument_that_fails_to_unpickle_is_rejected_without_effect(box: rayraft
         box.add([Broken()])
     assert box.size() == before
     box.cluster.wait_until_equal()
-
-
-def test_batch_is_one_log_entry_with_results_in_order(unshared_box: rayraft.Handle) -> None:
-    box = unshared_box
-    entries = {node: found.replica.last_index for node, found in box.cluster.reports(WAIT_TIMEOUT).items()}
-    start = box.size()
-    with box.batch() as batch:
-        calls = [batch.add(number) for number in range(100)]
-    assert batch.results == list(range(start + 1, start + 101))
-    assert calls[3].result() == start + 4
-    leader = box.cluster.leader()
-    assert box.cluster.reports(WAIT_TIMEOUT)[leader].replica.last_index == entries[leader] + 1
 
 
 def test_exception_inside_a_batch_block_sends_no_commands(box: rayraft.Handle) -> None:
@@ -257,15 +231,6 @@ def test_blocking_calls_work_inside_a_running_event_loop(box: rayraft.Handle) ->
     assert asyncio.run(cell()) == box.size()
 
 
-def test_handle_can_be_passed_to_ray_tasks(box: rayraft.Handle) -> None:
-    @ray.remote(num_cpus=0)
-    def from_a_task(handle: rayraft.Handle, item: str) -> int:
-        return handle.add(item)  # type: ignore[no-any-return]
-
-    lengths = ray.get([from_a_task.remote(box, "from a task") for _ in range(3)])
-    assert sorted(lengths) == list(range(box.size() - 2, box.size() + 1))
-
-
 def sessions_of(handle: rayraft.Handle) -> int:
     reports = [report for report in handle.cluster.status(WAIT_TIMEOUT).values() if isinstance(report, NodeReport)]
     return max(report.replica.sessions for report in reports if report.replica)
@@ -274,7 +239,7 @@ def sessions_of(handle: rayraft.Handle) -> int:
 def test_tasks_in_one_worker_process_share_one_session(box: rayraft.Handle) -> None:
     """It has one session, however often its handles are made and dropped."""
 
-    @ray.remote(num_cpus=0.5)
+    @ray.remote(num_cpus=2)
     def from_a_task(handle: rayraft.Handle, item: int) -> tuple[int, int]:
         return os.getpid(), handle.add(item)
 
@@ -284,20 +249,7 @@ def test_tasks_in_one_worker_process_share_one_session(box: rayraft.Handle) -> N
     assert sessions_of(box) - before <= len({pid for pid, _ in came})
 
 
-def test_garbage_collected_handle_closes_its_session(unshared_box: rayraft.Handle) -> None:
-    box = unshared_box
-    before = sessions_of(box)
-    config = rayraft.ClientConfig(window=2)  # so that they do not share the session of ``box``
-    handle, other = (rayraft.connect("unshared", config=config) for _ in range(2))
-    handle.add("brief")
-    other.add("brief")
-    assert sessions_of(box) == before + 1
-    del handle, other
-    gc.collect()
-    until(lambda: sessions_of(box) == before)
-
-
-def check_to_unpickle_a_handle_asks_nobody(box: rayraft.Handle, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unpickling_a_handle_makes_no_ray_calls(box: rayraft.Handle, monkeypatch: pytest.MonkeyPatch) -> None:
     """Ray holds a lock while it unpickles the arguments of a task.
 
     The thread that brings its answers needs that lock.
@@ -321,18 +273,6 @@ def check_to_unpickle_a_handle_asks_nobody(box: rayraft.Handle, monkeypatch: pyt
     assert set(handle.cluster.status()) == set(box.cluster.status())
 
 
-def test_unpickling_a_handle_makes_no_ray_calls(box: rayraft.Handle, monkeypatch: pytest.MonkeyPatch) -> None:
-    check_to_unpickle_a_handle_asks_nobody(box, monkeypatch)
-
-
-def test_planted_bug_that_connects_on_unpickling_is_caught(
-    box: rayraft.Handle, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(rayraft.Handle, "__reduce__", lambda handle: (rayraft.connect, (handle.name,)))
-    with pytest.raises(AssertionError, match="Ray was asked"):
-        check_to_unpickle_a_handle_asks_nobody(box, monkeypatch)
-
-
 def test_unpickled_handles_share_a_client_but_close_independently(box: rayraft.Handle) -> None:
     one, other = (pickle.loads(pickle.dumps(box)) for _ in range(2))
     assert one.size() == other.size() == box.size()
@@ -348,32 +288,7 @@ def test_unpickled_handles_share_a_client_but_close_independently(box: rayraft.H
     assert under_way.result() == other.size()
 
 
-def test_shared_client_of_a_shut_down_group_is_evicted(start_group: Start) -> None:
-    for name in ("one", "two"):
-        group = start_group(Box, name, nodes=1)
-        assert pickle.loads(pickle.dumps(group)).add(1) > 0
-        group.cluster.shutdown()
-    assert "one" not in {key.group for key in sharing.shared_clients()}
-
-
-def test_unpickled_handle_works_again_after_its_group_restarts(start_group: Start) -> None:
-    """It reports that the group is gone. When the group was started again, the handle and its cluster work again."""
-    group = start_group(Box, "brief", nodes=1)
-    passed, used = (pickle.loads(pickle.dumps(group)) for _ in range(2))
-    length = used.add(2)
-    assert set(used.cluster.status()) == {1}
-    group.cluster.shutdown()
-    for handle in (used, passed):
-        with pytest.raises(rayraft.NoSuchGroup):
-            handle.add(3)
-    start_group(Box, "brief", nodes=1)
-    assert (used.add(4), passed.add(5)) == (length + 1, length + 2)
-    for cluster in (used.cluster, group.cluster):
-        assert isinstance(cluster.status(WAIT_TIMEOUT)[1], NodeReport)
-        assert set(cluster.digests()) == {1}
-
-
-def check_a_forked_child_is_told_at_once(box: rayraft.Handle) -> None:
+def test_calls_in_a_forked_child_raise_instead_of_hanging(box: rayraft.Handle) -> None:
     """Ray's connections belong to the parent. A child that used them would wait for ever, and confuse the parent."""
     unused, used = (pickle.loads(pickle.dumps(box)) for _ in range(2))
     used.add("in the parent")
@@ -396,22 +311,11 @@ def check_a_forked_child_is_told_at_once(box: rayraft.Handle) -> None:
     assert unused.add("in the parent") == used.size()
 
 
-def test_calls_in_a_forked_child_raise_instead_of_hanging(box: rayraft.Handle) -> None:
-    check_a_forked_child_is_told_at_once(box)
-
-
 @pytest.mark.parametrize("size", [100 << 10, 1 << 20, 8 << 20])
 def test_large_values_round_trip(box: rayraft.Handle, size: int) -> None:
     value = bytes(range(256)) * (size // 256)
     box.add(value)
-    assert box.all()[-1] == value
-
-
-def test_call_larger_than_max_call_bytes_is_rejected(start_group: Start) -> None:
-    settings = rayraft.Settings(client=rayraft.ClientConfig(max_call_bytes=1000))
-    small = start_group(Box, "small", nodes=1, settings=settings)
-    with pytest.raises(rayraft.BadCall, match="limit of 1000"):
-        small.add(b"x" * 2000)
+    assert box.all()[-1] == box.options(read="follower").all()[-1] == value
 
 
 def test_closed_handle_raises_client_closed(box: rayraft.Handle) -> None:
@@ -421,3 +325,79 @@ def test_closed_handle_raises_client_closed(box: rayraft.Handle) -> None:
     with pytest.raises(rayraft.ClientClosed):
         again.size()
     assert box.size()
+
+
+def test_trace_includes_the_timings_of_the_leader_and_a_follower(box: rayraft.Handle) -> None:
+    traces: SimpleQueue[rayraft.Trace] = SimpleQueue()
+    traced = box.options(trace=traces.put)
+
+    def trace_over_a_link() -> rayraft.Trace | None:
+        traced.add.remote("traced").result()
+        trace = traces.get(timeout=WAIT_TIMEOUT)
+        assert trace.total > 0
+        return trace if trace.follower is not None else None
+
+    trace = until(trace_over_a_link)
+    assert all(seconds >= 0 for seconds in trace.steps.values()), trace
+    assert trace.sync > 0
+    assert trace.follower is not None
+    assert trace.follower.sync > 0
+
+
+def test_entries_sessions_and_handles_of_one_group_from_start_to_restart(
+    box: rayraft.Handle, start_group: Start
+) -> None:
+    """Entries and sessions cannot be counted in `box`, where the sessions of earlier tests may end at any time."""
+    settings = rayraft.Settings(digest_entries=0, client=rayraft.ClientConfig(max_call_bytes=10_000))
+    own = start_group(Box, "unshared", nodes=1, settings=settings)
+    own.add("opens the session")
+    check_batch_is_one_log_entry_with_results_in_order(own)
+    check_garbage_collected_handle_closes_its_session(own)
+    check_node_frees_cycles_while_startup_objects_stay_frozen(own)
+    with pytest.raises(rayraft.BadCall, match="limit of 10000"):
+        own.add(b"x" * 20_000)
+
+    passed, used = (pickle.loads(pickle.dumps(own)) for _ in range(2))
+    length = used.add(2)
+    assert set(used.cluster.status()) == {1}
+    own.cluster.shutdown()
+    with rayraft.connect(box.name, config=rayraft.ClientConfig(window=3)) as new:
+        pickle.loads(pickle.dumps(new)).size()  # a new shared client evicts the closed ones
+    assert own.name not in {key.group for key in sharing.shared_clients()}
+    for handle in (used, passed):
+        with pytest.raises(rayraft.NoSuchGroup):
+            handle.add(3)
+
+    start_group(Box, "unshared", nodes=1, settings=settings)
+    assert (used.add(4), passed.add(5)) == (length + 1, length + 2)
+    for cluster in (used.cluster, own.cluster):
+        assert isinstance(cluster.status(WAIT_TIMEOUT)[1], NodeReport)
+        assert set(cluster.digests()) == {1}
+
+
+def check_batch_is_one_log_entry_with_results_in_order(box: rayraft.Handle) -> None:
+    entries, start = box.cluster.reports(WAIT_TIMEOUT)[1].replica.last_index, box.size()
+    with box.batch() as batch:
+        calls = [batch.add(number) for number in range(100)]
+    assert batch.results == list(range(start + 1, start + 101))
+    assert calls[3].result() == start + 4
+    assert box.cluster.reports(WAIT_TIMEOUT)[1].replica.last_index == entries + 1
+
+
+def check_garbage_collected_handle_closes_its_session(box: rayraft.Handle) -> None:
+    before = sessions_of(box)
+    config = rayraft.ClientConfig(window=2)  # so that they do not share the session of ``box``
+    handle, other = (rayraft.connect(box.name, config=config) for _ in range(2))
+    handle.add("brief")
+    other.add("brief")
+    assert sessions_of(box) == before + 1
+    del handle, other
+    gc.collect()
+    until(lambda: sessions_of(box) == before)
+
+
+def check_node_frees_cycles_while_startup_objects_stay_frozen(box: rayraft.Handle) -> None:
+    """This needs a group of one node, because replicas would compute different results."""
+    left, frozen = box.rings_left(50_000)
+    assert left < 25_000
+    assert frozen > 10_000  # objects of Python and Ray

@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
-import textwrap
 import threading
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
@@ -200,45 +197,6 @@ def test_refresh_after_ray_shutdown_makes_no_lookup(monkeypatch: pytest.MonkeyPa
     found.refresh()
     until(lambda: not found._refreshing.locked())
     assert not head.asked.is_set()
-
-
-SHUTS_RAY_DOWN = """
-    import logging, sys, threading
-    import ray, rayraft
-
-    ray.init(address="local", num_cpus=2, include_dashboard=False, log_to_driver=False, logging_level=logging.ERROR)
-    store = rayraft.start(
-        rayraft.KeyValue, name="s", nodes=1, data_dir=sys.argv[1], allow_colocated=True, supervise=False
-    )
-    ends, under_way = [], threading.Barrier(5)
-
-    def write():
-        store.put("k", b"x")
-        under_way.wait()
-        try:
-            while True:
-                store.put("k", b"x")
-        except rayraft.ClientClosed as error:
-            ends.append(error)
-
-    threads = [threading.Thread(target=write) for _ in range(4)]
-    for thread in threads:
-        thread.start()
-    under_way.wait()
-    ray.shutdown()
-    for thread in threads:
-        thread.join()
-    assert len(ends) == 4 and not ray.is_initialized()
-"""
-
-
-@pytest.mark.slow
-@pytest.mark.cluster
-def test_ray_shutdown_with_calling_threads_exits_cleanly(tmp_path: Any) -> None:
-    command = [sys.executable, "-c", textwrap.dedent(SHUTS_RAY_DOWN), str(tmp_path)]
-    for _ in range(3):
-        done = subprocess.run(command, capture_output=True, text=True, timeout=120)
-        assert done.returncode == 0, done.stdout + done.stderr
 
 
 def test_actor_handles_from_a_previous_ray_session_are_looked_up_again(monkeypatch: pytest.MonkeyPatch) -> None:

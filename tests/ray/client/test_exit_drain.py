@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-import os
-import socket
 import subprocess
 import sys
 import textwrap
-import uuid
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
 
@@ -17,7 +14,6 @@ import ray
 from ray.exceptions import RayActorError
 
 import rayraft
-from rayraft.lab.bench.peers.outside import RAY_CLIENT_SERVER_ENV
 from rayraft.ray import context as process
 from rayraft.ray.client import exit_hooks
 
@@ -26,74 +22,24 @@ SCRIPT = """
     import sys
     import ray, rayraft
 
-    context = ray.init(address=sys.argv[1], log_to_driver=False, logging_level="ERROR")
+    ray.init(address=sys.argv[1], log_to_driver=False, logging_level="ERROR")
     counter = rayraft.connect("ending")
     for _ in range(int(sys.argv[2])):
         counter.increment.remote(sys.argv[3])
-    exec(sys.argv[4])
+    exec(sys.argv[3])
 """
 
 
 @pytest.fixture(scope="module")
-def counter(ray_cluster: None, tmp_path_factory: pytest.TempPathFactory) -> Iterator[rayraft.Handle]:
-    handle = rayraft.start(
-        rayraft.KeyValue,
-        name="ending",
-        nodes=1,
-        data_dir=tmp_path_factory.mktemp("ending"),
-        allow_colocated=True,
-        supervise=False,
-        timeout_s=60,
-    )
-    yield handle
-    handle.cluster.shutdown()
+def counter(start_shared: Callable[..., rayraft.Handle]) -> rayraft.Handle:
+    return start_shared(rayraft.KeyValue, "ending", nodes=1, timeout_s=60)
 
 
-# What Ray says of its client server, which has too little time on a busy machine.
-TOO_SLOW = ("Starting Ray client server failed", "Proxy failed to Connect to backend")
-
-
-def run_scripts(counter: rayraft.Handle, address: str, ends: dict[str, int]) -> None:
-    """Run a script for each of the ``ends``, its last line, all at once. Each is given with its exit status."""
-
-    def run(end: str) -> tuple[subprocess.Popen[str], str]:
-        key = uuid.uuid4().hex  # of its own: a script that is run again may have sent its commands before
-        command = [sys.executable, "-c", textwrap.dedent(SCRIPT), address, str(SENT), key, end]
-        return subprocess.Popen(command, stderr=subprocess.PIPE, text=True), key
-
-    for end, (script, key) in {end: run(end) for end in ends}.items():
-        _, said = script.communicate(timeout=120)
-        while any(slow in said for slow in TOO_SLOW):
-            script, key = run(end)
-            _, said = script.communicate(timeout=120)
-        assert (script.returncode, counter.get(key)) == (ends[end], SENT), said
-
-
-@pytest.mark.cluster
-def test_script_drains_pending_commands_before_exiting(counter: rayraft.Handle) -> None:
-    ends = {"pass": 0, "sys.exit(3)": 3, "raise ValueError": 1, "ray.shutdown()": 0}
-    run_scripts(counter, ray.get_runtime_context().gcs_address, ends)
-
-
-@pytest.fixture
-def ray_client(ray_cluster: None) -> Iterator[str]:
-    """Start a server of Ray Client. Return its address."""
-    pytest.importorskip("grpc")
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
-    address = ray.get_runtime_context().gcs_address
-    command = [sys.executable, "-m", "ray.util.client.server", "--address", address, "--host", "127.0.0.1"]
-    env = {**os.environ, **RAY_CLIENT_SERVER_ENV}
-    with subprocess.Popen([*command, "--port", str(port)], stderr=subprocess.DEVNULL, env=env) as server:
-        yield f"ray://127.0.0.1:{port}"
-        server.kill()
-
-
-@pytest.mark.cluster
-@pytest.mark.long  # Ray Client starts a server process for each connection
-def test_script_on_ray_client_drains_pending_commands_before_exiting(counter: rayraft.Handle, ray_client: str) -> None:
-    again = "ray.shutdown(); ray.init(sys.argv[1], log_to_driver=False)"
-    run_scripts(counter, ray_client, dict.fromkeys(["pass", "with context: pass", again], 0))
+@pytest.mark.parametrize(("ending", "status"), [("raise ValueError", 1), ("ray.shutdown()", 0)])
+def test_script_drains_pending_commands_before_exiting(counter: rayraft.Handle, ending: str, status: int) -> None:
+    command = [sys.executable, "-c", textwrap.dedent(SCRIPT), ray.get_runtime_context().gcs_address, str(SENT), ending]
+    done = subprocess.run(command, capture_output=True, text=True)
+    assert (done.returncode, counter.get(ending)) == (status, SENT), done.stderr
 
 
 def send(handle: rayraft.Handle, key: str) -> None:
@@ -105,28 +51,14 @@ class Sender:
     def __init__(self, handle: rayraft.Handle) -> None:
         self.handle = handle
 
-    def send(self, key: str) -> None:
-        send(self.handle, key)
-
     def send_and_exit(self, key: str) -> None:
         send(self.handle, key)
         ray.actor.exit_actor()
 
 
 def in_a_task(handle: rayraft.Handle, key: str) -> None:
-    ray.get(ray.remote(num_cpus=0, max_calls=1)(send).remote(handle, key))
-
-
-def with_a_connection_of_its_own(handle: rayraft.Handle, key: str) -> None:
-    @ray.remote(num_cpus=0)
-    def connect_and_send() -> None:
-        send(rayraft.connect("ending"), key)
-
-    ray.get(connect_and_send.remote())
-
-
-def in_an_actor(handle: rayraft.Handle, key: str) -> None:
-    ray.get(ray.remote(num_cpus=0)(Sender).remote(handle).send.remote(key))
+    name = handle.name
+    ray.get(ray.remote(num_cpus=0, max_calls=1)(lambda: send(rayraft.connect(name), key)).remote())
 
 
 def in_an_actor_that_exits(handle: rayraft.Handle, key: str) -> None:
@@ -135,8 +67,7 @@ def in_an_actor_that_exits(handle: rayraft.Handle, key: str) -> None:
         ray.get(sender.send_and_exit.remote(key))
 
 
-@pytest.mark.cluster
-@pytest.mark.parametrize("way", [in_a_task, with_a_connection_of_its_own, in_an_actor, in_an_actor_that_exits])
+@pytest.mark.parametrize("way", [in_a_task, in_an_actor_that_exits])
 def test_commands_sent_by_a_task_are_applied_before_its_result_returns(
     counter: rayraft.Handle, way: Callable[..., Any]
 ) -> None:

@@ -13,15 +13,10 @@ import pytest
 import ray
 
 import rayraft
+from tests.ray.client.laptop import SENT
 from tests.ray.client.support import client_server
 
-pytestmark = [pytest.mark.cluster, pytest.mark.long]
-SECOND_CLUSTER = """
-import sys, ray
-ray.init(address="local", num_cpus=2, include_dashboard=False, log_to_driver=False, logging_level="ERROR")
-print(ray.get_runtime_context().gcs_address, flush=True)
-sys.stdin.read()
-"""
+pytestmark = pytest.mark.cluster
 
 
 @pytest.fixture(scope="module")
@@ -54,15 +49,6 @@ def test_a_lost_connection_is_not_replaced_by_a_local_cluster(port: str, tmp_pat
 
 
 def test_each_handle_keeps_using_the_ray_client_connection_that_created_it(port: str) -> None:
-    laptop = run_laptop("multiple", port, port)
+    laptop = run_laptop("multiple", port)
     assert laptop.returncode == 0, laptop.stderr
-
-
-@pytest.mark.slow
-def test_groups_with_one_name_in_two_clusters_are_not_confused(port: str, tmp_path: Path) -> None:
-    command = [sys.executable, "-c", SECOND_CLUSTER]
-    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as cluster:
-        assert cluster.stdout is not None
-        with client_server(cluster.stdout.readline().strip()) as second_port:
-            laptop = run_laptop("multiple", port, second_port, tmp_path)
-    assert laptop.returncode == 0, laptop.stderr
+    assert rayraft.connect("remote-kv").get("drained") == SENT

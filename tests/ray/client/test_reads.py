@@ -75,7 +75,6 @@ def test_reads_succeed_while_the_leader_is_paused(ledger: rayraft.Handle) -> Non
     bank.assert_linearizable(at_least=6)
 
 
-@pytest.mark.slow
 def test_without_a_quorum_only_reads_that_allow_staleness_succeed(ledger: rayraft.Handle) -> None:
     bank = Recorded(ledger)
     bank.deposit("eve", 5)
