@@ -92,7 +92,6 @@ def test_check_determinism_accepts_a_ray_actor_class() -> None:
     rayraft.check_determinism(Counter, [("add", ())])
 
 
-@pytest.mark.long
 @pytest.mark.cluster
 def test_ray_actor_class_works_through_start_restart_upgrade_and_backup_restore(
     start_group: Callable[..., Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch

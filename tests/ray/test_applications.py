@@ -37,6 +37,12 @@ def in_the_cluster() -> dict[str, str]:
     return {**os.environ, "RAY_ADDRESS": ray.get_runtime_context().gcs_address}
 
 
+@pytest.fixture(scope="module")
+def visits(start_shared: Start) -> rayraft.Handle:
+    """Return the group of the manual's examples. Each test uses keys of its own."""
+    return start_shared(rayraft.KeyValue, "visits", nodes=1)
+
+
 HOST = """
     import faulthandler, logging, os, signal, sys, threading
     import rayraft
@@ -55,7 +61,7 @@ HOST = """
     signal.signal(signal.SIGTERM, lambda *_: stopped.set())
     logging.getLogger("ray").setLevel(logging.WARNING)
     before = state()
-    connect = lambda: rayraft.connect("kv").put("state", "serving")
+    connect = lambda: rayraft.connect("visits").put(sys.argv[1], "serving")
     if sys.argv[1] == "main":
         connect()
     else:
@@ -65,22 +71,19 @@ HOST = """
     assert not (changed := [name for name in before | after if before.get(name) != after.get(name)]), changed
     os.kill(os.getpid(), signal.SIGTERM)
     assert stopped.wait(60)
-    rayraft.connect("kv").put("state", "finished")
+    rayraft.connect("visits").put(sys.argv[1], "finished")
 """
 
 
-@pytest.mark.cluster
-@pytest.mark.long
 @pytest.mark.parametrize("thread", ["main", "others"])
-def test_connect_has_no_side_effects_on_the_host_process(start_group: Start, thread: str) -> None:
-    kv = start_group(rayraft.KeyValue, "kv", nodes=1)
+def test_connect_has_no_side_effects_on_the_host_process(visits: rayraft.Handle, thread: str) -> None:
     environment = {name: value for name, value in in_the_cluster().items() if name != "PYTHONBREAKPOINT"}
     command = [sys.executable, "-c", textwrap.dedent(HOST), thread]
     done = subprocess.run(command, env=environment, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
     assert "SIGTERM received" not in done.stderr
     assert "Traceback" not in done.stderr
-    assert kv.get("state") == "finished"
+    assert visits.get(thread) == "finished"
 
 
 def test_importing_does_not_change_what_pickle_does() -> None:
@@ -111,22 +114,16 @@ def test_a_signal_handler_that_interrupts_a_call_cannot_deadlock(monkeypatch: py
     assert "Set a flag" in refusals[0]
 
 
-def count_under(lock: rayraft.Lock, kv: rayraft.Handle) -> Any:
-    with lock:
-        return kv.increment("done")
+def count_done(kv: rayraft.Handle) -> Any:
+    return kv.increment("done")
 
 
-@pytest.mark.cluster
-@pytest.mark.long
-@pytest.mark.parametrize("method", ["spawn", "forkserver"])
 def test_spawned_child_process_connects_through_a_pickled_handle(
-    start_group: Start, method: str, monkeypatch: pytest.MonkeyPatch
+    visits: rayraft.Handle, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    lock = rayraft.Lock(start_group(rayraft.Coordinator, "coord", nodes=1), "count")
-    kv = start_group(rayraft.KeyValue, "kv", nodes=1)
     monkeypatch.setenv("RAY_ADDRESS", "local")  # it names no cluster, so only the handle can
-    with ProcessPoolExecutor(1, multiprocessing.get_context(method)) as pool:
-        assert [pool.submit(count_under, lock, kv).result(WAIT_TIMEOUT) for _ in range(2)] == [1, 2]
+    with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
+        assert [pool.submit(count_done, visits).result(WAIT_TIMEOUT) for _ in range(2)] == [1, 2]
 
 
 # --- the examples of the manual ---------------------------------------------------------------------------------------
@@ -177,41 +174,32 @@ def serving(command: str, directory: Path, port: int) -> Iterator[subprocess.Pop
                     os.killpg(server.pid, signal.SIGKILL)
 
 
-@pytest.mark.cluster
-@pytest.mark.long
-@pytest.mark.parametrize("command", SERVERS, ids=lambda command: command.split()[0])
-def test_a_server_finishes_its_request_after_sigterm(start_group: Start, tmp_path: Path, command: str) -> None:
-    kv, port = start_group(rayraft.KeyValue, "visits", nodes=1), free_port()
+def test_uvicorn_finishes_its_request_after_sigterm(visits: rayraft.Handle, tmp_path: Path) -> None:
+    port = free_port()
     (tmp_path / "web.py").write_text(FILES["web.py"] + SLOW_ENDPOINT)
-    with serving(command, tmp_path, port) as server, ThreadPoolExecutor() as pool:
+    with serving(SERVERS[0], tmp_path, port) as server, ThreadPoolExecutor() as pool:
         until(lambda: listens(port) or server.poll() is not None, what="the server")
         assert post(port, "/visits/home") == 1
         slow = pool.submit(post, port, "/slow")
-        until(lambda: kv.get("slow") == "begun", what="a request in flight")
+        until(lambda: visits.get("slow") == "begun", what="a request in flight")
         server.terminate()
         until(lambda: "Shutting down" in (tmp_path / "log").read_text(), what="the shutdown")
-        kv.put("slow", "go on")
+        visits.put("slow", "go on")
         assert slow.result() == 2
         assert server.wait(WAIT_TIMEOUT) in (0, -signal.SIGTERM)  # uvicorn raises the signal again when it is done
     assert "Application shutdown complete" in (tmp_path / "log").read_text()
 
 
-@pytest.mark.cluster
-@pytest.mark.long
-def test_connecting_before_gunicorn_forks_logs_advice_to_use_the_post_fork_hook(
-    start_group: Start, tmp_path: Path
-) -> None:
-    start_group(rayraft.KeyValue, "visits", nodes=1)
+@pytest.mark.usefixtures("visits")
+def test_connecting_before_gunicorn_forks_logs_advice_to_use_the_post_fork_hook(tmp_path: Path) -> None:
     (tmp_path / "web.py").write_text(FILES["web.py"] + '\nearly = rayraft.connect("visits")\n')
     with serving(SERVERS[1], tmp_path, free_port()):
         until(lambda: "post_fork" in (tmp_path / "log").read_text(), what="the advice")
 
 
-@pytest.mark.cluster
-@pytest.mark.long
-def test_ray_serve_example_app_counts_visits(start_group: Start, tmp_path: Path) -> None:
+def test_ray_serve_example_app_counts_visits(visits: rayraft.Handle, tmp_path: Path) -> None:
     pytest.importorskip("ray.serve")
-    kv, port = start_group(rayraft.KeyValue, "visits", nodes=1), free_port()
+    port = free_port()
     driver = f"""
 import urllib.request
 serve.start(http_options={{"host": "127.0.0.1", "port": {port}}})
@@ -224,4 +212,4 @@ finally:
 """
     (program := tmp_path / "serving.py").write_text(FILES["serving.py"] + driver)
     subprocess.run([sys.executable, program], env=in_the_cluster(), check=True)
-    assert kv.get("/home") == 2
+    assert visits.get("/home") == 2

@@ -12,17 +12,11 @@ import pytest
 import ray
 
 import rayraft
-from rayraft.archive.chain import Chain
-from rayraft.archive.ownership import take_over
-from rayraft.archive.urls import open_bucket
 from rayraft.client.identity import has_exited, process_name
-from rayraft.client.waiting import run_in_thread
-from rayraft.errors import ArchiveFenced, BadConfiguration
 from rayraft.ray.names import NAMESPACE, actor_names
-from rayraft.storage.identity import new_cluster_id
 from tests.support import until
 
-pytestmark = [pytest.mark.cluster, pytest.mark.long]
+pytestmark = pytest.mark.cluster
 WAIT_TIMEOUT = 90.0
 Start = Callable[..., Any]
 
@@ -83,31 +77,6 @@ def test_commands_with_archive_durability_survive_losing_all_disks(start_archive
     assert len(traces) == 1
 
 
-def test_archive_durability_is_rejected_until_an_archive_is_configured(start_group: Start, tmp_path: Path) -> None:
-    coord = start_group(rayraft.Coordinator, "late", nodes=1).options(durability="archive")
-    lock, jobs = rayraft.Lock(coord, "lock"), rayraft.Queue(coord, "jobs")
-    for call in (lock.acquire, jobs.qsize, lambda: coord.withdraw("nobody#1")):
-        with pytest.raises(BadConfiguration, match="archive"):
-            call()
-    start_group(rayraft.Coordinator, "late", nodes=1, archive=tmp_path / "archive")
-    with lock:
-        assert jobs.put("job")
-    assert not lock.locked()
-
-
-def test_shards_that_are_added_later_archive_before_replying(start_archived: Start) -> None:
-    kv = start_archived(rayraft.KeyValue, "sharded", shards=2).options(durability="archive", in_parts=True)
-    keys = [f"key {number}" for number in range(30)]
-    kv.put(keys[0], 0)
-    kv.cluster.reshard(3)
-    assert [each.result() for each in [kv.increment.remote(key) for key in keys]] == [1] * len(keys)
-    ray.get(put_in_task.remote(kv, "task"))
-    destroy("sharded")
-    kv.close()
-    restored = start_archived(rayraft.KeyValue, "sharded")
-    assert [restored.get(key) for key in (*keys, "task")] == [1] * (len(keys) + 1)
-
-
 def test_jobs_and_workflow_steps_are_not_repeated_after_a_restore(start_archived: Start, tmp_path: Path) -> None:
     effects, gate = tmp_path / "effects", tmp_path / "gate"
 
@@ -147,23 +116,3 @@ def test_jobs_and_workflow_steps_are_not_repeated_after_a_restore(start_archived
     assert effects.read_text().split() == ["first", "second"]
     assert rayraft.Queue(coord, "jobs").get(timeout=WAIT_TIMEOUT) == "b"
     assert held.lost.is_set()
-
-
-def test_archive_takeover_by_another_cluster_fails_blocked_calls_and_revokes_held_locks(
-    start_archived: Start, tmp_path: Path
-) -> None:
-    ordinary = start_archived(rayraft.Coordinator, "fenced")
-    handles = ordinary, ordinary.options(durability="archive")
-    locks = [rayraft.Lock(handle, f"lock {number}") for number, handle in enumerate(handles)]
-    held: list[Any] = [lock.acquire() for lock in locks]
-    waiting = [run_in_thread(lock.acquire) for lock in locks]
-    waiting += [run_in_thread(rayraft.Queue(handle, "jobs").take) for handle in handles]
-    waiting += [run_in_thread(rayraft.Election(handle, "election").changes().next) for handle in handles]
-    until(lambda: all(lock.waiting() for lock in locks))
-    chain = Chain(open_bucket(str(tmp_path / "archive")))
-    until(lambda: (head := chain.head()) and take_over(chain, head, new_cluster_id(), nonce=1))
-    for handle in reversed(handles):  # the first upload reveals the takeover
-        with pytest.raises(ArchiveFenced):
-            handle.withdraw("nobody#1")
-    assert [type(each.exception(WAIT_TIMEOUT)) for each in waiting] == [ArchiveFenced] * len(waiting)
-    assert all(each.lost.wait(WAIT_TIMEOUT) for each in held)

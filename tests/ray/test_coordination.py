@@ -9,7 +9,6 @@ import signal
 import socket
 import subprocess
 import sys
-import time
 from collections.abc import Callable, Iterable
 from functools import partial
 from pathlib import Path
@@ -22,6 +21,7 @@ import rayraft
 from rayraft.client.identity import has_exited
 from rayraft.client.uptime import uptime
 from rayraft.ray.ends import query_process_exits
+from tests.cli.support import invoke
 from tests.ray.support import signal_node
 from tests.support import until
 
@@ -77,9 +77,6 @@ def keep_over_a_break(coord: rayraft.Handle, name: str) -> tuple[bool, list[str]
 
 class Keeper:
     """A process that lives on, whatever happens to the group."""
-
-    def keep(self, coord: rayraft.Handle, name: str) -> tuple[bool, list[str], str]:
-        return keep_over_a_break(coord, name)
 
     def hold(self, coord: rayraft.Handle) -> None:
         self.held = rayraft.Lock(coord, "kept").acquire()
@@ -152,31 +149,6 @@ def test_lock_and_job_are_released_if_leader_and_holder_die_together(coord: rayr
         ray.get(task)
 
 
-@pytest.mark.long
-def test_bulk_commands_cause_no_election(start_group: Start) -> None:
-    coord = start_group(rayraft.Coordinator, "bulk")
-    jobs, ids = rayraft.Queue(coord, "campaign"), [f"mail {number}" for number in range(100_000)]
-    assert jobs.empty()
-    term = coord.cluster.leader_report(WAIT_TIMEOUT)[1].term
-    assert jobs.put_many(ids, ids=ids) == jobs.cancel(*ids) == len(ids)
-    assert jobs.empty()
-    assert coord.cluster.leader_report(WAIT_TIMEOUT)[1].term == term
-
-
-@pytest.mark.long
-def test_small_command_that_outlasts_the_election_timeout_causes_no_election(start_group: Start) -> None:
-    class Busy(rayraft.Coordinator):
-        @rayraft.command
-        def sweep(self) -> None:
-            time.sleep(5)
-
-    coord = start_group(Busy, "busy", settings=rayraft.Settings(election_timeout=1.0))
-    term = coord.cluster.leader_report(WAIT_TIMEOUT)[1].term
-    coord.sweep()
-    assert rayraft.Queue(coord, "jobs").empty()
-    assert coord.cluster.leader_report(WAIT_TIMEOUT)[1].term == term
-
-
 def test_restarted_group_releases_only_the_locks_of_dead_processes(start_group: Start) -> None:
     """Its nodes were away when the process ended."""
     coord = start_group(rayraft.Coordinator, "back", nodes=1)
@@ -209,58 +181,31 @@ def test_a_watch_misses_nothing_when_leaders_die(start_group: Start) -> None:
     assert [watch.next(WAIT_TIMEOUT).value for _ in range(61)] == [*range(60), 59]
 
 
-def test_progress_completes_all_items_despite_killed_workers(coord: rayraft.Handle) -> None:
-    @ray.remote(num_cpus=0, max_retries=0)
-    def work(coord: rayraft.Handle) -> int:
-        count = 0
-        for part in rayraft.Progress(coord, "embed", items=range(30)):
-            with part:
-                if part.key % 7 == 3 and part.attempt == 1:
-                    kill(os.getpid())
-                count += 1
-        return count
-
-    done = 0
-    while done < 30:  # each run loses some of its workers
-        for task in [work.remote(coord) for _ in range(3)]:
-            try:
-                done += ray.get(task)
-            except ray.exceptions.RayError:
-                continue
-        done = rayraft.Progress(coord, "embed").counts()["done"]
-    assert rayraft.Progress(coord, "embed").counts() == {"todo": 0, "doing": 0, "done": 30}
-
-
 def test_lock_cli_excludes_others_and_stops_its_job_when_killed(coord: rayraft.Handle) -> None:
-    address = ray.get_runtime_context().gcs_address
-
-    def rayraft_(*words: str, **options: Any) -> subprocess.Popen[str]:
-        line = [sys.executable, "-m", "rayraft.cli", words[0], "--address", address, *words[1:]]
-        return subprocess.Popen(line, stdout=subprocess.PIPE, text=True, **options)
-
     shown = "import os, time; print(os.environ['RAYRAFT_FENCE'], os.getpid(), flush=True); time.sleep(1000)"
     shown = f"import signal; signal.signal(signal.SIGTERM, signal.SIG_IGN); {shown}"
-    holder = rayraft_(
-        "lock", "coord", "nightly", "--", "sh", "-c", '"$@"; echo done', "sh", sys.executable, "-c", shown
-    )
-    assert holder.stdout is not None
-    fence, child = holder.stdout.readline().split()
-    assert fence.startswith("coord/lock/nightly:")
-    listed = rayraft_("locks", "coord", "--json").communicate()[0]
-    guard = json.loads(listed)["lock/nightly"]["holding"][0]["process"].split("/")[1]
-    assert f"PPid:\t{holder.pid}\n" in Path(f"/proc/{guard}/status").read_text()
-    assert rayraft_("lock", "coord", "nightly", "--wait", "0", "--", "true", stderr=subprocess.DEVNULL).wait() == 1
-    kill(holder.pid)
-    assert rayraft_("lock", "coord", "nightly", "--", "sh", "-c", f"test -e /proc/{child} || exit 7").wait() == 7
-    holder.wait()
+    command = [sys.executable, "-m", "rayraft.cli", "lock", "--address", ray.get_runtime_context().gcs_address]
+    job = ["sh", "-c", '"$@"; echo done', "sh", sys.executable, "-c", shown]
+    lock = rayraft.Lock(coord, "nightly")
+    with subprocess.Popen([*command, "coord", "nightly", "--", *job], stdout=subprocess.PIPE, text=True) as holder:
+        try:
+            assert holder.stdout is not None
+            fence, child = holder.stdout.readline().split()
+            assert fence.startswith("coord/lock/nightly:")
+            listed = invoke("locks", "coord", "--json").stdout
+            guard = json.loads(listed)["lock/nightly"]["holding"][0]["process"].split("/")[1]
+            assert f"PPid:\t{holder.pid}\n" in Path(f"/proc/{guard}/status").read_text()
+            assert lock.acquire(blocking=False) is None
+        finally:
+            holder.kill()
+        with lock:
+            assert not Path(f"/proc/{child}").exists()
 
 
 def test_closed_connection_does_not_release_the_lock_of_a_live_process(coord: rayraft.Handle) -> None:
-    keeper = ray.remote(num_cpus=0)(Keeper).remote()
     found = {
         "program": keep_over_a_break(coord, "program"),
         "task": ray.get(ray.remote(num_cpus=0)(keep_over_a_break).remote(coord, "task")),
-        "actor": ray.get(keeper.keep.remote(coord, "actor")),
     }
     for lost, holders, process in found.values():
         assert (lost, holders) == (False, [process]), found

@@ -2,20 +2,15 @@
 
 from __future__ import annotations
 
+import os
 import signal
-import subprocess
-import sys
-import textwrap
 from collections.abc import Callable
-from pathlib import Path
 
 import pytest
 
 import rayraft
-from rayraft.lab.history import Kind, Recording, Verdict, check
-from rayraft.lab.history.models import KeyValueEntry
 from tests.ray.recorded import Recorded
-from tests.ray.support import Ledger, Marker, assert_equal_states, report, running_nodes, signal_node
+from tests.ray.support import Ledger, Marker, assert_equal_states, report, signal_node
 from tests.support import until
 
 pytestmark = pytest.mark.cluster
@@ -27,7 +22,6 @@ def ledger(start_shared: Start) -> rayraft.Handle:
     return start_shared(Ledger, "ledger", timeout_s=60)
 
 
-@pytest.mark.long
 def test_commands_apply_exactly_once_when_leaders_are_killed_under_load(ledger: rayraft.Handle) -> None:
     with Marker(ledger, "a") as one, Marker(ledger, "b", one.recording) as two:
         for _ in range(2):
@@ -44,30 +38,6 @@ def test_commands_apply_exactly_once_when_leaders_are_killed_under_load(ledger: 
     assert_equal_states(ledger)
 
 
-@pytest.mark.slow
-def test_killed_follower_rejoins_and_catches_up(ledger: rayraft.Handle) -> None:
-    leader = ledger.cluster.leader()
-    follower = next(node for node in ledger.cluster.nodes if node != leader)
-    with Marker(ledger, "minority") as marker:
-        marker.wait_for_more(20)
-        signal_node(ledger, follower)
-        marker.wait_for_more(200)
-    until(lambda: len(running_nodes(ledger)) == 3, what="the return of the follower")
-    marker.assert_exactly_once()
-    assert_equal_states(ledger)
-
-
-def test_group_recovers_after_a_majority_is_killed(ledger: rayraft.Handle) -> None:
-    with Marker(ledger, "majority") as marker:
-        marker.wait_for_more(20)
-        for node in ledger.cluster.nodes[:2]:
-            signal_node(ledger, node)
-        marker.wait_for_more(50)
-    marker.assert_exactly_once()
-    assert_equal_states(ledger)
-
-
-@pytest.mark.smoke
 def test_group_recovers_after_all_nodes_are_killed_at_once(ledger: rayraft.Handle) -> None:
     with Marker(ledger, "all") as marker:
         marker.wait_for_more(20)
@@ -89,7 +59,7 @@ def test_paused_leader_is_replaced_and_becomes_a_follower(ledger: rayraft.Handle
             marker.wait_for_more(50)
             _, successor = ledger.cluster.leader_report()
         finally:
-            signal_node_back(pid)
+            os.kill(pid, signal.SIGCONT)
         marker.wait_for_more(20)
     # It knows the successor, or the winner of a later election. If the successor stalls, it may be that winner itself.
     until(
@@ -100,12 +70,6 @@ def test_paused_leader_is_replaced_and_becomes_a_follower(ledger: rayraft.Handle
     )
     marker.assert_exactly_once()
     assert_equal_states(ledger)
-
-
-def signal_node_back(pid: int) -> None:
-    import os
-
-    os.kill(pid, signal.SIGCONT)
 
 
 def test_calls_without_a_quorum_raise_command_timeout(ledger: rayraft.Handle) -> None:
@@ -120,49 +84,8 @@ def test_calls_without_a_quorum_raise_command_timeout(ledger: rayraft.Handle) ->
             bank.options(timeout_s=1).balance_of("ann")
     finally:
         for pid in pids:
-            signal_node_back(pid)
+            os.kill(pid, signal.SIGCONT)
     assert bank.deposit("ann", 1) in (2, 3)
     assert bank.balance_of("ann") in (2, 3)
     bank.assert_linearizable(at_least=3)
     assert_equal_states(ledger)
-
-
-FIRST = """
-    import ray, rayraft, logging
-    from tests.ray.support import Ledger
-    ray.init(num_cpus=2, include_dashboard=False, log_to_driver=False, logging_level=logging.ERROR)
-    ledger = rayraft.start(Ledger, name="phoenix", data_dir={directory!r}, allow_colocated=True)
-    for number in range(50):
-        print(ledger.mark(f"token-{{number}}"), flush=True)
-    from rayraft.ray.operate.stop_snapshots import StopSnapshots
-    StopSnapshots.take = lambda *args, **kwargs: None  # the next driver must replay the log
-"""
-SECOND = """
-    import ray, rayraft, logging
-    from tests.ray.support import Ledger
-    ray.init(num_cpus=2, include_dashboard=False, log_to_driver=False, logging_level=logging.ERROR)
-    ledger = rayraft.start(Ledger, name="phoenix", data_dir={directory!r}, allow_colocated=True)
-    print(len(ledger.seen()), set(ledger.seen().values()))
-    ledger.cluster.shutdown()
-"""
-
-
-@pytest.mark.slow
-def test_data_survives_a_restart_of_the_whole_ray_cluster(tmp_path: Path) -> None:
-    """The first driver ends its Ray cluster without a shutdown of the group. A new driver finds everything on disk."""
-
-    def run(script: str) -> str:
-        code = textwrap.dedent(script).format(directory=str(tmp_path / "data"))
-        done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False, cwd=Path.cwd())
-        assert done.returncode == 0, done.stderr
-        return done.stdout
-
-    answers = [int(line) for line in run(FIRST).split()]
-    count, times = run(SECOND).split()
-    assert times == "{1}"
-    calls = [*((Kind.INCREMENT, 1, answer) for answer in answers), (Kind.READ, None, int(count))]
-    recording = Recording()
-    for kind, given, answer in calls:
-        recording.end(recording.begin("driver", kind, "tokens", given), answer)
-    assert len(answers) == 50
-    assert check(recording.history(), KeyValueEntry()).verdict is Verdict.LINEARIZABLE

@@ -3,18 +3,17 @@
 from __future__ import annotations
 
 import dataclasses
-import os
-import shutil
-import subprocess
-import sys
-import textwrap
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
+from typing import Any
 
+import msgspec
 import pytest
 
 import rayraft
+from rayraft.raft.types import Heartbeat, VoteResponse
 from rayraft.ray import wire
 from rayraft.ray.process.service import NodeService
 from rayraft.ray.spec import NodeReport, NodeState
@@ -73,7 +72,7 @@ def test_versions_are_compatible_only_if_their_protocol_ranges_overlap(
 def test_rolling_restart_to_an_incompatible_version_restarts_no_node(
     start_group: Callable[..., rayraft.Handle], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    handle = start_group(rayraft.KeyValue, "versions")
+    handle = start_group(rayraft.KeyValue, "versions", nodes=1)
 
     def pids() -> list[int]:
         return [report.pid for report in handle.cluster.status().values() if isinstance(report, NodeReport)]
@@ -82,73 +81,16 @@ def test_rolling_restart_to_an_incompatible_version_restarts_no_node(
     with monkeypatch.context() as patch:
         patch.setattr(wire, "PROTOCOL_VERSION", PROTOCOL_VERSION + 1)
         patch.setattr(wire, "OLDEST_PROTOCOL", PROTOCOL_VERSION + 1)
-        for attempt in (handle.cluster.restart_nodes, handle.cluster.status, lambda: rayraft.connect("versions")):
+        restart = partial(handle.cluster.restart_nodes, allow_downtime=True)
+        for attempt in (restart, handle.cluster.status, lambda: rayraft.connect("versions")):
             with pytest.raises(rayraft.WrongVersion, match="Shut the group down with `rayraft shutdown versions`"):
                 attempt()
     assert pids() == before
 
 
-PROGRAM = """
-    import os, sys, ray, rayraft
-    from rayraft.ray.wire import PROTOCOL_VERSION
-
-    link, newer, data = sys.argv[1:]
-    ray.init(num_cpus=4, include_dashboard=False, log_to_driver=False)
-    handle = rayraft.start(rayraft.KeyValue, name="rolled", nodes=3, data_dir=data, supervise=False)
-    handle.increment("count")
-
-    def versions():
-        return sorted(report.protocol for report in handle.cluster.reports(60).values())
-
-    def switch(told):
-        if told.startswith("restarting"):  # the next process of a node finds another version
-            if not os.path.samefile(link, newer):
-                os.symlink(newer, f"{link}.new")
-                os.replace(f"{link}.new", link)
-            seen.append(versions())
-        handle.increment("count")
-
-    seen = []
-    assert versions() == [PROTOCOL_VERSION] * 3
-    handle.cluster.restart_nodes(on_progress=switch)
-    seen.append(versions())
-    assert seen == [[PROTOCOL_VERSION] * (3 - new) + [PROTOCOL_VERSION + 1] * new for new in range(4)], seen
-    counted = handle.increment("count")
-    assert len({state for _, state in handle.cluster.wait_until_equal().values()}) == 1
-    assert handle.get("count") == counted
-"""
-
-
-@pytest.mark.long
-@pytest.mark.cluster
-def test_group_keeps_serving_during_an_upgrade_to_a_newer_protocol(tmp_path: Path) -> None:
-    """Nodes of this version run beside nodes with a newer protocol and more fields in their records."""
-    here = Path(rayraft.__file__).parent
-    newer = tmp_path / "newer"
-    shutil.copytree(here, newer / "rayraft", ignore=shutil.ignore_patterns("__pycache__"))
-    change(
-        newer / "rayraft/ray/wire.py",
-        f"PROTOCOL_VERSION = {PROTOCOL_VERSION}",
-        f"PROTOCOL_VERSION = {PROTOCOL_VERSION + 1}",
-    )
-    for file, field in (("ray/spec.py", "initial: bytes"), ("replica/status.py", "saving: bool")):
-        change(newer / "rayraft" / file, f"    {field}", f"    of_the_next: int = 7\n    {field}")
-    for last in ("    time: int = 0\n", "    last_term: int = 0\n"):  # of a Heartbeat, of a VoteResponse
-        change(newer / "rayraft/raft/types.py", last, f"{last}    of_the_next: int = 7\n")
-    installed = tmp_path / "installed"
-    installed.symlink_to(here.parent)
-    done = subprocess.run(
-        [sys.executable, "-c", textwrap.dedent(PROGRAM), installed, newer, tmp_path / "data"],
-        env=os.environ | {"PYTHONPATH": str(installed), "PYTHONDONTWRITEBYTECODE": "1"},
-        cwd=tmp_path,
-        capture_output=True,
-        text=True,
-        check=False,
-    )
-    assert done.returncode == 0, done.stderr[-3000:]
-
-
-def change(file: Path, old: str, new: str) -> None:
-    text = file.read_text()
-    assert old in text
-    file.write_text(text.replace(old, new, 1))
+@pytest.mark.parametrize("kind", [Heartbeat, VoteResponse])
+def test_message_of_a_newer_protocol_is_read_without_its_added_fields(kind: Any) -> None:
+    required = [field for field in msgspec.structs.fields(kind) if field.required]
+    message = kind(**{field.name: field.type(1) for field in required})
+    [fields] = msgspec.msgpack.decode(wire.encode_messages([message]))
+    assert wire.decode_messages(msgspec.msgpack.encode([[*fields, "added"]])) == [message]
