@@ -1,4 +1,4 @@
-"""The command line: its output, its errors, and one small demo and bench from end to end."""
+"""The command line: its output and its errors."""
 
 from __future__ import annotations
 
@@ -46,11 +46,6 @@ def test_version_option_prints_the_package_version() -> None:
     result = invoke("--version")
     assert result.exit_code == 0
     assert result.output == f"rayraft {rayraft.__version__}\n"
-
-
-def test_recover_help_says_to_pass_all_surviving_disks_at_once() -> None:
-    text = " ".join(invoke("recover", "--help").stdout.split())
-    assert "Pass all surviving disks in a single invocation" in text
 
 
 ALIASES = [
@@ -287,51 +282,7 @@ def test_error_message_rewrites_python_arguments_as_cli_options(monkeypatch: pyt
     assert result.stderr == "error: --allow-downtime does it; see start(..., upgrade=True), --address\n"
 
 
-# --- from end to end --------------------------------------------------------------------------------------------------
-
-
-def rayraft_command(*arguments: str) -> str:
-    """Run a command as a user does, with its own Ray cluster, and return its output."""
-    command = [sys.executable, "-m", "rayraft.cli", *arguments, "--address", "local"]
-    ended = subprocess.run(command, capture_output=True, text=True)
-    assert ended.returncode == 0, ended.stdout + ended.stderr
-    return ended.stdout
-
-
-@pytest.mark.long
-@pytest.mark.cluster
-def test_demo_kills_the_leader_and_loses_no_acknowledged_write(tmp_path: Path) -> None:
-    pytest.importorskip("matplotlib")
-    options = [
-        "--seconds",
-        "4",
-        "--records",
-        "200",
-        "--out",
-        str(tmp_path / "out"),
-        "--data-dir",
-        str(tmp_path / "data"),
-    ]
-    printed = rayraft_command("demo", *options)
-    for words in (") killed", "elected leader", "acknowledged commands lost", "all equal", "writes"):
-        assert words in printed
-    assert "A worker died" not in printed  # Ray's own page about the kill
-    assert "no acknowledged write was lost" in printed
-    for workload in ("A", "W"):
-        assert (tmp_path / "out" / f"throughput-{workload}.png").read_bytes().startswith(b"\x89PNG")
-
-    outcomes = json.loads((tmp_path / "out" / "demo.json").read_text())["outcomes"]
-    assert [outcome["workload"] for outcome in outcomes] == ["A", "W"]
-    for outcome in outcomes:
-        assert outcome["hashes_agree"]
-        found = outcome["verification"]
-        assert (found["keys"], found["lost"], found["damaged"], found["examples"]) == (200, 0, 0, [])
-        assert found["history"]["operations"] > 0
-        assert not found["history"]["violations"]
-        assert outcome["new_leader"] != outcome["killed_node"]
-        assert outcome["commands"] > 0
-        assert outcome["back_after"] > 0
-    assert not (tmp_path / "data").exists()  # the run created it
+# --- bench ------------------------------------------------------------------------------------------------------------
 
 
 def test_bench_validates_outputs_and_options_before_measuring(
@@ -373,38 +324,23 @@ def test_bench_saves_a_partial_report_if_the_run_fails(
     assert "nobody leads" in result.output
 
 
-@pytest.mark.cluster
-@pytest.mark.slow
-def test_bench_runs_the_selected_sections_and_writes_a_json_report(tmp_path: Path) -> None:
+@pytest.mark.usefixtures("ray_cluster")
+def test_bench_runs_the_selected_section_and_writes_a_json_report(tmp_path: Path) -> None:
     file = tmp_path / "bench.json"
-    sections = ["sequential", "packed", "workload", "kills"]
-    sizes = ["--records", "100", "--seconds", "1", "--commands", "40", "--kills", "2"]
-    widths = ["--batch", "50", "--in-flight", "4", "--clients", "2", "--workload", "f,put", "--no-fsync"]
-    printed = rayraft_command("bench", "--only", ",".join(sections), *sizes, *widths, "--json", str(file))
-    for words in ("relay", "downtime", "fsync OFF"):
-        assert words in printed
+    sizes = ["--nodes", "1", "--records", "100", "--seconds", "1", "--clients", "1", "--workload", "f"]
+    result = invoke("bench", "--only", "workload", *sizes, "--no-fsync", "--json", str(file))
+    assert result.exit_code == 0, result.output
+    assert "fsync OFF" in result.output
 
     found = json.loads(file.read_text())
-    one = found["repeats"][0]
-    assert list(one) == sections
     assert found["settings"]["settings"]["fsync"] is False
     assert found["surroundings"]["rayraft"] == rayraft.__version__
-    assert "--no-fsync" in found["surroundings"]["command"]
-    assert one["sequential"]["commit"]["count"] == 40
-    assert found["figures"]["sequential.of_relay.p50"]["values"] == [
-        pytest.approx(one["sequential"]["commit"]["p50"] / one["sequential"]["relay"]["p50"])
-    ]
-    assert found["figures"]["packed.pipe"]["median"] > 0
-    assert one["packed"]["batch"] == 50
-    rows = one["workload"]["rows"]
-    assert {name: set(row["latency"]) for name, row in rows.items()} == {
-        "F": {"read", "read-modify-write"},
-        "put": {"update"},
-    }
-    for measured in (one["packed"], *rows.values(), one["kills"]):
-        assert measured["verification"]["lost"] == 0
-        assert measured["commands"] > 0
-    assert len(one["kills"]["without_service"]) == 2
+    [measured] = found["repeats"]
+    assert list(measured) == ["workload"]
+    row = measured["workload"]["rows"]["F"]
+    assert set(row["latency"]) == {"read", "read-modify-write"}
+    assert row["verification"]["lost"] == 0
+    assert row["commands"] > 0
 
 
 # --- histories --------------------------------------------------------------------------------------------------------

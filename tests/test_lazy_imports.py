@@ -5,14 +5,15 @@ from __future__ import annotations
 import ast
 import os
 import pickle
+import random
 import re
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
 import rayraft
 from rayraft.machine.foreign import Foreign
+from tests.soak import Seeds
 from tests.support import ASSERT_NO_RAY, run
 
 PACKAGE = Path(rayraft.__file__).parent
@@ -161,13 +162,22 @@ def test_temporarily_overriding_a_modules_source_does_not_affect_lazily_imported
         """)
 
 
-@pytest.mark.slow
-@pytest.mark.timeout(1200)
-def test_every_module_imports_in_a_fresh_interpreter() -> None:
-    files = [file.relative_to(PACKAGE.parent).with_suffix("") for file in PACKAGE.rglob("*.py")]
-    modules = [".".join(file.parts).removesuffix(".__init__") for file in files if file.name != "__main__"]
-    with ThreadPoolExecutor(os.cpu_count()) as pool:
-        list(pool.map(run, [f"import {module}" for module in modules]))
+def all_modules() -> list[str]:
+    files = [file.relative_to(PACKAGE.parent).with_suffix("") for file in sorted(PACKAGE.rglob("*.py"))]
+    return [".".join(file.parts).removesuffix(".__init__") for file in files if file.name != "__main__"]
+
+
+@pytest.mark.long
+def test_every_module_imports() -> None:
+    run(*(f"import {module}" for module in all_modules()))
+
+
+@pytest.mark.long
+def test_a_module_can_be_the_first_that_an_interpreter_imports(seeds: Seeds) -> None:
+    """An import cycle may fail only when it is entered at one module. Trying all of them takes minutes."""
+    modules = all_modules()
+    for seed in seeds(4, soak=60):
+        run(f"import {random.Random(seed).choice(modules)}  # seed {seed}")
 
 
 @pytest.mark.long

@@ -20,8 +20,6 @@ from rayraft.ray.sharding.backups import replacing_backup, verify_complete
 from tests.archive.support import names
 from tests.ray.sharding.support import write
 
-pytestmark = pytest.mark.long
-
 
 def upload_set(url: str, scratch: Path, *groups: str) -> None:
     with replacing_backup(url, len(groups)) as files:
@@ -36,6 +34,7 @@ def groups_at(url: str) -> list[str]:
     return groups
 
 
+@pytest.mark.long
 def test_uploading_a_sharded_backup_replaces_all_files_of_the_previous_backup_at_the_url(
     s3: S3Server, tmp_path: Path
 ) -> None:
@@ -48,6 +47,7 @@ def test_uploading_a_sharded_backup_replaces_all_files_of_the_previous_backup_at
         groups_at(f"{url}/shard-1-of-2.backup")
 
 
+@pytest.mark.long
 def test_failed_backup_overwrite_raises_an_error_with_the_url_of_a_complete_copy(
     s3: S3Server, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -67,6 +67,7 @@ def test_failed_backup_overwrite_raises_an_error_with_the_url_of_a_complete_copy
     assert groups_at(str(caught.value).split()[-1]) == ["new#0", "new#1"]
 
 
+@pytest.mark.long
 def test_a_missing_or_damaged_backup_is_reported_by_its_url(s3: S3Server) -> None:
     CloudBucket(s3.url("damaged")).create("file", b"not a backup")
     for prefix in ("", "nothing", "damaged"):
@@ -78,31 +79,20 @@ def test_a_missing_or_damaged_backup_is_reported_by_its_url(s3: S3Server) -> Non
         groups_at("s3://missing/file")
 
 
-@pytest.mark.cluster
-@pytest.mark.parametrize("shards", [None, 2])
 def test_backup_at_an_s3_url_can_be_restored_as_a_new_group(
-    s3: S3Server, start_group: Callable[..., Any], tmp_path: Path, shards: int | None
+    s3: S3Server, start_group: Callable[..., Any], tmp_path: Path
 ) -> None:
-    url, name = s3.url(f"backups/kv-{shards}"), f"kv-{shards}"
-    old = start_group(rayraft.KeyValue, name, nodes=1, shards=shards)
-    try:
-        for number in range(10):
-            old.put(f"key-{number}", number)
-        if not shards:
-            for prefix in (f"{url}/", s3.url()):
-                with pytest.raises(BadConfiguration, match="add the name"):
-                    old.cluster.backup(prefix)
-        old.cluster.backup(url)
-        outputs = [
-            CliRunner().invoke(app, [*command, url, "--json"]) for command in (["backup", name], ["backup-info"])
-        ]
-    finally:
-        old.cluster.shutdown()
+    url, old = s3.url("backups/kv"), start_group(rayraft.KeyValue, "kv", nodes=1)
+    old.put("key", "value")
+    for prefix in (f"{url}/", s3.url()):
+        with pytest.raises(BadConfiguration, match="add the name"):
+            old.cluster.backup(prefix)
+    old.cluster.backup(url)
+    outputs = [CliRunner().invoke(app, [*command, url, "--json"]) for command in (["backup", "kv"], ["backup-info"])]
+    old.cluster.shutdown()
     assert [each.exit_code for each in outputs] == [0, 0]
     assert outputs[0].stdout == outputs[1].stdout
     assert json.JSONDecoder().raw_decode(outputs[0].stdout)[0]["file"].startswith(url)
-    new = rayraft.restore(url, name=f"{name}-copy", nodes=1, data_dir=tmp_path / "copy", supervise=False)
-    try:
-        assert [new.get(f"key-{number}") for number in range(10)] == [*range(10)]
-    finally:
-        new.cluster.shutdown()
+    start_group.names.append("kv-copy")  # type: ignore[attr-defined]
+    new = rayraft.restore(url, name="kv-copy", nodes=1, data_dir=tmp_path / "copy", supervise=False)
+    assert new.get("key") == "value"

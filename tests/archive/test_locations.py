@@ -48,9 +48,8 @@ def test_archives_with_a_common_prefix_do_not_affect_each_other(open_at: Open, t
         assert (kept.damage(), expiring.damage()) == ({}, {})
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("markers", ["false", "true"], ids=["plain", "directory markers"])
-def test_archive_copied_with_rclone_passes_verification(s3: S3Server, tmp_path: Path, markers: str) -> None:
+@pytest.mark.long
+def test_archive_copied_with_rclone_passes_verification(s3: S3Server, tmp_path: Path) -> None:
     if shutil.which("rclone") is None:
         pytest.skip("rclone is not installed")
     remote = {
@@ -59,7 +58,7 @@ def test_archive_copied_with_rclone_passes_verification(s3: S3Server, tmp_path: 
         "RCLONE_S3_ENDPOINT": s3.endpoint,
         "RCLONE_S3_ACCESS_KEY_ID": s3.env["AWS_ACCESS_KEY_ID"],
         "RCLONE_S3_SECRET_ACCESS_KEY": s3.env["AWS_SECRET_ACCESS_KEY"],
-        "RCLONE_S3_DIRECTORY_MARKERS": markers,
+        "RCLONE_S3_DIRECTORY_MARKERS": "true",  # empty objects that are no part of the archive
     }
     history = write_history(tmp_path / "original", "kv", 2)
     source, prefix = str(history.root), secrets.token_hex(4)

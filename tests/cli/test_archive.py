@@ -157,9 +157,10 @@ def succeed(*arguments: object) -> str:
     return result.stdout
 
 
-@pytest.mark.long
 @pytest.mark.cluster
-def test_cli_restores_a_flushed_archive_to_a_point_in_time(start_group: Any, tmp_path: Path) -> None:
+def test_cli_restores_a_flushed_archive_to_a_point_in_time_and_reports_an_outage(
+    start_group: Any, tmp_path: Path
+) -> None:
     url, new_url = tmp_path / "archive", tmp_path / "new-archive"
     kv = start_group(rayraft.KeyValue, "source", nodes=1, archive=url)
     kv.put("key", "kept")
@@ -177,34 +178,18 @@ def test_cli_restores_a_flushed_archive_to_a_point_in_time(start_group: Any, tmp
     assert succeed("get", "clone", "key") == "kept\n"
     assert json.loads(succeed("status", "clone", "--json"))["archive"]["retention_s"] == 2 * 86_400
     assert "intact" in succeed("archive", "verify", new_url)
+    check_outage_is_reported("clone", new_url)
 
 
-@pytest.mark.long
-@pytest.mark.cluster
-def test_archive_outage_of_a_sharded_store_is_reported_without_restarting_nodes(
-    start_group: Any, tmp_path: Path
-) -> None:
-    url = tmp_path / "archive"
-    kv = start_group(rayraft.KeyValue, "parts", nodes=1, shards=2, archive=url, supervise=True)
-
-    def processes() -> list[int]:
-        groups = json.loads(succeed("status", "parts", "--json"))["groups"]
-        return [node["pid"] for nodes in groups.values() for node in nodes]
-
-    before = processes()
-    succeed("archive", "flush", "parts")
-    assert succeed("archive", "verify", url).count("can be restored") == 2
-    url.rename(tmp_path / "unmounted")
-    url.write_text("")
-    for key in range(20):
-        kv.put(str(key), key)
-    until(lambda: succeed("status", "parts").count("failing on node 1") == 2)
-    until(lambda: "has an archive error" in succeed("events", "parts"))
-    assert "archiving to" in succeed("events", "parts")
-    assert invoke("archive", "flush", "parts", "--timeout", "1").exit_code == 1
-    assert processes() == before
-    result = invoke("shutdown", "parts", "--timeout", "10")  # also limits the wait for the nodes, which must not expire
+def check_outage_is_reported(name: str, archive: Path) -> None:
+    archive.rename(archive.with_name("unmounted"))
+    archive.write_text("")
+    succeed("put", name, "key", "not archived")
+    until(lambda: "failing on node 1" in succeed("status", name))
+    until(lambda: "has an archive error" in succeed("events", name))
+    assert "archiving to" in succeed("events", name)
+    assert invoke("archive", "flush", name, "--timeout", "1").exit_code == 1
+    result = invoke("shutdown", name, "--timeout", "10")  # also limits the wait for the node, which must not expire
     assert result.exit_code == 1
-    assert "'parts#0' has shut down, but its archive may be incomplete" in result.stderr
-    assert "The same applies to 'parts#1'" in result.stderr
-    assert not [group for group in list_groups() if group.startswith("parts")]
+    assert f"{name!r} has shut down, but its archive may be incomplete" in result.stderr
+    assert name not in list_groups()

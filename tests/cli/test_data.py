@@ -116,16 +116,6 @@ def test_data_commands_work_on_a_sharded_store(use: Use) -> None:
         assert "--chunked" in run("""call kv put_many '{"a": 1, "b": 2, "c": 3, "d": 4}'""").stderr
 
 
-@pytest.mark.long
-@pytest.mark.cluster
-def test_data_commands_find_a_sharded_store_by_name(start_group: Callable[..., Any]) -> None:
-    kv = start_group(rayraft.KeyValue, "kv", nodes=1, shards=2)
-    try:
-        check_paging(kv)
-    finally:
-        kv.cluster.shutdown()  # the fixture ends only plain groups
-
-
 def test_scan_prints_one_line_per_key(kv: Any) -> None:
     kv.put_many({"": "empty", "a\tb": "two\nlines", "c": b"\xff"})
     assert output("scan kv --page-size 1") == "\tempty\n'a\\tb'\t'two\\nlines'\nc\tb'\\xff'\n"

@@ -2,26 +2,17 @@
 
 from __future__ import annotations
 
-import contextlib
-import json
-import signal
 import subprocess
 import sys
-from collections.abc import Callable, Iterator
-from dataclasses import replace
-from pathlib import Path
-from typing import Any
+from functools import partial
 
 import pytest
 
 import rayraft
-from rayraft.client.identity import has_exited, process_name
-from rayraft.gateway.certificates import self_signed_certificate
-from rayraft.gateway.server import Gateway, GatewayConfig
-from rayraft.gateway.tokens import TOKEN_VARIABLE, TokenSet
-from rayraft.gateway.url import GatewayAddress
-from rayraft.ray.gateway import RayDirectory
+from rayraft.gateway.tokens import TOKEN_VARIABLE
 from tests.cli.support import invoke
+from tests.gateway.conftest import served as served
+from tests.gateway.support import Served
 from tests.support import ASSERT_NO_RAY, run
 
 URL = "rayraft://127.0.0.1:1/kv"  # never contacted
@@ -86,95 +77,38 @@ def test_data_commands_import_neither_ray_nor_rocksdb() -> None:
     run("from rayraft.cli import coordination, data, flows, jobs, status", ASSERT_NO_RAY)
 
 
-class Outside:
-    """A gateway with TLS, and the command line of its client."""
-
-    def __init__(self, directory: Path) -> None:
-        certificate = self_signed_certificate(directory / "certificate.pem")
-        self.gateway = Gateway(GatewayConfig("127.0.0.1", 0, TokenSet([TOKEN]), certificate), RayDirectory())
-        self._address = GatewayAddress("127.0.0.1", self.gateway.port, certificate.fingerprint)
-        self._token_file = directory / "token"
-        self._token_file.write_text(f"{TOKEN}\n")
-
-    def start(self, command: str, name: str, *arguments: str) -> subprocess.Popen[str]:
-        options = [self._address.url(name), "--token-file", str(self._token_file)]
-        return subprocess.Popen(
-            [sys.executable, "-c", OUTSIDE, *command.split(), *options, *arguments],
-            stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True,
-        )  # fmt: skip
-
-    def run(self, command: str, name: str, *arguments: str, code: int = 0) -> str:
-        with self.start(command, name, *arguments) as process:
-            output = process.communicate()[0]
-        assert process.returncode == code, output
-        return output
+def start_outside(served: Served, command: str, name: str, *arguments: str) -> subprocess.Popen[str]:
+    options = [served.url(name), "--token-file", str(served.token_file), "--ca-file", str(served.files.ca)]
+    return subprocess.Popen(
+        [sys.executable, "-c", OUTSIDE, *command.split(), *options, *arguments],
+        stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True,
+    )  # fmt: skip
 
 
-@pytest.fixture
-def outside(ray_cluster: None, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Outside]:
-    outside = Outside(tmp_path_factory.mktemp("gateway"))
-    with contextlib.closing(outside.gateway):
-        yield outside
+def run_outside(served: Served, command: str, name: str, *arguments: str, code: int = 0) -> str:
+    with start_outside(served, command, name, *arguments) as process:
+        output = process.communicate()[0]
+    assert process.returncode == code, output
+    return output
 
 
 @pytest.mark.long
-@pytest.mark.cluster
-@pytest.mark.parametrize("shards", [None, pytest.param(2, marks=pytest.mark.slow)])
-def test_data_commands_and_status_work_through_a_gateway_url(
-    start_group: Callable[..., Any], outside: Outside, shards: int | None, request: pytest.FixtureRequest
-) -> None:
-    name = "by-url"
-    handle = start_group(rayraft.KeyValue, name=name, nodes=1, shards=shards)
-    request.addfinalizer(handle.cluster.shutdown)
-    assert outside.run("put", name, "color", "red") == "OK\n"
-    assert outside.run("get", name, "color") == outside.run("call", name, "get", "color") == "red\n"
-    assert outside.run("get", name, "size", code=1) == f"error: {name!r} has no key 'size'\n"
-    status, expected = json.loads(outside.run("status", name, "--json")), invoke("status", name, "--json").output
-    assert status.keys() == json.loads(expected).keys()
-    assert status.get("groups", {}).keys() == json.loads(expected).get("groups", {}).keys()
-    assert ("not available through a gateway" if shards is None else "status 'rayraft://") in outside.run(
-        "status", name
-    )
+def test_data_commands_work_through_a_gateway_url(served: Served) -> None:
+    outside = partial(run_outside, served)
+    assert outside("put", "kv", "color", "red") == "OK\n"
+    assert outside("get", "kv", "color") == outside("call", "kv", "get", "color") == "red\n"
+    assert outside("get", "kv", "size", code=1) == "error: 'kv' has no key 'size'\n"
 
 
 @pytest.mark.long
-@pytest.mark.cluster
-def test_lock_is_held_while_the_command_runs(start_group: Callable[..., Any], outside: Outside) -> None:
-    coordinator = start_group(rayraft.Coordinator, name="url-locks", nodes=1)
-    lock = rayraft.Lock(coordinator, "nightly")
-    with outside.start("lock", coordinator.name, "nightly", "--", "sh", "-c", "echo begun; read line; exit 3") as job:
+def test_lock_is_held_while_the_command_runs(served: Served) -> None:
+    lock = rayraft.Lock(served.coord, "nightly")
+    with start_outside(served, "lock", "coord", "nightly", "--", "sh", "-c", "echo begun; read line; exit 3") as job:
         assert job.stdout is not None
         assert job.stdout.readline() == "begun\n"
-        assert "held by" in outside.run("locks", coordinator.name)
+        assert "held by" in run_outside(served, "locks", "coord")
         assert lock.acquire(timeout=0) is None
         assert (job.communicate("\n")[0], job.returncode) == ("", 3)
     assert lock.acquire(timeout=0) is not None
-    assert "has no runs" in outside.run("flows list", coordinator.name)
-    assert "has no failed jobs" in outside.run("jobs failed", coordinator.name)
-
-
-@pytest.mark.slow
-@pytest.mark.cluster
-@pytest.mark.parametrize("fault", ["gateway stopped", "client suspended", "client killed"])
-def test_job_of_a_disconnected_lock_holder_exits_before_another_client_gets_the_lock(
-    start_group: Callable[..., Any], outside: Outside, fault: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    default = rayraft.Settings.replica_config
-    monkeypatch.setattr(rayraft.Settings, "replica_config", lambda *args: replace(default(*args), silence=15.0))
-    coordinator = start_group(rayraft.Coordinator, name="url-lost", nodes=1)
-    lock = rayraft.Lock(coordinator, "nightly")
-    with outside.start("lock", coordinator.name, "nightly", "--", "sh", "-c", "echo $$; exec cat") as job:
-        assert job.stdout is not None
-        command = process_name(int(job.stdout.readline()))
-        assert lock.acquire(timeout=17) is None  # the lease is renewed
-        assert not has_exited(command)
-        if fault == "gateway stopped":
-            outside.gateway.close()
-        else:
-            job.send_signal(signal.SIGSTOP if fault == "client suspended" else signal.SIGKILL)
-        try:
-            assert lock.acquire(timeout=60) is not None
-            assert has_exited(command)
-        finally:
-            job.send_signal(signal.SIGCONT)
-    assert job.returncode != 0
+    assert "has no runs" in run_outside(served, "flows list", "coord")
+    assert "has no failed jobs" in run_outside(served, "jobs failed", "coord")

@@ -21,6 +21,7 @@ from rayraft.connecting import remote
 from rayraft.gateway import connection, protocol
 from rayraft.testing import Sandbox
 from tests.gateway.support import TOKEN, WAIT_TIMEOUT, SandboxDirectory, Served
+from tests.soak import Seeds
 from tests.support import until
 
 
@@ -113,15 +114,16 @@ def test_ray_shutdown_does_not_release_locks_held_through_a_gateway(served: Serv
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seed", range(3))
-def test_commands_apply_once_while_connections_and_gateways_fail(served: Served, seed: int) -> None:
-    kv, rng, results = served.connect(), random.Random(seed), []
-    for _ in range(8):
-        results += [kv.increment.remote("n") for _ in range(rng.randrange(1, 200))]
-        rng.choice(results[-10:]).result()
-        results += [kv.increment.remote("n") for _ in range(rng.randrange(1, 200))]
-        rng.choice([served.restart, served.proxy.reset])()
-    assert [result.result() for result in results] == [*range(1, len(results) + 1)]
+def test_commands_apply_once_while_connections_and_gateways_fail(served: Served, seeds: Seeds) -> None:
+    kv = served.connect()
+    for seed in seeds(3, soak=10):
+        rng, key, results = random.Random(seed), f"seed {seed}", []
+        for _ in range(8):
+            results += [kv.increment.remote(key) for _ in range(rng.randrange(1, 200))]
+            rng.choice(results[-10:]).result()
+            results += [kv.increment.remote(key) for _ in range(rng.randrange(1, 200))]
+            rng.choice([served.restart, served.proxy.reset])()
+        assert [result.result() for result in results] == [*range(1, len(results) + 1)], key
 
 
 @pytest.mark.long

@@ -38,7 +38,6 @@ def test_a_slow_raylet_does_not_stop_the_gateway(monkeypatch: pytest.MonkeyPatch
     assert closed.checks == -1
 
 
-@pytest.mark.long
 @pytest.mark.cluster
 def test_liveness_check_detects_a_running_raylet(ray_cluster: None) -> None:
     wait_while_ray_runs(raylet_address(), closed := ClosedAfter(3))
