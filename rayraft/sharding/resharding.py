@@ -89,6 +89,7 @@ def reshard_concurrently(
     first_slots: int = FIRST_MOVE_HASH_SLOTS,
     new_id: NewId = random_id,
     drain_seconds: float = 0.0,
+    before_first_move_to: Callable[[int], None] = lambda shard: None,
 ) -> Plan[Table]:
     """Distribute the keys evenly over ``groups`` shards and return the final routing table.
 
@@ -98,6 +99,7 @@ def reshard_concurrently(
     one shard.
 
     Commands to all shards that are already in flight get ``drain_seconds`` and a few round trips to complete.
+    ``before_first_move_to`` is called once for each shard that receives keys, while no keys are in transit.
     """
     timer = CommandTimer(clock)
     table = decode_stored_table((yield from timer.run(_read_table_command(0))), initial_shards)
@@ -121,7 +123,7 @@ def reshard_concurrently(
             yield Pause(drain_seconds + DRAIN_ROUND_TRIPS * timer.latency[0])
     # A stray row stays with its command only if its whole shard moves at once.
     has_strays = any(each.stray for each in readiness.values())
-    slots, failures, inherited = first_slots, 0, table.move
+    slots, failures, inherited, targets = first_slots, 0, table.move, set[int]()
     while True:
         if table.groups != groups:
             raise BadConfiguration(f"another process is resharding the object to {table.groups} shards, not {groups}")
@@ -136,6 +138,9 @@ def reshard_concurrently(
             if table.settled and table.groups == groups:
                 break
             continue  # an upgrade or another reshard has changed the table first
+        if table.move is None and move.target not in targets:
+            before_first_move_to(move.target)
+            targets.add(move.target)
         readiness |= yield from _prepare(range(len(readiness), len(table.joined)), timer.latency[0])
         for shard in sorted({move.source, move.target} - timer.latency.keys()):
             yield from timer.run(_read_table_command(shard))

@@ -344,7 +344,12 @@ class ShardedCluster:
         timeout: Duration = 600.0,
     ) -> None:
         """Resize every shard to 1, 3, 5, 7 or 9 voters without downtime. Raises the same errors as `Cluster.scale`."""
-        self._map_shards(lambda group: group.scale(nodes, timeout_s=timeout_s, on_progress=on_progress))
+        scaled: set[int] = set()
+        while groups := {number: group for number, group in self.groups.items() if number not in scaled}:
+            map_concurrently(
+                lambda group: group.scale(nodes, timeout_s=timeout_s, on_progress=on_progress), groups.values()
+            )
+            scaled |= groups.keys()  # a reshard may have added shards of the old size meanwhile
 
     @normalize_arguments
     def reshard(

@@ -19,7 +19,7 @@ from rayraft.machine.calls import encode_call
 from rayraft.machine.code.modules import restoring_overlay
 from rayraft.ray.cluster import Cluster
 from rayraft.ray.founding import describe_class, open_initial_class
-from rayraft.ray.names import list_groups, object_name_of, shard_numbers_in
+from rayraft.ray.names import list_groups, object_name_of, shard_number_of, shard_numbers_in
 from rayraft.ray.operate.actors import create_nodes, map_concurrently, result_of
 from rayraft.ray.operate.archive import archive_of_shard, attach_archive, settings_of
 from rayraft.ray.operate.deadlines import deadline_expired, independent_deadline, seconds_left
@@ -27,8 +27,10 @@ from rayraft.ray.operate.environments import in_group_environment
 from rayraft.ray.operate.group import GroupActors, new_client
 from rayraft.ray.reports import received_reports
 from rayraft.ray.sharding.protocols import supports_manifest
+from rayraft.ray.sharding.removed import set_removed_shard_aside
+from rayraft.ray.sharding.sizes import GroupSize, grow_to_first_shard, match_first_shard
 from rayraft.ray.spec import NodeSpec
-from rayraft.ray.startup.launch import BLANK_STATES, abort_launches, finish_launch, launch
+from rayraft.ray.startup.launch import abort_launches, finish_launch, launch
 from rayraft.ray.startup.options import StartOptions
 from rayraft.ray.wire import MANIFEST_PROTOCOL, MOVE_PROTOCOL
 from rayraft.sharding.layout import ShardLayout
@@ -43,6 +45,7 @@ ABORT_TIMEOUT_SECONDS = 10.0  # for ending the move in progress after a timeout 
 MAX_START_ATTEMPTS = 5  # attempts to start new shards
 BOOTSTRAP_ABANDONED_AFTER_SECONDS = 30.0  # until then, another client may be bootstrapping a new shard
 FindShard: TypeAlias = Callable[[int], Cluster]  # looks up one of the object's shards by number
+HasJoined: TypeAlias = Callable[[int], bool]  # asks whether a shard is in the routing table now
 
 
 def reshard(shard: FindShard, initial_shards: int, groups: int, on_progress: ProgressCallback) -> None:
@@ -69,12 +72,19 @@ def reshard(shard: FindShard, initial_shards: int, groups: int, on_progress: Pro
         if isinstance(operation, Pause):
             return time.sleep(operation.seconds)
         if isinstance(operation, StartShards):
-            return _start_shards(shard, operation.groups, archive)
+            return _start_shards(shard, operation.groups, archive, has_joined)
         if isinstance(operation, SupportsManifest):
             return supports_manifest([*map(shard, operation.groups)])
         if isinstance(operation, Concurrently):
             return [wait() for wait in [send(command) for command in operation.commands]]
         return send(operation)()
+
+    def has_joined(number: int) -> bool:
+        return number < run_plan(read_shard_count(initial_shards), execute)
+
+    def grow(number: int) -> None:
+        if number:
+            grow_to_first_shard(shard(0), shard(number))
 
     def close_clients() -> None:
         while clients:
@@ -95,7 +105,12 @@ def reshard(shard: FindShard, initial_shards: int, groups: int, on_progress: Pro
             )
         try:
             plan = reshard_concurrently(
-                initial_shards, groups, time.monotonic, on_progress, drain_seconds=DRAIN_SECONDS
+                initial_shards,
+                groups,
+                time.monotonic,
+                on_progress,
+                drain_seconds=DRAIN_SECONDS,
+                before_first_move_to=grow,
             )
             run_plan(plan, execute)
         except (NoQuorum, CommandTimeout, KeyboardInterrupt):
@@ -127,33 +142,42 @@ def _archive_of_object(first: GroupActors) -> ArchiveSettings | None:
     )
 
 
-def _start_shards(shard: FindShard, numbers: Sequence[int], archive: ArchiveSettings | None) -> None:
-    """Start the shards that are not running, modeled on the first shard. Retry if a node fails meanwhile."""
+def _start_shards(
+    shard: FindShard, numbers: Sequence[int], archive: ArchiveSettings | None, has_joined: HasJoined
+) -> None:
+    """Bring up shards that are modeled on the first shard, and have its size. Retry if a node fails meanwhile.
+
+    A shard that is still running is resized and not restarted, because clients or another reshard may be using it.
+    """
     for attempt in range(1, MAX_START_ATTEMPTS + 1):
         try:
-            map_concurrently(partial(_stop_if_abandoned, shard), numbers)
+            map_concurrently(partial(_stop_if_abandoned, shard, has_joined), numbers)
             first, running = shard(0), list_groups()
             if missing := sorted({*numbers} - {*shard_numbers_in(running, object_name_of(first.name))}):
                 with restoring_overlay():  # otherwise a later upgrade from this process would ship the stored modules
-                    _start_shards_like_first_shard(first, missing, archive)
+                    _start_shards_like_first_shard(first, missing, archive, has_joined)
             _check_versions(map(shard, numbers), MANIFEST_PROTOCOL)  # a removed shard may still be running
             if archive is not None:
                 map_concurrently(partial(_attach_shard, shard, archive), numbers)
+            joining = [shard(number) for number in numbers if not has_joined(number)]
+            map_concurrently(lambda group: match_first_shard(shard(0), group), joining)
             return
         except NoQuorum:
             if attempt == MAX_START_ATTEMPTS or deadline_expired():
                 raise
 
 
-def _stop_if_abandoned(shard: FindShard, number: int) -> None:
-    """Stop a new shard whose nodes run although nobody bootstraps them, so that it is started again."""
+def _stop_if_abandoned(shard: FindShard, has_joined: HasJoined, number: int) -> None:
+    """Stop a shard that has neither keys nor a leader, so that it starts anew.
+
+    Either nobody bootstraps its nodes, or it has lost its quorum since it was removed.
+    """
     with contextlib.suppress(NoSuchGroup):
         group = shard(number)
         try:
             group.leader(seconds_left(BOOTSTRAP_ABANDONED_AFTER_SECONDS))
         except NoQuorum:
-            states = {report.state for report in received_reports(group.reports()).values()}
-            if deadline_expired() or states.isdisjoint(BLANK_STATES):
+            if deadline_expired() or has_joined(number):
                 raise
             group._terminate()
 
@@ -162,7 +186,9 @@ def _attach_shard(shard: FindShard, archive: ArchiveSettings, number: int) -> No
     attach_archive(shard(number), archive_of_shard(archive, number))
 
 
-def _start_shards_like_first_shard(first: GroupActors, numbers: Iterable[int], archive: ArchiveSettings | None) -> None:
+def _start_shards_like_first_shard(
+    first: GroupActors, numbers: Iterable[int], archive: ArchiveSettings | None, has_joined: HasJoined
+) -> None:
     """Start shards with the object's initial class. The plan then seeds them with the current one."""
     layout = ShardLayout.of_first_shard(first.name)
     report, status = first.leader_report(seconds_left())
@@ -170,12 +196,17 @@ def _start_shards_like_first_shard(first: GroupActors, numbers: Iterable[int], a
     if not isinstance(spec, NodeSpec):
         raise NoQuorum(f"the leader of {first.name!r} is not responding")
     cls, *_ = open_initial_class(spec.machine)
-    nodes, witnesses = len(status.configuration.voters), len(status.configuration.witnesses)
-    whole = StartOptions(spec, cls, describe_class(cls), nodes, witnesses, archive=archive, upgrade=True)
+    size = GroupSize.of(status.configuration).for_bootstrap()
+    whole = StartOptions(spec, cls, describe_class(cls), size.voters, size.witnesses, archive=archive, upgrade=True)
     whole = whole.with_template(group=layout.name, data_dir=layout.base(spec.data_dir))
-    if report.identity is not None:  # after a restore, the first shard's fencing tokens may be ahead of the clock
-        whole = replace(whole, cluster_id=successor_cluster_id([report.identity.cluster_id], 0))
-    parts = [whole.for_shard(number) for number in numbers]
+
+    def start_anew(part: StartOptions) -> StartOptions:
+        earlier = set_removed_shard_aside(part, partial(has_joined, shard_number_of(part.name)))
+        if report.identity is not None:  # after a restore, the first shard's fencing tokens may be ahead of the clock
+            earlier.add(report.identity.cluster_id)
+        return replace(part, cluster_id=successor_cluster_id(earlier, 0)) if earlier else part
+
+    parts = map_concurrently(start_anew, map(whole.for_shard, numbers))
     launches = launch(parts, create=partial(in_group_environment, first, create_nodes))
     if not launches:
         raise NoQuorum(f"another client is starting {parts[0].name!r}. Reshard again")

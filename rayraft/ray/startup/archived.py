@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import secrets
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from functools import partial
 
@@ -144,17 +144,22 @@ def watch_writer(name: str, chain: Chain) -> Iterator[tuple[RecordHeader, float]
     )
 
 
-def _set_aside(options: StartOptions, stale: list[Disk], disks: DiskSurvey) -> DiskSurvey:
+def set_disks_aside(disks: Iterable[Disk]) -> list[str]:
+    """Move disks to where no survey finds them, and describe their new locations."""
     moved = set()
-    for disk in stale:
+    for disk in disks:
         disk_id = disk.identity.disk_id if disk.identity else ""
         for directory in (*disk.also, disk.directory):
             if path := set_disk_aside_remotely(disk.place, directory, disk_id, seconds_left()):
                 moved.add(f"{path} on {disk.place}")
-    if moved:
+    return sorted(moved)
+
+
+def _set_aside(options: StartOptions, stale: list[Disk], disks: DiskSurvey) -> DiskSurvey:
+    if moved := set_disks_aside(stale):
         log.warning(
             f"{options.name!r} continues from its archive, so its superseded data was moved to "
-            f"{', '.join(sorted(moved))}. It may contain acknowledged commands that the archive lacks, so inspect it "
+            f"{', '.join(moved)}. It may contain acknowledged commands that the archive lacks, so inspect it "
             "before you delete it"
         )
     return survey_disks(options) if stale else disks

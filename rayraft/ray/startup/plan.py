@@ -9,6 +9,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 import ray
+from msgspec import structs
 
 from rayraft.archive.start_decision import StartAction
 from rayraft.errors import (
@@ -36,7 +37,7 @@ from rayraft.ray.spec import NodeSpec
 from rayraft.ray.startup.earlier_data import describe_earlier_data
 from rayraft.ray.startup.options import StartOptions
 from rayraft.ray.startup.start_warnings import warn_about_machines
-from rayraft.ray.survey import Disk, DiskKind, DiskSurvey, alive_machines
+from rayraft.ray.survey import Disk, DiskKind, DiskSurvey, NodeDirectory, alive_machines
 from rayraft.ray.survey_tasks import survey
 from rayraft.sharding.startup import not_sharded_error
 from rayraft.storage.identity import Identity, cluster_creation_time, new_cluster_id
@@ -87,7 +88,7 @@ def survey_disks(options: StartOptions) -> DiskSurvey:
     for _ in poll(DISK_RELEASE_TIMEOUT_SECONDS, pause=0.5):
         machines = alive_machines(rules.label)
         inside = eligible_machines(machines, rules)
-        disk_survey = survey(options.data_dir, inside, seconds_left(), group=name)
+        disk_survey = without_predecessors(name, survey(options.data_dir, inside, seconds_left(), group=name))
         if (outside := [machine for machine in machines if machine not in inside]) and not _all_disks_located(
             options, disk_survey
         ):
@@ -99,6 +100,7 @@ def survey_disks(options: StartOptions) -> DiskSurvey:
                 group=name,
             )
             _warn_about_unsurveyed(name, outside, disk_survey)
+            disk_survey = without_predecessors(name, disk_survey)
         own = [
             disk for disk in disk_survey.disks_of_kind(DiskKind.MEMBER) if disk.identity and disk.identity.group == name
         ]
@@ -111,6 +113,37 @@ def survey_disks(options: StartOptions) -> DiskSurvey:
         f'with ray.init(address="{address}") and rayraft.connect({name!r}), or stop it '
         f"with `rayraft shutdown {name} --address {address}` and start it again"
     )
+
+
+def without_predecessors(group: str, disk_survey: DiskSurvey) -> DiskSurvey:
+    """Omit the disks of a shard that was removed and then added again while their machines were down.
+
+    The newest group is the current one, which `start` verifies against the manifest. Disks of different objects, and
+    those from before a recovery, stay in the survey to be reported.
+    """
+    found = [disk.identity for disk in disk_survey.disks_of_kind(DiskKind.MEMBER) if disk.identity is not None]
+    if not is_shard(group) or not shard_number_of(group) or not found:
+        return disk_survey
+    newest = max(found, key=lambda identity: cluster_creation_time(identity.cluster_id))
+
+    def is_current(directory: NodeDirectory) -> bool:
+        identity = directory.identity
+        return (
+            identity is None
+            or (identity.group, identity.object_id) != (group, newest.object_id)
+            or identity.cluster_id == newest.recovered_from
+            or cluster_creation_time(identity.cluster_id) >= cluster_creation_time(newest.cluster_id)
+        )
+
+    answers = {
+        place: structs.replace(
+            answer,
+            directories=[*filter(is_current, answer.directories)],
+            siblings=[*filter(is_current, answer.siblings)],
+        )
+        for place, answer in disk_survey.results_by_machine.items()
+    }
+    return DiskSurvey(answers, disk_survey.machines, disk_survey.machines_without_rayraft)
 
 
 def _warn_about_unsurveyed(name: str, machines: Iterable[Machine], disk_survey: DiskSurvey) -> None:

@@ -1,41 +1,60 @@
-"""Helpers for tests of sharded objects: a class, the options of `start`, and backup sets."""
+"""Helpers for tests of sharded objects: the options of `start`, clients, and backup sets."""
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 import rayraft
+from rayraft.client.config import ClientConfig
+from rayraft.machine.routes import HASH_SLOT_COUNT, slot_for_key
 from rayraft.raft.types import SnapshotMeta
-from rayraft.ray.names import list_groups, shard_numbers_in
+from rayraft.ray.names import list_groups, object_name_of
 from rayraft.ray.sharding.cluster import ShardedCluster
 from rayraft.storage.backup import BackupHeader, BackupWriter
 from rayraft.storage.snapshots import FileSnapshotStore
+from tests.support import HANG_TIMEOUT
 
-
-class Bank:
-    def __init__(self, gift: int = 0) -> None:
-        self.gift = gift
-        self.money: dict[str, int] = {}
-
-    @rayraft.command(key="who")
-    def deposit(self, who: str, amount: int) -> int:
-        self.money[who] = self.money.get(who, self.gift) + amount
-        return self.money[who]
-
-    @rayraft.query(merge=sum)
-    def total(self) -> int:
-        return sum(self.money.values())
+DATA = {f"key-{number:02}": number for number in range(40)}
+MOVED = next(key for key in DATA if slot_for_key(key) >= HASH_SLOT_COUNT // 2)  # to the second of two shards
 
 
 @pytest.fixture
 def options(ray_cluster: None, tmp_path: Path) -> Iterator[dict[str, Any]]:
-    yield {"name": "spread", "nodes": 1, "data_dir": tmp_path / "data", "supervise": False}
-    if shard_numbers_in(list_groups(), "spread"):
+    yield {"name": "spread", "nodes": 1, "data_dir": tmp_path / "data", "supervise": False, "timeout_s": HANG_TIMEOUT}
+    if "spread" in map(object_name_of, list_groups()):
         ShardedCluster("spread").shutdown()
+
+
+def connect_alone(name: str) -> Any:
+    """Return a handle that shares no client, so that it must notice a reshard by itself."""
+    return rayraft.connect(name, config=ClientConfig(max_open_calls=999), timeout_s=HANG_TIMEOUT)
+
+
+@contextmanager
+def writing(kv: Any, expected: dict[str, int]) -> Iterator[None]:
+    """Keep incrementing the keys in ``expected``. A write that is lost or repeated fails the next comparison."""
+    stopped = threading.Event()
+
+    def increment() -> None:
+        while not stopped.wait(0.05):  # leaves the processors to the reshard
+            results = [kv.compare_and_swap.remote(key, value, value + 1) for key, value in expected.items()]
+            assert all(rayraft.get(results))
+            expected.update({key: value + 1 for key, value in expected.items()})
+
+    with ThreadPoolExecutor(1) as pool:
+        writer = pool.submit(increment)
+        try:
+            yield
+        finally:
+            stopped.set()
+        writer.result()
 
 
 def write(path: Path, group: str) -> Path:
