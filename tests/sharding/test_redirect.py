@@ -19,7 +19,9 @@ from rayraft.machine.requests import SHARDED_ONLINE_REPLY, Consistency
 from rayraft.machine.routes import slot_for_key
 from rayraft.sharding.handle import ShardedHandle
 from rayraft.sharding.redirect import redirect_when_sharded
+from tests.seeded import run_each
 from tests.sharding.support import CONFIG, Spread, side_by_side, spread
+from tests.soak import Seeds
 from tests.support import until
 
 pytestmark = pytest.mark.long
@@ -52,8 +54,11 @@ def stop(group: Any) -> None:
     group._on_request = group._on_query = lambda node, data, done: done(ConnectionError("the shard has stopped"))
 
 
-@pytest.mark.parametrize("seed", range(3))
-def test_calls_in_flight_apply_once_and_in_order(seed: int) -> None:
+def test_calls_in_flight_apply_once_and_in_order(seeds: Seeds) -> None:
+    run_each(write_while_resharding, seeds(3, soak=40))
+
+
+def write_while_resharding(seed: int) -> None:
     with spread(seed, 1) as diary:
         resharded = threading.Event()
 

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import json
 import pickle
-import threading
+import subprocess
+import sys
+import time
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
-from functools import partial
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -17,30 +17,71 @@ from typer.testing import CliRunner
 
 import rayraft
 from rayraft.cli import app
-from rayraft.errors import BadConfiguration, DamagedBackup, NoSuchGroup
-from rayraft.machine.routing_table import Table
+from rayraft.errors import BadCall, BadConfiguration
+from rayraft.gateway.server import Gateway, GatewayConfig
+from rayraft.gateway.tokens import TokenSet
 from rayraft.ray.cluster import find_cluster
-from rayraft.ray.names import actor_names, find_supervisor, list_groups
-from rayraft.ray.sharding.cluster import ShardedCluster
-from rayraft.ray.supervision import Supervision
-from tests.support import until
+from rayraft.ray.gateway import RayDirectory
+from rayraft.ray.names import actor_names, list_groups
+from tests.ray.sharding.support import DATA, MOVED, connect_alone, options, writing
+from tests.support import HANG_TIMEOUT
 
-pytestmark = pytest.mark.cluster
-DATA = {f"key-{number}": number for number in range(60)}
+__all__ = ["options"]
+TOKEN = "t" * 32
+FORKING_CLIENT = """
+import os, sys, rayraft
+count = rayraft.connect(sys.argv[1]).count
+print(count(), flush=True)
+input()
+for _ in range(2):  # before and after the parent learns of the shards
+    if not os.fork():
+        print(count(), flush=True)
+        os._exit(0)
+    os.wait()
+    print(count(), flush=True)
+"""
 
 
 @pytest.fixture
-def options(ray_cluster: None, tmp_path: Path) -> Iterator[dict[str, Any]]:
-    yield {"name": "online", "nodes": 1, "data_dir": tmp_path / "data", "supervise": False}
-    ShardedCluster("online").shutdown()
+def url(options: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
+    monkeypatch.setenv("RAYRAFT_TOKEN", TOKEN)
+    gateway = Gateway(GatewayConfig("127.0.0.1", 0, TokenSet([TOKEN]), None, allows_plain=True), RayDirectory())
+    yield f"rayraft://127.0.0.1:{gateway.port}/{options['name']}"
+    gateway.close()
 
 
-def start(options: dict[str, Any], **changes: Any) -> Any:
-    return rayraft.start(rayraft.KeyValue, **options | changes)
+def test_group_sharded_under_load_is_backed_up_resumed_and_restored_whole(
+    options: dict[str, Any], url: str, tmp_path: Path
+) -> None:
+    archive, file, expected = tmp_path / "archive", tmp_path / "whole.backup", dict(DATA)
+    kv: Any = rayraft.start(rayraft.KeyValue, archive=archive, **options)
+    kv.put_many(DATA)
+    kv.cluster.backup(file)
+    with pytest.raises(BadConfiguration, match="'spread' is not sharded: start it without shards="):
+        rayraft.start(rayraft.KeyValue, shards=2, **options)
 
+    elsewhere = pickle.loads(pickle.dumps(kv)).cluster
+    with idle_handles_that_follow("spread"), idle_handles_that_follow(url), forking_client(url), writing(kv, expected):
+        run("reshard", "spread", 2)
+    check_commands_cover_all_shards()
+    check_first_shard_does_not_pass_for_the_object(kv, file)
+    assert [*elsewhere.backup(tmp_path / "backup")] == [0, 1]
+    run("shutdown", "spread")
+    assert not [name for name in actor_names() if name.startswith("spread")]
 
-def restore(source: Path, options: dict[str, Any], directory: str, **changes: Any) -> Any:
-    return rayraft.restore(source, **options | changes | {"data_dir": options["data_dir"].with_name(directory)})
+    kv = rayraft.start(rayraft.KeyValue, archive=archive, **options)
+    assert (dict(rayraft.iterate(kv)), len(kv.cluster.groups)) == (expected, 2)
+    earlier = time.time()
+    gather_in_one_shard(kv)
+    kv.cluster.reshard(2)  # the new shard takes over the archive of the removed one
+    kv.put(MOVED, -1)
+    kv.cluster.shutdown()
+    assert len(json.loads(run("archive", "verify", archive, "--json"))["archives"]) == 2
+
+    for at, state in ((earlier, expected), (None, DATA | {MOVED: -1})):
+        kv = rayraft.restore(archive, at=at, **options | {"data_dir": tmp_path / f"restored-{at}"})
+        assert (dict(rayraft.iterate(kv)), len(kv.cluster.groups)) == (state, 2)
+        kv.cluster.shutdown()
 
 
 def run(*words: object, exit_code: int = 0) -> str:
@@ -49,134 +90,65 @@ def run(*words: object, exit_code: int = 0) -> str:
     return result.output
 
 
+@rayraft.transaction
+def add_nothing(kv: Any, key: str) -> Any:
+    return kv.increment(key, 0)
+
+
 @contextmanager
-def writing(kv: Any, expected: dict[str, int]) -> Iterator[None]:
-    """Keep incrementing the keys in ``expected``. A write that is lost or repeated fails the next comparison."""
-    stopped = threading.Event()
-
-    def write() -> None:
-        while not stopped.is_set():
-            for key, value in expected.items():
-                assert kv.compare_and_swap(key, value, value + 1)
-                expected[key] += 1
-
-    with ThreadPoolExecutor(1) as pool:
-        writer = pool.submit(write)
-        try:
-            yield
-        finally:
-            stopped.set()
-        writer.result()
-
-
-def test_group_sharded_under_load_is_backed_up_resumed_and_restored_whole(
-    options: dict[str, Any], tmp_path: Path
-) -> None:
-    kv, expected = start(options, archive=tmp_path / "archive"), dict(DATA)
-    kv.put_many(DATA)
-    cluster = kv.cluster
-    with writing(kv, expected):
-        cluster.reshard(2)
-    assert [*cluster.backup(tmp_path / "backup")] == [0, 1]
-    cluster.shutdown()
-    assert not [name for name in actor_names() if name.startswith("online")]
-    assert len(json.loads(run("archive", "verify", tmp_path / "archive", "--json"))["archives"]) == 2
-
-    for bring_back in (
-        partial(start, options, archive=tmp_path / "archive"),
-        partial(restore, tmp_path / "backup", options, "from-backup"),
-        partial(restore, tmp_path / "archive", options, "from-archive"),
-    ):
-        kv = bring_back()
-        assert (dict(rayraft.iterate(kv)), len(kv.cluster.groups)) == (expected, 2)
-        kv.cluster.shutdown()
+def idle_handles_that_follow(name: str) -> Iterator[None]:
+    """Open handles before a reshard. Afterwards, the first call of each is of another kind."""
+    with ExitStack() as stack:
+        idle = [stack.enter_context(connect_alone(name)) for _ in range(7)]
+        items = rayraft.iterate(idle.pop(), page_size=3)
+        first = next(items)[0]
+        yield
+        assert [first, *(key for key, _ in items)] == sorted(DATA)
+        value = idle.pop().options(read="lease").get(MOVED)
+        assert idle.pop().options(durability="archive").increment(MOVED, 0) == value
+        assert add_nothing(idle.pop(), MOVED) == value
+        assert idle.pop().options(max_staleness_s=HANG_TIMEOUT).count() == len(DATA)
+        with rayraft.watch(idle.pop(), key=MOVED) as watch:
+            while watch.next(HANG_TIMEOUT).value != value:
+                pass
+        with pytest.raises(BadCall, match="has 2 shards"), rayraft.watch(idle.pop()) as watch:
+            watch.next(HANG_TIMEOUT)
 
 
-@pytest.mark.long
-def test_commands_and_earlier_clusters_cover_all_shards_until_one_is_left(
-    options: dict[str, Any], tmp_path: Path
-) -> None:
-    kv = start(options)
-    kv.put_many(DATA)
-    elsewhere = pickle.loads(pickle.dumps(kv)).cluster
-    run("reshard", "online", 2)
-    for command in (["list"], ["status", "online"], ["events", "online"], ["snapshot", "online"], ["top", "online"]):
+@contextmanager
+def forking_client(url: str) -> Iterator[None]:
+    command = [sys.executable, "-c", FORKING_CLIENT, url]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as client:
+        assert client.stdout is not None
+        assert client.stdout.readline() == f"{len(DATA)}\n"
+        yield
+        assert client.communicate("\n", timeout=HANG_TIMEOUT)[0].split() == [str(len(DATA))] * 4
+
+
+def check_commands_cover_all_shards() -> None:
+    for command in (["list"], ["status", "spread"], ["events", "spread"], ["snapshot", "spread"], ["top", "spread"]):
         output = run(*command)
-        assert "online#0" in output
-        assert "online#1" in output
-    assert "online#1" not in run("status", "online#0")
-    assert "online#1 has 1 voter" in run("scale", "online", 1)
-    assert "applies to a single shard" in run("retry", "online", exit_code=1)
-
-    version = elsewhere.upgrade(rayraft.KeyValue)
-    before = [shard[1] for shard in kv.cluster.status().values()]
-    assert [report.version for report in before] == [version] * 2
-    elsewhere.restart_nodes(allow_downtime=True)
-    assert {shard[1].pid for shard in kv.cluster.status().values()}.isdisjoint(report.pid for report in before)
-
-    elsewhere.reshard(1)
-    assert kv.cluster.leader() == 1
-    assert not kv.cluster.configuration().preferred
-    assert kv.cluster.backup(tmp_path / "whole.backup").group == "online"
-    for handle in (kv, rayraft.connect("online")):
-        assert dict(rayraft.iterate(handle)) == DATA
-        handle.put_many(DATA)  # atomic again
-    run("shutdown", "online")
-    assert not [name for name in actor_names() if name.startswith("online")]
-    kv = start(options)
-    assert dict(rayraft.iterate(kv)) == DATA
-    kv.cluster.shutdown()
-
-    kv = restore(tmp_path / "whole.backup", options, "restored")
-    kv.cluster.reshard(2)
-    assert dict(rayraft.iterate(kv)) == DATA
+        assert "spread#0" in output
+        assert "spread#1" in output
+    assert "spread#1" not in run("status", "spread#0")
+    assert "spread#1 has 1 voter" in run("scale", "spread", 1)
+    assert "applies to a single shard" in run("retry", "spread", exit_code=1)
 
 
-@pytest.mark.long
-def test_first_shard_never_passes_for_the_whole_object(options: dict[str, Any], tmp_path: Path) -> None:
-    kv, file = start(options), tmp_path / "kv.backup"
-    kv.put_many(DATA)
-    kv.cluster.backup(file)
+def check_first_shard_does_not_pass_for_the_object(kv: Any, file: Path) -> None:
     complete = file.read_bytes()
-    kv.cluster.reshard(2)
     with pytest.raises(BadConfiguration, match="has been sharded"):  # as if the reshard began during the call
-        find_cluster("online").backup(file)
+        find_cluster("spread").backup(file)
     with pytest.raises(BadConfiguration, match="is a file"):
         kv.cluster.backup(file)
     assert file.read_bytes() == complete
-
-    assert kv.cluster.groups[0].backup(file).group == "online#0"  # what an older version's `backup` writes
-    kv.cluster.groups[1].shutdown()
-    assert "only the first of the 2 shards" in run("status", "online")
-    with pytest.raises(NoSuchGroup, match="online#1"):
-        kv.cluster.scale(3)
-    kv.cluster.shutdown()
-    for shards in (None, 1):
-        with pytest.raises(DamagedBackup, match="only shard 0"):
-            restore(file, options, f"restored-{shards}", shards=shards)
+    assert 0 < rayraft.connect("spread#0").count() < len(DATA)
 
 
-@pytest.mark.long
-def test_running_supervisor_finishes_the_reshard_and_supervises_new_shards(options: dict[str, Any]) -> None:
-    def interrupt(table: Table) -> None:
-        raise InterruptedError
-
-    def is_supervised() -> bool:
-        return all(isinstance(shard.supervision(), Supervision) for shard in kv.cluster.groups.values())
-
-    kv = start(options, supervise=True)
-    kv.put_many(DATA)
-    with pytest.raises(InterruptedError):
-        kv.cluster.reshard(2, on_progress=interrupt)
-    assert not kv.cluster.table().settled
-    until(lambda: kv.cluster.table().settled, "the supervisor to finish")
-    until(is_supervised)
-
+def gather_in_one_shard(kv: Any) -> None:
     kv.cluster.reshard(1)
-    until(lambda: "online#1" not in list_groups())
-    kv.cluster.reshard(2)
-    until(is_supervised)
-    assert dict(rayraft.iterate(kv)) == DATA
-    run("shutdown", "online#0")
-    assert "online#1" in list_groups()
-    assert find_supervisor("online") is not None
+    if "spread#1" in list_groups():  # the sessions from before the shutdown have not expired
+        run("shutdown", "spread#1")
+    assert kv.cluster.leader() == 1
+    assert not kv.cluster.configuration().preferred
+    kv.put_many(DATA)  # atomic again

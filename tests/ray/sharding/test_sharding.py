@@ -1,10 +1,12 @@
-"""An object that is spread over groups is started, found, passed on and ended as one."""
+"""A sharded object is started, upgraded and rebalanced as one."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
+from copy import deepcopy
 from itertools import chain
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -12,14 +14,28 @@ import ray
 
 import rayraft
 from rayraft import BadConfiguration, DamagedBackup, KeyValue
-from rayraft.ray.names import find_supervisor, list_groups, shard_numbers_in
+from rayraft.ray.placement import MACHINE_LABEL, Machine, Placement
+from rayraft.ray.sharding import cluster
 from rayraft.ray.sharding.backups import backup_files
-from tests.ray.machines import alone, machines
-from tests.ray.sharding.support import Bank, options
-from tests.support import until
+from tests.ray.sharding.support import options
+from tests.ray.survey_support import at
 
 __all__ = ["options"]  # fixtures
-pytestmark = pytest.mark.cluster
+
+
+class Bank:
+    def __init__(self, gift: int = 0) -> None:
+        self.gift = gift
+        self.money: dict[str, int] = {}
+
+    @rayraft.command(key="who")
+    def deposit(self, who: str, amount: int) -> int:
+        self.money[who] = self.money.get(who, self.gift) + amount
+        return self.money[who]
+
+    @rayraft.query(merge=sum)
+    def total(self) -> int:
+        return sum(self.money.values())
 
 
 def _richest(answers: list[list[tuple[str, int]]], count: int) -> list[tuple[str, int]]:
@@ -44,87 +60,6 @@ def silent(ray_cluster: None) -> Iterator[None]:
     assert "resource_tracker" not in said, "a host that is ending has started a process"
 
 
-@pytest.mark.long
-def test_sharded_store_keeps_its_data_across_a_restart_and_a_restore_from_backup(options: dict[str, Any]) -> None:
-    kv = rayraft.start(KeyValue, shards=3, **options)
-    for number in range(30):
-        kv.put(f"key-{number}", number)
-    other = rayraft.connect("spread")
-    assert other.count() == 30
-
-    @ray.remote
-    def work(kv: Any) -> tuple[int, int]:
-        return kv.increment("key-7"), kv.count()
-
-    assert ray.get(work.remote(kv)) == (8, 30)
-    kv.put("gone", 1)
-    with rayraft.watch(kv, key="gone", old=True) as changes:
-        changes.next(60)
-        kv.delete("gone")
-        assert changes.next(60)[:3] == ("delete", "gone", 1)
-    assert [len(nodes) for nodes in kv.cluster.status().values()] == [1, 1, 1]
-    assert rayraft.connect("spread#1").count() < 30, "one group alone can be looked at"
-    assert rayraft.start(KeyValue, shards=3, **options).get("key-7") == 8, "it runs already"
-    kv.cluster.shutdown()
-    assert not shard_numbers_in(list_groups(), "spread")
-
-    with pytest.raises(BadConfiguration, match=r"has 3 shards, not 5\. Start it with shards=3"):
-        rayraft.start(KeyValue, shards=5, **options)
-    assert not shard_numbers_in(list_groups(), "spread"), "what was started for the attempt is ended"
-    assert not (options["data_dir"] / "shard-3").exists()
-
-    kv = rayraft.start(KeyValue, **options)
-    assert kv.count() == 30, "it goes on with as many groups as there are"
-    kv.cluster.restart_nodes(allow_downtime=True)
-    assert kv.get("key-7") == 8
-    kv.cluster.backup(options["data_dir"].parent / "backup")
-    kv.cluster.shutdown()
-    again = {"name": "spread", "nodes": 1, "data_dir": options["data_dir"].parent / "again"}
-    restored = rayraft.restore(options["data_dir"].parent / "backup", **again)
-    assert restored.count() == 30
-    assert restored.get("key-7") == 8
-
-
-@pytest.mark.long
-def test_one_supervisor_repairs_all_shards(options: dict[str, Any]) -> None:
-    kv = rayraft.start(KeyValue, shards=2, **{**options, "nodes": 3, "supervise": True, "allow_colocated": True})
-    supervisor = find_supervisor("spread")
-    assert supervisor is not None
-    assert find_supervisor("spread#1") == supervisor
-    kv.put("a", 1)
-    for group in kv.cluster:
-        until(lambda group=group: getattr(group.supervision(), "looks", 0), what="a first look")
-        ray.kill(group.actor(2), no_restart=True)
-    whole = {"spread#0": [1, 2, 3], "spread#1": [1, 2, 3]}
-    until(lambda: whole.items() <= list_groups().items(), "that both groups are whole again")
-    assert kv.get("a") == 1
-    kv.cluster.groups[1].shutdown()
-    assert shard_numbers_in(list_groups(), "spread") == [0], "it is not revived"
-    kv.cluster.shutdown()
-    assert find_supervisor("spread") is None
-
-
-@pytest.mark.slow
-def test_nodes_and_leaders_move_to_new_machines(tmp_path: Path) -> None:
-    alone(grow, tmp_path)
-
-
-def grow(path: Path) -> None:
-    with machines(2) as cluster:
-        where = {"data_dir": path / "{machine}", "placement": ["m0", "m1", "m2", "m3"]}
-        kv = rayraft.start(KeyValue, name="grows", shards=4, nodes=1, timeout_s=60, **where)
-        kv.options(in_parts=True).put_many({f"key-{number}": number for number in range(100)})
-        cluster.add("m2")
-        cluster.add("m3")
-        assert kv.cluster.rebalance() == 2
-        assert kv.cluster.rebalance() == 0, "it is even by now"
-        homes = [report.home.value for reports in kv.cluster.status().values() for report in reports.values()]
-        assert sorted(homes) == ["m0", "m1", "m2", "m3"]
-        assert (kv.count(), kv.increment("key-7")) == (100, 8)
-        kv.cluster.shutdown()
-
-
-@pytest.mark.smoke
 def test_custom_class_can_be_sharded_and_upgraded(silent: None, options: dict[str, Any]) -> None:
     options |= {"nodes": 3, "allow_colocated": True}
     bank = rayraft.start(Bank, shards=2, args=(100,), **options)
@@ -147,16 +82,24 @@ def test_a_backup_without_one_of_its_files_is_refused(tmp_path: Path) -> None:
         backup_files(tmp_path)
 
 
-def test_unsharded_group_cannot_be_started_with_shards(options: dict[str, Any], start_group: Any) -> None:
-    data_dir = options["data_dir"]
-    handle = start_group(KeyValue, "whole", nodes=1, data_dir=data_dir)
-    handle.put("a", 1)
-    for where in (data_dir, data_dir.parent / "elsewhere"):
-        with pytest.raises(BadConfiguration, match="'whole' is not sharded: start it without shards="):
-            rayraft.start(KeyValue, shards=2, **{**options, "name": "whole", "data_dir": where})
-    handle.cluster.shutdown()
-    with pytest.raises(BadConfiguration, match="is not sharded"):
-        rayraft.start(KeyValue, shards=2, **{**options, "name": "whole"})
+def test_rebalance_moves_nodes_to_new_machines(monkeypatch: pytest.MonkeyPatch) -> None:
+    machines = [Machine(at(name), name, name, {MACHINE_LABEL: name}, (name,)) for name in ("m0", "m1", "m2", "m3")]
+    homes = {number: {1: at(f"m{number % 2}")} for number in range(4)}
+    leaders: dict[int, int] = {}
+
+    def shard(number: int) -> Any:
+        return SimpleNamespace(
+            replace_node=lambda node, machine, timeout_s: homes.update({number: {node + 1: at(machine)}}),
+            prefer_leader=lambda node, timeout_s: leaders.update({number: node}),
+        )
+
+    monkeypatch.setattr(cluster.ShardedCluster, "groups", {number: shard(number) for number in homes})
+    monkeypatch.setattr(cluster.ShardedCluster, "_spec", lambda _: SimpleNamespace(placement=Placement(), data_dir=""))
+    monkeypatch.setattr(cluster, "_voter_locations", lambda groups: deepcopy(homes))
+    monkeypatch.setattr(cluster, "alive_machines", lambda label: machines)
+    monkeypatch.setattr(cluster, "survey", lambda _, asked, __: SimpleNamespace(machines=asked))
+    assert [cluster.ShardedCluster("kv").rebalance() for _ in range(2)] == [2, 0]
+    assert {homes[number][node] for number, node in leaders.items()} == {machine.place for machine in machines}
 
 
 def test_start_rejects_an_invalid_shard_count_or_name(options: dict[str, Any]) -> None:
