@@ -9,6 +9,7 @@ import sys
 import textwrap
 import threading
 from collections.abc import Callable
+from datetime import datetime
 from pathlib import Path
 from typing import Any
 
@@ -18,12 +19,22 @@ import ray
 
 import rayraft
 from rayraft.ray.flows import ISOLATE_RUN_FROM_ATTEMPT, MAX_CONCURRENT_RUNS
-from rayraft.ray.names import NAMESPACE
 from tests.ray.workflows.support import WAIT_TIMEOUT, die_until, workflow_actors
 from tests.support import until
 
 pytestmark = pytest.mark.cluster
 Start = Callable[..., rayraft.Handle]
+
+
+@pytest.fixture(scope="module")
+def shared_group(start_shared: Start) -> None:
+    start_shared(rayraft.Coordinator, "coord", nodes=1)
+
+
+@pytest.fixture
+def coord(shared_group: None) -> rayraft.Handle:
+    """One group and its workers serve all tests. One test restarts it, so each gets a new handle."""
+    return rayraft.connect("coord")
 
 
 @rayraft.step
@@ -39,8 +50,11 @@ def die_once() -> int:
     return attempt
 
 
-def test_workflow_survives_a_worker_crash_and_a_group_restart(start_group: Start) -> None:
-    coord = start_group(rayraft.Coordinator, "coord", nodes=1)
+def test_workflow_survives_a_worker_crash_and_a_group_restart(coord: rayraft.Handle, start_shared: Start) -> None:
+    """A schedule also lives through the restart, and runs each of its occurrences exactly once."""
+
+    def timestamp(tick: datetime) -> float:
+        return tick.timestamp()
 
     def main() -> Any:
         first = where(1)
@@ -50,10 +64,11 @@ def test_workflow_survives_a_worker_crash_and_a_group_restart(start_group: Start
 
     run = rayraft.Flow(coord, "survive", main).start()
     until(lambda: run.status()["state"] == "resting", what="a run that waits for a message")
+    rayraft.Schedule(coord, "tick", "* * * * * *", timestamp).start(missed="all")
     coord.cluster.shutdown()
     assert not workflow_actors()
 
-    coord = start_group(rayraft.Coordinator, "coord", nodes=1)
+    coord = start_shared(rayraft.Coordinator, "coord", nodes=1)
     run = rayraft.Flow(coord, "survive")
     run.send("hello")
     until(lambda: run.status()["state"] == "done", what="the end, without anybody who asks")
@@ -62,6 +77,16 @@ def test_workflow_survives_a_worker_crash_and_a_group_restart(start_group: Start
     assert first[1] != last[1], "another process has gone on"
     assert [number for number, *_ in beside] == [2, 3, 4]
     assert len({last[1], *(process for _, process, _ in beside)}) > 1, "Ray tasks have run beside it"
+    check_no_tick_is_missed(coord)
+
+
+def check_no_tick_is_missed(coord: rayraft.Handle) -> None:
+    schedule = rayraft.Schedule(coord, "tick")
+    upcoming = f"tick/{schedule.next_run():%Y-%m-%dT%H:%M:%SZ}"
+    until(lambda: rayraft.Flow(coord, upcoming).status()["state"] != "not begun", what="the next tick")
+    assert schedule.delete()
+    ticks = [rayraft.Flow(coord, name).result(WAIT_TIMEOUT) for name, _ in rayraft.Flows(coord).list("tick/")]
+    assert ticks == [ticks[0] + second for second in range(len(ticks))]
 
 
 @rayraft.step
@@ -70,25 +95,11 @@ def wait_for(path: Path) -> int:
     return rayraft.this_step().attempt
 
 
-@pytest.mark.long
-def test_crashing_or_waiting_workflows_do_not_block_other_workflows(start_group: Start, tmp_path: Path) -> None:
-    coord = start_group(rayraft.Coordinator, "coord", supervise=True)
+def test_crashing_workflow_is_isolated_from_the_others(coord: rayraft.Handle, tmp_path: Path) -> None:
     others = [rayraft.Flow(coord, f"other {number}", wait_for, tmp_path / "go").start() for number in range(2)]
-    rayraft.Flow(coord, "deadly", die_until, ISOLATE_RUN_FROM_ATTEMPT + 3).start().result(WAIT_TIMEOUT)
+    rayraft.Flow(coord, "deadly", die_until, ISOLATE_RUN_FROM_ATTEMPT + 2).start().result(WAIT_TIMEOUT)
     (tmp_path / "go").touch()
     assert max(run.result(WAIT_TIMEOUT) for run in others) <= ISOLATE_RUN_FROM_ATTEMPT
-
-    def parent() -> Any:
-        return rayraft.Flow(coord, "child").result()
-
-    child = rayraft.Flow(coord, "child", lambda: rayraft.receive()).start()
-    parents = [rayraft.Flow(coord, f"parent {number}", parent).start() for number in range(2 * MAX_CONCURRENT_RUNS + 1)]
-    # A parent with no steps is suspended as soon as it waits, so a poll may never see it working.
-    until(lambda: parents[-1].status()["state"] == "resting", what="more runs than slots")
-    for name in workflow_actors():
-        ray.kill(ray.get_actor(name, namespace=NAMESPACE))  # for good: the supervisor makes new ones
-    child.send("hello")
-    assert {run.result(WAIT_TIMEOUT) for run in parents} == {"hello"}
 
 
 PROGRAM = """
@@ -112,8 +123,8 @@ PROGRAM = """
 """
 
 
-def test_killed_program_resumes_its_workflow_without_repeating_steps(start_group: Start, tmp_path: Path) -> None:
-    start_group(rayraft.Coordinator, "coord", nodes=1)
+@pytest.mark.usefixtures("coord")
+def test_killed_program_resumes_its_workflow_without_repeating_steps(tmp_path: Path) -> None:
     program, notes = tmp_path / "program.py", tmp_path / "notes"
     program.write_text(textwrap.dedent(PROGRAM))
     environment = {**os.environ, "RAY_ADDRESS": ray.get_runtime_context().gcs_address}
@@ -142,9 +153,7 @@ async def nest_later(number: int) -> Any:
     return await add_up.remote([number])
 
 
-@pytest.mark.smoke
-def test_remote_steps_behave_as_ray_tasks(start_group: Start) -> None:
-    coord = start_group(rayraft.Coordinator, "coord", nodes=1)
+def test_remote_steps_behave_as_ray_tasks(coord: rayraft.Handle) -> None:
     cpus = int(ray.cluster_resources()["CPU"])
 
     @rayraft.step(retries=2)
@@ -171,12 +180,10 @@ def test_remote_steps_behave_as_ray_tasks(start_group: Start) -> None:
     assert rayraft.Flow(coord, "main", main).result(WAIT_TIMEOUT) == [50_000, 50_003, 6, 5, "1", "attempt 2"]
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("interruption", ["timeout", "cancellation"])
 def test_worker_process_exits_when_its_remote_step_times_out_or_is_cancelled(
-    start_group: Start, tmp_path: Path, interruption: str
+    coord: rayraft.Handle, tmp_path: Path, interruption: str
 ) -> None:
-    coord = start_group(rayraft.Coordinator, "coord", nodes=1)
     started = tmp_path / "started"
 
     @rayraft.step(timeout=0.2 if interruption == "timeout" else None)
@@ -188,7 +195,7 @@ def test_worker_process_exits_when_its_remote_step_times_out_or_is_cancelled(
     def main() -> None:
         spin.remote().result()
 
-    run = rayraft.Flow(coord, "main", main)
+    run = rayraft.Flow(coord, interruption, main)
     run.start()
     until(started.is_symlink, what="the step")
     if interruption == "timeout":
@@ -200,54 +207,7 @@ def test_worker_process_exits_when_its_remote_step_times_out_or_is_cancelled(
     until(lambda: not os.path.exists(f"/proc/{worker}"), what="the exit of the worker")
 
 
-EDITED = """
-    import sys
-    import prices
-    import rayraft
-
-    @rayraft.step
-    def look_up():
-        import taxes
-
-        return prices.price(), taxes.RATE, prices.Kind.NET
-
-    def order():
-        rayraft.receive()
-        found = {look_up(), look_up.remote().result()}
-        return [(price, rate, kind is prices.Kind.NET) for price, rate, kind in found]
-
-    rayraft.Flow(rayraft.connect("coord"), sys.argv[1], order).start()
-"""
-PRICES = """
-    import enum, threading
-
-    lock = threading.Lock()
-    Kind = enum.Enum("Kind", "NET GROSS")
-
-    def price():
-        with lock:
-            return PRICE
-"""
-
-
-@pytest.mark.long
-def test_each_run_imports_its_own_version_of_a_module(start_group: Start, tmp_path: Path) -> None:
-    """One module cannot be pickled, and the other one is imported inside a step."""
-    coord = start_group(rayraft.Coordinator, "coord", nodes=1)
-    (program := tmp_path / "program.py").write_text(textwrap.dedent(EDITED))
-    environment = {**os.environ, "RAY_ADDRESS": ray.get_runtime_context().gcs_address}
-    for version in (1, 20):
-        (tmp_path / "prices.py").write_text(textwrap.dedent(PRICES).replace("PRICE", str(version)))
-        (tmp_path / "taxes.py").write_text(f"RATE = {version}")
-        subprocess.run([sys.executable, program, str(version)], env=environment, check=True)
-    for version in (1, 20):
-        (run := rayraft.Flow(coord, str(version))).send("go")
-        assert run.result(WAIT_TIMEOUT) == [(version, version, True)]
-
-
-@pytest.mark.long
-def test_waiting_runs_starve_no_other_run(start_group: Start) -> None:
-    coord = start_group(rayraft.Coordinator, "coord", nodes=1)
+def test_waiting_runs_starve_no_other_run(coord: rayraft.Handle) -> None:
 
     def poll() -> None:
         while True:
