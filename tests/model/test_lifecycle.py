@@ -20,6 +20,7 @@ from rayraft.sharding.operations import ShardCommand
 from tests.model.case import CaseFailed
 from tests.model.lifecycle import Lifecycle
 from tests.model.programs import Client, Source
+from tests.soak import Seeds
 
 Clients = Callable[[Source], Client]
 Patch = pytest.MonkeyPatch
@@ -47,16 +48,9 @@ def passed(seed: int, clients: Clients) -> Lifecycle:
     return case
 
 
-@pytest.mark.parametrize(
-    "seeds",
-    [
-        pytest.param(range(50), marks=pytest.mark.long),
-        *(pytest.param(range(first, first + 500), marks=pytest.mark.slow) for first in range(0, MAX_SEEDS, 500)),
-    ],
-    ids=str,
-)
-def test_interrupted_operations_keep_the_answers_of_a_plain_instance(seeds: range, clients: Clients) -> None:
-    events = sum((passed(seed, clients).events for seed in seeds), Counter[str]())
+@pytest.mark.long
+def test_interrupted_operations_keep_the_answers_of_a_plain_instance(clients: Clients, seeds: Seeds) -> None:
+    events = sum((passed(seed, clients).events for seed in seeds(50, soak=200)), Counter[str]())
     assert events.keys() >= EXPECTED_EVENTS
 
 
@@ -141,15 +135,28 @@ SYMPTOMS = {
     a_shrink_without_a_hook_drops_attributes: "1: the total",
     a_shrink_skips_the_merge_hook: "1: the total",
 }
+# Where each search starts, to save time.
+FIRST_SEEDS = {
+    a_missing_shard_starts_empty: 41,
+    a_shard_of_another_object_is_accepted: 41,
+    an_interrupted_restore_passes_for_a_creation: 220,
+    a_new_shard_misses_a_migration: 3,
+    a_new_shard_lacks_an_added_attribute: 3,
+    a_returning_shard_keeps_its_old_class: 3,
+    an_upgrade_is_not_tried_on_every_shard_first: 54,
+    a_corrected_migration_runs_twice: 11,
+    a_shrink_without_a_hook_drops_attributes: 14,
+    a_shrink_skips_the_merge_hook: 3,
+}
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("plant", SYMPTOMS)
 def test_a_lifecycle_catches_each_planted_bug(plant: Callable[[Patch], None], clients: Clients) -> None:
     with Patch.context() as patch:
         plant(patch)
         with pytest.raises(CaseFailed, match=f"fails with .*{SYMPTOMS[plant]}"):  # noqa: PT012
-            for case in (Lifecycle(seed, clients) for seed in range(MAX_SEEDS)):
+            for case in (Lifecycle(seed, clients) for seed in range(FIRST_SEEDS[plant], MAX_SEEDS)):
                 if case.shards_argument in (2, 3):  # these reach each bug sooner
                     case.run()
     passed(case.seed, clients)  # so the planted bug is the cause

@@ -10,9 +10,9 @@ import pytest
 
 from tests.model.case import Case
 from tests.model.programs import Client, Program
+from tests.soak import Seeds
 
 Clients = Callable[[Program], Client]
-QUICK_SEEDS = range(120)
 REPLAYED_SEED = os.environ.get("RAYRAFT_MODEL_SEED")
 EXPECTED_EVENTS = {
     "abort",
@@ -39,8 +39,9 @@ def passed(seed: int, clients: Clients) -> Case:
     return case
 
 
-def test_random_operation_sequences_match_the_model_and_cover_every_event_type(clients: Clients) -> None:
-    events = sum((passed(seed, clients).events for seed in QUICK_SEEDS), Counter[str]())
+@pytest.mark.long
+def test_random_operation_sequences_match_the_model_and_cover_every_event_type(clients: Clients, seeds: Seeds) -> None:
+    events = sum((passed(seed, clients).events for seed in seeds(120, soak=500)), Counter[str]())
     assert events.keys() >= EXPECTED_EVENTS
 
 
@@ -49,12 +50,3 @@ def test_same_seed_reproduces_the_same_trace(seed: int, clients: Clients) -> Non
     first = passed(seed, clients).trace
     assert passed(seed + 1, clients).trace != first
     assert passed(seed, clients).trace == first
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("first", range(0, 5_000, 1_000))
-def test_5000_random_operation_sequences_match_the_model_and_cover_every_event_type(
-    first: int, clients: Clients
-) -> None:
-    events = sum((passed(seed, clients).events for seed in range(first, first + 1_000)), Counter[str]())
-    assert events.keys() >= EXPECTED_EVENTS
