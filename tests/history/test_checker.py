@@ -13,13 +13,16 @@ from rayraft.lab.history import History, Limits, Verdict, check
 from rayraft.lab.history.models import KeyValueEntry, Register, Text
 from tests.history.anomalies import PAIRS
 from tests.history.support import OPEN, append, brute_force, histories, increment, read, write
+from tests.seeded import check_examples
+from tests.soak import Seeds
 
 
 @pytest.mark.long
-@settings(max_examples=300, deadline=None)
-@given(histories(5))
-def test_checker_agrees_with_brute_force_search(history: History) -> None:
-    assert (check(history, KeyValueEntry()).verdict is Verdict.LINEARIZABLE) == brute_force(history)
+def test_checker_agrees_with_brute_force_search(seeds: Seeds) -> None:
+    def compare(history: History) -> None:
+        assert (check(history, KeyValueEntry()).verdict is Verdict.LINEARIZABLE) == brute_force(history)
+
+    check_examples(compare, histories(5), seeds(300, soak=2_000))
 
 
 @pytest.mark.long

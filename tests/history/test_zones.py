@@ -6,7 +6,7 @@ import random
 from collections.abc import Callable
 
 import pytest
-from hypothesis import Phase, example, given, settings
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from rayraft.lab.history import History, Operation, Verdict, check, zones
@@ -14,6 +14,8 @@ from rayraft.lab.history.checker import Limits, _Search
 from rayraft.lab.history.models import Register
 from rayraft.lab.history.zones import _Cluster, _zones_are_consistent, check_zones
 from tests.history.support import OPEN, brute_force, cas, read, write
+from tests.seeded import check_examples
+from tests.soak import Seeds
 
 TIMES = st.integers(0, 12)
 
@@ -39,19 +41,13 @@ def by_search(operations: list[Operation]) -> bool:
     return _Search(operations, Register(), Limits()).run() is Verdict.LINEARIZABLE
 
 
-def agrees_with_the_search(examples: int = 400) -> None:
-    @settings(max_examples=examples, derandomize=True, deadline=None, database=None, phases=[Phase.generate])
-    @given(registers())
-    @example([write(1, 0, 1), write(2, 2, 3), read(1, 4, 5), read(2, 6, 7)])  # overlapping forward zones are rare
-    def check_one(operations: list[Operation]) -> None:
-        assert check_zones(operations, None) == by_search(operations)
-
-    check_one()
+def compare_with_the_search(operations: list[Operation]) -> None:
+    assert check_zones(operations, None) == by_search(operations)
 
 
 @pytest.mark.long
-def test_fast_register_check_agrees_with_the_full_linearizability_search() -> None:
-    agrees_with_the_search(1_000)
+def test_fast_register_check_agrees_with_the_full_linearizability_search(seeds: Seeds) -> None:
+    check_examples(compare_with_the_search, registers(), seeds(500, soak=3_000))
 
 
 @settings(max_examples=150, deadline=None)
@@ -128,19 +124,19 @@ def writes_without_an_answer_have_ended(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(zones, "_return_time", lambda one: one.invoked if one.returned is None else one.returned)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
-    "plant",
+    ("plant", "operations"),
     [
-        forward_zones_may_overlap,
-        backward_zones_may_lie_anywhere,
-        a_read_may_precede_its_write,
-        writes_without_an_answer_have_ended,
+        (forward_zones_may_overlap, [write(1, 0, 1), write(2, 2, 3), read(1, 4, 5), read(2, 6, 7)]),
+        (backward_zones_may_lie_anywhere, [write(1, 0, 1), write(2, 2, 3), read(1, 4, 5)]),
+        (a_read_may_precede_its_write, [read(1, 0, 1), write(1, 2, 3)]),
+        (writes_without_an_answer_have_ended, [write(1, 0, OPEN), read(None, 2, 3)]),
     ],
 )
 def test_each_bug_planted_in_the_fast_register_check_is_caught_by_the_full_search(
-    plant: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch
+    plant: Callable[[pytest.MonkeyPatch], None], operations: list[Operation], monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    compare_with_the_search(operations)
     plant(monkeypatch)
     with pytest.raises(AssertionError):
-        agrees_with_the_search(1_000)
+        compare_with_the_search(operations)

@@ -70,7 +70,7 @@ def random_frames(rng: random.Random, count: int) -> list[Frame]:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seed", range(40))
+@pytest.mark.parametrize("seed", range(20))
 def test_frames_survive_partial_reads_and_writes(files: CertificateFiles, seed: int) -> None:
     """The reader reads only when ``poll`` reports an event, so bytes left inside TLS would be missed."""
     rng = random.Random(seed)

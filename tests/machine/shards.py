@@ -9,7 +9,7 @@ from typing import Any
 
 from rayraft.errors import RayraftError
 from rayraft.machine.objects import ObjectMachine
-from rayraft.machine.routes import slot_for_key
+from rayraft.machine.routes import HASH_SLOT_COUNT, slot_for_key
 from rayraft.machine.routing_table import SLOT_IN_TRANSIT, Table
 from rayraft.machine.sharding.commands import ASSIGN_SHARD, ROUTING_TABLE
 from rayraft.sharding.manifest import SupportsManifest
@@ -56,8 +56,9 @@ class Shards:
     def restart(self) -> None:
         self.machines = [restored(self.cls, saved(machine)) for machine in self.machines]
 
-    def steps(self, count: int, first_slots: int = 2048) -> Iterator[ShardCommand]:
-        """Reshard, yielding each command just before it is sent."""
+    def steps(self, count: int, first_slots: int = 0) -> Iterator[ShardCommand]:
+        """Reshard, yielding each command just before it is sent. The first move defaults to an eighth of the slots."""
+        first_slots = first_slots or HASH_SLOT_COUNT // 8
         return self._drive(reshard_concurrently(self.initial_count, count, float, first_slots=first_slots))
 
     def reshard(

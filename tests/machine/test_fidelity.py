@@ -85,7 +85,7 @@ def test_frames_that_copy_on_write_stay_independent() -> None:
     assert head["a"][0] == column[0] == shallow["a"][0] == 1
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.parametrize("direction", [1, -1])
 def test_tensors_keep_storage_and_gradients(direction: int) -> None:
     torch, np = pytest.importorskip("torch"), pytest.importorskip("numpy")
@@ -272,7 +272,7 @@ def test_write_to_a_frame_or_series_does_not_reach_what_was_taken_from_it(dtype:
     assert repr(taken) == before or pd.__version__.startswith("2.")  # its views do share writes
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_optimizer_keeps_the_attributes_of_its_subclass() -> None:
     torch = pytest.importorskip("torch")
     optimizer = torch.optim.LBFGS(torch.nn.Linear(1, 1).parameters())

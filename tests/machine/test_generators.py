@@ -55,7 +55,7 @@ def test_query_draws_fresh_numbers_and_commands_keep_the_seeded_sequence(make: A
     assert not machine.guard.mutating_queries
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_query_draws_fresh_numbers_from_a_torch_generator() -> None:
     torch = pytest.importorskip("torch")
     machine, rng = ObjectMachine(Buffer), torch.Generator().manual_seed(1)

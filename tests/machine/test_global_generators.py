@@ -43,7 +43,7 @@ def snapshot_in_a_child(machine: NodeMachine) -> io.BytesIO:
         return io.BytesIO(file.read())
 
 
-@pytest.mark.parametrize("module", ["random", "numpy.random", pytest.param("torch", marks=pytest.mark.slow)])
+@pytest.mark.parametrize("module", ["random", "numpy.random", pytest.param("torch", marks=pytest.mark.long)])
 def test_seeded_generator_continues_after_each_snapshot(module: str) -> None:
     pytest.importorskip(module)
     machine = NodeMachine(Seeding, (module,))

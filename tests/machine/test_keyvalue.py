@@ -7,7 +7,7 @@ import io
 from typing import Any
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
@@ -15,6 +15,8 @@ from rayraft.machine.keyvalue import KeyValue
 from rayraft.machine.keyvalue_disk import DiskKeyValue
 from rayraft.machine.objects import ObjectMachine
 from tests.machine.support import QUICK, ask, for_both_stores, run, saved
+from tests.seeded import check_model
+from tests.soak import Seeds
 
 keys = st.text("ab\x00é\U0010ffff", max_size=4)
 values = st.integers(-3, 3) | st.none() | st.text("xy", max_size=2)
@@ -91,10 +93,12 @@ class DiskKeyValueModel(KeyValueModel):
     store_class = DiskKeyValue
 
 
-TestDiskKeyValueModel: Any = DiskKeyValueModel.TestCase
-TestDiskKeyValueModel.settings = settings(max_examples=15, stateful_step_count=20, deadline=None)
-TestKeyValueModel: Any = KeyValueModel.TestCase
-TestKeyValueModel.settings = settings(max_examples=30, stateful_step_count=20, deadline=None)
+def test_key_value_matches_a_dict(seeds: Seeds) -> None:
+    check_model(KeyValueModel, seeds(30, soak=200), steps=20)
+
+
+def test_disk_key_value_matches_a_dict(seeds: Seeds) -> None:
+    check_model(DiskKeyValueModel, seeds(15, soak=100), steps=20)
 
 
 @for_both_stores

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import threading
 from collections import Counter
 from collections.abc import Callable
@@ -35,6 +36,14 @@ def small_batches(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(APPLY_CONTEXT, "time", 5_000)
     monkeypatch.setattr(pages, "MAX_PAGE_ROWS", 4)
     monkeypatch.setattr(transfer, "DELETE_BATCH_ROWS", 5)
+
+
+@pytest.fixture
+def _few_slots(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A reshard takes the same steps with fewer hash slots, and each step costs much less."""
+    for name, module in list(sys.modules.items()):
+        if name.startswith(("rayraft.", "tests.machine.")) and "HASH_SLOT_COUNT" in vars(module):
+            monkeypatch.setattr(module, "HASH_SLOT_COUNT", 256)
 
 
 @rayraft.by_key("rows", "seen")
@@ -126,9 +135,8 @@ def staying_user(shards: Shards) -> str:
 
 @pytest.mark.long
 @for_both_mails
-@pytest.mark.parametrize(
-    "then", ["resume", *(pytest.param(then, marks=pytest.mark.long) for then in ("go back", "abort"))]
-)
+@pytest.mark.usefixtures("_few_slots")
+@pytest.mark.parametrize("then", ["resume", "go back", "abort"])
 def test_a_reshard_can_be_interrupted_at_every_step(cls: type, then: str) -> None:
     for steps in count(1):
         shards = filled(cls)
@@ -148,6 +156,7 @@ def test_a_reshard_can_be_interrupted_at_every_step(cls: type, then: str) -> Non
 
 @pytest.mark.long
 @for_both_mails
+@pytest.mark.usefixtures("_few_slots")
 def test_two_concurrent_reshards_to_the_same_size_lose_no_rows(cls: type) -> None:
     for lead in range(8):
         shards = filled(cls)
@@ -162,6 +171,7 @@ def test_two_concurrent_reshards_to_the_same_size_lose_no_rows(cls: type) -> Non
 
 @pytest.mark.long
 @for_both_mails
+@pytest.mark.usefixtures("_few_slots")
 def test_rows_written_during_a_reshard_end_up_in_the_shard_that_owns_their_key(cls: type) -> None:
     shards, written = filled(cls), []
 

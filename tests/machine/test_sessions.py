@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-from typing import Any
-
-from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from rayraft.machine.requests import RequestHeader, Status, reply
 from rayraft.machine.sessions import DEFAULT_TTL_MS, SessionTable
+from tests.seeded import check_model
+from tests.soak import Seeds
 
 EXPIRED = reply(Status.SESSION_EXPIRED)
 OUT_OF_ORDER = reply(Status.OUT_OF_ORDER)
@@ -293,5 +292,5 @@ class SessionTableModel(RuleBasedStateMachine):
             assert self.table.last_applied_request(session) == expected
 
 
-TestSessionTableModel: Any = SessionTableModel.TestCase
-TestSessionTableModel.settings = settings(max_examples=40, stateful_step_count=30, deadline=None)
+def test_session_table_matches_its_model(seeds: Seeds) -> None:
+    check_model(SessionTableModel, seeds(40, soak=400), steps=30)

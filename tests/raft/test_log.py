@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import pytest
-from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
@@ -11,6 +10,8 @@ from rayraft.raft.log import RaftLog
 from rayraft.raft.types import Entry, HardState, SnapshotMeta
 from rayraft.storage.memory import MemoryLogStore
 from tests.harness import EVERYTHING, entry, store_with
+from tests.seeded import check_model
+from tests.soak import Seeds
 
 
 def log_with(*terms: int) -> RaftLog:
@@ -310,5 +311,5 @@ class LogAgainstList(RuleBasedStateMachine):
             assert self.log.last_index_of_term(term, len(self.model)) == last
 
 
-TestLogAgainstList = LogAgainstList.TestCase
-TestLogAgainstList.settings = settings(max_examples=60, stateful_step_count=40, deadline=None)
+def test_log_matches_a_list(seeds: Seeds) -> None:
+    check_model(LogAgainstList, seeds(60, soak=400), steps=40)

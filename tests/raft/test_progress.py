@@ -7,13 +7,14 @@ from dataclasses import dataclass
 from typing import Any
 
 import pytest
-from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from rayraft.raft.progress import FollowerProgress, Inflights, ProgressState
 from rayraft.raft.types import AppendEntries, Heartbeat, Message, NodeId
 from tests.harness import Group
+from tests.seeded import check_model
+from tests.soak import Seeds
 
 
 def progress(state: ProgressState = ProgressState.REPLICATE, match: int = 5, window: int = 3) -> FollowerProgress:
@@ -411,7 +412,10 @@ class FollowerProgressModel(RuleBasedStateMachine):
             self.progress.inflights.add(index, size)
 
 
-TestWindowAgainstList = WindowAgainstList.TestCase
-TestFollowerProgressModel = FollowerProgressModel.TestCase
-TestWindowAgainstList.settings = settings(max_examples=50, stateful_step_count=40, deadline=None)
-TestFollowerProgressModel.settings = settings(max_examples=100, stateful_step_count=50, deadline=None)
+def test_window_matches_a_list(seeds: Seeds) -> None:
+    check_model(WindowAgainstList, seeds(50, soak=200), steps=40)
+
+
+@pytest.mark.long
+def test_follower_progress_matches_its_model(seeds: Seeds) -> None:
+    check_model(FollowerProgressModel, seeds(100, soak=300), steps=50)

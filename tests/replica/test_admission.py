@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import pytest
-from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
@@ -23,6 +20,8 @@ from rayraft.machine.requests import (
 )
 from rayraft.machine.sessions import SessionTable
 from rayraft.replica.admission import Admission
+from tests.seeded import check_model
+from tests.soak import Seeds
 
 BUSY = reply(Status.BUSY)
 NOT_LEADER = reply(Status.NOT_LEADER)
@@ -238,5 +237,5 @@ class AdmissionModel(RuleBasedStateMachine):
         self.leadership_is_lost_and_won_again(0)
 
 
-TestAdmissionModel: Any = AdmissionModel.TestCase
-TestAdmissionModel.settings = settings(max_examples=60, stateful_step_count=30, deadline=None)
+def test_admission_matches_its_model(seeds: Seeds) -> None:
+    check_model(AdmissionModel, seeds(60, soak=400), steps=30)

@@ -34,6 +34,8 @@ from tests.replica.support import (
     status_of,
     write,
 )
+from tests.seeded import run_each
+from tests.soak import Seeds
 
 
 def stale_read(replica: Replica, *args: Any) -> list[bytes]:
@@ -81,11 +83,9 @@ def test_disabled_digests_are_never_computed_and_snapshots_still_work() -> None:
     assert all(replica.status().snapshot > 0 for replica in group.replicas.values())
 
 
-@pytest.mark.parametrize(
-    "seed", [*range(300, 304), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(304, 316))]
-)
-def test_simulated_faults_cause_no_false_divergence(seed: int) -> None:
-    check_simulated(seed)
+@pytest.mark.long
+def test_simulated_faults_cause_no_false_divergence(seeds: Seeds) -> None:
+    run_each(check_simulated, seeds(8, soak=50))
 
 
 def check_simulated(seed: int) -> None:
@@ -351,10 +351,8 @@ def check_random_scenario(seed: int) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("first", range(0, 60, 10))
-def test_replicas_converge_after_random_corruption_crashes_and_partitions(first: int) -> None:
-    for seed in range(first, first + 10):
-        check_random_scenario(seed)
+def test_replicas_converge_after_random_corruption_crashes_and_partitions(seeds: Seeds) -> None:
+    run_each(check_random_scenario, seeds(30, soak=200))
 
 
 # --- restarts, snapshots ----------------------------------------------------------------------------------------------

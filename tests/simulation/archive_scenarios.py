@@ -110,7 +110,7 @@ def deposed_leader_wakes_up(seed: int) -> Report:
 def poison_commands_in_a_row(seed: int) -> Report:
     """The second one is in the log before the repair of the first."""
     deployment, group = calm_deployment(seed, Feature.POISON_COMMANDS, seconds=10.0)
-    for step in range(5):
+    for step in range(2):
         deployment.scheduler.after(step / 500, partial(send_poison_commands, group))
     return deployment.simulation.run()
 

@@ -55,6 +55,7 @@ def counts_of(reports: Iterable[Report]) -> Counter[str]:
     return sum((Counter(report.faults, operations=report.acknowledged + report.reads) for report in reports), Counter())
 
 
+@pytest.mark.long
 def test_runs_with_random_feature_mixes_keep_all_invariants(seeds: Seeds) -> None:
     assert run(seeds(12, soak=100), MIXED).pair_counts
 

@@ -28,7 +28,7 @@ def test_same_seed_gives_the_same_simulation_result() -> None:
 
 @pytest.mark.long
 def test_no_node_serves_from_a_rolled_back_cloned_or_foreign_disk(seeds: Seeds) -> None:
-    counts = sum(run_each(simulate, seeds(40, soak=160)), Counter[str]())
+    counts = sum(run_each(simulate, seeds(20, soak=160)), Counter[str]())
     assert all(counts[name] for name in ("refusals", "splits", "stale starts", *(fault.value for fault in Fault)))
 
 

@@ -10,6 +10,8 @@ import pytest
 
 from rayraft.storage import lease as lease_module
 from rayraft.storage.lease import DirectoryLease
+from tests.seeded import run_each
+from tests.soak import Seeds
 from tests.storage.lease_simulation import World
 
 # name -> the method, the code to replace in it, its replacement, and the invariant that then fails
@@ -46,8 +48,8 @@ def violation(seed: int) -> str:
 
 
 @pytest.mark.long
-def test_only_the_newest_lease_holder_acts_under_random_faults() -> None:
-    counts = sum((World(seed).run() for seed in range(60)), Counter[str]())
+def test_only_the_newest_lease_holder_acts_under_random_faults(seeds: Seeds) -> None:
+    counts = sum(run_each(lambda seed: World(seed).run(), seeds(60, soak=500)), Counter[str]())
     takeovers = {f"{old} to {new}" for old in ("server", "client") for new in ("server", "client")}
     assert counts.keys() >= {*takeovers, "pause", "cut off", "process crash", "host crash", "DirectoryInUse"}
     assert "LostDisk" not in counts

@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
@@ -18,6 +17,8 @@ from rayraft.raft.types import Entry, HardState, SnapshotMeta
 from rayraft.storage.memory import MemoryLogStore
 from rayraft.storage.protocol import LogStore
 from rayraft.storage.rocks import RocksLogStore
+from tests.seeded import check_model
+from tests.soak import Seeds
 from tests.storage.support import ALL, THREE, entry, wal
 
 
@@ -241,9 +242,11 @@ class RocksMachine(LogMachine):
         shutil.rmtree(self.directory)
 
 
-TestMemoryLog = MemoryMachine.TestCase
-TestMemoryLog.settings = settings(max_examples=100, stateful_step_count=40, deadline=None)
-TestRocksLog = RocksMachine.TestCase
-TestRocksLog.settings = settings(
-    max_examples=25, stateful_step_count=30, deadline=None, suppress_health_check=[HealthCheck.too_slow]
-)
+@pytest.mark.long
+def test_memory_log_matches_its_model(seeds: Seeds) -> None:
+    check_model(MemoryMachine, seeds(100, soak=200), steps=40)
+
+
+@pytest.mark.long
+def test_rocksdb_log_matches_its_model(seeds: Seeds) -> None:
+    check_model(RocksMachine, seeds(25, soak=80), steps=30)

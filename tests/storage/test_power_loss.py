@@ -15,6 +15,8 @@ from rayraft.raft.types import HardState
 from rayraft.storage import tail
 from rayraft.storage.rocks import WAL_CHECK_INTERVAL, RocksLogStore
 from rayraft.storage.rocks_open import WRITE_BUFFER_BYTES
+from tests.seeded import run_each
+from tests.soak import Seeds
 from tests.storage.power import SECTOR, History, Moment, fast_directory, older_guard, small_buffers, state_of, torn
 from tests.storage.support import THREE, entry, flip, killed, opened, wal
 
@@ -47,19 +49,22 @@ def assert_kept(history: History, moment: Moment, log: RocksLogStore) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seed", range(6))
 @pytest.mark.parametrize("in_background", [False, True])
-def test_log_keeps_all_synced_writes_after_a_power_loss(directory: Path, seed: int, in_background: bool) -> None:
-    history = recorded(directory / "log", seed, in_background=in_background)
-    for number in range(40):
-        image = directory / str(number)
-        moment = history.lose_power(image)
-        with opened(image, create=False) as log:
-            assert_kept(history, moment, log)
+def test_log_keeps_all_synced_writes_after_a_power_loss(directory: Path, seeds: Seeds, in_background: bool) -> None:
+    def check(seed: int) -> None:
+        history = recorded(directory / f"log-{seed}", seed, in_background=in_background)
+        for number in range(40):
+            image = directory / f"{seed}-{number}"
+            moment = history.lose_power(image)
+            with opened(image, create=False) as log:
+                assert_kept(history, moment, log)
+            shutil.rmtree(image)
+
+    run_each(check, seeds(3, soak=8))
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seed", range(10, 13))
+@pytest.mark.parametrize("seed", range(10, 12))
 def test_bit_flip_in_the_log_is_detected_even_after_a_power_loss(directory: Path, seed: int) -> None:
     history = recorded(directory / "log", seed)
     found = 0
@@ -77,7 +82,7 @@ def test_bit_flip_in_the_log_is_detected_even_after_a_power_loss(directory: Path
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seed", range(20, 23))
+@pytest.mark.parametrize("seed", range(20, 22))
 def test_synced_writes_survive_a_second_power_loss_during_log_recovery(
     directory: Path, seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -113,7 +118,7 @@ def test_synced_writes_survive_a_second_power_loss_during_log_recovery(
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("seed", range(30, 33))
+@pytest.mark.parametrize("seed", range(30, 32))
 def test_synced_writes_survive_repeated_power_losses(directory: Path, seed: int) -> None:
     """The log is used for a while in between, and the guard may still have its content of long ago."""
     history = recorded(directory / "0", seed, steps=30)

@@ -110,14 +110,16 @@ class TestDamage:
         assert 40 <= error.index <= 60
         assert "a bit of write" in str(error)
 
-    @pytest.mark.parametrize("bit", range(8))
-    def test_bit_flip_in_a_wal_record_type_raises_damaged_log(self, tmp_path: Path, bit: int) -> None:
+    def test_bit_flip_in_a_wal_record_type_raises_damaged_log(self, tmp_path: Path) -> None:
         """RocksDB never ends to read a record of the kind that some of these bits make."""
-        killed(tmp_path, HUNDRED)
-        data = wal(tmp_path).read_bytes()
+        (intact := tmp_path / "intact").mkdir()
+        killed(intact, HUNDRED)
+        data = wal(intact).read_bytes()
         at = list(read_records(data, checked=True))[50].start_offset + 6
-        wal(tmp_path).write_bytes(data[:at] + bytes([data[at] ^ 1 << bit]) + data[at + 1 :])
-        assert damage(tmp_path).index == 50
+        for bit in range(8):
+            copy = shutil.copytree(intact, tmp_path / str(bit))
+            wal(copy).write_bytes(data[:at] + bytes([data[at] ^ 1 << bit]) + data[at + 1 :])
+            assert damage(copy).index == 50, f"bit {bit}"
 
     def test_bit_flip_in_an_sst_file_raises_damaged_log(self, tmp_path: Path) -> None:
         with opened(tmp_path) as store:

@@ -8,7 +8,6 @@ import tempfile
 from pathlib import Path
 
 import pytest
-from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
@@ -18,6 +17,8 @@ from rayraft.storage.memory import MemorySnapshotStore
 from rayraft.storage.protocol import SnapshotStore
 from rayraft.storage.snapshot_format import write_snapshot
 from rayraft.storage.snapshots import FileSnapshotStore
+from tests.seeded import check_model
+from tests.soak import Seeds
 from tests.storage.support import THREE, finish_discarding
 
 METAS = [SnapshotMeta(index, term, THREE) for index, term in ((1, 1), (2, 1), (2, 2))]
@@ -176,9 +177,9 @@ class FileSnapshots(SnapshotMachine):
         shutil.rmtree(self.directory)
 
 
-TestMemorySnapshots = MemorySnapshots.TestCase
-TestMemorySnapshots.settings = settings(max_examples=40, stateful_step_count=30, deadline=None)
-TestFileSnapshots = FileSnapshots.TestCase
-TestFileSnapshots.settings = settings(
-    max_examples=20, stateful_step_count=30, deadline=None, suppress_health_check=[HealthCheck.too_slow]
-)
+def test_memory_snapshots_match_their_model(seeds: Seeds) -> None:
+    check_model(MemorySnapshots, seeds(40, soak=150), steps=30)
+
+
+def test_file_snapshots_match_their_model(seeds: Seeds) -> None:
+    check_model(FileSnapshots, seeds(20, soak=150), steps=30)

@@ -24,6 +24,8 @@ WRONG = {
     for number, line in enumerate(text.splitlines(), 1)
     if re.search(r"  # wrong\b", line)
 }
+# Ray and the lab import these, but the programs use none of their types. Analyzing them would take most of mypy's time.
+UNRELATED_PACKAGES = "torch numpy pandas matplotlib aiohttp IPython pydantic cryptography filelock requests virtualenv"
 
 
 def check(directory: Path, *command: str) -> str:
@@ -41,7 +43,11 @@ def check(directory: Path, *command: str) -> str:
 
 def test_strict_mypy_reports_exactly_the_marked_type_errors(tmp_path: Path) -> None:
     pytest.importorskip("mypy")
-    output = check(tmp_path, "mypy", "--strict", "--config-file=", f"--cache-dir={ROOT / '.mypy_cache' / 'samples'}")
+    skipped = ",".join(f"{package}.*" for package in UNRELATED_PACKAGES.split())
+    (tmp_path / "mypy.ini").write_text(
+        f"[mypy]\n[mypy-{skipped}]\nfollow_imports=skip\nfollow_imports_for_stubs=True\n"
+    )
+    output = check(tmp_path, "mypy", "--strict", f"--cache-dir={ROOT / '.mypy_cache' / 'samples'}")
     assert {(name, int(line)) for name, line in re.findall(r"^(.+?):(\d+): error", output, re.M)} == WRONG, output
 
 

@@ -27,6 +27,8 @@ from rayraft.storage.state_db import StateDatabase
 from tests.machine.disk.support import FlakyEngine, on_engine, restarted
 from tests.machine.support import ask, run, saved
 from tests.planted import Plant, caught_by
+from tests.seeded import run_each
+from tests.soak import Seeds
 
 KEYS = [None, -1, 0, 2.5, 3, b"", b"\0", "", "a", "a\0", "b", (), (1, "a"), (1, "a", None)]  # in key order
 Operation = tuple[str, int, Any, Any, Any]  # name, which dictionary, two keys, a value
@@ -242,10 +244,8 @@ def test_disk_dict_matches_a_dict_model_without_a_storage_engine(seed: int) -> N
 
 
 @pytest.mark.long
-@SEEDED
-@given(SEEDS)
-def test_disk_dict_matches_a_dict_model_with_a_busy_storage_engine(seed: int) -> None:
-    check_history(seed, lambda: FlakyEngine(seed + 1))
+def test_disk_dict_matches_a_dict_model_with_a_busy_storage_engine(seeds: Seeds) -> None:
+    run_each(lambda seed: check_history(seed, lambda: FlakyEngine(seed + 1)), seeds(15, soak=200))
 
 
 def test_disk_dict_matches_a_dict_model_on_rocksdb(tmp_path: Path) -> None:
