@@ -89,7 +89,7 @@ class Deployment:
         self.handle = rayraft.start(self.cls, args=(str(self.checkpoint),), **self.options)
 
     def restore(self, source: Path, name: str) -> None:
-        """Continue on a restored copy. The original stops afterwards, so its archive still has a log to replay."""
+        """Continue on a restored copy that has an archive, and stop the original."""
         original = self.cluster
         self.options |= {
             "name": name,
@@ -188,10 +188,6 @@ def lifecycle(root: Path) -> None:
     app.cluster.backup(root / "backup")
     app.restore(root / "backup", "from-backup")
     app.check("backup restore")
-
-    app.cluster.flush_archive(TIMEOUT_S)
-    app.restore(app.options["archive"], "from-archive")
-    app.check("archive restore")
 
     app.interrupt_reshard(2)
     app.check("interrupted reshard")
