@@ -57,7 +57,7 @@ def counts_of(reports: Iterable[Report]) -> Counter[str]:
 
 @pytest.mark.long
 def test_runs_with_random_feature_mixes_keep_all_invariants(seeds: Seeds) -> None:
-    assert run(seeds(12, soak=100), MIXED).pair_counts
+    assert run(seeds(12, soak=200), MIXED).pair_counts
 
 
 @pytest.mark.long
