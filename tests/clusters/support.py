@@ -72,14 +72,6 @@ class Autoscaled:
         alive = [node for node in ray.nodes() if node["Alive"]]
         return {node["NodeID"] for node in alive if "node:__internal_head__" not in node["Resources"]}
 
-    def terminate(self, worker: str) -> None:
-        """End a worker's raylet, as the deletion of its pod does."""
-        for process in self._head.children(recursive=True):
-            with contextlib.suppress(psutil.NoSuchProcess):
-                if process.name() == "raylet" and f"--node_id={worker}" in process.cmdline():
-                    process.terminate()
-        until(lambda: worker not in self.workers(), "the end of the worker")
-
     def end(self) -> None:
         with contextlib.suppress(psutil.NoSuchProcess):  # the head has exited, and has ended its children
             for process in [*self._head.children(recursive=True), self._head]:

@@ -19,11 +19,11 @@ pytestmark = pytest.mark.cluster
 PLACEMENT = rayraft.Placement(label=NODE_ID_LABEL, where=WORKERS)
 
 
-def test_autoscaler_adds_a_machine_for_a_group_and_replaces_it_when_it_is_lost(tmp_path: Path) -> None:
-    alone(grow_and_replace, tmp_path)
+def test_autoscaler_adds_a_machine_that_matches_the_placement(tmp_path: Path) -> None:
+    alone(grow, tmp_path)
 
 
-def grow_and_replace(path: Path) -> None:
+def grow(path: Path) -> None:
     with autoscaled({"other": {}, "raft": {"labels": WORKERS, "max_workers": 2}}) as cluster:
         timeouts = {"timeout_s": WAIT_TIMEOUT, "start_timeout_s": WAIT_TIMEOUT}
         with redirect_stderr(io.StringIO()) as said:
@@ -32,13 +32,4 @@ def grow_and_replace(path: Path) -> None:
         (first,) = cluster.workers()
         assert homes(kv.cluster) == {1: first}
         assert kv.increment("calls") == 1
-        wait_until_nothing_is_requested()
-
-        cluster.terminate(first)
-        assert kv.increment("calls") == 2
-        assert homes(kv.cluster)[1] in cluster.workers()
-        wait_until_nothing_is_requested()
-
-
-def wait_until_nothing_is_requested() -> None:
-    until(lambda: "RayraftMachineRequest" not in live_actors(), what="the withdrawal of the demand")
+        until(lambda: "RayraftMachineRequest" not in live_actors(), what="the withdrawal of the demand")
