@@ -62,17 +62,13 @@ def _compared(line: re.Match[str]) -> str:
     return f"{line['indent']}_session.printed({line['shown']!r}, {line['what']})"
 
 
-begun: list[str] = []  # the page has begun a Ray cluster, in words or by `ray.init`
-
-
 def run(script: Path, text: str, patch: pytest.MonkeyPatch) -> None:
     """Save a program as ``script`` and run it as `python` would. Its folder is the reader's home.
 
     The Ray cluster of the tests stands for the one that the page begins.
     """
     script.write_text(text)
-    begun.clear()
-    patch.setattr(ray, "init", lambda *_, **__: begun.append("ray.init"))
+    patch.setattr(ray, "init", lambda *_, **__: None)
     patch.chdir(script.parent)
     for name, value in offline_environment(script.parent).items():
         patch.setenv(name, value)
@@ -101,7 +97,6 @@ def printed(shown: str, *what: object) -> None:
 def shell(command: str, shown: str) -> None:
     """Carry out a command of the page; ``shown`` is the output that the page has for it."""
     if command.startswith("ray start --head"):
-        ray.init()
         return
     words = shlex.split(command)
     ours = words[0] == "rayraft" and words[1] != "lock"  # its tables have figures of the moment
@@ -128,7 +123,7 @@ def _process(words: list[str]) -> tuple[int, str]:
     if words[0] == "rayraft":
         words = [sys.executable, "-m", "rayraft.cli", *words[1:]]
     environment = {**os.environ, "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
-    if begun:
+    if ray.is_initialized():
         address = ray.get_runtime_context().gcs_address
         environment |= {"RAY_ADDRESS": address, "RAY_AUTH_MODE": "token", "RAY_AUTH_TOKEN_PATH": str(TOKEN)}
     done = subprocess.run(words, text=True, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, env=environment)

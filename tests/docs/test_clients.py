@@ -66,7 +66,8 @@ def test_clients_walk_through_works_from_a_script_a_gateway_and_ray_client(
     (home := tmp_path / "laptop").mkdir()
     laptop = {name: value for name, value in head.items() if name != "RAY_ADDRESS"} | offline_environment(home)
 
-    run(tmp_path / "clients.py", program(PAGE, smaller, (*NOT_HERE, shut_down)), monkeypatch)
+    with monkeypatch.context() as patch:  # the Ray Client server needs the home that has the cluster's token
+        run(tmp_path / "clients.py", program(PAGE, smaller, (*NOT_HERE, shut_down)), patch)
     connect_through_a_gateway(head, laptop)
     connect_through_ray_client(head, laptop)
     shell(shut_down, "")
