@@ -74,13 +74,8 @@ class Prometheus:
 
 
 def main(home: Path) -> None:
-    context = ray.init(
-        address="local",
-        num_cpus=4,
-        include_dashboard=False,
-        log_to_driver=False,
-        _system_config={"metrics_report_interval_ms": 1000},
-    )
+    # The dashboard writes the file through which Prometheus finds the machines.
+    context = ray.init(address="local", num_cpus=4, include_dashboard=True, dashboard_port=0, log_to_driver=False)
     prometheus = Prometheus(home, Path(context.address_info["session_dir"]))
     seen: dict[str, Any] = {}
     try:
