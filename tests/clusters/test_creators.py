@@ -52,7 +52,7 @@ class Account:
     def __init__(self, table):
         self.table, self.rates = table, rates.Rates()
 
-    @rayraft.query
+    @rayraft.command
     def size(self):
         return len(self.table)
 
