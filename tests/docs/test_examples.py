@@ -20,7 +20,10 @@ TESTED_ELSEWHERE = {
 }
 WITHOUT_RAY = {"histories", "monitoring", "testing"}
 # These pages start many processes, or need three nodes. Their examples are only compiled.
-EXPENSIVE = {"backups", "class-upgrades", "failures", "members", "shards"}
+EXPENSIVE = {
+    *("archive", "backups", "class-upgrades", "disk", "failures"),
+    *("members", "parameter-server", "recipes", "shards"),
+}
 
 
 @pytest.mark.usefixtures("no_groups")
