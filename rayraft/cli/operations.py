@@ -28,6 +28,7 @@ from rayraft.cli.common import (
 from rayraft.errors import BadConfiguration
 from rayraft.machine.routes import HASH_SLOT_COUNT
 from rayraft.machine.routing_table import Table
+from rayraft.raft.types import Configuration
 from rayraft.ray.cluster import forget as forget_object
 from rayraft.ray.operate.environments import checked_runtime_env
 from rayraft.ray.operate.rolling import Progress
@@ -65,13 +66,13 @@ def scale(
     New nodes catch up as learners before they vote. When scaling down, unreachable nodes are removed first. Prints the
     resulting voters. If the command is interrupted, run it again.
     """
+    scaled: dict[str, Configuration] = {}
     with ray_session(address, local=False), _progress_line() as progress:
-        scaled = {
-            group._display_name: group.scale(
-                nodes, timeout_s=timeout, on_progress=_with_shard_prefix(progress, group._display_name)
-            )
-            for group in find_groups(name)
-        }
+        # A reshard may add shards of the old size meanwhile.
+        while groups := [group for group in find_groups(name) if group._display_name not in scaled]:
+            for each in groups:
+                on_progress = _with_shard_prefix(progress, each._display_name)
+                scaled[each._display_name] = each.scale(nodes, timeout_s=timeout, on_progress=on_progress)
     for group, configuration in scaled.items():
         voters = configuration.voters
         typer.echo(f"{group} has {plural(len(voters), 'voter')}: {', '.join(map(str, voters))}")
