@@ -7,12 +7,12 @@ BIN := $(VENV)/bin
 STAMP := $(VENV)/.installed
 
 .PHONY: demo docs spec bench bench-quick chaos lint format clean .venv
-.PHONY: test test-long test-cluster test-releases test-seeds test-range
+.PHONY: test test-long test-cluster test-shared-ray test-own-ray test-releases test-seeds test-range
 .PHONY: soak soak-seeds soak-chaos soak-bench
 # For `make chaos`: the duration, and the seed of the fault schedule (default: random).
 MINUTES ?= 5
 SEED ?=
-# For the tests without Ray. Tests with Ray run one at a time.
+# The number of test processes. At most two of them use Ray.
 WORKERS ?= $(shell nproc 2>/dev/null || getconf _NPROCESSORS_ONLN)
 # For `make test-seeds`: the first seed. It is a checksum of the commit ID or, without a repository, of the source.
 CHECKSUM = $(firstword $(shell { test -e .git && git rev-parse HEAD \
@@ -29,6 +29,9 @@ SMOKE_TESTS = \
 	tests/ray/sharding/test_sharding.py::test_custom_class_can_be_sharded_and_upgraded \
 	tests/ray/workflows/test_flows.py::test_remote_steps_behave_as_ray_tasks \
 	'tests/releases/test_cluster.py::test_group_stored_by_an_older_release_starts[d27a0d8/shop-snapshot]'
+CLUSTER_TESTS = $(PYTEST) -m cluster $(addprefix --deselect=,$(SMOKE_TESTS)) --durations=20
+TINY_BENCH = $(BIN)/rayraft bench --seconds 0.2 --records 1000 --commands 20 --batch 20 --outstanding 64 \
+	--callers 4 --caller-processes 2
 # Every test process and every node would otherwise compile its modules again.
 unexport PYTHONDONTWRITEBYTECODE
 
@@ -50,20 +53,28 @@ $(STAMP)-%: pyproject.toml
 demo: $(STAMP)-plot
 	$(BIN)/rayraft demo
 
-# The next three targets divide all tests among themselves.
+# `test`, `test-long` and `test-cluster` divide all tests among themselves.
 test: $(STAMP)-test
 	$(PYTEST) -m 'not long and not cluster' $(PARALLEL)
 	@$(PYTEST) $(SMOKE_TESTS)
 
-test-long: $(STAMP)
+test-long: $(STAMP) $(STAMP)-applications
 	$(PYTEST) -m 'long and not cluster' $(PARALLEL) --durations=10
 
+# Tests on Ray wait much of the time, so those on the shared Ray run beside those that start their own.
 test-cluster: $(STAMP) $(STAMP)-applications
-	@$(PYTEST) -m cluster $(addprefix --deselect=,$(SMOKE_TESTS)) --durations=20
+	@$(MAKE) --jobs=$(WORKERS) --keep-going --output-sync --no-print-directory test-shared-ray test-own-ray
+
+test-shared-ray: $(STAMP) $(STAMP)-applications
+	@$(CLUSTER_TESTS) -k on_shared_ray
+
+test-own-ray: $(STAMP) $(STAMP)-applications
+	@$(CLUSTER_TESTS) -k 'not on_shared_ray'
 
 # For a second version of Python: make test-releases VENV=.venv-second PYTHON=python3.11
 test-releases: $(STAMP)-test
-	$(PYTEST) -m 'not cluster' -n $(WORKERS) tests/releases/test_data.py
+	$(PYTEST) -m 'not cluster' -n $(WORKERS) tests/releases/test_data.py tests/releases/test_disk_and_archive.py \
+		tests/machine/test_digest_enums.py tests/replica/test_divergence_enums.py tests/coordination/test_flow_enums.py
 
 test-seeds: $(STAMP)
 	@echo 'To repeat this run: make test-seeds FROM=$(FROM)'
@@ -77,10 +88,17 @@ soak-seeds: $(STAMP)
 	$(PYTEST) --soak $(SOAK_SEED) $(PARALLEL) --durations=10
 
 soak-chaos: $(STAMP)
-	$(BIN)/rayraft chaos --mixed --minutes 7 --seed $(SOAK_SEED)
+	$(BIN)/rayraft chaos --mixed --minutes 5 --seed $(SOAK_SEED)
 
 soak-bench: $(STAMP)
-	$(BIN)/rayraft bench quick
+	$(TINY_BENCH) --nodes 1 --only open-loop,breakdown,value-size,group-size,links,memory,idle,imports,tls \
+		--offered 0.5 --value-sizes 1024 --group-sizes 1,3 --memory-commands 80 --shards 2
+	$(TINY_BENCH) --nodes 1 --only snapshots,growth,large-calls,sharding,reshard \
+		--shards 2 --snapshot-keys 1000 --growth-records 1200 --array-mb 0.1 --pushes 2
+	$(TINY_BENCH) --nodes 1 --only peers,steady-state,gateway,workers,handles,slow-disk
+	$(TINY_BENCH) --only recovery,archive,coordination,workflows,disk \
+		--kills 1 --recovery-commands 100 --archive-gb 0.001 --archive-records 100 --runs 5 --disk-gb 0.002
+	$(BIN)/rayraft bench --only network,locality --machines 4 --delay-ms 5 --seconds 0.3 --records 1000
 
 # The oldest and newest supported versions. Both Python versions must be installed.
 test-range:

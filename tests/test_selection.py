@@ -47,6 +47,8 @@ def test_tests_on_the_shared_ray_are_cluster_tests_and_run_last(tmp_path: Path) 
     )
     output = run_pytest(tmp_path, source, "-m", "cluster", "--verbose").stdout
     assert re.findall(r"::(\w+) PASSED", output) == ["test_own", "test_shared"]
+    output = run_pytest(tmp_path, source, "-k", "on_shared_ray", "--verbose").stdout
+    assert re.findall(r"::(\w+) PASSED", output) == ["test_shared"]
 
 
 @pytest.mark.long

@@ -82,7 +82,7 @@ def test_frames_hash_by_content() -> None:
     check_stable_and_distinct([frame, *changed, *others], lambda each: (repr(each), each.values, each.index.is_unique))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.filterwarnings("ignore")
 def test_tensors_modules_and_optimizers_hash_by_content() -> None:
     torch = pytest.importorskip("torch")
@@ -107,7 +107,7 @@ def test_tensors_modules_and_optimizers_hash_by_content() -> None:
     check_stable_and_distinct([*map(trained, kinds)], lambda each: (each[0](grid), each[1].state[each[0][0].bias]))
 
 
-@pytest.mark.slow
+@pytest.mark.long
 @pytest.mark.filterwarnings("ignore")
 def test_scikit_learn_models_hash_by_content() -> None:
     estimators = dict(pytest.importorskip("sklearn.utils").all_estimators())
