@@ -55,16 +55,14 @@ def test_group_whose_nodes_are_all_replaced_keeps_serving_and_survives_a_cold_st
 ) -> None:
     cluster, root = ledger.cluster, tmp_path / "members"
     invalid_changes_have_no_effect(cluster, tmp_path)
-    with Marker(ledger, "m") as marker:
-        leadership_moves(cluster, marker)
-        interrupted_add_node_marks_the_new_disk(cluster, root, 4)
-        interrupted_replacement_is_resumed(cluster, old=3, new=5)
-        replacement_reuses_an_emptied_directory(cluster, root, old=2, new=6)
-        marker.wait_for_more(20)
-        leader_makes_way_for_a_learner(cluster, root, old=1, new=7, directory=tmp_path / "ssd")
-        marker.wait_for_more(20)
+    leadership_moves(ledger)
+    interrupted_add_node_marks_the_new_disk(cluster, root, 4)
+    interrupted_replacement_is_resumed(cluster, old=3, new=5)
+    replacement_reuses_an_emptied_directory(cluster, root, old=2, new=6)
+    assert ledger.deposit("ann", 1) == 4
+    leader_makes_way_for_a_learner(cluster, root, old=1, new=7, directory=tmp_path / "ssd")
     assert cluster.configuration().voters == (5, 6, 7)
-    marker.assert_exactly_once()
+    assert ledger.deposit("ann", 1) == 5
     cluster.shutdown()
 
     leave_the_disks_of_interrupted_joins(root, unsealed=8, sealed=9)
@@ -72,7 +70,7 @@ def test_group_whose_nodes_are_all_replaced_keeps_serving_and_survives_a_cold_st
     assert again.cluster.found.lost == {}
     assert again.cluster.nodes == [5, 6, 7]
     assert again.cluster.configuration().voters == (5, 6, 7)
-    assert again.seen() == dict.fromkeys(marker.acknowledged, 1)
+    assert again.balance_of("ann") == 5
     assert_equal_states(again)
     assert again.cluster.found.unfinished == {8: str(root / "node-8")}
     assert is_marked(root / "node-9")
@@ -91,11 +89,12 @@ def invalid_changes_have_no_effect(cluster: rayraft.Cluster, tmp_path: Path) -> 
     until(lambda: sorted(find_nodes("members")) == [1, 2, 3], what="the end of the actor that was refused")
 
 
-def leadership_moves(cluster: rayraft.Cluster, marker: Marker) -> None:
+def leadership_moves(ledger: rayraft.Handle) -> None:
+    cluster = ledger.cluster
     for target in (1, 2, 3):
         cluster.transfer_leadership(target)
         assert cluster.leader() == target
-        marker.wait_for_more(5)
+        assert ledger.deposit("ann", 1) == target
     cluster.prefer_leader(1, 2)
     until(lambda: cluster.leader() == 1, what="the preferred leader")
 
