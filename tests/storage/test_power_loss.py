@@ -239,7 +239,7 @@ def test_planted_bug_treating_wal_zero_padding_as_a_lost_write_is_caught(
     """A planted bug: the unused end of a file is taken for a write that was lost."""
     monkeypatch.setattr(tail, "_truncate_zeros", lambda wal: None)
     with pytest.raises((AssertionError, DamagedLog)):
-        test_log_keeps_all_synced_writes_after_a_power_loss(directory, 0, in_background=False)
+        test_log_keeps_all_synced_writes_after_a_power_loss(directory, Seeds(None), in_background=False)
 
 
 @pytest.mark.long

@@ -72,7 +72,7 @@ def test_group_sharded_under_load_is_backed_up_resumed_and_restored_whole(
     kv = rayraft.start(rayraft.KeyValue, archive=archive, **options)
     assert (dict(rayraft.iterate(kv)), len(kv.cluster.groups)) == (expected, 2)
     earlier = time.time()
-    gather_in_one_shard(kv)
+    gather_in_one_shard(kv, elsewhere)
     kv.cluster.reshard(2)  # the new shard takes over the archive of the removed one
     kv.put(MOVED, -1)
     kv.cluster.shutdown()
@@ -145,10 +145,11 @@ def check_first_shard_does_not_pass_for_the_object(kv: Any, file: Path) -> None:
     assert 0 < rayraft.connect("spread#0").count() < len(DATA)
 
 
-def gather_in_one_shard(kv: Any) -> None:
+def gather_in_one_shard(kv: Any, original: Any) -> None:
+    """``original`` is the cluster of a handle from before the sharding, which describes a single group again."""
     kv.cluster.reshard(1)
     if "spread#1" in list_groups():  # the sessions from before the shutdown have not expired
         run("shutdown", "spread#1")
-    assert kv.cluster.leader() == 1
-    assert not kv.cluster.configuration().preferred
+    assert original.leader() == 1
+    assert not original.configuration().preferred
     kv.put_many(DATA)  # atomic again

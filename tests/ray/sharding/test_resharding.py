@@ -67,7 +67,7 @@ def test_one_supervisor_repairs_all_shards(options: dict[str, Any]) -> None:
     added = kv.cluster.groups[1]
     before = added.leader_report()[0].pid
     ray.kill(added.actor(1), no_restart=True)
-    until(lambda: getattr(added.reports()[1], "pid", before) != before, "a new actor")
+    until(lambda: added.refresh() or getattr(added.reports()[1], "pid", before) != before, "a new actor")
     assert kv.count() == len(DATA)
 
     added.shutdown()

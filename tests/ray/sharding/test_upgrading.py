@@ -74,6 +74,7 @@ def test_start_finishes_or_corrects_an_upgrade_that_reached_only_some_shards(opt
             handle.cluster.groups[1].upgrade(bank(100, lambda dimes: dimes * 10))
     with pytest.raises(rayraft.UpgradeFailed, match="only some shards"):
         handle.cluster.reshard(1)
+    handle.cluster.shutdown()  # `start` upgrades only a stopped object by default
     handle = rayraft.start(bank(100, lambda dimes: dimes and dimes * 10), **options)
     check(handle)
 
