@@ -10,10 +10,8 @@ from typing import Any
 
 import ray
 from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
-from typer.testing import CliRunner
 
 import rayraft
-from rayraft.cli import app
 from rayraft.ray.names import find_supervisor
 from tests.clusters.support import WAIT_TIMEOUT
 from tests.support import until
@@ -77,7 +75,8 @@ def test_new_nodes_inherit_the_runtime_env_of_the_group_until_a_restart_sets_ano
 ) -> None:
     start_group.names.append("bank")
     write_environments(tmp_path)
-    subprocess.run([sys.executable, tmp_path / "job.py", ray.get_runtime_context().gcs_address, tmp_path], check=True)
+    address = ray.get_runtime_context().gcs_address
+    subprocess.run([sys.executable, tmp_path / "job.py", address, tmp_path], check=True)
     bank = rayraft.connect("bank", timeout_s=WAIT_TIMEOUT)
 
     adding = ray.remote(num_cpus=0, runtime_env={"env_vars": {"LEAK": "operator"}})(lambda: bank.cluster.add_node())
@@ -85,12 +84,12 @@ def test_new_nodes_inherit_the_runtime_env_of_the_group_until_a_restart_sets_ano
     assert environments(bank) == {("first", None, "v1")}
     bank.cluster.remove_node(2)
 
-    restart = ["restart", "bank", "--allow-downtime", "--runtime-env"]
-    refused = CliRunner().invoke(app, [*restart, str(tmp_path / "broken.yaml")])
-    assert (refused.exit_code, "rates" in refused.output) == (2, True), refused.output
+    # The command passes the environment to `ray.init`, so it needs a process that is not connected yet.
+    restart = [sys.executable, "-m", "rayraft.cli", "restart", "bank", "--address", address, "--allow-downtime"]
+    refused = subprocess.run([*restart, "--runtime-env", tmp_path / "broken.yaml"], capture_output=True, text=True)
+    assert (refused.returncode, "rates" in refused.stderr) == (2, True), refused.stderr
     assert environments(bank) == {("first", None, "v1")}
-    restarted = CliRunner().invoke(app, [*restart, str(tmp_path / "v2.yaml")])
-    assert restarted.exit_code == 0, restarted.output
+    subprocess.run([*restart, "--runtime-env", tmp_path / "v2.yaml"], check=True)
     assert environments(bank) == {("v2", None, "v2")}
     assert bank.size() == 300_000
 
