@@ -58,12 +58,13 @@ def test_old_handles_reach_a_restored_copy_of_their_group_but_no_unrelated_group
     new.cluster.shutdown()
     start("old")
     assert passed.get("key") == "old"
+    connected = rayraft.connect("reused")  # the attempt to shut down has closed the first one
     old.cluster.shutdown()
     with pytest.raises(rayraft.NoSuchGroup):
         rayraft.connect("reused")
 
     rayraft.restore(tmp_path / "old.backup", name="reused", nodes=1, data_dir=tmp_path / "copy", supervise=False)
-    assert (connected.options(timeout_s=60).get("key"), pickled(old).get("key")) == ("old", "old")
+    assert (connected.get("key"), pickled(old).get("key")) == ("old", "old")
     with pytest.raises(rayraft.WrongGroup, match="restored or recovered"):
         old.cluster.shutdown()
 
