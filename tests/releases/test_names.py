@@ -87,7 +87,6 @@ NAMES = {
         "StorageError",
         "TooStale",
         "Unreadable",
-        "UnreadableException",
         "UpgradeFailed",
         "WrongArchive",
         "WrongDirectory",
