@@ -65,10 +65,10 @@ def test_one_supervisor_repairs_all_shards(options: dict[str, Any]) -> None:
     for group in kv.cluster:
         until(lambda group=group: getattr(group.supervision(), "looks", 0), "a first look")
     added = kv.cluster.groups[1]
-    other = added.add_node()  # a shard without any actor counts as shut down
-    before = added.reports()[other].pid
-    ray.kill(added.actor(other), no_restart=True)
-    until(lambda: added.refresh() or getattr(added.reports().get(other), "pid", before) != before, "a new actor")
+    added.scale(3)  # a majority must remain
+    before = added.reports()[2].pid
+    ray.kill(added.actor(2), no_restart=True)
+    until(lambda: added.refresh() or getattr(added.reports().get(2), "pid", before) != before, "a new actor")
     assert kv.count() == len(DATA)
 
     added.shutdown()
