@@ -89,7 +89,8 @@ def lose_and_drain_machines(path: Path) -> None:
 def test_supervisor_survives_a_kill_and_revives_a_dead_actor_and_a_frozen_process(start_group: Start) -> None:
     rayraft.this_process()  # so that it keeps a lifeline to each node
     settings = rayraft.Settings(restart_after=5.0)
-    ledger = start_group(Ledger, "revived", nodes=1, settings=settings, supervise=True, timeout_s=HANG_TIMEOUT)
+    # Three nodes, because a restarted supervisor learns about the group from those that are left.
+    ledger = start_group(Ledger, "revived", settings=settings, supervise=True, timeout_s=HANG_TIMEOUT)
     assert ledger.deposit("ann", 7) == 7
 
     signal_node(ledger, 1, signal.SIGSTOP)
@@ -106,4 +107,4 @@ def test_supervisor_survives_a_kill_and_revives_a_dead_actor_and_a_frozen_proces
     assert ledger.deposit("ann", 1) == 9
     assert find_nodes("revived")[1] != old_actor
     assert ray.get(find_supervisor("revived").pid.remote()) != supervisor
-    assert voters(ledger) == (1,)
+    assert voters(ledger) == (1, 2, 3)
