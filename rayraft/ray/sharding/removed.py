@@ -37,8 +37,8 @@ def set_removed_shard_aside(options: StartOptions, has_joined: Callable[[], bool
         if not (moved := set_disks_aside(disks)):
             break
         log.warning(
-            f"{options.name!r} starts anew, so the directories from before its removal were moved to "
-            f"{', '.join(moved)}. You can delete them, unless a release before 1.1 removed it and left data there"
+            f"{options.name!r} was removed earlier, after its keys had gone to other shards. Its old directories were "
+            f"moved to {', '.join(moved)}. You can delete them, unless rayraft 1.0 or earlier removed the shard"
         )
     return cluster_ids
 
