@@ -74,7 +74,8 @@ test-own-ray: $(STAMP) $(STAMP)-applications
 # For a second version of Python: make test-releases VENV=.venv-second PYTHON=python3.11
 test-releases: $(STAMP)-test
 	$(PYTEST) -m 'not cluster' -n $(WORKERS) tests/releases/test_data.py tests/releases/test_disk_and_archive.py \
-		tests/machine/test_digest_enums.py tests/replica/test_divergence_enums.py tests/coordination/test_flow_enums.py
+		tests/releases/test_enum_moves.py tests/machine/test_digest_enums.py \
+		tests/replica/test_divergence_enums.py tests/coordination/test_flow_enums.py
 
 test-seeds: $(STAMP)
 	@echo 'To repeat this run: make test-seeds FROM=$(FROM)'

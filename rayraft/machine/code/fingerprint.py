@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import ast
 import dis
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from functools import cache, cached_property
 from types import CodeType, FunctionType, ModuleType
 from typing import Any, NamedTuple, TypeAlias
@@ -27,18 +27,19 @@ MAX_HASHED_ITEMS = 10_000  # a larger value is compared by its source, if availa
 _IMPLICIT_ATTRIBUTES = {"__dict__", "__doc__", "__firstlineno__", "__module__", "__qualname__", "__static_attributes__"}
 
 
-def code_digest(cls: type, *, with_values: bool = True) -> str:
+def code_digest(cls: type, *, with_values: bool = True, stand_in: Callable[[Any], Any] | None = None) -> str:
     """Return a hash of the functions and plain attributes of a class and its bases, or "" if that fails.
 
     Bases from other packages are excluded because they vary with the installation. So are rayraft's own classes, which
     are covered by the protocol version. The hash ignores comments, docstrings, file names, line numbers, and whether
     the class was imported or unpickled. It does not cover the module-level functions, values and other classes that the
     class uses. Like bytecode, it depends on the Python version. Without ``with_values``, it covers only functions.
+    ``stand_in`` is passed to `digest_of`.
     """
     package = _top_level_package(cls)
     try:
         bases = [base for base in cls.__mro__ if _top_level_package(base) == package != "rayraft"]
-        return digest_of([_hashable_members(base, with_values) for base in bases]).hex()
+        return digest_of([_hashable_members(base, with_values) for base in bases], stand_in).hex()
     except Exception:  # an argument's default may be anything
         return ""
 

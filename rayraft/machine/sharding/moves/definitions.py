@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import io
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
+from enum import Enum
 from functools import lru_cache
 from typing import Any
 
@@ -13,6 +14,7 @@ from rayraft.machine.code.former_names import ModuleAndName
 from rayraft.machine.code.successors import class_key
 from rayraft.machine.code.unpickling import loads_call
 from rayraft.machine.digest import digest_of
+from rayraft.machine.digest_enums import enum_by_name
 from rayraft.machine.fidelity.identity import Owner, existing_owner
 from rayraft.machine.fidelity.reducer import Reduce
 from rayraft.machine.moment import APPLY_CONTEXT
@@ -23,12 +25,12 @@ MIXED_CLASSES_ADVICE = "Upgrade the object so that all shards run the same code,
 
 
 @lru_cache(maxsize=256)
-def class_id(cls: type) -> str:
+def class_id(cls: type, stand_in: Callable[[Any], Any] | None = None) -> str:
     """Return a class's name and a hash of its methods and fields. Class attributes are left out, as they are state."""
     bases = [base for base in cls.__mro__ if base is not type]  # its ``__annotations__`` is a descriptor
     fields = [[*vars(base).get(name, ())] for base in bases for name in ("__annotations__", "_fields")]
-    members = [*getattr(cls, "_member_map_", ())]
-    return f"{cls.__name__} ({digest_of((code_digest(cls, with_values=False), fields, members)).hex()[:8]})"
+    code = code_digest(cls, with_values=False, stand_in=stand_in)
+    return f"{cls.__name__} ({digest_of((code, fields, [])).hex()[:8]})"  # logged IDs include the empty list
 
 
 def dumps_with_definitions(fields: Iterable[Any], names: Mapping[ModuleAndName, type], owner: Any) -> bytes:
@@ -46,7 +48,7 @@ def dumps_with_definitions(fields: Iterable[Any], names: Mapping[ModuleAndName, 
                 return existing_owner, ()
             if obj is end:
                 return list, ([(cls, class_id(cls), _is_shipped(cls, names)) for cls in classes],)
-            if isinstance(obj, type) and obj.__module__ != "builtins":
+            if isinstance(obj, type) and _is_compared(obj):
                 # The target resolves classes by name. A frozen dataclass with slots refers to a namesake without them.
                 classes.append(names.get(class_key(obj), obj))
             return reduce(obj)
@@ -65,8 +67,15 @@ def loads_for(owner: Any, data: bytes, names: Mapping[ModuleAndName, type]) -> A
 def check_definitions(definitions: Iterable[Definition], names: Mapping[ModuleAndName, type]) -> None:
     """Raise BadCall if a class that came with either shard's code differs here. Libraries may differ by machine."""
     for cls, theirs, is_shipped in definitions:
-        if (is_shipped or _is_shipped(cls, names)) and class_id(cls) != theirs:
+        is_checked = _is_compared(cls) and (is_shipped or _is_shipped(cls, names))
+        # Logs of 1.1.0 may have hashed an enum member by name, as the default of a field or an argument.
+        if is_checked and theirs not in (class_id(cls), class_id(cls, enum_by_name)):
             raise BadCall(f"one shard stores {theirs}, but another has {class_id(cls)}. {MIXED_CLASSES_ADVICE}")
+
+
+def _is_compared(cls: type) -> bool:
+    """An enum has no stable ID: Python copies its own methods into it, and they change between patch releases."""
+    return cls.__module__ != "builtins" and not issubclass(cls, Enum)
 
 
 def _is_shipped(cls: type, names: Mapping[ModuleAndName, type]) -> bool:
