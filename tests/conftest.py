@@ -24,6 +24,7 @@ from rayraft.lab.offline import offline_environment
 from rayraft.machine.apply_context import APPLY_CONTEXT
 from rayraft.machine.requests import LATEST_RULES
 from rayraft.ray.process.priority import set_niceness
+from tests.light_ray import LIGHT_RAY, WORKER_SITE, use_light_ray
 
 pytest_plugins = [
     "tests.s3",
@@ -42,15 +43,6 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:  # as a shell has it for w
 # A busy machine must not fail a test, and each run has the same examples.
 settings.register_profile("rayraft", deadline=None, derandomize=True)
 settings.load_profile("rayraft")
-# For the Ray of the tests, which has the processors of one small machine.
-LIGHT_RAY = {
-    "RAY_task_events_report_interval_ms": "0",
-    "RAY_enable_timeline": "0",
-    "RAY_event_stats": "0",
-    "RAY_memory_monitor_refresh_ms": "0",
-    "RAY_raylet_report_resources_period_milliseconds": "1000",
-}
-WORKER_SITE = Path(__file__).with_name("worker_site")
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -136,6 +128,12 @@ def _build_the_cli_once() -> Iterator[None]:
             raising=False,
         )
         yield
+
+
+@pytest.fixture
+def light_ray(monkeypatch: pytest.MonkeyPatch) -> None:
+    """For a test that starts its own Ray in another process, and needs neither its dashboard nor its metrics."""
+    use_light_ray(monkeypatch)
 
 
 @pytest.fixture(scope="session")

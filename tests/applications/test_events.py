@@ -15,9 +15,9 @@ from pathlib import Path
 import pytest
 
 from tests.applications.environments import OLD, create_environment
-from tests.conftest import LIGHT_RAY, WORKER_SITE
+from tests.light_ray import WORKER_SITE
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.usefixtures("light_ray")]
 
 ROOT = Path(__file__).parents[2]
 # The modules in `classes`, each with the package that it needs.
@@ -77,7 +77,7 @@ class Program:
         done = subprocess.run(
             [python, "-m", "tests.applications.program", stage, self._directory],
             cwd=self._directory,
-            env=os.environ | LIGHT_RAY | {"PYTHONPATH": f"{WORKER_SITE}{os.pathsep}{ROOT}", "OMP_NUM_THREADS": "1"},
+            env=os.environ | {"PYTHONPATH": f"{WORKER_SITE}{os.pathsep}{ROOT}", "OMP_NUM_THREADS": "1"},
             check=False,
         )
         for event, name, actual, expected in map(json.loads, results.read_text().splitlines()):

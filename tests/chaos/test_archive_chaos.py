@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import sys
 from dataclasses import replace
 from itertools import islice
@@ -17,7 +16,6 @@ from rayraft.lab.chaos.archive import run
 from rayraft.lab.chaos.archive.check import Destruction, check_restore
 from rayraft.lab.chaos.archive.journal import LedgerLine, RestoredState, WriteReply, read_replies
 from rayraft.lab.chaos.archive.schedule import Disaster, Round, rounds
-from tests.conftest import LIGHT_RAY, WORKER_SITE
 
 # One write per second, of which the third is durable. The cluster is destroyed at 5.5 s.
 LINES = [LedgerLine("w", number, 100 + number) for number in range(6)]
@@ -88,10 +86,8 @@ def test_incompatible_archive_chaos_options_are_rejected(arguments: list[str]) -
 
 @needs_linux
 @pytest.mark.cluster
+@pytest.mark.usefixtures("light_ray")
 def test_archive_chaos_run_passes_with_a_store_outage_and_a_takeover(monkeypatch: pytest.MonkeyPatch) -> None:
-    for name, value in LIGHT_RAY.items():
-        monkeypatch.setenv(name, value)
-    monkeypatch.setenv("PYTHONPATH", str(WORKER_SITE), prepend=os.pathsep)
     monkeypatch.setattr(run, "can_run_s3_server", lambda: False)  # it takes 17 s to start
     # A write must be acknowledged in the second half of the outage, so that half has to outlast a stall or an election.
     monkeypatch.setattr(run, "MIN_OUTAGE_SECONDS", 12.0)

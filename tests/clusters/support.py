@@ -22,7 +22,6 @@ from rayraft.ray.placement import MACHINE_LABEL, MARKET_LABEL, ZONE_LABEL, Machi
 from rayraft.ray.registry import GroupRecord, make_record
 from rayraft.ray.settings import Settings
 from rayraft.ray.spec import NodeReport, NodeSpec
-from tests.conftest import LIGHT_RAY
 from tests.ray.survey_support import at
 from tests.support import until
 
@@ -55,7 +54,7 @@ def free_port() -> int:
 @contextlib.contextmanager
 def own_ray_directory() -> Iterator[str]:
     with tempfile.TemporaryDirectory(prefix="ray", dir="/tmp", ignore_cleanup_errors=True) as directory:
-        os.environ.update(LIGHT_RAY, RAY_TMPDIR=directory)
+        os.environ.update(RAY_TMPDIR=directory)
         yield directory
 
 

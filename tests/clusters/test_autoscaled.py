@@ -14,7 +14,7 @@ from tests.clusters.support import WAIT_TIMEOUT, WORKERS, autoscaled, homes, liv
 from tests.ray.machines import alone
 from tests.support import until
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.usefixtures("light_ray")]
 # The fake provider gives all its workers one address, so each is named by its id, and never comes back.
 PLACEMENT = rayraft.Placement(label=NODE_ID_LABEL, where=WORKERS)
 

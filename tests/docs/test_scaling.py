@@ -22,14 +22,13 @@ import rayraft
 from rayraft.cli import app
 from rayraft.lab.offline import offline_environment
 from rayraft.sharding.handle import ShardedHandle
-from tests.conftest import LIGHT_RAY
 from tests.docs.pages import ROOT, blocks, commands, prose
 from tests.docs.session import matches
 from tests.docs.support import free_port
 from tests.ray.machines import alone
 from tests.support import until
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.usefixtures("light_ray")]
 
 PAGE = ROOT / "docs/getting-started/scaling.md"
 INLINE_CODE = re.findall(r"`([^`]+)`", prose(PAGE))
@@ -47,7 +46,7 @@ def test_scaling_tutorial_keeps_its_data_while_growing_from_one_machine_to_shard
 def follow_page(ray_tmpdir: str, home: Path) -> None:
     for name in ("RAY_ADDRESS", "RAY_AUTH_MODE", "RAY_AUTH_TOKEN", "RAY_AUTH_TOKEN_PATH"):
         os.environ.pop(name, None)
-    os.environ.update(offline_environment(home) | LIGHT_RAY, RAY_TMPDIR=ray_tmpdir)
+    os.environ.update(offline_environment(home), RAY_TMPDIR=ray_tmpdir)
     os.environ["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
     os.chdir(home)
     for block in blocks(PAGE):

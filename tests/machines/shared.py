@@ -14,6 +14,7 @@ from rayraft.lab.chaos.group import Group
 from rayraft.lab.chaos.machines import Machines, RayOptions
 from rayraft.lab.chaos.run import RAY_ENVIRONMENT, ChaosPlan
 from rayraft.lab.chaos.station import STOP_SIGNAL_FILE
+from tests.light_ray import use_light_ray
 from tests.machines.support import need_machines
 
 PLAN = ChaosPlan(machines=3, repeats=1)
@@ -36,6 +37,7 @@ class Bed(ExitStack):
 
     def group(self) -> Group:
         if self._machines is None:
+            use_light_ray(self.enter_context(pytest.MonkeyPatch.context()))
             self._machines = self.enter_context(Machines(PLAN.machines, ray=RAY))
             self.callback(setattr, self, "_machines", None)
             self.group().start()

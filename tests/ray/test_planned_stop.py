@@ -13,7 +13,7 @@ from rayraft.archive.chain import Chain
 from rayraft.archive.restoring import archived_entries, point_of
 from rayraft.archive.urls import open_bucket
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.usefixtures("light_ray")]
 
 # A command that is replayed once its marker exists loses its value.
 JOB = """

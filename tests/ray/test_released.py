@@ -17,7 +17,7 @@ import rayraft
 from tests.certificates import create_certificates
 from tests.tarballs import extract
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.usefixtures("light_ray")]
 HERE = Path(__file__).parents[2]
 ROLLING = HERE / "tests" / "releases" / "rolling"
 

@@ -13,7 +13,7 @@ import rayraft
 from rayraft.ray import settings
 from tests.ray.machines import alone
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.usefixtures("light_ray")]
 
 
 def crash_and_upgrade(root: Path) -> None:

@@ -15,7 +15,6 @@ from rayraft.ray.client import lifelines
 from rayraft.ray.names import find_nodes, find_supervisor
 from rayraft.ray.spec import NodeReport
 from rayraft.storage.identity import read_identity
-from tests.conftest import LIGHT_RAY
 from tests.ray.machines import alone, machines
 from tests.ray.support import Ledger, assert_equal_states, running_nodes, signal_node
 from tests.support import HANG_TIMEOUT, until
@@ -42,10 +41,10 @@ def homes(handle: rayraft.Handle) -> dict[int, str]:
     return {node: str(found.home) for node, found in reports if isinstance(found, NodeReport)}
 
 
+@pytest.mark.usefixtures("light_ray")
 def test_group_replaces_nodes_on_lost_and_drained_machines(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     # A dead raylet refuses each check at once, and a slow one still has the full timeout for each.
-    for name, value in {**LIGHT_RAY, "RAY_health_check_period_ms": "300"}.items():
-        monkeypatch.setenv(name, value)
+    monkeypatch.setenv("RAY_health_check_period_ms", "300")
     alone(lose_and_drain_machines, tmp_path)
 
 

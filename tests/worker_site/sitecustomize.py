@@ -1,4 +1,4 @@
-"""Halves the start-up cost of the workers of the tests' shared Ray cluster. Other processes are left alone.
+"""Halves the start-up cost of Ray's processes in tests. A test's own program keeps its usual imports.
 
 Every node is a new worker, and Ray has each worker import packages that no node uses. If Ray moves these imports, the
 tests only get slower. A test of a worker's imports sets ``UNMODIFIED_WORKER`` in the runtime environment.
@@ -30,7 +30,15 @@ def defer_import(name: str) -> None:
     vars(placeholder).update(__spec__=spec, __getattr__=load)
 
 
-if any(word.endswith("default_worker.py") for word in sys.orig_argv) and "UNMODIFIED_WORKER" not in os.environ:
+def is_started_by_ray() -> bool:
+    """Return whether this is one of Ray's scripts, its command, or the fork server of a host of shards."""
+    markers = "/site-packages/ray/", "/bin/ray ", " ray.scripts.scripts ", " multiprocessing.forkserver "
+    return any(marker in " ".join(sys.orig_argv[:4]) for marker in markers)
+
+
+if "WITHOUT_RAY_DASHBOARD" in os.environ:
+    sys.modules["ray.dashboard.optional_deps"] = None  # Ray then starts its agents as it does without `ray[default]`
+if is_started_by_ray() and "UNMODIFIED_WORKER" not in os.environ:
     # It imports pydantic, Starlette, PyArrow and NumPy if they are installed, to register serializers for them.
     addons = sys.modules["ray.util.serialization_addons"] = ModuleType("ray.util.serialization_addons")
     vars(addons)["apply"] = lambda context: None

@@ -10,7 +10,7 @@ import pytest
 
 from tests.links.support import in_own_network
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.cluster, pytest.mark.usefixtures("light_ray")]
 
 PROGRAM = """
 import os, signal, subprocess, sys
