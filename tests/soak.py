@@ -19,6 +19,10 @@ class Seeds:
         """Return the first ``count`` seeds, or in a soak, that many fresh ones."""
         return range(count) if self.first is None else range(self.first, self.first + soak)
 
+    def with_fixed(self, count: int, *, soak: int) -> list[int]:
+        """Keep the first ``count`` seeds in a soak too, for a test that expects a rare event among its runs."""
+        return sorted({*range(count), *self(count, soak=soak)})
+
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--soak", type=int, metavar="FIRST", help="Run only the generated tests, on seeds from FIRST.")

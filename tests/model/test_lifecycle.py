@@ -50,7 +50,7 @@ def passed(seed: int, clients: Clients) -> Lifecycle:
 
 @pytest.mark.long
 def test_interrupted_operations_keep_the_answers_of_a_plain_instance(clients: Clients, seeds: Seeds) -> None:
-    events = sum((passed(seed, clients).events for seed in seeds(50, soak=200)), Counter[str]())
+    events = sum((passed(seed, clients).events for seed in seeds.with_fixed(50, soak=200)), Counter[str]())
     assert events.keys() >= EXPECTED_EVENTS
 
 

@@ -41,7 +41,7 @@ def passed(seed: int, clients: Clients) -> Case:
 
 @pytest.mark.long
 def test_random_operation_sequences_match_the_model_and_cover_every_event_type(clients: Clients, seeds: Seeds) -> None:
-    events = sum((passed(seed, clients).events for seed in seeds(120, soak=500)), Counter[str]())
+    events = sum((passed(seed, clients).events for seed in seeds.with_fixed(120, soak=500)), Counter[str]())
     assert events.keys() >= EXPECTED_EVENTS
 
 
