@@ -6,7 +6,11 @@ only lists the public names, which load on first use. `docs/contributing/how-it-
 
 from typing import TYPE_CHECKING
 
-from rayraft import lazy
+from rayraft.legacy.importer import install_old_names as _install_old_names
+
+_install_old_names()
+
+from rayraft import lazy  # noqa: E402
 
 if TYPE_CHECKING:
     from rayraft.archive.options import Archive

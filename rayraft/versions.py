@@ -18,7 +18,7 @@ Named = TypeVar("Named")
 def pickled_as(module: str, name: str = "") -> Callable[[Named], Named]:
     """Pickle a class or function under its original module and name, which older versions expect.
 
-    A stub module at that location imports it, for processes that have not loaded the new module yet.
+    If that module is gone, list it in `rayraft.legacy.module_names.MERGED`, so that any process can import it.
     """
 
     def decorate(named: Any) -> Any:

@@ -12,17 +12,6 @@ import pytest
 
 PACKAGE = Path(__file__).parents[1] / "rayraft"
 ALWAYS = {"buffers", "backoff", "errors", "lazy", "parameters", "per_process", "portability", "versions"}
-OLD_PLACES = {  # for stored pickles
-    "client/sharded.py",
-    "machine/attributes.py",
-    "machine/class_state.py",
-    "machine/classes.py",
-    "machine/former.py",
-    "machine/travelling.py",
-    "ray/connecting.py",
-    "ray/hosting/handle.py",
-    "ray/hosting/host.py",
-}
 MAY_IMPORT = {
     "backoff": set[str](),
     "buffers": set[str](),
@@ -33,6 +22,7 @@ MAY_IMPORT = {
     "parameters": set[str](),
     "per_process": set[str](),
     "versions": set[str](),
+    "legacy": set[str](),
     "raft": set[str](),
     "links": set[str](),
     "storage": {"raft"},
@@ -90,14 +80,8 @@ def named(file: Path) -> str:
 @pytest.mark.parametrize("room", MAY_IMPORT)
 def test_each_package_imports_only_from_lower_layers(room: str) -> None:
     files = sorted((PACKAGE / room).rglob("*.py")) or [PACKAGE / f"{room}.py"]
-    wrong = {name: wrong_imports(room, file.read_text()) for file in files if (name := named(file)) not in OLD_PLACES}
+    wrong = {named(file): wrong_imports(room, file.read_text()) for file in files}
     assert not {name: found for name, found in wrong.items() if found}
-
-
-@pytest.mark.parametrize("name", sorted(OLD_PLACES))
-def test_compatibility_module_contains_only_imports(name: str) -> None:
-    tree = ast.parse((PACKAGE / name).read_text())
-    assert all(isinstance(node, ast.ImportFrom) for node in tree.body[1:])
 
 
 def test_every_package_has_a_layering_rule() -> None:
