@@ -25,7 +25,7 @@ PARALLEL = -n $(WORKERS) --dist loadfile
 # The cluster tests that `make test` runs. `make test-cluster` runs the others.
 SMOKE_TESTS = \
 	tests/ray/test_failures.py::test_group_recovers_after_all_nodes_are_killed_at_once \
-	tests/ray/operate/test_backup.py::test_backup_restores_into_a_new_group_with_its_own_cluster_id \
+	tests/ray/admin/test_backup.py::test_backup_restores_into_a_new_group_with_its_own_cluster_id \
 	tests/ray/sharding/test_sharding.py::test_custom_class_can_be_sharded_and_upgraded \
 	tests/ray/workflows/test_flows.py::test_remote_steps_behave_as_ray_tasks \
 	'tests/releases/test_cluster.py::test_group_stored_by_an_older_release_starts[d27a0d8/shop-snapshot]'
@@ -74,8 +74,8 @@ test-own-ray: $(STAMP) $(STAMP)-applications
 # For a second version of Python: make test-releases VENV=.venv-second PYTHON=python3.11
 test-releases: $(STAMP)-test
 	$(PYTEST) -m 'not cluster' -n $(WORKERS) tests/releases/test_data.py tests/releases/test_disk_and_archive.py \
-		tests/releases/test_enum_moves.py tests/machine/test_digest_enums.py \
-		tests/replica/test_divergence_enums.py tests/coordination/test_flow_enums.py
+		tests/releases/test_enum_moves.py tests/machine/hashing/test_digest_enums.py \
+		tests/replica/faults/test_divergence_enums.py tests/workflows/test_flow_enums.py
 
 test-seeds: $(STAMP)
 	@echo 'To repeat this run: make test-seeds FROM=$(FROM)'

@@ -13,12 +13,12 @@ import ray
 import typer
 
 from rayraft import Settings
+from rayraft.bench.plan import Plan
+from rayraft.bench.session import DataDirSettings, bench_session
+from rayraft.bench.suite import run_sections
 from rayraft.cli.lab.demo import DataDirOption, OptionalClusterAddressOption
-from rayraft.console import make_table
-from rayraft.lab.bench.plan import Plan
-from rayraft.lab.bench.session import DataDirSettings, bench_session
-from rayraft.lab.bench.suite import run_sections
 from rayraft.ray.process.priority import NICENESS
+from rayraft.util.console import make_table
 
 ROWS = (
     ("idle machine", NICENESS, False),

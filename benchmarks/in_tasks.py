@@ -14,10 +14,10 @@ import ray
 import typer
 
 from rayraft import Handle, connect
+from rayraft.bench.report.metrics import Series, Unit
+from rayraft.bench.session import DataDirSettings, bench_session, temporary_group
 from rayraft.cli.lab.demo import DataDirOption, OptionalClusterAddressOption
-from rayraft.console import make_table
-from rayraft.lab.bench.report.metrics import Series, Unit
-from rayraft.lab.bench.session import DataDirSettings, bench_session, temporary_group
+from rayraft.util.console import make_table
 
 Call = Callable[[Any, int], None]
 

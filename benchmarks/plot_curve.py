@@ -11,7 +11,7 @@ from typing import Annotated
 
 import typer
 
-from rayraft.lab.bench.report.curve_plot import draw_curves
+from rayraft.bench.report.curve_plot import draw_curves
 
 ROOT = Path(__file__).resolve().parent.parent
 

@@ -10,14 +10,14 @@ from typing import Final
 
 import typer
 
+from rayraft.bench.load.definition import ClientStyle
+from rayraft.bench.load.run import run_load
+from rayraft.bench.plan import Plan
+from rayraft.bench.progress import ProgressDisplay
+from rayraft.bench.report.metrics import Series, Unit
+from rayraft.bench.session import bench_session
 from rayraft.cli.lab.demo import DataDirOption, OptionalClusterAddressOption
-from rayraft.console import make_table
-from rayraft.lab.bench.load.definition import ClientStyle
-from rayraft.lab.bench.load.run import run_load
-from rayraft.lab.bench.plan import Plan
-from rayraft.lab.bench.progress import ProgressDisplay
-from rayraft.lab.bench.report.metrics import Series, Unit
-from rayraft.lab.bench.session import bench_session
+from rayraft.util.console import make_table
 
 LOADS: Final = {
     "sequential puts": (ClientStyle.CLOSED, 1, 1),

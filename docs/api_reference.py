@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 import rayraft
 from rayraft.client.trace import SPAN_LABELS, STEPS
-from rayraft.parameters import SYNONYMS
+from rayraft.util.parameters import SYNONYMS
 
 HEAD = """# Python API reference
 
@@ -75,11 +75,11 @@ FEATURES = {  # section: (guide, names)
 # Types that the API returns but the package does not export: the module, the source of an instance, and the members to
 # show (None for all).
 RETURNED = {
-    "Comparison": ("lab.bench.report.compare", "Report.compare", ""),
+    "Comparison": ("bench.report.compare", "Report.compare", ""),
     "Configuration": ("raft.types", "Cluster.configuration", "voters outgoing learners witnesses preferred"),
-    "Divergence": ("replica.divergence", "ReplicaStatus.divergence", None),
-    "FollowerSteps": ("machine.steps", "Trace.follower", None),
-    "Found": ("ray.cluster", "Cluster.found", "origin places lost restored_until"),
+    "Divergence": ("replica.faults.divergence", "ReplicaStatus.divergence", None),
+    "FollowerSteps": ("machine.wire.spans", "Trace.follower", None),
+    "Found": ("ray.admin.cluster", "Cluster.found", "origin places lost restored_until"),
     "Holder": ("coordination.locks", "Lock.holders", None),
     "NodeReport": (
         "ray.spec",
@@ -88,19 +88,19 @@ RETURNED = {
         "recovery",
     ),
     "NodeState": ("ray.spec", "NodeReport.state", None),
-    "Origin": ("ray.cluster", "Found.origin", None),
-    "Place": ("ray.placement", "NodeReport.home", "key value"),
+    "Origin": ("ray.admin.cluster", "Found.origin", None),
+    "Place": ("ray.machines.placement", "NodeReport.home", "key value"),
     "ReplicaStatus": (
         "replica.status",
         "NodeReport.replica",
         "role term leader serves first_index last_index commit applied snapshot match sessions configuration removed "
         "saving snapshot_error diverged divergence checked",
     ),
-    "Report": ("lab.bench.report.report", "benchmark", "rows save save_csv save_histograms compare"),
+    "Report": ("bench.report.report", "benchmark", "rows save save_csv save_histograms compare"),
     "ShardedCluster": ("ray.sharding.cluster", "Handle.cluster", None),
-    "Supervision": ("ray.supervision", "Cluster.supervision", "notes steps error"),
-    "Table": ("machine.routing_table", "ShardedCluster.table", "version groups"),
-    "ThisStep": ("coordination.journal", "this_step", None),
+    "Supervision": ("ray.control.policy", "Cluster.supervision", "notes steps error"),
+    "Table": ("machine.sharding.routing_table", "ShardedCluster.table", "version groups"),
+    "ThisStep": ("coordination.workflow_scope", "this_step", None),
 }
 # Members that only the package itself uses, and older spellings of documented ones.
 HIDDEN = {

@@ -1,7 +1,8 @@
 """Fault-tolerant Python objects: replicate a plain class across Ray actors with Raft, durable on a majority.
 
-Start with `ray/starting.py` (`start`), `machine/marks.py` (`command` and `query`) and `client/handle.py`. This module
-only lists the public names, which load on first use. `docs/contributing/how-it-works.md` describes the layers.
+Start with `ray/startup/start.py` (`start`), `machine/api/decorators.py` (`command` and `query`) and `client/handle.py`.
+This module only lists the public names, which load on first use. `docs/contributing/how-it-works.md` describes the
+layers.
 """
 
 from typing import TYPE_CHECKING
@@ -10,31 +11,25 @@ from rayraft.legacy.importer import install_old_names as _install_old_names
 
 _install_old_names()
 
-from rayraft import lazy  # noqa: E402
+from rayraft.util import lazy  # noqa: E402
 
 if TYPE_CHECKING:
     from rayraft.archive.options import Archive
-    from rayraft.archive.source import ArchiveStatus
+    from rayraft.archive.upload.source import ArchiveStatus
+    from rayraft.bench.benchmark import benchmark
     from rayraft.client.config import ClientConfig
     from rayraft.client.handle import Batch, Handle
-    from rayraft.client.identity import this_process
     from rayraft.client.paging import iterate
+    from rayraft.client.process.identity import this_process
     from rayraft.client.results import Result
     from rayraft.client.trace import Trace
     from rayraft.client.transactions import transaction
-    from rayraft.client.watch import Change, Watch, watch
+    from rayraft.client.watches.watch import Change, Watch, watch
     from rayraft.connecting import connect
-    from rayraft.coordination.flow import Flow, continue_as_new
-    from rayraft.coordination.flows import Flows
-    from rayraft.coordination.gathering import get, wait_ready
-    from rayraft.coordination.ledger import Part, Progress
+    from rayraft.coordination.barriers import Barrier, Latch
     from rayraft.coordination.locks import Election, Held, Leader, Lock, Semaphore
-    from rayraft.coordination.meetings import Barrier, Latch
-    from rayraft.coordination.patches import patched
-    from rayraft.coordination.pauses import receive, sleep
+    from rayraft.coordination.progress import Part, Progress
     from rayraft.coordination.queues import Job, Queue
-    from rayraft.coordination.schedules import Schedule
-    from rayraft.coordination.steps import as_completed, step, this_step, wait, wait_first
     from rayraft.coordination.tasks import Failure
     from rayraft.errors import (
         AccessDenied,
@@ -85,64 +80,70 @@ if TYPE_CHECKING:
         WrongGroup,
         WrongVersion,
     )
-    from rayraft.lab.bench.benchmark import benchmark
+    from rayraft.machine.api.context import after, after_end, cancel, emit, new_token, now, on_process_exit
+    from rayraft.machine.api.decorators import command, query
+    from rayraft.machine.checks.determinism import check_determinism
     from rayraft.machine.code.former_names import formerly, renamed_from
     from rayraft.machine.coordination.coordinator import Coordinator
-    from rayraft.machine.determinism import check_determinism
     from rayraft.machine.disk.disk_dict import DiskDict
     from rayraft.machine.keyvalue import KeyValue
     from rayraft.machine.keyvalue_disk import DiskKeyValue
-    from rayraft.machine.marks import command, query
-    from rayraft.machine.moment import after, after_end, cancel, emit, new_token, now, on_process_exit
-    from rayraft.machine.parting import by_key
+    from rayraft.machine.sharding.by_key import by_key
     from rayraft.machine.typed import Replicated
-    from rayraft.ray.cluster import Cluster, forget
-    from rayraft.ray.placement import Placement
-    from rayraft.ray.restore import restore
+    from rayraft.ray.admin.cluster import Cluster, forget
+    from rayraft.ray.machines.placement import Placement
     from rayraft.ray.settings import Settings
-    from rayraft.ray.starting import start
+    from rayraft.ray.startup.restore import restore
+    from rayraft.ray.startup.start import start
     from rayraft.storage.backup import BackupHeader
     from rayraft.versions import __version__ as __version__
+    from rayraft.workflows.flow import Flow, continue_as_new
+    from rayraft.workflows.flows import Flows
+    from rayraft.workflows.gathering import get, wait_ready
+    from rayraft.workflows.patches import patched
+    from rayraft.workflows.schedules import Schedule
+    from rayraft.workflows.steps import as_completed, step, this_step, wait, wait_first
+    from rayraft.workflows.waits import receive, sleep
 
 _MODULE_BY_NAME = {
     "Archive": "rayraft.archive.options",
-    "ArchiveStatus": "rayraft.archive.source",
+    "ArchiveStatus": "rayraft.archive.upload.source",
     "ClientConfig": "rayraft.client.config",
     "Batch": "rayraft.client.handle",
     "Handle": "rayraft.client.handle",
-    "this_process": "rayraft.client.identity",
+    "this_process": "rayraft.client.process.identity",
     "iterate": "rayraft.client.paging",
     "Result": "rayraft.client.results",
     "Trace": "rayraft.client.trace",
     "transaction": "rayraft.client.transactions",
-    "Change": "rayraft.client.watch",
-    "Watch": "rayraft.client.watch",
-    "watch": "rayraft.client.watch",
-    "Flow": "rayraft.coordination.flow",
-    "continue_as_new": "rayraft.coordination.flow",
-    "Flows": "rayraft.coordination.flows",
-    "get": "rayraft.coordination.gathering",
-    "wait_ready": "rayraft.coordination.gathering",
-    "Part": "rayraft.coordination.ledger",
-    "Progress": "rayraft.coordination.ledger",
+    "Change": "rayraft.client.watches.watch",
+    "Watch": "rayraft.client.watches.watch",
+    "watch": "rayraft.client.watches.watch",
+    "Flow": "rayraft.workflows.flow",
+    "continue_as_new": "rayraft.workflows.flow",
+    "Flows": "rayraft.workflows.flows",
+    "get": "rayraft.workflows.gathering",
+    "wait_ready": "rayraft.workflows.gathering",
+    "Part": "rayraft.coordination.progress",
+    "Progress": "rayraft.coordination.progress",
     "Election": "rayraft.coordination.locks",
     "Held": "rayraft.coordination.locks",
     "Leader": "rayraft.coordination.locks",
     "Lock": "rayraft.coordination.locks",
     "Semaphore": "rayraft.coordination.locks",
-    "Barrier": "rayraft.coordination.meetings",
-    "Latch": "rayraft.coordination.meetings",
-    "patched": "rayraft.coordination.patches",
-    "receive": "rayraft.coordination.pauses",
-    "sleep": "rayraft.coordination.pauses",
+    "Barrier": "rayraft.coordination.barriers",
+    "Latch": "rayraft.coordination.barriers",
+    "patched": "rayraft.workflows.patches",
+    "receive": "rayraft.workflows.waits",
+    "sleep": "rayraft.workflows.waits",
     "Job": "rayraft.coordination.queues",
     "Queue": "rayraft.coordination.queues",
-    "Schedule": "rayraft.coordination.schedules",
-    "as_completed": "rayraft.coordination.steps",
-    "step": "rayraft.coordination.steps",
-    "this_step": "rayraft.coordination.steps",
-    "wait": "rayraft.coordination.steps",
-    "wait_first": "rayraft.coordination.steps",
+    "Schedule": "rayraft.workflows.schedules",
+    "as_completed": "rayraft.workflows.steps",
+    "step": "rayraft.workflows.steps",
+    "this_step": "rayraft.workflows.steps",
+    "wait": "rayraft.workflows.steps",
+    "wait_first": "rayraft.workflows.steps",
     "Failure": "rayraft.coordination.tasks",
     "AccessDenied": "rayraft.errors",
     "ArchiveError": "rayraft.errors",
@@ -191,32 +192,32 @@ _MODULE_BY_NAME = {
     "WrongDirectory": "rayraft.errors",
     "WrongGroup": "rayraft.errors",
     "WrongVersion": "rayraft.errors",
-    "benchmark": "rayraft.lab.bench.benchmark",
+    "benchmark": "rayraft.bench.benchmark",
     "formerly": "rayraft.machine.code.former_names",
     "renamed_from": "rayraft.machine.code.former_names",
     "Coordinator": "rayraft.machine.coordination.coordinator",
-    "check_determinism": "rayraft.machine.determinism",
+    "check_determinism": "rayraft.machine.checks.determinism",
     "DiskDict": "rayraft.machine.disk.disk_dict",
     "KeyValue": "rayraft.machine.keyvalue",
     "DiskKeyValue": "rayraft.machine.keyvalue_disk",
-    "command": "rayraft.machine.marks",
-    "query": "rayraft.machine.marks",
-    "after": "rayraft.machine.moment",
-    "after_end": "rayraft.machine.moment",
-    "cancel": "rayraft.machine.moment",
-    "emit": "rayraft.machine.moment",
-    "new_token": "rayraft.machine.moment",
-    "now": "rayraft.machine.moment",
-    "on_process_exit": "rayraft.machine.moment",
-    "by_key": "rayraft.machine.parting",
+    "command": "rayraft.machine.api.decorators",
+    "query": "rayraft.machine.api.decorators",
+    "after": "rayraft.machine.api.context",
+    "after_end": "rayraft.machine.api.context",
+    "cancel": "rayraft.machine.api.context",
+    "emit": "rayraft.machine.api.context",
+    "new_token": "rayraft.machine.api.context",
+    "now": "rayraft.machine.api.context",
+    "on_process_exit": "rayraft.machine.api.context",
+    "by_key": "rayraft.machine.sharding.by_key",
     "Replicated": "rayraft.machine.typed",
-    "Cluster": "rayraft.ray.cluster",
-    "forget": "rayraft.ray.cluster",
+    "Cluster": "rayraft.ray.admin.cluster",
+    "forget": "rayraft.ray.admin.cluster",
     "connect": "rayraft.connecting",
-    "Placement": "rayraft.ray.placement",
-    "restore": "rayraft.ray.restore",
+    "Placement": "rayraft.ray.machines.placement",
+    "restore": "rayraft.ray.startup.restore",
     "Settings": "rayraft.ray.settings",
-    "start": "rayraft.ray.starting",
+    "start": "rayraft.ray.startup.start",
     "BackupHeader": "rayraft.storage.backup",
     "__version__": "rayraft.versions",
 }

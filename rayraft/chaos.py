@@ -2,7 +2,8 @@
 
 import sys
 
-from rayraft.lab.chaos import damage, disks, group, machines
+from rayraft.lab.chaos import damage, group
+from rayraft.lab.chaos.testbed import disks, machines
 
 for _module in (damage, disks, group, machines):
     sys.modules[_module.__name__.replace(".lab.", ".")] = _module

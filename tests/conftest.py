@@ -19,10 +19,10 @@ import pytest
 import typer.testing
 from hypothesis import settings
 
-from rayraft.lab.bench import quiet
+from rayraft.bench import quiet
 from rayraft.lab.offline import offline_environment
-from rayraft.machine.apply_context import APPLY_CONTEXT
-from rayraft.machine.requests import LATEST_RULES
+from rayraft.machine.api.apply_context import APPLY_CONTEXT
+from rayraft.machine.wire.requests import LATEST_RULES
 from rayraft.ray.process.priority import set_niceness
 from tests.light_ray import LIGHT_RAY, WORKER_SITE, use_light_ray
 
@@ -112,7 +112,7 @@ def latest_rules(monkeypatch: pytest.MonkeyPatch) -> None:
 def no_planned_snapshots(monkeypatch: pytest.MonkeyPatch) -> None:
     """Groups take no snapshot when they stop or go idle, so a restart or a restore replays their log."""
     monkeypatch.setattr("rayraft.ray.settings.IDLE_SNAPSHOT_DELAY_SECONDS", None)
-    monkeypatch.setattr("rayraft.ray.operate.stop_snapshots.StopSnapshots.take", lambda *args, **kwargs: None)
+    monkeypatch.setattr("rayraft.ray.admin.stop_snapshots.StopSnapshots.take", lambda *args, **kwargs: None)
 
 
 @pytest.fixture(scope="session", autouse=True)
@@ -140,7 +140,7 @@ def light_ray(monkeypatch: pytest.MonkeyPatch) -> None:
 def ray_cluster() -> Iterator[None]:
     import ray
 
-    from tests.ray.machines import retry_startup
+    from tests.ray.local_machines import retry_startup
 
     with pytest.MonkeyPatch.context() as patch:
         for name, value in LIGHT_RAY.items():
@@ -175,7 +175,7 @@ def start_shared(ray_cluster: None, tmp_path_factory: pytest.TempPathFactory) ->
 @contextlib.contextmanager
 def starting(directory: Path) -> Iterator[Callable[..., Any]]:
     import rayraft
-    from rayraft.ray.cluster import find_cluster
+    from rayraft.ray.admin.cluster import find_cluster
 
     names: list[str] = []
 

@@ -17,12 +17,12 @@ from typer.testing import CliRunner
 
 import rayraft
 from rayraft import cli
+from rayraft.bench.aliases import section_label
+from rayraft.bench.plan import Plan
+from rayraft.bench.report.report import Report
+from rayraft.bench.sections.index import SECTIONS
 from rayraft.cli import all_commands
 from rayraft.errors import NoQuorum
-from rayraft.lab.bench.aliases import section_label
-from rayraft.lab.bench.plan import Plan
-from rayraft.lab.bench.report.report import Report
-from rayraft.lab.bench.sections.index import SECTIONS
 from rayraft.ray.spec import NodeState
 from tests.bench.support import kills
 from tests.cli.support import FakeCluster, invoke, ledger, no_ray, replica, report
@@ -159,7 +159,7 @@ def test_status_table_shows_roles_errors_and_supervisor_notes() -> None:
 
 @pytest.mark.usefixtures("ledger")
 def test_status_fits_a_narrow_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("rayraft.console.NON_TERMINAL_WIDTH", 80)
+    monkeypatch.setattr("rayraft.util.console.NON_TERMINAL_WIDTH", 80)
     output = invoke("status", "ledger").output
     assert "follower" in output
     assert "…" not in output
@@ -296,7 +296,7 @@ def test_bench_validates_outputs_and_options_before_measuring(
     result = invoke("bench", "--only", "callers", "--records", "10")
     assert result.exit_code == 2
     assert "section threads: 64 writers need at least 64 records, not 10" in " ".join(result.output.split())
-    monkeypatch.setattr("rayraft.lab.bench.report.outputs.find_spec", lambda name: None)
+    monkeypatch.setattr("rayraft.bench.report.outputs.find_spec", lambda name: None)
     result = invoke("bench", "--html", str(tmp_path / "out"))
     assert result.exit_code == 2
     assert "'rayraft[plot]'" in " ".join(result.output.split())

@@ -11,16 +11,10 @@ from pathlib import Path
 import pytest
 
 PACKAGE = Path(__file__).parents[1] / "rayraft"
-ALWAYS = {"buffers", "backoff", "errors", "lazy", "parameters", "per_process", "portability", "versions"}
+ALWAYS = {"errors", "util", "versions"}
 MAY_IMPORT = {
-    "backoff": set[str](),
-    "buffers": set[str](),
-    "portability": set[str](),
-    "procfs": set[str](),
     "errors": set[str](),
-    "lazy": set[str](),
-    "parameters": set[str](),
-    "per_process": set[str](),
+    "util": set[str](),
     "versions": set[str](),
     "legacy": set[str](),
     "raft": set[str](),
@@ -29,19 +23,20 @@ MAY_IMPORT = {
     "machine": {"raft"},
     "archive": {"raft", "storage", "machine"},
     "replica": {"raft", "storage", "machine", "archive"},
-    "client": {"raft", "machine", "procfs"},
-    "coordination": {"storage", "machine", "archive", "client"},
+    "client": {"raft", "machine"},
+    "coordination": {"machine", "client"},
+    "workflows": {"storage", "machine", "archive", "client", "coordination"},
     "sharding": {"machine", "client"},
     "ray": {"raft", "links", "storage", "machine", "archive", "replica", "client", "coordination", "sharding"},
     "gateway": {"raft", "links", "machine", "client"},
-    "console": set[str](),
     "lab": set[str](),
     "chaos": {"lab"},  # an old place, for the tests of users
 }
-MAY_IMPORT["ray"] |= {"console", "gateway", "procfs"}
+MAY_IMPORT["ray"] |= {"gateway", "workflows"}
 MAY_IMPORT["connecting"] = MAY_IMPORT["ray"] | {"ray"}  # only if it is given a name, or runs in a Ray cluster
 MAY_IMPORT["testing"] = MAY_IMPORT["ray"] | {"ray"}  # for the checks of `start`, which call nothing of Ray
-MAY_IMPORT["lab"] = MAY_IMPORT["ray"] | {"ray", "console", "rayraft"}
+MAY_IMPORT["lab"] = MAY_IMPORT["ray"] | {"ray", "rayraft", "bench"}
+MAY_IMPORT["bench"] = MAY_IMPORT["lab"] | {"lab"}
 
 
 def imported(source: str) -> Iterator[str]:
@@ -67,7 +62,7 @@ def wrong_imports(room: str, source: str) -> list[str]:
         package, _, rest = module.partition(".")
         if package == "rayraft" and (rest.partition(".")[0] or "rayraft") not in allowed:
             wrong.append(module)
-        if package == "ray" and room not in ("ray", "lab"):
+        if package == "ray" and room not in ("ray", "lab", "bench"):
             wrong.append(module)
     return wrong
 
@@ -93,7 +88,7 @@ def test_every_package_has_a_layering_rule() -> None:
 def test_status_command_does_not_import_the_lab_package() -> None:
     program = (
         "import sys; from rayraft.cli import app; app(['status', '--help'], standalone_mode=False); "
-        "print(*[name for name in sys.modules if name.startswith('rayraft.lab.')])"
+        "print(*[name for name in sys.modules if name.startswith(('rayraft.lab.', 'rayraft.bench.'))])"
     )
     loaded = subprocess.check_output([sys.executable, "-c", program], text=True).splitlines()[-1]
     assert not loaded.split()

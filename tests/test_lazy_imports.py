@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 import rayraft
-from rayraft.machine.foreign import Foreign
+from rayraft.machine.pickling.external_objects import Foreign
 from tests.soak import Seeds
 from tests.support import ASSERT_NO_RAY, run
 
@@ -21,19 +21,23 @@ NEEDS_RAY = {"Cluster", "connect", "forget", "restore", "start"}
 
 
 def test_lazy_import_table_matches_the_typed_imports_and_dunder_all() -> None:
-    imports = [node for node in ast.walk(ast.parse(Path(rayraft.__file__).read_text())) if type(node) is ast.ImportFrom]
-    typed = {alias.name: node.module for node in imports if "." in str(node.module) for alias in node.names}
+    statements = ast.parse(Path(rayraft.__file__).read_text()).body
+    imports = next(node.body for node in statements if type(node) is ast.If)  # those for type checkers
+    typed = {alias.name: node.module for node in imports for alias in node.names}
     assert typed == rayraft._MODULE_BY_NAME
     assert typed.keys() == {*rayraft.__all__, "__version__"}
 
 
-def test_importing_rayraft_loads_only_lazy_imports_and_fork_detection() -> None:
+def test_importing_rayraft_loads_only_old_names_lazy_imports_and_fork_detection() -> None:
     run("""
         import rayraft
         assert {*rayraft.__all__} <= {*dir(rayraft)}
         assert not hasattr(rayraft, "missing") and not hasattr(rayraft, "ray.cluster")
         loaded = {name for name in sys.modules if name.startswith(("ray", "rocks"))}
-        assert loaded == {"rayraft", "rayraft.lazy", "rayraft.per_process"}
+        assert {name.removeprefix("rayraft.") for name in loaded} == {
+            "rayraft", "legacy", "legacy.importer", "legacy.module_names",
+            "util", "util.lazy", "lazy", "util.per_process", "per_process",
+        }
         """)
 
 
@@ -56,9 +60,9 @@ def test_submodules_are_accessible_as_package_attributes_without_an_explicit_imp
     run("""
         import rayraft
         rayraft.errors.NoQuorum, rayraft.machine.coordination.coordinator.Coordinator, rayraft.client.handle.Handle
-        rayraft.replica.Replica, rayraft.ray.cluster.Cluster, rayraft.ray.process.hosting.host.Host
+        rayraft.replica.Replica, rayraft.ray.admin.cluster.Cluster, rayraft.ray.process.hosting.host.Host
         from rayraft import *
-        assert start is rayraft.ray.starting.start
+        assert start is rayraft.ray.startup.start.start
         """)
 
 
@@ -77,7 +81,8 @@ def test_rayraft_loads_eagerly_if_ray_is_already_imported() -> None:
     run("""
         import ray, rayraft
         assert {*rayraft.__all__} <= vars(rayraft).keys()
-        assert {"rayraft.ray.flows", "rayraft.ray.supervisor", "rayraft.ray.node"} <= sys.modules.keys()
+        actors = {"rayraft.ray.workflows.workers", "rayraft.ray.control.supervisor", "rayraft.ray.node"}
+        assert actors <= sys.modules.keys()
         """)
 
 
@@ -91,7 +96,7 @@ def test_importing_the_node_preload_or_testing_module_loads_the_whole_public_api
 def test_object_ref_arguments_are_rejected_even_if_ray_is_imported_after_rayraft() -> None:
     run("""
         from rayraft import BadCall
-        from rayraft.machine.arguments import pickle_value
+        from rayraft.machine.pickling.arguments import pickle_value
         import ray
         try:
             pickle_value([ray.ObjectRef.nil()])
@@ -105,7 +110,7 @@ def test_object_ref_arguments_are_rejected_even_if_ray_is_imported_after_rayraft
 @pytest.mark.long
 def test_ray_backend_is_installed_even_if_ray_is_imported_after_rayraft() -> None:
     run("""
-        from rayraft.coordination.replay.runtime import workflow_runtime
+        from rayraft.workflows.engine.runtime import workflow_runtime
         assert not workflow_runtime.backend.reference_types
         import ray
         assert ray.ObjectRef in workflow_runtime.backend.reference_types
@@ -130,7 +135,7 @@ def test_a_fork_is_detected_if_the_child_is_the_first_to_use_rayraft() -> None:
 def test_functools_cache_function_passed_as_an_argument_is_pickled_by_value() -> None:
     run("""
         import functools, pickle
-        from rayraft.machine.arguments import pickle_value
+        from rayraft.machine.pickling.arguments import pickle_value
         @functools.cache
         def double(number):
             return 2 * number

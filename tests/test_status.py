@@ -10,10 +10,10 @@ from ray.exceptions import ActorUnavailableError
 
 from rayraft.errors import CommandFailed, DiskFull, StateDiverged
 from rayraft.raft.types import Configuration
-from rayraft.ray.placement import ZONE_LABEL, Machine, Place
+from rayraft.ray.control.policy import Rules, Supervision
+from rayraft.ray.machines.placement import ZONE_LABEL, Machine, Place
 from rayraft.ray.spec import NodeReport, NodeState
-from rayraft.ray.supervision import Rules, Supervision
-from rayraft.replica.divergence import Divergence
+from rayraft.replica.faults.divergence import Divergence
 from rayraft.replica.status import Stuck
 from tests.cli.support import FakeCluster, invoke, ledger, no_ray, replica, report
 

@@ -13,11 +13,11 @@ import rayraft
 from rayraft.cli import app
 from rayraft.cli.top import render_group, render_shards
 from rayraft.cli.ui.polling import _latency_breakdown_rows
-from rayraft.machine.steps import FollowerSteps, LeaderSteps
-from rayraft.ray.group_status import GroupStatus
+from rayraft.machine.wire.spans import FollowerSteps, LeaderSteps
+from rayraft.ray.admin.group_status import GroupStatus
 from rayraft.ray.spec import NodeReport, NodeState
 from rayraft.replica import Replica
-from rayraft.replica.durations import BUCKET_BOUNDS_SECONDS, quantile
+from rayraft.replica.histograms import BUCKET_BOUNDS_SECONDS, quantile
 from tests.bench.support import text
 from tests.replica.support import Caller, Group
 

@@ -20,7 +20,7 @@ import msgspec
 
 from rayraft.archive.chain import Chain
 from rayraft.archive.records import RecordHeader, damaged_error, decode_record, record_name, verify_checksum
-from rayraft.archive.tuning import WriterTuning
+from rayraft.archive.upload.tuning import WriterTuning
 from rayraft.errors import DamagedArchive
 from rayraft.raft.types import Entry, total_entry_size
 

@@ -14,8 +14,8 @@ from typing import Any
 
 from rayraft.archive.bucket import StoredObject, StoreFailure, unavailable_error
 from rayraft.archive.cloud_errors import classify_failure, describe_failure, is_denied, is_missing_bucket
-from rayraft.backoff import Backoff
 from rayraft.errors import ArchiveUnavailable, BadConfiguration
+from rayraft.util.backoff import Backoff
 
 S3_SCHEMES = ("s3", "s3a")
 AZURE_SCHEMES = ("az", "azure", "adl", "abfs", "abfss")

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from rayraft.archive.urls import normalize_url
 from rayraft.errors import BadConfiguration
 from rayraft.machine.archive_state import ArchiveSettings
-from rayraft.parameters import Duration, fields_to_seconds
+from rayraft.util.parameters import Duration, fields_to_seconds
 
 SECONDS_PER_DAY = 86_400
 MAX_RETENTION_DAYS = 36_500

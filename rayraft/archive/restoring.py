@@ -22,14 +22,14 @@ from rayraft.archive.timeline import (
     last_index_at,
 )
 from rayraft.errors import DamagedArchive, WrongArchive
+from rayraft.machine.api.services import TOKENS_PER_SECOND
 from rayraft.machine.archive_state import Attach, Attachment, encode_control
 from rayraft.machine.calls import encode_call
 from rayraft.machine.paused_runs import PAUSE_RUNS
-from rayraft.machine.requests import CommandBatch, encode_batch, encode_timer_request
-from rayraft.machine.services import TOKENS_PER_SECOND
+from rayraft.machine.wire.requests import CommandBatch, encode_batch, encode_timer_request
 from rayraft.raft.repairs import Repairs
 from rayraft.raft.types import NO_NODE, Configuration, Entry, EntryKind, HardState, SnapshotMeta
-from rayraft.storage.identity import cluster_creation_time, successor_time
+from rayraft.storage.guards.identity import cluster_creation_time, successor_time
 from rayraft.storage.protocol import LogStore, SnapshotStore
 
 MAX_WAIT_SECONDS, POLL_SECONDS = 120.0, 0.25  # for a live writer to reach the requested time

@@ -9,8 +9,8 @@ from itertools import dropwhile
 from typing import TypeVar
 
 from rayraft.archive.bucket import Bucket, StoredObject, StoreFailure, failure_of
-from rayraft.backoff import Backoff
 from rayraft.errors import ArchiveUnavailable
+from rayraft.util.backoff import Backoff
 
 T = TypeVar("T")
 DEFAULT_PATIENCE_SECONDS = 120.0

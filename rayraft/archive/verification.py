@@ -23,10 +23,10 @@ from rayraft.archive.records import (
     snapshot_index,
     verify_checksum,
 )
-from rayraft.archive.retention import first_needed_record
+from rayraft.archive.upload.retention import first_needed_record
 from rayraft.errors import ArchiveUnavailable, DamagedArchive, DamagedSnapshot
 from rayraft.raft.types import Entry
-from rayraft.storage.snapshot_format import verify_snapshot
+from rayraft.storage.snapshot.file_format import verify_snapshot
 
 if TYPE_CHECKING:
     from _typeshed import WriteableBuffer

@@ -15,8 +15,8 @@ from typer.core import TyperCommand, TyperGroup
 
 from rayraft.cli.common import app, fail
 from rayraft.cli.index import COMMANDS_BY_PANEL, MODULE_BY_COMMAND, WINDOWS_COMMANDS
-from rayraft.lazy import lazy_attributes
-from rayraft.portability import IS_WINDOWS, unavailable_on_windows
+from rayraft.util.lazy import lazy_attributes
+from rayraft.util.portability import IS_WINDOWS, unavailable_on_windows
 
 __all__ = ["all_commands", "app"]
 

@@ -32,10 +32,10 @@ from rayraft.cli.common import (
     stdout_console,
     subcommands,
 )
-from rayraft.console import format_size
 from rayraft.errors import DamagedArchive
 from rayraft.ray.session import ray_session
 from rayraft.ray.sharding.object_cluster import find_object
+from rayraft.util.console import format_size
 
 archive_app = subcommands("archive", HELP_PANEL_BACKUP, "Inspect, verify and flush a continuous archive.")
 ArchiveUrlArgument = Annotated[

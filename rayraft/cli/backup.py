@@ -28,15 +28,15 @@ from rayraft.cli.common import (
     print_json,
     stdout_console,
 )
-from rayraft.console import format_size
-from rayraft.ray.cluster import Found
-from rayraft.ray.operate.backup import local_backup
-from rayraft.ray.restore import restore as restore_group
+from rayraft.ray.admin.backup import local_backup
+from rayraft.ray.admin.cluster import Found
 from rayraft.ray.session import ray_session
 from rayraft.ray.sharding.backups import backup_files, verify_complete
 from rayraft.ray.sharding.object_cluster import find_object
+from rayraft.ray.startup.restore import restore as restore_group
 from rayraft.sharding.handle import ShardedHandle
 from rayraft.storage.backup import BackupHeader, verify_backup
+from rayraft.util.console import format_size
 
 BackupFileArgument = Annotated[
     str, typer.Argument(metavar="FILE", help="Path of the backup on this machine, or an s3://, gs:// or az:// URL.")

@@ -23,10 +23,10 @@ from rich.text import Text
 from typer.core import TyperCommand
 
 import rayraft
-from rayraft.console import make_console, make_table
 from rayraft.errors import BadConfiguration, RayraftError
 from rayraft.machine.user_class import unwrap_user_class
-from rayraft.parameters import OPTION_VALUE
+from rayraft.util.console import make_console, make_table
+from rayraft.util.parameters import OPTION_VALUE
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 

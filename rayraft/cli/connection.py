@@ -14,7 +14,7 @@ from rayraft.connecting import connect
 from rayraft.errors import BadConfiguration
 from rayraft.gateway.tokens import CA_FILE_VARIABLE, TOKEN_VARIABLE
 from rayraft.gateway.url import is_url
-from rayraft.portability import reject_on_windows
+from rayraft.util.portability import reject_on_windows
 
 NameOrUrlArgument = Annotated[
     str, typer.Argument(metavar="NAME", help="Name of the group, or a gateway URL: rayraft://HOST:PORT/NAME.")

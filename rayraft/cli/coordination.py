@@ -22,7 +22,7 @@ from rayraft.cli.connection import CaFileOption, NameOrUrlArgument, TokenFileOpt
 from rayraft.cli.guarded_job import guarded_job
 from rayraft.cli.run_report import with_state_labels
 from rayraft.client.handle import supports_query
-from rayraft.client.watch import watch as follow
+from rayraft.client.watches.watch import watch as follow
 from rayraft.coordination.locks import Lock
 from rayraft.coordination.payloads import read_overview
 from rayraft.errors import BadConfiguration

@@ -22,13 +22,13 @@ from rayraft.cli.common import (
 from rayraft.cli.run_report import RunRow
 from rayraft.client.handle import supports_query
 from rayraft.connecting import connect
-from rayraft.coordination.flows import Flows
 from rayraft.errors import RayraftError
 from rayraft.machine.coordination.runs import FAILED
-from rayraft.ray.cluster import find_cluster
-from rayraft.ray.operate.events import MergedEvent, fetch_events
+from rayraft.ray.admin.cluster import find_cluster
+from rayraft.ray.admin.events import MergedEvent, fetch_events
 from rayraft.ray.session import ray_session
 from rayraft.ray.sharding.cluster import groups_of
+from rayraft.workflows.flows import Flows
 
 CONNECT_TIMEOUT_SECONDS = 5.0  # short, because `events` must also work on an unavailable group
 

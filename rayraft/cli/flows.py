@@ -27,12 +27,12 @@ from rayraft.cli.common import (
 from rayraft.cli.connection import CaFileOption, NameOrUrlArgument, TokenFileOption, connected
 from rayraft.cli.run_report import RunReport, RunRow, Wait, run_warning
 from rayraft.client.handle import Handle, supports_query
-from rayraft.coordination.flow import Flow
-from rayraft.coordination.flows import FINISHED_STATES, STATES, Flows
-from rayraft.coordination.run_states import state_label
 from rayraft.errors import BadConfiguration
 from rayraft.machine.coordination.runs import DONE, FAILED
 from rayraft.machine.paused_runs import describe_pause
+from rayraft.workflows.flow import Flow
+from rayraft.workflows.flows import FINISHED_STATES, STATES, Flows
+from rayraft.workflows.run_states import state_label
 
 flows_app = subcommands(
     "flows",

@@ -34,8 +34,8 @@ from rayraft.cli.job_guard import (
     TERMINATE_REQUEST,
     Descendants,
 )
-from rayraft.client.identity import use_process_name
-from rayraft.client.uptime import uptime
+from rayraft.client.process.identity import use_process_name
+from rayraft.client.process.uptime import uptime
 from rayraft.coordination.locks import Held
 
 GUARD_COMMAND = [sys.executable, "-I", "-S", job_guard.__file__]

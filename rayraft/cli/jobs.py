@@ -21,10 +21,10 @@ from rayraft.cli.common import (
 from rayraft.cli.connection import CaFileOption, NameOrUrlArgument, TokenFileOption, connected
 from rayraft.client.handle import Handle, supports_query
 from rayraft.client.waiting import wait
-from rayraft.console import format_duration
 from rayraft.coordination.payloads import list_failures, seal_ids
 from rayraft.coordination.tasks import Failure
 from rayraft.errors import BadConfiguration
+from rayraft.util.console import format_duration
 
 JOB_SOURCE_KINDS = ("queue", "progress", "flow")
 NO_LIMIT = 1 << 60  # effectively no limit: the listing must include every failure

@@ -26,12 +26,12 @@ from rayraft.cli.common import (
     stdout_console,
 )
 from rayraft.errors import BadConfiguration
-from rayraft.machine.routes import HASH_SLOT_COUNT
-from rayraft.machine.routing_table import Table
+from rayraft.machine.sharding.routes import HASH_SLOT_COUNT
+from rayraft.machine.sharding.routing_table import Table
 from rayraft.raft.types import Configuration
-from rayraft.ray.cluster import forget as forget_object
-from rayraft.ray.operate.environments import checked_runtime_env
-from rayraft.ray.operate.rolling import Progress
+from rayraft.ray.admin.cluster import forget as forget_object
+from rayraft.ray.admin.environments import checked_runtime_env
+from rayraft.ray.admin.scale_and_restart import Progress
 from rayraft.ray.session import ray_session
 from rayraft.ray.sharding.cluster import ShardedCluster
 from rayraft.ray.sharding.object_cluster import find_groups, find_object, shut_down_object

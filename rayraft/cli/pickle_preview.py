@@ -257,7 +257,7 @@ def _attributes(state: Any) -> Iterator[tuple[str, Any]]:
 
 
 def _render_error_chain(nodes: list[Any], index: int, depth: int) -> Iterator[str]:
-    """Render the argument of `rayraft.coordination.outcomes.rebuild_chain`."""
+    """Render the argument of `rayraft.workflows.outcomes.rebuild_chain`."""
     if depth > MAX_DEPTH:
         raise EOFError
     data, members, cause, context, suppresses = padded(nodes[index], 5)

@@ -8,13 +8,13 @@ import typer
 
 from rayraft.cli.common import HELP_PANEL_ESSENTIALS, JsonFlag, RayAddressOption, command, print_json, print_table
 from rayraft.errors import BadConfiguration
-from rayraft.ray.cluster import find_cluster
-from rayraft.ray.group_status import GroupStatus, ObjectStatus
-from rayraft.ray.names import display_name, is_shard, list_groups
-from rayraft.ray.placement import MACHINE_LABEL, majority_zone, zones_of
+from rayraft.ray.admin.cluster import find_cluster
+from rayraft.ray.admin.group_status import GroupStatus, ObjectStatus
+from rayraft.ray.discovery.names import display_name, is_shard, list_groups
+from rayraft.ray.machines.disk_survey import alive_machines
+from rayraft.ray.machines.placement import MACHINE_LABEL, majority_zone, zones_of
 from rayraft.ray.session import ray_session
 from rayraft.ray.sharding.cluster import ShardedCluster, groups_of
-from rayraft.ray.survey import alive_machines
 
 
 @command(HELP_PANEL_ESSENTIALS, "list")

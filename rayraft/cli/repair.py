@@ -18,13 +18,13 @@ from rayraft.cli.common import (
     stdout_console,
 )
 from rayraft.errors import BadConfiguration
-from rayraft.ray.leases import holding_leases
-from rayraft.ray.names import is_shard
-from rayraft.ray.operate.repairing import retry_command, skip_command, stuck_command
+from rayraft.ray.admin.poison_commands import retry_command, skip_command, stuck_command
+from rayraft.ray.discovery.names import is_shard
+from rayraft.ray.process.directory_lease import holding_leases
 from rayraft.ray.session import ray_session
 from rayraft.ray.sharding.object_cluster import find_only_group
 from rayraft.sharding.layout import SHARD_DIRECTORY_PREFIX
-from rayraft.storage.identity import IDENTITY_FILE
+from rayraft.storage.guards.identity import IDENTITY_FILE
 from rayraft.storage.recovery import plan_recovery
 from rayraft.storage.recovery import recover as run_recovery
 

@@ -12,17 +12,7 @@ from typing import Any, Final, NamedTuple
 from rayraft.cli.common import format_time, printable
 from rayraft.cli.pickle_preview import is_kind, outline, padded, preview
 from rayraft.client.handle import Handle
-from rayraft.console import format_duration, format_size
 from rayraft.coordination.features import features_of
-from rayraft.coordination.outcomes import spilled_files
-from rayraft.coordination.replay.history import (
-    ENTRY_OVERHEAD_BYTES,
-    FLAG_REFERS_TO_ARGUMENTS,
-    HISTORY_LIMIT_BYTES,
-    HISTORY_WARNING_BYTES,
-    HistoryEntry,
-)
-from rayraft.coordination.run_states import state_label
 from rayraft.errors import BadConfiguration
 from rayraft.machine.coordination.runs import (
     CANCELLED,
@@ -38,6 +28,16 @@ from rayraft.machine.coordination.runs import (
     Run,
 )
 from rayraft.machine.paused_runs import describe_pause
+from rayraft.util.console import format_duration, format_size
+from rayraft.workflows.engine.history import (
+    ENTRY_OVERHEAD_BYTES,
+    FLAG_REFERS_TO_ARGUMENTS,
+    HISTORY_LIMIT_BYTES,
+    HISTORY_WARNING_BYTES,
+    HistoryEntry,
+)
+from rayraft.workflows.outcomes import spilled_files
+from rayraft.workflows.run_states import state_label
 
 PREVIEW_BYTES: Final = 8 << 10  # of each step's pickle
 MAX_RESULT_LENGTH, MAX_ERROR_LENGTH = 200, 500  # characters

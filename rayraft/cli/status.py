@@ -19,9 +19,8 @@ from rayraft.cli.common import (
 )
 from rayraft.cli.connection import CaFileOption, NameOrUrlArgument, TokenFileOption, connected, uses_gateway
 from rayraft.client.handle import Handle
-from rayraft.console import make_console
 from rayraft.gateway.url import parse_url
-from rayraft.ray.group_status import (
+from rayraft.ray.admin.group_status import (
     LOG_COLUMNS,
     MEMBER_COLUMNS,
     PROCESS_COLUMNS,
@@ -29,8 +28,9 @@ from rayraft.ray.group_status import (
     ObjectStatus,
     shard_table,
 )
-from rayraft.ray.supervision import Supervision
+from rayraft.ray.control.policy import Supervision
 from rayraft.sharding.handle import ShardedHandle
+from rayraft.util.console import make_console
 
 NO_SUPERVISION_BY_URL = "its state is not available through a gateway"
 

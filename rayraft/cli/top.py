@@ -14,15 +14,15 @@ from rich.text import Text
 
 from rayraft.cli.common import HELP_PANEL_MONITORING, GroupNameArgument, RayAddressOption, command
 from rayraft.client.trace import SPAN_LABELS
-from rayraft.console import format_duration, format_rate, make_console, make_table
 from rayraft.errors import RayraftError
-from rayraft.machine.steps import LEADER_SPANS
-from rayraft.ray.cluster import find_cluster
-from rayraft.ray.group_status import GroupStatus, add_node_row, column_headers
-from rayraft.ray.names import list_groups
-from rayraft.ray.operate.actors import map_concurrently
+from rayraft.machine.wire.spans import LEADER_SPANS
+from rayraft.ray.admin.actors import map_concurrently
+from rayraft.ray.admin.cluster import find_cluster
+from rayraft.ray.admin.group_status import GroupStatus, add_node_row, column_headers
+from rayraft.ray.discovery.names import list_groups
 from rayraft.ray.session import ray_session
 from rayraft.ray.sharding.cluster import groups_of
+from rayraft.util.console import format_duration, format_rate, make_console, make_table
 
 NODE_COLUMNS = ("node", "state", "role", "lag", "commands", "reads", "memory", "disk", "machine")
 MIN_COLUMN_WIDTHS = (4, 7, 8, 3, 7, 7, 8, 8, 7)  # of `NODE_COLUMNS`; they must fit in 80 columns

@@ -1,12 +1,12 @@
 """The client: batches and numbers calls, finds the leader, and retries requests. It does not depend on Ray.
 
-Start with `handle.py`, the proxy that users call. `pipeline.py` turns its calls into requests, `results.py` delivers
-the replies, and `endpoints.py` is the interface to the nodes.
+Start with `handle.py`, the proxy that users call. `requests/pipeline.py` turns its calls into requests, `results.py`
+delivers the replies, and `endpoints.py` is the interface to the nodes.
 """
 
 from typing import TYPE_CHECKING
 
-from rayraft.lazy import lazy_attributes
+from rayraft.util.lazy import lazy_attributes
 
 if not TYPE_CHECKING:
     __getattr__, __dir__ = lazy_attributes(__name__)

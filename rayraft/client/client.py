@@ -11,24 +11,24 @@ from math import inf
 from typing import TYPE_CHECKING, Any
 
 from rayraft.client.config import ClientConfig
-from rayraft.client.direct import DirectPipeline
 from rayraft.client.endpoints import Endpoints
 from rayraft.client.hints import is_in_finalizer
-from rayraft.client.interrupts import try_acquire
-from rayraft.client.lane import CallLane, SentRequest
-from rayraft.client.node_errors import copy_error
-from rayraft.client.owner import CallOwner
-from rayraft.client.pipeline import OPEN_SESSION_REQUEST_NUMBER
-from rayraft.client.polls import ChangeFeedPolls, PollCallback
-from rayraft.client.process_exit import LOCK_TIMEOUT_SECONDS, ExitStage, call_at_exit
+from rayraft.client.process.exit_drain import report_unanswered, wait_for_replies
+from rayraft.client.process.interrupts import try_acquire
+from rayraft.client.process.owner import CallOwner
+from rayraft.client.process.process_exit import LOCK_TIMEOUT_SECONDS, ExitStage, call_at_exit
+from rayraft.client.process.uptime import uptime
 from rayraft.client.reads import Reads
+from rayraft.client.requests.direct import DirectPipeline
+from rayraft.client.requests.lane import CallLane, SentRequest
+from rayraft.client.requests.node_errors import copy_error
+from rayraft.client.requests.pipeline import OPEN_SESSION_REQUEST_NUMBER
 from rayraft.client.results import Packet, Result
-from rayraft.client.shutdown import report_unanswered, wait_for_replies
-from rayraft.client.uptime import uptime
+from rayraft.client.watches.polls import ChangeFeedPolls, PollCallback
 from rayraft.errors import BadCall, ClientClosed
-from rayraft.machine.feed import Poll
-from rayraft.machine.shards import Elsewhere
-from rayraft.per_process import current_process, reset_after_fork
+from rayraft.machine.api.change_feed import Poll
+from rayraft.machine.sharding.shard import Elsewhere
+from rayraft.util.per_process import current_process, reset_after_fork
 
 if TYPE_CHECKING:
     from rayraft.client.redirect import Redirect
@@ -110,7 +110,7 @@ class Client(DirectPipeline):
         self._unused_since = inf
         self._close_reason: BaseException | None = None  # why the client is closed
         self.provider: Callable[[], Any] = lambda: None  # a weak reference to the `ClientProvider` that owns it
-        self.owners = weakref.WeakSet[CallOwner]()  # the open handles that share it (`rayraft.client.pool`)
+        self.owners = weakref.WeakSet[CallOwner]()  # the open handles that share it (`rayraft.client.process.pool`)
         self.has_had_several_owners = False
         live_clients.add(self)
         reset_after_fork(self, Client.abandon)

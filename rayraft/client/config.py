@@ -7,7 +7,7 @@ from numbers import Real
 from typing import TYPE_CHECKING
 
 from rayraft.errors import BadConfiguration
-from rayraft.parameters import POSITIVE, Duration, fields_to_seconds
+from rayraft.util.parameters import POSITIVE, Duration, fields_to_seconds
 
 DEFAULT_MAX_CALL_BYTES = 257 << 20  # 256 MiB of data, and room for its encoding
 _DURATION_FIELDS = ("attempt_timeout", "hedge_after", "backoff", "max_backoff", "session_ttl", "linger")
@@ -23,7 +23,7 @@ class ClientConfig:
     """Controls how a client process sends calls. Durations are seconds or a `timedelta`, and sizes are bytes."""
 
     # Requests in flight under light load. A small window lets calls that arrive in the meantime share a request.
-    # On a network with delay, the client raises both windows by itself (`rayraft.client.pacing`).
+    # On a network with delay, the client raises both windows by itself (`rayraft.client.requests.pacing`).
     window: int = 1
     # Maximum requests in flight. Beyond `window`, a request is sent only when as much data is queued as is in flight,
     # and at least `packet_bytes` or `packet_calls`. Values above 128, the protocol's limit, act as 128.

@@ -7,12 +7,12 @@ from dataclasses import dataclass, replace
 
 from rayraft.client.client import Client, KeepAlive
 from rayraft.client.endpoints import Endpoints, GatewayRoute, PendingReply, ReplyCallback
-from rayraft.client.lane import CallLane, SentRequest
-from rayraft.client.owner import CallOwner
+from rayraft.client.process.owner import CallOwner
 from rayraft.client.reads import Reads
+from rayraft.client.requests.lane import CallLane, SentRequest
 from rayraft.errors import BadConfiguration, RayraftError
-from rayraft.machine.archived_calls import ArchivedCall, envelop
-from rayraft.machine.steps import LeaderSteps
+from rayraft.machine.wire.archived_calls import ArchivedCall, envelop
+from rayraft.machine.wire.spans import LeaderSteps
 from rayraft.raft.types import NodeId
 
 QUORUM, ARCHIVE = "quorum", "archive"
@@ -33,7 +33,7 @@ def check_durability(durability: object, reads: Reads) -> None:
 
 @dataclass(frozen=True, slots=True)
 class ArchivedEndpoints:
-    """Wraps each call in the envelope of `rayraft.machine.archived_calls`."""
+    """Wraps each call in the envelope of `rayraft.machine.wire.archived_calls`."""
 
     _inner: Endpoints
 

@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Protocol, TypeAlias, runtime_checkable
 
 from rayraft.errors import RayraftError
-from rayraft.machine.steps import LeaderSteps
+from rayraft.machine.wire.spans import LeaderSteps
 from rayraft.raft.types import NodeId
 
 ReplyCallback: TypeAlias = Callable[[bytes | BaseException], None]
@@ -94,7 +94,7 @@ class Endpoints(Protocol):
         ...
 
     def poll(self, node: NodeId, poll: bytes, done: ReplyCallback) -> PendingReply | None:
-        """Long-poll the change feed (`rayraft.machine.feed`). The reply comes with new events or on a timeout.
+        """Long-poll the change feed (`machine.api.change_feed`). The reply comes with new events or on a timeout.
 
         The returned call is already detached.
         """

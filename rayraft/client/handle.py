@@ -14,20 +14,20 @@ from rayraft.client.client import WRONG_SHARD_MESSAGE, Client
 from rayraft.client.config import ClientConfig, check_timeout
 from rayraft.client.durability import ARCHIVE, QUORUM, check_durability
 from rayraft.client.hints import cannot_set_attribute_error, not_a_container_error, reject_await
-from rayraft.client.identity import this_process
 from rayraft.client.interception import caller_interceptor, current_interceptor, workflow_scope
-from rayraft.client.provider import DEFAULT_TIMEOUT_S as DEFAULT_TIMEOUT_S
-from rayraft.client.provider import ClientProvider as ClientProvider
+from rayraft.client.process.identity import this_process
+from rayraft.client.process.provider import DEFAULT_TIMEOUT_S as DEFAULT_TIMEOUT_S
+from rayraft.client.process.provider import ClientProvider as ClientProvider
 from rayraft.client.reads import LINEARIZABLE, Reads
 from rayraft.client.redirect import HandleSettings, reject_call, splittable
 from rayraft.client.results import Packet, Result
 from rayraft.client.trace import CommandTrace, Trace, TraceCallback, trace_callback
 from rayraft.errors import BadCall, BadConfiguration
-from rayraft.machine.arguments import SealedArguments
+from rayraft.machine.api.decorators import marked_methods
 from rayraft.machine.calls import encode_call, encode_fenced
-from rayraft.machine.marks import marked_methods
-from rayraft.machine.shards import THIS_SHARD_ONLY, Elsewhere, encode_broadcast
-from rayraft.parameters import Duration, normalize_arguments, to_seconds
+from rayraft.machine.pickling.arguments import SealedArguments
+from rayraft.machine.sharding.shard import THIS_SHARD_ONLY, Elsewhere, encode_broadcast
+from rayraft.util.parameters import Duration, normalize_arguments, to_seconds
 
 if TYPE_CHECKING:
     from typing_extensions import Self
@@ -53,7 +53,7 @@ class Group(Protocol):
     def sealed(self) -> SealedArguments: ...
 
     def operator(self) -> Any:
-        """Return the object that operators use to manage the group (`rayraft.ray.cluster.Cluster`)."""
+        """Return the object that operators use to manage the group (`rayraft.ray.admin.cluster.Cluster`)."""
         ...
 
     def passed(self, config: ClientConfig) -> SerializedGroup:

@@ -15,7 +15,7 @@ from rayraft.client.waiting import SyncAndAsyncMethod, SyncOrAsync, Waitable, Wa
 
 Decorated = TypeVar("Decorated")
 
-WORKFLOW_SCOPE: ContextVar[Any] = ContextVar("rayraft_scope", default=None)  # see `rayraft.coordination.journal`
+WORKFLOW_SCOPE: ContextVar[Any] = ContextVar("rayraft_scope", default=None)  # see `rayraft.coordination.workflow_scope`
 workflow_scope = WORKFLOW_SCOPE.get  # None outside workflows, which is all that a hot path checks
 # These modules call the user's callables, as in ``asyncio.to_thread(handle.method)``.
 _TRAMPOLINES: Final = "rayraft.coordination.replay.loop", "rayraft.coordination.replay.remote"

@@ -24,7 +24,7 @@ from rayraft.machine.calls import (
     encode_call,
     unwrap_result,
 )
-from rayraft.machine.code.portable import (
+from rayraft.machine.pickling.portable import (
     THIS_PYTHON,
     PythonVersion,
     find_code,
@@ -34,11 +34,11 @@ from rayraft.machine.code.portable import (
     with_public_names,
     without_code,
 )
-from rayraft.machine.code.unpickling import LOADS_OVERRIDE, loads_result
-from rayraft.machine.requests import pack_calls, unpack_calls
-from rayraft.machine.routes import Route
+from rayraft.machine.pickling.unpickling import LOADS_OVERRIDE, loads_result
 from rayraft.machine.sealed import Sealed
-from rayraft.machine.shards import BROADCAST_CALL
+from rayraft.machine.sharding.routes import Route
+from rayraft.machine.sharding.shard import BROADCAST_CALL
+from rayraft.machine.wire.requests import pack_calls, unpack_calls
 
 COMMAND_RESULT: Final = "the command took effect, but its result"
 QUERY_RESULT: Final = "the query's result"

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from rayraft.errors import BadConfiguration
-from rayraft.machine.requests import MONITORING_READ, Consistency
-from rayraft.parameters import POSITIVE
+from rayraft.machine.wire.requests import MONITORING_READ, Consistency
+from rayraft.util.parameters import POSITIVE
 
 
 @dataclass(frozen=True, slots=True)

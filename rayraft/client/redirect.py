@@ -9,12 +9,12 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from rayraft.client.durability import QUORUM
-from rayraft.machine.shards import Elsewhere
+from rayraft.machine.sharding.shard import Elsewhere
 
 if TYPE_CHECKING:
     from rayraft.client.client import Client
     from rayraft.client.handle import Group, Handle
-    from rayraft.client.provider import ClientProvider
+    from rayraft.client.process.provider import ClientProvider
     from rayraft.client.reads import Reads
     from rayraft.client.results import Packet
     from rayraft.client.trace import TraceCallback

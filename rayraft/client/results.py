@@ -17,16 +17,16 @@ from msgspec import Struct, field
 from rayraft.client.awaiting import Awaiters
 from rayraft.client.endpoints import PendingReply
 from rayraft.client.hints import WAIT_HINT, UsageHintMeta, missing_attribute_error
-from rayraft.client.interrupts import wait_for
-from rayraft.client.node_errors import NodeErrors, copy_error
-from rayraft.client.owner import CallOwner
+from rayraft.client.process.interrupts import wait_for
+from rayraft.client.process.owner import CallOwner
+from rayraft.client.requests.node_errors import NodeErrors, copy_error
 from rayraft.client.trace import CommandTrace
 from rayraft.client.unretrieved import ErrorTracker
 from rayraft.errors import BadCall, CommandTimeout
-from rayraft.machine.arguments import PLAIN_TYPES
 from rayraft.machine.calls import Raised, decode_results, unwrap_result, warn_once
-from rayraft.parameters import ANY_DURATION, Duration, merge_synonyms
-from rayraft.per_process import current_process
+from rayraft.machine.pickling.arguments import PLAIN_TYPES
+from rayraft.util.parameters import ANY_DURATION, Duration, merge_synonyms
+from rayraft.util.per_process import current_process
 
 if TYPE_CHECKING:
     import typing_extensions

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Any, Final, TypeAlias
 
 from rayraft.errors import BadConfiguration
-from rayraft.machine.steps import FollowerSteps, LeaderSteps
+from rayraft.machine.wire.spans import FollowerSteps, LeaderSteps
 
 log = logging.getLogger("rayraft")
 STEPS: Final = {

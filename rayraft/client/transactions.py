@@ -8,9 +8,7 @@ import time
 from collections.abc import Callable, Coroutine
 from typing import Any, Concatenate, Generic, ParamSpec, TypeVar, cast
 
-from rayraft.backoff import Backoff
 from rayraft.client.handle import Handle, supports, timeout_of
-from rayraft.client.identity import this_process
 from rayraft.client.interception import (
     ObjectCall,
     as_operation,
@@ -19,10 +17,12 @@ from rayraft.client.interception import (
     intercepted,
     lazy_calls,
 )
+from rayraft.client.process.identity import this_process
 from rayraft.client.waiting import lazy_remote, wait_async
 from rayraft.errors import BadCall, CommandTimeout
 from rayraft.machine.calls import ttl_seconds
-from rayraft.parameters import Duration
+from rayraft.util.backoff import Backoff
+from rayraft.util.parameters import Duration
 
 Arguments = ParamSpec("Arguments")
 Value = TypeVar("Value")

@@ -12,11 +12,11 @@ from collections.abc import Callable, Collection
 from contextlib import suppress
 from typing import TypeAlias
 
-from rayraft.client.process_exit import ExitStage, call_at_exit
+from rayraft.client.process.process_exit import ExitStage, call_at_exit
 from rayraft.machine.calls import FENCED_CALL_METHOD, Raised, decode_msgpack_call
-from rayraft.machine.code.portable import first_string
-from rayraft.machine.shards import BROADCAST_CALL, Elsewhere
-from rayraft.per_process import PerProcess, current_process
+from rayraft.machine.pickling.portable import first_string
+from rayraft.machine.sharding.shard import BROADCAST_CALL, Elsewhere
+from rayraft.util.per_process import PerProcess, current_process
 
 log = logging.getLogger("rayraft")
 WINDOW_SECONDS = 10.0

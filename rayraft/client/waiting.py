@@ -16,7 +16,7 @@ from contextvars import copy_context
 from typing import Any, Concatenate, Generic, ParamSpec, Protocol, TypeVar, cast, overload
 
 from rayraft.client.hints import reject_await
-from rayraft.client.interrupts import SafeCondition, wait_for
+from rayraft.client.process.interrupts import SafeCondition, wait_for
 
 Owner = TypeVar("Owner")
 Arguments = ParamSpec("Arguments")

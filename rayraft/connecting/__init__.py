@@ -11,10 +11,10 @@ from rayraft.client.config import ClientConfig, check_timeout
 from rayraft.client.handle import DEFAULT_TIMEOUT_S, Handle, check_handle_class
 from rayraft.errors import BadConfiguration
 from rayraft.gateway.url import is_url, parse_url
-from rayraft.lazy import import_ray
 from rayraft.machine.user_class import unwrap_user_class
-from rayraft.parameters import Duration, normalize_arguments, to_seconds
-from rayraft.portability import reject_on_windows
+from rayraft.util.lazy import import_ray
+from rayraft.util.parameters import Duration, normalize_arguments, to_seconds
+from rayraft.util.portability import reject_on_windows
 from rayraft.versions import pickled_as
 
 if TYPE_CHECKING:

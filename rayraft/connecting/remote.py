@@ -23,12 +23,10 @@ from rayraft.client.handle import (
     timeout_of,
 )
 from rayraft.client.other_python import load_routes
-from rayraft.client.pool import PooledClientProvider, can_pool
-from rayraft.client.shared import ClientKey, has_shared_client, hold_shared_client
+from rayraft.client.process.pool import PooledClientProvider, can_pool
+from rayraft.client.process.shared_clients import ClientKey, has_shared_client, hold_shared_client
 from rayraft.client.waiting import MIN_REPLY_TIMEOUT_SECONDS
 from rayraft.coordination.mailbox import release_holdings_at_exit
-from rayraft.coordination.replay.backend import WorkflowBackend
-from rayraft.coordination.replay.runtime import workflow_runtime
 from rayraft.errors import BadConfiguration, GatewayError, NoSuchGroup, WrongVersion
 from rayraft.gateway import keepalive
 from rayraft.gateway.connection import GatewayConnection, connection_to
@@ -45,16 +43,18 @@ from rayraft.gateway.protocol import (
 )
 from rayraft.gateway.tokens import Credentials
 from rayraft.gateway.url import GatewayAddress
-from rayraft.machine.arguments import SealedArguments
-from rayraft.machine.routing_table import decode_table
-from rayraft.parameters import Duration, normalize_arguments, to_seconds
-from rayraft.per_process import PerProcess, current_process, is_ray_initialized
-from rayraft.portability import IS_WINDOWS
+from rayraft.machine.pickling.arguments import SealedArguments
+from rayraft.machine.sharding.routing_table import decode_table
 from rayraft.raft.types import NodeId
-from rayraft.ray.status_display import StatusDict
+from rayraft.ray.admin.status_display import StatusDict
 from rayraft.sharding.handle import ShardedHandle, ShardedObject
 from rayraft.sharding.redirect import redirect_when_sharded
+from rayraft.util.parameters import Duration, normalize_arguments, to_seconds
+from rayraft.util.per_process import PerProcess, current_process, is_ray_initialized
+from rayraft.util.portability import IS_WINDOWS
 from rayraft.versions import between_versions
+from rayraft.workflows.engine.backend import WorkflowBackend
+from rayraft.workflows.engine.runtime import workflow_runtime
 
 _known_credentials: dict[GatewayAddress, Credentials] = {}  # the last ones that each gateway has accepted
 

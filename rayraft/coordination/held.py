@@ -8,15 +8,15 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from rayraft.client.handle import Handle
-from rayraft.client.interrupts import wait_for
-from rayraft.client.uptime import uptime
+from rayraft.client.process.interrupts import wait_for
+from rayraft.client.process.uptime import uptime
 from rayraft.client.waiting import LazyCall, WaitGenerator, sync_and_async
 from rayraft.coordination.mailbox import Mailbox
 from rayraft.errors import LockLost
-from rayraft.parameters import Duration, normalize_arguments, to_seconds
+from rayraft.util.parameters import Duration, normalize_arguments, to_seconds
 
 if TYPE_CHECKING:
-    from rayraft.coordination.replay.grants import RunGrant
+    from rayraft.workflows.effects.grants import RunGrant
 
 MAX_CLOCK_DRIFT = 0.01  # the fraction by which this machine's clock may run slower than the leader's
 NO_EXPIRY = float("inf")

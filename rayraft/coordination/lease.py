@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from rayraft.client.interrupts import SafeCondition
-from rayraft.client.uptime import uptime
+from rayraft.client.process.interrupts import SafeCondition
+from rayraft.client.process.uptime import uptime
 
 RENEWAL_GRACE_SECONDS = 1.0  # time for a stalled process to read the poll responses waiting in its sockets
 
@@ -11,7 +11,7 @@ RENEWAL_GRACE_SECONDS = 1.0  # time for a stalled process to read the poll respo
 class ProcessLease:
     """Guards what a process holds. After ``expires_at``, the group may declare the process dead.
 
-    See `rayraft.replica.liveness` for the group's side.
+    See `rayraft.replica.client_liveness` for the group's side.
 
     1. The group declares this process dead only after ``expires_at``.
     2. An expired lease is extended only after the process has verified its holdings with the group.

@@ -9,16 +9,16 @@ from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
 from rayraft.client.handle import Handle, supports
 from rayraft.client.interception import recorded
-from rayraft.client.uptime import uptime
+from rayraft.client.process.uptime import uptime
 from rayraft.client.waiting import LazyCall, WaitGenerator, current_task_or_thread, sync_and_async, wait, wait_async
-from rayraft.client.watch import Watch, watch
+from rayraft.client.watches.watch import Watch, watch
 from rayraft.coordination.held import Holding, HoldingRequest, format_fence
-from rayraft.coordination.journal import recording_branch
 from rayraft.coordination.mailbox import Mailbox, request, run_in_background
 from rayraft.coordination.payloads import seal_payload
 from rayraft.coordination.primitive import Primitive, check_timeout, check_ttl
+from rayraft.coordination.workflow_scope import recording_branch
 from rayraft.errors import BadCall, LockLost
-from rayraft.parameters import Duration, normalize_arguments
+from rayraft.util.parameters import Duration, normalize_arguments
 
 log = logging.getLogger("rayraft")
 

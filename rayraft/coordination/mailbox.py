@@ -18,10 +18,10 @@ from typing import TYPE_CHECKING, Any, Final
 from rayraft.client.client import CLOSED_MESSAGE, Client, KeepAlive, wait_for_pending_commands
 from rayraft.client.durability import QUORUM
 from rayraft.client.handle import Handle, group_of, provider_of, supports, timeout_of, waits_for_archive
-from rayraft.client.identity import this_process
-from rayraft.client.node_errors import copy_error
 from rayraft.client.other_python import decode_event
-from rayraft.client.process_exit import ExitStage, call_at_exit, run_with_timeout
+from rayraft.client.process.identity import this_process
+from rayraft.client.process.process_exit import ExitStage, call_at_exit, run_with_timeout
+from rayraft.client.requests.node_errors import copy_error
 from rayraft.client.results import Result
 from rayraft.client.waiting import (
     MIN_REPLY_TIMEOUT_SECONDS,
@@ -43,12 +43,12 @@ from rayraft.errors import (
     Unreadable,
     WrongGroup,
 )
+from rayraft.machine.api.change_feed import POLL_FROM_CURRENT_POSITION, Poll, PollResponse
 from rayraft.machine.calls import decode_results, encode_call
-from rayraft.machine.code.portable import first_string
 from rayraft.machine.coordination.holdings import RUN_OWNER
-from rayraft.machine.feed import POLL_FROM_CURRENT_POSITION, Poll, PollResponse
-from rayraft.machine.spare_polls import spare_poll
-from rayraft.per_process import PerProcess, current_process, per_process_lock
+from rayraft.machine.pickling.portable import first_string
+from rayraft.machine.wire.spare_polls import spare_poll
+from rayraft.util.per_process import PerProcess, current_process, per_process_lock
 
 if TYPE_CHECKING:
     from rayraft.coordination.held import Holding

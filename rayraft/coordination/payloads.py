@@ -12,11 +12,11 @@ from rayraft.client.handle import Handle, client_of, supports, supports_query
 from rayraft.client.other_python import COMMAND_RESULT
 from rayraft.client.waiting import LazyCall, WaitGenerator
 from rayraft.errors import Unreadable
-from rayraft.machine.arguments import seal_argument
 from rayraft.machine.calls import unwrap_result
 from rayraft.machine.code.former_names import former_names
 from rayraft.machine.coordination.part_keys import SEALED_PART, class_name, part_key
-from rayraft.machine.digest import digest_of
+from rayraft.machine.hashing.digest import digest_of
+from rayraft.machine.pickling.arguments import seal_argument
 
 log = logging.getLogger("rayraft")
 

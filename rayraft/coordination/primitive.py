@@ -7,7 +7,7 @@ from typing import Any, ClassVar
 from rayraft.client.handle import Handle, provider_of, timeout_of
 from rayraft.client.waiting import LazyCall, Timeouts, WaitGenerator
 from rayraft.errors import BadCall, BadConfiguration
-from rayraft.parameters import DELAY, LEASE_TTL, WAIT_LIMIT, Duration
+from rayraft.util.parameters import DELAY, LEASE_TTL, WAIT_LIMIT, Duration
 
 
 class Primitive:

@@ -15,7 +15,7 @@ from rayraft.coordination.payloads import seal_payload
 from rayraft.coordination.primitive import check_delay, check_timeout
 from rayraft.coordination.tasks import Task, TaskSource
 from rayraft.errors import BadCall, CommandTimeout, NoSuchGroup, Overloaded, RayraftError, SessionExpired
-from rayraft.parameters import Duration, normalize_arguments, to_seconds
+from rayraft.util.parameters import Duration, normalize_arguments, to_seconds
 
 
 class Job(Task):

@@ -14,18 +14,18 @@ from typing import Any, Final, Generic, NamedTuple, TypeVar
 from rayraft.client.handle import Handle, client_of, supports
 from rayraft.client.interception import recorded
 from rayraft.client.other_python import COMMAND_RESULT
-from rayraft.client.process_exit import ExitStage, call_at_exit, run_with_timeout
-from rayraft.client.uptime import uptime
+from rayraft.client.process.process_exit import ExitStage, call_at_exit, run_with_timeout
+from rayraft.client.process.uptime import uptime
 from rayraft.client.waiting import LazyCall, WaitGenerator, sync_and_async, wait, wait_async
 from rayraft.coordination.held import Holding, HoldingRequest
-from rayraft.coordination.journal import recording_branch
 from rayraft.coordination.mailbox import Mailbox, request, run_in_background
 from rayraft.coordination.payloads import list_failures, seal_ids, warn_of_unreadable_job
 from rayraft.coordination.primitive import Primitive, check_ttl, unsupported_error
+from rayraft.coordination.workflow_scope import recording_branch
 from rayraft.errors import BadCall, LockLost, RayraftError, Unreadable
 from rayraft.machine.coordination.retries import MAX_ERROR
-from rayraft.parameters import Duration
-from rayraft.per_process import PerProcess
+from rayraft.util.parameters import Duration
+from rayraft.util.per_process import PerProcess
 
 PREFETCH_SECONDS: Final = 0.02  # a worker that requests its next task within this time counts as busy
 # Sources with a `TaskSource._expire_prefetched` call scheduled.

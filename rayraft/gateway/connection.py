@@ -12,10 +12,9 @@ from collections import deque
 from functools import partial
 from typing import TypeVar
 
-from rayraft.backoff import Backoff
 from rayraft.client.endpoints import PendingReply, ReplyCallback
-from rayraft.client.interrupts import SafeCondition, SafeEvent, wait_for
-from rayraft.client.node_errors import copy_error
+from rayraft.client.process.interrupts import SafeCondition, SafeEvent, wait_for
+from rayraft.client.requests.node_errors import copy_error
 from rayraft.client.waiting import WaitableFuture
 from rayraft.errors import AccessDenied, BadConfiguration, GatewayError, RayraftError
 from rayraft.gateway import protocol
@@ -25,7 +24,8 @@ from rayraft.gateway.tokens import Credentials
 from rayraft.gateway.url import GatewayAddress
 from rayraft.links.frames import Kind
 from rayraft.links.link import Link, LinkLost, link_thread
-from rayraft.per_process import PerProcess, Process, current_process, per_process_lock
+from rayraft.util.backoff import Backoff
+from rayraft.util.per_process import PerProcess, Process, current_process, per_process_lock
 
 log = logging.getLogger("rayraft")
 T = TypeVar("T")

@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
-from rayraft.client.node_errors import copy_error
+from rayraft.client.requests.node_errors import copy_error
 from rayraft.errors import AccessDenied, GatewayError
 from rayraft.gateway import handshake
 from rayraft.gateway.certificates import describe_tls_error

@@ -9,12 +9,12 @@ from math import inf
 from operator import attrgetter
 
 from rayraft.client.endpoints import PendingReply, ReplyCallback
-from rayraft.client.leader import View
+from rayraft.client.requests.leader_discovery import View
 from rayraft.errors import NoSuchGroup, RayraftError
 from rayraft.gateway.connection import GatewayConnection
 from rayraft.gateway.protocol import NO_SPANS, ListNodes, NodeList, Target, call_prefix, decode_reply, encode_request
 from rayraft.links.frames import Kind
-from rayraft.machine.steps import LeaderSteps, split_spans
+from rayraft.machine.wire.spans import LeaderSteps, split_spans
 from rayraft.raft.types import NodeId
 
 MIN_REFRESH_INTERVAL_SECONDS = 0.25

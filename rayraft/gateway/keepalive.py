@@ -12,16 +12,16 @@ from collections.abc import Iterable
 from math import inf
 
 from rayraft.client.endpoints import NetworkCall, PendingReply
-from rayraft.client.identity import has_process_name, on_process_name_assigned, this_process
+from rayraft.client.process.identity import has_process_name, on_process_name_assigned, this_process
 from rayraft.gateway.connection import GatewayConnection, connection_to
 from rayraft.gateway.endpoints import GatewayEndpoints
 from rayraft.gateway.protocol import Target
 from rayraft.gateway.tokens import Credentials
 from rayraft.gateway.url import GatewayAddress
-from rayraft.machine.feed import POLL_FROM_CURRENT_POSITION, Poll, decode_poll_response, encode
-from rayraft.machine.requests import Status
-from rayraft.per_process import PerProcess, current_process
+from rayraft.machine.api.change_feed import POLL_FROM_CURRENT_POSITION, Poll, decode_poll_response, encode
+from rayraft.machine.wire.requests import Status
 from rayraft.raft.types import NodeId
+from rayraft.util.per_process import PerProcess, current_process
 
 MAX_INTERVAL_SECONDS, MIN_INTERVAL_SECONDS = 10.0, 0.25
 RETRY_SECONDS = 1.0

@@ -92,7 +92,7 @@ class Description(msgspec.Struct):
     sealed: dict[str, dict[int | str, bool]]
     nodes: dict[str, list[NodeId]]  # by group, in the order of the shards
     routes: bytes = b""  # pickled; empty unless the object is sharded
-    table: bytes = b""  # see `rayraft.machine.routing_table`
+    table: bytes = b""  # see `rayraft.machine.sharding.routing_table`
 
 
 class NodeList(msgspec.Struct):

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from functools import partial
 
 from rayraft.client.endpoints import Endpoints, MeasuredEndpoints
-from rayraft.client.leader import REFRESH_DELAY_SECONDS, View
+from rayraft.client.requests.leader_discovery import REFRESH_DELAY_SECONDS, View
 from rayraft.errors import RayraftError
 from rayraft.gateway import protocol
 from rayraft.gateway.protocol import NO_SPANS, UNREACHABLE, split_call
@@ -16,7 +16,7 @@ from rayraft.gateway.upstreams import Upstreams
 from rayraft.links.frames import Frame, Kind
 from rayraft.links.link import Link, LinkLost
 from rayraft.links.tls import AnySocket
-from rayraft.machine.steps import LeaderSteps, prepend_spans
+from rayraft.machine.wire.spans import LeaderSteps, prepend_spans
 from rayraft.raft.types import NodeId
 
 log = logging.getLogger("rayraft")

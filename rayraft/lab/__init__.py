@@ -1,4 +1,4 @@
-"""Benchmarks, fault injection, deterministic simulation and linearizability checking.
+"""Fault injection, deterministic simulation and linearizability checking.
 
-Start with `bench/`, `chaos/`, `simulation/` or `history/`, respectively. The modules beside them are shared helpers.
+Start with `chaos/`, `simulation/` or `history/`, respectively. The modules beside them are shared helpers.
 """

@@ -12,8 +12,8 @@ from functools import partial
 from itertools import islice
 from typing import Any, NamedTuple
 
-from rayraft.buffers import allocate
 from rayraft.links.tls import AnySocket, TlsSocket
+from rayraft.util.buffers import allocate
 
 _HEADER = struct.Struct("<IBQ")  # body size in bytes, kind, call number
 _HEADER_BYTES = _HEADER.size
@@ -33,7 +33,7 @@ class Kind(enum.IntEnum):
     REPLY = 5  # a reply; carries the number of its call
     POLL = 6  # a long poll for feed events
     LIFELINE = 7  # carries the name of the process, which holds this connection until it exits
-    TRACED = 8  # like `SUBMIT`, but the reply starts with latency spans (`rayraft.machine.steps`)
+    TRACED = 8  # like `SUBMIT`, but the reply starts with latency spans (`rayraft.machine.wire.spans`)
     DEADMAN = 9  # its number is the node that holds this connection until its process exits
     CONTROL = 10  # client to gateway (`rayraft.gateway.protocol`)
     HEARTBEAT = 11  # gateway to client; its number is that of the last call received

@@ -20,7 +20,7 @@ from rayraft.links.frames import Frame, FrameWriter, Kind, new_frame_reader, new
 from rayraft.links.poller import READABLE, WRITABLE, PortablePoller, new_poll, new_poller
 from rayraft.links.round_trips import is_kernel_sending, min_round_trip
 from rayraft.links.tls import AnySocket
-from rayraft.per_process import PerProcess, current_process, reset_after_fork
+from rayraft.util.per_process import PerProcess, current_process, reset_after_fork
 
 log = logging.getLogger("rayraft")
 ReplyCallback: TypeAlias = Callable[[bytes | BaseException], None]

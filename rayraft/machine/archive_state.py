@@ -11,7 +11,7 @@ from typing import Final, TypeAlias
 
 import msgspec
 
-from rayraft.machine.requests import ARCHIVE_SESSION, encode_request, request_commands
+from rayraft.machine.wire.requests import ARCHIVE_SESSION, encode_request, request_commands
 from rayraft.raft.repairs import decode_repair
 from rayraft.raft.types import Entry, EntryKind
 

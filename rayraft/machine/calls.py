@@ -20,9 +20,12 @@ import cloudpickle
 import msgspec
 
 from rayraft import errors
-from rayraft.buffers import LARGE_BYTES, join
 from rayraft.errors import BadCall, CommandFailed, RayraftError, Unreadable, UnreadableException
-from rayraft.machine.arguments import (
+from rayraft.machine.code.definition import resolve_namesakes, was_sent, with_stamp
+from rayraft.machine.code.former_names import ModuleAndName
+from rayraft.machine.code.purpose import Purpose
+from rayraft.machine.pickling import cloudpickle_private
+from rayraft.machine.pickling.arguments import (
     PICKLE_PROTOCOL,
     PLAIN_SCALARS,
     PLAIN_TYPES,
@@ -32,18 +35,15 @@ from rayraft.machine.arguments import (
     seal_argument,
     serialization_error,
 )
-from rayraft.machine.code import cloudpickle_private
-from rayraft.machine.code.by_value import reduce_with_slots
-from rayraft.machine.code.definition import resolve_namesakes, was_sent, with_stamp
-from rayraft.machine.code.former_names import ModuleAndName
-from rayraft.machine.code.purpose import Purpose
-from rayraft.machine.code.unpickling import loads_call, loads_own_state, loads_result
-from rayraft.machine.error_text import describe_pickled_error
-from rayraft.machine.fidelity.fallback import without_fallback
-from rayraft.machine.parts import Part, PartList
+from rayraft.machine.pickling.buffer_streams import Part, PartList
+from rayraft.machine.pickling.by_value import reduce_with_slots
+from rayraft.machine.pickling.fidelity.fallback import without_fallback
+from rayraft.machine.pickling.unpickling import loads_call, loads_own_state, loads_result
+from rayraft.machine.pickling.yielding_reader import gil_yielding_stream
 from rayraft.machine.sealed import Sealed
-from rayraft.machine.yielding import gil_yielding_stream
-from rayraft.parameters import KEY_TTL
+from rayraft.machine.wire.error_text import describe_pickled_error
+from rayraft.util.buffers import LARGE_BYTES, join
+from rayraft.util.parameters import KEY_TTL
 
 _INLINE_TYPES = PLAIN_TYPES | {Sealed}
 FENCED_CALL_METHOD = "__rayraft_fenced__"  # user commands cannot start with an underscore

@@ -14,9 +14,13 @@ from typing import Any, BinaryIO
 import cloudpickle
 import msgspec
 
-from rayraft.buffers import LARGE_BYTES
 from rayraft.errors import ArchiveFenced, BadCall, BadConfiguration, ClassNotLoadable, RayraftError, UpgradeFailed
-from rayraft.machine.arguments import PICKLE_PROTOCOL, PLAIN_TYPES, SealedArguments, sealed_arguments
+from rayraft.machine.api.context import APPLY_CONTEXT, QUERY_TIME
+from rayraft.machine.api.decorators import Mark as Mark  # stored classes find these three here
+from rayraft.machine.api.decorators import command as command
+from rayraft.machine.api.decorators import command_flags, marked_methods, method_route
+from rayraft.machine.api.decorators import query as query
+from rayraft.machine.api.services import Services, WithServices
 from rayraft.machine.calls import (
     FENCED_CALL_METHOD,
     REJECTED_CALL,
@@ -35,6 +39,7 @@ from rayraft.machine.calls import (
     load_call,
     may_need_unpickling,
 )
+from rayraft.machine.checks.query_guard import QueryGuard, attribute_digests
 from rayraft.machine.code.canonical import dry_run
 from rayraft.machine.code.class_state import ClassState, WithClassState
 from rayraft.machine.code.classes import (
@@ -50,42 +55,44 @@ from rayraft.machine.code.migration import MIGRATE_HOOK, check_state_is_readable
 from rayraft.machine.code.modules import unpack_sources
 from rayraft.machine.code.purpose import Purpose
 from rayraft.machine.code.successors import StoredClasses, list_stored_classes
-from rayraft.machine.code.unpicklable import explain_pickle_error
-from rayraft.machine.code.unpickling import (
+from rayraft.machine.disk.disk_dict import DiskDict, check_class_attributes, has_disk_dict_in_memory
+from rayraft.machine.disk.rows import CURRENT, RowFault, RowStore, SavedRows, current_rows
+from rayraft.machine.disk.tables import loading_state
+from rayraft.machine.hashing.content import content_of
+from rayraft.machine.hashing.digest import DIGEST_HOOK, digest_of
+from rayraft.machine.outcomes import TIMER_POSITION, OutcomeRecorder
+from rayraft.machine.paused_runs import COUNT_PAUSED_RUNS, bind_pause_commands, count_paused_runs, is_coordinator
+from rayraft.machine.pickling.arguments import PICKLE_PROTOCOL, PLAIN_TYPES, SealedArguments, sealed_arguments
+from rayraft.machine.pickling.fidelity.identity import Owner
+from rayraft.machine.pickling.fidelity.losses import LossLog
+from rayraft.machine.pickling.recursion import (
+    dump,
+    dump_object,
+    dumps,
+    has_deep_stack,
+    is_recursion_error,
+    with_deep_stack,
+)
+from rayraft.machine.pickling.state import RollbackFailed, added_attributes, object_state
+from rayraft.machine.pickling.unpicklable import explain_pickle_error
+from rayraft.machine.pickling.unpickling import (
     ShippedClasses,
     class_ids_in_pickle,
     class_names_in_pickle,
     load_object,
     load_with_class_mapping,
 )
-from rayraft.machine.digest import DIGEST_HOOK, digest_of
-from rayraft.machine.digest_content import content_of
-from rayraft.machine.disk.disk_dict import DiskDict, check_class_attributes, has_disk_dict_in_memory
-from rayraft.machine.disk.rows import CURRENT, RowFault, RowStore, SavedRows, current_rows
-from rayraft.machine.disk.tables import loading_state
-from rayraft.machine.fidelity.identity import Owner
-from rayraft.machine.fidelity.losses import LossLog
-from rayraft.machine.marks import Mark as Mark  # stored classes find these three here
-from rayraft.machine.marks import command as command
-from rayraft.machine.marks import command_flags, marked_methods, method_route
-from rayraft.machine.marks import query as query
-from rayraft.machine.moment import APPLY_CONTEXT, QUERY_TIME
-from rayraft.machine.outcomes import TIMER_POSITION, OutcomeRecorder
-from rayraft.machine.oversized import CALLS_PER_SIZE_CHECK, ResultSizeBudget, UncopiedResult
-from rayraft.machine.paused_runs import COUNT_PAUSED_RUNS, bind_pause_commands, count_paused_runs, is_coordinator
-from rayraft.machine.query_guard import QueryGuard, attribute_digests
-from rayraft.machine.recursion import dump, dump_object, dumps, has_deep_stack, is_recursion_error, with_deep_stack
-from rayraft.machine.requests import ROLLBACK_RULES, pack_calls, view_calls
-from rayraft.machine.services import Services, WithServices
 from rayraft.machine.sharding import commands as shard_commands
 from rayraft.machine.sharding.attributes.commands import AttributeCommands
 from rayraft.machine.sharding.attributes.reloading import ObjectReloader
 from rayraft.machine.sharding.moves.commands import READ_PAGE, Mover
 from rayraft.machine.sharding.moves.strays import initial_row_digests
 from rayraft.machine.sharding.rollout import Rollout, check_rollout, record_upgrade, rollout_of
-from rayraft.machine.shards import BROADCAST_CALL, STALE_BROADCAST_CALL, raise_wrong_shard
-from rayraft.machine.state import RollbackFailed, added_attributes, object_state
+from rayraft.machine.sharding.shard import BROADCAST_CALL, STALE_BROADCAST_CALL, raise_wrong_shard
 from rayraft.machine.user_code import UserCall
+from rayraft.machine.wire.large_results import CALLS_PER_SIZE_CHECK, ResultSizeBudget, UncopiedResult
+from rayraft.machine.wire.requests import ROLLBACK_RULES, pack_calls, view_calls
+from rayraft.util.buffers import LARGE_BYTES
 
 log = logging.getLogger("rayraft")
 # Internal commands. User commands cannot start with an underscore.

@@ -13,8 +13,8 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any, Final
 
+from rayraft.machine.api.context import cancel
 from rayraft.machine.code.classes import not_loadable_error
-from rayraft.machine.moment import cancel
 
 PAUSE_RUNS: Final = "__rayraft_pause_runs__"
 RESUME_RUNS: Final = "__rayraft_resume_runs__"

@@ -5,16 +5,16 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, BinaryIO, NamedTuple, Protocol
 
+from rayraft.machine.api.services import Services
 from rayraft.machine.archive_state import ArchiveState
-from rayraft.machine.code.packages import InstalledPackages
-from rayraft.machine.fragments import Reassembly
+from rayraft.machine.checks.packages import InstalledPackages
+from rayraft.machine.checks.query_guard import QueryGuard
 from rayraft.machine.outcomes import OutcomeRecorder
-from rayraft.machine.oversized import ResultSizeBudget
-from rayraft.machine.query_guard import QueryGuard
-from rayraft.machine.requests import RequestKey
-from rayraft.machine.services import Services
 from rayraft.machine.sessions import SessionTable
 from rayraft.machine.user_code import UserCall
+from rayraft.machine.wire.fragments import Reassembly
+from rayraft.machine.wire.large_results import ResultSizeBudget
+from rayraft.machine.wire.requests import RequestKey
 from rayraft.raft.types import Entry
 
 
@@ -135,7 +135,7 @@ class StateMachine(Protocol):
 
     @property
     def digest_tag(self) -> str:
-        """Unequal digests prove a difference only if their tags are equal (`rayraft.machine.digest_tags`)."""
+        """Unequal digests prove a difference only if their tags are equal (`rayraft.machine.hashing.tags`)."""
 
     def tagged_digest(self) -> bytes:
         """Return `digest` and one more byte: `IS_PORTABLE` if the hash is the same under every tag, or `HAS_ENUMS`."""

@@ -10,19 +10,21 @@ from typing import Any, BinaryIO
 
 import msgspec
 
-from rayraft.buffers import LARGE_BYTES, join
+from rayraft.machine.api.context import APPLY_CONTEXT
 from rayraft.machine.archive_state import ArchiveState, Attach, decode_control
 from rayraft.machine.calls import encode_call, encode_tracebacks, view_if_large
+from rayraft.machine.checks.packages import InstalledPackages, UsedPackages
 from rayraft.machine.code.modules import DISK_KEYVALUE_MODULE, KEYVALUE_MODULE
-from rayraft.machine.code.packages import InstalledPackages, UsedPackages
-from rayraft.machine.digest_tags import FOREIGN_ROWS, TaggedContent, UnchangedContent, has_foreign_rows, tag_of
-from rayraft.machine.fragments import Reassembly
-from rayraft.machine.moment import APPLY_CONTEXT
+from rayraft.machine.hashing.tags import FOREIGN_ROWS, TaggedContent, UnchangedContent, has_foreign_rows, tag_of
 from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
 from rayraft.machine.outcomes import OutcomeRecorder
+from rayraft.machine.pickling.recursion import set_recursion_headroom
+from rayraft.machine.pickling.yielding_reader import contains_bytes
 from rayraft.machine.protocol import CommandTarget, MachineDescription, QueryTarget
-from rayraft.machine.recursion import set_recursion_headroom
-from rayraft.machine.requests import (
+from rayraft.machine.sessions import SessionTable
+from rayraft.machine.sharding.shard import Elsewhere, encode_broadcast
+from rayraft.machine.wire.fragments import Reassembly
+from rayraft.machine.wire.requests import (
     ARCHIVE_SESSION,
     CLOSE_SESSION,
     NEW_SESSION,
@@ -37,10 +39,8 @@ from rayraft.machine.requests import (
     request_packet,
     session_id,
 )
-from rayraft.machine.sessions import SessionTable
-from rayraft.machine.shards import Elsewhere, encode_broadcast
-from rayraft.machine.yielding import contains_bytes
 from rayraft.raft.types import Entry, EntryKind
+from rayraft.util.buffers import LARGE_BYTES, join
 
 _OK_REPLY = reply(Status.OK)
 _COMMAND_ENTRY_KIND = EntryKind.COMMAND  # an enum member lookup costs a call in Python 3.11

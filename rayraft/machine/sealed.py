@@ -16,7 +16,7 @@ import cloudpickle
 
 from rayraft.errors import ClassNotLoadable
 from rayraft.machine.code.former_names import ModuleAndName
-from rayraft.machine.digest import digest_of, register_bytes_wrapper
+from rayraft.machine.hashing.digest import digest_of, register_bytes_wrapper
 
 # Standard library types, which every node has. They compare and add exactly as they do on the client.
 _STANDARD_TYPES = {

@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 
-from rayraft.machine.requests import RequestHeader, Status, reply
+from rayraft.machine.wire.requests import RequestHeader, Status, reply
 
 DEFAULT_TTL_MS = 3_600_000  # part of the protocol, so it must never be a per-replica setting
 

@@ -6,7 +6,7 @@ Start with `ready.py`, the contract with the caller, then read `raft.py`. `elect
 
 from typing import TYPE_CHECKING
 
-from rayraft.lazy import lazy_attributes
+from rayraft.util.lazy import lazy_attributes
 
 if not TYPE_CHECKING:
     __getattr__, __dir__ = lazy_attributes(__name__)

@@ -235,8 +235,8 @@ class Removed(Message, frozen=True, array_like=True, tag=12):
 class StateDigest(Message, frozen=True, array_like=True, repr_omit_defaults=True, tag=13):
     """A node's state digest right after entry ``index``. The digest is empty if the node has none.
 
-    The Raft core ignores this message. Replicas use it to compare states (`rayraft.replica.divergence_check`). With a
-    negative index, it is the stamp that begins a batch (`rayraft.replica.disk_guard`).
+    The Raft core ignores this message. Replicas use it to compare states (`rayraft.replica.faults.divergence_check`).
+    With a negative index, it is the stamp that begins a batch (`rayraft.replica.faults.disk_guard`).
     """
 
     index: int

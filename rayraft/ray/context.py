@@ -8,10 +8,10 @@ import ray
 
 from rayraft.client.client import FORKED_MESSAGE
 from rayraft.errors import BadCall, ClientClosed
-from rayraft.per_process import current_process
 from rayraft.ray.client.auto_init import guard_auto_init, is_direct_call_from_rayraft
 from rayraft.ray.client.connection import current_connection, disconnected_error, has_used_ray_client
 from rayraft.ray.private import uses_default_connection
+from rayraft.util.per_process import current_process
 
 REACHABILITY_TIMEOUT_SECONDS = 5.0
 

@@ -20,14 +20,16 @@ from rayraft.client.handle import DEFAULT_TIMEOUT_S, Handle
 from rayraft.errors import BadConfiguration, NoQuorum, NoSuchGroup, RayraftError, WrongGroup
 from rayraft.gateway.protocol import ALL_SHARDS, Description, Target
 from rayraft.gateway.server import Gateway, GatewayConfig
-from rayraft.machine.routing_table import encode_table
-from rayraft.ray import flows
-from rayraft.ray.binding import Binding, running_name
+from rayraft.machine.sharding.routing_table import encode_table
+from rayraft.ray.admin.actors import DETACHED_OPTIONS
+from rayraft.ray.admin.cluster import Cluster
+from rayraft.ray.admin.deadlines import deadline
+from rayraft.ray.admin.group import newest_class_report
 from rayraft.ray.client.endpoints import RayEndpoints
 from rayraft.ray.client.exit_hooks import install_drain_hooks
 from rayraft.ray.client.sharing import shared_client_provider
-from rayraft.ray.cluster import Cluster
-from rayraft.ray.names import (
+from rayraft.ray.discovery.binding import Binding, running_name
+from rayraft.ray.discovery.names import (
     NAMESPACE,
     actor_names,
     check_group_name,
@@ -38,13 +40,11 @@ from rayraft.ray.names import (
     shard_name,
     shard_numbers_in,
 )
-from rayraft.ray.operate.actors import DETACHED_OPTIONS
-from rayraft.ray.operate.deadlines import deadline
-from rayraft.ray.operate.group import newest_class_report
-from rayraft.ray.placement import Place
+from rayraft.ray.machines.placement import Place
 from rayraft.ray.private import is_ray_worker
 from rayraft.ray.sharding.cluster import ShardedCluster
 from rayraft.ray.spec import explain_no_reply
+from rayraft.ray.workflows import workers
 from rayraft.ray.workflows.actors import was_restarted
 
 log = logging.getLogger("rayraft")
@@ -98,8 +98,8 @@ class RayDirectory:
                 handle = _find_group(target).handle(ClientConfig(), DEFAULT_TIMEOUT_S)
             entry = self._coordinators[target] = handle, now + COORDINATOR_CACHE_SECONDS
         if modules is not None:
-            return flows.ensure_workers(entry[0], modules)
-        flows.restore_workers(entry[0])
+            return workers.ensure_workers(entry[0], modules)
+        workers.restore_workers(entry[0])
         return ""
 
 

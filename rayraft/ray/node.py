@@ -10,13 +10,13 @@ import ray
 from rayraft.machine.code.fingerprint import Code
 from rayraft.machine.code.migration import NewAttributes
 from rayraft.raft.types import NodeId, SnapshotMeta
-from rayraft.ray.offers import Offer
-from rayraft.ray.placement import Place
+from rayraft.ray.discovery.link_offers import Offer
+from rayraft.ray.machines.placement import Place
 from rayraft.ray.process import lifecycle
 from rayraft.ray.process.runtime import Runtime
 from rayraft.ray.process.service import NodeService
 from rayraft.ray.spec import ArchiveSeed, NodeReport, NodeSpec
-from rayraft.replica.heap import start_freezing
+from rayraft.replica.memory.heap import start_freezing
 from rayraft.storage.backup import BackupHeader
 
 Method = TypeVar("Method", bound=Callable[..., Any])

@@ -7,12 +7,12 @@ from typing import TYPE_CHECKING, TypeAlias
 
 from rayraft.errors import WrongDirectory
 from rayraft.raft.types import NodeId
-from rayraft.ray.placement import Place
+from rayraft.ray.machines.placement import Place
 from rayraft.ray.spec import NodeReport
 from rayraft.replica import ReplicaStatus
 
 if TYPE_CHECKING:
-    from rayraft.ray.registry import GroupRecord
+    from rayraft.ray.discovery.registry import GroupRecord
 
 Reports: TypeAlias = Mapping[NodeId, NodeReport | Exception]
 

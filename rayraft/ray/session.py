@@ -11,6 +11,7 @@ from typing import Any
 import ray
 
 from rayraft.errors import BadCall, ClientClosed, NoSuchGroup, RayraftError
+from rayraft.ray.admin.actors import FAIL_FAST_ENV
 from rayraft.ray.client.connection import (
     current_connection,
     disconnected_error,
@@ -19,8 +20,7 @@ from rayraft.ray.client.connection import (
 )
 from rayraft.ray.context import check_not_forked, check_reachable, was_connected
 from rayraft.ray.embedding import connect_lock, init_ray, preserve_env_vars
-from rayraft.ray.ground import RAY_SESSION_NAME_PATTERN
-from rayraft.ray.operate.actors import FAIL_FAST_ENV
+from rayraft.ray.machines.storage_checks import RAY_SESSION_NAME_PATTERN
 
 OBJECT_STORE_BYTES = 256 << 20  # rayraft stores nothing there
 _parent_ray_address = ""

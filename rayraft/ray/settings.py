@@ -7,13 +7,13 @@ from typing import TYPE_CHECKING, get_args
 
 from rayraft.client.config import ClientConfig
 from rayraft.errors import BadConfiguration
-from rayraft.parameters import POSITIVE_OR_NEVER, Duration, fields_to_seconds
 from rayraft.raft.ready import RaftConfig
 from rayraft.raft.types import NodeId
+from rayraft.ray.control.policy import Rules
 from rayraft.ray.process.priority import NICENESS
-from rayraft.ray.supervision import Rules
 from rayraft.replica import ReplicaConfig
 from rayraft.replica.config import ReplayCheckLevel
+from rayraft.util.parameters import POSITIVE_OR_NEVER, Duration, fields_to_seconds
 from rayraft.versions import stored_with
 
 MAX_NODES = 9

@@ -10,13 +10,13 @@ from typing import NamedTuple
 
 from rayraft.archive.restoring import RestorePoint
 from rayraft.errors import RayraftError
-from rayraft.machine.arguments import SealedArguments
+from rayraft.machine.pickling.arguments import SealedArguments
 from rayraft.raft.types import NO_NODE, Entry, NodeId
-from rayraft.ray.placement import UNCONSTRAINED_PLACEMENT, UNKNOWN_LOCATION, Place, Placement
+from rayraft.ray.machines.placement import UNCONSTRAINED_PLACEMENT, UNKNOWN_LOCATION, Place, Placement
 from rayraft.ray.process.priority import NICENESS
 from rayraft.ray.wire import OLDEST_PROTOCOL, PROTOCOL_VERSION
 from rayraft.replica import ReplicaConfig, ReplicaStatus
-from rayraft.storage.identity import Identity
+from rayraft.storage.guards.identity import Identity
 from rayraft.versions import between_versions
 
 

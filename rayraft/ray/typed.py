@@ -9,10 +9,10 @@ if TYPE_CHECKING:
 
     from ray.actor import ActorClass
 
-    from rayraft.machine.routing_table import Table
+    from rayraft.machine.sharding.routing_table import Table
     from rayraft.machine.typed import Instance
-    from rayraft.parameters import Duration
-    from rayraft.ray.cluster import Cluster
+    from rayraft.ray.admin.cluster import Cluster
+    from rayraft.util.parameters import Duration
 
     ClassOf: TypeAlias = type[Instance] | ActorClass[Instance]
 

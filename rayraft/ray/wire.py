@@ -19,10 +19,10 @@ The following encodings reuse a slot that means something else. Released version
 | --- | --- | --- |
 | ``seal(archive)`` | Permission to upload | `rayraft.ray.process.lifecycle` |
 | ``left_behind(b"")`` | A request for the stored classes | `rayraft.ray.process.service` |
-| `StateDigest` at index -1 | A disk stamp | `rayraft.replica.disk_guard` |
-| `StateDigest` at index -2 | A stall report | `rayraft.replica.stalls` |
-| The low bytes of the float ``max_age`` | Query flags | `rayraft.machine.pieces` |
-| A method named ``#cluster`` | The cluster ID | `rayraft.ray.cluster` |
+| `StateDigest` at index -1 | A disk stamp | `rayraft.replica.faults.disk_guard` |
+| `StateDigest` at index -2 | A stall report | `rayraft.replica.queries.stalls` |
+| The low bytes of the float ``max_age`` | Query flags | `rayraft.machine.wire.chunks` |
+| A method named ``#cluster`` | The cluster ID | `rayraft.ray.admin.cluster` |
 """
 
 from __future__ import annotations
@@ -31,9 +31,9 @@ from collections.abc import Callable, Sequence
 
 import msgspec
 
-from rayraft import buffers
 from rayraft.errors import WrongVersion
 from rayraft.raft.types import AnyMessage
+from rayraft.util import buffers
 
 # The newest protocol version that this release supports, and the oldest that it is compatible with. Raise the oldest
 # whenever nodes of two versions could disagree on the meaning of a message or the effect of a command. If clients

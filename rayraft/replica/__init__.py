@@ -1,14 +1,14 @@
 """One node of a Raft group, independent of Ray, threads and the system clock.
 
 Start with `replica.py`, which connects Raft to storage and the state machine. `admission.py` and `applying.py` are the
-write path, `reading.py` is the read path, and `compaction.py` takes snapshots.
+write path, `queries/read_path.py` is the read path, and `snapshots/compaction.py` takes snapshots.
 """
 
 from typing import TYPE_CHECKING
 
-from rayraft.lazy import lazy_attributes
 from rayraft.replica.config import ReplicaConfig
 from rayraft.replica.status import Counters, ReplicaStatus
+from rayraft.util.lazy import lazy_attributes
 
 if TYPE_CHECKING:
     from rayraft.replica.replica import Replica, Transport

@@ -10,7 +10,7 @@ from typing import TypeAlias
 
 import msgspec
 
-from rayraft.machine.requests import Status, not_leader_reply, reply
+from rayraft.machine.wire.requests import Status, not_leader_reply, reply
 from rayraft.raft.membership import ChangePending, MembershipChange, decode_configuration
 from rayraft.raft.raft import Raft
 from rayraft.raft.ready import NotLeader, ProposalRefused, TransferInProgress
@@ -18,7 +18,7 @@ from rayraft.raft.repairs import Hold, Repair
 from rayraft.raft.types import NodeId
 from rayraft.replica.admission import ReplyCallback
 from rayraft.replica.applying import EntryApplier
-from rayraft.replica.health import StateHealth
+from rayraft.replica.faults.health import StateHealth
 
 
 class ChangeMembers(msgspec.Struct, frozen=True, tag=1):

@@ -6,7 +6,8 @@ import struct
 from collections.abc import Callable, Iterator
 from typing import TypeAlias
 
-from rayraft.machine.requests import (
+from rayraft.machine.sessions import SessionTable
+from rayraft.machine.wire.requests import (
     CLOSE_SESSION,
     MAX_REQUESTS_IN_FLIGHT,
     NEW_SESSION,
@@ -16,7 +17,6 @@ from rayraft.machine.requests import (
     reply,
     request_header,
 )
-from rayraft.machine.sessions import SessionTable
 
 ReplyCallback: TypeAlias = Callable[[bytes], None]
 

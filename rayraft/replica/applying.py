@@ -6,15 +6,15 @@ from collections.abc import Callable
 from typing import BinaryIO, TypeAlias
 
 from rayraft.machine.protocol import StateMachine
-from rayraft.machine.requests import RequestKey
+from rayraft.machine.wire.requests import RequestKey
 from rayraft.raft.log import RaftLog
 from rayraft.raft.repairs import Repair, decode_repair
 from rayraft.raft.types import Entry, EntryKind
-from rayraft.replica.call_by_call import apply_call_by_call, encoded_call_at, format_call, upgrade_class
-from rayraft.replica.divergence_check import DivergenceCheck
-from rayraft.replica.health import HaltReason, StateHealth
+from rayraft.replica.faults.call_by_call import apply_call_by_call, encoded_call_at, format_call, upgrade_class
+from rayraft.replica.faults.divergence_check import DivergenceCheck
+from rayraft.replica.faults.health import HaltReason, StateHealth
+from rayraft.replica.faults.replay_check import ReplayCheck
 from rayraft.replica.keepalive import Keepalive
-from rayraft.replica.replay_check import ReplayCheck
 from rayraft.replica.status import RepairKey, Stuck, repair_key
 from rayraft.storage.crash_marker import CrashMarker
 

@@ -1,4 +1,4 @@
-"""A node's side of archiving: it feeds `rayraft.archive.writer`, and holds replies until they are archived."""
+"""A node's side of archiving: it feeds `rayraft.archive.upload.writer`, and holds replies until they are archived."""
 
 from __future__ import annotations
 
@@ -7,21 +7,21 @@ from collections.abc import Callable
 from functools import lru_cache, partial
 from math import inf
 
-from rayraft.archive.source import ArchiveStatus, LogPosition, UploadProgress
+from rayraft.archive.upload.source import ArchiveStatus, LogPosition, UploadProgress
 from rayraft.errors import ArchiveFenced, ArchiveUnavailable, BadConfiguration
 from rayraft.machine.archive_state import Attachment, BranchPoint, Control, Fence, RecordProgress, encode_control
 from rayraft.machine.calls import encode_node_error
 from rayraft.machine.protocol import StateMachine
-from rayraft.machine.requests import Status, not_leader_reply, reply
-from rayraft.machine.routing_table import decode_table
-from rayraft.machine.shards import Shard
+from rayraft.machine.sharding.routing_table import decode_table
+from rayraft.machine.sharding.shard import Shard
+from rayraft.machine.wire.requests import Status, not_leader_reply, reply
 from rayraft.raft.raft import Raft
 from rayraft.raft.types import Entry, SnapshotMeta
 from rayraft.replica.admission import ReplyCallback
-from rayraft.replica.compaction import Compaction
-from rayraft.replica.health import StateHealth
-from rayraft.replica.logtime import LogTime
-from rayraft.replica.planned_snapshots import PlannedSnapshots
+from rayraft.replica.faults.health import StateHealth
+from rayraft.replica.log_time import LogTime
+from rayraft.replica.snapshots.compaction import Compaction
+from rayraft.replica.snapshots.planned_snapshots import PlannedSnapshots
 from rayraft.storage.protocol import LogStore, SnapshotStore
 
 PROGRESS_ENTRIES, PROGRESS_BYTES = 1_000, 16 << 20  # progress is logged after this much, for the followers' compaction
@@ -137,7 +137,7 @@ class Archiving:
             gaps=progress.gaps,
         )
 
-    # --- archived calls (`rayraft.machine.archived_calls`) ------------------------------------------------------------
+    # --- archived calls (`machine.wire.archived_calls`) ------------------------------------------------------------
 
     def hold_reply(self, answer: ReplyCallback) -> ReplyCallback | None:
         """Return the callback for a call whose reply must wait for the archive, or reject the call and return None."""

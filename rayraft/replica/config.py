@@ -47,9 +47,9 @@ class ReplicaConfig:
     # A state on disk also gets a snapshot once the entries since the last one took this long to apply, or as long as
     # that snapshot took if that is longer. None disables this.
     max_replay_time: float | None = None
-    # Whether leadership moves to a voter that is closer to most callers (`rayraft.replica.locality`).
+    # Whether leadership moves to a voter that is closer to most callers (`rayraft.replica.leader_locality`).
     follow_workload: bool = True
-    # Which differences from the first execution stop a replay (`rayraft.replica.replay_check`).
+    # Which differences from the first execution stop a replay (`rayraft.replica.faults.replay_check`).
     replay_check: ReplayCheckLevel = "strict"
     # A small object of a user's class gets a snapshot once it has had no command for this long. None disables this.
     idle_snapshot_delay: float | None = None

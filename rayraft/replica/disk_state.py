@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from rayraft.machine.disk.rows import RowStore
 from rayraft.raft.types import SnapshotMeta
-from rayraft.replica.pausing import ApplyPause, StateReaderThread
-from rayraft.storage.snapshots import FileSnapshotStore
-from rayraft.storage.state_db import StateDatabase
+from rayraft.replica.memory.pausing import ApplyPause, StateReaderThread
+from rayraft.storage.snapshot.file_store import FileSnapshotStore
+from rayraft.storage.state.state_db import StateDatabase
 
 MAX_PAUSE_SECONDS = 0.5  # then the node checks again, so that whatever waits for the pause does not wait long
 

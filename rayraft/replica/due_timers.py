@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
+from rayraft.machine.api.timers import Timers
 from rayraft.machine.disk.rows import RowFault
 from rayraft.machine.protocol import StateMachine
-from rayraft.machine.requests import encode_batch, encode_timer_request
-from rayraft.machine.timers import Timers
+from rayraft.machine.wire.requests import encode_batch, encode_timer_request
 from rayraft.raft.raft import Raft
 from rayraft.raft.reads import FOREVER
+from rayraft.replica.client_liveness import Liveness
 from rayraft.replica.clock import TurnClock
-from rayraft.replica.liveness import Liveness
-from rayraft.replica.logtime import LogTime
-from rayraft.replica.replay_check import ReplayCheck
+from rayraft.replica.faults.replay_check import ReplayCheck
+from rayraft.replica.log_time import LogTime
 
 # While timers are pending or the leader's queries read it, a restart of all nodes sets log time back by at most
 # this much.

@@ -7,12 +7,12 @@ from typing import cast
 
 from rayraft.machine.calls import PICKLE_PREFIX
 from rayraft.machine.objects import UPGRADE_COMMAND
+from rayraft.machine.pickling.yielding_reader import contains_bytes
 from rayraft.machine.protocol import StateMachine
-from rayraft.machine.requests import FRAGMENT_RULES, Fragment, count_calls, request_header
-from rayraft.machine.yielding import contains_bytes
+from rayraft.machine.wire.requests import FRAGMENT_RULES, Fragment, count_calls, request_header
 from rayraft.raft.raft import Raft
 from rayraft.replica.keepalive import Keepalive
-from rayraft.replica.logtime import LogTime
+from rayraft.replica.log_time import LogTime
 
 MAX_WHOLE_BYTES = 2 << 20  # a request up to this size is not split
 FRAGMENT_BYTES = 512 << 10

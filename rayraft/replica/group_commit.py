@@ -10,7 +10,7 @@ from collections.abc import Hashable
 
 from rayraft.raft.raft import Raft
 from rayraft.raft.reads import FOREVER
-from rayraft.replica.locality import RoundTrips, quorum_round_trip
+from rayraft.replica.leader_locality import RoundTrips, quorum_round_trip
 
 # Collecting lasts half as long as a batch, within these bounds. Each caller that joins extends it by less than a batch
 # of its own would cost, so callers that pause between their calls cannot prolong it.

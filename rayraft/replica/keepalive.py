@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 from rayraft.machine.user_code import UserCall
 from rayraft.raft.raft import Raft
 from rayraft.raft.types import NO_NODE, AnyMessage, Heartbeat, HeartbeatResponse
-from rayraft.replica.standby import Standby
+from rayraft.replica.queries.standby_thread import Standby
 
 Value = TypeVar("Value")
 MAX_ELECTION_TIMEOUTS = 30  # work that takes longer counts as hung

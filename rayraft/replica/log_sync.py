@@ -7,7 +7,7 @@ from collections.abc import Callable
 from rayraft.raft.raft import Raft
 from rayraft.raft.ready import Ready
 from rayraft.raft.types import AnyMessage, total_entry_size
-from rayraft.replica.durations import LatencyHistogram
+from rayraft.replica.histograms import LatencyHistogram
 from rayraft.replica.tracing import Tracing
 from rayraft.storage.protocol import BackgroundSyncStore
 

@@ -10,13 +10,13 @@ import random
 from collections.abc import Callable, Collection, Hashable
 from typing import Any, Protocol
 
-from rayraft.machine.archived_calls import ENVELOPE_PREFIX, ArchivedCall
 from rayraft.machine.calls import PICKLE_PREFIX
-from rayraft.machine.determinism import Evidence
+from rayraft.machine.checks.determinism import Evidence
 from rayraft.machine.disk.rows import MAX_BUFFER_BYTES
-from rayraft.machine.pieces import is_chunk_request
 from rayraft.machine.protocol import StateMachine
-from rayraft.machine.requests import SESSION_ID_BYTES, Fragment, Status, encode_batch, not_leader_reply, reply
+from rayraft.machine.wire.archived_calls import ENVELOPE_PREFIX, ArchivedCall
+from rayraft.machine.wire.chunks import is_chunk_request
+from rayraft.machine.wire.requests import SESSION_ID_BYTES, Fragment, Status, encode_batch, not_leader_reply, reply
 from rayraft.raft.quorum import UNBOUNDED_INDEX
 from rayraft.raft.raft import Raft
 from rayraft.raft.reads import FOREVER
@@ -38,37 +38,37 @@ from rayraft.replica.administration import AdminRequestHandler
 from rayraft.replica.admission import Admission, ReplyCallback
 from rayraft.replica.applying import EntryApplier
 from rayraft.replica.archiving import Archiving
+from rayraft.replica.client_liveness import Liveness
 from rayraft.replica.clock import TurnClock
-from rayraft.replica.compaction import Compaction
 from rayraft.replica.config import ReplicaConfig
 from rayraft.replica.disk_state import DiskState
-from rayraft.replica.divergence_check import DivergenceCheck
 from rayraft.replica.due_timers import ScheduledCallProposer
-from rayraft.replica.durations import ReplicaLatencies
+from rayraft.replica.faults.divergence_check import DivergenceCheck
+from rayraft.replica.faults.halting import HaltedNodeRecovery
+from rayraft.replica.faults.health import Halt, HaltReason, StateHealth
+from rayraft.replica.faults.replay_check import ReplayCheck
+from rayraft.replica.faults.watchdog import SlowLeaderWatchdog
 from rayraft.replica.fragmenting import Fragmenter
 from rayraft.replica.group_commit import Collector
-from rayraft.replica.halting import HaltedNodeRecovery
-from rayraft.replica.health import Halt, HaltReason, StateHealth
+from rayraft.replica.histograms import ReplicaLatencies
 from rayraft.replica.keepalive import Keepalive
-from rayraft.replica.liveness import Liveness
 from rayraft.replica.log_sync import LARGE_WRITE_BYTES, SLOW_SYNC_SECONDS, BackgroundSync, SyncPolicy
-from rayraft.replica.logtime import LogTime
-from rayraft.replica.pausing import ApplyPause
-from rayraft.replica.planned_snapshots import PlannedSnapshots
-from rayraft.replica.querying import QueryRunner
-from rayraft.replica.reading import ReadHandler
-from rayraft.replica.replay_check import ReplayCheck
-from rayraft.replica.snapshot_exchange import SnapshotExchange
-from rayraft.replica.snapshotter import Snapshotter
-from rayraft.replica.stalls import STALL_REPORT_INDEX, QueryStalls
-from rayraft.replica.state_reader import InlineReader, StateReader
+from rayraft.replica.log_time import LogTime
+from rayraft.replica.memory.pausing import ApplyPause
+from rayraft.replica.memory.state_reader import InlineReader, StateReader
+from rayraft.replica.queries.query_runner import QueryRunner
+from rayraft.replica.queries.read_path import ReadHandler
+from rayraft.replica.queries.stalls import STALL_REPORT_INDEX, QueryStalls
+from rayraft.replica.queries.watches import WatchHandler
+from rayraft.replica.snapshots.compaction import Compaction
+from rayraft.replica.snapshots.exchange import SnapshotExchange
+from rayraft.replica.snapshots.planned_snapshots import PlannedSnapshots
+from rayraft.replica.snapshots.snapshotter import Snapshotter
+from rayraft.replica.snapshots.transfer import SnapshotSender
 from rayraft.replica.status import Counters, ReplicaStatus, Stuck
 from rayraft.replica.tracing import Tracing
-from rayraft.replica.transfer import SnapshotSender
-from rayraft.replica.watchdog import SlowLeaderWatchdog
-from rayraft.replica.watching import WatchHandler
 from rayraft.storage.crash_marker import CrashMarker
-from rayraft.storage.identity import cluster_creation_time
+from rayraft.storage.guards.identity import cluster_creation_time
 from rayraft.storage.protocol import BackgroundSyncStore, LogStore, SnapshotStore
 
 
@@ -330,7 +330,7 @@ class Replica:
         return self._store.snapshot()
 
     def submit(self, request: bytes, answer: ReplyCallback) -> None:
-        """Queue an encoded request (`rayraft.machine.requests`). ``answer`` gets the reply in a later `turn`."""
+        """Queue an encoded request (`rayraft.machine.wire.requests`). ``answer`` gets the reply in a later `turn`."""
         if self._turn_clock.turn_start >= self._tracing.next_sample_at and self.may_propose:
             answer = self._tracing.trace(answer, sample=True)
         self._queued_requests.append((request, answer))
@@ -338,7 +338,7 @@ class Replica:
         self.command_collector.size += len(request)
 
     def submit_traced(self, request: bytes, answer: ReplyCallback) -> None:
-        """Queue a request like `submit`, and prefix the reply with its latency spans (`rayraft.machine.steps`)."""
+        """Queue a request like `submit`, and prefix the reply with its latency spans (`rayraft.machine.wire.spans`)."""
         self._queued_requests.append((request, self._tracing.trace(answer)))
         self.command_collector.callers.add(request[:SESSION_ID_BYTES])
         self.command_collector.size += len(request)
@@ -355,7 +355,7 @@ class Replica:
             self._read_handler.submit(queries, answer, link)
 
     def _accept_archived_call(self, envelope: bytes, answer: ReplyCallback, link: object = None) -> None:
-        """Accept a call whose reply waits for the archive (`rayraft.machine.archived_calls`)."""
+        """Accept a call whose reply waits for the archive (`rayraft.machine.wire.archived_calls`)."""
         kind, call = int.from_bytes(envelope[1:2], "big"), envelope[2:]
         if self._health.halted is not None:
             answer(self._health.rejection_reply())
@@ -414,7 +414,7 @@ class Replica:
         return self._scheduled_call_proposer.awaited_processes
 
     def processes_ended(self, processes: Collection[str]) -> None:
-        """Record that the named processes are confirmed to have exited (`rayraft.client.identity`)."""
+        """Record that the named processes are confirmed to have exited (`rayraft.client.process.identity`)."""
         self.liveness.record_exits(processes)
 
     def record_keepalive(self, process: str, *, polling: bool = False) -> None:

@@ -6,11 +6,11 @@ import zlib
 from dataclasses import dataclass
 from typing import TypeAlias
 
-from rayraft.archive.source import ArchiveStatus
-from rayraft.machine.steps import LeaderSteps
+from rayraft.archive.upload.source import ArchiveStatus
+from rayraft.machine.wire.spans import LeaderSteps
 from rayraft.raft.repairs import Repair
 from rayraft.raft.types import Configuration, NodeId
-from rayraft.replica.divergence import Divergence
+from rayraft.replica.faults.divergence import Divergence
 from rayraft.versions import between_versions
 
 RepairKey: TypeAlias = tuple[int, tuple[int, int] | None, int]
@@ -35,7 +35,7 @@ class Counters:
     snapshots_refused: int = 0  # rejected by followers because they arrived corrupted
     digests: int = 0  # state digests computed for comparison
     rebuilt: int = 0  # states replaced because they had diverged
-    commits: tuple[int, ...] = ()  # commit latency histogram over `rayraft.replica.durations.BUCKET_BOUNDS_SECONDS`
+    commits: tuple[int, ...] = ()  # commit latency histogram over `rayraft.replica.histograms.BUCKET_BOUNDS_SECONDS`
     handed_over: int = 0  # leadership transfers because this node's disk or machine stalled
 
 

@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
 
-from rayraft.machine.steps import FollowerSteps, LeaderSteps, average_spans, prepend_spans
+from rayraft.machine.wire.spans import FollowerSteps, LeaderSteps, average_spans, prepend_spans
 from rayraft.raft.raft import Raft
 from rayraft.raft.reads import FOREVER
 from rayraft.raft.ready import Ready

@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
-from rayraft.machine.routing_table import Table
 from rayraft.machine.sharding.commands import ASSIGN_SHARD, ROUTING_TABLE
+from rayraft.machine.sharding.routing_table import Table
 from rayraft.sharding.operations import Plan, ShardCommand
 from rayraft.sharding.resharding import decode_stored_table
 

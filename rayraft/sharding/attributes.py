@@ -8,7 +8,6 @@ from typing import TypeAlias
 import msgspec
 
 from rayraft.errors import BadCall
-from rayraft.machine.routing_table import Move, Table
 from rayraft.machine.sharding.attributes.commands import (
     READ_ATTRIBUTES,
     READ_SEED,
@@ -20,6 +19,7 @@ from rayraft.machine.sharding.attributes.commands import (
     unknown_values_message,
 )
 from rayraft.machine.sharding.attributes.roles import MERGE_HOOK
+from rayraft.machine.sharding.routing_table import Move, Table
 from rayraft.sharding.operations import Concurrently, ShardCommand, Steps
 
 Stage: TypeAlias = Callable[[bytes], Steps[tuple[int, bytes]]]  # `stage_fragments` for the receiving shard

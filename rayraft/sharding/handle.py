@@ -31,14 +31,14 @@ from rayraft.client.interception import caller_interceptor, workflow_scope
 from rayraft.client.redirect import SplittableCall
 from rayraft.client.results import Packet, Result, is_retrieved, unlogged
 from rayraft.errors import BadCall, CommandFailed, CommandTimeout
-from rayraft.machine.arguments import SealedArguments
 from rayraft.machine.calls import encode_call
-from rayraft.machine.routes import Route, hash_tag, lookup_by_key_slot, slot_for_key
-from rayraft.machine.routing_table import SLOT_IN_TRANSIT, Table, decode_table, encode_table
-from rayraft.machine.shards import Elsewhere, encode_broadcast
-from rayraft.parameters import ANY_DURATION, Duration, normalize_arguments
-from rayraft.per_process import per_process_lock
+from rayraft.machine.pickling.arguments import SealedArguments
+from rayraft.machine.sharding.routes import Route, hash_tag, lookup_by_key_slot, slot_for_key
+from rayraft.machine.sharding.routing_table import SLOT_IN_TRANSIT, Table, decode_table, encode_table
+from rayraft.machine.sharding.shard import Elsewhere, encode_broadcast
 from rayraft.sharding.router import Router, Routing
+from rayraft.util.parameters import ANY_DURATION, Duration, normalize_arguments
+from rayraft.util.per_process import per_process_lock
 from rayraft.versions import pickled_as, stored_with
 
 _COMMON_TAG_HINT = "give them a common {tag}"

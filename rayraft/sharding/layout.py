@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from functools import lru_cache
 
-from rayraft.machine.routing_table import decode_table
-from rayraft.machine.shards import Shard
+from rayraft.machine.sharding.routing_table import decode_table
+from rayraft.machine.sharding.shard import Shard
 
 SHARD_DIRECTORY_PREFIX = "shard-"  # followed by the shard number, below an object's data_dir and archive URL
 

@@ -8,19 +8,19 @@ import time
 from collections.abc import Callable, Sequence
 from functools import partial
 
-from rayraft.backoff import Backoff
 from rayraft.client.client import CLOSED_MESSAGE, Client
 from rayraft.client.durability import ARCHIVE, QUORUM
 from rayraft.client.handle import Handle, client_of, group_of, provider_of
-from rayraft.client.interrupts import wait_for
-from rayraft.client.node_errors import NodeFailureReason
+from rayraft.client.process.interrupts import wait_for
 from rayraft.client.reads import LINEARIZABLE
 from rayraft.client.redirect import HandleSettings
+from rayraft.client.requests.node_errors import NodeFailureReason
 from rayraft.client.results import Packet, Reply
 from rayraft.errors import BadCall, ClientClosed, RayraftError
 from rayraft.machine.calls import Raised, freeze_result
 from rayraft.sharding.handle import ShardedHandle, ShardedMethod
 from rayraft.sharding.router import BROADCAST_IN_BATCH_MESSAGE, RejectedCalls, Routing, decode_user_call
+from rayraft.util.backoff import Backoff
 
 INITIAL_BACKOFF, MAX_BACKOFF = 0.01, 2.0  # seconds between attempts to connect to the shards
 

@@ -11,11 +11,11 @@ from functools import partial
 from typing import Any, Final, TypeAlias
 
 from rayraft.errors import BadCall, BadConfiguration, RayraftError
-from rayraft.machine.routes import HASH_SLOT_COUNT
-from rayraft.machine.routing_table import Table, decode_table, encode_table
 from rayraft.machine.sharding.attributes.commands import MERGE_ATTRIBUTES
 from rayraft.machine.sharding.commands import ASSIGN_SHARD, FINISH_MOVES, ROUTING_TABLE
 from rayraft.machine.sharding.moves.commands import PREPARE_RESHARD, Readiness, decode_readiness
+from rayraft.machine.sharding.routes import HASH_SLOT_COUNT
+from rayraft.machine.sharding.routing_table import Table, decode_table, encode_table
 from rayraft.sharding.attributes import attribute_obstacle, seed_shard, survey_shards
 from rayraft.sharding.manifest import (
     NewId,

@@ -13,22 +13,22 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import lru_cache, partial
 from typing import Any, NamedTuple, TypeAlias
 
-from rayraft.backoff import Backoff
 from rayraft.client.client import CLOSED_MESSAGE, DROPPED_MESSAGE, Client, KeepAlive
 from rayraft.client.durability import ARCHIVE, QUORUM, archived_client
 from rayraft.client.handle import Handle, client_of, provider_of, with_new_client
-from rayraft.client.interrupts import SafeCondition, wait_for
+from rayraft.client.process.interrupts import SafeCondition, wait_for
 from rayraft.client.reads import Reads
 from rayraft.client.redirect import SplittableCall
 from rayraft.client.results import Packet, Reply, Result
 from rayraft.errors import BadCall, ClientClosed, CommandTimeout, NoSuchGroup, RayraftError
 from rayraft.machine.calls import FENCED_CALL_METHOD, Raised, decode_call, encode_call, encode_fenced, freeze_result
-from rayraft.machine.routes import Route, slot_for_key
-from rayraft.machine.routing_table import SLOT_IN_TRANSIT, Table
 from rayraft.machine.sharding.commands import ROUTING_TABLE
-from rayraft.machine.shards import BROADCAST_CALL, Elsewhere
-from rayraft.per_process import PerProcess, current_process, reset_after_fork
+from rayraft.machine.sharding.routes import Route, slot_for_key
+from rayraft.machine.sharding.routing_table import SLOT_IN_TRANSIT, Table
+from rayraft.machine.sharding.shard import BROADCAST_CALL, Elsewhere
 from rayraft.sharding.resharding import decode_stored_table
+from rayraft.util.backoff import Backoff
+from rayraft.util.per_process import PerProcess, current_process, reset_after_fork
 
 log = logging.getLogger("rayraft")
 INITIAL_BACKOFF, MAX_BACKOFF = 0.002, 0.2  # seconds between polls while keys are moving

@@ -24,9 +24,9 @@ from rayraft.errors import (
     WrongArchive,
     WrongDirectory,
 )
-from rayraft.machine.routing_table import Table
 from rayraft.machine.sharding.commands import ASSIGN_SHARD, IDENTIFY_SHARD, ROUTING_TABLE
 from rayraft.machine.sharding.manifest import ObjectManifest, Phase
+from rayraft.machine.sharding.routing_table import Table
 from rayraft.sharding.alignment import find_stale_shards
 from rayraft.sharding.layout import ShardLayout
 from rayraft.sharding.manifest import (

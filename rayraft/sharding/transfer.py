@@ -11,7 +11,6 @@ from zlib import crc32
 import msgspec
 
 from rayraft.errors import BadCall, CommandFailed, QueryAborted
-from rayraft.machine.routing_table import Move, Table
 from rayraft.machine.sharding.attributes.commands import MERGE_ATTRIBUTES
 from rayraft.machine.sharding.commands import EXPORT_SLOTS, IMPORT_SLOTS, is_exported_data
 from rayraft.machine.sharding.moves.commands import (
@@ -29,6 +28,7 @@ from rayraft.machine.sharding.moves.commands import (
 )
 from rayraft.machine.sharding.moves.definitions import MIXED_CLASSES_ADVICE
 from rayraft.machine.sharding.moves.state import ABORTED, DELETING, DISCARDING, RECEIVED, RECEIVING, SENDING, Tally
+from rayraft.machine.sharding.routing_table import Move, Table
 from rayraft.sharding.attributes import hand_over_attributes, seed_shard
 from rayraft.sharding.operations import CommandTimer, ShardCommand, Steps
 

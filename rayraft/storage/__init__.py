@@ -1,12 +1,12 @@
 """A node's persistent data: its log, snapshots, identity and state on disk, and the backup format.
 
-Start with `protocol.py`, the interface that a replica uses. `rocks.py` implements the log, `snapshots.py` stores
-snapshots, and `memory.py` has in-memory stores for tests.
+Start with `protocol.py`, the interface that a replica uses. `log/rocks_store.py` implements the log,
+`snapshot/file_store.py` stores snapshots, and `memory.py` has in-memory stores for tests.
 """
 
 from typing import TYPE_CHECKING
 
-from rayraft.lazy import lazy_attributes
+from rayraft.util.lazy import lazy_attributes
 
 if not TYPE_CHECKING:
     __getattr__, __dir__ = lazy_attributes(__name__)

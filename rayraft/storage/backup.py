@@ -23,7 +23,7 @@ import msgspec
 from rayraft.errors import DamagedBackup, DamagedSnapshot
 from rayraft.raft.types import SnapshotMeta
 from rayraft.storage.files import private_opener, sync_directory
-from rayraft.storage.snapshot_format import verify_snapshot
+from rayraft.storage.snapshot.file_format import verify_snapshot
 from rayraft.storage.space import translate_disk_errors
 
 _MAGIC = b"rayraft backup\x01\n"  # the second-to-last byte is the format version

@@ -4,7 +4,7 @@ The record is a memory-mapped page of a file, so an update needs no system call.
 process crashes and eventually writes it to disk. After a power loss the disk may hold an older page, in which case a
 crash is counted late or not at all, and the node assumes that it may have applied its whole log.
 
-The same page keeps the outcomes of the latest entries for `rayraft.replica.replay_check`.
+The same page keeps the outcomes of the latest entries for `rayraft.replica.faults.replay_check`.
 """
 
 from __future__ import annotations

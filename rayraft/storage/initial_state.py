@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import BinaryIO
 
 from rayraft.raft.types import INITIAL_SNAPSHOT, NO_NODE, HardState, SnapshotMeta
-from rayraft.storage.identity import Identity
-from rayraft.storage.rocks import RocksLogStore
-from rayraft.storage.snapshots import FileSnapshotStore, NoSnapshot
+from rayraft.storage.guards.identity import Identity
+from rayraft.storage.log.rocks_store import RocksLogStore
+from rayraft.storage.snapshot.file_store import FileSnapshotStore, NoSnapshot
 
 CHUNK_BYTES = 4 << 20
 

@@ -7,8 +7,8 @@ from collections.abc import Callable, Sequence
 from typing import BinaryIO, TypeAlias
 
 from rayraft.raft.types import Configuration, Entry, EntryKind, HardState, SnapshotMeta
-from rayraft.storage.rules import check_bounds, check_compact, check_install
-from rayraft.storage.snapshot_format import HEADER_BYTES, verify_snapshot, write_snapshot
+from rayraft.storage.log.invariants import check_bounds, check_compact, check_install
+from rayraft.storage.snapshot.file_format import HEADER_BYTES, verify_snapshot, write_snapshot
 
 UndoRecord: TypeAlias = tuple[int, list[Entry], HardState]
 _SnapshotKey: TypeAlias = tuple[int, int]

@@ -20,18 +20,18 @@ from rayraft.raft.log import RaftLog
 from rayraft.raft.membership import encode_configuration
 from rayraft.raft.quorum import VoteResult, vote_result
 from rayraft.raft.types import NO_NODE, Configuration, Entry, EntryKind, HardState, NodeId
-from rayraft.storage.identity import (
+from rayraft.storage.guards.identity import (
     Identity,
     read_identity,
     record_node_removed,
     rewrite_identity,
     successor_cluster_id,
 )
-from rayraft.storage.lineage import DiskLineage, Position
-from rayraft.storage.lineage_store import LineageFiles, LineageRecord
-from rayraft.storage.locking import DirectoryLock
-from rayraft.storage.preflight import open_copy_if_suspect
-from rayraft.storage.rocks import RocksLogStore
+from rayraft.storage.guards.lineage import DiskLineage, Position
+from rayraft.storage.guards.lineage_store import LineageFiles, LineageRecord
+from rayraft.storage.log.locking import DirectoryLock
+from rayraft.storage.log.preflight import open_copy_if_suspect
+from rayraft.storage.log.rocks_store import RocksLogStore
 from rayraft.storage.salvage import (
     ORIGINALS_DIRECTORY,
     IntactPrefix,
@@ -173,7 +173,7 @@ def read_survivor(directory: Path) -> Survivor:
 
 
 def _is_stale(survivor: Survivor, survivors: Sequence[Survivor]) -> bool:
-    """Return whether the group would refuse this disk (`rayraft.replica.disk_guard`)."""
+    """Return whether the group would refuse this disk (`rayraft.replica.faults.disk_guard`)."""
     remembered = [other.remembers(survivor.node) for other in survivors]
     is_refuted = any(lineage.forked or not survivor.lineage.extends(lineage) for lineage in remembered)
     return bool(is_refuted or survivor.salvaged or survivor.knowledge.stale or survivor.knowledge.split)

@@ -17,16 +17,16 @@ from rayraft.errors import DamagedLog, DamagedSnapshot, LostDisk, StorageError, 
 from rayraft.raft.membership import decode_configuration
 from rayraft.raft.types import NO_NODE, Configuration, Entry, EntryKind, HardState, SnapshotMeta
 from rayraft.storage.files import make_directory, sync_directory, sync_file
-from rayraft.storage.identity import Identity
-from rayraft.storage.log_fragments import LogFragment, read_fragments
-from rayraft.storage.preflight import open_copy
-from rayraft.storage.records import LOG_FORMAT_VERSION
-from rayraft.storage.rocks import RocksLogStore
-from rayraft.storage.rocks_open import DAMAGED_NODE_ADVICE
-from rayraft.storage.snapshot_format import snapshot_stem
-from rayraft.storage.snapshots import FileSnapshotStore, NoSnapshot
+from rayraft.storage.guards.identity import Identity
+from rayraft.storage.log.intact_writes import LogFragment, read_fragments
+from rayraft.storage.log.preflight import open_copy
+from rayraft.storage.log.records import LOG_FORMAT_VERSION
+from rayraft.storage.log.rocks_open import DAMAGED_NODE_ADVICE
+from rayraft.storage.log.rocks_store import RocksLogStore
+from rayraft.storage.log.sync_watermark import SyncWatermark
+from rayraft.storage.snapshot.file_format import snapshot_stem
+from rayraft.storage.snapshot.file_store import FileSnapshotStore, NoSnapshot
 from rayraft.storage.space import translate_disk_errors
-from rayraft.storage.sync_watermark import SyncWatermark
 
 ORIGINALS_DIRECTORY = "before-recovery"
 _REBUILT_LOG, _REPLACED_LOG = "log.rebuilt", "log.replaced"

@@ -9,10 +9,10 @@ from typing import BinaryIO
 
 from rayraft.errors import WrongDirectory
 from rayraft.raft.types import NO_NODE, Configuration, HardState, SnapshotMeta
-from rayraft.storage.identity import Identity, record_backup_restored
+from rayraft.storage.guards.identity import Identity, record_backup_restored
+from rayraft.storage.log.rocks_store import RocksLogStore
 from rayraft.storage.protocol import LogStore, SnapshotStore
-from rayraft.storage.rocks import RocksLogStore
-from rayraft.storage.snapshots import FileSnapshotStore
+from rayraft.storage.snapshot.file_store import FileSnapshotStore
 
 
 def seed_chunk(directory: Path, meta: SnapshotMeta, offset: int, data: bytes) -> int:

@@ -3,8 +3,8 @@
 Start with `sandbox.py`. `node.py` runs the replica, and `plugin.py` provides the pytest fixture.
 """
 
-from rayraft.lazy import load_everything
-from rayraft.portability import reject_on_windows
+from rayraft.util.lazy import load_everything
+from rayraft.util.portability import reject_on_windows
 
 reject_on_windows("rayraft.testing")
 

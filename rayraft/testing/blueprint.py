@@ -9,17 +9,17 @@ from typing import Any
 from weakref import WeakSet
 
 from rayraft.errors import BadConfiguration, CommandFailed, RayraftError, StateDiverged
-from rayraft.machine.code import cloudpickle_private
-from rayraft.machine.code.by_value import pickle_with_visitor
+from rayraft.machine.api.context import APPLY_CONTEXT
+from rayraft.machine.checks.determinism import Evidence, find_first_divergence, snapshot_of
+from rayraft.machine.checks.lint import determinism_warning
 from rayraft.machine.code.class_state import ClassState, class_state_warning
-from rayraft.machine.code.lint import determinism_warning
-from rayraft.machine.code.unpickling import ShippedClasses, loads
-from rayraft.machine.determinism import Evidence, find_first_divergence, snapshot_of
-from rayraft.machine.moment import APPLY_CONTEXT
 from rayraft.machine.objects import ObjectMachine
+from rayraft.machine.pickling import cloudpickle_private
+from rayraft.machine.pickling.by_value import pickle_with_visitor
+from rayraft.machine.pickling.unpickling import ShippedClasses, loads
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.raft.types import Entry
-from rayraft.ray.operate.notices import warn_once
+from rayraft.ray.admin.notices import warn_once
 from rayraft.ray.startup.options import pickle_initial_class
 
 DIVERGENCE_SEARCH_TIMEOUT_SECONDS = 30.0  # time limit for identifying a nondeterministic command

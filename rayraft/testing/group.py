@@ -13,13 +13,13 @@ from rayraft.client.client import Client
 from rayraft.client.config import ClientConfig
 from rayraft.client.handle import DEFAULT_TIMEOUT_S, ClientProvider, Handle
 from rayraft.errors import BadCall, ClientClosed, NoSuchGroup, RayraftError, StateDiverged
-from rayraft.machine.arguments import sealed_arguments
-from rayraft.machine.marks import marked_methods
-from rayraft.parameters import Duration, normalize_arguments
+from rayraft.machine.api.decorators import marked_methods
+from rayraft.machine.pickling.arguments import sealed_arguments
 from rayraft.testing.blueprint import Blueprint
 from rayraft.testing.clock import SandboxClock
 from rayraft.testing.node import SESSION_LIFETIME_SECONDS, LocalNode, replica_execution_context
 from rayraft.testing.workers import LocalWorkers
+from rayraft.util.parameters import Duration, normalize_arguments
 
 SANDBOX_CLOSED_MESSAGE = "this handle's sandbox is closed: use a handle only in the test that started its object"
 _open_groups: dict[str, LocalGroup] = {}  # by the key stored in pickled handles

@@ -6,12 +6,12 @@ threads, however long the threads take to deliver it.
 
 from __future__ import annotations
 
-from rayraft.coordination.replay.execution import RunExecution
-from rayraft.coordination.replay.history import FLAG_RECEIVED_MESSAGE
-from rayraft.coordination.replay.recording import WAIT
 from rayraft.machine.coordination.coordinator import Coordinator
 from rayraft.machine.coordination.runs import MAIL, Run
 from rayraft.machine.coordination.workflows import Workflows
+from rayraft.workflows.engine.execution import RunExecution
+from rayraft.workflows.engine.history import FLAG_RECEIVED_MESSAGE
+from rayraft.workflows.engine.recording import WAIT
 
 # A run or its ticket, and a number that changes when the run makes progress.
 BusyRun = tuple[str, float]

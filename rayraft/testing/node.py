@@ -12,20 +12,20 @@ from queue import Empty, SimpleQueue
 from typing import Any, cast
 
 from rayraft.client.endpoints import ReplyCallback
-from rayraft.client.leader import View
+from rayraft.client.requests.leader_discovery import View
 from rayraft.errors import BadConfiguration, RayraftError, StateDiverged
-from rayraft.machine.archived_calls import ArchivedCall, envelop
+from rayraft.machine.api.context import APPLY_CONTEXT
 from rayraft.machine.coordination.workflows import Workflows
-from rayraft.machine.moment import APPLY_CONTEXT
 from rayraft.machine.paused_runs import workflows_of
 from rayraft.machine.replicated import ReplicatedMachine
-from rayraft.machine.requests import CommandBatch, Status, encode_batch, reply
-from rayraft.machine.steps import LeaderSteps
+from rayraft.machine.wire.archived_calls import ArchivedCall, envelop
+from rayraft.machine.wire.requests import CommandBatch, Status, encode_batch, reply
+from rayraft.machine.wire.spans import LeaderSteps
 from rayraft.raft.ready import RaftConfig
 from rayraft.raft.types import AnyMessage, Configuration, Entry, NodeId
 from rayraft.replica import Replica, ReplicaConfig
-from rayraft.replica.snapshotter import InlineSnapshotter
-from rayraft.storage.identity import new_cluster_id
+from rayraft.replica.snapshots.snapshotter import InlineSnapshotter
+from rayraft.storage.guards.identity import new_cluster_id
 from rayraft.storage.memory import MemoryLogStore, MemorySnapshotStore
 from rayraft.testing.blueprint import Blueprint
 from rayraft.testing.clock import SandboxClock

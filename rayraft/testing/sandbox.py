@@ -12,16 +12,16 @@ from typing import TYPE_CHECKING, Any, cast, overload
 from rayraft.client.config import ClientConfig, check_timeout
 from rayraft.client.handle import DEFAULT_TIMEOUT_S, Handle, check_handle_class
 from rayraft.errors import BadCall, BadConfiguration, ClientClosed, GroupExists, NoSuchGroup
-from rayraft.machine.marks import marked_methods
+from rayraft.machine.api.decorators import marked_methods
 from rayraft.machine.user_class import unwrap_user_class
-from rayraft.parameters import CLOCK_ADVANCE, Duration, normalize_arguments, to_seconds
-from rayraft.ray.names import check_group_name
-from rayraft.ray.starting import start as start_on_ray
+from rayraft.ray.discovery.names import check_group_name
+from rayraft.ray.startup.start import start as start_on_ray
 from rayraft.testing.blueprint import Blueprint
 from rayraft.testing.clock import SandboxClock
 from rayraft.testing.group import SANDBOX_CLOSED_MESSAGE, LocalGroup
 from rayraft.testing.idle import BusyRun
 from rayraft.testing.node import replica_execution_context
+from rayraft.util.parameters import CLOCK_ADVANCE, Duration, normalize_arguments, to_seconds
 
 if TYPE_CHECKING:
     from rayraft.machine.typed import Instance

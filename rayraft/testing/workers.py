@@ -10,16 +10,16 @@ from contextlib import suppress
 from math import inf
 
 from rayraft.client.handle import Handle
-from rayraft.coordination.replay.backend import WorkflowBackend
-from rayraft.coordination.replay.execution import RunExecution
-from rayraft.coordination.replay.runtime import workflow_runtime
-from rayraft.coordination.replay.worker import execute_run, take_run_from_shared_pool
 from rayraft.errors import CommandTimeout, LockLost, RayraftError
 from rayraft.machine.coordination.coordinator import Coordinator
 from rayraft.machine.coordination.pools import SHARED_POOL
 from rayraft.machine.coordination.workflows import Workflows
 from rayraft.testing.clock import SandboxClock
 from rayraft.testing.idle import BusyRun, busy_runs, timer_deadlines
+from rayraft.workflows.engine.backend import WorkflowBackend
+from rayraft.workflows.engine.execution import RunExecution
+from rayraft.workflows.engine.runtime import workflow_runtime
+from rayraft.workflows.engine.worker import execute_run, take_run_from_shared_pool
 
 CLOCK_POLL_SECONDS = 0.02  # how often a waiting run checks whether the clock has advanced
 THREAD_JOIN_TIMEOUT_SECONDS = 1.0  # time for runs to unwind on close; Python cannot interrupt a step that takes longer

@@ -22,10 +22,10 @@ import pytest
 import ray
 
 import rayraft
-from rayraft.machine.routes import HASH_SLOT_COUNT
-from rayraft.machine.routing_table import Table
+from rayraft.machine.sharding.routes import HASH_SLOT_COUNT
+from rayraft.machine.sharding.routing_table import Table
 from rayraft.ray import settings
-from tests.ray.machines import retry_startup
+from tests.ray.local_machines import retry_startup
 from tests.support import until
 
 ROUNDS = 12  # at least the number of events in a group's life

@@ -9,12 +9,12 @@ from rayraft.archive.chain import Chain
 from rayraft.archive.ownership import create_archive
 from rayraft.archive.records import RecordHeader
 from rayraft.archive.restoring import RestorePoint, closing_entry, point_of, restore_to_disk
-from rayraft.archive.source import LogPosition, UploadProgress
-from rayraft.archive.tuning import WriterTuning
-from rayraft.archive.writer import ArchiveWriter
-from rayraft.lab.simulation.archive_store import MemoryBucket
+from rayraft.archive.upload.source import LogPosition, UploadProgress
+from rayraft.archive.upload.tuning import WriterTuning
+from rayraft.archive.upload.writer import ArchiveWriter
+from rayraft.lab.simulation.archiving.store import MemoryBucket
 from rayraft.machine.archive_state import ArchiveSettings, Attachment
-from rayraft.machine.requests import CommandBatch, encode_batch
+from rayraft.machine.wire.requests import CommandBatch, encode_batch
 from rayraft.raft.types import Configuration, Entry, EntryKind, SnapshotMeta
 from rayraft.storage.memory import MemoryLogStore, MemorySnapshotStore
 

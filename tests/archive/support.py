@@ -17,11 +17,11 @@ from rayraft.archive.chain import Chain
 from rayraft.archive.directory_bucket import DirectoryBucket
 from rayraft.archive.ownership import create_archive
 from rayraft.archive.records import ArchivedSnapshot, RecordKind, encode_record
-from rayraft.archive.retention import Cleanup
+from rayraft.archive.upload.retention import Cleanup
 from rayraft.archive.urls import open_bucket
 from rayraft.archive.verification import verify_archive
 from rayraft.raft.types import Entry, EntryKind, SnapshotMeta
-from rayraft.storage.snapshot_format import write_snapshot
+from rayraft.storage.snapshot.file_format import write_snapshot
 
 Open = Callable[[str], Bucket]
 OPERATIONS: dict[str, Callable[[Bucket], object]] = {

@@ -7,11 +7,11 @@ from collections.abc import Callable
 import pytest
 from msgspec.structs import replace
 
-from rayraft.archive import audit
 from rayraft.archive.ownership import create_archive
 from rayraft.archive.records import encode_record, record_name
 from rayraft.archive.restoring import earliest_time, point_at
-from rayraft.archive.tuning import WriterTuning
+from rayraft.archive.upload import audit
+from rayraft.archive.upload.tuning import WriterTuning
 from rayraft.errors import DamagedArchive, WrongArchive
 from rayraft.raft.types import Entry
 from tests.archive.leader import HOUR, ScriptedLeader

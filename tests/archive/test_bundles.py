@@ -11,9 +11,9 @@ from rayraft.archive import bundles
 from rayraft.archive.bundles import MAX_QUEUED_BUNDLES, Bundler, expired_bundles, read_segments
 from rayraft.archive.chain import Chain
 from rayraft.archive.records import RecordHeader, RecordKind, add_checksum, encode_record, record_name
-from rayraft.archive.tuning import WriterTuning
+from rayraft.archive.upload.tuning import WriterTuning
 from rayraft.errors import DamagedArchive
-from rayraft.lab.simulation.archive_store import MemoryBucket
+from rayraft.lab.simulation.archiving.store import MemoryBucket
 from rayraft.raft.types import Entry, EntryKind
 
 TUNING = WriterTuning(bundle_records=8, bundle_bytes=400, max_bundled_record_bytes=200)

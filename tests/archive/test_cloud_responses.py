@@ -19,7 +19,7 @@ from rayraft.archive.chain import Chain
 from rayraft.archive.retrying import RetryingBucket
 from rayraft.archive.urls import download_bucket, open_bucket
 from rayraft.errors import ArchiveUnavailable, BadConfiguration
-from rayraft.ray.operate.backup_urls import downloaded
+from rayraft.ray.admin.backup_urls import downloaded
 from tests.s3 import use_environment
 
 pytest.importorskip("obstore")

@@ -25,10 +25,10 @@ from rayraft.archive.records import (
     record_number,
 )
 from rayraft.archive.restoring import point_of
-from rayraft.archive.tuning import WriterTuning
+from rayraft.archive.upload.tuning import WriterTuning
 from rayraft.errors import BadConfiguration, DamagedArchive
-from rayraft.lab.simulation.archive_store import MemoryBucket
-from rayraft.storage.identity import new_cluster_id
+from rayraft.lab.simulation.archiving.store import MemoryBucket
+from rayraft.storage.guards.identity import new_cluster_id
 from tests.archive.leader import ScriptedLeader
 
 

@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 import pytest
 
 from rayraft.archive.restoring import earliest_time, point_at
-from rayraft.archive.tuning import WriterTuning
+from rayraft.archive.upload.tuning import WriterTuning
 from rayraft.errors import ArchiveUnavailable, WrongArchive
 from tests.archive.leader import DAY, HOUR, ScriptedLeader
 

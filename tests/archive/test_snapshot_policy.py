@@ -7,16 +7,16 @@ from pathlib import Path
 import pytest
 
 from rayraft.archive.bundles import parse_bundle_name
-from rayraft.archive.tuning import WriterTuning
-from rayraft.lab.bench.sections.archive.cost import MONTH, monthly_bill
-from rayraft.lab.bench.sections.archive.history import newest_header, newest_point
-from rayraft.lab.bench.sections.archive.model import SteadyLeader, SteadyLoad
-from rayraft.lab.bench.sections.archive.replay import archive_until_next_snapshot, time_restore
+from rayraft.archive.upload.tuning import WriterTuning
+from rayraft.bench.sections.archive.cost import MONTH, monthly_bill
+from rayraft.bench.sections.archive.history import newest_header, newest_point
+from rayraft.bench.sections.archive.model import SteadyLeader, SteadyLoad
+from rayraft.bench.sections.archive.replay import archive_until_next_snapshot, time_restore
 from rayraft.machine.calls import decode_results
 from rayraft.machine.keyvalue import KeyValue
 from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.replicated import ReplicatedMachine
-from rayraft.machine.requests import Status
+from rayraft.machine.wire.requests import Status
 from tests.archive.leader import HOUR, ScriptedLeader
 
 GB = 10**9

@@ -10,10 +10,10 @@ from rayraft.archive import restoring, timeline
 from rayraft.archive.records import MAX_CLOCK_STEPS
 from rayraft.archive.restoring import chosen_point, point_at
 from rayraft.archive.timeline import BatchTimes
-from rayraft.archive.tuning import WriterTuning
+from rayraft.archive.upload.tuning import WriterTuning
 from rayraft.archive.verification import verify_archive
 from rayraft.errors import WrongArchive
-from rayraft.machine.requests import CommandBatch
+from rayraft.machine.wire.requests import CommandBatch
 from tests.archive.leader import DAY, HOUR, ScriptedLeader
 
 Moments = list[tuple[float, int]]  # a true time, and the last index at that time

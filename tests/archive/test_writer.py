@@ -8,7 +8,7 @@ import pytest
 
 from rayraft.archive.records import RecordKind, record_name
 from rayraft.archive.restoring import chosen_point, point_at
-from rayraft.archive.tuning import WriterTuning
+from rayraft.archive.upload.tuning import WriterTuning
 from rayraft.errors import DamagedArchive, WrongArchive
 from tests.archive.leader import DAY, HOUR, ScriptedLeader
 

@@ -9,8 +9,8 @@ from collections.abc import Iterator
 from functools import cache
 from typing import Any
 
-from rayraft.lab.bench.plan import PLAN_FIELDS_BY_OPTION, GroupUnderTest, Plan
-from rayraft.lab.bench.sections import tls
+from rayraft.bench.plan import PLAN_FIELDS_BY_OPTION, GroupUnderTest, Plan
+from rayraft.bench.sections import tls
 
 OPTIONS_BY_ATTRIBUTE = {field.name: {name} for name, field in PLAN_FIELDS_BY_OPTION.items()} | {
     "disks": {"data_dir", "keep"},
@@ -76,7 +76,8 @@ def _follow(code: Any, attributes: set[str], seen: set[int]) -> None:
 
 def _is_benchmark_code(value: Any) -> bool:
     is_code = inspect.isfunction(value) or (inspect.isclass(value) and value not in (Plan, GroupUnderTest))
-    return is_code and value.__module__.startswith("rayraft.lab.bench") and "<" not in value.__qualname__
+    packages = "rayraft.bench", "rayraft.lab.bench"  # a moved module keeps its old name
+    return is_code and value.__module__.startswith(packages) and "<" not in value.__qualname__
 
 
 def _walk(node: ast.AST) -> Iterator[ast.AST]:

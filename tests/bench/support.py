@@ -13,42 +13,42 @@ from typing import Any
 import pytest
 from rich.console import Console
 
+from rayraft.bench.load import baselines
+from rayraft.bench.load.loops import CallStats
+from rayraft.bench.load.open_loop import OfferedLoadResult
+from rayraft.bench.load.verifier import Verification
+from rayraft.bench.peers.activity import Activity
+from rayraft.bench.peers.systems import LoadShape
+from rayraft.bench.plan import Plan
+from rayraft.bench.progress import ProgressDisplay
+from rayraft.bench.report.metrics import Latency, Metric, Unit, rate_metric
+from rayraft.bench.report.results import Results, Row
+from rayraft.bench.sections.archive.restore import RestoreTimes
+from rayraft.bench.sections.archive.section import HistoryCost, RoundSamples, WriteCost, archive_results
+from rayraft.bench.sections.breakdown import SpanBreakdown, breakdown_results
+from rayraft.bench.sections.coordination import coordination_results
+from rayraft.bench.sections.curve import Curve, curve_results
+from rayraft.bench.sections.disk.table import DiskColumn, disk_results
+from rayraft.bench.sections.failures import FailoverTimes, RecoverySample, recovery_results, snapshot_results
+from rayraft.bench.sections.flows import workflow_rows
+from rayraft.bench.sections.gateway import gateway_results
+from rayraft.bench.sections.imports import import_results
+from rayraft.bench.sections.latency import ReadModeResult, open_loop_results, read_mode_results, sequential_results
+from rayraft.bench.sections.memory import ResourceUsageSample, memory_results
+from rayraft.bench.sections.peer_comparison import SystemResult, results_by_system, scenarios
+from rayraft.bench.sections.processes import CombinedResult, process_results
+from rayraft.bench.sections.programs.growth import growth_results
+from rayraft.bench.sections.programs.large_calls import large_call_results
+from rayraft.bench.sections.programs.paired import paired_results
+from rayraft.bench.sections.sharding import ScalingPoint, resharding_results, scaling_results
+from rayraft.bench.sections.steady_state import SteadyRun, steady_results
+from rayraft.bench.sections.throughput import ThroughputResult, group_size_results
+from rayraft.bench.sections.tls import tls_results
+from rayraft.bench.sections.workflow_scaling import scaling_rows
+from rayraft.bench.sections.workflows import workflow_results
+from rayraft.bench.sections.workloads import workload_results
 from rayraft.client.trace import STEPS
-from rayraft.lab.bench.load import baselines
-from rayraft.lab.bench.load.loops import CallStats
-from rayraft.lab.bench.load.open_loop import OfferedLoadResult
-from rayraft.lab.bench.load.verifier import Verification
-from rayraft.lab.bench.peers.activity import Activity
-from rayraft.lab.bench.peers.systems import LoadShape
-from rayraft.lab.bench.plan import Plan
-from rayraft.lab.bench.progress import ProgressDisplay
-from rayraft.lab.bench.report.metrics import Latency, Metric, Unit, rate_metric
-from rayraft.lab.bench.report.results import Results, Row
-from rayraft.lab.bench.sections.archive.restore import RestoreTimes
-from rayraft.lab.bench.sections.archive.section import HistoryCost, RoundSamples, WriteCost, archive_results
-from rayraft.lab.bench.sections.breakdown import SpanBreakdown, breakdown_results
-from rayraft.lab.bench.sections.coordination import coordination_results
-from rayraft.lab.bench.sections.curve import Curve, curve_results
-from rayraft.lab.bench.sections.disk.table import DiskColumn, disk_results
-from rayraft.lab.bench.sections.failures import FailoverTimes, RecoverySample, recovery_results, snapshot_results
-from rayraft.lab.bench.sections.flows import workflow_rows
-from rayraft.lab.bench.sections.gateway import gateway_results
-from rayraft.lab.bench.sections.imports import import_results
-from rayraft.lab.bench.sections.latency import ReadModeResult, open_loop_results, read_mode_results, sequential_results
-from rayraft.lab.bench.sections.memory import ResourceUsageSample, memory_results
-from rayraft.lab.bench.sections.peer_comparison import SystemResult, results_by_system, scenarios
-from rayraft.lab.bench.sections.processes import CombinedResult, process_results
-from rayraft.lab.bench.sections.programs.growth import growth_results
-from rayraft.lab.bench.sections.programs.large_calls import large_call_results
-from rayraft.lab.bench.sections.programs.paired import paired_results
-from rayraft.lab.bench.sections.sharding import ScalingPoint, resharding_results, scaling_results
-from rayraft.lab.bench.sections.steady_state import SteadyRun, steady_results
-from rayraft.lab.bench.sections.throughput import ThroughputResult, group_size_results
-from rayraft.lab.bench.sections.tls import tls_results
-from rayraft.lab.bench.sections.workflow_scaling import scaling_rows
-from rayraft.lab.bench.sections.workflows import workflow_results
-from rayraft.lab.bench.sections.workloads import workload_results
-from rayraft.machine.steps import FOLLOWER_SPANS
+from rayraft.machine.wire.spans import FOLLOWER_SPANS
 
 GAPS = FailoverTimes([0.1, 0.3, 0.2], [1.0, 2.0, 3.0], 500)
 FAILOVER = GAPS.results(Verification(keys=10))
@@ -56,7 +56,7 @@ FAILOVER = GAPS.results(Verification(keys=10))
 
 def hide_etcd(monkeypatch: pytest.MonkeyPatch) -> None:
     """Sections then measure rayraft alone. Comparing with etcd first compiles its client, which takes a minute."""
-    monkeypatch.setattr("rayraft.lab.bench.peers.etcd_binary.shutil", SimpleNamespace(which=lambda _: None))
+    monkeypatch.setattr("rayraft.bench.peers.etcd_binary.shutil", SimpleNamespace(which=lambda _: None))
 
 
 def named(results: Results) -> dict[str, float]:

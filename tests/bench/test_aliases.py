@@ -11,15 +11,15 @@ import pytest
 from rich.console import Console
 from typer.testing import CliRunner
 
+from rayraft.bench.aliases import SECTION_ALIASES
+from rayraft.bench.plan import Plan
+from rayraft.bench.report.html_report import render_page
+from rayraft.bench.report.report import Report, plan_settings_as_json
+from rayraft.bench.sections.index import SECTIONS
+from rayraft.bench.selection import check_sections
 from rayraft.cli import all_commands, app
 from rayraft.cli.lab.bench import HELP_PANELS, OTHER_OPTIONS_PANEL
 from rayraft.errors import BadConfiguration
-from rayraft.lab.bench.aliases import SECTION_ALIASES
-from rayraft.lab.bench.plan import Plan
-from rayraft.lab.bench.report.html_report import render_page
-from rayraft.lab.bench.report.report import Report, plan_settings_as_json
-from rayraft.lab.bench.sections.index import SECTIONS
-from rayraft.lab.bench.selection import check_sections
 from tests.bench.support import SURROUNDINGS, everything, named, text
 
 

@@ -13,20 +13,20 @@ from rayraft.archive.directory_bucket import DirectoryBucket
 from rayraft.archive.ownership import create_archive
 from rayraft.archive.records import RecordKind, encode_record
 from rayraft.archive.restoring import archived_entries
-from rayraft.errors import ArchiveUnavailable, BadConfiguration
-from rayraft.lab.bench.plan import Plan
-from rayraft.lab.bench.report.results import Results
-from rayraft.lab.bench.report.targets import QUICK_SECTIONS
-from rayraft.lab.bench.sections.archive.history import (
+from rayraft.bench.plan import Plan
+from rayraft.bench.report.results import Results
+from rayraft.bench.report.targets import QUICK_SECTIONS
+from rayraft.bench.sections.archive.history import (
     count_restore_requests,
     lengthen_history,
     newest_header,
     newest_point,
 )
-from rayraft.lab.bench.sections.archive.section import (
+from rayraft.bench.sections.archive.section import (
     idle_requests_per_minute,
 )
-from rayraft.lab.bench.sections.archive.store import scratch_archive, with_archive_store
+from rayraft.bench.sections.archive.store import scratch_archive, with_archive_store
+from rayraft.errors import ArchiveUnavailable, BadConfiguration
 from rayraft.raft.types import Entry, EntryKind
 from tests.bench.support import example_archive_results
 

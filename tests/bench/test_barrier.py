@@ -12,15 +12,15 @@ from unittest.mock import Mock
 
 import pytest
 
-from rayraft.lab.bench.load import barrier, run
-from rayraft.lab.bench.load.barrier import Ready, TimedRun
-from rayraft.lab.bench.load.definition import ClientStyle, Load
-from rayraft.lab.bench.load.loops import WARM_UP_CALLS, measure_interleaved
-from rayraft.lab.bench.load.verifier import Verification, WriteVerifier
-from rayraft.lab.bench.load.ycsb import WORKLOADS, Operation
-from rayraft.lab.bench.report.metrics import Latency
-from rayraft.lab.bench.report.stats import clock
-from rayraft.lab.bench.sections.sharding import EMULATION_NOTE, ScalingPoint, scaling_results
+from rayraft.bench.load import barrier, run
+from rayraft.bench.load.barrier import Ready, TimedRun
+from rayraft.bench.load.definition import ClientStyle, Load
+from rayraft.bench.load.loops import WARM_UP_CALLS, measure_interleaved
+from rayraft.bench.load.verifier import Verification, WriteVerifier
+from rayraft.bench.load.ycsb import WORKLOADS, Operation
+from rayraft.bench.report.metrics import Latency
+from rayraft.bench.sections.sharding import EMULATION_NOTE, ScalingPoint, scaling_results
+from rayraft.lab.stats import clock
 from tests.bench.support import Store
 
 

@@ -7,8 +7,8 @@ from pathlib import Path
 
 from rocksdict import Rdict
 
-from rayraft.lab.bench.load.baselines import DurableWriteActor, replicated_write_baseline
-from rayraft.storage.rocks_open import options
+from rayraft.bench.load.baselines import DurableWriteActor, replicated_write_baseline
+from rayraft.storage.log.rocks_open import options
 
 
 def test_baseline_store_close_waits_for_writes_in_flight(tmp_path: Path) -> None:

@@ -13,12 +13,12 @@ from typing import Any
 import pytest
 
 import rayraft
+from rayraft.bench import notebook
+from rayraft.bench.load.loops import measure_in_coroutines, measure_open_loop
+from rayraft.bench.plan import Plan
+from rayraft.bench.progress import Phase
+from rayraft.bench.report.results import Results
 from rayraft.errors import BadConfiguration
-from rayraft.lab.bench import notebook
-from rayraft.lab.bench.load.loops import measure_in_coroutines, measure_open_loop
-from rayraft.lab.bench.plan import Plan
-from rayraft.lab.bench.progress import Phase
-from rayraft.lab.bench.report.results import Results
 from rayraft.testing import Sandbox
 
 
@@ -38,7 +38,7 @@ class Bank:
 
 
 def test_importing_rayraft_does_not_load_the_benchmark_modules() -> None:
-    loaded = "(name for name in sys.modules if name.startswith(('rayraft.lab.bench.', 'rich')))"
+    loaded = "(name for name in sys.modules if name.startswith(('rayraft.bench.', 'rich')))"
     code = f"import sys, rayraft; print(*{loaded})"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert done.stdout.split() == []
@@ -117,9 +117,9 @@ def test_methods_need_no_ray_and_their_results_survive_a_later_failure(
 def test_open_loop_latency_is_measured_from_the_scheduled_send_time(monkeypatch: pytest.MonkeyPatch) -> None:
     """All answers are late. Whoever waited for one before the next call would have seen a single slow call."""
     now = [0.0]
-    monkeypatch.setattr("rayraft.lab.bench.load.loops.clock", lambda: now[0])
+    monkeypatch.setattr("rayraft.bench.load.loops.clock", lambda: now[0])
     monkeypatch.setattr(
-        "rayraft.lab.bench.load.loops.time", SimpleNamespace(sleep=lambda took: now.append(now.pop() + took))
+        "rayraft.bench.load.loops.time", SimpleNamespace(sleep=lambda took: now.append(now.pop() + took))
     )
 
     def collector(target: Callable[[], None], daemon: bool) -> SimpleNamespace:
@@ -129,7 +129,7 @@ def test_open_loop_latency_is_measured_from_the_scheduled_send_time(monkeypatch:
 
         return SimpleNamespace(start=lambda: None, join=join)
 
-    monkeypatch.setattr("rayraft.lab.bench.load.loops.threading", SimpleNamespace(Thread=collector))
+    monkeypatch.setattr("rayraft.bench.load.loops.threading", SimpleNamespace(Thread=collector))
     answers: list[None] = []
     calls = measure_open_loop(lambda dice: lambda: answers.append(None), 100.0, 1.0, 1, Phase(lambda *_: None, 1.0))
     assert not calls.errors

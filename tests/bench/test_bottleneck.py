@@ -10,11 +10,11 @@ from typing import Any
 import pytest
 from rich.console import Console
 
-from rayraft.lab.bench.load.bottleneck import check_cpu, check_late_sends, collect_warnings
-from rayraft.lab.bench.load.loops import measure_open_loop
-from rayraft.lab.bench.plan import Plan
-from rayraft.lab.bench.progress import Phase, ProgressDisplay
-from rayraft.lab.bench.sections.user_methods import MethodLoads, method_section
+from rayraft.bench.load.bottleneck import check_cpu, check_late_sends, collect_warnings
+from rayraft.bench.load.loops import measure_open_loop
+from rayraft.bench.plan import Plan
+from rayraft.bench.progress import Phase, ProgressDisplay
+from rayraft.bench.sections.user_methods import MethodLoads, method_section
 
 
 class Clock:
@@ -28,8 +28,8 @@ class Clock:
 def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
     clock = Clock()
     for module in ("load.loops", "load.barrier", "sections.user_methods"):
-        monkeypatch.setattr(f"rayraft.lab.bench.{module}.clock", lambda: clock.now)
-    monkeypatch.setattr("rayraft.lab.bench.load.loops.time", clock)
+        monkeypatch.setattr(f"rayraft.bench.{module}.clock", lambda: clock.now)
+    monkeypatch.setattr("rayraft.bench.load.loops.time", clock)
     return clock
 
 

@@ -11,18 +11,18 @@ from typing import Any
 
 import pytest
 
+from rayraft.bench.load import prepared_puts
+from rayraft.bench.load.definition import ClientStyle, Load
+from rayraft.bench.load.prepared_puts import PutGenerator
+from rayraft.bench.load.run import run_load
+from rayraft.bench.load.verifier import WriteVerifier
+from rayraft.bench.load.ycsb import ALL_WORKLOADS
+from rayraft.bench.report.histogram import Histogram
+from rayraft.bench.report.metrics import Latency
+from rayraft.bench.report.timeline import MAX_SLOTS, Timeline
 from rayraft.errors import CommandTimeout
-from rayraft.lab.bench.load import prepared_puts
-from rayraft.lab.bench.load.definition import ClientStyle, Load
-from rayraft.lab.bench.load.prepared_puts import PutGenerator
-from rayraft.lab.bench.load.run import run_load
-from rayraft.lab.bench.load.verifier import WriteVerifier
-from rayraft.lab.bench.load.ycsb import ALL_WORKLOADS
-from rayraft.lab.bench.report.histogram import Histogram
-from rayraft.lab.bench.report.metrics import Latency
-from rayraft.lab.bench.report.stats import clock, longest_gap, rates_per_bucket
-from rayraft.lab.bench.report.timeline import MAX_SLOTS, Timeline
 from rayraft.lab.history import Verdict
+from rayraft.lab.stats import clock, longest_gap, rates_per_bucket
 from tests.bench.support import Store
 
 

@@ -10,14 +10,14 @@ from unittest.mock import Mock
 import pytest
 
 from rayraft import KeyValue
+from rayraft.bench.load.caller_processes import Caller, start_callers
+from rayraft.bench.load.ycsb import key_name
+from rayraft.bench.peers import systems
+from rayraft.bench.plan import Plan
+from rayraft.bench.report.html_report import comparison_results, highlights
+from rayraft.bench.report.report import Report
+from rayraft.bench.sections.peer_comparison import scenarios
 from rayraft.errors import Overloaded
-from rayraft.lab.bench.load.caller_processes import Caller, start_callers
-from rayraft.lab.bench.load.ycsb import key_name
-from rayraft.lab.bench.peers import systems
-from rayraft.lab.bench.plan import Plan
-from rayraft.lab.bench.report.html_report import comparison_results, highlights
-from rayraft.lab.bench.report.report import Report
-from rayraft.lab.bench.sections.peer_comparison import scenarios
 from tests.bench.support import everything, text
 
 

@@ -16,22 +16,22 @@ import pytest
 import ray
 
 import rayraft
+from rayraft.bench.scratch import local_cleanup
+from rayraft.bench.session import DataDirSettings, bench_session, temporary_group
 from rayraft.errors import BadConfiguration
 from rayraft.lab import janitor
-from rayraft.lab.bench.scratch import local_cleanup
-from rayraft.lab.bench.session import DataDirSettings, bench_session, temporary_group
-from rayraft.lab.chaos.machines import wait_for, why_not
-from rayraft.procfs import read_stat
-from rayraft.ray.names import actor_names
-from rayraft.ray.operate.stop_snapshots import StopSnapshots
-from rayraft.ray.registry import find_record
+from rayraft.lab.chaos.testbed.machines import wait_for, why_not
+from rayraft.ray.admin.stop_snapshots import StopSnapshots
+from rayraft.ray.discovery.names import actor_names
+from rayraft.ray.discovery.registry import find_record
+from rayraft.util.procfs import read_stat
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 TIMEOUT_SECONDS = 120.0
 PRELUDE = """
 import json, signal, sys
 from pathlib import Path
-from rayraft.lab.bench.session import *
+from rayraft.bench.session import *
 def ready(*facts):
     print(json.dumps(facts), file=sys.__stdout__, flush=True)
     sys.stdin.read()
@@ -122,7 +122,7 @@ def test_closed_janitor_signals_nothing() -> None:
 
 def test_killed_driver_leaves_no_peer_and_only_kept_data(tmp_path: Path) -> None:
     program = """
-from rayraft.lab.bench.peers.processes import PeerProcess
+from rayraft.bench.peers.processes import PeerProcess
 root = Path(sys.argv[1])
 with DataDirSettings(root / "a/b").directory() as gone, DataDirSettings(root / "kept", True).directory():
     PeerProcess().start(["sleep", "600"], gone / "log", as_client=True)
@@ -135,7 +135,7 @@ with DataDirSettings(root / "a/b").directory() as gone, DataDirSettings(root / "
 
 
 GROUPS = """
-from rayraft.lab.bench.peers.processes import PeerCluster
+from rayraft.bench.peers.processes import PeerCluster
 disks, kept = DataDirSettings(Path(sys.argv[2], "new/data")), DataDirSettings(Path(sys.argv[2], "kept"), keep=True)
 with bench_session(sys.argv[1]), temporary_group(disks, **json.loads(sys.argv[3])) as store, disks.directory() as gone:
     peers = PeerCluster([], gone / "peers", 1)
@@ -203,8 +203,8 @@ def test_killed_driver_leaves_nothing_of_its_own_ray(tmp_path: Path) -> None:
 @pytest.mark.long
 def test_killed_driver_leaves_no_emulated_machine(tmp_path: Path) -> None:
     program = f"""
-from rayraft.lab.bench import emulated
-from rayraft.lab.bench.plan import Plan
+from rayraft.bench import emulated
+from rayraft.bench.plan import Plan
 emulated.RayOptions = lambda cores: None
 with emulated.emulated_machines(Plan(disks=DataDirSettings(Path(sys.argv[1]))), 1, 0) as machines:
     code = "with DataDirSettings(Path(sys.argv[1])).directory(): print(sys.argv[2], flush=True); signal.pause()"

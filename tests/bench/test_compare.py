@@ -9,12 +9,12 @@ from random import Random
 import pytest
 from typer.testing import CliRunner
 
+from rayraft.bench.plan import Plan
+from rayraft.bench.report.compare import SIGNIFICANCE_LEVEL, compare, min_repeats, p_value
+from rayraft.bench.report.report import Report, plan_settings_as_json
 from rayraft.cli import app
 from rayraft.cli.lab import bench
 from rayraft.errors import BadConfiguration
-from rayraft.lab.bench.plan import Plan
-from rayraft.lab.bench.report.compare import SIGNIFICANCE_LEVEL, compare, min_repeats, p_value
-from rayraft.lab.bench.report.report import Report, plan_settings_as_json
 from rayraft.ray.session import NoRayCluster
 from tests.bench.support import kills, plain
 

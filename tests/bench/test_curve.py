@@ -11,18 +11,18 @@ import pytest
 from rich.console import Console
 
 import rayraft
+from rayraft.bench.aliases import section_label
+from rayraft.bench.load.bottleneck import check_cpu, collect_warnings
+from rayraft.bench.load.loops import CallStats
+from rayraft.bench.load.open_loop import OfferedLoadResult
+from rayraft.bench.plan import Plan
+from rayraft.bench.progress import ProgressDisplay
+from rayraft.bench.report.curve_plot import points_until_saturation
+from rayraft.bench.sections.curve import OpenLoop, measure_curves
+from rayraft.bench.sections.index import SECTIONS
+from rayraft.bench.selection import default_sections
+from rayraft.bench.suite import expand_sizes
 from rayraft.errors import BadConfiguration
-from rayraft.lab.bench.aliases import section_label
-from rayraft.lab.bench.load.bottleneck import check_cpu, collect_warnings
-from rayraft.lab.bench.load.loops import CallStats
-from rayraft.lab.bench.load.open_loop import OfferedLoadResult
-from rayraft.lab.bench.plan import Plan
-from rayraft.lab.bench.progress import ProgressDisplay
-from rayraft.lab.bench.report.curve_plot import points_until_saturation
-from rayraft.lab.bench.sections.curve import OpenLoop, measure_curves
-from rayraft.lab.bench.sections.index import SECTIONS
-from rayraft.lab.bench.selection import default_sections
-from rayraft.lab.bench.suite import expand_sizes
 from tests.bench.support import hide_etcd
 
 STAGE = ProgressDisplay(Console(quiet=True))

@@ -7,12 +7,12 @@ from pathlib import Path
 
 import pytest
 
+from rayraft.bench.plan import Plan
+from rayraft.bench.report.targets import QUICK_SECTIONS
+from rayraft.bench.sections.disk.group import FILL_BATCH_KEYS, batch_items
+from rayraft.bench.sections.disk.section import GB, check_disk_space, run_steps
+from rayraft.bench.sections.disk.table import DiskColumn, allocated_bytes, disk_results
 from rayraft.errors import BadConfiguration
-from rayraft.lab.bench.plan import Plan
-from rayraft.lab.bench.report.targets import QUICK_SECTIONS
-from rayraft.lab.bench.sections.disk.group import FILL_BATCH_KEYS, batch_items
-from rayraft.lab.bench.sections.disk.section import GB, check_disk_space, run_steps
-from rayraft.lab.bench.sections.disk.table import DiskColumn, allocated_bytes, disk_results
 from tests.bench.support import column_of, example_disk_results, quiet_stage
 
 

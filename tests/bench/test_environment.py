@@ -13,18 +13,18 @@ from types import SimpleNamespace
 import pytest
 from rich.console import Console
 
+from rayraft.bench import plan as plan_module
+from rayraft.bench import quiet
+from rayraft.bench.plan import Plan
+from rayraft.bench.progress import ProgressDisplay
+from rayraft.bench.report import metrics
+from rayraft.bench.report.html_report import render_page
+from rayraft.bench.report.report import Report
+from rayraft.bench.report.results import Results
+from rayraft.bench.report.targets import targets_table
+from rayraft.bench.sections.curve import Curve, curve_results
+from rayraft.bench.suite import run_sections
 from rayraft.errors import BadConfiguration
-from rayraft.lab.bench import plan as plan_module
-from rayraft.lab.bench import quiet
-from rayraft.lab.bench.plan import Plan
-from rayraft.lab.bench.progress import ProgressDisplay
-from rayraft.lab.bench.report import metrics
-from rayraft.lab.bench.report.html_report import render_page
-from rayraft.lab.bench.report.report import Report
-from rayraft.lab.bench.report.results import Results
-from rayraft.lab.bench.report.targets import targets_table
-from rayraft.lab.bench.sections.curve import Curve, curve_results
-from rayraft.lab.bench.suite import run_sections
 from rayraft.lab.cpu import CpuTicks
 from tests.bench.support import FAILOVER, everything, text
 

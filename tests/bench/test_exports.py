@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 from rich.console import Console
 
-from rayraft.lab.bench.plan import Plan
-from rayraft.lab.bench.report.metrics import Latency
-from rayraft.lab.bench.report.report import Report, plan_settings_as_json
-from rayraft.lab.bench.report.results import TOO_FEW_SAMPLES_FOOTNOTE, Results, Row
+from rayraft.bench.plan import Plan
+from rayraft.bench.report.metrics import Latency
+from rayraft.bench.report.report import Report, plan_settings_as_json
+from rayraft.bench.report.results import TOO_FEW_SAMPLES_FOOTNOTE, Results, Row
 from tests.bench.support import SURROUNDINGS, everything, text
 
 pytestmark = pytest.mark.long

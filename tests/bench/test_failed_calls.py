@@ -4,16 +4,16 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from rayraft.bench.load.bottleneck import collect_warnings
+from rayraft.bench.load.definition import ClientStyle, Load
+from rayraft.bench.load.run import run_load
+from rayraft.bench.load.verifier import WriteVerifier
+from rayraft.bench.load.ycsb import PUT_ONLY_WORKLOAD
+from rayraft.bench.report.metrics import count_metric
+from rayraft.bench.report.report import Report
+from rayraft.bench.report.results import Results, Row
+from rayraft.bench.sections.throughput import group_size_results
 from rayraft.errors import Overloaded
-from rayraft.lab.bench.load.bottleneck import collect_warnings
-from rayraft.lab.bench.load.definition import ClientStyle, Load
-from rayraft.lab.bench.load.run import run_load
-from rayraft.lab.bench.load.verifier import WriteVerifier
-from rayraft.lab.bench.load.ycsb import PUT_ONLY_WORKLOAD
-from rayraft.lab.bench.report.metrics import count_metric
-from rayraft.lab.bench.report.report import Report
-from rayraft.lab.bench.report.results import Results, Row
-from rayraft.lab.bench.sections.throughput import group_size_results
 from tests.bench.support import Store, constant, named, plain, throughput
 
 

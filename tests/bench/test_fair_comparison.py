@@ -10,18 +10,18 @@ from typing import Any
 import pytest
 from rich.console import Console
 
-from rayraft.lab.bench.load.bottleneck import collect_warnings, warn
-from rayraft.lab.bench.load.loops import CallStats
-from rayraft.lab.bench.peers import etcd_client
-from rayraft.lab.bench.peers.processes import NotInstalled
-from rayraft.lab.bench.peers.rounds import compare_in_rounds
-from rayraft.lab.bench.peers.systems import LoadShape, PeerSystem, parse_etcd_stats, preload_etcd
-from rayraft.lab.bench.plan import Plan
-from rayraft.lab.bench.progress import ProgressDisplay
-from rayraft.lab.bench.report.curve_plot import points_until_saturation
-from rayraft.lab.bench.sections.curve import Curve, curve_results, measure_curves
-from rayraft.lab.bench.sections.peer_comparison import SystemResult, scenarios
-from rayraft.lab.bench.sections.programs.paired import latency_rows, paired_results
+from rayraft.bench.load.bottleneck import collect_warnings, warn
+from rayraft.bench.load.loops import CallStats
+from rayraft.bench.peers import etcd_client
+from rayraft.bench.peers.processes import NotInstalled
+from rayraft.bench.peers.rounds import compare_in_rounds
+from rayraft.bench.peers.systems import LoadShape, PeerSystem, parse_etcd_stats, preload_etcd
+from rayraft.bench.plan import Plan
+from rayraft.bench.progress import ProgressDisplay
+from rayraft.bench.report.curve_plot import points_until_saturation
+from rayraft.bench.sections.curve import Curve, curve_results, measure_curves
+from rayraft.bench.sections.peer_comparison import SystemResult, scenarios
+from rayraft.bench.sections.programs.paired import latency_rows, paired_results
 from tests.bench.support import metrics, rounds_of
 
 STAGE = ProgressDisplay(Console(quiet=True))

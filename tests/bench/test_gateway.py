@@ -9,15 +9,15 @@ from types import SimpleNamespace
 import pytest
 from rich.console import Console
 
-from rayraft.lab.bench.peers import outside
-from rayraft.lab.bench.peers.clients.outside_load import run_puts
-from rayraft.lab.bench.peers.processes import NotInstalled
-from rayraft.lab.bench.plan import Plan
-from rayraft.lab.bench.progress import ProgressDisplay
-from rayraft.lab.bench.report.report import Report, plan_settings_as_json
-from rayraft.lab.bench.report.results import Results
-from rayraft.lab.bench.report.targets import TARGETS
-from rayraft.lab.bench.sections.gateway import gateway
+from rayraft.bench.peers import outside
+from rayraft.bench.peers.clients.outside_load import run_puts
+from rayraft.bench.peers.processes import NotInstalled
+from rayraft.bench.plan import Plan
+from rayraft.bench.progress import ProgressDisplay
+from rayraft.bench.report.report import Report, plan_settings_as_json
+from rayraft.bench.report.results import Results
+from rayraft.bench.report.targets import TARGETS
+from rayraft.bench.sections.gateway import gateway
 from tests.bench.support import example_gateway_results, named, text
 
 RAY_CLIENT_TARGET, ETCD_TARGET = (target for target in TARGETS if target.metric.startswith("gateway."))

@@ -12,17 +12,17 @@ import pytest
 from rich.console import Console
 
 import rayraft
-from rayraft.lab.bench.load.run import run_load
-from rayraft.lab.bench.notebook import NotebookReport
-from rayraft.lab.bench.observe import describe_group, record_description
-from rayraft.lab.bench.plan import Plan
-from rayraft.lab.bench.report.compare import compare
-from rayraft.lab.bench.report.groups import GroupDescription
-from rayraft.lab.bench.report.html_report import render_page
-from rayraft.lab.bench.report.plots import draw_section_results
-from rayraft.lab.bench.report.report import Report, plan_settings_as_json
-from rayraft.lab.bench.report.results import Results, Row
-from rayraft.lab.bench.suite import run_sections
+from rayraft.bench.load.run import run_load
+from rayraft.bench.notebook import NotebookReport
+from rayraft.bench.observe import describe_group, record_description
+from rayraft.bench.plan import Plan
+from rayraft.bench.report.compare import compare
+from rayraft.bench.report.groups import GroupDescription
+from rayraft.bench.report.html_report import render_page
+from rayraft.bench.report.plots import draw_section_results
+from rayraft.bench.report.report import Report, plan_settings_as_json
+from rayraft.bench.report.results import Results, Row
+from rayraft.bench.suite import run_sections
 from rayraft.testing import Sandbox
 from tests.bench.support import SURROUNDINGS, kills, latency, plain
 
@@ -147,7 +147,7 @@ def test_maximum_of_repeats_is_the_largest_and_not_the_median() -> None:
 def test_plot_has_bars_or_is_left_out(monkeypatch: pytest.MonkeyPatch) -> None:
     pytest.importorskip("matplotlib")
     figures: list[Any] = []
-    monkeypatch.setattr("rayraft.lab.bench.report.plots.figure_to_png", figures.append)
+    monkeypatch.setattr("rayraft.bench.report.plots.figure_to_png", figures.append)
     draw_section_results(Results("too few samples", [Row("put", {"p99.9": latency(1).table_cells()["p99.9"]})]))
     draw_section_results(kills(0.1))
     assert [len(figure.axes[0].patches) for figure in figures] == [2]
@@ -195,8 +195,8 @@ def test_write_amplification_excludes_the_warm_up(ray_cluster: None, monkeypatch
         commands.append((result := run_load(*args)).command_count)
         return result
 
-    monkeypatch.setattr("rayraft.lab.bench.plan.run_load", counting)
-    monkeypatch.setattr("rayraft.lab.bench.sections.memory._bytes_written", lambda _: {1: 7 * sum(commands)})
+    monkeypatch.setattr("rayraft.bench.plan.run_load", counting)
+    monkeypatch.setattr("rayraft.bench.sections.memory._bytes_written", lambda _: {1: 7 * sum(commands)})
     report = rayraft.benchmark(
         "write-amplification", nodes=1, records=2000, seconds=0.4, warmup=0.1, batch=10, outstanding=20
     )

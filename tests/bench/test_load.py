@@ -10,10 +10,9 @@ from typing import Any
 
 import pytest
 
-from rayraft.errors import BadConfiguration, ClientClosed, CommandTimeout, Overloaded
-from rayraft.lab.bench.load.bottleneck import collect_warnings
-from rayraft.lab.bench.load.definition import ClientStyle, Load, LoadResult
-from rayraft.lab.bench.load.run import (
+from rayraft.bench.load.bottleneck import collect_warnings
+from rayraft.bench.load.definition import ClientStyle, Load, LoadResult
+from rayraft.bench.load.run import (
     CLOSED_LOOP_KEY_SET_SIZE,
     LoadRun,
     Writer,
@@ -21,10 +20,11 @@ from rayraft.lab.bench.load.run import (
     run_load,
     run_with_action,
 )
-from rayraft.lab.bench.load.verifier import ABSENT_KEY_VERSION, VERSION_STRUCT, WriteVerifier, version_in_value
-from rayraft.lab.bench.load.ycsb import ALL_WORKLOADS, PUT_ONLY_WORKLOAD, WORKLOADS, Operation, key_name
-from rayraft.lab.bench.report.stats import clock
+from rayraft.bench.load.verifier import ABSENT_KEY_VERSION, VERSION_STRUCT, WriteVerifier, version_in_value
+from rayraft.bench.load.ycsb import ALL_WORKLOADS, PUT_ONLY_WORKLOAD, WORKLOADS, Operation, key_name
+from rayraft.errors import BadConfiguration, ClientClosed, CommandTimeout, Overloaded
 from rayraft.lab.history import Verdict
+from rayraft.lab.stats import clock
 from tests.bench.support import Store
 
 RECORDS = 50

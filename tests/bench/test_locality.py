@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from rayraft.lab.bench.sections.locality import locality_results
+from rayraft.bench.sections.locality import locality_results
 from tests.bench.support import metrics, rounds_of
 
 BEFORE = rounds_of(0.011)[0].latency

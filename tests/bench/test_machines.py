@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 from typer.testing import CliRunner
 
+from rayraft.bench import emulated
+from rayraft.bench.report.report import without_options
 from rayraft.cli import app
-from rayraft.lab.bench import emulated
-from rayraft.lab.bench.report.report import without_options
 
 
 @pytest.mark.parametrize("option", [["--machines", "3"], ["--machines=3"]])

@@ -8,12 +8,11 @@ from typing import Any
 
 import pytest
 
-from rayraft.errors import Overloaded
-from rayraft.lab.bench.load.loops import CallStats
-from rayraft.lab.bench.load.verifier import WriteVerifier
-from rayraft.lab.bench.peers.systems import LoadShape
-from rayraft.lab.bench.plan import Plan
-from rayraft.lab.bench.sections.network import (
+from rayraft.bench.load.loops import CallStats
+from rayraft.bench.load.verifier import WriteVerifier
+from rayraft.bench.peers.systems import LoadShape
+from rayraft.bench.plan import Plan
+from rayraft.bench.sections.network import (
     Layout,
     batch_scenarios,
     caller_scenarios,
@@ -21,6 +20,7 @@ from rayraft.lab.bench.sections.network import (
     network_results,
     run_on_rayraft,
 )
+from rayraft.errors import Overloaded
 from tests.bench.support import metrics, rounds_of
 
 LAYOUT = Layout({"m2": 0.005, "m3": 0.005, "m4": 0.02}, "m2", client_is_separate=True)

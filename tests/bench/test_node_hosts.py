@@ -11,9 +11,9 @@ import pytest
 import ray
 
 import rayraft
-from rayraft.lab.bench import session
-from rayraft.lab.bench.session import call_on_node_host, node_reports
-from rayraft.ray.placement import Place
+from rayraft.bench import session
+from rayraft.bench.session import call_on_node_host, node_reports
+from rayraft.ray.machines.placement import Place
 
 pytestmark = pytest.mark.cluster
 

@@ -15,18 +15,18 @@ from rich.console import Console
 from typer.testing import CliRunner
 
 import rayraft
+from rayraft.bench import notebook
+from rayraft.bench.aliases import section_label
+from rayraft.bench.load.bottleneck import collect_warnings
+from rayraft.bench.plan import Plan, option_flag
+from rayraft.bench.report.report import Report
+from rayraft.bench.request import PLAN_OPTIONS, RUN_OPTIONS, parse_request
+from rayraft.bench.sections.index import SECTIONS
+from rayraft.bench.sections.throughput import _with_value_size
+from rayraft.bench.sections.user_methods import method_section
+from rayraft.bench.sections.uses import FIXED_OPTIONS, OPTIONS_BY_SECTION, OVERRIDDEN_BY, USER_METHODS
 from rayraft.cli import all_commands, app
 from rayraft.errors import BadConfiguration
-from rayraft.lab.bench import notebook
-from rayraft.lab.bench.aliases import section_label
-from rayraft.lab.bench.load.bottleneck import collect_warnings
-from rayraft.lab.bench.plan import Plan, option_flag
-from rayraft.lab.bench.report.report import Report
-from rayraft.lab.bench.request import PLAN_OPTIONS, RUN_OPTIONS, parse_request
-from rayraft.lab.bench.sections.index import SECTIONS
-from rayraft.lab.bench.sections.throughput import _with_value_size
-from rayraft.lab.bench.sections.user_methods import method_section
-from rayraft.lab.bench.sections.uses import FIXED_OPTIONS, OPTIONS_BY_SECTION, OVERRIDDEN_BY, USER_METHODS
 from tests.bench.option_reads import options_read, options_replaced
 from tests.bench.support import plain, text, throughput
 
@@ -67,8 +67,8 @@ def test_declared_options_are_those_that_the_code_of_a_section_reads(section: st
 
 @pytest.mark.parametrize("section", [*SECTIONS, USER_METHODS])
 def test_each_option_is_applied_or_reported(section: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("rayraft.lab.bench.plan.check_etcd_path", str)
-    monkeypatch.setattr("rayraft.lab.bench.plan.sys", SimpleNamespace(platform="linux"))
+    monkeypatch.setattr("rayraft.bench.plan.check_etcd_path", str)
+    monkeypatch.setattr("rayraft.bench.plan.sys", SimpleNamespace(platform="linux"))
     what, applied = METHOD if section == USER_METHODS else section, applied_by(section)
     for option in SECTION_OPTIONS:
         value = (3, 5) if option == section == "nodes" else VALUES.get(option, 100)
@@ -124,7 +124,7 @@ def test_option_that_another_overrides_is_reported(section: str, option: str, ot
 
 
 def test_address_causes_a_warning_if_ray_is_already_connected(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("rayraft.lab.bench.request.is_connected", lambda: True)
+    monkeypatch.setattr("rayraft.bench.request.is_connected", lambda: True)
     assert "call ray.shutdown() first" in warnings("reads", address="127.0.0.1:1")[0]
     assert not warnings("reads", address="auto")
 
@@ -142,7 +142,7 @@ def plans(monkeypatch: pytest.MonkeyPatch) -> list[Plan]:
         monkeypatch.setitem(SECTIONS, name, section)
     for module in ("rayraft.cli.lab.bench", notebook.__name__):
         monkeypatch.setattr(f"{module}.bench_session", lambda *_: contextlib.nullcontext(Console(width=200)))
-    monkeypatch.setattr("rayraft.lab.bench.suite.wait_until_idle", lambda _: True)
+    monkeypatch.setattr("rayraft.bench.suite.wait_until_idle", lambda _: True)
     return received
 
 

@@ -14,14 +14,14 @@ import pytest
 import ray
 from rich.console import Console
 
-from rayraft.lab.bench.peers.processes import PeerCluster
-from rayraft.lab.bench.peers.systems import etcd_leader
-from rayraft.lab.bench.plan import Plan
-from rayraft.lab.bench.progress import ProgressDisplay
-from rayraft.lab.bench.report.metrics import Latency
-from rayraft.lab.bench.report.report import Report
-from rayraft.lab.bench.report.targets import TARGETS, quick_plan
-from rayraft.lab.bench.sections.peer_comparison import SystemResult, peers, results_by_system, scenarios
+from rayraft.bench.peers.processes import PeerCluster
+from rayraft.bench.peers.systems import etcd_leader
+from rayraft.bench.plan import Plan
+from rayraft.bench.progress import ProgressDisplay
+from rayraft.bench.report.metrics import Latency
+from rayraft.bench.report.report import Report
+from rayraft.bench.report.targets import TARGETS, quick_plan
+from rayraft.bench.sections.peer_comparison import SystemResult, peers, results_by_system, scenarios
 from rayraft.ray.settings import Settings
 from tests.bench.support import text
 

@@ -9,11 +9,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from rayraft.bench.load.definition import LatencyRecorder
+from rayraft.bench.load.prepared_puts import PreparedPuts, PutGenerator
+from rayraft.bench.load.verifier import ABSENT_KEY_VERSION, WriteVerifier, version_in_value
+from rayraft.bench.load.ycsb import key_name
 from rayraft.errors import CommandTimeout
-from rayraft.lab.bench.load.definition import LatencyRecorder
-from rayraft.lab.bench.load.prepared_puts import PreparedPuts, PutGenerator
-from rayraft.lab.bench.load.verifier import ABSENT_KEY_VERSION, WriteVerifier, version_in_value
-from rayraft.lab.bench.load.ycsb import key_name
 
 KEYS = range(3, 60, 3)
 

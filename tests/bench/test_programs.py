@@ -9,16 +9,16 @@ from unittest.mock import Mock
 
 import pytest
 
+from rayraft.bench import sync_delay
+from rayraft.bench.load.caller_processes import Caller
+from rayraft.bench.load.definition import ClientStyle, Load
+from rayraft.bench.load.run import run_load
+from rayraft.bench.load.verifier import WriteVerifier
+from rayraft.bench.load.ycsb import PUT_ONLY_WORKLOAD
+from rayraft.bench.plan import Plan
+from rayraft.bench.report.metrics import count_metric, rate_metric
+from rayraft.bench.sections.programs.paired import Round, paired_results
 from rayraft.errors import BadConfiguration
-from rayraft.lab.bench import sync_delay
-from rayraft.lab.bench.load.caller_processes import Caller
-from rayraft.lab.bench.load.definition import ClientStyle, Load
-from rayraft.lab.bench.load.run import run_load
-from rayraft.lab.bench.load.verifier import WriteVerifier
-from rayraft.lab.bench.load.ycsb import PUT_ONLY_WORKLOAD
-from rayraft.lab.bench.plan import Plan
-from rayraft.lab.bench.report.metrics import count_metric, rate_metric
-from rayraft.lab.bench.sections.programs.paired import Round, paired_results
 from tests.bench.support import Store, named
 
 # A sync of a file in memory never blocks by itself.

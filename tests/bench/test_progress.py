@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 from rich.console import Console
 
-from rayraft.lab.bench import progress
+from rayraft.bench import progress
 
 
 @pytest.mark.parametrize(

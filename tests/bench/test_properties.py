@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from rayraft.bench.load.properties import parse_properties, read_properties
 from rayraft.errors import BadConfiguration
-from rayraft.lab.bench.load.properties import parse_properties, read_properties
 
 
 @pytest.mark.parametrize(

@@ -7,9 +7,9 @@ from pathlib import Path
 
 from typer.testing import CliRunner
 
+from rayraft.bench.report.targets import QUICK_SECTIONS
+from rayraft.bench.sections.index import SECTIONS
 from rayraft.cli import app
-from rayraft.lab.bench.report.targets import QUICK_SECTIONS
-from rayraft.lab.bench.sections.index import SECTIONS
 
 
 def test_quick_benchmark_names_only_existing_sections() -> None:

@@ -13,32 +13,32 @@ from typing import Any
 
 import pytest
 
-from rayraft.client.trace import SPAN_LABELS, STEPS, Trace
-from rayraft.lab.bench.aliases import section_label
-from rayraft.lab.bench.load import baselines
-from rayraft.lab.bench.load.verifier import Verification
-from rayraft.lab.bench.load.ycsb import key_name
-from rayraft.lab.bench.notebook import NotebookReport
-from rayraft.lab.bench.peers.systems import LoadShape
-from rayraft.lab.bench.plan import Plan
-from rayraft.lab.bench.report.html_report import comparison_results, highlights, render_page, write_report
-from rayraft.lab.bench.report.metrics import Metric, Unit
-from rayraft.lab.bench.report.plots import Plot, draw_breakdown
-from rayraft.lab.bench.report.report import Report, plan_settings_as_json
-from rayraft.lab.bench.report.results import Results, Row
-from rayraft.lab.bench.report.targets import TARGETS, TARGETS_FOOTNOTE, targets_table
-from rayraft.lab.bench.sections.breakdown import span_breakdowns
-from rayraft.lab.bench.sections.coordination import coordination_results
-from rayraft.lab.bench.sections.index import SECTIONS
-from rayraft.lab.bench.sections.peer_comparison import results_by_system, scenarios
-from rayraft.lab.bench.sections.sharding import (
+from rayraft.bench.aliases import section_label
+from rayraft.bench.load import baselines
+from rayraft.bench.load.verifier import Verification
+from rayraft.bench.load.ycsb import key_name
+from rayraft.bench.notebook import NotebookReport
+from rayraft.bench.peers.systems import LoadShape
+from rayraft.bench.plan import Plan
+from rayraft.bench.report.html_report import comparison_results, highlights, render_page, write_report
+from rayraft.bench.report.metrics import Metric, Unit
+from rayraft.bench.report.plots import Plot, draw_breakdown
+from rayraft.bench.report.report import Report, plan_settings_as_json
+from rayraft.bench.report.results import Results, Row
+from rayraft.bench.report.targets import TARGETS, TARGETS_FOOTNOTE, targets_table
+from rayraft.bench.sections.breakdown import span_breakdowns
+from rayraft.bench.sections.coordination import coordination_results
+from rayraft.bench.sections.index import SECTIONS
+from rayraft.bench.sections.peer_comparison import results_by_system, scenarios
+from rayraft.bench.sections.sharding import (
     CALLERS_PER_SHARD,
     KEYS_PER_CALL,
     keys_per_caller,
 )
-from rayraft.lab.bench.sections.workflows import workflow_results
-from rayraft.lab.bench.sections.workloads import workload_results
-from rayraft.machine.routes import initial_shard_for_key
+from rayraft.bench.sections.workflows import workflow_results
+from rayraft.bench.sections.workloads import workload_results
+from rayraft.client.trace import SPAN_LABELS, STEPS, Trace
+from rayraft.machine.sharding.routes import initial_shard_for_key
 from rayraft.ray.settings import Settings
 from tests.bench.support import (
     SURROUNDINGS,
@@ -339,6 +339,6 @@ def test_latency_breakdown_table_shows_readable_span_labels_but_keeps_its_metric
 
 def test_the_breakdown_plot_shows_span_labels(monkeypatch: pytest.MonkeyPatch) -> None:
     figures: list[Any] = []
-    monkeypatch.setattr("rayraft.lab.bench.report.plots.figure_to_png", figures.append)
+    monkeypatch.setattr("rayraft.bench.report.plots.figure_to_png", figures.append)
     draw_breakdown(everything(1.0)["anatomy"])
     assert [label.get_text() for label in figures[0].legends[0].get_texts()] == [*SPAN_LABELS.values()]

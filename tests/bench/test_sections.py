@@ -13,23 +13,23 @@ from typing import Any
 import pytest
 from rich.console import Console
 
+from rayraft.bench import progress, suite
+from rayraft.bench.load.verifier import Verification
+from rayraft.bench.load.ycsb import PUT_ONLY_WORKLOAD, WORKLOADS
+from rayraft.bench.plan import GroupUnderTest, Plan
+from rayraft.bench.progress import ProgressDisplay
+from rayraft.bench.report.histogram import Histogram
+from rayraft.bench.report.metrics import Latency
+from rayraft.bench.report.report import Report, plan_settings_as_json
+from rayraft.bench.report.results import Results
+from rayraft.bench.sections import failures
+from rayraft.bench.sections.failures import FailoverTimes, longest_pauses, recovery, snapshot_results
+from rayraft.bench.sections.index import SECTIONS
+from rayraft.bench.sections.latency import OfferedLoadResult, open_loop_results
+from rayraft.bench.sections.memory import ResourceUsageSample, memory_results
+from rayraft.bench.sections.processes import ClientProcessResult, CombinedResult
+from rayraft.bench.suite import run_sections
 from rayraft.errors import BadConfiguration
-from rayraft.lab.bench import progress, suite
-from rayraft.lab.bench.load.verifier import Verification
-from rayraft.lab.bench.load.ycsb import PUT_ONLY_WORKLOAD, WORKLOADS
-from rayraft.lab.bench.plan import GroupUnderTest, Plan
-from rayraft.lab.bench.progress import ProgressDisplay
-from rayraft.lab.bench.report.histogram import Histogram
-from rayraft.lab.bench.report.metrics import Latency
-from rayraft.lab.bench.report.report import Report, plan_settings_as_json
-from rayraft.lab.bench.report.results import Results
-from rayraft.lab.bench.sections import failures
-from rayraft.lab.bench.sections.failures import FailoverTimes, longest_pauses, recovery, snapshot_results
-from rayraft.lab.bench.sections.index import SECTIONS
-from rayraft.lab.bench.sections.latency import OfferedLoadResult, open_loop_results
-from rayraft.lab.bench.sections.memory import ResourceUsageSample, memory_results
-from rayraft.lab.bench.sections.processes import ClientProcessResult, CombinedResult
-from rayraft.lab.bench.suite import run_sections
 from rayraft.lab.cpu import CpuTicks
 from tests.bench.support import FAILOVER, GAPS, named, text
 

@@ -9,9 +9,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rayraft.console import format_duration, format_rate, format_size
-from rayraft.lab.bench.report.metrics import Latency
-from rayraft.lab.bench.report.stats import longest_gap, percentile, rates_per_bucket
+from rayraft.bench.report.metrics import Latency
+from rayraft.lab.stats import longest_gap, percentile, rates_per_bucket
+from rayraft.util.console import format_duration, format_rate, format_size
 
 times = st.lists(st.floats(0, 100), max_size=50)
 

@@ -7,9 +7,9 @@ from dataclasses import replace
 
 import pytest
 
-from rayraft.lab.bench.peers.activity import Activity
-from rayraft.lab.bench.plan import Plan
-from rayraft.lab.bench.sections.steady_state import SteadyRun, steady_results, system_order
+from rayraft.bench.peers.activity import Activity
+from rayraft.bench.plan import Plan
+from rayraft.bench.sections.steady_state import SteadyRun, steady_results, system_order
 from tests.bench.support import metrics, rounds_of
 
 

@@ -8,11 +8,11 @@ from unittest.mock import Mock
 import pytest
 from rich.console import Console
 
+from rayraft.bench.plan import Plan
+from rayraft.bench.progress import ProgressDisplay
+from rayraft.bench.report.metrics import Latency
+from rayraft.bench.sections.tls import _warm_up, tls, tls_results
 from rayraft.errors import RayraftError
-from rayraft.lab.bench.plan import Plan
-from rayraft.lab.bench.progress import ProgressDisplay
-from rayraft.lab.bench.report.metrics import Latency
-from rayraft.lab.bench.sections.tls import _warm_up, tls, tls_results
 
 
 def test_tls_to_plaintext_ratio_is_computed_per_round() -> None:

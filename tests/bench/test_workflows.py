@@ -10,16 +10,16 @@ from pathlib import Path
 
 import pytest
 
-from rayraft.errors import RayraftError
-from rayraft.lab.bench.peers import dbos_peer
-from rayraft.lab.bench.peers.dbos_peer import (
+from rayraft.bench.peers import dbos_peer
+from rayraft.bench.peers.dbos_peer import (
     POSTGRES_BINARY_NAMES,
     postgres_binaries,
     start_dbos,
     start_postgres,
 )
-from rayraft.lab.bench.peers.processes import NotInstalled
-from rayraft.lab.bench.sections.workflows import throughput, workflow_results
+from rayraft.bench.peers.processes import NotInstalled
+from rayraft.bench.sections.workflows import throughput, workflow_results
+from rayraft.errors import RayraftError
 from tests.bench.support import constant, named
 
 

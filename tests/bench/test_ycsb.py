@@ -12,7 +12,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rayraft.lab.bench.load.ycsb import (
+from rayraft.bench.load.ycsb import (
     WORKLOADS,
     ZIPFIAN_CONSTANT,
     ZIPFIAN_ZETA,

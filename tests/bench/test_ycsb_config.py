@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
+from rayraft.bench.load.ycsb import WORKLOADS, Distribution, generate_operations, generate_scan_lengths, key_namer
+from rayraft.bench.load.ycsb_config import WorkloadConfig, configure_workloads
 from rayraft.errors import BadConfiguration
-from rayraft.lab.bench.load.ycsb import WORKLOADS, Distribution, generate_operations, generate_scan_lengths, key_namer
-from rayraft.lab.bench.load.ycsb_config import WorkloadConfig, configure_workloads
 
 
 @pytest.fixture(autouse=True)

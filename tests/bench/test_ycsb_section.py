@@ -10,12 +10,12 @@ from typing import Any
 import pytest
 from rich.console import Console
 
+from rayraft.bench.load.definition import ClientStyle
+from rayraft.bench.plan import Plan
+from rayraft.bench.progress import ProgressDisplay
+from rayraft.bench.report.results import Results
+from rayraft.bench.sections.workloads import check_workloads, prepare_runs, workload
 from rayraft.errors import BadConfiguration
-from rayraft.lab.bench.load.definition import ClientStyle
-from rayraft.lab.bench.plan import Plan
-from rayraft.lab.bench.progress import ProgressDisplay
-from rayraft.lab.bench.report.results import Results
-from rayraft.lab.bench.sections.workloads import check_workloads, prepare_runs, workload
 from tests.bench.support import Call, Store
 
 MIXED = """recordcount=60

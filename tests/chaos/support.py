@@ -10,8 +10,8 @@ from typing import Any
 from rich.console import Console
 
 from rayraft.lab.chaos.group import Group
-from rayraft.lab.chaos.machines import Machine
 from rayraft.lab.chaos.records import NodeObservation
+from rayraft.lab.chaos.testbed.machines import Machine
 from rayraft.ray.settings import Settings
 
 

@@ -13,7 +13,7 @@ from rayraft.lab.chaos.records import NodeObservation
 from rayraft.lab.chaos.run import count_disk_activity
 from rayraft.machine.code.classes import pack_class
 from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
-from rayraft.machine.routes import slot_for_key
+from rayraft.machine.sharding.routes import slot_for_key
 from tests.machine.support import ask, run
 
 

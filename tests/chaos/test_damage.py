@@ -8,9 +8,9 @@ import pytest
 
 from rayraft.errors import DamagedLog, DamagedSnapshot
 from rayraft.lab.chaos.damage import Part, flip
-from rayraft.lab.chaos.machines import BedError
+from rayraft.lab.chaos.testbed.machines import BedError
 from rayraft.raft.types import SnapshotMeta
-from rayraft.storage.snapshots import FileSnapshotStore
+from rayraft.storage.snapshot.file_store import FileSnapshotStore
 from tests.storage.support import killed, opened
 
 WRITE = """

@@ -12,9 +12,9 @@ from collections.abc import Iterator
 import pytest
 
 from rayraft.errors import BadConfiguration
-from rayraft.lab.chaos import delay_line
-from rayraft.lab.chaos.delay import Delay, netem_command
-from rayraft.lab.chaos.delay_line import Port, Switch
+from rayraft.lab.chaos.testbed import delay_line
+from rayraft.lab.chaos.testbed.delay import Delay, netem_command
+from rayraft.lab.chaos.testbed.delay_line import Port, Switch
 
 
 def test_single_delay_value_is_the_round_trip_between_any_two_machines() -> None:

@@ -16,13 +16,13 @@ from rayraft.lab.chaos import final_check, nemesis
 from rayraft.lab.chaos.admin import differing_keys
 from rayraft.lab.chaos.final_check import FinalCheck
 from rayraft.lab.chaos.group import Group
-from rayraft.lab.chaos.machines import BedError
 from rayraft.lab.chaos.records import Call, WorkRecord
 from rayraft.lab.chaos.report import summary_table
 from rayraft.lab.chaos.run import ChaosPlan, Outcome, _build_outcome, faults_until
 from rayraft.lab.chaos.schedule import Fault, FaultKind
+from rayraft.lab.chaos.testbed.machines import BedError
 from rayraft.lab.history import Kind, Operation
-from rayraft.ray.operate.deadlines import deadline
+from rayraft.ray.admin.deadlines import deadline
 from rayraft.ray.settings import Settings
 from tests.chaos.support import ScriptedGroup, text_of
 

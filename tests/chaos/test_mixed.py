@@ -11,9 +11,9 @@ import pytest
 from typer.testing import CliRunner
 
 from rayraft.cli import app
-from rayraft.lab.chaos import certificates
 from rayraft.lab.chaos.run import ChaosPlan
 from rayraft.lab.chaos.station import GatewayAccess, gateway_for
+from rayraft.lab.chaos.testbed import certificates
 
 OPTIONS = "--shards", "--disk", "--archive", "--tls", "--gateway"
 

@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
-from rayraft.lab.chaos.delay import Delay
 from rayraft.lab.chaos.nemesis import Injection
 from rayraft.lab.chaos.report import draw_timeline, leader_plot_row_labels, outage_table, summary_table, write_json
 from rayraft.lab.chaos.run import NO_FAULT_LABEL, ChaosPlan, Outcome, outages_by_fault_kind
 from rayraft.lab.chaos.schedule import FaultKind
+from rayraft.lab.chaos.testbed.delay import Delay
 from tests.chaos.support import text_of
 
 

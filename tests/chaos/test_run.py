@@ -6,10 +6,11 @@ from itertools import islice
 
 import pytest
 
-from rayraft.lab.chaos import disks, sync_errors
-from rayraft.lab.chaos.machines import BedError
+from rayraft.lab.chaos import sync_errors
 from rayraft.lab.chaos.run import ChaosPlan
 from rayraft.lab.chaos.schedule import UNSHARDED_FAULTS, FaultKind
+from rayraft.lab.chaos.testbed import disks
+from rayraft.lab.chaos.testbed.machines import BedError
 from rayraft.ray.settings import Settings
 
 

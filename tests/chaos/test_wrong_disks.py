@@ -19,7 +19,7 @@ from rayraft.lab.chaos.nemesis import Nemesis, RecoveryError, check_refusal
 from rayraft.lab.chaos.records import NodeObservation
 from rayraft.lab.chaos.run import ChaosPlan, run_chaos
 from rayraft.lab.chaos.schedule import DISK_LOSS_FAULTS, UNSHARDED_FAULTS, Fault, FaultKind, random_schedule
-from rayraft.storage.identity import check_identity, create_identity, read_identity
+from rayraft.storage.guards.identity import check_identity, create_identity, read_identity
 from tests.chaos.support import ScriptedGroup
 
 pytest_plugins = ["tests.machines.shared"]

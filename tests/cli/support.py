@@ -14,9 +14,9 @@ import rayraft
 from rayraft import cli
 from rayraft.errors import DamagedLog, NoSuchGroup
 from rayraft.raft.types import Configuration
-from rayraft.ray.placement import Place
+from rayraft.ray.control.policy import Rules, Supervision
+from rayraft.ray.machines.placement import Place
 from rayraft.ray.spec import NodeReport, NodeState
-from rayraft.ray.supervision import Rules, Supervision
 from rayraft.replica import Counters, ReplicaStatus
 
 

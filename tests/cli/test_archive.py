@@ -13,15 +13,15 @@ from typing import Any
 import pytest
 
 import rayraft
-from rayraft.archive.source import ArchiveStatus
+from rayraft.archive.upload.source import ArchiveStatus
 from rayraft.cli.top import render_group, render_shards
-from rayraft.console import make_console
-from rayraft.ray.group_status import GroupStatus
-from rayraft.ray.names import list_groups
+from rayraft.ray.admin.group_status import GroupStatus
+from rayraft.ray.discovery.names import list_groups
 from rayraft.ray.process.metrics import ARCHIVE_GAUGES
 from rayraft.ray.process.observer import describe_archive_changes, vitals_of
 from rayraft.ray.spec import NodeReport, NodeState
-from rayraft.replica.divergence import Divergence
+from rayraft.replica.faults.divergence import Divergence
+from rayraft.util.console import make_console
 from tests.cli.support import FakeCluster, invoke, ledger, no_ray, replica, report
 from tests.ray.process.support import Heard, heard, reporter
 from tests.replica.support import Group

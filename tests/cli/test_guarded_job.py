@@ -16,7 +16,7 @@ import pytest
 import rayraft
 from rayraft.cli import job_guard
 from rayraft.cli.guarded_job import GUARD_COMMAND, guarded_job
-from rayraft.client.identity import has_exited, process_name
+from rayraft.client.process.identity import has_exited, process_name
 from tests.macos.support import ROOT, without_linux
 from tests.support import until
 

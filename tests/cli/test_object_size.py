@@ -9,12 +9,12 @@ from pathlib import Path
 import pytest
 
 from rayraft.cli.top import render_group, render_shards
-from rayraft.console import make_console
-from rayraft.ray.group_status import GroupStatus
+from rayraft.ray.admin.group_status import GroupStatus
 from rayraft.ray.process import oom
 from rayraft.ray.process.oom import MemoryPressureMonitor, object_bytes_on_machine
 from rayraft.ray.spec import NodeReport, NodeState
 from rayraft.storage.event_log import EventLog
+from rayraft.util.console import make_console
 from tests.cli.support import FakeCluster, invoke, ledger, no_ray, replica, report
 from tests.ray.process.support import Heard, container, events, heard, reporter
 from tests.replica.containers import GB, Container

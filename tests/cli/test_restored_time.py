@@ -1,7 +1,7 @@
 from __future__ import annotations
 
 from rayraft.cli.backup import _restored_until
-from rayraft.ray.cluster import Found, Origin
+from rayraft.ray.admin.cluster import Found, Origin
 
 NINE = 1608800400.0
 

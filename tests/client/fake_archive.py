@@ -1,4 +1,4 @@
-"""The leader's side of `rayraft.machine.archived_calls`, added to the endpoints of a group that has no archive."""
+"""The leader's side of `rayraft.machine.wire.archived_calls`, added to the endpoints of a group that has no archive."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ from typing import Any
 
 from rayraft.client.endpoints import ReplyCallback
 from rayraft.errors import ArchiveFenced, ArchiveUnavailable, BadConfiguration, RayraftError
-from rayraft.machine.archived_calls import ENVELOPE_PREFIX, ArchivedCall
 from rayraft.machine.calls import decode_call, encode_node_error
-from rayraft.machine.requests import Status, reply, request_commands, request_header
+from rayraft.machine.wire.archived_calls import ENVELOPE_PREFIX, ArchivedCall
+from rayraft.machine.wire.requests import Status, reply, request_commands, request_header
 from tests.client.support import WAIT_TIMEOUT
 
 

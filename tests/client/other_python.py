@@ -12,7 +12,7 @@ import cloudpickle
 
 from rayraft.client.client import Client
 from rayraft.client.handle import Handle
-from rayraft.machine.code.portable import THIS_PYTHON
+from rayraft.machine.pickling.portable import THIS_PYTHON
 from tests.client.support import WAIT_TIMEOUT, access_to
 from tests.coordination.support import Solo
 

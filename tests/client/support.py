@@ -21,15 +21,17 @@ from rayraft.client.client import Client
 from rayraft.client.config import ClientConfig
 from rayraft.client.endpoints import ReplyCallback
 from rayraft.client.handle import ClientProvider
-from rayraft.client.leader import View
+from rayraft.client.requests.leader_discovery import View
 from rayraft.client.results import Result
 from rayraft.errors import RayraftError
+from rayraft.machine.api.decorators import marked_methods
 from rayraft.machine.calls import decode_call, encode_call, encode_results, freeze_result
 from rayraft.machine.keyvalue import KeyValue
-from rayraft.machine.marks import marked_methods
 from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.replicated import ReplicatedMachine
-from rayraft.machine.requests import (
+from rayraft.machine.sessions import DEFAULT_TTL_MS
+from rayraft.machine.sharding.shard import Elsewhere
+from rayraft.machine.wire.requests import (
     NEW_SESSION,
     RequestHeader,
     Status,
@@ -40,8 +42,6 @@ from rayraft.machine.requests import (
     request_header,
     unpack_calls,
 )
-from rayraft.machine.sessions import DEFAULT_TTL_MS
-from rayraft.machine.shards import Elsewhere
 from rayraft.raft.types import NodeId
 from rayraft.replica.admission import Admission
 from tests.machine.support import Journal, Log, ask, replicated

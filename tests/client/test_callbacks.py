@@ -11,9 +11,9 @@ import pytest
 from rayraft.client.results import Packet
 from rayraft.client.trace import CommandTrace
 from rayraft.errors import ClientClosed, CommandTimeout
+from rayraft.machine.api.change_feed import Poll
 from rayraft.machine.calls import encode_call
-from rayraft.machine.feed import Poll
-from rayraft.machine.requests import Status, reply
+from rayraft.machine.wire.requests import Status, reply
 from tests.client.support import WAIT_TIMEOUT, Call, Scenario, scenario_in_session
 
 

@@ -19,13 +19,13 @@ import pytest
 
 from rayraft.client.client import Client
 from rayraft.client.config import ClientConfig
-from rayraft.client.pipeline import MAX_LANES
 from rayraft.client.reads import LINEARIZABLE, Reads
+from rayraft.client.requests.pipeline import MAX_LANES
 from rayraft.client.results import Packet, Reply, Result
 from rayraft.errors import BadCall, BadConfiguration, ClientClosed, CommandTimeout, Overloaded, SessionExpired, TooStale
 from rayraft.machine.calls import encode_call, encode_results, freeze_result
-from rayraft.machine.pieces import is_resent_query
-from rayraft.machine.requests import CLOSE_SESSION, NEW_SESSION, Status, reply
+from rayraft.machine.wire.chunks import is_resent_query
+from rayraft.machine.wire.requests import CLOSE_SESSION, NEW_SESSION, Status, reply
 from tests.client.support import (
     NODES,
     SESSION,

@@ -14,10 +14,10 @@ import pytest
 import rayraft
 from rayraft.client.durability import archived_client
 from rayraft.client.waiting import run_in_thread
-from rayraft.coordination.replay.code import flag_as_archived, is_flagged_as_archived, modules_digest
 from rayraft.errors import ArchiveFenced, ArchiveUnavailable, BadConfiguration, ClientClosed, CommandTimeout
-from rayraft.machine.archived_calls import ArchivedCall
+from rayraft.machine.wire.archived_calls import ArchivedCall
 from rayraft.testing import Sandbox
+from rayraft.workflows.values.code import flag_as_archived, is_flagged_as_archived, modules_digest
 from tests.client.fake_archive import FakeArchive
 from tests.client.support import WAIT_TIMEOUT, scenario
 from tests.sharding.support import Spread, side_by_side

@@ -18,7 +18,7 @@ from rayraft.client.config import ClientConfig
 from rayraft.client.handle import DEFAULT_TIMEOUT_S, Handle
 from rayraft.client.results import Result
 from rayraft.errors import BadCall, BadConfiguration, ClientClosed, CommandTimeout
-from rayraft.machine.requests import NEW_SESSION, Status, reply
+from rayraft.machine.wire.requests import NEW_SESSION, Status, reply
 from tests.client.support import SESSION, STORES, WAIT_TIMEOUT, Call, Scripted, Store, access_to
 
 

@@ -11,14 +11,14 @@ from typing import Any
 
 import pytest
 
-from rayraft.client import pipeline as module
 from rayraft.client.awaiting import Awaiters
 from rayraft.client.client import Client, KeepAlive
-from rayraft.client.lane import CallLane, SentRequest
-from rayraft.client.pipeline import Pipeline
+from rayraft.client.requests import pipeline as module
+from rayraft.client.requests.lane import CallLane, SentRequest
+from rayraft.client.requests.pipeline import Pipeline
 from rayraft.client.results import Packet
 from rayraft.errors import RayraftError
-from rayraft.machine.requests import encode_request, request_commands
+from rayraft.machine.wire.requests import encode_request, request_commands
 from tests.client import test_client, test_handle
 from tests.client.support import STORES, Store
 from tests.planted import Plant, caught_by

@@ -18,9 +18,9 @@ from rayraft.client.durability import archived_client
 from rayraft.client.other_python import load_routes
 from rayraft.errors import BadCall, CommandFailed, Unreadable
 from rayraft.machine.calls import encode_call
-from rayraft.machine.code.by_value import pickling_by_value
-from rayraft.machine.code.portable import THIS_PYTHON
-from rayraft.machine.routes import Route
+from rayraft.machine.pickling.by_value import pickling_by_value
+from rayraft.machine.pickling.portable import THIS_PYTHON
+from rayraft.machine.sharding.routes import Route
 from tests.client.other_python import BOTH_VERSIONS, OTHER, gateway_to, no_code_is_built, outside
 from tests.client.support import WAIT_TIMEOUT
 from tests.coordination.support import Solo, Thread, solo

@@ -12,7 +12,7 @@ from rayraft.client.endpoints import ReplyCallback
 from rayraft.client.handle import Handle
 from rayraft.client.trace import STEPS, Trace
 from rayraft.errors import BadConfiguration
-from rayraft.machine.steps import FollowerSteps, LeaderSteps, prepend_spans, split_spans
+from rayraft.machine.wire.spans import FollowerSteps, LeaderSteps, prepend_spans, split_spans
 from tests.client.support import Deferred, Scripted, Store, access_to
 
 TOLD = LeaderSteps(0.001, 0.002, 0.003, 0.004, 0.005, FollowerSteps(0.001, 0.002, 0.003, 0.004))

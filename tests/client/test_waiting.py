@@ -7,8 +7,8 @@ from collections.abc import Callable
 
 import pytest
 
-from rayraft.client import interrupts
-from rayraft.client.interrupts import wait_for
+from rayraft.client.process import interrupts
+from rayraft.client.process.interrupts import wait_for
 from rayraft.client.waiting import WaitableFuture
 from tests.client.support import WAIT_TIMEOUT, Scenario, interrupted, scenario, scenario_in_session
 

@@ -18,11 +18,11 @@ from typing import Any
 import psutil
 
 import rayraft
-from rayraft.ray.placement import MACHINE_LABEL, MARKET_LABEL, ZONE_LABEL, Machine, Placement
-from rayraft.ray.registry import GroupRecord, make_record
+from rayraft.ray.discovery.registry import GroupRecord, make_record
+from rayraft.ray.machines.placement import MACHINE_LABEL, MARKET_LABEL, ZONE_LABEL, Machine, Placement
 from rayraft.ray.settings import Settings
 from rayraft.ray.spec import NodeReport, NodeSpec
-from tests.ray.survey_support import at
+from tests.ray.machines.survey_support import at
 from tests.support import until
 
 WORKERS = {"pool": "workers"}

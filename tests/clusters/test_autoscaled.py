@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 import rayraft
-from rayraft.ray.placement import NODE_ID_LABEL
+from rayraft.ray.machines.placement import NODE_ID_LABEL
 from tests.clusters.support import WAIT_TIMEOUT, WORKERS, autoscaled, homes, live_actors
-from tests.ray.machines import alone
+from tests.ray.local_machines import alone
 from tests.support import until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.usefixtures("light_ray")]

@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 
-from rayraft.ray.operate import relocation
-from rayraft.ray.operate.actors import spec_from_template
+from rayraft.ray.admin import relocation
+from rayraft.ray.admin.actors import spec_from_template
 from tests.clusters.support import machine, record
-from tests.ray.survey_support import at
+from tests.ray.machines.survey_support import at
 
 
 class FakeRay:

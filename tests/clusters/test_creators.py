@@ -12,7 +12,7 @@ import ray
 from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
 import rayraft
-from rayraft.ray.names import find_supervisor
+from rayraft.ray.discovery.names import find_supervisor
 from tests.clusters.support import WAIT_TIMEOUT
 from tests.support import until
 

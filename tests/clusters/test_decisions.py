@@ -12,13 +12,11 @@ from hypothesis import Phase, find, given, settings
 from hypothesis import strategies as st
 
 from rayraft.errors import LostDisk, WrongDirectory
-from rayraft.ray import ground
-from rayraft.ray.ground import Ground
-from rayraft.ray.leases import acquire_lease
-from rayraft.ray.operate import relocation
-from rayraft.ray.operate.provisioning import MachineShortfall
-from rayraft.ray.operate.relocation import check_moves, plan_moves
-from rayraft.ray.placement import (
+from rayraft.ray.admin import relocation
+from rayraft.ray.admin.relocation import check_moves, plan_moves
+from rayraft.ray.machines import storage_checks
+from rayraft.ray.machines.disk_survey import Answer, DiskSurvey, NodeDirectory, examine_machine, write_locations
+from rayraft.ray.machines.placement import (
     MACHINE_LABEL,
     MARKET_LABEL,
     Placement,
@@ -28,11 +26,13 @@ from rayraft.ray.placement import (
     plan,
     rebalancing_moves,
 )
+from rayraft.ray.machines.provisioning import MachineShortfall
+from rayraft.ray.machines.storage_checks import Ground
+from rayraft.ray.process.directory_lease import acquire_lease
 from rayraft.ray.startup import earlier_data as evidence
-from rayraft.ray.survey import Answer, DiskSurvey, NodeDirectory, examine_machine, write_locations
-from rayraft.storage.identity import Identity
+from rayraft.storage.guards.identity import Identity
 from tests.clusters.support import machine, record
-from tests.ray.survey_support import at, decided, founded
+from tests.ray.machines.survey_support import at, decided, founded
 
 
 def names(places: Mapping[int, object]) -> list[str]:
@@ -224,8 +224,8 @@ def test_kubernetes_emptydir_volume_is_reported_as_volatile(monkeypatch: pytest.
         "51 40 8:1 /var/lib/kubelet/pods/7c/volumes/kubernetes.io~empty-dir/scratch /scratch rw - ext4 /dev/sda1 rw\n"
         "52 40 8:16 / /volume rw - ext4 /dev/sdb rw\n"
     )
-    monkeypatch.setattr(ground, "MOUNTS", tmp_path / "mounts")
-    monkeypatch.setattr(ground, "MOUNT_SOURCES", tmp_path / "mountinfo")
+    monkeypatch.setattr(storage_checks, "MOUNTS", tmp_path / "mounts")
+    monkeypatch.setattr(storage_checks, "MOUNT_SOURCES", tmp_path / "mountinfo")
     monkeypatch.setenv("KUBERNETES_SERVICE_HOST", "set by Kubernetes")
-    assert "/scratch is an emptyDir volume" in ground.check_storage("/scratch/kv", []).volatile
-    assert ground.check_storage("/volume/kv", []) == Ground()
+    assert "/scratch is an emptyDir volume" in storage_checks.check_storage("/scratch/kv", []).volatile
+    assert storage_checks.check_storage("/volume/kv", []) == Ground()

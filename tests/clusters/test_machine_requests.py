@@ -8,12 +8,11 @@ from typing import Any
 
 import pytest
 
-from rayraft.ray import autoscaler
-from rayraft.ray.autoscaler import AutoscalerStatus, MachineRequest, SharedMachineRequest
-from rayraft.ray.operate import provisioning
-from rayraft.ray.operate.deadlines import deadline
-from rayraft.ray.operate.provisioning import MachineShortfall, wait_for_machines
-from rayraft.ray.placement import Placement
+from rayraft.ray.admin.deadlines import deadline
+from rayraft.ray.machines import autoscaler, provisioning
+from rayraft.ray.machines.autoscaler import AutoscalerStatus, MachineRequest, SharedMachineRequest
+from rayraft.ray.machines.placement import Placement
+from rayraft.ray.machines.provisioning import MachineShortfall, wait_for_machines
 
 
 class FakeRay:

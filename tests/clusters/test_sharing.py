@@ -6,13 +6,13 @@ from collections.abc import Sequence
 
 import pytest
 
-from rayraft.ray import survey_tasks
-from rayraft.ray.autoscaler import MachineRequest, SharedMachineRequest
-from rayraft.ray.operate import relocation
-from rayraft.ray.operate.relocation import DiskFinder
-from rayraft.ray.survey_tasks import BackgroundSurvey
+from rayraft.ray.admin import relocation
+from rayraft.ray.admin.relocation import DiskFinder
+from rayraft.ray.machines import survey_tasks
+from rayraft.ray.machines.autoscaler import MachineRequest, SharedMachineRequest
+from rayraft.ray.machines.survey_tasks import BackgroundSurvey
 from tests.clusters.support import record
-from tests.ray.survey_support import M1, NOTHING, Workers
+from tests.ray.machines.survey_support import M1, NOTHING, Workers
 
 
 @pytest.fixture

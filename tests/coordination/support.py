@@ -17,15 +17,15 @@ from rayraft.client.client import Client
 from rayraft.client.config import ClientConfig
 from rayraft.client.endpoints import ReplyCallback
 from rayraft.client.handle import ClientProvider, Handle
-from rayraft.client.leader import View
+from rayraft.client.requests.leader_discovery import View
+from rayraft.machine.api.decorators import marked_methods
 from rayraft.machine.coordination.coordinator import Coordinator
-from rayraft.machine.marks import marked_methods
 from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.raft.ready import RaftConfig
 from rayraft.raft.types import Configuration, NodeId
 from rayraft.replica import Replica, ReplicaConfig
-from rayraft.storage.identity import new_cluster_id
+from rayraft.storage.guards.identity import new_cluster_id
 from rayraft.storage.memory import MemoryLogStore, MemorySnapshotStore
 from tests.replica.support import Outbox, start_replica
 

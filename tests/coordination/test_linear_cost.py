@@ -17,14 +17,14 @@ from typing import Any
 
 import pytest
 
+from rayraft.machine.api.context import APPLY_CONTEXT, now
+from rayraft.machine.api.services import Services
 from rayraft.machine.coordination.coordinator import Coordinator
 from rayraft.machine.coordination.holdings import UNLOCKED
 from rayraft.machine.coordination.indexes import SortedNames
 from rayraft.machine.coordination.retries import WAKE_AT_ONCE
 from rayraft.machine.coordination.runs import RECORDING, RUNS
 from rayraft.machine.coordination.workflows import Submission
-from rayraft.machine.moment import APPLY_CONTEXT, now
-from rayraft.machine.services import Services
 
 Workload = Callable[[Any, list[str]], None]  # gets a coordinator and a ticket per item, which also serves as its name
 WORKLOADS: dict[str, Workload] = {}

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 import rayraft
-from rayraft.client.uptime import uptime
+from rayraft.client.process.uptime import uptime
 from rayraft.coordination.mailbox import Mailbox, release_all_holdings
 from rayraft.errors import BadCall, BadConfiguration, ClientClosed, LockLost, NoSuchGroup, StaleFence, WrongGroup
 from rayraft.machine.keyvalue import KeyValue

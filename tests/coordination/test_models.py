@@ -18,14 +18,14 @@ import rayraft
 from rayraft.client.handle import Handle
 from rayraft.client.waiting import SyncAndAsyncMethod
 from rayraft.coordination.mailbox import Mailbox
+from rayraft.machine.api.change_feed import decode_value
+from rayraft.machine.api.context import APPLY_CONTEXT
 from rayraft.machine.calls import encode_call
 from rayraft.machine.coordination.coordinator import Coordinator
 from rayraft.machine.coordination.ledgers import Ledger
 from rayraft.machine.coordination.locks import Line
-from rayraft.machine.feed import decode_value
-from rayraft.machine.moment import APPLY_CONTEXT
 from rayraft.machine.objects import FIRE_TIMER_COMMAND, ObjectMachine
-from rayraft.machine.requests import pack_calls
+from rayraft.machine.wire.requests import pack_calls
 from tests.coordination.seeded import check_model
 from tests.coordination.support import Solo
 from tests.machine.support import run

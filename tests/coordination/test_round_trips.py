@@ -10,9 +10,9 @@ import pytest
 import rayraft
 from rayraft.client.endpoints import ReplyCallback
 from rayraft.coordination import mailbox, tasks
-from rayraft.machine.feed import decode_poll, encode
-from rayraft.machine.spare_polls import decode_any_poll
-from rayraft.replica import watching
+from rayraft.machine.api.change_feed import decode_poll, encode
+from rayraft.machine.wire.spare_polls import decode_any_poll
+from rayraft.replica.queries import watches
 from tests.coordination.support import WAIT_TIMEOUT, Solo, Thread, solo
 from tests.planted import caught_by
 from tests.support import until
@@ -103,7 +103,7 @@ def no_spare_polls(patch: pytest.MonkeyPatch) -> None:
 
 
 def spare_polls_are_answered_at_once(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(watching, "decode_any_poll", lambda request: decode_any_poll(encode(decode_poll(request))))
+    patch.setattr(watches, "decode_any_poll", lambda request: decode_any_poll(encode(decode_poll(request))))
 
 
 @pytest.mark.parametrize("plant", [no_spare_polls, spare_polls_are_answered_at_once])

@@ -8,8 +8,8 @@ import msgspec
 import pytest
 
 import rayraft
-from rayraft.machine.feed import POLL_FROM_CURRENT_POSITION, Poll, PollResponse, encode
-from rayraft.machine.requests import Status
+from rayraft.machine.api.change_feed import POLL_FROM_CURRENT_POSITION, Poll, PollResponse, encode
+from rayraft.machine.wire.requests import Status
 from tests.coordination.support import WAIT_TIMEOUT, Thread, solo
 from tests.support import until
 

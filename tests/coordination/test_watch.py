@@ -12,9 +12,9 @@ import pytest
 import rayraft
 from rayraft.client import transactions, waiting
 from rayraft.errors import BadCall, ClientClosed, CommandTimeout
-from rayraft.machine import feed
+from rayraft.machine.api import change_feed
 from rayraft.machine.keyvalue import KeyValue
-from rayraft.replica.watching import LONG_POLL_TIMEOUT_SECONDS
+from rayraft.replica.queries.watches import LONG_POLL_TIMEOUT_SECONDS
 from tests.client.support import interrupted
 from tests.coordination.support import WAIT_TIMEOUT, Solo, Thread, solo
 from tests.support import until
@@ -156,7 +156,7 @@ def test_watch_delivers_changes_that_exceed_one_response_in_order(store: Solo) -
     watch = rayraft.watch(kv)
     with pytest.raises(TimeoutError):
         watch.next(timeout_s=0.01)
-    kv.put_many({f"{number:03}": bytes(feed.MAX_RESPONSE_BYTES // 10) for number in range(35)})
+    kv.put_many({f"{number:03}": bytes(change_feed.MAX_RESPONSE_BYTES // 10) for number in range(35)})
     assert [key for _, key, _ in seen(watch, 35)] == [f"{number:03}" for number in range(35)]
 
 

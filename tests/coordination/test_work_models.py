@@ -9,13 +9,13 @@ import pytest
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
+from rayraft.machine.api.change_feed import decode_value
+from rayraft.machine.api.context import APPLY_CONTEXT
 from rayraft.machine.calls import encode_call
 from rayraft.machine.coordination import ledgers, retries
 from rayraft.machine.coordination.coordinator import Coordinator
-from rayraft.machine.feed import decode_value
-from rayraft.machine.moment import APPLY_CONTEXT
 from rayraft.machine.objects import FIRE_TIMER_COMMAND, ObjectMachine
-from rayraft.machine.requests import pack_calls
+from rayraft.machine.wire.requests import pack_calls
 from tests.coordination.seeded import check_model
 from tests.machine.support import ask, restored, run, saved
 from tests.soak import Seeds

@@ -16,10 +16,10 @@ import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-from rayraft.lab.chaos.disks import LoopDisk
+from rayraft.lab.chaos.testbed.disks import LoopDisk
 from rayraft.raft.types import Configuration, Entry, EntryKind, HardState, SnapshotMeta
-from rayraft.storage.rocks import RocksLogStore
-from rayraft.storage.tail import has_intact_tail
+from rayraft.storage.log.rocks_store import RocksLogStore
+from rayraft.storage.log.torn_tail import has_intact_tail
 
 GROUP = Configuration(voters=(1,))
 DOUBTFUL = "doubtful"

@@ -16,7 +16,7 @@ import msgspec
 
 from rayraft.lab.chaos.sync_errors import fail_next_sync
 from rayraft.machine.calls import encode_call
-from rayraft.machine.requests import Status, encode_open_session, encode_request
+from rayraft.machine.wire.requests import Status, encode_open_session, encode_request
 from rayraft.ray.process import disk_monitor, lifecycle, loop
 from rayraft.ray.process.service import NodeService
 from rayraft.ray.spec import NodeSpec, NodeState

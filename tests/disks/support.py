@@ -15,10 +15,11 @@ import msgspec
 import pytest
 
 import rayraft
-from rayraft.lab.chaos import disks, sync_errors
-from rayraft.lab.chaos.disks import LoopDisk
+from rayraft.lab.chaos import sync_errors
+from rayraft.lab.chaos.testbed import disks
+from rayraft.lab.chaos.testbed.disks import LoopDisk
 from rayraft.machine.calls import decode_results, encode_call, unwrap_result
-from rayraft.machine.requests import Status, encode_queries, pack_calls
+from rayraft.machine.wire.requests import Status, encode_queries, pack_calls
 from rayraft.raft.ready import RaftConfig
 from rayraft.ray.process.service import NodeService
 from rayraft.ray.spec import NodeSpec, NodeState

@@ -14,8 +14,8 @@ from rayraft.raft.types import HardState, RequestVote
 from rayraft.ray.process import disk_monitor
 from rayraft.ray.spec import NodeState
 from rayraft.ray.wire import encode_messages
-from rayraft.storage.identity import IDENTITY_FILE
-from rayraft.storage.records import HARD_STATE
+from rayraft.storage.guards.identity import IDENTITY_FILE
+from rayraft.storage.log.records import HARD_STATE
 from tests.disks.support import Order, node_on, numbers_of, solo
 from tests.storage.support import flip, raw, wal
 
@@ -133,7 +133,7 @@ def test_background_check_detects_corruption_on_a_running_node(disk: Path, tmp_p
 def test_background_corruption_check_reads_every_log_entry(
     disk: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("rayraft.storage.scrub.MAX_ENTRIES_PER_READ", 3)
+    monkeypatch.setattr("rayraft.storage.log.scrub.MAX_ENTRIES_PER_READ", 3)
     copy = tmp_path / NODE
     shutil.copytree(disk, copy)
     with node_on(Order(directory=str(copy))) as node:

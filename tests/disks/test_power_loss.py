@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from rayraft.storage.identity import read_identity
-from rayraft.storage.snapshots import FileSnapshotStore
+from rayraft.storage.guards.identity import read_identity
+from rayraft.storage.snapshot.file_store import FileSnapshotStore
 from tests.disks.support import LoopDisk, Order, Solo, assert_kept, loop_disk, node_on, numbers_of, solo
 from tests.soak import Seeds
 

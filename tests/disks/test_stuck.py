@@ -13,7 +13,7 @@ import pytest
 import rayraft
 from rayraft.errors import CommandFailed
 from rayraft.machine.calls import decode_results, encode_call, unwrap_result
-from rayraft.machine.requests import Status, encode_open_session, encode_request
+from rayraft.machine.wire.requests import Status, encode_open_session, encode_request
 from rayraft.raft.ready import RaftConfig
 from rayraft.raft.repairs import Repair
 from rayraft.ray.process.service import NodeService

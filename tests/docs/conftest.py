@@ -4,8 +4,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from rayraft.ray.cluster import shut_down
-from rayraft.ray.names import list_groups
+from rayraft.ray.admin.cluster import shut_down
+from rayraft.ray.discovery.names import list_groups
 
 
 @pytest.fixture

@@ -14,7 +14,7 @@ import ray
 
 from rayraft.gateway.url import DEFAULT_PORT
 from rayraft.lab.offline import offline_environment
-from rayraft.ray.names import list_groups
+from rayraft.ray.discovery.names import list_groups
 from tests.docs.pages import ROOT, blocks, commands
 from tests.docs.session import NOT_HERE, TOKEN, on_one_node, program, run, shell
 from tests.docs.support import free_port

@@ -25,7 +25,7 @@ from rayraft.sharding.handle import ShardedHandle
 from tests.docs.pages import ROOT, blocks, commands, prose
 from tests.docs.session import matches
 from tests.docs.support import free_port
-from tests.ray.machines import alone
+from tests.ray.local_machines import alone
 from tests.support import until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.usefixtures("light_ray")]

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from rayraft.client.shared import shared_clients
+from rayraft.client.process.shared_clients import shared_clients
 from rayraft.connecting import remote
 from rayraft.gateway import connection, keepalive
 from rayraft.testing import Sandbox

@@ -20,8 +20,8 @@ import ray
 import rayraft
 from rayraft.connecting import remote
 from rayraft.gateway.tokens import read_tokens
+from rayraft.ray.discovery.names import NAMESPACE
 from rayraft.ray.gateway import _actor_name
-from rayraft.ray.names import NAMESPACE
 from tests.cli.support import invoke
 from tests.windows import support as windows
 

@@ -38,7 +38,7 @@ CONNECT = "kv, coord = map(connect, sys.argv[1:])\n"
 PATCH = "from gevent import monkey; monkey.patch_all()\n"
 # As after a fork in C. A real one also leaves the GIL unusable if another thread is waiting for it.
 WITHOUT_HANDLER = """
-from rayraft import per_process as p
+from rayraft.util import per_process as p
 enter = p._enter_child
 p._enter_child = lambda parent, may_inherit_ray: may_inherit_ray or enter(parent, may_inherit_ray=False)
 """

@@ -12,7 +12,7 @@ import rayraft
 from rayraft.gateway.protocol import ALL_SHARDS, Description, Target
 from rayraft.gateway.server import Gateway, GatewayConfig
 from rayraft.gateway.tokens import TokenSet
-from rayraft.machine.requests import SHARDED_ONLINE_REPLY
+from rayraft.machine.wire.requests import SHARDED_ONLINE_REPLY
 from tests.sharding.support import Spread, spread
 from tests.sharding.test_redirect import PEOPLE, stop
 

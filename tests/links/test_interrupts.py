@@ -14,12 +14,12 @@ from typing import Any
 
 import pytest
 
-from rayraft.client.interrupts import SafeEvent
+from rayraft.client.process.interrupts import SafeEvent
 from rayraft.client.waiting import WaitableFuture
 from rayraft.links.frames import FrameWriter, Kind
 from rayraft.links.link import NO_EVENTS, READ, Link, LinkLost
+from tests.client.process.test_interrupts import serve
 from tests.client.support import WAIT_TIMEOUT, Scripted, scenario
-from tests.client.test_interrupts import serve
 
 
 def interrupted_at(point: int, function: Callable[[], Any]) -> bool:

@@ -14,7 +14,7 @@ import pytest
 
 from rayraft.links.frames import FrameWriter, Kind
 from rayraft.links.link import NO_EVENTS, Link, LinkCall, LinkLost
-from rayraft.machine.feed import Poll
+from rayraft.machine.api.change_feed import Poll
 from tests.client.support import WAIT_TIMEOUT, scenario_in_session
 from tests.support import until
 
@@ -103,8 +103,8 @@ class SlowCall:
 
 @pytest.mark.parametrize("kind", ["submit", "query", "poll"])
 def test_client_retries_only_once_a_call_is_no_longer_in_transit(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("rayraft.client.polls.POLL_TIMEOUT_SECONDS", 0.0)
-    monkeypatch.setattr("rayraft.client.retry.TRANSIT_CHECK_SECONDS", 0.001)
+    monkeypatch.setattr("rayraft.client.watches.polls.POLL_TIMEOUT_SECONDS", 0.0)
+    monkeypatch.setattr("rayraft.client.requests.retry.TRANSIT_CHECK_SECONDS", 0.001)
     with scenario_in_session() as s:
         s.shorten_attempts()
         setattr(s.endpoints, kind, (call := SlowCall()).send)

@@ -49,4 +49,4 @@ def pickle_enums(patch: pytest.MonkeyPatch, *, by_name: bool) -> None:
 def hash_as_1_1_0(patch: pytest.MonkeyPatch, *, by_name: bool) -> None:
     """Hash enum members as they are pickled."""
     pickle_enums(patch, by_name=by_name)
-    patch.setattr("rayraft.machine.digest.is_default_pickled_enum", lambda value: False)
+    patch.setattr("rayraft.machine.hashing.digest.is_default_pickled_enum", lambda value: False)

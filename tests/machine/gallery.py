@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 from sortedcontainers import SortedSet
 
-from rayraft.machine.digest import digest_of
+from rayraft.machine.hashing.digest import digest_of
 from tests.machine.support import Journal, Log, replicated
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from rayraft.machine.marks import command
+from rayraft.machine.api.decorators import command
 
 
 class Purse:

@@ -9,9 +9,9 @@ from typing import Any
 
 from rayraft.errors import RayraftError
 from rayraft.machine.objects import ObjectMachine
-from rayraft.machine.routes import HASH_SLOT_COUNT, slot_for_key
-from rayraft.machine.routing_table import SLOT_IN_TRANSIT, Table
 from rayraft.machine.sharding.commands import ASSIGN_SHARD, ROUTING_TABLE
+from rayraft.machine.sharding.routes import HASH_SLOT_COUNT, slot_for_key
+from rayraft.machine.sharding.routing_table import SLOT_IN_TRANSIT, Table
 from rayraft.sharding.manifest import SupportsManifest
 from rayraft.sharding.operations import Concurrently, Operation, ShardCommand, StartShards, Steps
 from rayraft.sharding.resharding import abort_move, decode_stored_table, reshard_concurrently

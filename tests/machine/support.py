@@ -9,14 +9,14 @@ from typing import Any
 import pytest
 from hypothesis import settings
 
-from rayraft.machine import recursion
+from rayraft.machine.api.decorators import command, query
 from rayraft.machine.calls import decode_results, encode_call, unwrap_result
 from rayraft.machine.keyvalue import KeyValue
 from rayraft.machine.keyvalue_disk import DiskKeyValue
-from rayraft.machine.marks import command, query
 from rayraft.machine.objects import ObjectMachine
+from rayraft.machine.pickling import recursion
 from rayraft.machine.replicated import ReplicatedMachine
-from rayraft.machine.requests import (
+from rayraft.machine.wire.requests import (
     NEW_SESSION,
     CommandBatch,
     RequestKey,

@@ -24,7 +24,7 @@ from rayraft.machine.calls import (
     load_call,
     unwrap_result,
 )
-from rayraft.machine.requests import pack_calls
+from rayraft.machine.wire.requests import pack_calls
 from tests.machine.support import QUICK
 
 plain = (

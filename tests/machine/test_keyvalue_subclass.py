@@ -9,12 +9,12 @@ from typing import Any
 import pytest
 
 import rayraft
-from rayraft.machine.apply_context import APPLY_CONTEXT
+from rayraft.machine.api.apply_context import APPLY_CONTEXT
 from rayraft.machine.code.classes import pack_class
-from rayraft.machine.fidelity import identity
 from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
-from rayraft.machine.routes import slot_for_key
+from rayraft.machine.pickling.fidelity import identity
 from rayraft.machine.sharding.moves.commands import DECIDE_MOVE
+from rayraft.machine.sharding.routes import slot_for_key
 from rayraft.testing import Sandbox
 from tests.machine.support import ask, restored, run, saved
 from tests.sharding.test_attributes import KEYS, Object

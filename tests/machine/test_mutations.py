@@ -8,10 +8,12 @@ from typing import Any
 
 import pytest
 
-from rayraft.machine import calls, digest, objects, sessions
-from rayraft.machine.requests import RequestHeader
+from rayraft.machine import calls, objects, sessions
+from rayraft.machine.hashing import digest
 from rayraft.machine.sessions import SessionTable
-from tests.machine import test_digest, test_objects, test_replicated, test_sessions
+from rayraft.machine.wire.requests import RequestHeader
+from tests.machine import test_objects, test_replicated, test_sessions
+from tests.machine.hashing import test_digest
 from tests.planted import Plant, caught_by
 from tests.simulation import feature_mutations as more
 from tests.simulation import mutations as known

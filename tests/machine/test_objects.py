@@ -16,12 +16,12 @@ import pytest
 
 import rayraft
 from rayraft.errors import BadCall, BadConfiguration, ClassNotLoadable, CommandFailed
+from rayraft.machine.api.context import APPLY_CONTEXT
+from rayraft.machine.api.decorators import RESERVED_METHOD_NAMES, command, marked_methods, query
 from rayraft.machine.calls import decode_results, encode_call, encode_tracebacks, unwrap_result
-from rayraft.machine.marks import RESERVED_METHOD_NAMES, command, marked_methods, query
-from rayraft.machine.moment import APPLY_CONTEXT
 from rayraft.machine.objects import MAX_TRACEBACKS, ObjectMachine
-from rayraft.machine.requests import pack_calls
-from rayraft.machine.routes import HASH_SLOT_COUNT
+from rayraft.machine.sharding.routes import HASH_SLOT_COUNT
+from rayraft.machine.wire.requests import pack_calls
 from tests.machine.support import Journal, ask, restored, run, saved
 
 

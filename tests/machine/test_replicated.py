@@ -12,10 +12,10 @@ from typing import Any
 
 import pytest
 
+from rayraft.machine.api.decorators import command
 from rayraft.machine.calls import decode_results, encode_call, unwrap_result
-from rayraft.machine.marks import command
 from rayraft.machine.replicated import ReplicatedMachine
-from rayraft.machine.requests import (
+from rayraft.machine.wire.requests import (
     NEW_SESSION,
     Status,
     encode_open_session,

@@ -18,8 +18,8 @@ from rayraft.errors import Unreadable
 from rayraft.machine.calls import decode_call, decode_results, encode_call, unwrap_result
 from rayraft.machine.keyvalue import KeyValue
 from rayraft.machine.objects import ObjectMachine
-from rayraft.machine.requests import pack_calls
 from rayraft.machine.sealed import Sealed, number, same
+from rayraft.machine.wire.requests import pack_calls
 from tests.machine.support import for_both_stores, restored, saved
 
 

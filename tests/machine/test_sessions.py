@@ -5,8 +5,8 @@ from __future__ import annotations
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from rayraft.machine.requests import RequestHeader, Status, reply
 from rayraft.machine.sessions import DEFAULT_TTL_MS, SessionTable
+from rayraft.machine.wire.requests import RequestHeader, Status, reply
 from tests.seeded import check_model
 from tests.soak import Seeds
 

@@ -14,14 +14,14 @@ import pytest
 
 from rayraft.errors import BadCall, ClassNotLoadable, UpgradeFailed
 from rayraft.machine import objects
+from rayraft.machine.api.decorators import command, query
 from rayraft.machine.calls import Raised, decode_results, encode_call, unwrap_result
 from rayraft.machine.code import classes
 from rayraft.machine.code.classes import PackedClass, load_class, pack_class, unpack_class
-from rayraft.machine.code.unpickling import loads_result
-from rayraft.machine.marks import command, query
 from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
+from rayraft.machine.pickling.unpickling import loads_result
 from rayraft.machine.replicated import ReplicatedMachine
-from rayraft.machine.requests import encode_request, pack_calls
+from rayraft.machine.wire.requests import encode_request, pack_calls
 from tests.machine.purses import Clumsy, Purse
 from tests.machine.support import Log, ask, replicated, run, saved, value
 

@@ -14,7 +14,7 @@ import ray
 
 import rayraft
 from rayraft.cli.common import find_class
-from rayraft.machine.marks import marked_methods
+from rayraft.machine.api.decorators import marked_methods
 from rayraft.machine.user_class import unwrap_user_class
 
 MODULE = """

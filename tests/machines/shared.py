@@ -11,9 +11,9 @@ from contextlib import ExitStack
 import pytest
 
 from rayraft.lab.chaos.group import Group
-from rayraft.lab.chaos.machines import Machines, RayOptions
 from rayraft.lab.chaos.run import RAY_ENVIRONMENT, ChaosPlan
 from rayraft.lab.chaos.station import STOP_SIGNAL_FILE
+from rayraft.lab.chaos.testbed.machines import Machines, RayOptions
 from tests.light_ray import use_light_ray
 from tests.machines.support import need_machines
 

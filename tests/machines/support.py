@@ -8,9 +8,9 @@ import pytest
 
 from rayraft.lab.chaos.final_check import FinalCheck
 from rayraft.lab.chaos.group import Group
-from rayraft.lab.chaos.machines import HEAD, Machines, why_not
 from rayraft.lab.chaos.records import NodeObservation
 from rayraft.lab.chaos.station import ClientPlan
+from rayraft.lab.chaos.testbed.machines import HEAD, Machines, why_not
 
 CLIENTS = ClientPlan(timeout_s=4.0, pause_s=0.03)
 

@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from rayraft.lab.chaos import machines as machines_module
-from rayraft.lab.chaos.delay import Delay, has_netem
-from rayraft.lab.chaos.delay_line import TUN_DEVICE
-from rayraft.lab.chaos.machines import BedError, Machines, wait_for
+from rayraft.lab.chaos.testbed import machines as machines_module
+from rayraft.lab.chaos.testbed.delay import Delay, has_netem
+from rayraft.lab.chaos.testbed.delay_line import TUN_DEVICE
+from rayraft.lab.chaos.testbed.machines import BedError, Machines, wait_for
 from tests.machines.support import hears
 
 pytestmark = pytest.mark.long
@@ -32,7 +32,7 @@ print(hashlib.sha256(data).hexdigest())
 """
 ABANDON = """
 import os
-from rayraft.lab.chaos.delay_line import DelayLine
+from rayraft.lab.chaos.testbed.delay_line import DelayLine
 line = DelayLine()
 line.attach(f"rrt{os.getpid()}", "02:77:00:00:00:01", 1, 0)
 print(line.process.pid, flush=True)

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from rayraft.lab.chaos.group import Group
-from rayraft.lab.chaos.machines import HEAD, selector, wait_for
+from rayraft.lab.chaos.testbed.machines import HEAD, selector, wait_for
 from tests.machines.short_silence import ShortSilence
 
 pytest_plugins = ["tests.machines.shared"]
@@ -43,7 +43,7 @@ def scenes() -> dict[str, Any]:
         import signal
 
         import rayraft
-        from rayraft.client.uptime import uptime
+        from rayraft.client.process.uptime import uptime
 
         held = rayraft.Lock(rayraft.connect(name), name).acquire()
         assert held is not None
@@ -58,7 +58,7 @@ def scenes() -> dict[str, Any]:
 
     def take(name: str, said: str) -> None:
         import rayraft
-        from rayraft.client.uptime import uptime
+        from rayraft.client.process.uptime import uptime
 
         lock = rayraft.Lock(rayraft.connect(name), name)
         Path(f"{said}.waits").touch()

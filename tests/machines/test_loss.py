@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from rayraft.lab.chaos import disks
 from rayraft.lab.chaos.group import Group
-from rayraft.lab.chaos.machines import HEAD, BedError, Direction, Machines, wait_for
 from rayraft.lab.chaos.records import NodeObservation
+from rayraft.lab.chaos.testbed import disks
+from rayraft.lab.chaos.testbed.machines import HEAD, BedError, Direction, Machines, wait_for
 from tests.machines.support import CLIENTS, assert_nothing_lost, hears, leader_on_a_worker
 
 pytest_plugins = ["tests.machines.shared"]

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from rayraft.lab import local_ray
-from rayraft.lab.chaos.machines import Machines
+from rayraft.lab.chaos.testbed.machines import Machines
 from rayraft.lab.offline import BOOTSTRAP_CONFIG
 
 pytestmark = pytest.mark.long

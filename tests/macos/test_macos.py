@@ -18,18 +18,18 @@ ONLY_NAMES = {"impure_calls.py"}  # a table of the functions that commands must 
 UNIT_TESTS = (
     "tests/links/test_hub.py",
     "tests/links/test_link.py",
-    "tests/replica/test_forked.py",
-    "tests/replica/test_querying.py",
-    "tests/storage/test_snapshots.py",
+    "tests/replica/memory/test_forked.py",
+    "tests/replica/queries/test_query_runner.py",
+    "tests/storage/snapshot/test_file_store.py",
     "tests/storage/test_backup.py",
-    "tests/client/test_identity.py",
+    "tests/client/process/test_identity.py",
 )
 IMPORT_ALL = """
 import importlib, pkgutil, rayraft
 for module in pkgutil.walk_packages(rayraft.__path__, "rayraft."):
     if not module.name.endswith("__main__"):
         importlib.import_module(module.name)
-from rayraft.lab.bench.report.metrics import describe_environment
+from rayraft.bench.report.metrics import describe_environment
 assert describe_environment()["cores"]
 """
 

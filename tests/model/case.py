@@ -12,10 +12,10 @@ from typing import Any, NamedTuple, TypeAlias
 
 from rayraft.errors import BadCall, BadConfiguration, UpgradeFailed
 from rayraft.lab.simulation.run import gc_disabled
-from rayraft.machine.routes import slot_for_key
-from rayraft.machine.routing_table import SLOT_IN_TRANSIT, Table
 from rayraft.machine.sharding.commands import ASSIGN_SHARD
-from rayraft.machine.shards import Elsewhere
+from rayraft.machine.sharding.routes import slot_for_key
+from rayraft.machine.sharding.routing_table import SLOT_IN_TRANSIT, Table
+from rayraft.machine.sharding.shard import Elsewhere
 from rayraft.sharding.manifest import SupportsManifest
 from rayraft.sharding.operations import Concurrently, Operation, ShardCommand, StartShards, Steps
 from rayraft.sharding.resharding import abort_move, decode_stored_table, reshard_concurrently

@@ -9,8 +9,8 @@ from typing import Any, TypeAlias
 
 from rayraft.archive.start_decision import MemberDisk, Refusal, StartAction, StartFacts, decide_start
 from rayraft.errors import LostDisk, NoSuchGroup, RayraftError, UpgradeFailed
-from rayraft.machine.routing_table import Table
 from rayraft.machine.sharding.rollout import for_single_group
+from rayraft.machine.sharding.routing_table import Table
 from rayraft.sharding import resharding, startup, upgrading
 from rayraft.sharding.layout import ShardLayout
 from rayraft.sharding.manifest import SupportsManifest

@@ -11,10 +11,10 @@ from rayraft.machine.calls import decode_results, encode_call, unwrap_result
 from rayraft.machine.code.classes import with_new_attribute_values
 from rayraft.machine.code.migration import new_attributes
 from rayraft.machine.objects import UPGRADE_COMMAND
-from rayraft.machine.requests import pack_calls
 from rayraft.machine.sharding.rollout import rollout_of, with_rollout
-from rayraft.machine.shards import BROADCAST_CALL, THIS_SHARD_ONLY, Shard
-from rayraft.ray.founding import make_initial_machine
+from rayraft.machine.sharding.shard import BROADCAST_CALL, THIS_SHARD_ONLY, Shard
+from rayraft.machine.wire.requests import pack_calls
+from rayraft.ray.startup.initial_class import make_initial_machine
 from tests.machine.disk.support import FlakyEngine
 from tests.machine.support import saved
 from tests.model.processes import Process

@@ -9,9 +9,9 @@ from dataclasses import replace
 from typing import Any
 
 from rayraft.errors import BadCall, LostDisk, RayraftError, UpgradeFailed, WrongDirectory
-from rayraft.machine.routes import slot_for_key
-from rayraft.machine.routing_table import SLOT_IN_TRANSIT
-from rayraft.machine.shards import Elsewhere
+from rayraft.machine.sharding.routes import slot_for_key
+from rayraft.machine.sharding.routing_table import SLOT_IN_TRANSIT
+from rayraft.machine.sharding.shard import Elsewhere
 from rayraft.sharding.operations import ShardCommand
 from rayraft.sharding.upgrading import ApplyUpgrade
 from tests.model.case import MAX_OPERATOR_STEPS, MAX_SHARDS, SeededCase

@@ -15,7 +15,7 @@ from rayraft.machine.calls import encode_call
 from rayraft.machine.code.classes import attach_sources, pack_class
 from rayraft.machine.code.modules import MAIN_MODULE
 from rayraft.machine.code.successors import StoredClasses, find_successors
-from rayraft.machine.digest import digest_of
+from rayraft.machine.hashing.digest import digest_of
 from tests.model.processes import USER_MODULE, Process
 
 DICT, SET, DISK_DICT = "dict", "set", "rayraft.DiskDict"

@@ -13,13 +13,13 @@ import pytest
 from rayraft.machine import objects
 from rayraft.machine.code import classes
 from rayraft.machine.code.compatibility import CompatibilityCheck
-from rayraft.machine.code.unpickling import ClassMappingUnpickler
 from rayraft.machine.disk.values import decode_record
-from rayraft.machine.routing_table import Table
+from rayraft.machine.pickling.unpickling import ClassMappingUnpickler
 from rayraft.machine.sharding.moves import commands, index, pages, strays
 from rayraft.machine.sharding.moves.commands import Mover
 from rayraft.machine.sharding.moves.partitions import NO_SLOT, slot_for_row
 from rayraft.machine.sharding.moves.state import Tally
+from rayraft.machine.sharding.routing_table import Table
 from rayraft.sharding import resharding, transfer
 from tests.model import programs
 from tests.model.case import Case, CaseFailed

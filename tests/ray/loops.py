@@ -13,20 +13,20 @@ from typing import Any
 import pytest
 
 from rayraft import KeyValue
-from rayraft.client.leader import View
+from rayraft.client.requests.leader_discovery import View
 from rayraft.links.frames import Kind
 from rayraft.links.link import Link
 from rayraft.machine.calls import decode_results, encode_call
 from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.replicated import ReplicatedMachine
-from rayraft.machine.requests import Status, encode_open_session, encode_request
+from rayraft.machine.wire.requests import Status, encode_open_session, encode_request
 from rayraft.raft.types import NodeId
 from rayraft.ray.process import loop as loop_module
 from rayraft.ray.process import runtime
 from rayraft.ray.process.loop import RaftLoop
 from rayraft.ray.settings import Settings
 from rayraft.ray.spec import NodeSpec
-from rayraft.storage.identity import create_identity, seal
+from rayraft.storage.guards.identity import create_identity, seal
 
 WAIT_TIMEOUT = 60.0
 

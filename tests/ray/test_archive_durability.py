@@ -12,8 +12,8 @@ import pytest
 import ray
 
 import rayraft
-from rayraft.client.identity import has_exited, process_name
-from rayraft.ray.names import NAMESPACE, actor_names
+from rayraft.client.process.identity import has_exited, process_name
+from rayraft.ray.discovery.names import NAMESPACE, actor_names
 from tests.support import until
 
 pytestmark = pytest.mark.cluster

@@ -18,9 +18,9 @@ import pytest
 import ray
 
 import rayraft
-from rayraft.client.identity import has_exited
-from rayraft.client.uptime import uptime
-from rayraft.ray.ends import query_process_exits
+from rayraft.client.process.identity import has_exited
+from rayraft.client.process.uptime import uptime
+from rayraft.ray.machines.process_exits import query_process_exits
 from tests.cli.support import invoke
 from tests.ray.support import signal_node
 from tests.support import until
@@ -213,7 +213,7 @@ def test_closed_connection_does_not_release_the_lock_of_a_live_process(coord: ra
 
 def test_process_liveness_is_queried_on_the_machine_of_the_process(coord: rayraft.Handle) -> None:
     with subprocess.Popen(
-        [sys.executable, "-c", "import rayraft.client.identity as i; print(i.this_process())"],
+        [sys.executable, "-c", "import rayraft.client.process.identity as i; print(i.this_process())"],
         stdout=subprocess.PIPE,
         text=True,
     ) as child:

@@ -74,7 +74,7 @@ def test_hung_digest_times_out_with_storage_error(node: NodeService, monkeypatch
 
     monkeypatch.setattr(ObjectMachine, "digest", hang)
     monkeypatch.setattr("rayraft.ray.process.service.DIGEST_TIMEOUT_SECONDS", 0.0)
-    monkeypatch.setattr("rayraft.replica.state_reader.MAX_LOCK_WAIT_SECONDS", 0.0)
+    monkeypatch.setattr("rayraft.replica.memory.state_reader.MAX_LOCK_WAIT_SECONDS", 0.0)
     with pytest.raises(StorageError, match="hung for"):
         node.digest()
 

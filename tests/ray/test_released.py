@@ -31,7 +31,7 @@ HOST = """
 """
 PROGRAM = """
     import sys, ray, rayraft
-    from rayraft.ray.cluster import shut_down
+    from rayraft.ray.admin.cluster import shut_down
 
     def attempt(name, call):
         try:

@@ -11,7 +11,7 @@ import ray
 
 import rayraft
 from rayraft.ray import settings
-from tests.ray.machines import alone
+from tests.ray.local_machines import alone
 
 pytestmark = [pytest.mark.cluster, pytest.mark.usefixtures("light_ray")]
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from rayraft.replica import headroom
+from rayraft.replica.memory import headroom
 
 GB = 1 << 30
 

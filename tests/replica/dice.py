@@ -6,7 +6,7 @@ import random
 import time
 from typing import Any
 
-from rayraft.machine.marks import command, query
+from rayraft.machine.api.decorators import command, query
 
 
 class Dice:

@@ -5,18 +5,18 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+from rayraft.machine.api.decorators import command
 from rayraft.machine.calls import decode_call
 from rayraft.machine.keyvalue import KeyValue
-from rayraft.machine.marks import command
 from rayraft.machine.objects import ObjectMachine
+from rayraft.machine.pickling.state import RollbackFailed
 from rayraft.machine.replicated import ReplicatedMachine
-from rayraft.machine.requests import Status, unpack_calls
-from rayraft.machine.state import RollbackFailed
+from rayraft.machine.wire.requests import Status, unpack_calls
 from rayraft.raft.repairs import Repair
 from rayraft.raft.types import NodeId
 from rayraft.replica import Replica
 from rayraft.replica.administration import AdminRequest, CommitRepair, encode_admin_request
-from rayraft.replica.repair_decision import Goal, RepairStep, decide
+from rayraft.replica.faults.repair_decision import Goal, RepairStep, decide
 from rayraft.storage.crash_marker import CrashMarker, CrashRecord
 from tests.replica.support import Caller, Group, status_of
 

@@ -11,12 +11,12 @@ from rayraft.machine.calls import decode_results, encode_call, unwrap_result
 from rayraft.machine.keyvalue import KeyValue
 from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.replicated import ReplicatedMachine
-from rayraft.machine.requests import NEW_SESSION, Consistency, Status, encode_queries, encode_request, pack_calls
-from rayraft.machine.shards import THIS_SHARD_ONLY, encode_broadcast
+from rayraft.machine.sharding.shard import THIS_SHARD_ONLY, encode_broadcast
+from rayraft.machine.wire.requests import NEW_SESSION, Consistency, Status, encode_queries, encode_request, pack_calls
 from rayraft.raft.ready import RaftConfig
 from rayraft.raft.types import AnyMessage, Configuration, InstallSnapshot, InstallSnapshotResponse, NodeId
 from rayraft.replica import Replica, ReplicaConfig, Transport
-from rayraft.replica.snapshotter import InlineSnapshotter, Snapshotter
+from rayraft.replica.snapshots.snapshotter import InlineSnapshotter, Snapshotter
 from rayraft.storage.memory import MemoryLogStore, MemorySnapshotStore
 from rayraft.storage.protocol import LogStore, SnapshotStore
 

@@ -7,9 +7,10 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
 from rayraft.client.config import ClientConfig
-from rayraft.client.lane import CallLane, SentRequest
-from rayraft.client.node_errors import NodeErrors
-from rayraft.machine.requests import (
+from rayraft.client.requests.lane import CallLane, SentRequest
+from rayraft.client.requests.node_errors import NodeErrors
+from rayraft.machine.sessions import SessionTable
+from rayraft.machine.wire.requests import (
     MAX_REQUESTS_IN_FLIGHT,
     NEW_SESSION,
     RequestKey,
@@ -18,7 +19,6 @@ from rayraft.machine.requests import (
     reply,
     request_header,
 )
-from rayraft.machine.sessions import SessionTable
 from rayraft.replica.admission import Admission
 from tests.seeded import check_model
 from tests.soak import Seeds

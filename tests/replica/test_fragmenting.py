@@ -11,9 +11,9 @@ import pytest
 
 from rayraft import BadCall, KeyValue
 from rayraft.errors import StorageError
-from rayraft.machine.fragments import Reassembly
 from rayraft.machine.objects import UPGRADE_COMMAND
-from rayraft.machine.requests import Fragment, Status, encode_batch
+from rayraft.machine.wire.fragments import Reassembly
+from rayraft.machine.wire.requests import Fragment, Status, encode_batch
 from rayraft.raft.types import AnyMessage, AppendEntries, Heartbeat, HeartbeatResponse
 from rayraft.replica import Replica, fragmenting
 from rayraft.replica.keepalive import Keepalive

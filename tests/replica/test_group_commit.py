@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable
 import pytest
 
 from rayraft.machine.calls import encode_call
-from rayraft.machine.requests import Consistency, Status, encode_queries, pack_calls
+from rayraft.machine.wire.requests import Consistency, Status, encode_queries, pack_calls
 from rayraft.raft.reads import FOREVER
 from rayraft.replica import Replica
 from rayraft.replica.fragmenting import MAX_WHOLE_BYTES, Fragmenter

@@ -18,7 +18,7 @@ from rayraft.raft.types import (
     SnapshotMeta,
 )
 from rayraft.replica import Replica
-from rayraft.replica.disk_guard import DiskGuard
+from rayraft.replica.faults.disk_guard import DiskGuard
 from rayraft.replica.log_sync import BACKGROUND_SCORE, LARGE_WRITE_BYTES, PROBE_INTERVAL_SYNCS, SyncPolicy
 from tests.replica.support import Caller, Group, ask, result_of
 

@@ -6,15 +6,16 @@ from typing import Any
 
 import pytest
 
-from rayraft.machine.requests import RequestKey
+from rayraft.machine.wire.requests import RequestKey
 from rayraft.raft.types import InstallSnapshotResponse, SnapshotMeta
 from rayraft.replica.admission import Admission, ReplyCallback
-from rayraft.replica.compaction import Compaction
 from rayraft.replica.replica import Replica
-from rayraft.replica.transfer import SnapshotSender
+from rayraft.replica.snapshots.compaction import Compaction
+from rayraft.replica.snapshots.transfer import SnapshotSender
 from rayraft.storage.memory import MemorySnapshotStore
 from tests.planted import Plant, caught_by
-from tests.replica import test_admission, test_replica, test_transfer
+from tests.replica import test_admission, test_replica
+from tests.replica.snapshots import test_transfer
 from tests.simulation import mutations as known
 from tests.stateful import run_machine
 
@@ -150,7 +151,9 @@ def test_planted_receiver_that_ignores_chunk_offsets_is_caught(monkeypatch: pyte
 def test_planted_bug_ignoring_the_byte_limit_on_the_log_kept_after_compaction_is_caught(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("rayraft.replica.compaction_policy.trailing_entry_count", lambda config, sizes: len(sizes))
+    monkeypatch.setattr(
+        "rayraft.replica.snapshots.compaction_policy.trailing_entry_count", lambda config, sizes: len(sizes)
+    )
     with pytest.raises(AssertionError):
         test_replica.check_the_log_behind_a_snapshot_is_bounded_in_bytes()
 
@@ -160,7 +163,7 @@ def no_pace(patch: pytest.MonkeyPatch) -> None:
 
 
 def unused_time_is_saved_up_for_ever(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr("rayraft.replica.transfer.RATE_LIMIT_BURST_SECONDS", 1e9)
+    patch.setattr("rayraft.replica.snapshots.transfer.RATE_LIMIT_BURST_SECONDS", 1e9)
 
 
 def one_follower_before_the_others(patch: pytest.MonkeyPatch) -> None:

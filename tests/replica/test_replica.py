@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 
 from rayraft.errors import BadConfiguration, DiskFailed, DiskFull
+from rayraft.machine.api.decorators import command
 from rayraft.machine.keyvalue import KeyValue
-from rayraft.machine.marks import command
-from rayraft.machine.requests import (
+from rayraft.machine.wire.requests import (
     MONITORING_READ,
     NEW_SESSION,
     Consistency,
@@ -22,8 +22,8 @@ from rayraft.raft.membership import ChangeKind, MembershipChange
 from rayraft.raft.ready import RaftConfig, Role
 from rayraft.raft.types import AppendEntries, Configuration, InstallSnapshot, SnapshotMeta
 from rayraft.replica import ReplicaConfig
-from rayraft.replica.transfer import MAX_RESENDS
-from rayraft.replica.transfer_window import RESEND_AFTER_SECONDS
+from rayraft.replica.snapshots.transfer import MAX_RESENDS
+from rayraft.replica.snapshots.transfer_window import RESEND_AFTER_SECONDS
 from rayraft.storage.memory import MemoryLogStore, MemorySnapshotStore
 from tests.harness import lead_on
 from tests.replica.support import NODES, Caller, Group, ask, result_of, status_of

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 import rayraft
-from rayraft.machine.requests import LATEST_RULES
+from rayraft.machine.wire.requests import LATEST_RULES
 from rayraft.testing import Sandbox
 from tests.machine.support import Log, for_both_stores, replicated, saved, value
 from tests.replica.support import Caller, Group

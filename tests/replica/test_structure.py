@@ -15,7 +15,7 @@ from tests.replica.support import Group
 
 PACKAGE = Path(rayraft.replica.__file__).parent
 THROUGH_THE_MACHINE = re.compile(r"machine\.machine\b")
-PARTS = sorted(file for file in PACKAGE.glob("*.py") if file.stem not in ("__init__", "replica"))
+PARTS = sorted(file for file in PACKAGE.rglob("*.py") if file.stem not in ("__init__", "replica"))
 
 
 def imports(source: str) -> set[str]:
@@ -52,7 +52,8 @@ def test_components_do_not_import_the_replica_module(part: Path) -> None:
 
 
 def test_replica_components_have_no_import_cycle() -> None:
-    graphlib.TopologicalSorter({f"rayraft.replica.{part.stem}": imports(part.read_text()) for part in PARTS}).prepare()
+    names = {part: ".".join(part.relative_to(PACKAGE.parents[1]).with_suffix("").parts) for part in PARTS}
+    graphlib.TopologicalSorter({name: imports(part.read_text()) for part, name in names.items()}).prepare()
 
 
 def test_replica_passes_its_components_no_callbacks_except_its_halt_and_submit_methods() -> None:
@@ -66,14 +67,14 @@ def test_no_component_holds_a_reference_to_the_replica() -> None:
 
 
 def test_replica_uses_the_state_machine_only_through_its_protocol() -> None:
-    for file in PACKAGE.glob("*.py"):
+    for file in PACKAGE.rglob("*.py"):
         source = file.read_text()
         assert not re.search(r"\b(Replicated|Object)Machine\b", source), file
         assert file.stem in ("checkpointer", "disk_state") or not re.search(r"machine\.rows\b|\.in_use", source), file
 
 
 def test_replica_and_ray_code_never_access_the_inner_state_machine() -> None:
-    files = [*PACKAGE.glob("*.py"), *(PACKAGE.parent / "ray").rglob("*.py")]
+    files = [*PACKAGE.rglob("*.py"), *(PACKAGE.parent / "ray").rglob("*.py")]
     assert not [file for file in files if THROUGH_THE_MACHINE.search(file.read_text())]
 
 

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from rayraft.machine.calls import encode_call
-from rayraft.machine.requests import Status, encode_request
-from rayraft.machine.steps import LeaderSteps, split_spans
+from rayraft.machine.wire.requests import Status, encode_request
+from rayraft.machine.wire.spans import LeaderSteps, split_spans
 from rayraft.raft.types import AnyMessage, StepsReport, StepsRequest
 from rayraft.replica import Replica
 from tests.replica.support import Caller, Group, result_of, status_of

@@ -15,13 +15,13 @@ import pytest
 
 from rayraft.errors import ClassNotLoadable, UpgradeFailed
 from rayraft.machine import objects
+from rayraft.machine.api.decorators import command
 from rayraft.machine.calls import encode_call
+from rayraft.machine.checks.determinism import find_first_divergence
 from rayraft.machine.code.classes import Upgraded, pack_class
-from rayraft.machine.determinism import find_first_divergence
-from rayraft.machine.marks import command
 from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
-from rayraft.machine.requests import Status, encode_request
-from rayraft.machine.state import object_from_state, object_state
+from rayraft.machine.pickling.state import object_from_state, object_state
+from rayraft.machine.wire.requests import Status, encode_request
 from rayraft.replica import Replica
 from tests.machine.purses import Clumsy, Purse
 

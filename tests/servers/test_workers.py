@@ -77,7 +77,7 @@ def test_uwsgi_workers_lose_no_write_and_get_their_own_replies(
 def test_graceful_stop_does_not_abort_the_drain_of_a_uwsgi_worker_that_is_already_exiting() -> None:
     run("""
         import signal, sys, types
-        from rayraft.client.process_exit import ExitStage, call_at_exit
+        from rayraft.client.process.process_exit import ExitStage, call_at_exit
 
         signal.signal(signal.SIGHUP, signal.SIG_DFL)
         sys.modules["uwsgi"] = types.SimpleNamespace(worker_id=lambda: 1)

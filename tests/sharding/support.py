@@ -13,12 +13,12 @@ import rayraft
 from rayraft.client.client import Client
 from rayraft.client.config import ClientConfig
 from rayraft.client.handle import Handle
-from rayraft.machine.arguments import SealedArguments
+from rayraft.machine.api.decorators import marked_methods
 from rayraft.machine.calls import encode_call
-from rayraft.machine.marks import marked_methods
-from rayraft.machine.routing_table import Table
+from rayraft.machine.pickling.arguments import SealedArguments
 from rayraft.machine.sharding.commands import ASSIGN_SHARD
-from rayraft.machine.shards import Shard
+from rayraft.machine.sharding.routing_table import Table
+from rayraft.machine.sharding.shard import Shard
 from rayraft.ray.sharding.cluster import check_routes
 from rayraft.sharding.handle import ShardedHandle, ShardedObject
 from rayraft.sharding.operations import ShardCommand, StartShards

@@ -16,7 +16,7 @@ from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
 from rayraft.machine.sharding.attributes.commands import MERGE_ATTRIBUTES, SEED_SHARD
 from rayraft.machine.sharding.manifest import decode_manifest
 from rayraft.machine.sharding.moves.commands import BEGIN_SENDING, DECIDE_MOVE
-from rayraft.machine.shards import BROADCAST_CALL, THIS_SHARD_ONLY
+from rayraft.machine.sharding.shard import BROADCAST_CALL, THIS_SHARD_ONLY
 from rayraft.sharding import transfer
 from tests.machine.shards import Shards
 from tests.machine.support import run

@@ -13,8 +13,8 @@ import pytest
 from rayraft.client.durability import QUORUM
 from rayraft.errors import CommandTimeout
 from rayraft.machine.calls import encode_call
-from rayraft.machine.routes import slot_for_key
 from rayraft.machine.sharding.moves.commands import BEGIN_SENDING, DECIDE_MOVE
+from rayraft.machine.sharding.routes import slot_for_key
 from rayraft.sharding import router
 from rayraft.sharding.handle import ShardedHandle
 from rayraft.sharding.operations import Concurrently, Pause, ShardCommand, run_plan

@@ -15,10 +15,10 @@ import rayraft
 from rayraft.client.client import Client
 from rayraft.client.handle import Handle
 from rayraft.errors import BadCall, BadConfiguration, ClientClosed, CommandTimeout
+from rayraft.machine.api.decorators import marked_methods, method_route
 from rayraft.machine.keyvalue import KeyValue
-from rayraft.machine.marks import marked_methods, method_route
-from rayraft.machine.routes import HASH_SLOT_COUNT, Route, initial_shard_for_key, slot_for_key
-from rayraft.machine.shards import Elsewhere
+from rayraft.machine.sharding.routes import HASH_SLOT_COUNT, Route, initial_shard_for_key, slot_for_key
+from rayraft.machine.sharding.shard import Elsewhere
 from rayraft.ray.sharding.cluster import check_routes
 from rayraft.sharding.handle import ShardedHandle, ShardedMethod, ShardedObject
 from rayraft.sharding.router import Routing

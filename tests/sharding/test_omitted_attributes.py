@@ -17,10 +17,10 @@ import pytest
 
 import rayraft
 from rayraft import BadCall
-from rayraft.machine.apply_context import APPLY_CONTEXT
+from rayraft.machine.api.apply_context import APPLY_CONTEXT
+from rayraft.machine.pickling.state import RollbackFailed
 from rayraft.machine.sharding.attributes.reloading import MAX_QUICK_SEARCH_REFERENCES
 from rayraft.machine.sharding.moves.commands import DECIDE_MOVE, PREPARE_RESHARD
-from rayraft.machine.state import RollbackFailed
 from tests.sharding.test_attributes import KEYS, Object
 
 

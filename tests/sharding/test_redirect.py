@@ -11,12 +11,12 @@ import pytest
 
 from rayraft.client.client import Client
 from rayraft.client.handle import Handle, client_of
-from rayraft.client.pool import PooledClientProvider
-from rayraft.client.provider import ClientProvider
+from rayraft.client.process.pool import PooledClientProvider
+from rayraft.client.process.provider import ClientProvider
 from rayraft.errors import BadCall, ClientClosed, CommandTimeout, NoSuchGroup
-from rayraft.machine.archived_calls import ENVELOPE_PREFIX, ArchivedCall, envelop
-from rayraft.machine.requests import SHARDED_ONLINE_REPLY, Consistency
-from rayraft.machine.routes import slot_for_key
+from rayraft.machine.sharding.routes import slot_for_key
+from rayraft.machine.wire.archived_calls import ENVELOPE_PREFIX, ArchivedCall, envelop
+from rayraft.machine.wire.requests import SHARDED_ONLINE_REPLY, Consistency
 from rayraft.sharding.handle import ShardedHandle
 from rayraft.sharding.redirect import redirect_when_sharded
 from tests.seeded import run_each

@@ -14,9 +14,9 @@ import pytest
 import rayraft
 from rayraft.client.client import Client
 from rayraft.errors import BadCall, CommandFailed, NoQuorum, RayraftError
-from rayraft.machine.routes import HASH_SLOT_COUNT, slot_for_key
-from rayraft.machine.routing_table import SLOT_IN_TRANSIT
-from rayraft.machine.timers import Timer
+from rayraft.machine.api.timers import Timer
+from rayraft.machine.sharding.routes import HASH_SLOT_COUNT, slot_for_key
+from rayraft.machine.sharding.routing_table import SLOT_IN_TRANSIT
 from rayraft.sharding.router import Router, Routing
 from tests.machine.support import for_both_stores
 from tests.sharding.support import Spread, side_by_side, spread

@@ -8,7 +8,6 @@ from typing import Any
 import pytest
 from msgspec.msgpack import encode
 
-from rayraft.machine.routing_table import decode_table
 from rayraft.machine.sharding.attributes.commands import READ_SEED, SURVEY_ATTRIBUTES, AttributeSurvey
 from rayraft.machine.sharding.commands import ASSIGN_SHARD, DESCRIBE_SHARD, FINISH_MOVES, MANIFEST, ROUTING_TABLE
 from rayraft.machine.sharding.moves.commands import (
@@ -20,6 +19,7 @@ from rayraft.machine.sharding.moves.commands import (
     Readiness,
 )
 from rayraft.machine.sharding.moves.state import MOVED, RECEIVED, SENDING
+from rayraft.machine.sharding.routing_table import decode_table
 from rayraft.sharding.operations import CommandTimer, Concurrently, Pause, ShardCommand
 from rayraft.sharding.resharding import MAX_MOVE_BYTES, TARGET_MOVE_SECONDS, reshard_concurrently
 from tests.planted import caught_by

@@ -11,8 +11,8 @@ import pytest
 
 from rayraft.client.handle import client_of
 from rayraft.errors import ClientClosed, CommandTimeout, NoQuorum
-from rayraft.machine.routes import slot_for_key
-from rayraft.machine.routing_table import Table
+from rayraft.machine.sharding.routes import slot_for_key
+from rayraft.machine.sharding.routing_table import Table
 from rayraft.sharding.router import Router
 from tests.sharding.support import Spread, spread
 from tests.support import HANG_TIMEOUT, until

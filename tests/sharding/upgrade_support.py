@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
+from rayraft.machine.api.decorators import marked_methods
 from rayraft.machine.code.classes import pack_class
 from rayraft.machine.code.fingerprint import fingerprint_class
-from rayraft.machine.marks import marked_methods
 from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
 from rayraft.sharding.upgrading import ApplyUpgrade, ClassCode, NewClass, ShardClass, TryUpgrade
 from tests.machine.support import run

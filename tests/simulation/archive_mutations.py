@@ -7,13 +7,14 @@ from math import inf
 
 import pytest
 
-from rayraft.archive import ownership, retention, start_decision, timeline
-from rayraft.archive.audit import Auditor
+from rayraft.archive import ownership, start_decision, timeline
 from rayraft.archive.retrying import RetryingBucket
-from rayraft.archive.snapshot_policy import SnapshotPolicy
-from rayraft.archive.writer import WriterSession
-from rayraft.lab.simulation import archive
-from rayraft.lab.simulation.archive_invariants import (
+from rayraft.archive.upload import retention
+from rayraft.archive.upload.audit import Auditor
+from rayraft.archive.upload.snapshot_policy import SnapshotPolicy
+from rayraft.archive.upload.writer import WriterSession
+from rayraft.lab.simulation.archiving import scenario
+from rayraft.lab.simulation.archiving.invariants import (
     GROWING_TOKENS,
     LOSS_WINDOW,
     NEWEST_TRUTH,
@@ -93,7 +94,7 @@ def clock_jumps_are_not_recorded(patch: pytest.MonkeyPatch) -> None:
 
 @detected(scenarios.FAILING_STORE, SLOW_STORE)
 def a_restore_gives_up_at_the_first_error(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(archive, "RetryingBucket", partial(RetryingBucket, patience=0.0))
+    patch.setattr(scenario, "RetryingBucket", partial(RetryingBucket, patience=0.0))
 
 
 @detected(scenarios.RANDOM_DISASTERS, SNAPSHOT_BUDGET)
@@ -103,4 +104,4 @@ def every_snapshot_is_uploaded(patch: pytest.MonkeyPatch) -> None:
 
 @detected(scenarios.TAKEOVERS, GROWING_TOKENS)
 def a_restored_group_trusts_its_clock(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(archive, "bootstrap_time_after", lambda head, now, *_: int(now))
+    patch.setattr(scenario, "bootstrap_time_after", lambda head, now, *_: int(now))

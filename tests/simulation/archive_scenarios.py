@@ -11,11 +11,11 @@ from msgspec import structs
 
 from rayraft.lab.history import Kind
 from rayraft.lab.simulation import Feature, Report, Simulation
-from rayraft.lab.simulation.archive import ArchivedDeployment
-from rayraft.lab.simulation.archive_group import ArchivedGroup
+from rayraft.lab.simulation.archiving.group import ArchivedGroup
+from rayraft.lab.simulation.archiving.scenario import ArchivedDeployment
+from rayraft.lab.simulation.checks.oracle import Call
 from rayraft.lab.simulation.clients import Client, add_client
 from rayraft.lab.simulation.machines import POISON
-from rayraft.lab.simulation.oracle import Call
 from rayraft.lab.simulation.plan import AdminOperation, Disaster
 from tests.simulation.support import Scenario, plans_with, runs_with
 

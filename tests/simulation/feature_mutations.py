@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 from rayraft.lab.simulation import simulate
-from rayraft.machine.requests import RequestHeader
 from rayraft.machine.sessions import SessionTable
+from rayraft.machine.wire.requests import RequestHeader
 from rayraft.raft import leader as leader_module
 from rayraft.raft.configurations import Configurations
 from rayraft.raft.elections import Elections
@@ -17,7 +17,7 @@ from rayraft.raft.progress import FollowerProgress, Inflights
 from rayraft.raft.raft import Raft
 from rayraft.raft.reads import ForwardedReads, ReadState
 from rayraft.raft.ready import RaftConfig
-from rayraft.replica.reading import PendingRead, ReadHandler
+from rayraft.replica.queries.read_path import PendingRead, ReadHandler
 from tests.raft import test_mutations as core
 from tests.simulation.support import Patch, detected
 

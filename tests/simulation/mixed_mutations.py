@@ -8,20 +8,20 @@ from msgspec import structs
 
 from rayraft.lab.simulation import backups, wrong_disks
 from rayraft.lab.simulation.plan import Feature, Poison
+from rayraft.machine.api.services import Services
 from rayraft.machine.calls import load_call
 from rayraft.machine.coordination.flows import Scheduling
 from rayraft.machine.coordination.locks import Line
 from rayraft.machine.coordination.queues import Jobs
 from rayraft.machine.disk.rows import RowStore
 from rayraft.machine.objects import ObjectMachine
-from rayraft.machine.requests import Consistency, encode_queries, pack_calls
-from rayraft.machine.services import Services
 from rayraft.machine.sharding.moves.index import MemoryIndex
-from rayraft.replica import disk_guard
+from rayraft.machine.wire.requests import Consistency, encode_queries, pack_calls
 from rayraft.replica.applying import EntryApplier
-from rayraft.replica.disk_guard import DiskGuard
 from rayraft.replica.due_timers import ScheduledCallProposer
-from rayraft.replica.watching import TopicIndex
+from rayraft.replica.faults import disk_guard
+from rayraft.replica.faults.disk_guard import DiskGuard
+from rayraft.replica.queries.watches import TopicIndex
 from tests.simulation.support import Patch, detected, runs_with
 
 WORKERS = runs_with(Feature.COORDINATION, seconds=20.0)

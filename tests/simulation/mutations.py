@@ -12,8 +12,8 @@ import msgspec
 
 from rayraft.lab.simulation import disk, node, simulate
 from rayraft.machine.replicated import ReplicatedMachine
-from rayraft.machine.requests import request_header
 from rayraft.machine.sessions import SessionTable
+from rayraft.machine.wire.requests import request_header
 from rayraft.raft import quorum
 from rayraft.raft.elections import Elections
 from rayraft.raft.leader import LeaderRole
@@ -34,11 +34,11 @@ from rayraft.raft.types import (
     VoteResponse,
 )
 from rayraft.replica.admission import Admission, ReplyCallback
-from rayraft.replica.compaction import Compaction
-from rayraft.replica.logtime import LogTime
+from rayraft.replica.log_time import LogTime
 from rayraft.replica.replica import Replica
-from rayraft.replica.snapshot_exchange import SnapshotExchange
-from rayraft.replica.transfer import receive_chunk
+from rayraft.replica.snapshots.compaction import Compaction
+from rayraft.replica.snapshots.exchange import SnapshotExchange
+from rayraft.replica.snapshots.transfer import receive_chunk
 from tests.raft import test_mutations as core
 from tests.simulation.support import Patch, detected
 

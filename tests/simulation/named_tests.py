@@ -15,7 +15,7 @@ from tests.raft import test_paper as paper
 from tests.raft import test_progress as progress
 from tests.raft import test_transfer as transfer
 from tests.replica import test_log_sync as log_sync
-from tests.replica import test_logtime as logtime
+from tests.replica import test_log_time as logtime
 from tests.simulation import feature_mutations as features
 from tests.simulation import mutations
 from tests.simulation import sync_mutations as syncs

@@ -6,15 +6,15 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from rayraft.lab.simulation import Simulation, simulate
-from rayraft.lab.simulation.archive import ArchivedDeployment
-from rayraft.lab.simulation.archive_damage import Damage
+from rayraft.lab.simulation.archiving.damage import Damage
+from rayraft.lab.simulation.archiving.scenario import ArchivedDeployment
 from rayraft.lab.simulation.campaign import Setting
+from rayraft.lab.simulation.checks.invariants import Invariants
 from rayraft.lab.simulation.features import INGREDIENTS
-from rayraft.lab.simulation.invariants import Invariants
 from rayraft.lab.simulation.world import World
 from rayraft.raft.raft import Raft
 from rayraft.replica.archiving import Archiving
-from rayraft.replica.disk_guard import DiskGuard
+from rayraft.replica.faults.disk_guard import DiskGuard
 from tests.simulation import wrong_disks
 from tests.simulation.support import Patch, Plant, edit_method
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from rayraft.lab.simulation import Feature
 from rayraft.raft.leader import LeaderRole
 from rayraft.raft.raft import Raft
-from rayraft.replica.disk_guard import DiskGuard
+from rayraft.replica.faults.disk_guard import DiskGuard
 from tests.simulation.support import Patch, detected, edit_method, runs_with
 
 slow_disks = runs_with(Feature.BACKGROUND_SYNC)

@@ -6,7 +6,7 @@ from functools import partial
 
 import pytest
 
-from rayraft.replica.disk_guard import ColdStart, DiskGuard
+from rayraft.replica.faults.disk_guard import ColdStart, DiskGuard
 from tests.simulation import wrong_disks
 from tests.simulation.wrong_disks import Group, Machine
 

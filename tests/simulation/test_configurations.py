@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from rayraft.lab.simulation.quorums import is_quorum, quorums_overlap
+from rayraft.lab.simulation.checks.quorums import is_quorum, quorums_overlap
 from rayraft.raft.types import Configuration
 
 

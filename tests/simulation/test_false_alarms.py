@@ -8,11 +8,11 @@ from dataclasses import replace
 import pytest
 
 from rayraft.lab.simulation import Feature, Simulation
+from rayraft.lab.simulation.checks.invariants import Invariants, InvariantViolated
 from rayraft.lab.simulation.effects import Crash
-from rayraft.lab.simulation.invariants import Invariants, InvariantViolated
 from rayraft.lab.simulation.node import Node
 from rayraft.lab.simulation.world import World
-from rayraft.machine.requests import NEW_SESSION, encode_request
+from rayraft.machine.wire.requests import NEW_SESSION, encode_request
 from rayraft.raft.types import Configuration
 from rayraft.replica import Replica
 from tests.simulation.support import edit_method, plans_with

@@ -6,7 +6,7 @@ import pytest
 
 from rayraft.lab.simulation.plan import FIRST_SEED_WITH_FRAGMENTS, Feature
 from rayraft.lab.simulation.run import simulate
-from rayraft.machine.fragments import Reassembly
+from rayraft.machine.wire.fragments import Reassembly
 
 pytestmark = pytest.mark.long
 SEEDS = range(FIRST_SEED_WITH_FRAGMENTS, FIRST_SEED_WITH_FRAGMENTS + 80, 4)

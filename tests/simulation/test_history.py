@@ -7,12 +7,13 @@ from typing import Any
 import pytest
 
 from rayraft.lab.history import History, Report, check
-from rayraft.lab.simulation import oracle, simulate
-from rayraft.lab.simulation.invariants import Invariants
-from rayraft.lab.simulation.oracle import OPERATIONS_PER_KEY, ClientHistory
+from rayraft.lab.simulation import simulate
+from rayraft.lab.simulation.checks import oracle
+from rayraft.lab.simulation.checks.invariants import Invariants
+from rayraft.lab.simulation.checks.oracle import OPERATIONS_PER_KEY, ClientHistory
 from rayraft.lab.simulation.world import World
 from rayraft.machine.sessions import SessionTable
-from rayraft.replica.reading import ReadHandler
+from rayraft.replica.queries.read_path import ReadHandler
 from tests.simulation.mutations import retry_applied_twice
 from tests.simulation.support import first_failure
 
@@ -37,7 +38,7 @@ def test_linearizability_check_alone_detects_stale_reads(monkeypatch: pytest.Mon
 
 def test_linearizability_check_alone_detects_a_command_applied_twice(monkeypatch: pytest.MonkeyPatch) -> None:
     """The other checks, which would find this first, are switched off."""
-    monkeypatch.setattr("rayraft.lab.simulation.model.ReferenceModel.apply", lambda self, entry, replies: "")
+    monkeypatch.setattr("rayraft.lab.simulation.checks.model.ReferenceModel.apply", lambda self, entry, replies: "")
     for blind in ("on_command_reply", "on_read_reply", "_check_matches_model"):
         monkeypatch.setattr(Invariants, blind, lambda *_: None)
     monkeypatch.setattr(SessionTable, "check", lambda self: None)

@@ -16,7 +16,7 @@ from rayraft.lab.simulation.clients import add_client
 from rayraft.lab.simulation.network import links_between
 from rayraft.lab.simulation.plan import random_plan
 from rayraft.lab.simulation.run import Simulation
-from rayraft.machine.requests import Consistency
+from rayraft.machine.wire.requests import Consistency
 from rayraft.raft.log import RaftLog
 from rayraft.raft.progress import FollowerProgress, ProgressState
 from rayraft.raft.types import AppendEntries, AppendResponse, Heartbeat, RequestVote, SnapshotMeta

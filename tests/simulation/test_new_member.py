@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from rayraft.raft.types import Configuration
-from rayraft.replica.disk_guard import DiskGuard
+from rayraft.replica.faults.disk_guard import DiskGuard
 from tests.simulation.support import edit_method
 from tests.simulation.test_cold_start import run
 from tests.simulation.wrong_disks import Group, Machine

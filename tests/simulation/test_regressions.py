@@ -8,7 +8,7 @@ from rayraft.lab.simulation.objects import Notebook
 from rayraft.machine.calls import encode_call
 from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.replicated import ReplicatedMachine
-from rayraft.machine.requests import Consistency, Status, encode_queries, pack_calls
+from rayraft.machine.wire.requests import Consistency, Status, encode_queries, pack_calls
 from rayraft.raft.membership import ChangeKind, MembershipChange, encode_configuration
 from rayraft.raft.ready import RaftConfig
 from rayraft.raft.types import (
@@ -25,7 +25,7 @@ from rayraft.raft.types import (
     StateDigest,
 )
 from rayraft.replica import ReplicaConfig
-from rayraft.replica.divergence import Verdict
+from rayraft.replica.faults.divergence import Verdict
 from rayraft.storage.memory import MemoryLogStore, MemorySnapshotStore
 from tests.harness import Group, entries_of
 from tests.replica.support import Group as Replicas

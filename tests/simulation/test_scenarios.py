@@ -8,7 +8,7 @@ from rayraft.lab.simulation.effects import Crash
 from rayraft.lab.simulation.objects import Notebook
 from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.replicated import ReplicatedMachine
-from rayraft.machine.requests import NEW_SESSION, encode_request
+from rayraft.machine.wire.requests import NEW_SESSION, encode_request
 from rayraft.raft.ready import RaftConfig
 from rayraft.raft.types import (
     AppendEntries,

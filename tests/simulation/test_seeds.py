@@ -9,14 +9,14 @@ import pytest
 
 from rayraft.errors import DamagedArchive
 from rayraft.lab.simulation import Feature, Report, Simulation, simulate
-from rayraft.lab.simulation.archive import ArchivedDeployment
-from rayraft.lab.simulation.archive_damage import Damage
+from rayraft.lab.simulation.archiving.damage import Damage
+from rayraft.lab.simulation.archiving.scenario import ArchivedDeployment
 from rayraft.lab.simulation.backups import BackupOperator
 from rayraft.lab.simulation.campaign import PRESETS, CampaignTotals, Setting, run_seeds
 from rayraft.lab.simulation.clients import Upgrader
 from rayraft.lab.simulation.features import SUPPORTED_PAIRS
 from rayraft.lab.simulation.plan import AdminOperation, Disaster, Fault, PartitionShape
-from rayraft.machine.requests import Consistency
+from rayraft.machine.wire.requests import Consistency
 from tests.simulation.support import Scenario
 from tests.soak import Seeds
 

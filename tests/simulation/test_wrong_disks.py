@@ -12,9 +12,9 @@ from msgspec.structs import replace
 from rayraft.raft.log import RaftLog
 from rayraft.raft.membership import ChangeKind, MembershipChange
 from rayraft.raft.types import Configuration
-from rayraft.replica import disk_guard
-from rayraft.replica.disk_guard import DiskGuard, HostMemory, Report
-from rayraft.storage.lineage import DiskLineage
+from rayraft.replica.faults import disk_guard
+from rayraft.replica.faults.disk_guard import DiskGuard, HostMemory, Report
+from rayraft.storage.guards.lineage import DiskLineage
 from rayraft.storage.memory import MemoryLogStore
 from tests.seeded import run_each
 from tests.simulation import wrong_disks

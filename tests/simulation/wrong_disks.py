@@ -30,8 +30,8 @@ from rayraft.lab.simulation.plan import random_plan
 from rayraft.raft.raft import Raft
 from rayraft.raft.ready import ProposalRefused, RaftConfig
 from rayraft.raft.types import AnyMessage, AppendResponse, Configuration, InstallSnapshot, NodeId, SnapshotMeta
-from rayraft.replica.disk_guard import DiskGuard, HostMemory
-from rayraft.storage.lineage_store import LineageRecord
+from rayraft.replica.faults.disk_guard import DiskGuard, HostMemory
+from rayraft.storage.guards.lineage_store import LineageRecord
 from rayraft.storage.memory import MemoryLogStore
 
 CLUSTER_ID = "production"

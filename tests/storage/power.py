@@ -18,10 +18,10 @@ from typing import Any, NamedTuple
 import pytest
 
 from rayraft.raft.types import Entry, HardState, SnapshotMeta
-from rayraft.storage import rocks_open
-from rayraft.storage.rocks import RocksLogStore
-from rayraft.storage.rocks_logs import read_records
-from rayraft.storage.sync_watermark import SyncPoint, SyncWatermark
+from rayraft.storage.log import rocks_open
+from rayraft.storage.log.rocks_store import RocksLogStore
+from rayraft.storage.log.sync_watermark import SyncPoint, SyncWatermark
+from rayraft.storage.log.wal_files import read_records
 from tests.storage.support import ALL, THREE, entry
 
 SECTOR = 512

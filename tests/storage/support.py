@@ -14,7 +14,7 @@ from pathlib import Path
 from rocksdict import Options, Rdict
 
 from rayraft.raft.types import Configuration, Entry, EntryKind
-from rayraft.storage.rocks import RocksLogStore
+from rayraft.storage.log.rocks_store import RocksLogStore
 
 THREE = Configuration(voters=(1, 2, 3))
 ALL = 1 << 40  # bytes: no limit

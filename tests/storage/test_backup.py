@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from rayraft.errors import DamagedBackup, DiskFailed
 from rayraft.storage import backup as backup_module
 from rayraft.storage.backup import BackupHeader, BackupWriter, open_backup, verify_backup
-from rayraft.storage.snapshot_format import HEADER_BYTES, write_snapshot
+from rayraft.storage.snapshot.file_format import HEADER_BYTES, write_snapshot
 
 CONTENT = bytes(range(256)) * 20
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from rayraft.replica.forked import fork
+from rayraft.replica.memory.forked import fork
 from rayraft.storage.crash_marker import CrashMarker, CrashRecord
 
 PROGRAM = """

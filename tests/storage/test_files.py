@@ -13,8 +13,8 @@ from rayraft.raft.types import SnapshotMeta
 from rayraft.storage import files
 from rayraft.storage.backup import BackupHeader, BackupWriter
 from rayraft.storage.files import remove_temporary_files, write_file
-from rayraft.storage.identity import create_identity
-from rayraft.storage.snapshots import FileSnapshotStore
+from rayraft.storage.guards.identity import create_identity
+from rayraft.storage.snapshot.file_store import FileSnapshotStore
 
 
 def test_concurrent_writes_to_one_file_use_separate_temp_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

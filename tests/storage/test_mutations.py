@@ -12,13 +12,15 @@ from hypothesis.stateful import RuleBasedStateMachine
 
 from rayraft.errors import DamagedLog, DamagedSnapshot
 from rayraft.raft.types import Entry, HardState, SnapshotMeta
-from rayraft.storage import memory, rocks, snapshot_inbox, snapshots
+from rayraft.storage import memory
+from rayraft.storage.log import rocks_store
+from rayraft.storage.log.rocks_store import RocksLogStore
 from rayraft.storage.memory import MemoryLogStore, MemorySnapshotStore
-from rayraft.storage.rocks import RocksLogStore
-from rayraft.storage.snapshots import FileSnapshotStore
+from rayraft.storage.snapshot import file_store, inbox
+from rayraft.storage.snapshot.file_store import FileSnapshotStore
 from tests.stateful import run_machine
-from tests.storage.test_log_model import MemoryMachine, RocksMachine
-from tests.storage.test_snapshot_model import FileSnapshots, MemorySnapshots
+from tests.storage.log.test_log_model import MemoryMachine, RocksMachine
+from tests.storage.snapshot.test_snapshot_model import FileSnapshots, MemorySnapshots
 
 pytestmark = pytest.mark.long
 
@@ -81,7 +83,7 @@ def a_sync_that_does_not_reach_the_disk(patch: pytest.MonkeyPatch) -> None:
 
 def replaced_entries_stay_on_disk(patch: pytest.MonkeyPatch) -> None:
     """A conflict cuts the log in memory, but the records of its old end stay on disk."""
-    true_batch = rocks.WriteBatch
+    true_batch = rocks_store.WriteBatch
 
     class Batch:
         def __new__(cls, *args: Any, **kwargs: Any) -> Any:
@@ -101,7 +103,7 @@ def replaced_entries_stay_on_disk(patch: pytest.MonkeyPatch) -> None:
         def delete_range(self, low: bytes, high: bytes) -> None: ...
 
     put = RocksLogStore._put
-    patch.setattr(rocks, "WriteBatch", Batch)
+    patch.setattr(rocks_store, "WriteBatch", Batch)
     patch.setattr(RocksLogStore, "_put", lambda self, batch, *rest: put(self, batch.batch, *rest))
 
 
@@ -143,7 +145,7 @@ def chunks_anywhere(patch: pytest.MonkeyPatch) -> None:
 
 def nothing_is_verified(patch: pytest.MonkeyPatch) -> None:
     """A damaged snapshot is accepted as whole."""
-    for module in (memory, snapshot_inbox, snapshots):
+    for module in (memory, inbox, file_store):
         patch.setattr(module, "verify_snapshot", lambda file, meta, name: None)
 
 
@@ -157,7 +159,7 @@ def a_failed_save_under_the_final_name(patch: pytest.MonkeyPatch) -> None:
 
     def mutant(self: FileSnapshotStore, meta: SnapshotMeta, write: Callable[[BinaryIO], None]) -> int:
         with open(self._path(meta), "wb") as file:
-            return snapshots.write_snapshot(file, meta, write)
+            return file_store.write_snapshot(file, meta, write)
 
     patch.setattr(FileSnapshotStore, "save", mutant)
 

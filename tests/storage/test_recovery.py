@@ -11,7 +11,7 @@ from rayraft.errors import BadConfiguration, DirectoryInUse
 from rayraft.raft.membership import check, decode_configuration, encode_configuration
 from rayraft.raft.types import Configuration, Entry, EntryKind, HardState
 from rayraft.storage import recovery
-from rayraft.storage.identity import (
+from rayraft.storage.guards.identity import (
     Identity,
     cluster_creation_time,
     create_identity,
@@ -20,8 +20,8 @@ from rayraft.storage.identity import (
     rewrite_identity,
     seal,
 )
+from rayraft.storage.log.rocks_store import RocksLogStore
 from rayraft.storage.recovery import plan_recovery, recover
-from rayraft.storage.rocks import RocksLogStore
 from tests.storage.support import wal
 
 VOTERS = (1, 2, 3, 4, 5)

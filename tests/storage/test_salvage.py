@@ -15,11 +15,11 @@ from typer.testing import CliRunner
 from rayraft.cli import app
 from rayraft.errors import BadConfiguration, DamagedLog, DamagedSnapshot, DiskFailed
 from rayraft.raft.types import Entry, EntryKind, HardState, SnapshotMeta
-from rayraft.storage.identity import create_identity, read_identity, seal
-from rayraft.storage.preflight import open_copy_if_suspect
+from rayraft.storage.guards.identity import create_identity, read_identity, seal
+from rayraft.storage.log.preflight import open_copy_if_suspect
+from rayraft.storage.log.rocks_store import RocksLogStore
 from rayraft.storage.recovery import plan_recovery, read_survivor, recover
-from rayraft.storage.rocks import RocksLogStore
-from rayraft.storage.snapshots import FileSnapshotStore
+from rayraft.storage.snapshot.file_store import FileSnapshotStore
 from tests.disks.support import Order, node_on
 from tests.storage.test_recovery import disk, reopen
 from tests.support import until

@@ -18,11 +18,11 @@ from rayraft import Flow, Flows
 from rayraft.client.client import Client
 from rayraft.client.handle import Handle
 from rayraft.errors import BadCall, BadConfiguration, CommandTimeout
+from rayraft.machine.api.context import APPLY_CONTEXT
+from rayraft.machine.api.services import Services
 from rayraft.machine.calls import encode_call
-from rayraft.machine.moment import APPLY_CONTEXT
-from rayraft.machine.services import Services
-from rayraft.ray.operate import repairing, upgrades
-from rayraft.ray.operate.deadlines import seconds_left
+from rayraft.ray.admin import poison_commands, upgrades
+from rayraft.ray.admin.deadlines import seconds_left
 from rayraft.ray.sharding.cluster import ShardedCluster, check_routes
 from rayraft.sharding.handle import ShardedHandle, ShardedObject
 from rayraft.testing import Sandbox
@@ -321,7 +321,7 @@ def test_a_schedule_stores_its_timeout_in_seconds(coord: Any, name: str) -> None
 def test_cluster_skip_command_accepts_both_new_and_old_keyword_argument_names(
     monkeypatch: pytest.MonkeyPatch, options: dict[str, Any]
 ) -> None:
-    monkeypatch.setattr(repairing, "skip_command", skip := Mock())
+    monkeypatch.setattr(poison_commands, "skip_command", skip := Mock())
     rayraft.Cluster.skip_command(cluster := Mock(), **options)
     skip.assert_called_once_with(cluster, without_absent=True, although_answered=True, timeout_s=3600)
 
@@ -330,9 +330,9 @@ def test_cluster_skip_command_accepts_both_new_and_old_keyword_argument_names(
 def test_cluster_upgrade_accepts_ignore_unreachable_and_its_old_keyword_name(
     monkeypatch: pytest.MonkeyPatch, option: str
 ) -> None:
-    monkeypatch.setattr(repairing, "is_stuck", lambda reports: False)
+    monkeypatch.setattr(poison_commands, "is_stuck", lambda reports: False)
     monkeypatch.setattr(upgrades, "upgrade", lambda *_, without_absent: (without_absent, seconds_left()))
-    monkeypatch.setattr("rayraft.ray.cluster.newest_class_report", Mock())
+    monkeypatch.setattr("rayraft.ray.admin.cluster.newest_class_report", Mock())
     group = Mock(_shard_count=1)
     group.name = "cache"
     ignores, deadline = rayraft.Cluster.upgrade(group, Cache, timeout=HOUR, **{option: True})  # type: ignore[misc]

@@ -11,14 +11,14 @@ import pytest
 
 import rayraft
 from rayraft import Flow
-from rayraft.coordination import flow, pauses
-from rayraft.coordination.replay import suspension, worker
-from rayraft.coordination.replay.cancellation import Cancellation
-from rayraft.coordination.replay.inbox import Inbox
-from rayraft.coordination.replay.loop import ReplayLoop
 from rayraft.testing import Sandbox
 from rayraft.testing import sandbox as sandbox_module
 from rayraft.testing.workers import LocalWorkers
+from rayraft.workflows import flow, waits
+from rayraft.workflows.effects.inbox import Inbox
+from rayraft.workflows.engine import suspension, worker
+from rayraft.workflows.engine.cancellation import Cancellation
+from rayraft.workflows.engine.event_loop import ReplayLoop
 from tests.coordination.support import WAIT_TIMEOUT, Thread
 from tests.support import until
 
@@ -139,7 +139,7 @@ def test_blocked_step_does_not_make_the_clock_overtake_other_runs(
     assert entered.wait(WAIT_TIMEOUT)
     monkeypatch.setattr(sandbox_module, "RUNNING_STEP_WAIT_SECONDS", 0.0)
     stalls.before(LocalWorkers, "poll", lambda: setattr(sandbox_module, "RUNNING_STEP_WAIT_SECONDS", WAIT_TIMEOUT))
-    stalls.before(pauses, "_recorded_deadline", stalls.stall)
+    stalls.before(waits, "_recorded_deadline", stalls.stall)
     sandbox.advance(days=2)
     assert run.status()["state"] == "done"
     released.set()

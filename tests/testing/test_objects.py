@@ -24,7 +24,7 @@ import ray
 
 import rayraft
 from rayraft.coordination.mailbox import Mailbox
-from rayraft.machine.moment import APPLY_CONTEXT
+from rayraft.machine.api.context import APPLY_CONTEXT
 from rayraft.testing import Sandbox, blueprint
 from tests.coordination.support import WAIT_TIMEOUT, Thread
 from tests.docs.pages import ROOT, blocks

@@ -11,10 +11,10 @@ import pytest
 
 import rayraft
 from rayraft import Flow, Flows
-from rayraft.coordination.replay import suspension
-from rayraft.coordination.replay.runtime import workflow_runtime
 from rayraft.testing import Sandbox
 from rayraft.testing import sandbox as sandbox_module
+from rayraft.workflows.engine import suspension
+from rayraft.workflows.engine.runtime import workflow_runtime
 from tests.coordination.support import WAIT_TIMEOUT, Thread
 from tests.support import until
 

@@ -15,8 +15,8 @@ import numpy
 import pytest
 
 from rayraft.cli.pickle_preview import outline, preview
-from rayraft.coordination.outcomes import pack_error, pack_step_error
-from rayraft.machine.arguments import pickle_value
+from rayraft.machine.pickling.arguments import pickle_value
+from rayraft.workflows.outcomes import pack_error, pack_step_error
 
 
 class Color(enum.Enum):

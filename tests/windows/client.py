@@ -21,7 +21,7 @@ from rayraft.gateway.connection import connection_to
 from rayraft.gateway.tokens import Credentials
 from rayraft.gateway.url import parse_url
 from rayraft.links.link import LinkLost
-from rayraft.machine.recursion import with_deep_stack
+from rayraft.machine.pickling.recursion import with_deep_stack
 
 run_command = partial(CliRunner().invoke, app, catch_exceptions=False)
 

@@ -13,6 +13,19 @@ import typer
 from rich.markup import escape
 from typer.core import TyperGroup
 
+from rayraft.bench.aliases import section_label
+from rayraft.bench.emulated import emulated_machines, measured_round_trips, run_on_first_machine
+from rayraft.bench.plan import PLAN_FIELDS_BY_OPTION, Plan, option_flag
+from rayraft.bench.report.compare import compare, min_repeats
+from rayraft.bench.report.report import Report, without_options
+from rayraft.bench.report.targets import QUICK_KEYS, QUICK_SECTIONS, quick_options, targets_table
+from rayraft.bench.request import parse_request
+from rayraft.bench.sections.archive.store import with_archive_store
+from rayraft.bench.sections.index import SECTIONS, SECTIONS_BY_TOPIC
+from rayraft.bench.sections.uses import sections_using
+from rayraft.bench.selection import DEFAULT_SECTIONS
+from rayraft.bench.session import bench_session
+from rayraft.bench.suite import run_sections
 from rayraft.cli.common import (
     HELP_PANEL_ESSENTIALS,
     Function,
@@ -24,20 +37,7 @@ from rayraft.cli.common import (
     with_one_line_errors,
 )
 from rayraft.cli.lab.demo import DataDirOption, KeepDataFlag, OptionalClusterAddressOption
-from rayraft.console import make_console
-from rayraft.lab.bench.aliases import section_label
-from rayraft.lab.bench.emulated import emulated_machines, measured_round_trips, run_on_first_machine
-from rayraft.lab.bench.plan import PLAN_FIELDS_BY_OPTION, Plan, option_flag
-from rayraft.lab.bench.report.compare import compare, min_repeats
-from rayraft.lab.bench.report.report import Report, without_options
-from rayraft.lab.bench.report.targets import QUICK_KEYS, QUICK_SECTIONS, quick_options, targets_table
-from rayraft.lab.bench.request import parse_request
-from rayraft.lab.bench.sections.archive.store import with_archive_store
-from rayraft.lab.bench.sections.index import SECTIONS, SECTIONS_BY_TOPIC
-from rayraft.lab.bench.sections.uses import sections_using
-from rayraft.lab.bench.selection import DEFAULT_SECTIONS
-from rayraft.lab.bench.session import bench_session
-from rayraft.lab.bench.suite import run_sections
+from rayraft.util.console import make_console
 
 # The help panels by task, in order, each with its options. The remaining options tune single sections.
 HELP_PANELS: Final = {

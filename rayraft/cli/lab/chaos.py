@@ -12,16 +12,16 @@ from typing import Annotated, Final
 import typer
 
 from rayraft.cli.common import HELP_PANEL_TESTING, check_node_count, command, fail, flag
-from rayraft.console import make_console
 from rayraft.lab.chaos.archive.report import RESULTS_FILE, format_round, report_archive_chaos
 from rayraft.lab.chaos.archive.run import DEFAULT_UPLOAD_SECONDS, run_archive_chaos
 from rayraft.lab.chaos.archive.schedule import Disaster, rounds
-from rayraft.lab.chaos.delay import Delay
-from rayraft.lab.chaos.machines import BedError, why_not
 from rayraft.lab.chaos.report import PLOT_FILE, RECORD_FILE, report
 from rayraft.lab.chaos.run import ChaosPlan, run_chaos
 from rayraft.lab.chaos.schedule import FEATURE_FAULTS, UNSHARDED_FAULTS, FaultKind
+from rayraft.lab.chaos.testbed.delay import Delay
+from rayraft.lab.chaos.testbed.machines import BedError, why_not
 from rayraft.lab.output import prepare_output_directory
+from rayraft.util.console import make_console
 
 HELP_PANEL_GROUP_OPTIONS: Final = "Group options"
 HELP_PANEL_NETWORK_OPTIONS: Final = "Network options"

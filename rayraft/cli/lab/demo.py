@@ -8,11 +8,11 @@ from typing import Annotated
 
 import typer
 
+from rayraft.bench.demo import run_demo
+from rayraft.bench.load.ycsb import ALL_WORKLOADS
+from rayraft.bench.plan import Plan
+from rayraft.bench.session import DataDirSettings, bench_session
 from rayraft.cli.common import HELP_PANEL_ESSENTIALS, NodeCountOption, command, flag
-from rayraft.lab.bench.demo import run_demo
-from rayraft.lab.bench.load.ycsb import ALL_WORKLOADS
-from rayraft.lab.bench.plan import Plan
-from rayraft.lab.bench.session import DataDirSettings, bench_session
 from rayraft.lab.output import prepare_output_directory
 
 # Options shared by the commands that start their own groups.

@@ -13,9 +13,9 @@ import typer
 from rich.text import Text
 
 from rayraft.cli.common import HELP_PANEL_TESTING, command, flag, stderr_console
-from rayraft.console import make_console
 from rayraft.errors import BadHistory
 from rayraft.ray.settings import MAX_NODES
+from rayraft.util.console import make_console
 
 if TYPE_CHECKING:
     from rayraft.lab.history import Limits, Verdict

@@ -22,16 +22,16 @@ from rayraft.client.reads import MONITORING_READS
 from rayraft.client.trace import SPAN_LABELS
 from rayraft.connecting import connect
 from rayraft.coordination.features import features_of
-from rayraft.coordination.flows import Flows
 from rayraft.coordination.payloads import read_overview
 from rayraft.errors import BadConfiguration, NoSuchGroup
-from rayraft.machine.steps import FOLLOWER_SPANS, LEADER_SPANS, LeaderSteps
-from rayraft.ray.cluster import Cluster
-from rayraft.ray.group_status import GroupStatus, NodeTraffic
-from rayraft.ray.names import find_nodes, list_groups, resolve_group
-from rayraft.ray.operate.actors import call_all
-from rayraft.ray.operate.events import fetch_events
+from rayraft.machine.wire.spans import FOLLOWER_SPANS, LEADER_SPANS, LeaderSteps
+from rayraft.ray.admin.actors import call_all
+from rayraft.ray.admin.cluster import Cluster
+from rayraft.ray.admin.events import fetch_events
+from rayraft.ray.admin.group_status import GroupStatus, NodeTraffic
+from rayraft.ray.discovery.names import find_nodes, list_groups, resolve_group
 from rayraft.ray.spec import NodeReport
+from rayraft.workflows.flows import Flows
 
 NODE_REPORT_INTERVAL_SECONDS = 0.25  # interval between a node's reports
 MAX_REPORT_AGE_SECONDS = 1.0  # a node whose last report is older is shown as unreachable

@@ -10,10 +10,10 @@ from rayraft.cli.run_report import RunReport, RunRow
 from rayraft.cli.ui.server import CancelAction, RunsQuery, StepsQuery
 from rayraft.cli.ui.shards import MAX_ITEMS_PER_LIST
 from rayraft.client.handle import Handle
-from rayraft.coordination.flow import Flow
-from rayraft.coordination.flows import STATES, Flows
 from rayraft.errors import BadConfiguration
 from rayraft.machine.coordination.runs import CANCELLED, DONE
+from rayraft.workflows.flow import Flow
+from rayraft.workflows.flows import STATES, Flows
 
 STEPS_PER_PAGE: Final = 50
 CANCELLABLE_STATES: Final = tuple(state for state in STATES if state not in (DONE, CANCELLED))

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 from itertools import zip_longest
 from typing import Any
 
-from rayraft.ray.names import display_name, object_name_of, shard_number_of
+from rayraft.ray.discovery.names import display_name, object_name_of, shard_number_of
 
 MAX_ITEMS_PER_LIST = 200  # maximum number of events, primitives, runs and failures shown
 

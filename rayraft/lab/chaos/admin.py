@@ -21,12 +21,12 @@ from rayraft.gateway.tokens import TokenSet, parse_tokens
 from rayraft.gateway.url import DEFAULT_PORT
 from rayraft.lab.chaos.bulk import BULK_PREFIX, damaged_blocks, load_blocks
 from rayraft.lab.chaos.disk_store import DISK_STORE_CLASS_VERSIONS
-from rayraft.lab.chaos.machines import HEAD, selector, wait_for
 from rayraft.lab.chaos.store import STORE_CLASS_VERSIONS
-from rayraft.ray.cluster import Cluster, find_cluster
+from rayraft.lab.chaos.testbed.machines import HEAD, selector, wait_for
+from rayraft.ray.admin.cluster import Cluster, find_cluster
+from rayraft.ray.discovery.names import list_groups, shard_number_of, shard_numbers_in
 from rayraft.ray.gateway import start_detached
-from rayraft.ray.names import list_groups, shard_number_of, shard_numbers_in
-from rayraft.ray.placement import PlacementLike
+from rayraft.ray.machines.placement import PlacementLike
 from rayraft.ray.settings import Settings
 from rayraft.ray.sharding.cluster import ShardedCluster, groups_of
 from rayraft.ray.spec import NodeReport

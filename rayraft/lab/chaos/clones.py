@@ -9,12 +9,12 @@ from typing import Final
 import ray
 
 from rayraft.errors import LostDisk
-from rayraft.lab.chaos.machines import selector
-from rayraft.ray.cluster import find_cluster
+from rayraft.lab.chaos.testbed.machines import selector
+from rayraft.ray.admin.actors import result_of
+from rayraft.ray.admin.cluster import find_cluster
+from rayraft.ray.admin.deadlines import poll
+from rayraft.ray.admin.membership import spec_of
 from rayraft.ray.node import Node
-from rayraft.ray.operate.actors import result_of
-from rayraft.ray.operate.deadlines import poll
-from rayraft.ray.operate.members import spec_of
 from rayraft.ray.process.service import concurrency_groups
 from rayraft.ray.spec import NodeReport, NodeState
 

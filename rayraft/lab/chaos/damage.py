@@ -7,8 +7,8 @@ import os
 from pathlib import Path
 from typing import Final
 
-from rayraft.lab.chaos.machines import BedError
-from rayraft.storage.records import HARD_STATE, BadRecord, unpack
+from rayraft.lab.chaos.testbed.machines import BedError
+from rayraft.storage.log.records import HARD_STATE, BadRecord, unpack
 
 _HARD_STATE_PUT: Final = b"\x01\x01" + HARD_STATE  # the prefix of a RocksDB put record: type, key length, key
 

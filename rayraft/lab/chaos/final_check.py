@@ -13,9 +13,9 @@ from typing import Any, Final
 from rayraft.errors import RayraftError
 from rayraft.lab.chaos import admin
 from rayraft.lab.chaos.group import Group, Verdict
-from rayraft.lab.chaos.machines import BedError
+from rayraft.lab.chaos.testbed.machines import BedError
 from rayraft.lab.chaos.work import find_worker_violations, finish_work
-from rayraft.ray.operate.deadlines import deadline, deadline_expired, seconds_left
+from rayraft.ray.admin.deadlines import deadline, deadline_expired, seconds_left
 
 FINAL_STATE = "final state"
 HISTORY = "history"

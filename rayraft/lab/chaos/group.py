@@ -13,7 +13,6 @@ from typing import Any, Final
 
 from rayraft.gateway.url import DEFAULT_PORT
 from rayraft.lab.chaos.admin import OBJECT_NAME, read_final_state, start_gateway, start_group, transfer_leadership
-from rayraft.lab.chaos.machines import HEAD, BedError, Driver, Machines, Process, selector, wait_for
 from rayraft.lab.chaos.records import (
     JournalReader,
     NodeObservation,
@@ -23,12 +22,13 @@ from rayraft.lab.chaos.records import (
     lost_commands,
 )
 from rayraft.lab.chaos.station import STOP_SIGNAL_FILE, ClientPlan, GatewayAccess, Station, start_on_each_machine
+from rayraft.lab.chaos.testbed.machines import HEAD, BedError, Driver, Machines, Process, selector, wait_for
 from rayraft.lab.chaos.work import start_workers
 from rayraft.lab.history import Kind, Limits, Operation, Report, check
 from rayraft.lab.history import Verdict as Judgement
 from rayraft.lab.history.models import KeyValueEntry
-from rayraft.ray.names import SHARD_DIRECTORY_PREFIX, shard_name
-from rayraft.ray.operate.deadlines import seconds_left
+from rayraft.ray.admin.deadlines import seconds_left
+from rayraft.ray.discovery.names import SHARD_DIRECTORY_PREFIX, shard_name
 from rayraft.ray.settings import Settings
 
 NODES: Final = 3  # per shard of a sharded object

@@ -9,8 +9,8 @@ from pathlib import Path
 
 from msgspec import structs
 
-from rayraft.lab.chaos.machines import BedError, Process, paused
-from rayraft.storage.identity import new_cluster_id, read_identity, rewrite_identity
+from rayraft.lab.chaos.testbed.machines import BedError, Process, paused
+from rayraft.storage.guards.identity import new_cluster_id, read_identity, rewrite_identity
 
 
 def take_image(process: Process, directory: Path, image: Path) -> None:

@@ -15,17 +15,18 @@ from pathlib import Path
 from typing import Any, Final, TypeAlias, TypeVar
 
 from rayraft.errors import LostDisk, StorageError, WrongDirectory
-from rayraft.lab.chaos import admin, disks, images
+from rayraft.lab.chaos import admin, images
 from rayraft.lab.chaos.clones import run_clone
 from rayraft.lab.chaos.damage import Part, flip
 from rayraft.lab.chaos.group import FRESH_SECONDS, Group
 from rayraft.lab.chaos.load import LoadController
-from rayraft.lab.chaos.machines import HEAD, BedError, Direction, paused
 from rayraft.lab.chaos.records import NodeObservation
 from rayraft.lab.chaos.schedule import DISK_LOSS_FAULTS, Fault, FaultKind
-from rayraft.ray.names import SHARD_DIRECTORY_PREFIX
-from rayraft.ray.operate.deadlines import FOREVER, deadline_expired, seconds_left
-from rayraft.storage.identity import read_identity
+from rayraft.lab.chaos.testbed import disks
+from rayraft.lab.chaos.testbed.machines import HEAD, BedError, Direction, paused
+from rayraft.ray.admin.deadlines import FOREVER, deadline_expired, seconds_left
+from rayraft.ray.discovery.names import SHARD_DIRECTORY_PREFIX
+from rayraft.storage.guards.identity import read_identity
 
 T = TypeVar("T")
 

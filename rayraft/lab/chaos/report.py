@@ -11,9 +11,8 @@ from rich.console import Console
 from rich.markup import escape
 from rich.table import Table
 
-from rayraft.console import format_duration, make_table
-from rayraft.lab.bench.report.metrics import describe_environment
-from rayraft.lab.bench.report.plots import (
+from rayraft.bench.report.metrics import describe_environment
+from rayraft.bench.report.plots import (
     EVENT_COLORS,
     GRID_COLOR,
     LATENCY_COLOR,
@@ -23,10 +22,11 @@ from rayraft.lab.bench.report.plots import (
     new_figure,
     style_axes,
 )
-from rayraft.lab.bench.report.stats import percentile
 from rayraft.lab.chaos.final_check import ARCHIVE, BLOCKS, FINAL_STATE, HISTORY, REPLICAS, WORK
 from rayraft.lab.chaos.run import Outcome, describe_round_trips
 from rayraft.lab.chaos.schedule import FaultKind
+from rayraft.lab.stats import percentile
+from rayraft.util.console import format_duration, make_table
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

@@ -18,15 +18,12 @@ from typing import Any, Final
 from rich.console import Console
 from rich.markup import escape
 
-from rayraft.console import format_duration
-from rayraft.lab.bench.report import stats
-from rayraft.lab.chaos import certificates, disks, sync_errors
+from rayraft.lab import stats
+from rayraft.lab.chaos import sync_errors
 from rayraft.lab.chaos.admin import load_bulk_data
-from rayraft.lab.chaos.delay import NO_DELAY, Delay
 from rayraft.lab.chaos.final_check import FinalCheck, Findings
 from rayraft.lab.chaos.group import Group
 from rayraft.lab.chaos.load import LoadController
-from rayraft.lab.chaos.machines import HEAD, BedError, Machines, RayOptions
 from rayraft.lab.chaos.nemesis import MAX_SHARDS, Injection, Nemesis
 from rayraft.lab.chaos.records import NodeObservation
 from rayraft.lab.chaos.schedule import (
@@ -38,10 +35,14 @@ from rayraft.lab.chaos.schedule import (
     repeated_schedule,
 )
 from rayraft.lab.chaos.station import BULK_CLIENT_SUFFIX, ClientPlan, start_daemon_thread
+from rayraft.lab.chaos.testbed import certificates, disks
+from rayraft.lab.chaos.testbed.delay import NO_DELAY, Delay
+from rayraft.lab.chaos.testbed.machines import HEAD, BedError, Machines, RayOptions
 from rayraft.lab.chaos.work import count_worker_actions
-from rayraft.ray.operate.deadlines import FOREVER, deadline
+from rayraft.ray.admin.deadlines import FOREVER, deadline
 from rayraft.ray.settings import Settings
 from rayraft.replica.log_sync import FORCE_BACKGROUND_ENV_VAR
+from rayraft.util.console import format_duration
 
 SMALL_DISK_BYTES: Final = 256 << 20
 SMALL_DISK_BYTES_FOR_BULK_DATA: Final = 1 << 30

@@ -18,17 +18,17 @@ from typing import Any, Final
 import ray
 
 import rayraft
-from rayraft.backoff import Backoff
 from rayraft.errors import CommandTimeout, NoSuchGroup, Overloaded, TooStale
 from rayraft.lab.chaos.bulk import BLOCK_COUNT, block_items, block_register, read_block
 from rayraft.lab.chaos.load import Throttle
-from rayraft.lab.chaos.machines import selector
 from rayraft.lab.chaos.records import Call, Journal, NodeObservation
+from rayraft.lab.chaos.testbed.machines import selector
 from rayraft.lab.history import Kind, Operation
-from rayraft.ray.cluster import find_cluster
-from rayraft.ray.names import shard_number_of
+from rayraft.ray.admin.cluster import find_cluster
+from rayraft.ray.discovery.names import shard_number_of
 from rayraft.ray.sharding.cluster import groups_of
 from rayraft.ray.spec import NodeReport
+from rayraft.util.backoff import Backoff
 
 STOP_SIGNAL_FILE: Final = "stop"  # the clients stop when a file with this name exists
 ACTIVE_KEYS_PER_VALUE_TYPE: Final = 3  # keys of each type in use at a time

@@ -7,9 +7,9 @@ from __future__ import annotations
 
 from typing import Any, Final
 
+from rayraft.machine.api.decorators import command
 from rayraft.machine.keyvalue import KeyValue
-from rayraft.machine.marks import command
-from rayraft.machine.parting import by_key
+from rayraft.machine.sharding.by_key import by_key
 
 
 class Store(KeyValue):

@@ -21,10 +21,8 @@ from pathlib import Path
 from typing import Any, Final
 
 import rayraft
-from rayraft.coordination.run_states import state_label
 from rayraft.errors import CommandTimeout, RayraftError
 from rayraft.lab.chaos.load import Throttle
-from rayraft.lab.chaos.machines import selector
 from rayraft.lab.chaos.records import Journal, WorkRecord
 from rayraft.lab.chaos.station import (
     STOP_SIGNAL_FILE,
@@ -34,6 +32,8 @@ from rayraft.lab.chaos.station import (
     start_daemon_thread,
     start_on_each_machine,
 )
+from rayraft.lab.chaos.testbed.machines import selector
+from rayraft.workflows.run_states import state_label
 
 COORDINATOR_GROUP_NAME: Final = "chaos-coordinator"
 COORDINATOR_NODE_COUNT: Final = 3

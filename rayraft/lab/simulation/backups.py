@@ -11,9 +11,9 @@ from rayraft.lab.simulation.node import Node, RequestKind
 from rayraft.lab.simulation.operators import OPERATOR_NETWORK_ADDRESS
 from rayraft.lab.simulation.plan import Feature, random_stream
 from rayraft.lab.simulation.world import World
-from rayraft.machine.requests import Consistency, Status, encode_queries, pack_calls
+from rayraft.machine.wire.requests import Consistency, Status, encode_queries, pack_calls
 from rayraft.raft.types import NO_NODE, HardState, SnapshotMeta
-from rayraft.storage.identity import cluster_creation_time, successor_time
+from rayraft.storage.guards.identity import cluster_creation_time, successor_time
 from rayraft.storage.memory import MemorySnapshotStore
 
 if TYPE_CHECKING:

@@ -8,17 +8,19 @@ from functools import cache, partial
 from typing import Any, Generic, TypeVar
 
 from rayraft.lab.history import Kind
+from rayraft.lab.simulation.checks.model import ShadowMachineModel
+from rayraft.lab.simulation.checks.oracle import Call, RecordedRequest
 from rayraft.lab.simulation.machines import INITIAL_SHARDS, MODULES, POISON, NeedsModule, object_classes
-from rayraft.lab.simulation.model import ShadowMachineModel
 from rayraft.lab.simulation.node import ClientCall, RequestKind
-from rayraft.lab.simulation.oracle import Call, RecordedRequest
 from rayraft.lab.simulation.plan import Feature, random_stream
 from rayraft.lab.simulation.world import World
-from rayraft.machine.archived_calls import ArchivedCall, envelop
 from rayraft.machine.calls import decode_results, encode_call
 from rayraft.machine.code.classes import pack_class
 from rayraft.machine.objects import UPGRADE_COMMAND
-from rayraft.machine.requests import (
+from rayraft.machine.sharding.routes import slot_for_key
+from rayraft.machine.sharding.routing_table import Table
+from rayraft.machine.wire.archived_calls import ArchivedCall, envelop
+from rayraft.machine.wire.requests import (
     NEW_SESSION,
     Consistency,
     RequestKey,
@@ -30,8 +32,6 @@ from rayraft.machine.requests import (
     encode_request,
     pack_calls,
 )
-from rayraft.machine.routes import slot_for_key
-from rayraft.machine.routing_table import Table
 from rayraft.raft.types import NodeId
 
 READ_PLACEHOLDER_SESSION_ID = -1  # takes the place of the session ID in the request key of a read

@@ -14,13 +14,13 @@ from rayraft.lab.simulation.images import DiskImage
 from rayraft.lab.simulation.network import Scheduler
 from rayraft.raft.membership import decode_configuration
 from rayraft.raft.types import Configuration, Entry, HardState, NodeId, SnapshotMeta
-from rayraft.replica.snapshotter import SnapshotNotSaved
+from rayraft.replica.snapshots.snapshotter import SnapshotNotSaved
+from rayraft.storage.log.invariants import last_write_to_keep
+from rayraft.storage.log.records import HARD_STATE, BadRecord, entry_key, pack, unpack
 from rayraft.storage.memory import MemoryLogStore, MemorySnapshotStore, UndoRecord
-from rayraft.storage.records import HARD_STATE, BadRecord, entry_key, pack, unpack
-from rayraft.storage.rules import last_write_to_keep
 
 if TYPE_CHECKING:
-    from rayraft.lab.simulation.invariants import Invariants
+    from rayraft.lab.simulation.checks.invariants import Invariants
 
 MAX_INDEX = 1 << 62
 MAX_SYNC_WATERMARK_LAG_WRITES = 30  # how many writes the sync watermark can lag behind
@@ -82,8 +82,8 @@ class SimulatedLog(MemoryLogStore):
     crash.
 
     After a crash, the tail of the log is uncertain: any unsynced write may have survived, even one that follows a lost
-    write, and the sync watermark may be out of date. The real recovery rules (`rayraft.storage.tail`) decide which
-    writes are kept.
+    write, and the sync watermark may be out of date. The real recovery rules (`rayraft.storage.log.torn_tail`) decide
+    which writes are kept.
     """
 
     def __init__(self, node: NodeId, initial: Configuration, drive: Drive, invariants: Invariants) -> None:

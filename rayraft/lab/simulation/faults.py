@@ -6,6 +6,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING
 
+from rayraft.lab.simulation.checks.quorums import may_lose_disk
 from rayraft.lab.simulation.effects import SideEffect
 from rayraft.lab.simulation.images import DiskImage
 from rayraft.lab.simulation.network import (
@@ -17,7 +18,6 @@ from rayraft.lab.simulation.network import (
 )
 from rayraft.lab.simulation.node import Node
 from rayraft.lab.simulation.plan import Fault, PartitionShape, random_stream
-from rayraft.lab.simulation.quorums import may_lose_disk
 from rayraft.lab.simulation.wrong_disks import Impostor
 from rayraft.raft.types import NodeId
 

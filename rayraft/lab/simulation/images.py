@@ -9,10 +9,10 @@ from typing import Any, NamedTuple, TypeAlias
 from rayraft.lab.simulation.machines import initial_machine
 from rayraft.lab.simulation.plan import Plan
 from rayraft.machine.replicated import ReplicatedMachine
-from rayraft.machine.requests import RequestKey
+from rayraft.machine.wire.requests import RequestKey
 from rayraft.raft.types import NO_NODE, Configuration, Entry, EntryKind, HardState, SnapshotMeta
-from rayraft.storage.identity import new_cluster_id
-from rayraft.storage.lineage_store import LineageRecord
+from rayraft.storage.guards.identity import new_cluster_id
+from rayraft.storage.guards.lineage_store import LineageRecord
 from rayraft.storage.memory import MemoryLogStore, MemorySnapshotStore
 
 WALL_CLOCK_START = 1_000.0  # initial wall clock, in seconds; large enough that no jump goes back past the epoch

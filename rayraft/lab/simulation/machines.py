@@ -12,7 +12,7 @@ from rayraft.lab.simulation.plan import Feature, Plan, Poison, random_stream
 from rayraft.machine.coordination.coordinator import Coordinator
 from rayraft.machine.keyvalue_disk import DiskKeyValue
 from rayraft.machine.objects import ObjectMachine
-from rayraft.machine.state import object_state
+from rayraft.machine.pickling.state import object_state
 
 if TYPE_CHECKING:
     from rayraft.lab.simulation.node import Node

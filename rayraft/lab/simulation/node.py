@@ -12,6 +12,8 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, BinaryIO
 
 from rayraft.errors import ClassNotLoadable, DiskFailed, LostDisk, StorageError
+from rayraft.lab.simulation.checks.invariants import InvariantViolated
+from rayraft.lab.simulation.checks.quorums import is_admin_request_survivable
 from rayraft.lab.simulation.disk import DelayedSnapshotter, Drive, SimulatedLog, SimulatedSnapshots
 from rayraft.lab.simulation.effects import (
     APPLY_ENTRY,
@@ -22,21 +24,19 @@ from rayraft.lab.simulation.effects import (
     SideEffectTracker,
 )
 from rayraft.lab.simulation.images import WALL_CLOCK_START, DiskImage, Replies
-from rayraft.lab.simulation.invariants import InvariantViolated
 from rayraft.lab.simulation.machines import MAX_RETAINED_WATCH_EVENTS, Hazards, comparable_state, initial_machine
 from rayraft.lab.simulation.network import Clock
 from rayraft.lab.simulation.plan import Fault, Feature, random_stream
-from rayraft.lab.simulation.quorums import is_admin_request_survivable
 from rayraft.lab.simulation.wrong_disks import Batch, GuardedDisk
-from rayraft.machine.archived_calls import ENVELOPE_PREFIX
 from rayraft.machine.replicated import ReplicatedMachine
-from rayraft.machine.requests import LATEST_RULES, Status, reply
+from rayraft.machine.wire.archived_calls import ENVELOPE_PREFIX
+from rayraft.machine.wire.requests import LATEST_RULES, Status, reply
 from rayraft.raft.raft import Raft
 from rayraft.raft.types import AnyMessage, Configuration, Entry, Heartbeat, NodeId
 from rayraft.replica import Replica
 from rayraft.replica.fragmenting import MAX_WHOLE_BYTES
 from rayraft.storage.crash_marker import CrashMarker, CrashRecord
-from rayraft.storage.identity import Identity, check_identity
+from rayraft.storage.guards.identity import Identity, check_identity
 
 if TYPE_CHECKING:
     from rayraft.lab.simulation.world import World

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
+from rayraft.machine.api.context import after, new_token
+from rayraft.machine.api.decorators import command
 from rayraft.machine.keyvalue import KeyValue
 from rayraft.machine.keyvalue_disk import DiskKeyValue
-from rayraft.machine.marks import command
-from rayraft.machine.moment import after, new_token
 
 TIMER_COUNT_KEY = "rung"  # the key under which `Ringing` counts its timer calls
 TIMER_DELAY_SECONDS = 0.3

@@ -6,13 +6,13 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING
 
-from rayraft.lab.simulation.invariants import is_former_member
+from rayraft.lab.simulation.checks.invariants import is_former_member
+from rayraft.lab.simulation.checks.quorums import MAX_VOTERS
 from rayraft.lab.simulation.machines import POISON
 from rayraft.lab.simulation.node import ClientCall, RequestKind
 from rayraft.lab.simulation.plan import AdminOperation, Feature, random_stream
-from rayraft.lab.simulation.quorums import MAX_VOTERS
-from rayraft.machine.fragments import Reassembly
-from rayraft.machine.requests import Fragment, Status, decode_batch
+from rayraft.machine.wire.fragments import Reassembly
+from rayraft.machine.wire.requests import Fragment, Status, decode_batch
 from rayraft.raft.membership import ChangeKind, MembershipChange
 from rayraft.raft.repairs import Repair
 from rayraft.raft.types import Configuration, Entry, EntryKind, NodeId
@@ -24,8 +24,8 @@ from rayraft.replica.administration import (
     TransferLeadership,
     encode_admin_request,
 )
-from rayraft.replica.call_by_call import encoded_call_at
-from rayraft.replica.repair_decision import Goal, RepairVerdict, decide, furthest_stuck
+from rayraft.replica.faults.call_by_call import encoded_call_at
+from rayraft.replica.faults.repair_decision import Goal, RepairVerdict, decide, furthest_stuck
 from rayraft.replica.status import ReplicaStatus
 
 if TYPE_CHECKING:

@@ -6,7 +6,7 @@ import enum
 import random
 from dataclasses import dataclass, replace
 
-from rayraft.machine.requests import Consistency
+from rayraft.machine.wire.requests import Consistency
 from rayraft.raft.ready import RaftConfig
 from rayraft.replica import ReplicaConfig
 

@@ -13,15 +13,15 @@ from operator import or_
 from typing import TYPE_CHECKING, Any
 
 from rayraft.errors import RayraftError
+from rayraft.lab.simulation.checks.model import ShadowMachineModel
 from rayraft.lab.simulation.clients import SessionClient
 from rayraft.lab.simulation.machines import INITIAL_SHARDS
-from rayraft.lab.simulation.model import ShadowMachineModel
 from rayraft.lab.simulation.plan import Feature, random_stream
 from rayraft.lab.simulation.world import World
 from rayraft.machine.calls import encode_call, unwrap_result
-from rayraft.machine.requests import Consistency, RequestKey
-from rayraft.machine.routes import slot_for_key
-from rayraft.machine.routing_table import Table
+from rayraft.machine.sharding.routes import slot_for_key
+from rayraft.machine.sharding.routing_table import Table
+from rayraft.machine.wire.requests import Consistency, RequestKey
 from rayraft.sharding.manifest import SupportsManifest
 from rayraft.sharding.operations import Pause, ShardCommand, StartShards
 from rayraft.sharding.resharding import ReshardPlan, decode_stored_table, reshard

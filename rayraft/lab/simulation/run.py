@@ -10,15 +10,15 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from itertools import count
 
-from rayraft.lab.simulation.archive import ArchivedDeployment
+from rayraft.lab.simulation.archiving.scenario import ArchivedDeployment
 from rayraft.lab.simulation.backups import BackupOperator
+from rayraft.lab.simulation.checks.invariants import InvariantViolated
+from rayraft.lab.simulation.checks.oracle import ClientHistory
 from rayraft.lab.simulation.clients import Client, add_client
 from rayraft.lab.simulation.deployment import RECOVERY_POLL_SECONDS, Deployment
 from rayraft.lab.simulation.features import with_features
 from rayraft.lab.simulation.images import WALL_CLOCK_START, GroupImage
-from rayraft.lab.simulation.invariants import InvariantViolated
 from rayraft.lab.simulation.network import Scheduler
-from rayraft.lab.simulation.oracle import ClientHistory
 from rayraft.lab.simulation.plan import Feature, Plan, random_plan
 from rayraft.lab.simulation.record import EventTrace, FeaturePair
 from rayraft.lab.simulation.resharding import MAX_SHARDS, Resharding

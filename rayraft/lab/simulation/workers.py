@@ -6,17 +6,14 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
+from rayraft.lab.simulation.checks.model import ShadowMachineModel
 from rayraft.lab.simulation.clients import SessionClient
 from rayraft.lab.simulation.machines import MAX_RETAINED_WATCH_EVENTS
-from rayraft.lab.simulation.model import ShadowMachineModel
 from rayraft.lab.simulation.network import links_between
 from rayraft.lab.simulation.node import RequestKind
 from rayraft.lab.simulation.plan import HEARTBEAT_TIMEOUT, Feature, random_stream
 from rayraft.lab.simulation.world import World
-from rayraft.machine.calls import Raised, encode_call
-from rayraft.machine.coordination.coordinator import Coordinator
-from rayraft.machine.coordination.runs import RUNS
-from rayraft.machine.feed import (
+from rayraft.machine.api.change_feed import (
     POLL_FROM_CURRENT_POSITION,
     Poll,
     PollResponse,
@@ -24,7 +21,10 @@ from rayraft.machine.feed import (
     decode_value,
     encode,
 )
-from rayraft.machine.requests import Status
+from rayraft.machine.calls import Raised, encode_call
+from rayraft.machine.coordination.coordinator import Coordinator
+from rayraft.machine.coordination.runs import RUNS
+from rayraft.machine.wire.requests import Status
 
 LOCK_NAMES = ("lock/north", "lock/south")
 SEMAPHORE_NAME = "semaphore/gpus"

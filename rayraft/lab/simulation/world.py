@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
+from rayraft.lab.simulation.checks.invariants import Invariants, InvariantViolated, is_former_member
 from rayraft.lab.simulation.faults import FaultInjector
 from rayraft.lab.simulation.images import DiskImage, GroupImage
-from rayraft.lab.simulation.invariants import Invariants, InvariantViolated, is_former_member
 from rayraft.lab.simulation.network import Network
 from rayraft.lab.simulation.node import ClientCall, Node, RequestKind
 from rayraft.lab.simulation.operators import Operators, RepairOperator

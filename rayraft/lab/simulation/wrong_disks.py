@@ -19,8 +19,8 @@ from rayraft.lab.simulation.images import DiskImage
 from rayraft.lab.simulation.plan import Feature
 from rayraft.raft.raft import Raft
 from rayraft.raft.types import AnyMessage, AppendResponse, Heartbeat, NodeId, StateDigest
-from rayraft.replica.disk_guard import STAMP_INDEX, DiskGuard, HostMemory
-from rayraft.storage.lineage_store import LineageRecord
+from rayraft.replica.faults.disk_guard import STAMP_INDEX, DiskGuard, HostMemory
+from rayraft.storage.guards.lineage_store import LineageRecord
 
 if TYPE_CHECKING:
     from rayraft.lab.simulation.node import Node

@@ -21,11 +21,11 @@ from types import MemberDescriptorType
 from typing import Any
 from weakref import WeakValueDictionary
 
-from rayraft.machine.code import cloudpickle_private
 from rayraft.machine.code.definition import ClassDefinition, definition_of, was_sent
 from rayraft.machine.code.former_names import ModuleAndName
 from rayraft.machine.code.purpose import Purpose
-from rayraft.machine.fidelity.constants import pinned_classes
+from rayraft.machine.pickling import cloudpickle_private
+from rayraft.machine.pickling.fidelity.constants import pinned_classes
 
 _canonical_classes: WeakValueDictionary[ClassDefinition, type] = WeakValueDictionary()
 _unpickled_classes: WeakValueDictionary[int, type] = WeakValueDictionary()  # by ID

@@ -14,11 +14,11 @@ from typing import Any, NamedTuple, TypeAlias
 
 import cloudpickle
 
-from rayraft.machine.code.by_value import pickle_with_visitor
+from rayraft.machine.api.decorators import marked_methods
+from rayraft.machine.checks.query_guard import CONTAINER_TYPES
 from rayraft.machine.code.functions import function_syntax_tree
-from rayraft.machine.digest_content import content_digest
-from rayraft.machine.marks import marked_methods
-from rayraft.machine.query_guard import CONTAINER_TYPES
+from rayraft.machine.hashing.content import content_digest
+from rayraft.machine.pickling.by_value import pickle_with_visitor
 from rayraft.versions import pickled_as
 
 ClassAttributeKey: TypeAlias = tuple[str, str]  # (defining class, attribute name)

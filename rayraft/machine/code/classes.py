@@ -27,7 +27,7 @@ from weakref import WeakKeyDictionary
 import msgspec
 
 from rayraft.errors import ClassNotLoadable, UpgradeFailed
-from rayraft.machine.code.by_value import class_copier, pickle_with_visitor, pickling_by_value
+from rayraft.machine.api.decorators import marked_methods
 from rayraft.machine.code.canonical import qualified_class_name
 from rayraft.machine.code.fingerprint import is_same_definition, matches_source
 from rayraft.machine.code.former_names import ModuleAndName
@@ -41,9 +41,9 @@ from rayraft.machine.code.modules import (
     pack_sources,
     unpack_sources,
 )
-from rayraft.machine.code.unpicklable import unpicklable_member
-from rayraft.machine.code.unpickling import ClassMappingUnpickler, ShippedClasses
-from rayraft.machine.marks import marked_methods
+from rayraft.machine.pickling.by_value import class_copier, pickle_with_visitor, pickling_by_value
+from rayraft.machine.pickling.unpicklable import unpicklable_member
+from rayraft.machine.pickling.unpickling import ClassMappingUnpickler, ShippedClasses
 from rayraft.versions import pickled_as
 
 PYTHON_VERSION = (sys.version_info.major, sys.version_info.minor)  # bytecode is specific to a Python version

@@ -15,7 +15,6 @@ from typing import Any
 
 from rayraft.errors import UpgradeFailed
 from rayraft.machine.calls import decode_msgpack_call, load_call
-from rayraft.machine.code.by_value import pickle_with_visitor
 from rayraft.machine.code.canonical import qualified_class_name
 from rayraft.machine.code.classes import LoadedClass, not_loadable_error
 from rayraft.machine.code.field_conflicts import layout_conflict, narrows
@@ -24,12 +23,13 @@ from rayraft.machine.code.former_names import ModuleAndName, moved_class_hint
 from rayraft.machine.code.functions import nested_code_objects, underlying_functions
 from rayraft.machine.code.modules import MAIN_MODULE
 from rayraft.machine.code.successors import class_key, definition_digest, shipped_classes
-from rayraft.machine.code.unpickling import ShippedClasses, loads
 from rayraft.machine.disk.disk_dict import stored_table_of
 from rayraft.machine.disk.keys import decode_key
 from rayraft.machine.disk.tables import StoredTable
 from rayraft.machine.disk.values import decode_record, is_pickle
-from rayraft.machine.recursion import dumping_state, with_deep_stack
+from rayraft.machine.pickling.by_value import pickle_with_visitor
+from rayraft.machine.pickling.recursion import dumping_state, with_deep_stack
+from rayraft.machine.pickling.unpickling import ShippedClasses, loads
 
 
 def visit_objects(value: Any, visit: Callable[[Any], None]) -> None:

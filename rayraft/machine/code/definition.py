@@ -17,13 +17,13 @@ from enum import Enum
 from types import FunctionType, ModuleType
 from typing import Any, TypeAlias
 
-from rayraft.machine.arguments import PLAIN_TYPES
 from rayraft.machine.class_cache import cache_per_class
-from rayraft.machine.code import cloudpickle_private
 from rayraft.machine.code.fingerprint import bytecode_fingerprint
 from rayraft.machine.code.former_names import ModuleAndName
 from rayraft.machine.code.functions import closure_values, underlying_functions
-from rayraft.machine.digest import digest_of
+from rayraft.machine.hashing.digest import digest_of
+from rayraft.machine.pickling import cloudpickle_private
+from rayraft.machine.pickling.arguments import PLAIN_TYPES
 
 ClassDefinition: TypeAlias = tuple[Any, ...]
 STAMP_ATTRIBUTE = "__rayraft_definition__"  # holds the stamp, and an empty tuple that the stored format requires

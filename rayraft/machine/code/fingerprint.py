@@ -9,7 +9,6 @@ from functools import cache, cached_property
 from types import CodeType, FunctionType, ModuleType
 from typing import Any, NamedTuple, TypeAlias
 
-from rayraft.machine.arguments import PLAIN_TYPES
 from rayraft.machine.code.functions import (
     closure_values,
     nested_code_objects,
@@ -18,7 +17,8 @@ from rayraft.machine.code.functions import (
     used_globals,
 )
 from rayraft.machine.code.modules import MAIN_MODULE, Source, modules_of_from_import
-from rayraft.machine.digest import digest_of
+from rayraft.machine.hashing.digest import digest_of
+from rayraft.machine.pickling.arguments import PLAIN_TYPES
 from rayraft.machine.user_class import without_ray_remote
 from rayraft.versions import pickled_as
 

@@ -12,7 +12,7 @@ from functools import cached_property
 from types import CodeType, FunctionType
 from typing import Any
 
-from rayraft.machine.code import cloudpickle_private
+from rayraft.machine.pickling import cloudpickle_private
 
 _parse_lock = threading.Lock()
 

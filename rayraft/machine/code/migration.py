@@ -18,8 +18,7 @@ from typing import Any, NamedTuple
 import cloudpickle
 
 from rayraft.errors import UpgradeFailed
-from rayraft.machine.arguments import PLAIN_TYPES
-from rayraft.machine.code.by_value import pickle_with_visitor
+from rayraft.machine.api.decorators import marked_methods
 from rayraft.machine.code.canonical import qualified_class_name
 from rayraft.machine.code.classes import LoadedClass, not_loadable_error
 from rayraft.machine.code.functions import function_syntax_tree
@@ -32,12 +31,13 @@ from rayraft.machine.code.layout import (
     slots_of,
 )
 from rayraft.machine.code.modules import KEYVALUE_MODULE
-from rayraft.machine.code.unpickling import ShippedClasses, loads
 from rayraft.machine.disk.disk_dict import DiskDict, check_class_attributes
-from rayraft.machine.fidelity.identity import Owner
-from rayraft.machine.marks import marked_methods
-from rayraft.machine.recursion import dump_object, dumping_state
-from rayraft.machine.state import added_attributes, object_from_state, object_state
+from rayraft.machine.pickling.arguments import PLAIN_TYPES
+from rayraft.machine.pickling.by_value import pickle_with_visitor
+from rayraft.machine.pickling.fidelity.identity import Owner
+from rayraft.machine.pickling.recursion import dump_object, dumping_state
+from rayraft.machine.pickling.state import added_attributes, object_from_state, object_state
+from rayraft.machine.pickling.unpickling import ShippedClasses, loads
 from rayraft.versions import pickled_as
 
 MIGRATE_HOOK = "__rayraft_migrate__"  # a class method that builds the new object from the old one

@@ -29,7 +29,7 @@ from typing import Any, ClassVar, TypeAlias
 import msgspec
 
 from rayraft.errors import ClassNotLoadable
-from rayraft.lazy import IMPORT_TIME, load_available
+from rayraft.util.lazy import IMPORT_TIME, load_available
 
 MAIN_MODULE = "__main__"
 # rayraft's built-in classes are stored like user modules, so that a later version cannot change how stored data

@@ -17,8 +17,8 @@ from rayraft.machine.code.classes import LoadedClass, code_of
 from rayraft.machine.code.fingerprint import code_digest
 from rayraft.machine.code.former_names import ModuleAndName, classes_by_former_name, former_names
 from rayraft.machine.code.modules import MAIN_MODULE, is_user_module
-from rayraft.machine.code.unpickling import ShippedClasses
-from rayraft.machine.digest import digest_of
+from rayraft.machine.hashing.digest import digest_of
+from rayraft.machine.pickling.unpickling import ShippedClasses
 from rayraft.machine.user_class import without_ray_remote
 
 

@@ -7,12 +7,12 @@ from itertools import islice
 from typing import Any, TypeVar, final, overload
 
 from rayraft.errors import BadConfiguration
-from rayraft.machine.code.by_value import pickle_with_visitor
 from rayraft.machine.disk.keys import decode_key, encode_key
 from rayraft.machine.disk.rows import CURRENT, RowStore
 from rayraft.machine.disk.tables import MEMORY_TABLES, MISSING, MemoryTable, SavedTable, SortedTable, StoredTable
 from rayraft.machine.disk.values import encode_record
-from rayraft.machine.recursion import dumping_state, is_dumping_state
+from rayraft.machine.pickling.by_value import pickle_with_visitor
+from rayraft.machine.pickling.recursion import dumping_state, is_dumping_state
 
 Key = TypeVar("Key")
 Value = TypeVar("Value")

@@ -14,7 +14,6 @@ from typing import Any, NamedTuple, Protocol
 from sortedcontainers import SortedDict
 
 from rayraft.errors import BadCall
-from rayraft.machine.digest_enums import may_have_enum_names
 from rayraft.machine.disk.keys import decode_key
 from rayraft.machine.disk.rows import TABLE_PREFIX_BYTES, RowStore, table_prefix
 from rayraft.machine.disk.values import (
@@ -28,6 +27,7 @@ from rayraft.machine.disk.values import (
     sum_of_hashes,
     with_class_positions,
 )
+from rayraft.machine.hashing.enums import may_have_enum_names
 
 MISSING: Any = object()
 FIRST_PAGE_ROWS, MAX_PAGE_ROWS = 2, 1024

@@ -20,14 +20,14 @@ from typing import Any
 import cloudpickle
 import google_crc32c
 
-from rayraft.machine.apply_context import APPLY_CONTEXT
+from rayraft.machine.api.apply_context import APPLY_CONTEXT
 from rayraft.machine.code.modules import MAIN_MODULE, SITE_DIRECTORIES
-from rayraft.machine.digest_content import content_digest
-from rayraft.machine.fidelity.fallback import load_with_fallback
-from rayraft.machine.fidelity.subclasses import subclass_reducer
-from rayraft.machine.recursion import PICKLE_PROTOCOL
-from rayraft.machine.requests import FALLBACK_RULES
+from rayraft.machine.hashing.content import content_digest
+from rayraft.machine.pickling.fidelity.fallback import load_with_fallback
+from rayraft.machine.pickling.fidelity.subclasses import subclass_reducer
+from rayraft.machine.pickling.recursion import PICKLE_PROTOCOL
 from rayraft.machine.sealed import Sealed
+from rayraft.machine.wire.requests import FALLBACK_RULES
 
 MAX_VALUE_BYTES = 64 << 20
 HASH_BYTES = 8

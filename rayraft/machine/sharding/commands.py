@@ -15,16 +15,16 @@ from zlib import crc32
 import cloudpickle
 
 from rayraft.errors import BadCall
+from rayraft.machine.api.context import APPLY_CONTEXT
+from rayraft.machine.api.services import Services
 from rayraft.machine.code.former_names import ModuleAndName
-from rayraft.machine.code.unpickling import loads_call
 from rayraft.machine.disk.rows import RowStore
-from rayraft.machine.moment import APPLY_CONTEXT
-from rayraft.machine.parting import all_object_keys, check_reshardable, existing_keys, extract_keys, insert_keys
-from rayraft.machine.routing_table import decode_table
-from rayraft.machine.services import Services
+from rayraft.machine.pickling.unpickling import loads_call
+from rayraft.machine.sharding.by_key import all_object_keys, check_reshardable, existing_keys, extract_keys, insert_keys
 from rayraft.machine.sharding.manifest import decode_manifest, encode_manifest
 from rayraft.machine.sharding.rollout import check_table_change
-from rayraft.machine.shards import ExportedSlotData, Shard, SlotIndex
+from rayraft.machine.sharding.routing_table import decode_table
+from rayraft.machine.sharding.shard import ExportedSlotData, Shard, SlotIndex
 
 ASSIGN_SHARD: Final = "__rayraft_shard__"  # assigns a shard number to a group
 ROUTING_TABLE: Final = "__rayraft_table__"  # as a command, replaces the routing table; as a query, returns it

@@ -10,9 +10,9 @@ from msgspec import structs
 
 from rayraft.errors import UpgradeFailed
 from rayraft.machine.code.classes import PackedClass, unpack_class
-from rayraft.machine.routing_table import decode_table, encode_table
 from rayraft.machine.sharding.manifest import decode_manifest, encode_manifest
-from rayraft.machine.shards import Shard
+from rayraft.machine.sharding.routing_table import decode_table, encode_table
+from rayraft.machine.sharding.shard import Shard
 
 
 class Rollout(msgspec.Struct, frozen=True, kw_only=True):

@@ -5,7 +5,7 @@ Start with `endpoints.py`, which connects `rayraft.client` to the nodes. `caller
 
 from typing import TYPE_CHECKING
 
-from rayraft.lazy import lazy_attributes
+from rayraft.util.lazy import lazy_attributes
 
 if not TYPE_CHECKING:
     __getattr__, __dir__ = lazy_attributes(__name__)

@@ -12,18 +12,18 @@ from typing import Any
 
 from ray.actor import ActorHandle
 
-from rayraft.backoff import Backoff
 from rayraft.client.endpoints import PendingReply, ReplyCallback
-from rayraft.client.interrupts import try_acquire
-from rayraft.client.leader import View
+from rayraft.client.process.interrupts import try_acquire
+from rayraft.client.requests.leader_discovery import View
 from rayraft.errors import CommandFailed
 from rayraft.links.frames import Frame, Kind
 from rayraft.links.link import Link, LinkLost
 from rayraft.ray.client.connection import RayClientConnection
 from rayraft.ray.context import ray_is_up, ray_shutdown_error
-from rayraft.ray.offers import Offer
+from rayraft.ray.discovery.link_offers import Offer
 from rayraft.ray.pending import PendingCall
 from rayraft.ray.wire import split
+from rayraft.util.backoff import Backoff
 
 log = logging.getLogger("rayraft")
 INITIAL_BACKOFF, MAX_BACKOFF = 0.2, 30.0  # seconds between attempts to open a link

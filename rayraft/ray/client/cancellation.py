@@ -7,7 +7,7 @@ import threading
 import ray
 from ray.exceptions import TaskCancelledError
 
-from rayraft.client import interrupts
+from rayraft.client.process import interrupts
 
 _last_cancelled_task = threading.local()  # ``task`` is the last task interrupted on this thread; it may be cleaning up
 _ForeignThread = getattr(threading, "_DummyThread", threading.Thread)  # how Python represents the threads of Ray

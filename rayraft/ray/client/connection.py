@@ -18,11 +18,11 @@ from typing import Any, ParamSpec, TypeVar, cast
 import ray
 
 from rayraft.client.handle import Handle, client_of, group_of, provider_of, timeout_of
-from rayraft.client.interrupts import wait_for
+from rayraft.client.process.interrupts import wait_for
 from rayraft.client.waiting import WaitableFuture
 from rayraft.errors import ClientClosed, NoQuorum
+from rayraft.ray.admin.deadlines import FOREVER, seconds_left
 from rayraft.ray.client.auto_init import guard_auto_init
-from rayraft.ray.operate.deadlines import FOREVER, seconds_left
 from rayraft.ray.private import CLIENT_WORKER_MODULE, ClientWorker, attach_to_client_worker, has_other_connections
 
 Arguments = ParamSpec("Arguments")

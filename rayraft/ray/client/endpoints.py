@@ -11,21 +11,21 @@ from functools import partial
 from typing import Any
 
 from rayraft.client.endpoints import PendingReply, ReplyCallback
-from rayraft.client.interrupts import SafeEvent, try_acquire
-from rayraft.client.leader import REFRESH_DELAY_SECONDS, View
+from rayraft.client.process.interrupts import SafeEvent, try_acquire
+from rayraft.client.requests.leader_discovery import REFRESH_DELAY_SECONDS, View
 from rayraft.errors import NoSuchGroup, WrongGroup
 from rayraft.links.frames import Frame, Kind
 from rayraft.links.link import Link
 from rayraft.links.round_trips import encode_round_trips
-from rayraft.machine.steps import LeaderSteps, split_spans
+from rayraft.machine.wire.spans import LeaderSteps, split_spans
 from rayraft.raft.types import NodeId
-from rayraft.ray.binding import Binding, running_name
 from rayraft.ray.client import lifelines
 from rayraft.ray.client.callers import NodeCaller, RayClientCaller
 from rayraft.ray.client.connection import current_connection
 from rayraft.ray.client.exit_hooks import install_drain_hooks
 from rayraft.ray.context import ray_is_up
-from rayraft.ray.names import find_nodes, find_supervisor, prefetch_address
+from rayraft.ray.discovery.binding import Binding, running_name
+from rayraft.ray.discovery.names import find_nodes, find_supervisor, prefetch_address
 
 log = logging.getLogger("rayraft")
 MIN_NODE_LOOKUP_INTERVAL_SECONDS = 0.5  # minimum interval between lookups, however many calls fail
@@ -167,7 +167,7 @@ class RayEndpoints:
         return NodeCaller(handle, partial(self._resend_watches, node), on_failure, self._on_frame)
 
     def _on_frame(self, link: Link, frame: Frame) -> None:
-        """Tell the leader how far each node is, so that it can follow the workload (`rayraft.replica.locality`)."""
+        """Tell the leader how far each node is, so that it can follow the workload (`replica.leader_locality`)."""
         if frame.kind != Kind.ROUND_TRIPS_REQUEST:
             return
         link.send(Kind.ROUND_TRIPS, 0, encode_round_trips(self.round_trips()))

@@ -18,13 +18,13 @@ import ray
 
 from rayraft.client.client import wait_for_pending_commands
 from rayraft.client.handle import Handle, provider_of
-from rayraft.client.process_exit import ExitStage, call_at_exit, run_with_timeout
+from rayraft.client.process.process_exit import ExitStage, call_at_exit, run_with_timeout
 from rayraft.coordination.mailbox import release_all_holdings, release_holdings_at_exit
-from rayraft.per_process import PerProcess, current_process
 from rayraft.ray import private
 from rayraft.ray.client.cancellation import install_cancellation_check
 from rayraft.ray.client.connection import RayClientConnection, connection_of, current_connection
 from rayraft.ray.context import record_ray_shutdown
+from rayraft.util.per_process import PerProcess, current_process
 
 log = logging.getLogger("rayraft")
 RAY_POLL_SECONDS = 0.2

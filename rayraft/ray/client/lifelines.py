@@ -13,19 +13,19 @@ import time
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from rayraft.client.identity import has_process_name, on_process_name_assigned, this_process
+from rayraft.client.process.identity import has_process_name, on_process_name_assigned, this_process
 from rayraft.links.frames import Kind
 from rayraft.links.link import Link
-from rayraft.machine.feed import POLL_FROM_CURRENT_POSITION, Poll, encode
-from rayraft.per_process import PerProcess
+from rayraft.machine.api.change_feed import POLL_FROM_CURRENT_POSITION, Poll, encode
 from rayraft.raft.types import NodeId
-from rayraft.ray.binding import running_name
 from rayraft.ray.client.callers import NodeCaller, RayClientCaller
 from rayraft.ray.client.connection import RayClientConnection, current_connection, inherit_connection
 from rayraft.ray.context import ray_is_up, ray_shutdown_error
-from rayraft.ray.names import NodeKey, node_handle
+from rayraft.ray.discovery.binding import running_name
+from rayraft.ray.discovery.names import NodeKey, node_handle
+from rayraft.ray.discovery.resolver import ActorResolver
 from rayraft.ray.pending import PendingCall
-from rayraft.ray.resolver import ActorResolver
+from rayraft.util.per_process import PerProcess
 
 log = logging.getLogger("rayraft")
 LIFELINE_CHECK_INTERVAL_SECONDS = 1.0  # interval between checks for missing lifelines

@@ -7,11 +7,11 @@ from importlib import import_module
 
 from rayraft.client.client import Client
 from rayraft.client.config import ClientConfig
-from rayraft.client.provider import DEFAULT_TIMEOUT_S
-from rayraft.ray.binding import Binding
+from rayraft.client.process.provider import DEFAULT_TIMEOUT_S
 from rayraft.ray.client.connection import inherit_connection
 from rayraft.ray.context import require_ray
-from rayraft.ray.names import is_shard
+from rayraft.ray.discovery.binding import Binding
+from rayraft.ray.discovery.names import is_shard
 from rayraft.sharding.handle import ShardedHandle
 from rayraft.sharding.redirect import redirect_when_sharded
 

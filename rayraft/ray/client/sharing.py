@@ -16,17 +16,17 @@ from typing import Any
 from rayraft.client.client import Client, KeepAlive
 from rayraft.client.config import ClientConfig
 from rayraft.client.handle import ClientProvider
-from rayraft.client.interrupts import wait_for
-from rayraft.client.shared import ClientKey, hold_shared_client, shared_clients
+from rayraft.client.process.interrupts import wait_for
+from rayraft.client.process.shared_clients import ClientKey, hold_shared_client, shared_clients
 from rayraft.client.waiting import WaitableFuture
 from rayraft.errors import ClientClosed, NoQuorum
 from rayraft.raft.types import NodeId
-from rayraft.ray.binding import Binding, running_name
 from rayraft.ray.client.connection import inherit_connection
 from rayraft.ray.client.endpoints import RayEndpoints
 from rayraft.ray.client.redirect import follow_object
 from rayraft.ray.context import require_ray
-from rayraft.ray.names import find_nodes
+from rayraft.ray.discovery.binding import Binding, running_name
+from rayraft.ray.discovery.names import find_nodes
 from rayraft.ray.session import connect_to_ray_for_handle
 
 

@@ -6,9 +6,9 @@ import ray
 from ray.actor import ActorHandle
 from ray.util.placement_group import PlacementGroup, placement_group_table
 
-from rayraft.machine.arguments import register_foreign_type, reject_argument_type
-from rayraft.machine.code.by_value import FUNCTOOLS_REDUCERS
-from rayraft.machine.foreign import ForeignClass
+from rayraft.machine.pickling.arguments import register_foreign_type, reject_argument_type
+from rayraft.machine.pickling.by_value import FUNCTOOLS_REDUCERS
+from rayraft.machine.pickling.external_objects import ForeignClass
 from rayraft.ray import private
 
 _OBJECT_REF_ERROR = (

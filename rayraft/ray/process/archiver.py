@@ -11,14 +11,14 @@ from typing import Any, cast
 
 from rayraft.archive.bucket import Bucket, StoredObject
 from rayraft.archive.chain import Chain
-from rayraft.archive.source import LogSource
+from rayraft.archive.upload.source import LogSource
+from rayraft.archive.upload.writer import ArchiveWriter
 from rayraft.archive.urls import open_bucket
-from rayraft.archive.writer import ArchiveWriter
 from rayraft.errors import RayraftError
 from rayraft.ray.process.loop import RaftLoop
 from rayraft.ray.spec import NodeSpec
 from rayraft.replica.archiving import Archiving
-from rayraft.storage.provenance import record_archive_granted
+from rayraft.storage.guards.provenance import record_archive_granted
 
 FOLLOWER_RETRY_SECONDS = 60.0  # between a follower's attempts to reach the store
 FOLLOWER_CHECK_SECONDS = 3600.0  # after a success, because credentials expire

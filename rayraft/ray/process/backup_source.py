@@ -10,18 +10,18 @@ from pathlib import Path
 
 from rayraft.errors import StorageError, WrongVersion
 from rayraft.machine.code.canonical import qualified_class_name
-from rayraft.machine.requests import Consistency, Status, encode_queries, pack_calls
+from rayraft.machine.wire.requests import Consistency, Status, encode_queries, pack_calls
 from rayraft.raft.types import SnapshotMeta
-from rayraft.ray.names import object_name_of, shard_name
+from rayraft.ray.discovery.names import object_name_of, shard_name
 from rayraft.ray.process.loop import RaftLoop
 from rayraft.ray.spec import NodeSpec
-from rayraft.replica.checkpointer import Checkpointer
 from rayraft.replica.replica import Replica
-from rayraft.replica.snapshotter import RetryWithoutFork, SnapshotNotSaved
-from rayraft.replica.trial_load import save_with_trial_load
+from rayraft.replica.snapshots.checkpointer import Checkpointer
+from rayraft.replica.snapshots.snapshotter import RetryWithoutFork, SnapshotNotSaved
+from rayraft.replica.snapshots.trial_load import save_with_trial_load
 from rayraft.sharding.layout import known_shard_count
 from rayraft.storage.backup import BackupHeader
-from rayraft.storage.snapshots import FileSnapshotStore
+from rayraft.storage.snapshot.file_store import FileSnapshotStore
 from rayraft.versions import __version__
 
 BACKUP_DIRECTORY = "backup"  # relative to the node's directory

@@ -33,10 +33,10 @@ from rayraft.raft.types import SnapshotMeta
 from rayraft.ray.process.backup_source import BackupSource
 from rayraft.ray.process.loop import RaftLoop
 from rayraft.replica import Replica
-from rayraft.storage.identity import IDENTITY_FILE
-from rayraft.storage.manifest import SnapshotFile
-from rayraft.storage.rocks_open import DAMAGED_NODE_ADVICE
-from rayraft.storage.snapshots import NoSnapshot
+from rayraft.storage.guards.identity import IDENTITY_FILE
+from rayraft.storage.log.rocks_open import DAMAGED_NODE_ADVICE
+from rayraft.storage.snapshot.file_store import NoSnapshot
+from rayraft.storage.snapshot.manifest import SnapshotFile
 from rayraft.storage.space import check_free_space, path_exists
 
 POLL_SECONDS = 2.0

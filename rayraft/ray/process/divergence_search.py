@@ -6,7 +6,7 @@ import sys
 import threading
 from collections.abc import Callable
 
-from rayraft.machine.determinism import Evidence, find_first_divergence
+from rayraft.machine.checks.determinism import Evidence, find_first_divergence
 from rayraft.ray.spec import NodeSpec
 
 DIVERGENCE_NOT_REPRODUCED_MESSAGE = (

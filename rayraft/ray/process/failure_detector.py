@@ -11,12 +11,12 @@ from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from math import inf
 
-from rayraft.backoff import Backoff
-from rayraft.client.identity import has_exited
+from rayraft.client.process.identity import has_exited
 from rayraft.links.hub import Connection
-from rayraft.machine.services import Services
+from rayraft.machine.api.services import Services
 from rayraft.replica import Replica
 from rayraft.sharding.layout import known_shard_count
+from rayraft.util.backoff import Backoff
 
 # Seconds between probes of a disconnected process, which may still be exiting at the first probe.
 INITIAL_BACKOFF, MAX_BACKOFF = 0.001, 1.0
@@ -147,7 +147,7 @@ class FailureDetector:
         self._replica.liveness.declare_dead(self._unconfirmed(timed_out, now))
 
     def report_timeouts(self, names: Collection[str], now: float) -> tuple[list[str], int] | None:
-        """Return the fields of a `rayraft.ray.shard_liveness.TimeoutReport`, or None unless this node is the leader."""
+        """Return the fields of a `ray.process.shard_liveness.TimeoutReport`, or None unless this node is the leader."""
         raft, liveness = self._replica.raft, self._replica.liveness
         if not raft.is_leader:
             return None

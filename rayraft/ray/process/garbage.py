@@ -5,13 +5,13 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 
-import rayraft.replica.heap as heap
+import rayraft.replica.memory.heap as heap
 from rayraft.machine.user_code import is_user_code_running
 from rayraft.raft.types import Extension, NodeId
-from rayraft.replica.forked import ChildFailed
-from rayraft.replica.headroom import headroom
+from rayraft.replica.memory.forked import ChildFailed
+from rayraft.replica.memory.headroom import headroom
+from rayraft.replica.memory.state_reader import StateReader
 from rayraft.replica.replica import Replica
-from rayraft.replica.state_reader import StateReader
 
 TICK_SECONDS = 1.0
 TRIAL_INTERVAL_SECONDS = 600.0  # for a state that changes without growing
@@ -21,7 +21,7 @@ REQUEST, GRANT = "gc-request", "gc-grant"
 
 
 class CycleCollector:
-    """Frees the cycles among frozen objects (`rayraft.replica.heap`).
+    """Frees the cycles among frozen objects (`rayraft.replica.memory.heap`).
 
     1. A collection is due only after a trial in a forked child has found garbage, or if the heap has grown and no trial
        is possible.

@@ -6,9 +6,9 @@ import hashlib
 import os
 from pathlib import Path
 
-from rayraft.client.identity import boot_id
-from rayraft.ray.ground import ancestor_arguments
-from rayraft.storage.identity import Identity
+from rayraft.client.process.identity import boot_id
+from rayraft.ray.machines.storage_checks import ancestor_arguments
+from rayraft.storage.guards.identity import Identity
 
 _RAYLET_OPTION = "--session_dir="
 

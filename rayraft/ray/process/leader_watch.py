@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from rayraft.client.leader import View
+from rayraft.client.requests.leader_discovery import View
 from rayraft.raft.types import NO_NODE, NodeId
 
 

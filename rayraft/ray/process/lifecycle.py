@@ -19,8 +19,7 @@ from msgspec import structs
 from rayraft.archive.chain import Chain
 from rayraft.archive.restoring import restore_to_disk
 from rayraft.archive.urls import download_bucket
-from rayraft.backoff import Backoff
-from rayraft.client.identity import has_exited
+from rayraft.client.process.identity import has_exited
 from rayraft.errors import (
     ClassNotLoadable,
     DamagedSnapshot,
@@ -34,12 +33,25 @@ from rayraft.errors import (
     StorageError,
     WrongDirectory,
 )
-from rayraft.machine.marks import command_flags, marked_methods
-from rayraft.machine.recursion import with_deep_stack
+from rayraft.machine.api.decorators import command_flags, marked_methods
+from rayraft.machine.pickling.recursion import with_deep_stack
 from rayraft.machine.replicated import ReplicatedMachine
-from rayraft.machine.requests import TIMER_RULES
+from rayraft.machine.wire.requests import TIMER_RULES
 from rayraft.raft.types import NodeId, SnapshotMeta
-from rayraft.ray.founding import (
+from rayraft.ray.machines.disk_survey import create_symlink, read_locations, write_locations
+from rayraft.ray.machines.placement import Place
+from rayraft.ray.process.archiver import Archiver
+from rayraft.ray.process.backup_source import BACKUP_DIRECTORY, BackupSource
+from rayraft.ray.process.directory_lease import acquire_lease, holding_leases
+from rayraft.ray.process.disk_monitor import DiskMonitor, damaged_snapshot_error
+from rayraft.ray.process.loop import EXIT_AFTER_FAILURE_SECONDS, RaftLoop
+from rayraft.ray.process.metrics import DiskOutageMetrics, Metrics, resident_bytes
+from rayraft.ray.process.observer import Observer
+from rayraft.ray.process.oom import MemoryPressureMonitor, object_bytes_on_machine, record_clean_exit, record_oom_kill
+from rayraft.ray.process.priority import limit_malloc_arenas, lower_oom_score, set_niceness
+from rayraft.ray.process.runtime import Runtime
+from rayraft.ray.spec import ArchiveSeed, NodeReport, NodeSpec, NodeState
+from rayraft.ray.startup.initial_class import (
     INITIAL_CLASS_FILE,
     NodeMachine,
     delete_initial_class,
@@ -52,27 +64,15 @@ from rayraft.ray.founding import (
     resolve_stored_class,
     store_initial_class,
 )
-from rayraft.ray.leases import acquire_lease, holding_leases
-from rayraft.ray.placement import Place
-from rayraft.ray.process.archiver import Archiver
-from rayraft.ray.process.backup_source import BACKUP_DIRECTORY, BackupSource
-from rayraft.ray.process.disk_monitor import DiskMonitor, damaged_snapshot_error
-from rayraft.ray.process.loop import EXIT_AFTER_FAILURE_SECONDS, RaftLoop
-from rayraft.ray.process.metrics import DiskOutageMetrics, Metrics, resident_bytes
-from rayraft.ray.process.observer import Observer
-from rayraft.ray.process.oom import MemoryPressureMonitor, object_bytes_on_machine, record_clean_exit, record_oom_kill
-from rayraft.ray.process.priority import limit_malloc_arenas, lower_oom_score, set_niceness
-from rayraft.ray.process.runtime import Runtime
-from rayraft.ray.spec import ArchiveSeed, NodeReport, NodeSpec, NodeState
-from rayraft.ray.survey import create_symlink, read_locations, write_locations
 from rayraft.ray.wire import check_version
 from rayraft.replica import Replica, ReplicaStatus
-from rayraft.replica.divergence import Divergence
+from rayraft.replica.faults.divergence import Divergence
 from rayraft.sharding.layout import known_shard_count
 from rayraft.storage import initial_state
 from rayraft.storage.event_log import EventLog
 from rayraft.storage.files import remove_temporary_files
-from rayraft.storage.identity import (
+from rayraft.storage.guards.directory_lease import DirectoryLease
+from rayraft.storage.guards.identity import (
     FoundingClass,
     Identity,
     check_identity,
@@ -82,12 +82,17 @@ from rayraft.storage.identity import (
     record_node_removed,
     seal,
 )
-from rayraft.storage.lease import DirectoryLease
-from rayraft.storage.preflight import check_disk
-from rayraft.storage.provenance import Provenance, read_provenance, record_archive_granted, record_previous_holder
+from rayraft.storage.guards.provenance import (
+    Provenance,
+    read_provenance,
+    record_archive_granted,
+    record_previous_holder,
+)
+from rayraft.storage.log.preflight import check_disk
 from rayraft.storage.seeding import finish_seeding, seed_chunk, seed_disk
-from rayraft.storage.snapshots import FileSnapshotStore, NoSnapshot
+from rayraft.storage.snapshot.file_store import FileSnapshotStore, NoSnapshot
 from rayraft.storage.space import check_free_space
+from rayraft.util.backoff import Backoff
 
 PRIVATE_UMASK = 0o077  # RocksDB's files inherit this, and they contain user data
 MAX_DISK_REOPEN_DELAY_SECONDS = 60.0  # between attempts to reopen a failed disk; free space is checked more often

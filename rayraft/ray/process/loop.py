@@ -18,23 +18,23 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from rayraft.client.identity import boot_id
-from rayraft.client.leader import View
-from rayraft.client.uptime import uptime as raft_time
+from rayraft.client.process.identity import boot_id
+from rayraft.client.process.uptime import uptime as raft_time
+from rayraft.client.requests.leader_discovery import View
 from rayraft.errors import RayraftError, StorageError
 from rayraft.links.frames import Frame, Kind
 from rayraft.links.hub import Connection, Hub
 from rayraft.links.round_trips import decode_round_trips, encode_round_trips
 from rayraft.links.tls import AnySocket
 from rayraft.machine.calls import encode_node_error
-from rayraft.machine.code.packages import installed_environment
-from rayraft.machine.determinism import Evidence
+from rayraft.machine.checks.determinism import Evidence
+from rayraft.machine.checks.packages import installed_environment
 from rayraft.machine.replicated import ReplicatedMachine
-from rayraft.machine.requests import SHARDED_ONLINE_REPLY, Status, reply
 from rayraft.machine.user_code import UserCall
+from rayraft.machine.wire.requests import SHARDED_ONLINE_REPLY, Status, reply
 from rayraft.raft.types import NO_NODE, Configuration, NodeId
-from rayraft.ray.names import is_shard
-from rayraft.ray.offers import Offer, listen_for_links, local_link_party, ray_credentials
+from rayraft.ray.discovery.link_offers import Offer, listen_for_links, local_link_party, ray_credentials
+from rayraft.ray.discovery.names import is_shard
 from rayraft.ray.process.divergence_search import search_for_cause
 from rayraft.ray.process.failure_detector import FailureDetector
 from rayraft.ray.process.garbage import TICK_SECONDS, CycleCollector
@@ -46,24 +46,24 @@ from rayraft.ray.process.transport import FOREVER, RayTransport
 from rayraft.ray.spec import NodeSpec
 from rayraft.ray.wire import decode_messages
 from rayraft.replica import Replica
-from rayraft.replica.checkpointer import Checkpointer
-from rayraft.replica.disk_guard import ColdStart, DiskGuard, HostMemory
 from rayraft.replica.disk_state import DiskState
-from rayraft.replica.durations import ReplicaLatencies
+from rayraft.replica.faults.disk_guard import ColdStart, DiskGuard, HostMemory
 from rayraft.replica.group_commit import RAY_CALL_TIME_SCALE, STEP_SECONDS, is_quorum_near
-from rayraft.replica.heap import is_freezing
-from rayraft.replica.locality import LeaderLocality
+from rayraft.replica.histograms import ReplicaLatencies
+from rayraft.replica.leader_locality import LeaderLocality
 from rayraft.replica.log_sync import FORCE_BACKGROUND_ENV_VAR
-from rayraft.replica.state_reader import StateReader
+from rayraft.replica.memory.heap import is_freezing
+from rayraft.replica.memory.state_reader import StateReader
+from rayraft.replica.snapshots.checkpointer import Checkpointer
 from rayraft.replica.status import Stuck
 from rayraft.storage.crash_marker import CrashMarker
-from rayraft.storage.host_watermark import HostWatermark
-from rayraft.storage.identity import Identity
-from rayraft.storage.lineage_store import LineageFiles
-from rayraft.storage.rocks import RocksLogStore
-from rayraft.storage.scrub import Scrubber
-from rayraft.storage.snapshots import FileSnapshotStore
-from rayraft.storage.state_db import STATE_DIRECTORY, StateDatabase
+from rayraft.storage.guards.host_watermark import HostWatermark
+from rayraft.storage.guards.identity import Identity
+from rayraft.storage.guards.lineage_store import LineageFiles
+from rayraft.storage.log.rocks_store import RocksLogStore
+from rayraft.storage.log.scrub import Scrubber
+from rayraft.storage.snapshot.file_store import FileSnapshotStore
+from rayraft.storage.state.state_db import STATE_DIRECTORY, StateDatabase
 
 REPLY_TIMEOUT_SECONDS = 60.0  # a waiting call returns without a reply after this long, whatever its outcome
 EXIT_AFTER_FAILURE_SECONDS = 3.0  # how long a failed node reports its error before it exits and Ray restarts it
@@ -93,7 +93,7 @@ class RaftLoop:
     """Owns the replica, its disk and all connections, so a command never moves between threads.
 
     1. Only the node thread touches the replica, the transport and the hub. Other threads `post` work to it.
-       While a slow query occupies it, the standby thread takes its place (`rayraft.replica.standby`).
+       While a slow query occupies it, the standby thread takes its place (`rayraft.replica.queries.standby_thread`).
     2. Each iteration handles all pending input with one write and one sync. A slow sync runs on another thread,
        and the next write waits for it (`rayraft.replica.log_sync`).
     3. Posted work is either run or rejected, exactly once.

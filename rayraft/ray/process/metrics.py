@@ -20,7 +20,7 @@ from rayraft.ray.process.loop import RaftLoop
 from rayraft.ray.process.runtime import Runtime
 from rayraft.ray.spec import NodeSpec
 from rayraft.replica import Replica
-from rayraft.replica.durations import BUCKET_BOUNDS_SECONDS, LatencyHistogram
+from rayraft.replica.histograms import BUCKET_BOUNDS_SECONDS, LatencyHistogram
 from rayraft.storage.space import free_space
 
 log = logging.getLogger(__name__)

@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 from rayraft.archive.inspection import gaps_after
 from rayraft.archive.restoring import format_time
-from rayraft.archive.source import ArchiveStatus
+from rayraft.archive.upload.source import ArchiveStatus
 from rayraft.errors import RayraftError
 from rayraft.ray.process.loop import RaftLoop
 from rayraft.ray.spec import Vitals

@@ -16,7 +16,7 @@ import msgspec
 import ray
 
 from rayraft.ray.private import was_killed_by_memory_monitor
-from rayraft.replica.headroom import MemoryUsage, format_megabytes, heap_bytes, oom_kills, state_bytes, usage
+from rayraft.replica.memory.headroom import MemoryUsage, format_megabytes, heap_bytes, oom_kills, state_bytes, usage
 from rayraft.storage.event_log import EventLog
 
 LAST_PROCESS_FILE: Final = "last-process"

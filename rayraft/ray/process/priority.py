@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from rayraft.procfs import read_stat
+from rayraft.util.procfs import read_stat
 
 NICENESS: Final = -5  # a slightly higher priority than Ray's own processes
 M_ARENA_MAX = -8

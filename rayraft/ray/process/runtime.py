@@ -10,11 +10,11 @@ from ray.util.metrics import Counter, Gauge
 
 from rayraft.links.eviction import protect_descriptors
 from rayraft.raft.types import NodeId
-from rayraft.ray.ends import query_process_exits
-from rayraft.ray.names import node_handle, prefetch_address
-from rayraft.ray.offers import Offer
+from rayraft.ray.discovery.link_offers import Offer
+from rayraft.ray.discovery.names import node_handle, prefetch_address
+from rayraft.ray.machines.process_exits import query_process_exits
 from rayraft.ray.pending import OnReply, PendingCall
-from rayraft.ray.shard_liveness import timed_out_on_all_shards
+from rayraft.ray.process.shard_liveness import timed_out_on_all_shards
 from rayraft.ray.spec import Vitals
 
 PEER_HANDSHAKE_TIMEOUT_SECONDS = 10.0  # timeout for a greeting; the peer may still be starting

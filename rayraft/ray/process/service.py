@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 import cloudpickle
 import msgspec
 
-from rayraft.client.leader import View
+from rayraft.client.requests.leader_discovery import View
 from rayraft.errors import (
     StorageError,
     UpgradeFailed,
@@ -21,25 +21,25 @@ from rayraft.machine.code.classes import load_class, shipped_sources
 from rayraft.machine.code.fingerprint import Code, fingerprint_class
 from rayraft.machine.code.migration import NewAttributes, new_attributes
 from rayraft.machine.disk.rows import RowStore
-from rayraft.machine.requests import Status, reply
-from rayraft.machine.spare_polls import without_spare_flag
+from rayraft.machine.wire.requests import Status, reply
+from rayraft.machine.wire.spare_polls import without_spare_flag
 from rayraft.raft.types import NodeId
-from rayraft.ray.ends import which_ended
-from rayraft.ray.founding import (
-    record_upgrade_on_disk,
-    store_initial_class,
-)
-from rayraft.ray.offers import Offer
+from rayraft.ray.discovery.link_offers import Offer
+from rayraft.ray.discovery.registry import with_group_record
+from rayraft.ray.machines.process_exits import which_ended
 from rayraft.ray.process.backup_source import BackupSource
 from rayraft.ray.process.lifecycle import NodeLifecycle
 from rayraft.ray.process.runtime import RayRuntime, Runtime
-from rayraft.ray.registry import with_group_record
 from rayraft.ray.spec import NodeSpec, NodeState
+from rayraft.ray.startup.initial_class import (
+    record_upgrade_on_disk,
+    store_initial_class,
+)
 from rayraft.ray.wire import join
 from rayraft.replica import Replica
-from rayraft.replica.forked import POLL_SECONDS, ChildFailed, OutOfHeadroom
-from rayraft.replica.headroom import estimate_pickle_memo_bytes, format_megabytes, headroom, state_bytes
-from rayraft.replica.state_reader import StateReader
+from rayraft.replica.memory.forked import POLL_SECONDS, ChildFailed, OutOfHeadroom
+from rayraft.replica.memory.headroom import estimate_pickle_memo_bytes, format_megabytes, headroom, state_bytes
+from rayraft.replica.memory.state_reader import StateReader
 from rayraft.storage.backup import BackupHeader
 from rayraft.storage.event_log import read_events
 
@@ -67,7 +67,7 @@ class NodeService(NodeLifecycle):
     """
 
     def __init__(self, spec: NodeSpec, runtime: Runtime | None = None, *machine: bytes) -> None:
-        """``machine`` is ``spec.machine`` in chunks. See `rayraft.ray.operate.actors.create_actor`."""
+        """``machine`` is ``spec.machine`` in chunks. See `rayraft.ray.admin.actors.create_actor`."""
         self._watchers = 0
         # Beyond this many watches, new ones return immediately so that the slots never run out.
         self._max_watchers = concurrency_groups(spec.links)["watch"] * 3 // 4
@@ -132,7 +132,7 @@ class NodeService(NodeLifecycle):
             return self._loop.wait_for_view(term, leader, LEADER_WATCH_TIMEOUT_SECONDS).encode()
 
     def poll(self, data: bytes) -> bytes:
-        """Long-poll the event feed (`rayraft.machine.feed`), and return the encoded reply.
+        """Long-poll the event feed (`rayraft.machine.api.change_feed`), and return the encoded reply.
 
         Without a free slot, the client polls again after a backoff. Spare polls never wait, so they take no slot.
         """
@@ -159,7 +159,8 @@ class NodeService(NodeLifecycle):
     def sharding(self) -> tuple[dict[str, Any], bytes]:
         """Return this group's shard information and its pickled method routes.
 
-        If keys have ever moved, the first shard also includes the routing ``table`` (`rayraft.machine.routing_table`).
+        If keys have ever moved, the first shard also includes the routing ``table``
+        (`rayraft.machine.sharding.routing_table`).
         """
         machine = self._machine
         if machine is None:
@@ -256,7 +257,7 @@ class NodeService(NodeLifecycle):
         return which_ended(processes)
 
     def timed_out_processes(self, processes: Collection[str]) -> tuple[list[str], int] | None:
-        """Tell another shard which processes send no keepalives to this one (`rayraft.ray.shard_liveness`)."""
+        """Tell another shard which processes send no keepalives to this one (`rayraft.ray.process.shard_liveness`)."""
         return self._loop.report_timeouts(processes) if self._loop is not None else None
 
     def silent_processes(self) -> dict[str, float]:
@@ -281,7 +282,7 @@ class NodeService(NodeLifecycle):
         return index
 
     def hold_commands(self, seconds: float) -> None:
-        """Keep commands and timers out of the log for this long (`rayraft.ray.operate.stop_snapshots`)."""
+        """Keep commands and timers out of the log for this long (`rayraft.ray.admin.stop_snapshots`)."""
         self._running().run(
             lambda replica: replica.planned_snapshots.hold_commands(seconds and replica.clock() + seconds)
         )
@@ -297,7 +298,7 @@ class NodeService(NodeLifecycle):
         return outcome
 
     def backup_begin(self) -> str:
-        """Start saving the state for a backup (`rayraft.ray.operate.backup`).
+        """Start saving the state for a backup (`rayraft.ray.admin.backup`).
 
         Return the ticket for the other backup calls.
         """

@@ -11,17 +11,17 @@ from functools import partial
 from queue import SimpleQueue
 from typing import TYPE_CHECKING, Any
 
-from rayraft.backoff import Backoff
 from rayraft.links.deadman import DeadManSwitch
 from rayraft.links.frames import FrameWriter, Kind
 from rayraft.links.hub import Connection
 from rayraft.raft.types import AnyMessage, AppendEntries, Extension, NodeId, total_entry_size
-from rayraft.ray.offers import Offer
+from rayraft.ray.discovery.link_offers import Offer
+from rayraft.ray.discovery.resolver import ActorResolver
 from rayraft.ray.process.runtime import Runtime
-from rayraft.ray.resolver import ActorResolver
 from rayraft.ray.wire import EXTENSION_PROTOCOL, decode_messages, encode_messages, split
 from rayraft.replica import Replica
 from rayraft.replica.keepalive import is_keepalive
+from rayraft.util.backoff import Backoff
 
 if TYPE_CHECKING:
     from rayraft.ray.process.loop import RaftLoop

@@ -5,7 +5,7 @@ Start with `cluster.py`. `starting.py`, `upgrading.py` and `resharding.py` execu
 
 from typing import TYPE_CHECKING
 
-from rayraft.lazy import lazy_attributes
+from rayraft.util.lazy import lazy_attributes
 
 # Stored pickles look up these names here (`rayraft.versions.pickled_as`).
 _PICKLED_NAMES = dict.fromkeys(("ShardedCluster", "_connect_group"), f"{__name__}.cluster")

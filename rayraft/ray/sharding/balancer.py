@@ -8,12 +8,12 @@ import threading
 import time
 
 from rayraft.errors import UpgradeFailed
-from rayraft.machine.routing_table import Table
-from rayraft.ray.operate.deadlines import deadline
-from rayraft.ray.placement import Place
+from rayraft.machine.sharding.routing_table import Table
+from rayraft.ray.admin.deadlines import deadline
+from rayraft.ray.control.policy import Rules
+from rayraft.ray.machines.placement import Place
 from rayraft.ray.sharding.cluster import ShardedCluster, shut_down_empty_shards
 from rayraft.ray.sharding.upgrading import finish_upgrade, has_unfinished_upgrade
-from rayraft.ray.supervision import Rules
 
 POLL_SECONDS, IDLE_POLL_SECONDS = 5.0, 20.0  # between passes; the second applies after a pass with nothing to do
 RESHARDING_ABANDONED_AFTER_SECONDS = 15.0  # resharding counts as abandoned after this long without a move

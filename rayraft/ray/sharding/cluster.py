@@ -11,23 +11,29 @@ from typing import Any, TypeVar, cast
 
 import cloudpickle
 
-from rayraft.archive.source import ArchiveStatus
+from rayraft.archive.upload.source import ArchiveStatus
 from rayraft.client.config import ClientConfig
 from rayraft.client.handle import DEFAULT_TIMEOUT_S, Handle, client_of, group_of, provider_of, timeout_of
 from rayraft.errors import ArchiveUnavailable, BadConfiguration, NoQuorum, NoSuchGroup, RayraftError
+from rayraft.machine.api.decorators import marked_methods, method_route
 from rayraft.machine.calls import encode_call
-from rayraft.machine.marks import marked_methods, method_route
-from rayraft.machine.routes import MAX_SHARDS, Route
-from rayraft.machine.routing_table import Table
 from rayraft.machine.sharding.commands import MANIFEST, ROUTING_TABLE
 from rayraft.machine.sharding.manifest import ObjectManifest, Phase, decode_manifest
+from rayraft.machine.sharding.routes import MAX_SHARDS, Route
+from rayraft.machine.sharding.routing_table import Table
 from rayraft.machine.user_class import unwrap_user_class
-from rayraft.parameters import Duration, normalize_arguments, to_seconds
 from rayraft.raft.types import NodeId
-from rayraft.ray.binding import Binding
+from rayraft.ray.admin.actors import gather, map_concurrently
+from rayraft.ray.admin.cluster import Cluster, Found, Passed, bound_cluster, connect, stop_supervisor
+from rayraft.ray.admin.deadlines import check_not_negative, deadline, deadline_from_timeout_argument, seconds_left
+from rayraft.ray.admin.environments import NewEnvironment
+from rayraft.ray.admin.group import GroupActors, new_client, newest_class_report, serving_leader
+from rayraft.ray.admin.membership import DISK_SURVEY_TIMEOUT_SECONDS
+from rayraft.ray.admin.scale_and_restart import Progress, ignore_progress, restart_nodes, restart_supervisor
+from rayraft.ray.admin.status_display import StatusDict
 from rayraft.ray.client.connection import run_with_timeout
-from rayraft.ray.cluster import Cluster, Found, Passed, bound_cluster, connect, stop_supervisor
-from rayraft.ray.names import (
+from rayraft.ray.discovery.binding import Binding
+from rayraft.ray.discovery.names import (
     Groups,
     find_nodes,
     find_supervisor,
@@ -38,27 +44,27 @@ from rayraft.ray.names import (
     shard_number_of,
     shard_numbers_in,
 )
-from rayraft.ray.operate.actors import gather, map_concurrently
-from rayraft.ray.operate.deadlines import check_not_negative, deadline, deadline_from_timeout_argument, seconds_left
-from rayraft.ray.operate.environments import NewEnvironment
-from rayraft.ray.operate.group import GroupActors, new_client, newest_class_report, serving_leader
-from rayraft.ray.operate.members import DISK_SURVEY_TIMEOUT_SECONDS
-from rayraft.ray.operate.rolling import Progress, ignore_progress, restart_nodes, restart_supervisor
-from rayraft.ray.placement import Place, choose_leaders, eligible_machines, preferred_machines, rebalancing_moves
+from rayraft.ray.machines.disk_survey import alive_machines
+from rayraft.ray.machines.placement import (
+    Place,
+    choose_leaders,
+    eligible_machines,
+    preferred_machines,
+    rebalancing_moves,
+)
+from rayraft.ray.machines.survey_tasks import survey
 from rayraft.ray.reports import Reports, node_locations, received_reports, running_replicas
 from rayraft.ray.session import is_connected
 from rayraft.ray.sharding.backups import replacing_backup
 from rayraft.ray.sharding.resharding import reshard
 from rayraft.ray.sharding.upgrading import finish_upgrade, upgrade_shards
 from rayraft.ray.spec import NodeReport, NodeSpec
-from rayraft.ray.status_display import StatusDict
-from rayraft.ray.survey import alive_machines
-from rayraft.ray.survey_tasks import survey
 from rayraft.sharding.handle import ShardedHandle, ShardedObject
 from rayraft.sharding.resharding import ProgressCallback, decode_stored_table
 from rayraft.sharding.router import refresh_routers
 from rayraft.sharding.startup import check_complete
 from rayraft.storage.backup import BackupHeader
+from rayraft.util.parameters import Duration, normalize_arguments, to_seconds
 from rayraft.versions import pickled_as
 
 T = TypeVar("T")

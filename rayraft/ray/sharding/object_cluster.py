@@ -9,10 +9,17 @@ from operator import methodcaller
 from typing import Any
 
 from rayraft.errors import NoSuchGroup, WrongVersion
-from rayraft.ray.cluster import Cluster, find_cluster, shut_down
-from rayraft.ray.names import is_shard, list_groups, object_name_of, several_shards_error, shard_name, shard_numbers_in
-from rayraft.ray.operate.deadlines import deadline
-from rayraft.ray.operate.group import serving_leader
+from rayraft.ray.admin.cluster import Cluster, find_cluster, shut_down
+from rayraft.ray.admin.deadlines import deadline
+from rayraft.ray.admin.group import serving_leader
+from rayraft.ray.discovery.names import (
+    is_shard,
+    list_groups,
+    object_name_of,
+    several_shards_error,
+    shard_name,
+    shard_numbers_in,
+)
 from rayraft.ray.sharding.cluster import ShardedCluster
 
 PROBE_SECONDS = 1.0  # if no leader responds in time, the running actors also count as evidence of shards

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from rayraft.ray.operate.actors import map_concurrently
-from rayraft.ray.operate.deadlines import seconds_left
-from rayraft.ray.operate.group import GroupActors, serving_leader
-from rayraft.ray.operate.repairing import is_stuck
+from rayraft.ray.admin.actors import map_concurrently
+from rayraft.ray.admin.deadlines import seconds_left
+from rayraft.ray.admin.group import GroupActors, serving_leader
+from rayraft.ray.admin.poison_commands import is_stuck
 from rayraft.ray.reports import received_reports, status_with_newest_log
 from rayraft.ray.wire import MANIFEST_PROTOCOL
 

@@ -10,13 +10,13 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 
-from rayraft.ray.names import list_groups
-from rayraft.ray.operate.archive import open_chain
-from rayraft.ray.registry import find_record
+from rayraft.ray.admin.archive import open_chain
+from rayraft.ray.discovery.names import list_groups
+from rayraft.ray.discovery.registry import find_record
+from rayraft.ray.machines.disk_survey import Disk
 from rayraft.ray.startup.archived import set_disks_aside
 from rayraft.ray.startup.options import StartOptions
 from rayraft.ray.startup.plan import survey_disks
-from rayraft.ray.survey import Disk
 
 log = logging.getLogger("rayraft")
 

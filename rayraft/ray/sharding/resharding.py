@@ -17,19 +17,19 @@ from rayraft.errors import CommandTimeout, NoQuorum, NoSuchGroup, RayraftError, 
 from rayraft.machine.archive_state import ArchiveSettings
 from rayraft.machine.calls import encode_call
 from rayraft.machine.code.modules import restoring_overlay
-from rayraft.ray.cluster import Cluster
-from rayraft.ray.founding import describe_class, open_initial_class
-from rayraft.ray.names import list_groups, object_name_of, shard_number_of, shard_numbers_in
-from rayraft.ray.operate.actors import create_nodes, map_concurrently, result_of
-from rayraft.ray.operate.archive import archive_of_shard, attach_archive, settings_of
-from rayraft.ray.operate.deadlines import deadline_expired, independent_deadline, seconds_left
-from rayraft.ray.operate.environments import in_group_environment
-from rayraft.ray.operate.group import GroupActors, new_client
+from rayraft.ray.admin.actors import create_nodes, map_concurrently, result_of
+from rayraft.ray.admin.archive import archive_of_shard, attach_archive, settings_of
+from rayraft.ray.admin.cluster import Cluster
+from rayraft.ray.admin.deadlines import deadline_expired, independent_deadline, seconds_left
+from rayraft.ray.admin.environments import in_group_environment
+from rayraft.ray.admin.group import GroupActors, new_client
+from rayraft.ray.discovery.names import list_groups, object_name_of, shard_number_of, shard_numbers_in
 from rayraft.ray.reports import received_reports
 from rayraft.ray.sharding.protocols import supports_manifest
 from rayraft.ray.sharding.removed import set_removed_shard_aside
 from rayraft.ray.sharding.sizes import GroupSize, grow_to_first_shard, match_first_shard
 from rayraft.ray.spec import NodeSpec
+from rayraft.ray.startup.initial_class import describe_class, open_initial_class
 from rayraft.ray.startup.launch import abort_launches, finish_launch, launch
 from rayraft.ray.startup.options import StartOptions
 from rayraft.ray.wire import MANIFEST_PROTOCOL, MOVE_PROTOCOL
@@ -37,7 +37,7 @@ from rayraft.sharding.layout import ShardLayout
 from rayraft.sharding.manifest import SupportsManifest, read_manifest, read_shard_count
 from rayraft.sharding.operations import Concurrently, Operation, Pause, ShardCommand, StartShards, run_plan
 from rayraft.sharding.resharding import ProgressCallback, abort_move, reshard_concurrently
-from rayraft.storage.identity import successor_cluster_id
+from rayraft.storage.guards.identity import successor_cluster_id
 
 REQUEST_TIMEOUT_SECONDS = 60.0  # timeout for one admin request, so that a shard without a quorum is reported
 DRAIN_SECONDS = 1.0  # well above the router's `PROBE_INTERVAL_SECONDS`

@@ -6,9 +6,9 @@ from typing import NamedTuple
 
 from rayraft.errors import MembershipRefused, NotEnoughMachines
 from rayraft.raft.types import Configuration
-from rayraft.ray.operate import members
-from rayraft.ray.operate.deadlines import deadline_expired, seconds_left
-from rayraft.ray.operate.group import GroupActors
+from rayraft.ray.admin import membership
+from rayraft.ray.admin.deadlines import deadline_expired, seconds_left
+from rayraft.ray.admin.group import GroupActors
 from rayraft.ray.reports import running_replicas
 
 LEADER_TIMEOUT_SECONDS = 60.0
@@ -38,7 +38,7 @@ def match_first_shard(first: GroupActors, shard: GroupActors) -> None:
     """Give a shard that is about to join the size of the first, and replace its voters that are down."""
     running = running_replicas(shard.reports())
     for node in sorted({*_configuration(shard).voters} - running.keys()):
-        members.remove_member(shard, node)
+        membership.remove_member(shard, node)
     _resize(shard, GroupSize.of(_configuration(first)))
 
 
@@ -66,16 +66,16 @@ def _change_one_member(shard: GroupActors, configuration: Configuration, size: G
     """Surplus nodes go first, to free their machines. Witnesses go first and come last, to remain a minority."""
     own = GroupSize.of(configuration)
     if own.witnesses > size.witnesses:
-        members.remove_member(shard, max(configuration.witnesses))
+        membership.remove_member(shard, max(configuration.witnesses))
     elif own.replicas > size.replicas:
-        members.remove_member(shard, max({*configuration.voters} - {*configuration.witnesses}))
+        membership.remove_member(shard, max({*configuration.voters} - {*configuration.witnesses}))
     elif own.replicas == size.replicas:
-        members.add_member(shard, members.NewNode(), witness=True)
+        membership.add_member(shard, membership.NewNode(), witness=True)
     elif ready := running_replicas(shard.reports()).keys() & configuration.learners:
         learners = [node for node in configuration.learners if node != min(ready)]
-        members.set_members(shard, [*configuration.voters, min(ready)], learners)
+        membership.set_members(shard, [*configuration.voters, min(ready)], learners)
     else:
-        members.add_member(shard, members.NewNode(), learner=True)
+        membership.add_member(shard, membership.NewNode(), learner=True)
 
 
 def _configuration(group: GroupActors) -> Configuration:

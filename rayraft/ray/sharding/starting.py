@@ -14,23 +14,23 @@ from rayraft.client.durability import archived_client
 from rayraft.client.handle import Handle
 from rayraft.errors import LostDisk, NoQuorum, RayraftError, WrongArchive
 from rayraft.machine.calls import encode_call
-from rayraft.machine.routes import Route
-from rayraft.machine.routing_table import Table
 from rayraft.machine.sharding.commands import IDENTIFY_SHARD, MANIFEST
-from rayraft.ray.cluster import Cluster, Origin, stop_supervisor
-from rayraft.ray.names import list_groups, object_name_of
-from rayraft.ray.operate.actors import gather, map_concurrently
-from rayraft.ray.operate.archive import archive_status
-from rayraft.ray.operate.deadlines import deadline, independent_deadline
-from rayraft.ray.operate.group import new_client, newest_class_report
-from rayraft.ray.operate.repairing import is_stuck
+from rayraft.machine.sharding.routes import Route
+from rayraft.machine.sharding.routing_table import Table
+from rayraft.ray.admin.actors import gather, map_concurrently
+from rayraft.ray.admin.archive import archive_status
+from rayraft.ray.admin.cluster import Cluster, Origin, stop_supervisor
+from rayraft.ray.admin.deadlines import deadline, independent_deadline
+from rayraft.ray.admin.group import new_client, newest_class_report
+from rayraft.ray.admin.poison_commands import is_stuck
+from rayraft.ray.discovery.names import list_groups, object_name_of
+from rayraft.ray.machines.disk_survey import DiskSurvey
 from rayraft.ray.sharding.cluster import ShardedCluster, distribute_leaders, make_sharded_handle
 from rayraft.ray.sharding.protocols import supports_manifest
 from rayraft.ray.startup.attempt import StartAttempt
 from rayraft.ray.startup.group import MIN_POST_START_SECONDS, StartedGroup, reconcile_groups, start_group
 from rayraft.ray.startup.launch import Launch, abort_launches, launch
 from rayraft.ray.startup.options import StartOptions
-from rayraft.ray.survey import DiskSurvey
 from rayraft.sharding.manifest import SupportsManifest
 from rayraft.sharding.operations import ShardCommand, run_plan
 from rayraft.sharding.resharding import decode_stored_table

@@ -8,18 +8,18 @@ from typing import Any
 import cloudpickle
 
 from rayraft.errors import NoQuorum, UpgradeFailed
+from rayraft.machine.api.decorators import marked_methods
 from rayraft.machine.calls import encode_call
 from rayraft.machine.code.classes import attach_sources, read_attached_sources, unpack_class
 from rayraft.machine.code.fingerprint import fingerprint_class
 from rayraft.machine.code.modules import unpack_sources
-from rayraft.machine.marks import marked_methods
-from rayraft.machine.routing_table import decode_table
 from rayraft.machine.sharding.commands import ROUTING_TABLE
 from rayraft.machine.sharding.rollout import rollout_of, with_rollout
-from rayraft.ray.operate import repairing, upgrades
-from rayraft.ray.operate.actors import map_concurrently
-from rayraft.ray.operate.deadlines import independent_deadline, seconds_left
-from rayraft.ray.operate.group import GroupActors, new_client, newest_class_report
+from rayraft.machine.sharding.routing_table import decode_table
+from rayraft.ray.admin import poison_commands, upgrades
+from rayraft.ray.admin.actors import map_concurrently
+from rayraft.ray.admin.deadlines import independent_deadline, seconds_left
+from rayraft.ray.admin.group import GroupActors, new_client, newest_class_report
 from rayraft.ray.sharding.protocols import supports_manifest
 from rayraft.ray.spec import NodeReport
 from rayraft.sharding import upgrading
@@ -70,7 +70,7 @@ def finish_upgrade(groups: Sequence[GroupActors]) -> None:
 
 def _class_report(group: GroupActors) -> tuple[NodeReport, bool]:
     """Return the report of a node that runs the group's current class, and whether the group is stuck."""
-    if repairing.is_stuck(reports := group.quick_reports()):
+    if poison_commands.is_stuck(reports := group.quick_reports()):
         return newest_class_report(reports), True
     return group.leader_report(seconds_left(LEADER_TIMEOUT_SECONDS))[0], False
 
@@ -140,7 +140,7 @@ class UpgradeExecutor:
         packed = upgrades.add_new_attributes(group, operation.packed, report.node_id, cls)
         packed = with_rollout(packed, rollout_of(operation.packed))
         if is_stuck:
-            repairing.dry_run_on_stuck_group(group, packed)
+            poison_commands.dry_run_on_stuck_group(group, packed)
             return packed
         if cls is not None:
             upgrades.check_missing_classes(group, cls, packed, report.node_id)
@@ -148,6 +148,6 @@ class UpgradeExecutor:
         return packed
 
     def _apply(self, group: GroupActors, operation: ApplyUpgrade) -> int:
-        if repairing.is_stuck(group.quick_reports()):
-            return repairing.repair_by_upgrade(group, operation.packed, without_absent=self._without_absent)
+        if poison_commands.is_stuck(group.quick_reports()):
+            return poison_commands.repair_by_upgrade(group, operation.packed, without_absent=self._without_absent)
         return upgrades.commit_upgrade(group, operation.replaces, operation.packed)

@@ -1,12 +1,12 @@
 """The phases of `rayraft.start`: validate the options, gather facts, decide, then launch a group or attach to it.
 
 Start with `options.py`, then read `facts.py`, `rayraft.archive.start_decision`, `plan.py`, `launch.py` and `attach.py`.
-`rayraft.ray.starting` calls them.
+`rayraft.ray.startup.start` calls them.
 """
 
 from typing import TYPE_CHECKING
 
-from rayraft.lazy import lazy_attributes
+from rayraft.util.lazy import lazy_attributes
 
 if not TYPE_CHECKING:
     __getattr__, __dir__ = lazy_attributes(__name__)

@@ -10,13 +10,10 @@ from functools import partial
 
 from rayraft.archive.mounts import UNMOUNTED
 from rayraft.archive.ownership import recorded_settings, retire
-from rayraft.archive.source import ArchiveStatus
+from rayraft.archive.upload.source import ArchiveStatus
 from rayraft.errors import ArchiveFenced, ArchiveUnavailable, NoSuchGroup, RayraftError
-from rayraft.ray.client.exit_hooks import call_before_disconnect
-from rayraft.ray.cluster import Cluster, Origin
-from rayraft.ray.names import find_nodes, list_groups, object_name_of
-from rayraft.ray.operate.actors import format_node_reasons, gather
-from rayraft.ray.operate.archive import (
+from rayraft.ray.admin.actors import format_node_reasons, gather
+from rayraft.ray.admin.archive import (
     archive_status,
     attach_archive,
     confirm_archive,
@@ -26,9 +23,12 @@ from rayraft.ray.operate.archive import (
     release_archive,
     settings_of,
 )
-from rayraft.ray.operate.deadlines import deadline_extended, independent_deadline, poll, seconds_left
-from rayraft.ray.operate.group import GroupActors, find_archive
-from rayraft.ray.operate.repairing import is_stuck
+from rayraft.ray.admin.cluster import Cluster, Origin
+from rayraft.ray.admin.deadlines import deadline_extended, independent_deadline, poll, seconds_left
+from rayraft.ray.admin.group import GroupActors, find_archive
+from rayraft.ray.admin.poison_commands import is_stuck
+from rayraft.ray.client.exit_hooks import call_before_disconnect
+from rayraft.ray.discovery.names import find_nodes, list_groups, object_name_of
 from rayraft.ray.reports import received_reports, running_replicas
 from rayraft.ray.session import is_connected, owns_ray_cluster
 from rayraft.ray.startup.attempt import StartAttempt

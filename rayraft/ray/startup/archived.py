@@ -29,22 +29,22 @@ from rayraft.errors import (
 )
 from rayraft.machine.archive_state import Attachment
 from rayraft.raft.types import SnapshotMeta
-from rayraft.ray.cluster import Cluster
-from rayraft.ray.founding import class_to_restore
-from rayraft.ray.names import SHARD_DIRECTORY_PREFIX, is_shard, list_groups, shard_number_of
-from rayraft.ray.operate.actors import errors_by_node, format_node_reasons, gather
-from rayraft.ray.operate.archive import check_new_archive, open_chain
-from rayraft.ray.operate.deadlines import deadline_extended, independent_deadline, poll, seconds_left
-from rayraft.ray.operate.notices import announce
-from rayraft.ray.predecessors import newest_predecessor_time, record_restore
+from rayraft.ray.admin.actors import errors_by_node, format_node_reasons, gather
+from rayraft.ray.admin.archive import check_new_archive, open_chain
+from rayraft.ray.admin.cluster import Cluster
+from rayraft.ray.admin.deadlines import deadline_extended, independent_deadline, poll, seconds_left
+from rayraft.ray.admin.notices import announce
+from rayraft.ray.discovery.names import SHARD_DIRECTORY_PREFIX, is_shard, list_groups, shard_number_of
+from rayraft.ray.machines.disk_survey import Disk, DiskSurvey
+from rayraft.ray.machines.survey_tasks import set_disk_aside_remotely
 from rayraft.ray.spec import ArchiveSeed
 from rayraft.ray.startup.attempt import ArchiveClaimLost
 from rayraft.ray.startup.facts import StoppedGroup
+from rayraft.ray.startup.initial_class import class_to_restore
 from rayraft.ray.startup.options import StartOptions
 from rayraft.ray.startup.plan import survey_disks
-from rayraft.ray.survey import Disk, DiskSurvey
-from rayraft.ray.survey_tasks import set_disk_aside_remotely
-from rayraft.storage.identity import new_cluster_id
+from rayraft.ray.startup.predecessors import newest_predecessor_time, record_restore
+from rayraft.storage.guards.identity import new_cluster_id
 
 log = logging.getLogger("rayraft")
 WRITER_POLL_SECONDS = 1.0

@@ -9,24 +9,24 @@ from dataclasses import replace
 from pathlib import Path
 
 from rayraft.errors import GroupExists, LostDisk, NoQuorum, NoSuchGroup, StorageError, UpgradeFailed, WrongGroup
-from rayraft.machine.marks import command_flags, marked_methods
+from rayraft.machine.api.decorators import command_flags, marked_methods
 from rayraft.raft.types import NodeId
-from rayraft.ray.autoscaler import MachineRequest
-from rayraft.ray.cluster import Cluster, Found, Origin
-from rayraft.ray.names import find_supervisor, is_shard, object_name_of, shard_number_of
-from rayraft.ray.operate.actors import map_concurrently
-from rayraft.ray.operate.deadlines import deadline_expired, independent_deadline, seconds_left
-from rayraft.ray.operate.group import initial_voters, newest_class_report, serving_leader
-from rayraft.ray.operate.locations import current_group_record
-from rayraft.ray.operate.provisioning import MachineShortfall
-from rayraft.ray.operate.relocation import DiskFinder, expected_locations, relocate, stranded_nodes
-from rayraft.ray.operate.repairing import wait_for_leader
-from rayraft.ray.operate.upgrades import code_differences, stored_class_differences
+from rayraft.ray.admin.actors import map_concurrently
+from rayraft.ray.admin.cluster import Cluster, Found, Origin
+from rayraft.ray.admin.deadlines import deadline_expired, independent_deadline, seconds_left
+from rayraft.ray.admin.group import initial_voters, newest_class_report, serving_leader
+from rayraft.ray.admin.locations import current_group_record
+from rayraft.ray.admin.poison_commands import wait_for_leader
+from rayraft.ray.admin.relocation import DiskFinder, expected_locations, relocate, stranded_nodes
+from rayraft.ray.admin.upgrades import code_differences, stored_class_differences
+from rayraft.ray.discovery.names import find_supervisor, is_shard, object_name_of, shard_number_of
+from rayraft.ray.machines.autoscaler import MachineRequest
+from rayraft.ray.machines.disk_survey import alive_machines, machine_name_in
+from rayraft.ray.machines.provisioning import MachineShortfall
 from rayraft.ray.reports import Reports, node_locations, received_reports, running_replicas
 from rayraft.ray.sharding.upgrading import finish_upgrade, upgrade_shards
 from rayraft.ray.spec import NodeReport, NodeState
 from rayraft.ray.startup.options import StartOptions
-from rayraft.ray.survey import alive_machines, machine_name_in
 
 log = logging.getLogger("rayraft")
 MAX_CHANGED_NAMES_SHOWN = 6  # maximum number of changed class members named in a message

@@ -12,11 +12,11 @@ from typing import Any
 
 from rayraft.errors import NoQuorum
 from rayraft.raft.types import INITIAL_SNAPSHOT, Configuration, NodeId
-from rayraft.ray.cluster import Cluster
+from rayraft.ray.admin.actors import errors_by_node, format_node_reasons, gather
+from rayraft.ray.admin.cluster import Cluster
 from rayraft.ray.dispatch import call_node
-from rayraft.ray.founding import is_built_in
-from rayraft.ray.operate.actors import errors_by_node, format_node_reasons, gather
 from rayraft.ray.spec import NodeReport
+from rayraft.ray.startup.initial_class import is_built_in
 from rayraft.ray.wire import DISPATCH_PROTOCOL
 
 log = logging.getLogger("rayraft")

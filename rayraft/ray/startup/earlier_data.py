@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from pathlib import Path
 
-from rayraft.ray.names import SHARD_DIRECTORY_PREFIX, is_shard, object_name_of, shard_name, shard_number_of
-from rayraft.ray.registry import GroupRecord, find_record
-from rayraft.ray.survey import DiskKind, DiskSurvey, directory_of
+from rayraft.ray.discovery.names import SHARD_DIRECTORY_PREFIX, is_shard, object_name_of, shard_name, shard_number_of
+from rayraft.ray.discovery.registry import GroupRecord, find_record
+from rayraft.ray.machines.disk_survey import DiskKind, DiskSurvey, directory_of
 
 
 def describe_earlier_data(group: str, data_dir: str, survey: DiskSurvey) -> str:

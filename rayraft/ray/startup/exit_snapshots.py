@@ -9,11 +9,11 @@ from typing import Any
 
 from rayraft.errors import NoSuchGroup
 from rayraft.ray import private
+from rayraft.ray.admin.deadlines import deadline_expired, independent_deadline
+from rayraft.ray.admin.group import GroupActors
+from rayraft.ray.admin.stop_snapshots import StopSnapshots
 from rayraft.ray.client.exit_hooks import call_before_disconnect
-from rayraft.ray.names import find_nodes, list_groups
-from rayraft.ray.operate.deadlines import deadline_expired, independent_deadline
-from rayraft.ray.operate.group import GroupActors
-from rayraft.ray.operate.stop_snapshots import StopSnapshots
+from rayraft.ray.discovery.names import find_nodes, list_groups
 from rayraft.ray.session import is_connected, owns_ray_cluster
 
 log = logging.getLogger("rayraft")

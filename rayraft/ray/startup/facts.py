@@ -11,15 +11,15 @@ from rayraft.archive.restoring import format_time
 from rayraft.archive.start_decision import MemberDisk, Refusal, StartAction, StartFacts, decide_start
 from rayraft.errors import DamagedArchive, DamagedLog, LostDisk, NoSuchGroup, RayraftError, StorageError, WrongArchive
 from rayraft.raft.types import Configuration, NodeId
-from rayraft.ray.operate.actors import format_node_reasons
-from rayraft.ray.operate.archive import check_group_name, foreign_disks_error, open_chain
-from rayraft.ray.operate.deadlines import seconds_left
+from rayraft.ray.admin.actors import format_node_reasons
+from rayraft.ray.admin.archive import check_group_name, foreign_disks_error, open_chain
+from rayraft.ray.admin.deadlines import seconds_left
+from rayraft.ray.machines.disk_survey import Disk, DiskKind, DiskSurvey
+from rayraft.ray.machines.survey_tasks import read_membership_remotely
 from rayraft.ray.startup.attempt import StartAttempt
 from rayraft.ray.startup.earlier_data import describe_earlier_data
 from rayraft.ray.startup.options import StartOptions
 from rayraft.ray.startup.plan import check_owner, directory_in_use_error
-from rayraft.ray.survey import Disk, DiskKind, DiskSurvey
-from rayraft.ray.survey_tasks import read_membership_remotely
 from rayraft.sharding.layout import ShardLayout
 
 RESTORE_HINT = "If the group has an archive, start it with archive= and takeover=True to restore from that"

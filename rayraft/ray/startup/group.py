@@ -8,18 +8,18 @@ from dataclasses import dataclass
 
 from rayraft.client.handle import Handle
 from rayraft.errors import ArchiveFenced, NoQuorum
-from rayraft.ray.binding import Binding
-from rayraft.ray.cluster import Cluster, Found, Origin
-from rayraft.ray.flows import resume_workers
-from rayraft.ray.names import is_shard
-from rayraft.ray.operate.deadlines import deadline, deadline_expired, independent_deadline, seconds_left
+from rayraft.ray.admin.cluster import Cluster, Found, Origin
+from rayraft.ray.admin.deadlines import deadline, deadline_expired, independent_deadline, seconds_left
+from rayraft.ray.control.supervisor import ensure_supervisor
+from rayraft.ray.discovery.binding import Binding
+from rayraft.ray.discovery.names import is_shard
 from rayraft.ray.startup.archive_hooks import start_archiving
 from rayraft.ray.startup.attach import attach, reconcile_code, reconcile_shards
 from rayraft.ray.startup.attempt import ArchiveClaimLost, StartAttempt
 from rayraft.ray.startup.exit_snapshots import snapshot_at_exit
 from rayraft.ray.startup.launch import Launch, finish_launch, launch
 from rayraft.ray.startup.options import StartOptions
-from rayraft.ray.supervisor import ensure_supervisor
+from rayraft.ray.workflows.workers import resume_workers
 
 log = logging.getLogger("rayraft")
 MIN_POST_START_SECONDS = 10.0  # for the work after a group is up, since a stuck group may have used the whole timeout

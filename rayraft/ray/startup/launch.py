@@ -26,11 +26,8 @@ from rayraft.errors import (
 )
 from rayraft.raft.quorum import VoteResult, majority, vote_result
 from rayraft.raft.types import Configuration, NodeId
-from rayraft.ray.binding import Binding, anchor_of
-from rayraft.ray.cluster import Cluster, Found, Origin, find_helpers
-from rayraft.ray.names import NodeKey, actor_name, has_other_actor, host_name, is_shard, list_groups, object_name_of
-from rayraft.ray.operate import members
-from rayraft.ray.operate.actors import (
+from rayraft.ray.admin import membership
+from rayraft.ray.admin.actors import (
     NameTaken,
     actor_running_node,
     create_nodes,
@@ -40,14 +37,32 @@ from rayraft.ray.operate.actors import (
     map_concurrently,
     terminate_actor,
 )
-from rayraft.ray.operate.deadlines import deadline_expired, deadline_extended, independent_deadline, seconds_left
-from rayraft.ray.operate.group import initial_voters
-from rayraft.ray.operate.installed import check_installed
-from rayraft.ray.operate.locations import record_members
-from rayraft.ray.operate.notices import announce
-from rayraft.ray.operate.repairing import wait_for_leader
-from rayraft.ray.placement import Place
-from rayraft.ray.registry import find_record, forget_latest_record, forget_other_layout, make_record, save_record
+from rayraft.ray.admin.cluster import Cluster, Found, Origin, find_helpers
+from rayraft.ray.admin.deadlines import deadline_expired, deadline_extended, independent_deadline, seconds_left
+from rayraft.ray.admin.group import initial_voters
+from rayraft.ray.admin.locations import record_members
+from rayraft.ray.admin.notices import announce
+from rayraft.ray.admin.poison_commands import wait_for_leader
+from rayraft.ray.discovery.binding import Binding, anchor_of
+from rayraft.ray.discovery.names import (
+    NodeKey,
+    actor_name,
+    has_other_actor,
+    host_name,
+    is_shard,
+    list_groups,
+    object_name_of,
+)
+from rayraft.ray.discovery.registry import (
+    find_record,
+    forget_latest_record,
+    forget_other_layout,
+    make_record,
+    save_record,
+)
+from rayraft.ray.machines.disk_survey import DiskSurvey
+from rayraft.ray.machines.installation_check import check_installed
+from rayraft.ray.machines.placement import Place
 from rayraft.ray.reports import received_reports, running_replicas, status_with_newest_log
 from rayraft.ray.spec import NodeReport, NodeSpec, NodeState
 from rayraft.ray.startup.archived import prepare_launch
@@ -58,7 +73,6 @@ from rayraft.ray.startup.object_id import object_id_of_shards
 from rayraft.ray.startup.options import StartOptions
 from rayraft.ray.startup.plan import StartPlan, directory_in_use_error, plan_start, survey_when_ready
 from rayraft.ray.startup.probation import wait_until_disks_compared
-from rayraft.ray.survey import DiskSurvey
 
 MAX_NODES_PER_HOST = 64  # per host, because the host's actor name lists all its nodes
 RESTART_POLL_SECONDS = 0.2
@@ -321,7 +335,7 @@ def _retire_non_members(cluster: Cluster, absent: Collection[NodeId]) -> None:
     configuration = cluster.configuration()
     for node in cluster.nodes:
         if not configuration.has_member(node):
-            members.retire(cluster, node, graceful=node not in absent)
+            membership.retire(cluster, node, graceful=node not in absent)
 
 
 def _run_bootstrap_phase(

@@ -7,10 +7,10 @@ from collections import defaultdict
 from collections.abc import Sequence
 
 from rayraft.errors import WrongDirectory
-from rayraft.ray.binding import anchor_of
-from rayraft.ray.names import object_name_of
+from rayraft.ray.discovery.binding import anchor_of
+from rayraft.ray.discovery.names import object_name_of
+from rayraft.ray.machines.disk_survey import DiskKind, DiskSurvey
 from rayraft.ray.startup.options import StartOptions
-from rayraft.ray.survey import DiskKind, DiskSurvey
 
 
 def object_id_of_shards(shards: Sequence[StartOptions], surveys: Sequence[DiskSurvey], *, is_from_archive: bool) -> str:

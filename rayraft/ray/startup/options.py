@@ -17,21 +17,21 @@ from rayraft.archive.urls import is_url
 from rayraft.client.config import check_timeout
 from rayraft.client.handle import DEFAULT_TIMEOUT_S
 from rayraft.errors import BadConfiguration
+from rayraft.machine.api.decorators import marked_methods
 from rayraft.machine.archive_state import ArchiveSettings
-from rayraft.machine.code.by_value import pickle_with_visitor
 from rayraft.machine.code.classes import attach_sources
-from rayraft.machine.code.unpicklable import is_picklable, unpicklable_member
-from rayraft.machine.marks import marked_methods
+from rayraft.machine.pickling.by_value import pickle_with_visitor
+from rayraft.machine.pickling.unpicklable import is_picklable, unpicklable_member
 from rayraft.machine.user_class import unwrap_user_class
 from rayraft.raft.types import Configuration
-from rayraft.ray.cluster import Cluster
-from rayraft.ray.founding import describe_class
-from rayraft.ray.names import SHARD_DIRECTORY_PREFIX, check_group_name, shard_name
-from rayraft.ray.operate.archive import archive_of_shard
-from rayraft.ray.placement import Placement
+from rayraft.ray.admin.archive import archive_of_shard
+from rayraft.ray.admin.cluster import Cluster
+from rayraft.ray.discovery.names import SHARD_DIRECTORY_PREFIX, check_group_name, shard_name
+from rayraft.ray.machines.placement import Placement
 from rayraft.ray.settings import MAX_NODES, Settings, invalid_group_size_error
 from rayraft.ray.spec import NodeSpec
-from rayraft.storage.identity import IDENTITY_FILE, FoundingClass, cluster_creation_time, new_cluster_id
+from rayraft.ray.startup.initial_class import describe_class
+from rayraft.storage.guards.identity import IDENTITY_FILE, FoundingClass, cluster_creation_time, new_cluster_id
 
 
 @dataclass(frozen=True, slots=True)

@@ -21,26 +21,26 @@ from rayraft.errors import (
 )
 from rayraft.raft.quorum import majority
 from rayraft.raft.types import NodeId
-from rayraft.ray.founding import check_initial_class, founding_machine
-from rayraft.ray.ground import is_in_working_dir
-from rayraft.ray.machine_tasks import submit_on_machine
-from rayraft.ray.names import is_shard, object_name_of, shard_number_of
-from rayraft.ray.operate.actors import format_node_reasons, spec_from_template
-from rayraft.ray.operate.deadlines import poll, seconds_left
-from rayraft.ray.operate.notices import warn_once
-from rayraft.ray.operate.provisioning import MachineShortfall, explain_unusable_machines, wait_for_machines
-from rayraft.ray.placement import Machine, Place, eligible_machines, plan
-from rayraft.ray.registry import find_record
+from rayraft.ray.admin.actors import format_node_reasons, spec_from_template
+from rayraft.ray.admin.deadlines import poll, seconds_left
+from rayraft.ray.admin.notices import warn_once
+from rayraft.ray.discovery.names import is_shard, object_name_of, shard_number_of
+from rayraft.ray.discovery.registry import find_record
+from rayraft.ray.machines.disk_survey import Disk, DiskKind, DiskSurvey, NodeDirectory, alive_machines
+from rayraft.ray.machines.machine_tasks import submit_on_machine
+from rayraft.ray.machines.placement import Machine, Place, eligible_machines, plan
+from rayraft.ray.machines.provisioning import MachineShortfall, explain_unusable_machines, wait_for_machines
+from rayraft.ray.machines.storage_checks import is_in_working_dir
+from rayraft.ray.machines.survey_tasks import survey
 from rayraft.ray.session import session_name
 from rayraft.ray.settings import invalid_group_size_error
 from rayraft.ray.spec import NodeSpec
 from rayraft.ray.startup.earlier_data import describe_earlier_data
+from rayraft.ray.startup.initial_class import check_initial_class, founding_machine
 from rayraft.ray.startup.options import StartOptions
 from rayraft.ray.startup.start_warnings import warn_about_machines
-from rayraft.ray.survey import Disk, DiskKind, DiskSurvey, NodeDirectory, alive_machines
-from rayraft.ray.survey_tasks import survey
 from rayraft.sharding.startup import not_sharded_error
-from rayraft.storage.identity import Identity, cluster_creation_time, new_cluster_id
+from rayraft.storage.guards.identity import Identity, cluster_creation_time, new_cluster_id
 
 DISK_RELEASE_TIMEOUT_SECONDS = 5.0  # timeout for the processes of a just-stopped Ray cluster to release their disks
 OUTSIDE_PLACEMENT_SURVEY_SECONDS = 30.0  # timeout for machines outside the placement to report their disks

@@ -1,4 +1,4 @@
-"""Wait until the nodes of a resumed group have compared their disks (`rayraft.replica.disk_guard`)."""
+"""Wait until the nodes of a resumed group have compared their disks (`rayraft.replica.faults.disk_guard`)."""
 
 from __future__ import annotations
 
@@ -6,10 +6,10 @@ from collections.abc import Mapping
 
 from rayraft.errors import NoQuorum
 from rayraft.raft.types import NodeId
+from rayraft.ray.admin.actors import error_message, format_node_reasons, gather
+from rayraft.ray.admin.deadlines import poll
+from rayraft.ray.admin.group import GroupActors
 from rayraft.ray.dispatch import call_node
-from rayraft.ray.operate.actors import error_message, format_node_reasons, gather
-from rayraft.ray.operate.deadlines import poll
-from rayraft.ray.operate.group import GroupActors
 from rayraft.ray.spec import NodeReport
 from rayraft.ray.wire import COLD_START_PROTOCOL
 

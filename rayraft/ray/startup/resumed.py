@@ -9,10 +9,10 @@ from pathlib import Path
 
 from rayraft.archive.ownership import ResumedGroup, ResumeVerdict, has_writer_stopped, judge_resumed
 from rayraft.errors import ArchiveFenced, ArchiveInUse, NoQuorum, WrongArchive
-from rayraft.ray.operate.archive import open_chain
-from rayraft.ray.operate.deadlines import deadline_extended, independent_deadline, poll, seconds_left
-from rayraft.ray.operate.group import GroupActors
-from rayraft.ray.registry import find_record
+from rayraft.ray.admin.archive import open_chain
+from rayraft.ray.admin.deadlines import deadline_extended, independent_deadline, poll, seconds_left
+from rayraft.ray.admin.group import GroupActors
+from rayraft.ray.discovery.registry import find_record
 from rayraft.ray.reports import received_reports, status_with_newest_log
 from rayraft.ray.spec import NodeReport
 from rayraft.ray.startup.archived import watch_writer

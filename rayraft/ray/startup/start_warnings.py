@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from rayraft.ray.autoscaler import autoscaler_status
-from rayraft.ray.ground import CONTAINER_LAYER_REASON, Ground
-from rayraft.ray.operate.notices import warn_once
-from rayraft.ray.placement import Place
+from rayraft.ray.admin.notices import warn_once
+from rayraft.ray.machines.autoscaler import autoscaler_status
+from rayraft.ray.machines.disk_survey import DiskSurvey
+from rayraft.ray.machines.placement import Place
+from rayraft.ray.machines.storage_checks import CONTAINER_LAYER_REASON, Ground
 from rayraft.ray.session import owns_ray_cluster
 from rayraft.ray.startup.options import StartOptions
-from rayraft.ray.survey import DiskSurvey
 
 SCALE_DOWN_REASON = (
     "the autoscaler removes an idle worker once the group is shut down, and deletes the worker's disk with it"

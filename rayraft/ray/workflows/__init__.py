@@ -1,11 +1,11 @@
-"""Building blocks for `rayraft.ray.flows`: runtime environments, actor lifecycle, dispatching and steps.
+"""Building blocks for `rayraft.ray.workflows.workers`: runtime environments, actor lifecycle, dispatching and steps.
 
 Start with `actors.py`, which names and places the actors. `dispatching.py` creates workers, and `tasks.py` runs steps.
 """
 
 from typing import TYPE_CHECKING
 
-from rayraft.lazy import lazy_attributes
+from rayraft.util.lazy import lazy_attributes
 
 if not TYPE_CHECKING:
     __getattr__, __dir__ = lazy_attributes(__name__)

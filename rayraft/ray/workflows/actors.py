@@ -13,10 +13,10 @@ import ray
 from rayraft.client.handle import Handle
 from rayraft.errors import ArchiveFenced, NoSuchGroup
 from rayraft.machine.coordination.pools import DISPATCHER, SHARED_POOL
-from rayraft.ray.cluster import connect
-from rayraft.ray.names import actor_names, is_worker_of, worker_names
-from rayraft.ray.operate.actors import DETACHED_OPTIONS, actor_creation_lock
-from rayraft.ray.scheduling import colocation_options
+from rayraft.ray.admin.actors import DETACHED_OPTIONS, actor_creation_lock
+from rayraft.ray.admin.cluster import connect
+from rayraft.ray.discovery.names import actor_names, is_worker_of, worker_names
+from rayraft.ray.machines.scheduling import colocation_options
 
 WORKERS_PER_POOL = 2  # per pool, so that one can take over at once if the other dies
 RETRY_SECONDS, MISSING_GROUP_TIMEOUT_SECONDS = 1.0, 180.0  # retry interval and total timeout for finding the group

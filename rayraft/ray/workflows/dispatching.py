@@ -10,12 +10,10 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
-from rayraft.backoff import Backoff
 from rayraft.client.handle import Handle
-from rayraft.coordination.outcomes import pack_error
 from rayraft.errors import FlowStopped
 from rayraft.machine.coordination.pools import DISPATCHER
-from rayraft.ray.names import actor_names
+from rayraft.ray.discovery.names import actor_names
 from rayraft.ray.workflows.actors import pool_actors
 from rayraft.ray.workflows.environment import (
     create_in_environment,
@@ -24,6 +22,8 @@ from rayraft.ray.workflows.environment import (
     pools_with_saved_environment,
     preserve_environment,
 )
+from rayraft.util.backoff import Backoff
+from rayraft.workflows.outcomes import pack_error
 
 log = logging.getLogger("rayraft")
 CreateWorkers = Callable[[str, str, int, dict[str, Any]], None]  # takes group, pool, generation and runtime_env

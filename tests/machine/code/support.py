@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
+from rayraft.machine.api.context import APPLY_CONTEXT
+from rayraft.machine.api.decorators import command, query
 from rayraft.machine.calls import decode_results, encode_call, unwrap_result
-from rayraft.machine.marks import command, query
-from rayraft.machine.moment import APPLY_CONTEXT
 from rayraft.machine.objects import ObjectMachine
-from rayraft.machine.requests import LATEST_RULES, pack_calls
+from rayraft.machine.wire.requests import LATEST_RULES, pack_calls
 from tests.machine.support import restored
 from tests.model.processes import Process, separate_processes
 

@@ -10,15 +10,16 @@ from typing import Any
 
 import pytest
 
-from rayraft.machine.arguments import pickle_value
+from rayraft.machine.api.context import APPLY_CONTEXT
 from rayraft.machine.calls import decode_call, decode_results, encode_call, load_call, unwrap_result
-from rayraft.machine.code import canonical, unpickling
+from rayraft.machine.code import canonical
 from rayraft.machine.code.classes import pack_class
-from rayraft.machine.moment import APPLY_CONTEXT
 from rayraft.machine.objects import ObjectMachine
-from rayraft.machine.requests import pack_calls, unpack_calls
+from rayraft.machine.pickling import unpickling
+from rayraft.machine.pickling.arguments import pickle_value
 from rayraft.machine.sharding.commands import ASSIGN_SHARD
 from rayraft.machine.sharding.moves.definitions import dumps_with_definitions, loads_for
+from rayraft.machine.wire.requests import pack_calls, unpack_calls
 from tests.machine.code.support import Client, Node, Shop, processes  # noqa: F401
 from tests.machine.support import run, saved
 

@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 
 from rayraft.errors import StateDiverged
+from rayraft.machine.api.decorators import command, query
+from rayraft.machine.checks.determinism import check_determinism
 from rayraft.machine.code.class_state import class_state_warning
 from rayraft.machine.code.classes import pack_class
-from rayraft.machine.determinism import check_determinism
 from rayraft.machine.keyvalue import KeyValue
-from rayraft.machine.marks import command, query
 from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
 from tests.machine.support import ask, run, saved
 

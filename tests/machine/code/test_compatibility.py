@@ -16,16 +16,16 @@ import cloudpickle
 import pytest
 
 from rayraft.errors import UpgradeFailed
+from rayraft.machine.api.context import APPLY_CONTEXT
 from rayraft.machine.calls import decode_results, encode_call, unwrap_result
 from rayraft.machine.code import canonical, compatibility, former_names
 from rayraft.machine.code.classes import attach_sources, load_first_working_pickle, load_initial_class, pack_class
 from rayraft.machine.code.modules import uninstall_overlay
 from rayraft.machine.code.successors import changed_classes, find_successors
 from rayraft.machine.disk.disk_dict import stored_table_of
-from rayraft.machine.moment import APPLY_CONTEXT
 from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
-from rayraft.machine.requests import pack_calls
-from rayraft.ray.founding import NodeMachine
+from rayraft.machine.wire.requests import pack_calls
+from rayraft.ray.startup.initial_class import NodeMachine
 from tests.machine.support import ask, run, saved
 
 IMPORTS = "import dataclasses, enum, typing, rayraft\n"

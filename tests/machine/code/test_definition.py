@@ -9,8 +9,8 @@ import cloudpickle
 import pytest
 
 from rayraft.machine import calls
-from rayraft.machine.moment import APPLY_CONTEXT
-from rayraft.machine.requests import LATEST_RULES
+from rayraft.machine.api.context import APPLY_CONTEXT
+from rayraft.machine.wire.requests import LATEST_RULES
 from tests.machine.code.support import Client, Node, processes  # noqa: F401
 from tests.machine.support import saved
 from tests.releases.stamps import KINDS, VALUES

@@ -17,8 +17,8 @@ from rayraft.errors import BadConfiguration, Unreadable
 from rayraft.machine.code import former_names
 from rayraft.machine.code.classes import attach_sources, load_initial_class, pack_class
 from rayraft.machine.code.modules import uninstall_overlay
-from rayraft.machine.code.unpickling import loads_result
 from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
+from rayraft.machine.pickling.unpickling import loads_result
 from tests.machine.support import ask, run
 
 ITEM = """

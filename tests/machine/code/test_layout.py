@@ -10,12 +10,12 @@ import pydantic
 import pytest
 
 from rayraft.errors import UpgradeFailed
+from rayraft.machine.api.decorators import command
 from rayraft.machine.code.classes import load_class, pack_class, with_new_attribute_values
 from rayraft.machine.code.layout import attributes_of
 from rayraft.machine.code.migration import NewAttributes, generate_migration_hook, new_attributes
-from rayraft.machine.marks import command
 from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
-from rayraft.machine.state import object_from_state, object_state
+from rayraft.machine.pickling.state import object_from_state, object_state
 from tests.machine.support import run
 
 attrs = pytest.importorskip("attrs")

@@ -15,10 +15,10 @@ import pytest
 from sortedcontainers import SortedList
 
 from rayraft.errors import UpgradeFailed
+from rayraft.machine.api.decorators import command
 from rayraft.machine.code import classes
 from rayraft.machine.code.classes import load_class, pack_class, unpack_class, with_new_attribute_values
 from rayraft.machine.code.migration import NO_NEW_ATTRIBUTES, generate_migration_hook, new_attributes
-from rayraft.machine.marks import command
 from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
 from tests.machine.support import run
 

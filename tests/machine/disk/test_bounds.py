@@ -18,9 +18,9 @@ from rayraft.machine.disk import disk_dict, references, rows
 from rayraft.machine.disk.references import Sharing, sharing
 from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.replicated import ReplicatedMachine
-from rayraft.machine.requests import CommandBatch, encode_batch, encode_timer_request
+from rayraft.machine.wire.requests import CommandBatch, encode_batch, encode_timer_request
 from rayraft.raft.types import Entry, EntryKind
-from rayraft.storage.state_db import StateDatabase
+from rayraft.storage.state.state_db import StateDatabase
 from tests.machine.disk.support import FlakyEngine, on_engine
 from tests.machine.support import run
 
@@ -95,7 +95,7 @@ def test_scanning_or_copying_a_disk_dict_uses_bounded_memory(
     monkeypatch.setattr(rows, "MAX_OPEN_BYTES", size)
     monkeypatch.setattr(disk_dict, "COPY_BATCH_BYTES", size)
     monkeypatch.setattr(references, "NEW_WATCHED_BYTES", size)
-    monkeypatch.setattr("rayraft.storage.state_db.MAX_PAGE_BYTES", size)
+    monkeypatch.setattr("rayraft.storage.state.state_db.MAX_PAGE_BYTES", size)
     machine = on_engine(Store, engine=database)
     try:
         run(machine, "do", lambda self: self.items.update((number, VALUES[kind](size)) for number in range(count)))

@@ -17,14 +17,14 @@ import pytest
 import rayraft
 from rayraft import DiskDict
 from rayraft.errors import BadConfiguration, StateDiverged
-from rayraft.machine.code.lint import determinism_warning
+from rayraft.machine.api.context import APPLY_CONTEXT
+from rayraft.machine.checks.lint import determinism_warning
 from rayraft.machine.disk import rows, values
 from rayraft.machine.disk.keys import MAX_KEY_BYTES
 from rayraft.machine.disk.references import Sharing, sharing
 from rayraft.machine.disk.tables import StoredTable
-from rayraft.machine.moment import APPLY_CONTEXT
 from rayraft.machine.objects import ObjectMachine
-from rayraft.machine.requests import LATEST_RULES, pack_calls
+from rayraft.machine.wire.requests import LATEST_RULES, pack_calls
 from rayraft.testing import Sandbox
 from tests.machine.disk.support import FlakyEngine, on_engine, restarted
 from tests.machine.support import ask, run

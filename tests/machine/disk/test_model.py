@@ -16,14 +16,14 @@ from hypothesis import strategies as st
 import rayraft
 from rayraft import DiskDict
 from rayraft.errors import BadCall, DiskFailed, StorageError
+from rayraft.machine.api.context import APPLY_CONTEXT
 from rayraft.machine.calls import decode_results, encode_call, unwrap_result
 from rayraft.machine.disk import references, rows, tables, values
 from rayraft.machine.disk.rows import RowStore
 from rayraft.machine.disk.tables import StoredTable
-from rayraft.machine.moment import APPLY_CONTEXT
 from rayraft.machine.objects import ObjectMachine
-from rayraft.machine.requests import pack_calls
-from rayraft.storage.state_db import StateDatabase
+from rayraft.machine.wire.requests import pack_calls
+from rayraft.storage.state.state_db import StateDatabase
 from tests.machine.disk.support import FlakyEngine, on_engine, restarted
 from tests.machine.support import ask, run, saved
 from tests.planted import Plant, caught_by

@@ -11,13 +11,13 @@ import pytest
 import rayraft
 from rayraft import DiskKeyValue, KeyValue
 from rayraft.errors import DiskFailed
+from rayraft.machine.api.context import APPLY_CONTEXT
+from rayraft.machine.api.timers import Timer
 from rayraft.machine.calls import encode_call
 from rayraft.machine.code.classes import pack_class
 from rayraft.machine.disk import rows, timer_table
-from rayraft.machine.moment import APPLY_CONTEXT
 from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
-from rayraft.machine.requests import pack_calls
-from rayraft.machine.timers import Timer
+from rayraft.machine.wire.requests import pack_calls
 from tests.machine.disk.support import FlakyEngine, on_engine, restarted
 from tests.machine.support import ask, run, saved
 from tests.replica.support import Caller, Group
@@ -48,7 +48,7 @@ class OnDisk(Failing, DiskKeyValue):
 def small_pages(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(rows, "FLUSH_BYTES", 2_000)
     monkeypatch.setattr(timer_table, "PAGE_ROWS", 2)
-    monkeypatch.setattr("rayraft.machine.timers.MAX_TIMER_CALLS_PER_ENTRY", 4)
+    monkeypatch.setattr("rayraft.machine.api.timers.MAX_TIMER_CALLS_PER_ENTRY", 4)
     monkeypatch.setattr(APPLY_CONTEXT, "time", 0)
 
 

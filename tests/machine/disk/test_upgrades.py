@@ -13,13 +13,13 @@ import pytest
 import rayraft
 from rayraft import DiskDict, DiskKeyValue, KeyValue
 from rayraft.errors import ClassNotLoadable, DiskFailed, UpgradeFailed
+from rayraft.machine.api.context import APPLY_CONTEXT
 from rayraft.machine.code.classes import load_class, pack_class, unpack_class
 from rayraft.machine.code.migration import new_attributes
 from rayraft.machine.code.modules import DISK_KEYVALUE_MODULE, KEYVALUE_MODULE, unpack_sources
 from rayraft.machine.disk import rows
-from rayraft.machine.moment import APPLY_CONTEXT
 from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
-from rayraft.machine.requests import pack_calls
+from rayraft.machine.wire.requests import pack_calls
 from tests.machine.disk.support import FlakyEngine, on_engine, restarted
 from tests.machine.support import ask, run, saved
 

@@ -13,8 +13,8 @@ from pathlib import Path
 import pytest
 
 import rayraft
-from rayraft.machine.oversized import MAX_INLINE_RESULT_BYTES
-from rayraft.ray.operate.deadlines import poll
+from rayraft.machine.wire.large_results import MAX_INLINE_RESULT_BYTES
+from rayraft.ray.admin.deadlines import poll
 from tests.support import HANG_TIMEOUT, until
 
 MIB = 1 << 20

@@ -16,12 +16,13 @@ from ray._private import auto_init_hook
 from ray.util import client as ray_client
 
 import rayraft
-from rayraft.parameters import normalize_arguments
-from rayraft.per_process import PerProcess
-from rayraft.ray import context, names, session
+from rayraft.ray import context, session
+from rayraft.ray.admin.deadlines import deadline
 from rayraft.ray.client import connection, exit_hooks
 from rayraft.ray.client.connection import RayClientConnection, current_connection, inherit_connection
-from rayraft.ray.operate.deadlines import deadline
+from rayraft.ray.discovery import names
+from rayraft.util.parameters import normalize_arguments
+from rayraft.util.per_process import PerProcess
 
 WAIT_TIMEOUT = 30.0
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 import rayraft
-from rayraft.machine.feed import Poll, decode_poll
+from rayraft.machine.api.change_feed import Poll, decode_poll
 from rayraft.ray.client import lifelines
 from rayraft.ray.client.lifelines import Lifeline
 

@@ -12,9 +12,9 @@ import ray
 
 import rayraft
 from rayraft.raft.types import NodeId
-from rayraft.ray.cluster import find_cluster
-from rayraft.ray.names import actor_names
-from rayraft.ray.operate.actors import create_host
+from rayraft.ray.admin.actors import create_host
+from rayraft.ray.admin.cluster import find_cluster
+from rayraft.ray.discovery.names import actor_names
 from rayraft.ray.process.hosting.handle import HostedNode
 from rayraft.ray.spec import NodeReport
 from tests.ray.support import signal_node

@@ -10,11 +10,11 @@ from typing import Any
 import pytest
 
 from rayraft.client.config import ClientConfig
-from rayraft.client.shared import ClientKey, shared_clients
+from rayraft.client.process.shared_clients import ClientKey, shared_clients
 from rayraft.errors import ClientClosed, NoQuorum, NoSuchGroup
-from rayraft.per_process import current_process
 from rayraft.ray import context as process
 from rayraft.ray.client import sharing
+from rayraft.util.per_process import current_process
 from tests.client.support import Scripted
 
 WAIT_TIMEOUT = 30.0

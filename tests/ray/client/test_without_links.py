@@ -10,11 +10,11 @@ import pytest
 import ray
 
 import rayraft
-from rayraft.machine.feed import decode_poll_response, encode
-from rayraft.machine.requests import Status
-from rayraft.machine.spare_polls import spare_poll
-from rayraft.ray.names import actor_names
-from rayraft.ray.operate.actors import create_actor
+from rayraft.machine.api.change_feed import decode_poll_response, encode
+from rayraft.machine.wire.requests import Status
+from rayraft.machine.wire.spare_polls import spare_poll
+from rayraft.ray.admin.actors import create_actor
+from rayraft.ray.discovery.names import actor_names
 from rayraft.ray.process.service import concurrency_groups
 from tests.ray.client.support import Parts, check_large_and_slow_queries
 from tests.ray.recorded import Recorded

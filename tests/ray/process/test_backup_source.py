@@ -11,11 +11,11 @@ from typing import Any
 import pytest
 
 from rayraft.errors import StorageError, WrongVersion
-from rayraft.ray.operate.group import GroupActors
+from rayraft.ray.admin.group import GroupActors
 from rayraft.ray.process import backup_source
 from rayraft.ray.process.service import NodeService
 from rayraft.ray.spec import NodeState
-from rayraft.storage.snapshots import FileSnapshotStore
+from rayraft.storage.snapshot.file_store import FileSnapshotStore
 from tests.disks.support import Order, node_on, numbers_of
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")

@@ -15,9 +15,9 @@ import pytest
 
 import rayraft
 from rayraft.machine.code.modules import Overlay, restoring_overlay, uninstall_overlay
-from rayraft.ray.founding import attach_module_sources
 from rayraft.ray.process.service import NodeService
 from rayraft.ray.spec import NodeReport, NodeSpec, NodeState
+from rayraft.ray.startup.initial_class import attach_module_sources
 from tests.disks.support import Order, solo_spec
 from tests.machine.support import Journal
 

@@ -14,8 +14,8 @@ import pytest
 import rayraft
 from rayraft.lab.chaos import sync_errors
 from rayraft.lab.chaos.damage import Part, flip
-from rayraft.ray.names import find_nodes
-from rayraft.storage.identity import read_identity
+from rayraft.ray.discovery.names import find_nodes
+from rayraft.storage.guards.identity import read_identity
 from tests.ray.support import Ledger, Marker, assert_equal_states, report, signal_node
 from tests.support import until
 

@@ -14,7 +14,7 @@ import pytest
 from rayraft.errors import LostDisk, RayraftError
 from rayraft.ray.process import disk_monitor
 from rayraft.ray.process.disk_monitor import DiskMonitor
-from rayraft.storage.identity import IDENTITY_FILE
+from rayraft.storage.guards.identity import IDENTITY_FILE
 
 
 @pytest.fixture

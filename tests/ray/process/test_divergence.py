@@ -13,7 +13,7 @@ from collections.abc import Callable
 import pytest
 
 import rayraft
-from rayraft.ray.group_status import status_rows
+from rayraft.ray.admin.group_status import status_rows
 from rayraft.ray.spec import NodeState
 from tests.ray.recorded import Recorded
 from tests.ray.support import assert_equal_states, report, signal_node

@@ -11,9 +11,9 @@ from typing import NamedTuple
 import pytest
 
 import rayraft.ray.process.garbage as garbage
-import rayraft.replica.heap as heap
+import rayraft.replica.memory.heap as heap
 from rayraft.raft.types import Extension, NodeId
-from rayraft.replica.state_reader import InlineReader
+from rayraft.replica.memory.state_reader import InlineReader
 from tests.replica.support import Group
 
 PAUSE_SECONDS = 4
@@ -107,5 +107,5 @@ def test_a_single_node_finds_garbage_without_growing(monkeypatch: pytest.MonkeyP
 
 @pytest.mark.long
 def test_a_real_heap() -> None:
-    command = [sys.executable, "-m", "tests.replica.heap_scenarios"]
+    command = [sys.executable, "-m", "tests.replica.memory.heap_scenarios"]
     assert subprocess.check_output(command, cwd=Path(__file__).parents[3], text=True) == "finalized\n" * 3

@@ -18,8 +18,8 @@ import ray
 
 import rayraft
 from rayraft.raft.types import NodeId
-from rayraft.ray.names import Groups, actor_names, host_name, list_groups, nodes_in_host_name
-from rayraft.ray.placement import Place
+from rayraft.ray.discovery.names import Groups, actor_names, host_name, list_groups, nodes_in_host_name
+from rayraft.ray.machines.placement import Place
 from rayraft.ray.process.hosting.departures import departed_nodes
 from rayraft.ray.process.hosting.handle import HostedNode
 from rayraft.ray.process.hosting.pipe import PipeClosed, PipeEnd

@@ -12,7 +12,7 @@ from rayraft.raft.ready import RaftConfig
 from rayraft.ray.process.service import NodeService
 from rayraft.ray.spec import NodeReport, NodeSpec, NodeState
 from rayraft.replica import ReplicaConfig
-from rayraft.storage.identity import create_identity, read_identity
+from rayraft.storage.guards.identity import create_identity, read_identity
 from tests.ray.support import Ledger
 
 

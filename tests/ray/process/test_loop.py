@@ -11,15 +11,15 @@ from typing import Any
 
 import pytest
 
-from rayraft.client.leader import View
+from rayraft.client.requests.leader_discovery import View
 from rayraft.errors import DiskFailed, RayraftError, StorageError
 from rayraft.links import hub
 from rayraft.links.frames import Kind
 from rayraft.links.link import Link, LinkLost
 from rayraft.links.round_trips import encode_round_trips
-from rayraft.machine.requests import Status, encode_queries, pack_calls
+from rayraft.machine.wire.requests import Status, encode_queries, pack_calls
 from rayraft.ray.process import loop as loop_module
-from rayraft.replica import locality
+from rayraft.replica import leader_locality
 from tests.ray.loops import WAIT_TIMEOUT, Caller, Loops
 
 Make = Callable[..., Loops]
@@ -71,9 +71,9 @@ def test_followers_elect_a_new_leader_when_its_links_close(make: Make, monkeypat
 def test_leadership_moves_to_the_node_closest_to_the_client(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each node measures 5 ms on all its links, and the caller reports that it is next to one follower."""
     monkeypatch.setattr(hub, "min_round_trip", lambda _: 0.005)
-    monkeypatch.setattr(locality, "WINDOW_ELECTION_TIMEOUTS", 0.05)
-    monkeypatch.setattr(locality, "MIN_REQUESTS_PER_WINDOW", 1)
-    monkeypatch.setattr(locality, "MIN_COOLDOWN_SECONDS", 0.0)
+    monkeypatch.setattr(leader_locality, "WINDOW_ELECTION_TIMEOUTS", 0.05)
+    monkeypatch.setattr(leader_locality, "MIN_REQUESTS_PER_WINDOW", 1)
+    monkeypatch.setattr(leader_locality, "MIN_COOLDOWN_SECONDS", 0.0)
     loops = make(nodes=3)
     leader = loops.put("a", 1)
     near = next(node for node, loop in loops.loops.items() if loop is not leader)

@@ -10,7 +10,7 @@ import pytest
 from rayraft.errors import StorageError
 from rayraft.ray.process import metrics
 from rayraft.ray.process.metrics import FOLLOWER_LAG_METRIC, GAUGES
-from rayraft.replica.durations import BUCKET_BOUNDS_SECONDS
+from rayraft.replica.histograms import BUCKET_BOUNDS_SECONDS
 from tests.ray.process.support import Heard, heard, reporter
 from tests.replica.support import Caller, Group
 

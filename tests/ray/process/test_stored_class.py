@@ -18,14 +18,14 @@ from rayraft.machine.code.fingerprint import edited_parts, fingerprint_class
 from rayraft.machine.code.modules import uninstall_overlay
 from rayraft.machine.keyvalue import KeyValue
 from rayraft.machine.objects import UPGRADE_COMMAND
-from rayraft.machine.requests import Status, encode_open_session, encode_request
+from rayraft.machine.wire.requests import Status, encode_open_session, encode_request
 from rayraft.raft.ready import RaftConfig
-from rayraft.ray.founding import CLASS_FILE, INITIAL_CLASS_FILE
 from rayraft.ray.process import lifecycle
 from rayraft.ray.process.service import NodeService
 from rayraft.ray.spec import NodeSpec, NodeState
+from rayraft.ray.startup.initial_class import CLASS_FILE, INITIAL_CLASS_FILE
 from rayraft.replica import ReplicaConfig
-from rayraft.storage.identity import read_identity, rewrite_identity
+from rayraft.storage.guards.identity import read_identity, rewrite_identity
 from tests.support import until
 
 SCRIPT = """

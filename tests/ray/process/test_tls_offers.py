@@ -11,7 +11,7 @@ import pytest
 
 from rayraft.links.handshake import LinkRefused
 from rayraft.links.tls import TlsSocket
-from rayraft.ray.offers import Offer, ray_credentials
+from rayraft.ray.discovery.link_offers import Offer, ray_credentials
 from rayraft.ray.process.loop import RaftLoop
 from tests.certificates import CertificateFiles, create_certificates
 from tests.ray.loops import Loops

@@ -11,7 +11,7 @@ import pytest
 
 from rayraft.errors import BadConfiguration, LostDisk
 from rayraft.machine.calls import decode_node_error, encode_call
-from rayraft.machine.requests import Status, encode_request
+from rayraft.machine.wire.requests import Status, encode_request
 from rayraft.raft.types import NodeId, RequestVote
 from rayraft.ray.process.loop import RaftLoop
 from rayraft.ray.wire import encode_messages

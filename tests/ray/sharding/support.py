@@ -13,12 +13,12 @@ import pytest
 
 import rayraft
 from rayraft.client.config import ClientConfig
-from rayraft.machine.routes import HASH_SLOT_COUNT, slot_for_key
+from rayraft.machine.sharding.routes import HASH_SLOT_COUNT, slot_for_key
 from rayraft.raft.types import SnapshotMeta
-from rayraft.ray.names import list_groups, object_name_of
+from rayraft.ray.discovery.names import list_groups, object_name_of
 from rayraft.ray.sharding.cluster import ShardedCluster
 from rayraft.storage.backup import BackupHeader, BackupWriter
-from rayraft.storage.snapshots import FileSnapshotStore
+from rayraft.storage.snapshot.file_store import FileSnapshotStore
 from tests.support import HANG_TIMEOUT
 
 DATA = {f"key-{number:02}": number for number in range(40)}

@@ -7,11 +7,11 @@ from typing import Any
 
 import pytest
 
-from rayraft.machine.routing_table import Table
-from rayraft.ray.placement import Place
+from rayraft.machine.sharding.routing_table import Table
+from rayraft.ray.control.policy import Rules
+from rayraft.ray.machines.placement import Place
 from rayraft.ray.sharding import balancer
 from rayraft.ray.sharding.balancer import REBALANCE_DELAY_SECONDS, RESHARDING_ABANDONED_AFTER_SECONDS, Balancer
-from rayraft.ray.supervision import Rules
 
 
 class Whole:

@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 
-from rayraft.machine.shards import Shard
-from rayraft.ray import shard_liveness
+from rayraft.machine.sharding.shard import Shard
+from rayraft.ray.process import shard_liveness
 from rayraft.ray.process.failure_detector import FailureDetector
-from rayraft.replica.liveness import Liveness
+from rayraft.replica.client_liveness import Liveness
 
 OWNER, TIMEOUT = "laptop/1/unknown", 90
 

@@ -13,9 +13,9 @@ from rayraft.archive.chain import Chain
 from rayraft.archive.inspection import find_chains
 from rayraft.archive.ownership import create_archive
 from rayraft.archive.urls import open_bucket
-from rayraft.machine.routing_table import Table
-from rayraft.ray.cluster import Cluster
-from rayraft.ray.names import Groups, display_name, resolve_group, shard_numbers_in
+from rayraft.machine.sharding.routing_table import Table
+from rayraft.ray.admin.cluster import Cluster
+from rayraft.ray.discovery.names import Groups, display_name, resolve_group, shard_numbers_in
 from rayraft.ray.sharding import object_cluster
 from rayraft.ray.sharding.cluster import ShardedCluster
 from rayraft.ray.spec import NodeState
@@ -41,7 +41,7 @@ def test_each_call_finds_out_whether_the_object_is_sharded(method: str, monkeypa
 
     def call(role: str, shard_count: int, *running: str) -> Any:
         reply = replace(report(1, NodeState.RUNNING, None, replica(role, 1, 1)), shard_count=shard_count)
-        monkeypatch.setattr("rayraft.ray.operate.group.call_all", lambda *_: {1: reply})
+        monkeypatch.setattr("rayraft.ray.admin.group.call_all", lambda *_: {1: reply})
         monkeypatch.setattr(object_cluster, "list_groups", lambda: dict.fromkeys(["kv", *running]))
         return getattr(cluster, method)()
 
@@ -70,8 +70,8 @@ def test_first_shard_does_not_bind_the_other_shards_in_the_middle_of_an_operatio
 ) -> None:
     """Once it has shut down, the others could not be verified, and a shutdown by name would spare them."""
     monkeypatch.setattr("rayraft.ray.sharding.cluster.find_nodes", lambda *_: {})
-    monkeypatch.setattr("rayraft.ray.operate.group.call_all", lambda *_: {})
-    monkeypatch.setattr("rayraft.ray.operate.group.cluster_id_in", lambda _: "id")
+    monkeypatch.setattr("rayraft.ray.admin.group.call_all", lambda *_: {})
+    monkeypatch.setattr("rayraft.ray.admin.group.cluster_id_in", lambda _: "id")
     first, second = ShardedCluster("kv")._shards([0, 1], Groups({("kv", 1), ("kv#1", 1)}, {}))
     first.quick_reports()
     assert not second._binding.cluster_id

@@ -20,9 +20,9 @@ from rayraft.cli import app
 from rayraft.errors import BadCall, BadConfiguration
 from rayraft.gateway.server import Gateway, GatewayConfig
 from rayraft.gateway.tokens import TokenSet
-from rayraft.ray.cluster import find_cluster
+from rayraft.ray.admin.cluster import find_cluster
+from rayraft.ray.discovery.names import actor_names, list_groups
 from rayraft.ray.gateway import RayDirectory
-from rayraft.ray.names import actor_names, list_groups
 from tests.ray.sharding.support import DATA, MOVED, connect_alone, options, writing
 from tests.support import HANG_TIMEOUT
 

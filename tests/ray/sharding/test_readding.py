@@ -15,23 +15,23 @@ import rayraft
 from rayraft.archive.ownership import create_archive, retire
 from rayraft.errors import MembershipRefused, NoQuorum, NotEnoughMachines
 from rayraft.machine.archive_state import ArchiveSettings
-from rayraft.machine.routing_table import Table
+from rayraft.machine.sharding.routing_table import Table
 from rayraft.raft.membership import witnesses_are_majority
 from rayraft.raft.types import Configuration
-from rayraft.ray.names import list_groups
-from rayraft.ray.operate.archive import open_chain
-from rayraft.ray.placement import Machine, Placement
+from rayraft.ray.admin.archive import open_chain
+from rayraft.ray.discovery.names import list_groups
+from rayraft.ray.machines.disk_survey import DiskSurvey, _set_aside, examine
+from rayraft.ray.machines.placement import Machine, Placement
 from rayraft.ray.sharding import removed, resharding, sizes
 from rayraft.ray.sharding.cluster import ShardedCluster, shut_down_empty_shards
 from rayraft.ray.sharding.sizes import GroupSize
 from rayraft.ray.startup import archived, plan
 from rayraft.ray.startup.options import StartOptions, check_arguments
-from rayraft.ray.survey import DiskSurvey, _set_aside, examine
 from rayraft.sharding.resharding import reshard_concurrently
-from rayraft.storage.identity import create_identity, new_cluster_id, rewrite_identity, seal
+from rayraft.storage.guards.identity import create_identity, new_cluster_id, rewrite_identity, seal
 from tests.machine.shards import Shards, drive
+from tests.ray.machines.survey_support import at
 from tests.ray.sharding.support import DATA, MOVED, connect_alone, options
-from tests.ray.survey_support import at
 from tests.support import until
 
 __all__ = ["options"]
@@ -115,7 +115,7 @@ class Group:
 @pytest.fixture
 def group(monkeypatch: pytest.MonkeyPatch) -> Callable[..., Any]:
     for name in ("add_member", "remove_member", "set_members"):
-        monkeypatch.setattr(sizes.members, name, getattr(Group, name))
+        monkeypatch.setattr(sizes.membership, name, getattr(Group, name))
     monkeypatch.setattr(sizes, "running_replicas", dict)
     return Group
 
@@ -154,7 +154,7 @@ def test_resize_fails_without_machines_but_not_because_of_a_rival(
         shard.set_members(voters, learners)
         raise MembershipRefused("another change is in progress")
 
-    monkeypatch.setattr(sizes.members, "set_members", lose_the_race)
+    monkeypatch.setattr(sizes.membership, "set_members", lose_the_race)
     first, shard = group(GroupSize(3, 0)), group(GroupSize(1, 0), machines=2)
     with pytest.raises(NotEnoughMachines):
         sizes.match_first_shard(first, shard)

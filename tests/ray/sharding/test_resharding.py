@@ -11,13 +11,13 @@ import ray
 import rayraft
 from rayraft import BadCall, BadConfiguration, DiskKeyValue
 from rayraft.machine.code.modules import Overlay, uninstall_overlay
-from rayraft.machine.routing_table import Table
-from rayraft.ray.names import find_supervisor, list_groups, shard_numbers_in
+from rayraft.machine.sharding.routing_table import Table
+from rayraft.ray.control.policy import Rules
+from rayraft.ray.discovery.names import find_supervisor, list_groups, shard_numbers_in
 from rayraft.ray.sharding import balancer, resharding
 from rayraft.ray.sharding.cluster import ShardedCluster, shut_down_empty_shards
 from rayraft.ray.sharding.starting import ObjectStarter
 from rayraft.ray.startup import launch
-from rayraft.ray.supervision import Rules
 from rayraft.sharding.startup import AssignLeaders
 from tests.ray.sharding.support import DATA, options, writing
 from tests.support import HANG_TIMEOUT, until

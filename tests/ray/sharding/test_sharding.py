@@ -14,11 +14,11 @@ import ray
 
 import rayraft
 from rayraft import BadConfiguration, DamagedBackup, KeyValue
-from rayraft.ray.placement import MACHINE_LABEL, Machine, Placement
+from rayraft.ray.machines.placement import MACHINE_LABEL, Machine, Placement
 from rayraft.ray.sharding import cluster
 from rayraft.ray.sharding.backups import backup_files
+from tests.ray.machines.survey_support import at
 from tests.ray.sharding.support import options
-from tests.ray.survey_support import at
 
 __all__ = ["options"]  # fixtures
 

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 import rayraft
-from rayraft.ray.operate import upgrades
+from rayraft.ray.admin import upgrades
 from tests.ray.sharding.support import options
 
 __all__ = ["options"]

@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 import rayraft
-from rayraft.ray.cluster import Origin
-from rayraft.ray.names import list_groups
+from rayraft.ray.admin.cluster import Origin
+from rayraft.ray.discovery.names import list_groups
 from tests.ray.startup.support import Start, archive, chain_of, start
 
 __all__ = ["archive", "start"]

@@ -14,14 +14,14 @@ import rayraft
 from rayraft.archive.ownership import take_over
 from rayraft.archive.records import RecordKind, record_name
 from rayraft.raft.types import Configuration
-from rayraft.ray.cluster import Origin
-from rayraft.ray.names import list_groups
-from rayraft.ray.operate import group
-from rayraft.ray.operate.deadlines import deadline
+from rayraft.ray.admin import group
+from rayraft.ray.admin.cluster import Origin
+from rayraft.ray.admin.deadlines import deadline
+from rayraft.ray.discovery.names import list_groups
 from rayraft.ray.spec import NodeReport, NodeState
 from rayraft.ray.startup import archive_hooks
 from rayraft.ray.startup.archive_hooks import _warn_about_followers
-from rayraft.storage.identity import new_cluster_id
+from rayraft.storage.guards.identity import new_cluster_id
 from tests.ray.startup.support import Jobs, Start, archive, chain_of, start
 from tests.support import until
 

@@ -11,16 +11,16 @@ import pytest
 from msgspec import structs
 
 from rayraft.errors import WrongDirectory
-from rayraft.ray import registry
-from rayraft.ray.operate.actors import spec_from_template
-from rayraft.ray.registry import GroupRecord, with_group_record
+from rayraft.ray.admin.actors import spec_from_template
+from rayraft.ray.discovery import registry
+from rayraft.ray.discovery.registry import GroupRecord, with_group_record
+from rayraft.ray.machines.disk_survey import NodeDirectory
 from rayraft.ray.reports import node_locations
 from rayraft.ray.settings import Settings
 from rayraft.ray.spec import NodeReport, NodeSpec, NodeState
 from rayraft.ray.startup import plan
-from rayraft.ray.survey import NodeDirectory
-from rayraft.storage.identity import create_identity
-from tests.ray.survey_support import at, found, homes_of, removed
+from rayraft.storage.guards.identity import create_identity
+from tests.ray.machines.survey_support import at, found, homes_of, removed
 
 OLD_SPEC = NodeSpec("g", 1, "", b"", Settings().replica_config(1))
 

@@ -14,11 +14,11 @@ import rayraft
 from rayraft.archive.inspection import describe_archive
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.raft.types import Configuration, Entry, EntryKind
-from rayraft.ray.founding import make_blank_machine
-from rayraft.ray.operate.archive import open_chain
+from rayraft.ray.admin.archive import open_chain
 from rayraft.ray.process.service import NodeService
 from rayraft.ray.spec import NodeSpec, NodeState
 from rayraft.ray.startup.construction import construct_once, should_construct_once
+from rayraft.ray.startup.initial_class import make_blank_machine
 from rayraft.storage import initial_state
 from rayraft.testing import Sandbox
 from tests.support import until

@@ -8,9 +8,9 @@ import pytest
 
 from rayraft.errors import DamagedLog, LostDisk
 from rayraft.raft.types import Configuration
+from rayraft.ray.machines.disk_survey import _set_aside, examine
 from rayraft.ray.startup.attempt import MAX_LOST_CLAIMS, ArchiveClaimLost, StartAttempt, retry_start
-from rayraft.ray.survey import _set_aside, examine
-from rayraft.storage.rocks import RocksLogStore
+from rayraft.storage.log.rocks_store import RocksLogStore
 from tests.clusters.test_decisions import plan_on_new_machine, ran_on
 
 

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 import rayraft
-from rayraft.ray import cluster, session
-from rayraft.ray.operate import notices
+from rayraft.ray import session
+from rayraft.ray.admin import cluster, notices
 from rayraft.ray.sharding import cluster as sharded
 
 

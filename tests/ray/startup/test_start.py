@@ -22,10 +22,10 @@ from typer.testing import CliRunner
 
 import rayraft
 from rayraft.cli import app
-from rayraft.ray.cluster import Origin
+from rayraft.ray.admin.cluster import Origin
 from rayraft.ray.spec import NodeReport, NodeState
-from rayraft.storage.identity import create_identity, seal
-from rayraft.storage.rocks import RocksLogStore
+from rayraft.storage.guards.identity import create_identity, seal
+from rayraft.storage.log.rocks_store import RocksLogStore
 from tests.ray.recorded import Recorded
 from tests.ray.support import Ledger, assert_equal_states, running_nodes
 from tests.support import until

@@ -6,7 +6,7 @@ import os
 import signal
 
 import rayraft
-from rayraft.ray.names import actor_names, is_worker_of
+from rayraft.ray.discovery.names import actor_names, is_worker_of
 
 WAIT_TIMEOUT = 120.0
 

@@ -17,12 +17,12 @@ from ray.runtime_context import RuntimeContext
 import rayraft
 from rayraft.client.handle import Handle
 from rayraft.machine.coordination.pools import DISPATCHER
-from rayraft.ray import flows, scheduling
-from rayraft.ray.flows import IDLE_VARIABLE, idle_timeout
-from rayraft.ray.placement import MACHINE_LABEL, Machine, Place, Placement
-from rayraft.ray.workflows import actors, dispatching, environment
+from rayraft.ray.machines import scheduling
+from rayraft.ray.machines.placement import MACHINE_LABEL, Machine, Place, Placement
+from rayraft.ray.workflows import actors, dispatching, environment, workers
 from rayraft.ray.workflows.actors import pool_actors, was_restarted
 from rayraft.ray.workflows.environment import Environment, pools_with_saved_environment, preserve_environment
+from rayraft.ray.workflows.workers import IDLE_VARIABLE, idle_timeout
 from tests.coordination.support import WAIT_TIMEOUT, solo
 from tests.support import until
 
@@ -79,7 +79,7 @@ def test_workers_start_beside_the_nodes_and_stay_within_the_placement(
 
     def hosts() -> list[str]:
         monkeypatch.setattr(actors, "_actor_class", Mock(return_value=(cls := Mock())))
-        flows.create_workers("coord", "pool", 1)
+        workers.create_workers("coord", "pool", 1)
         options = [call.kwargs for call in cls.options.call_args_list]
         assert all(each["label_selector"] == {MACHINE_LABEL: "in(m1,m2,m3)"} for each in options)
         assert all(each["scheduling_strategy"].soft for each in options), "Ray may restart them elsewhere"
@@ -134,13 +134,13 @@ def test_workflow_fails_if_no_worker_starts_in_its_runtime_env(
 def test_dispatcher_discards_the_saved_environments_and_exits_when_no_pool_is_left(
     coord: Handle, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(flows, "was_restarted", lambda: False)
-    monkeypatch.setattr(flows, "serve_group", lambda _, serve: exited.append(serve(coord)))
+    monkeypatch.setattr(workers, "was_restarted", lambda: False)
+    monkeypatch.setattr(workers, "serve_group", lambda _, serve: exited.append(serve(coord)))
     monkeypatch.setattr(dispatching, "pools_with_saved_environment", lambda _: {"finished"})
     monkeypatch.setattr(dispatching, "discard_environment", discard := Mock())
-    monkeypatch.setattr(flows, "restore_workers", Mock())
+    monkeypatch.setattr(workers, "restore_workers", Mock())
     exited: list[None] = []
-    flows.FlowDispatcher("coord", coord.open_pool(DISPATCHER, time.time()))
+    workers.FlowDispatcher("coord", coord.open_pool(DISPATCHER, time.time()))
     until(lambda: exited, "the exit of the dispatcher")
     discard.assert_called_once_with("coord", "finished")
     assert not coord.worker_pools()
@@ -151,9 +151,9 @@ def test_supervisor_restores_killed_workflow_actors_once_the_group_answers(monke
         groups: Any = SimpleNamespace(actors=names)
         reconciler.reconcile(groups)
 
-    monkeypatch.setattr(flows, "connect", MagicMock())
-    monkeypatch.setattr(flows, "restore_workers", restore := Mock(side_effect=[rayraft.NoQuorum("down"), None]))
-    reconciler = flows.WorkflowActorReconciler("coord")
+    monkeypatch.setattr(workers, "connect", MagicMock())
+    monkeypatch.setattr(workers, "restore_workers", restore := Mock(side_effect=[rayraft.NoQuorum("down"), None]))
+    reconciler = workers.WorkflowActorReconciler("coord")
     reconcile(pool_actors("coord", DISPATCHER, 1))
     restore.assert_not_called()
     for _ in range(3):

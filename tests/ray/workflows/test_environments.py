@@ -17,9 +17,9 @@ import ray
 
 import rayraft
 from rayraft.machine.coordination.pools import DISPATCHER
-from rayraft.ray.flows import IDLE_VARIABLE
-from rayraft.ray.names import NAMESPACE
+from rayraft.ray.discovery.names import NAMESPACE
 from rayraft.ray.workflows.actors import live_workers
+from rayraft.ray.workflows.workers import IDLE_VARIABLE
 from tests.ray.workflows.support import WAIT_TIMEOUT, workflow_actors
 from tests.support import until
 

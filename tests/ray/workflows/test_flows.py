@@ -18,7 +18,7 @@ import pytest
 import ray
 
 import rayraft
-from rayraft.ray.flows import ISOLATE_RUN_FROM_ATTEMPT, MAX_CONCURRENT_RUNS
+from rayraft.ray.workflows.workers import ISOLATE_RUN_FROM_ATTEMPT, MAX_CONCURRENT_RUNS
 from tests.ray.workflows.support import WAIT_TIMEOUT, die_until, workflow_actors
 from tests.support import until
 

@@ -20,19 +20,20 @@ from rayraft.errors import StorageError
 from rayraft.machine.calls import decode_results, encode_call, unwrap_result
 from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.replicated import ReplicatedMachine
-from rayraft.machine.requests import Consistency, pack_calls
+from rayraft.machine.wire.requests import Consistency, pack_calls
 from rayraft.raft.quorum import UNBOUNDED_INDEX
 from rayraft.raft.ready import RaftConfig
 from rayraft.raft.types import Configuration, NodeId, SnapshotMeta
-from rayraft.replica import Replica, ReplicaConfig, compaction_policy
-from rayraft.replica.checkpointer import Checkpointer
+from rayraft.replica import Replica, ReplicaConfig
 from rayraft.replica.disk_state import DiskState
+from rayraft.replica.snapshots import compaction_policy
+from rayraft.replica.snapshots.checkpointer import Checkpointer
 from rayraft.storage.crash_marker import CrashMarker
-from rayraft.storage.manifest import IMMUTABLE_SUFFIXES, SnapshotFile
 from rayraft.storage.memory import MemoryLogStore
-from rayraft.storage.snapshot_format import verify_snapshot
-from rayraft.storage.snapshots import FileSnapshotStore, NoSnapshot
-from rayraft.storage.state_db import StateDatabase
+from rayraft.storage.snapshot.file_format import verify_snapshot
+from rayraft.storage.snapshot.file_store import FileSnapshotStore, NoSnapshot
+from rayraft.storage.snapshot.manifest import IMMUTABLE_SUFFIXES, SnapshotFile
+from rayraft.storage.state.state_db import StateDatabase
 from tests.replica.support import NODES, STEP, Caller, Group, ask, result_of, start_replica
 
 WAIT_TIMEOUT = 60.0  # seconds of real time, for threads and forked children

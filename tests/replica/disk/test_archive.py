@@ -7,17 +7,17 @@ from collections.abc import Callable
 
 import pytest
 
-from rayraft.archive import retention
 from rayraft.archive.records import ArchivedSnapshot
 from rayraft.archive.restoring import closing_entry, point_of, restore_to_disk
-from rayraft.archive.source import LogPosition
-from rayraft.archive.tuning import WriterTuning
+from rayraft.archive.upload import retention
+from rayraft.archive.upload.source import LogPosition
+from rayraft.archive.upload.tuning import WriterTuning
 from rayraft.archive.verification import verify_archive
 from rayraft.errors import DamagedBackup
 from rayraft.raft.types import Configuration, SnapshotMeta
 from rayraft.storage.backup import BackupHeader, BackupWriter
 from rayraft.storage.memory import MemoryLogStore
-from rayraft.storage.snapshots import FileSnapshotStore
+from rayraft.storage.snapshot.file_store import FileSnapshotStore
 from tests.archive.leader import ScriptedLeader
 from tests.replica.disk.support import DiskGroup, counts_in, fill, flip_byte
 

@@ -15,10 +15,10 @@ import pytest
 
 from rayraft.errors import DamagedSnapshot
 from rayraft.raft.types import SnapshotMeta
-from rayraft.replica.checkpointer import Checkpointer
-from rayraft.storage import manifest
-from rayraft.storage.snapshots import FileSnapshotStore
-from rayraft.storage.state_db import StateDatabase
+from rayraft.replica.snapshots.checkpointer import Checkpointer
+from rayraft.storage.snapshot import manifest
+from rayraft.storage.snapshot.file_store import FileSnapshotStore
+from rayraft.storage.state.state_db import StateDatabase
 from tests.replica.disk.support import WAIT_TIMEOUT, DiskGroup, counts_in
 from tests.replica.support import result_of
 
@@ -77,7 +77,7 @@ def check_power_losses(group: DiskGroup, patch: pytest.MonkeyPatch, share: float
     for is_cut_off in (False, False, True, False):
         group.cut = {node} if is_cut_off else set()
         if is_cut_off:
-            patch.setattr("rayraft.replica.compaction_policy.first_index_for_followers", lambda *_: 1 << 60)
+            patch.setattr("rayraft.replica.snapshots.compaction_policy.first_index_for_followers", lambda *_: 1 << 60)
         for _ in range(4):
             group.write(rng.sample(range(60), 10))
         meta = group.snapshot(*group.replicas.keys() - group.cut)

@@ -9,11 +9,11 @@ import pytest
 
 from rayraft.raft.quorum import UNBOUNDED_INDEX
 from rayraft.raft.types import AnyMessage, InstallSnapshot
-from rayraft.replica import compaction_policy
 from rayraft.replica.disk_state import DiskState
-from rayraft.storage import manifest, snapshot_inbox
-from rayraft.storage.reclaiming import SpaceReclaimer
-from rayraft.storage.state_db import RowReader, StateDatabase
+from rayraft.replica.snapshots import compaction_policy
+from rayraft.storage.snapshot import inbox, manifest
+from rayraft.storage.state.compaction import SpaceReclaimer
+from rayraft.storage.state.state_db import RowReader, StateDatabase
 from tests.replica.disk.support import DiskGroup, NewGroup, fill, with_an_empty_follower
 from tests.support import until
 
@@ -102,7 +102,7 @@ def test_restarted_follower_resumes_a_transfer_without_resending_files(new_group
 def test_planted_bug_discarding_the_files_of_a_partly_received_snapshot_is_caught(
     new_group: NewGroup, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(snapshot_inbox, "unusable_files", lambda manifest, directory: list(directory.glob("*")))
+    monkeypatch.setattr(inbox, "unusable_files", lambda manifest, directory: list(directory.glob("*")))
     with pytest.raises(AssertionError, match="sent twice"):
         check_resuming(new_group, newer=True)
 
@@ -227,7 +227,7 @@ def settled_bytes(group: DiskGroup) -> int:
 def test_dropping_a_disk_dict_frees_its_disk_space(
     new_group: NewGroup, monkeypatch: pytest.MonkeyPatch, is_planted: bool
 ) -> None:
-    monkeypatch.setattr("rayraft.storage.state_db.MIN_ROWS_TO_RECLAIM", 100)
+    monkeypatch.setattr("rayraft.storage.state.state_db.MIN_ROWS_TO_RECLAIM", 100)
     if is_planted:
         monkeypatch.setattr(SpaceReclaimer, "add_ranges", lambda *_: None)
     group = new_group(voters=(1,))
@@ -246,7 +246,7 @@ def test_disk_space_of_overwritten_values_is_reclaimed(
     new_group: NewGroup, monkeypatch: pytest.MonkeyPatch, is_planted: bool
 ) -> None:
     if is_planted:
-        monkeypatch.setattr("rayraft.storage.reclaiming.MAX_GARBAGE_FRACTION", 1.0)
+        monkeypatch.setattr("rayraft.storage.state.compaction.MAX_GARBAGE_FRACTION", 1.0)
     group, rng, sizes = new_group(voters=(1,)), random.Random(1), []
     for round in range(30):  # each file keeps one live value, so none becomes garbage as a whole
         group.write([1001 + 2 * round, *rng.sample(range(1, 100, 2), 40)])

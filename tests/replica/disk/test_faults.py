@@ -14,9 +14,9 @@ import pytest
 from rayraft.errors import DamagedLog, DamagedSnapshot, DiskFailed, DiskFull
 from rayraft.machine.disk.rows import RowFault, RowStore
 from rayraft.ray.process import disk_monitor
-from rayraft.storage import incoming
-from rayraft.storage.snapshots import NoSnapshot
-from rayraft.storage.state_db import StateDatabase
+from rayraft.storage.snapshot import incoming_files
+from rayraft.storage.snapshot.file_store import NoSnapshot
+from rayraft.storage.state.state_db import StateDatabase
 from tests.disks.support import small_disk
 from tests.replica.disk.support import DiskGroup, fill, flip_byte, with_an_empty_follower
 from tests.replica.support import ask
@@ -217,7 +217,7 @@ def test_background_disk_scrub_stops_the_node_if_a_snapshot_file_is_unreadable(
     group = with_cold_files(new_group, voters=(1,))
     monitor = monitor_of(group, 1, monkeypatch)
     monkeypatch.setattr(disk_monitor, "SNAPSHOT_SCRUB_SECONDS", 0.0)
-    monkeypatch.setattr("rayraft.storage.manifest.checksum", unreadable)
+    monkeypatch.setattr("rayraft.storage.snapshot.manifest.checksum", unreadable)
     monitor.check_disk()
     assert isinstance(group.failures[1], DiskFailed)
 
@@ -244,7 +244,7 @@ def test_corrupt_snapshot_file_on_the_leader_does_not_reach_a_follower(
 def test_planted_skip_of_received_snapshot_verification_is_caught(
     new_group: NewGroup, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(incoming, "verify_content", lambda *_: None)
+    monkeypatch.setattr(incoming_files, "verify_content", lambda *_: None)
     with pytest.raises(AssertionError, match="spread"):
         check_damage_on_the_leader(new_group, monkeypatch)
 

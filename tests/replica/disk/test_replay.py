@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from rayraft.replica.durations import ReplicaLatencies
+from rayraft.replica.histograms import ReplicaLatencies
 from tests.replica.disk.support import DiskGroup, with_an_empty_follower
 
 NewGroup = Callable[..., DiskGroup]
@@ -66,10 +66,10 @@ def test_leader_steps_down_for_a_snapshot_without_fork_only_if_in_memory_state_i
     new_group: NewGroup, monkeypatch: pytest.MonkeyPatch, is_large: bool
 ) -> None:
     if is_large:
-        monkeypatch.setattr("rayraft.replica.checkpointer.LARGE_PICKLE_BYTES", 1)
+        monkeypatch.setattr("rayraft.replica.snapshots.checkpointer.LARGE_PICKLE_BYTES", 1)
     group = new_group(snapshot_entries=10)
     write_and_settle(group, 12)
     term = group.elect().raft.term
-    monkeypatch.setattr("rayraft.replica.snapshotter.state_bytes", lambda: 1 << 30)
+    monkeypatch.setattr("rayraft.replica.snapshots.snapshotter.state_bytes", lambda: 1 << 30)
     write_and_settle(group, 12)
     assert (group.elect().raft.term > term) == is_large

@@ -19,7 +19,7 @@ import msgspec
 from rayraft.errors import RayraftError
 from rayraft.lab.chaos.archive import driver
 from rayraft.lab.chaos.archive.journal import RESTORED_FILE, RestoredState, read_replies
-from rayraft.procfs import read_stat
+from rayraft.util.procfs import read_stat
 
 POLL_SECONDS: Final = 0.01
 START_TIMEOUT_SECONDS: Final = 240.0

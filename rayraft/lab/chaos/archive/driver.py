@@ -18,7 +18,7 @@ from rayraft.errors import ArchiveFenced, RayraftError
 from rayraft.lab.chaos.archive.journal import JOURNAL_SUFFIX, RESTORED_FILE, LedgerLine, RestoredState, WriteReply
 from rayraft.lab.chaos.archive.ledger import Ledger
 from rayraft.lab.local_ray import lab_session
-from rayraft.ray.starting import start
+from rayraft.ray.startup.start import start
 
 KILL_LEADER, TAKE_SNAPSHOT = "kill the leader", "take a snapshot"
 WRITERS: Final = {"plain-1": False, "plain-2": False, "durable": True}  # whether each uses durability="archive"

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from rayraft.machine.marks import command, query
-from rayraft.machine.moment import new_token
+from rayraft.machine.api.context import new_token
+from rayraft.machine.api.decorators import command, query
 
 
 class Ledger:

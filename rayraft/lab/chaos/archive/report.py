@@ -11,9 +11,9 @@ from typing import Any, Final
 from rich.console import Console
 from rich.markup import escape
 
-from rayraft.console import make_table
 from rayraft.lab.chaos.archive.run import ArchiveOutcome, RoundResult
 from rayraft.lab.chaos.archive.schedule import Disaster
+from rayraft.util.console import make_table
 
 RESULTS_FILE: Final = "archive-chaos.json"
 

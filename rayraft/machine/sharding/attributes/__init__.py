@@ -6,7 +6,7 @@ the indexes and caches that `derived.py` finds.
 
 from typing import TYPE_CHECKING
 
-from rayraft.lazy import lazy_attributes
+from rayraft.util.lazy import lazy_attributes
 
 if not TYPE_CHECKING:
     __getattr__, __dir__ = lazy_attributes(__name__)

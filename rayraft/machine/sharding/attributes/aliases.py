@@ -8,8 +8,8 @@ from contextlib import suppress
 from typing import Any
 
 from rayraft.machine.code.layout import attributes_of
-from rayraft.machine.digest_content import content_digest
 from rayraft.machine.disk.rows import current_rows
+from rayraft.machine.hashing.content import content_digest
 from rayraft.machine.sharding.attributes.copies import mutable_parts, user_cached_properties, value_digest
 
 

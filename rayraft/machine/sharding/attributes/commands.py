@@ -12,13 +12,13 @@ from zlib import crc32
 import msgspec
 
 from rayraft.errors import BadCall, BadConfiguration, ClassNotLoadable
+from rayraft.machine.api.services import Services
 from rayraft.machine.code.class_state import ClassState
 from rayraft.machine.code.classes import LoadedClass, Upgraded, not_loadable_error
 from rayraft.machine.code.layout import attributes_of
-from rayraft.machine.code.unpickling import loads
-from rayraft.machine.fidelity.identity import Owner
-from rayraft.machine.recursion import dumps
-from rayraft.machine.services import Services
+from rayraft.machine.pickling.fidelity.identity import Owner
+from rayraft.machine.pickling.recursion import dumps
+from rayraft.machine.pickling.unpickling import loads
 from rayraft.machine.sharding.attributes.copies import dump_without_rows, unpartitioned_attributes, value_digest
 from rayraft.machine.sharding.attributes.hidden import hidden_attributes
 from rayraft.machine.sharding.attributes.initial import InitialValues

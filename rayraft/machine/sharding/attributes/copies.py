@@ -13,15 +13,12 @@ from typing import Any, Final
 
 from rayraft.machine.class_cache import cache_per_class
 from rayraft.machine.code.layout import attributes_of, set_attribute
-from rayraft.machine.digest import DIGEST_HOOK, digest_of
-from rayraft.machine.digest_content import content_of
 from rayraft.machine.disk.disk_dict import DiskDict
 from rayraft.machine.disk.rows import current_rows
-from rayraft.machine.recursion import dump_with_substitutes, dumps
-from rayraft.machine.sharding.attributes.access import ATOMS
-from rayraft.machine.sharding.attributes.parts import is_user_defined
-from rayraft.machine.sharding.moves.partitions import containers_of, is_key_value
-from rayraft.machine.state import (
+from rayraft.machine.hashing.content import content_of
+from rayraft.machine.hashing.digest import DIGEST_HOOK, digest_of
+from rayraft.machine.pickling.recursion import dump_with_substitutes, dumps
+from rayraft.machine.pickling.state import (
     CONSUMABLE_TYPES,
     cached_property_names,
     has_custom_state,
@@ -29,6 +26,9 @@ from rayraft.machine.state import (
     query_only_cached_properties,
     state_attributes,
 )
+from rayraft.machine.sharding.attributes.access import ATOMS
+from rayraft.machine.sharding.attributes.parts import is_user_defined
+from rayraft.machine.sharding.moves.partitions import containers_of, is_key_value
 
 MISSING: Final[Any] = object()  # the value of an attribute that is not set
 _KEY_VALUE_METADATA: Final = ("_keys", "_notes")  # these move with the keys

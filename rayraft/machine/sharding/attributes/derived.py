@@ -11,16 +11,16 @@ from math import inf
 from types import FrameType, ModuleType
 from typing import Any, Final, NamedTuple
 
+from rayraft.machine.api.decorators import marked_methods
 from rayraft.machine.code.layout import attributes_of
 from rayraft.machine.disk.disk_dict import DiskDict
-from rayraft.machine.marks import marked_methods
+from rayraft.machine.pickling.state import object_state
 from rayraft.machine.sharding.attributes.access import ATOMS, Access, AttributeUse, stores_on_self
 from rayraft.machine.sharding.attributes.copies import other_attributes
 from rayraft.machine.sharding.attributes.flow import instructions
 from rayraft.machine.sharding.attributes.helpers import CACHED_FUNCTION
 from rayraft.machine.sharding.attributes.parts import LOCK_TYPES, is_user_defined, outer_parts, saved_rows, types_in
 from rayraft.machine.sharding.moves.partitions import containers_of
-from rayraft.machine.state import object_state
 
 _UNRELATED_TO_ROWS: Final = (*LOCK_TYPES, logging.Logger, logging.LoggerAdapter)
 _HOOKS: Final = ("__getstate__", "__setstate__", "__reduce__", "__reduce_ex__")

@@ -23,11 +23,11 @@ from types import (
 )
 from typing import Any, Final
 
-from rayraft.machine.arguments import PLAIN_TYPES
 from rayraft.machine.code.functions import closure_values, functions_for_attribute, nested_code_objects, used_globals
 from rayraft.machine.code.layout import attributes_of
 from rayraft.machine.disk.disk_dict import DiskDict
 from rayraft.machine.disk.values import is_installed
+from rayraft.machine.pickling.arguments import PLAIN_TYPES
 from rayraft.machine.sharding.attributes.access import AttributeUse, is_ours
 from rayraft.machine.sharding.attributes.flow import instructions, is_attribute, is_variable
 from rayraft.machine.sharding.moves.partitions import containers_of

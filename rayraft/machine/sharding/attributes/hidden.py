@@ -11,13 +11,13 @@ from typing import Any
 from rayraft.machine.code.layout import set_attribute
 from rayraft.machine.disk.disk_dict import DiskDict
 from rayraft.machine.disk.rows import current_rows
+from rayraft.machine.pickling.state import object_state, saves_added_attributes
 from rayraft.machine.sharding.attributes.access import ATOMS
 from rayraft.machine.sharding.attributes.aliases import digest_without_rows, row_holders
 from rayraft.machine.sharding.attributes.copies import MISSING, empty_like, other_attributes, shallow_copy, value_digest
 from rayraft.machine.sharding.attributes.initial import InitialValues
 from rayraft.machine.sharding.attributes.parts import LOCK_TYPES, is_shallow_copy, saved_rows
 from rayraft.machine.sharding.moves.partitions import containers_of
-from rayraft.machine.state import object_state, saves_added_attributes
 
 
 def hidden_attributes(obj: Any, saved: dict[str, Any]) -> dict[str, Any]:

@@ -8,13 +8,13 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
+from rayraft.machine.api.context import APPLY_CONTEXT
 from rayraft.machine.code.classes import LoadedClass
 from rayraft.machine.code.layout import attributes_of
 from rayraft.machine.code.migration import migrate
-from rayraft.machine.code.unpickling import loads
 from rayraft.machine.disk.rows import current_rows
-from rayraft.machine.moment import APPLY_CONTEXT
-from rayraft.machine.recursion import dump_object, dumps
+from rayraft.machine.pickling.recursion import dump_object, dumps
+from rayraft.machine.pickling.unpickling import loads
 from rayraft.machine.sharding.attributes.access import constant_attributes
 from rayraft.machine.sharding.attributes.copies import MISSING
 

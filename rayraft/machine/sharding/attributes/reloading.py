@@ -7,15 +7,15 @@ from types import FunctionType
 from typing import Any, Final
 
 from rayraft.errors import BadCall
-from rayraft.machine.apply_context import APPLY_CONTEXT
-from rayraft.machine.code.unpickling import load_object
-from rayraft.machine.recursion import dump_object
-from rayraft.machine.requests import RELOAD_RULES
+from rayraft.machine.api.apply_context import APPLY_CONTEXT
+from rayraft.machine.pickling.recursion import dump_object
+from rayraft.machine.pickling.state import RollbackFailed, query_only_cached_properties
+from rayraft.machine.pickling.unpickling import load_object
 from rayraft.machine.sharding.attributes.access import AttributeUse
 from rayraft.machine.sharding.attributes.derived import find_derivations
 from rayraft.machine.sharding.attributes.helpers import CACHED_FUNCTION
 from rayraft.machine.sharding.moves.partitions import containers_of
-from rayraft.machine.state import RollbackFailed, query_only_cached_properties
+from rayraft.machine.wire.requests import RELOAD_RULES
 
 MAX_QUICK_SEARCH_REFERENCES: Final = 100_000  # about as long as an ordinary move takes
 

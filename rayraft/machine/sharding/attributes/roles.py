@@ -11,8 +11,8 @@ from math import inf
 from typing import Any, Final
 
 from rayraft.errors import BadCall
+from rayraft.machine.api.decorators import marked_methods, method_route
 from rayraft.machine.code.layout import attributes_of
-from rayraft.machine.marks import marked_methods, method_route
 from rayraft.machine.sharding.attributes.access import ATOMS, Access, AttributeUse, constant_attributes
 from rayraft.machine.sharding.attributes.aliases import digest_without_rows, row_holders
 from rayraft.machine.sharding.attributes.copies import MISSING, mutable_parts, unpartitioned_attributes

@@ -5,7 +5,7 @@ Start with `state.py`, a shard's record of a move, then read `commands.py`. `pag
 
 from typing import TYPE_CHECKING
 
-from rayraft.lazy import lazy_attributes
+from rayraft.util.lazy import lazy_attributes
 
 if not TYPE_CHECKING:
     __getattr__, __dir__ = lazy_attributes(__name__)

@@ -20,14 +20,12 @@ import cloudpickle
 import msgspec
 
 from rayraft.errors import BadCall, BadConfiguration, ClassNotLoadable, UpgradeFailed
+from rayraft.machine.api.context import APPLY_CONTEXT
+from rayraft.machine.api.services import Services
 from rayraft.machine.code.former_names import ModuleAndName
-from rayraft.machine.code.unpickling import loads_call
 from rayraft.machine.disk.rows import RowStore
-from rayraft.machine.moment import APPLY_CONTEXT
-from rayraft.machine.parting import check_reshardable
-from rayraft.machine.requests import SUBCLASS_RULES
-from rayraft.machine.routes import HASH_SLOT_COUNT, Route
-from rayraft.machine.services import Services
+from rayraft.machine.pickling.unpickling import loads_call
+from rayraft.machine.sharding.by_key import check_reshardable
 from rayraft.machine.sharding.moves.definitions import check_definitions, class_id, loads_for
 from rayraft.machine.sharding.moves.index import RowIndex, SlotView
 from rayraft.machine.sharding.moves.pages import Page, encode_page, read_page, store_page
@@ -60,7 +58,9 @@ from rayraft.machine.sharding.moves.strays import (
     is_initial_row,
     is_resolved,
 )
-from rayraft.machine.shards import Shard
+from rayraft.machine.sharding.routes import HASH_SLOT_COUNT, Route
+from rayraft.machine.sharding.shard import Shard
+from rayraft.machine.wire.requests import SUBCLASS_RULES
 
 log = logging.getLogger("rayraft")
 

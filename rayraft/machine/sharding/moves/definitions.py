@@ -9,16 +9,16 @@ from functools import lru_cache
 from typing import Any
 
 from rayraft.errors import BadCall
+from rayraft.machine.api.context import APPLY_CONTEXT
 from rayraft.machine.code.fingerprint import code_digest
 from rayraft.machine.code.former_names import ModuleAndName
 from rayraft.machine.code.successors import class_key
-from rayraft.machine.code.unpickling import loads_call
-from rayraft.machine.digest import digest_of
-from rayraft.machine.digest_enums import enum_by_name
-from rayraft.machine.fidelity.identity import Owner, existing_owner
-from rayraft.machine.fidelity.reducer import Reduce
-from rayraft.machine.moment import APPLY_CONTEXT
-from rayraft.machine.recursion import dump_faithfully
+from rayraft.machine.hashing.digest import digest_of
+from rayraft.machine.hashing.enums import enum_by_name
+from rayraft.machine.pickling.fidelity.identity import Owner, existing_owner
+from rayraft.machine.pickling.fidelity.reducer import Reduce
+from rayraft.machine.pickling.recursion import dump_faithfully
+from rayraft.machine.pickling.unpickling import loads_call
 
 Definition = tuple[type, str, bool]  # a class, its `class_id` in the source, and whether it was shipped there
 MIXED_CLASSES_ADVICE = "Upgrade the object so that all shards run the same code, then reshard again"

@@ -8,12 +8,12 @@ from collections.abc import Collection, Iterable, Iterator
 from itertools import chain, filterfalse, islice
 from typing import Any
 
+from rayraft.machine.api.context import APPLY_CONTEXT
 from rayraft.machine.disk.disk_dict import stored_table_of
 from rayraft.machine.disk.keys import decode_key
 from rayraft.machine.disk.rows import TABLE_PREFIX_BYTES, RowStore
 from rayraft.machine.disk.tables import StoredTable
 from rayraft.machine.disk.values import HASH_BYTES, record_hash
-from rayraft.machine.moment import APPLY_CONTEXT
 from rayraft.machine.sharding.moves.partitions import containers_of, slot_for_row, writes_only_routed_keys
 from rayraft.machine.sharding.moves.state import Tally
 

@@ -12,12 +12,12 @@ from typing import Any, NamedTuple
 import cloudpickle
 
 from rayraft.errors import BadCall
+from rayraft.machine.api.services import Services
 from rayraft.machine.code.former_names import ModuleAndName
 from rayraft.machine.disk.disk_dict import stored_table_of
 from rayraft.machine.disk.keys import decode_key
 from rayraft.machine.disk.values import decode_record
-from rayraft.machine.recursion import with_deep_stack
-from rayraft.machine.services import Services
+from rayraft.machine.pickling.recursion import with_deep_stack
 from rayraft.machine.sharding.moves.definitions import Definition, dumps_with_definitions
 from rayraft.machine.sharding.moves.index import SlotView
 from rayraft.machine.sharding.moves.partitions import add_metadata, containers_of, is_key_value, read_metadata

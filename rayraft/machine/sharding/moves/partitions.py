@@ -6,9 +6,9 @@ from collections.abc import Collection, Iterable
 from typing import Any
 
 from rayraft.errors import BadCall
-from rayraft.machine.parting import declared_attributes, partitioned_attributes
-from rayraft.machine.routes import slot_for_key
-from rayraft.machine.timers import Timer, Timers
+from rayraft.machine.api.timers import Timer, Timers
+from rayraft.machine.sharding.by_key import declared_attributes, partitioned_attributes
+from rayraft.machine.sharding.routes import slot_for_key
 
 KEY_VALUE_DATA = "_data"
 EXPIRY_METHOD = "_end"

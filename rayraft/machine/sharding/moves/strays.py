@@ -15,16 +15,16 @@ from operator import is_
 from typing import Any, NamedTuple
 
 from rayraft.errors import BadCall
-from rayraft.machine.digest import digest_of
-from rayraft.machine.digest_content import content_of, content_with_enum_names
+from rayraft.machine.api.services import Services
 from rayraft.machine.disk.disk_dict import DiskDict, stored_table_of
 from rayraft.machine.disk.keys import decode_key
 from rayraft.machine.disk.rows import TABLE_PREFIX_BYTES, RowStore
-from rayraft.machine.parting import declared_attributes
-from rayraft.machine.routes import Route
-from rayraft.machine.services import Services
+from rayraft.machine.hashing.content import content_of, content_with_enum_names
+from rayraft.machine.hashing.digest import digest_of
+from rayraft.machine.sharding.by_key import declared_attributes
 from rayraft.machine.sharding.moves.partitions import KEY_VALUE_DATA, NO_SLOT, containers_of, is_key_value, slot_for_row
-from rayraft.machine.shards import Shard
+from rayraft.machine.sharding.routes import Route
+from rayraft.machine.sharding.shard import Shard
 
 FIRST_SAMPLED_CALLS, SAMPLE_INTERVAL_CALLS = 8, 256  # of each command, per process
 MAX_SAMPLED_ROWS = 256  # in a larger container, only the rows that a call's arguments name are compared

@@ -15,15 +15,15 @@ from multiprocessing.connection import Connection
 from typing import Any
 
 from rayraft.raft.types import NodeId
+from rayraft.ray.discovery.link_offers import Offer
 from rayraft.ray.node import Node
-from rayraft.ray.offers import Offer
 from rayraft.ray.pending import OnReply
 from rayraft.ray.process.hosting.pipe import PipeEnd
 from rayraft.ray.process.runtime import PEER_HANDSHAKE_TIMEOUT_SECONDS
 from rayraft.ray.process.runtime import Instrument as Make
 from rayraft.ray.process.service import NodeService, concurrency_groups
 from rayraft.ray.spec import NodeSpec, Vitals
-from rayraft.replica.heap import start_freezing
+from rayraft.replica.memory.heap import start_freezing
 
 _SET_PARENT_DEATH_SIGNAL = 1
 HEALTH_REPORT_INTERVAL_SECONDS = 10.0  # unchanged vitals are resent at this interval

@@ -20,13 +20,13 @@ import ray
 from rayraft.errors import NodeRemoved
 from rayraft.links.eviction import protect_descriptors
 from rayraft.raft.types import NodeId
-from rayraft.ray.names import NodeKey
+from rayraft.ray.discovery.names import NodeKey
+from rayraft.ray.discovery.registry import with_group_record
 from rayraft.ray.process.hosting.guest import HEALTH_REPORT_INTERVAL_SECONDS, be_node
 from rayraft.ray.process.hosting.pipe import PipeEnd
 from rayraft.ray.process.hosting.services import RayServices
 from rayraft.ray.process.hosting.tombstones import has_tombstone, write_tombstone
 from rayraft.ray.process.priority import lower_oom_score, set_niceness
-from rayraft.ray.registry import with_group_record
 from rayraft.ray.spec import NodeSpec, Vitals
 from rayraft.ray.wire import join
 from rayraft.versions import pickled_as

@@ -3,7 +3,7 @@
 import gc
 
 import rayraft.ray.process.hosting.guest
-from rayraft.lazy import load_everything
+from rayraft.util.lazy import load_everything
 
 __all__ = ["rayraft"]
 load_everything()

@@ -9,10 +9,10 @@ from typing import Any, NamedTuple
 from ray.util.metrics import Counter, Gauge
 
 from rayraft.raft.types import NodeId
-from rayraft.ray.ends import query_process_exits
-from rayraft.ray.names import NodeKey, node_handle, prefetch_address
+from rayraft.ray.discovery.names import NodeKey, node_handle, prefetch_address
+from rayraft.ray.machines.process_exits import query_process_exits
 from rayraft.ray.pending import PendingCall
-from rayraft.ray.shard_liveness import timed_out_on_all_shards
+from rayraft.ray.process.shard_liveness import timed_out_on_all_shards
 
 THREADS_PER_REQUEST_KIND = 8  # per kind of blocking request
 

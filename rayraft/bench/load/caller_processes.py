@@ -1,0 +1,137 @@
+"""Blocking calls from separate processes, each with its own handle, which is how Ray tasks and actors call."""
+
+from __future__ import annotations
+
+import contextlib
+import random
+import time
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from operator import methodcaller
+from typing import Any
+
+import ray
+from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
+
+from rayraft.bench.load.barrier import elapsed, run_actors
+from rayraft.bench.load.loops import WARM_UP_CALLS, CallStats
+from rayraft.bench.load.verifier import HISTORY_SAMPLE_INTERVAL, Verification, WriteVerifier, version_in_value
+from rayraft.bench.load.ycsb import key_name
+from rayraft.bench.report.histogram import Histogram
+from rayraft.client.handle import Handle
+from rayraft.errors import RayraftError
+from rayraft.lab.stats import clock
+
+
+class Caller:
+    """A closed-loop caller that is the only writer of ``keys``."""
+
+    def __init__(self, handle: Handle, keys: range, value_size: int, seed: int) -> None:
+        self._handle, self._keys, self._random = handle, keys, random.Random(seed + keys.start)
+        self._verifier = WriteVerifier(value_size, seed, HISTORY_SAMPLE_INTERVAL)
+        self._cpu_seconds, self._stale_reads = 0.0, 0
+        self._replies_by_second = Counter[int]()
+
+    def preload(self) -> None:
+        self._verifier.preload_records(self._handle, self._keys)
+
+    def warm_up(self) -> None:
+        """Make the first calls, which find the leader and open the session and the links."""
+        for _ in range(WARM_UP_CALLS):
+            self._put()
+
+    def run(self, seconds: float, reads: bool = False) -> tuple[Histogram, Counter[str]]:
+        """Put or get for ``seconds``, and at least once. Return the latencies, and the number of errors by type."""
+        latencies, errors, replies = Histogram(), Counter[str](), Counter[int]()
+        call, used, began = self._get if reads else self._put, time.process_time(), clock()
+        while True:
+            try:
+                latencies.add(call())
+                replies[int(clock() - began)] += 1
+            except RayraftError as error:
+                errors[type(error).__name__] += 1
+            if clock() - began >= seconds:
+                self._cpu_seconds, self._replies_by_second = time.process_time() - used, replies
+                return latencies, errors
+
+    def run_by_second(self, seconds: float, reads: bool) -> tuple[Histogram, Counter[str], Counter[int]]:
+        """Like `run`, but also return the number of replies in each second."""
+        return *self.run(seconds, reads), self._replies_by_second
+
+    def cpu_seconds(self) -> float:
+        """Return the CPU time of all threads of this process during the last run."""
+        return self._cpu_seconds
+
+    def verify(self) -> Verification:
+        verification = self._verifier.verify(self._handle)
+        verification.lost += self._stale_reads
+        return verification
+
+    def _get(self) -> float:
+        """Read a random key and return the latency."""
+        key = self._random.choice(self._keys)
+        begin = clock()
+        value = self._handle.get(key_name(key))
+        latency = clock() - begin
+        self._stale_reads += version_in_value(value) < self._verifier.last_acknowledged_version(key)
+        return latency
+
+    def _put(self) -> float:
+        """Write a random key and return the latency."""
+        key = self._random.choice(self._keys)
+        version, value = self._verifier.next_value(key)
+        begin = clock()
+        try:
+            self._handle.put(key_name(key), value)
+        except RayraftError as error:
+            self._verifier.record_failed_write(key, version, begin, error)
+            raise
+        latency = clock() - begin
+        self._verifier.record_write(key, version, begin)
+        return latency
+
+
+@dataclass(frozen=True, slots=True)
+class CallerProcesses:
+    """`Caller` actors, which are connected and idle between rounds."""
+
+    actors: Sequence[Any]
+
+    def preload(self) -> None:
+        """Write every key, so that reads find values."""
+        ray.get([actor.preload.remote() for actor in self.actors])
+
+    def cpu_seconds(self) -> float:
+        """Return the total CPU time of the callers in the last round."""
+        return float(sum(ray.get([actor.cpu_seconds.remote() for actor in self.actors])))
+
+    def run(self, seconds: float, reads: bool = False) -> CallStats:
+        """Run one round, timed from the first call to the last reply. The callers start together, as etcd's do."""
+        runs = run_actors(self.actors, methodcaller("run_by_second", seconds, reads))
+        latencies, errors, replies = zip(*(run.result for run in runs), strict=True)
+        stats = CallStats.from_latencies(Histogram.merged(latencies), elapsed(runs), sum(errors, Counter[str]()))
+        return replace(stats, per_second=tuple(sum(own[at] for own in replies) for at in range(int(seconds))))
+
+    def is_intact(self) -> bool:
+        """Read back every caller's keys, and return whether all acknowledged writes are there."""
+        return all(each.intact for each in ray.get([actor.verify.remote() for actor in self.actors]))
+
+
+@contextlib.contextmanager
+def start_callers(handle: Handle, count: int, keys: range, value_size: int, seed: int) -> Iterator[CallerProcesses]:
+    """Divide ``keys`` among ``count`` callers, and wait until all of them have warmed up.
+
+    They run on this machine, like the load generator for etcd.
+    """
+    here = NodeAffinitySchedulingStrategy(ray.get_runtime_context().get_node_id(), soft=True)
+    caller = ray.remote(num_cpus=0)(Caller).options(scheduling_strategy=here)
+    actors = [caller.remote(handle, keys[number::count], value_size, seed) for number in range(count)]
+    try:
+        # A process that is still starting takes CPU from the others, whose first calls could then time out.
+        ray.get([actor.__ray_ready__.remote() for actor in actors])
+        ray.get([actor.warm_up.remote() for actor in actors])
+        yield CallerProcesses(actors)
+    finally:
+        for actor in actors:
+            ray.kill(actor)

@@ -1,0 +1,106 @@
+"""Run the benchmark from Python code or a notebook, returning the results instead of printing them."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import pickle
+import sys
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+from html import escape
+from pathlib import Path
+from typing import Any, Final
+
+from rich.console import Console
+from rich.text import Text
+
+from rayraft.bench.emulated import emulated_machines, run_on_first_machine
+from rayraft.bench.progress import Phase, ProgressDisplay
+from rayraft.bench.report.html_report import render_fragment
+from rayraft.bench.report.report import Report
+from rayraft.bench.request import Request, parse_request
+from rayraft.bench.scratch import scratch_directory
+from rayraft.bench.sections.archive.store import with_archive_store
+from rayraft.bench.session import bench_session
+from rayraft.bench.suite import run_sections
+from rayraft.errors import RayraftError
+
+PROGRESS_REFRESH_SECONDS: Final = 0.2
+
+
+def run_benchmark(what: Sequence[Any], options: Mapping[str, Any]) -> Report:
+    """Implement `rayraft.benchmark`."""
+    request = parse_request(what, options)
+    for warning in request.plan.option_warnings:  # now, because the report may take minutes
+        logging.getLogger("rayraft").warning("warning: %s", warning)
+    report = _run_here(request) if request.machines is None else _run_on_emulated_machines(request, request.machines)
+    request.outputs.write(report)
+    return report
+
+
+def _run_on_emulated_machines(request: Request, count: int) -> Report:
+    plan = request.plan
+    with emulated_machines(plan, count, request.cores) as machines, scratch_directory() as directory:
+        if plan.disks.data_dir is None:  # this path is on each machine's own disk
+            plan = replace(plan, disks=replace(plan.disks, data_dir=machines.data))
+        file = directory / "run.pickle"
+        file.write_bytes(pickle.dumps(replace(request, plan=plan, address=machines.head)))
+        code = f"from {__name__} import run_from_file; run_from_file({str(file)!r})"
+        if status := run_on_first_machine(machines, [sys.executable, "-c", code]):
+            raise RayraftError(f"the benchmark on the emulated machines exited with status {status}: see its output")
+        report: Report = pickle.loads(file.read_bytes())
+        return report
+
+
+def run_from_file(path: str) -> None:
+    """Run the benchmark that a file describes, and replace the file with the report. Runs on an emulated machine."""
+    Path(path).write_bytes(pickle.dumps(_run_here(pickle.loads(Path(path).read_bytes()))))
+
+
+def _run_here(request: Request) -> Report:
+    report, sections, address = NotebookReport.of(request.plan), request.sections, request.address
+    stage = NotebookProgress() if Console().is_jupyter else ProgressDisplay(Console(stderr=True))
+    session = bench_session(address, stage) if request.starts_groups else contextlib.nullcontext()
+    with with_archive_store(request.plan, sections, address) as plan, session:
+        try:
+            run_sections(plan, sections, Console(quiet=True), request.repeats, report, stage)
+        except KeyboardInterrupt:
+            if not report.repeats:
+                raise  # otherwise return the partial report, which is marked as incomplete
+        except Exception:
+            request.outputs.write(report)  # the sections that have finished
+            raise
+    return report
+
+
+class NotebookReport(Report):
+    """A report that renders as tables and plots in a notebook cell."""
+
+    def _repr_html_(self) -> str:
+        return render_fragment(self)
+
+
+class NotebookProgress(ProgressDisplay):
+    """Displays progress in a single cell output, which is cleared at the end."""
+
+    def __init__(self) -> None:
+        from IPython.display import HTML, display
+
+        super().__init__(Console(quiet=True))
+        self._html, self._output, self._status = HTML, display(HTML(""), display_id=True), ""
+
+    def print_line(self, line: str) -> None:
+        self._status = Text.from_markup(line).plain
+
+    @contextlib.contextmanager
+    def phase(self, title: str, total: float | None = None) -> Iterator[Phase]:
+        def show(done: float | None, _: str = "") -> None:
+            value = f' value="{done}" max="{total}"' if done is not None and total else ""
+            self._output.update(self._html(f"<progress{value}></progress> {escape(f'{self._status} {title}')}"))
+
+        show(None)
+        try:
+            yield Phase(show, PROGRESS_REFRESH_SECONDS)
+        finally:
+            self._output.update(self._html(""))

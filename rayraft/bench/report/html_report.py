@@ -1,0 +1,214 @@
+"""Render results as HTML, for notebooks and for the self-contained report of `rayraft bench --html`."""
+
+from __future__ import annotations
+
+import base64
+import json
+import re
+import shlex
+import sys
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from html import escape
+from pathlib import Path
+from string import Template
+from typing import Any, Final
+
+from rayraft.bench.aliases import section_label, split_size
+from rayraft.bench.load import baselines
+from rayraft.bench.report.metrics import Series
+from rayraft.bench.report.plots import Plot, plot_report
+from rayraft.bench.report.report import Report, without_options
+from rayraft.bench.report.results import Results, Row, as_html
+
+LEAD_PLOTS: Final = ("curve", "offered")  # the report opens with one of these, or else with its first plot
+METHOD_OPTIONS: Final = ("seconds", "warmup", "rate", "callers", "seed")  # all that apply to a user's own object
+MAX_HIGHLIGHTS: Final = 4  # not counting the lines that describe the setup
+# Highlights in order of priority. Each entry lists alternatives; the first whose metrics were all measured is used.
+HIGHLIGHT_TEMPLATES: Final[Sequence[Sequence[str]]] = (
+    ("Median latency is {sequential.commit.p50} for a put and {sequential.read.p50} for a linearizable read.",
+     "Median put latency is {anatomy.alone.p50}."),
+    ("Put throughput is {single.rate} ops/s pipelined from one thread and {packed.rate} ops/s in batches.",
+     "Pipelined puts from one thread reach {single.rate} ops/s.",
+     "Batched puts reach {packed.rate} ops/s."),
+    ("Callers in separate processes reach {peers.processes.rayraft.rate} puts/s, compared with "
+     "{peers.processes.etcd.rate} on etcd. Coroutines that share a handle reach {peers.callers.rayraft.rate}, compared "
+     "with {peers.callers.etcd.rate}.",
+     "Coroutines that share a handle reach {peers.callers.rayraft.rate} puts/s, compared with "
+     "{peers.callers.etcd.rate} on etcd.",
+     "Closed-loop coroutines reach {coroutines.rate} puts/s.",
+     "Closed-loop threads reach {callers.rate} puts/s."),
+    ("Median downtime after the leader is killed is {kills.without_service.p50}.",),
+    ("Linearizable multi-key reads reach {reads.linearizable.packed} keys/s.",),
+    ("Latency stays low up to {offered.knee} ops/s.",),
+    ("Acquiring and releasing a lock takes {coordination.lock.p50}, and a change reaches its watcher in "
+    "{coordination.change.p50}.",),
+    ("A restarted node replays {recovery.replay} commands per second.",),
+    ("A snapshot pauses commits for at most {snapshots.pause}.",),
+    ("A put takes {links.links.one.p50} over links and {links.remote_calls_alone.one.p50} over Ray remote calls.",),
+    ("Node memory grows by {memory.growth} in the second half of the run.",),
+)  # fmt: skip
+# The comparison table. Each row maps a peer or baseline to the metric that holds rayraft's ratio to it.
+COMPARISON_METRICS: Final[Mapping[str, Mapping[str, str]]] = {
+    "put latency, p50": {
+        "etcd": "peers.sequential.etcd.ours_p50",
+        "relay": "sequential.of_relay.p50",
+        "pipe": "sequential.of_pipe.p50",
+    },
+    "read latency, p50": {"etcd": "peers.sequential_reads.etcd.ours_p50", "call": "sequential.read_of_call.p50"},
+    "put throughput, separate processes": {"etcd": "peers.processes.etcd.ours"},
+    "put throughput, coroutines sharing a handle": {"etcd": "peers.callers.etcd.ours"},
+    "put throughput, threads sharing a handle": {"etcd": "peers.threads.etcd.ours"},
+    "put throughput, 1,000 in flight on one handle": {
+        "etcd": "peers.1000_singly.etcd.ours",
+        "PySyncObj": "peers.1000_singly.PySyncObj.ours",
+    },
+    "put throughput, pipelined": {"pipe": "single.of_pipe"},
+    "put throughput, batched on one handle": {"etcd": "peers.best_batch.etcd.ours", "pipe": "packed.of_pipe"},
+    "workflow step latency, p50": {"DBOS": "workflows.of_dbos.step_p50"},
+    "workflow throughput": {"DBOS": "workflows.of_dbos.rate"},
+}
+
+
+def write_report(report: Report, directory: Path) -> Path:
+    """Write ``report.html``, ``report.json`` and one PNG per plot. Return the path of the HTML file."""
+    report.save(directory / "report.json")  # Save the JSON first: it holds all results, and plotting may fail.
+    drawn = list(plot_report(report))
+    for picture in drawn:
+        (directory / f"{picture.name}.png").write_bytes(picture.png)
+    page = directory / "report.html"
+    page.write_text(render_page(report, drawn), encoding="utf-8")
+    return page
+
+
+def render_fragment(report: Report) -> str:
+    """Return the tables and plots as an HTML fragment for a notebook."""
+    try:
+        drawn, missing = list(plot_report(report)), ""
+    except ImportError as error:
+        drawn, missing = [], f"<p>{escape(str(error))}</p>"
+    heading = f'<table class="setting">{_render_rows(report.heading())}</table>'
+    sections = (_render_section(report, name, drawn) for name in report.sections)
+    return "".join([heading, *_render_warnings(report), *sections, _render_ranges(report), missing])
+
+
+def render_page(report: Report, drawn: list[Plot]) -> str:
+    figures, commands, versions = report.figures(), [report.surroundings["command"]], list[tuple[str, str]]()
+    for peers in filter(None, map(report.sections.get, ("peers", "curve"))):
+        commands += peers.details.get("commands", [])
+        versions += [
+            (name, text) for name, text in peers.details.get("versions", {}).items() if name not in report.surroundings
+        ]
+        versions += [(name, f"not measured: {why}") for name, why in peers.details.get("left_out", {}).items()]
+    about = "".join(
+        f"<li>{escape(line)}</li>" for line in [*report.describe_groups(str), report.about, *highlights(figures)]
+    )
+    lead = min(drawn, key=lambda plot: split_size(plot.name)[0] not in LEAD_PLOTS, default=None)
+    parts = [f"<p>{_render_plot(lead)}</p>"] if lead else []
+    parts += [*_render_warnings(report), f"<ul>{about}</ul>"]
+    drawn = [plot for plot in drawn if plot is not lead]
+    if (comparison := comparison_results(figures)).rows:
+        parts.append(as_html(comparison.table()))
+    for name in report.sections:
+        command = _section_command(report, name)
+        parts.append(f'<h2 id="{escape(name)}">{escape(section_label(name))}</h2>')
+        parts.append(f"<pre><code>{escape(command)}</code></pre>")
+        parts += [f"<p>{escape(line)}</p>" for line in dict.fromkeys(map(str, report.groups(name)))]
+        parts += [_render_section(report, name, drawn), _copyable_metrics(report, name, command)]
+    parts.append(_render_ranges(report))
+    return Template(Path(__file__).with_name("report.html").read_text()).substitute(
+        version=escape(str(report.surroundings["rayraft"])),
+        body="\n".join(parts),
+        settings=_render_rows([*report.heading(), *dict.fromkeys(versions)]),
+        commands=escape("\n".join(commands)),
+        plan=escape(json.dumps(_options_in_use(report), indent=2, default=str)),
+        json=json.dumps(report.as_json(), default=str).replace("</", "<\\/"),
+    )
+
+
+def highlights(figures: Mapping[str, Series]) -> list[str]:
+    """Return the summary sentences for the top of the report, with each metric's median and range over the repeats."""
+
+    def shown(series: Series) -> str:
+        return str(series).replace("/s", "")  # the sentence names the unit
+
+    def filled(text: str) -> str:
+        if any(name not in figures for name in re.findall(r"{(.*?)}", text)):
+            return ""
+        return re.sub(r"{(.*?)}", lambda value: shown(figures[value[1]]), text)
+
+    value = (next(filter(None, map(filled, variants)), "") for variants in HIGHLIGHT_TEMPLATES)
+    return [*filter(None, value)][:MAX_HIGHLIGHTS]
+
+
+def comparison_results(figures: Mapping[str, Series]) -> Results:
+    """Return rayraft's results as ratios to other systems, such as etcd, and to the I/O baselines."""
+    rows = []
+    for what, others in COMPARISON_METRICS.items():
+        cells = {name: str(figures[figure]) for name, figure in others.items() if figure in figures}
+        rows += [Row(what, cells)] * bool(cells)
+    floors = {
+        "relay": baselines.RELAY_BASELINE_FOOTNOTE,
+        "call": baselines.CALL_BASELINE_FOOTNOTE,
+        "pipe": baselines.PIPE_BASELINE_FOOTNOTE,
+    }
+    notes = [text for name, text in floors.items() if any(name in row.cells for row in rows)]
+    return Results(
+        "rayraft relative to peers and baselines",
+        rows,
+        ["Latency: lower is better. Throughput: higher is better.", *notes],
+    )
+
+
+def _section_command(report: Report, section: str) -> str:
+    """Return the command that runs only this section with the same options, or else the program that ran it."""
+    if shlex.split(report.surroundings["command"])[1:2] != ["bench"]:
+        return str(report.surroundings["command"])
+    words = without_options(shlex.split(report.surroundings["command"]), "--only", "--json", "--html", "--csv", "--hdr")
+    section, nodes = split_size(section)
+    if nodes:
+        words = [*without_options(words, "--nodes"), "--nodes", str(nodes)]
+    return shlex.join([*(word for word in words if word != "--memory"), "--only", section_label(section)])
+
+
+def _options_in_use(report: Report) -> dict[str, Any]:
+    """Return the options, without those that describe a group if the run measured only the user's own object."""
+    if all("seconds_per_load" in results.details for results in report.sections.values()):
+        return {name: report.settings[name] for name in METHOD_OPTIONS}
+    return report.settings
+
+
+def _render_rows(rows: Iterable[tuple[str, str]]) -> str:
+    cell = '<td style="text-align: left">{}</td>'.format
+    return "".join(f"<tr>{cell(escape(label))}{cell(escape(text))}</tr>" for label, text in rows)
+
+
+def _render_ranges(report: Report) -> str:
+    if len(report.repeats) < 2:
+        return ""
+    return f"<h2>Summary</h2>{as_html(report.medians(sys.maxsize))}"
+
+
+def _render_warnings(report: Report) -> Iterator[str]:
+    for line in report.warnings():
+        yield f'<p style="color: #c62828; font-weight: bold">{escape(line)}</p>'
+
+
+def _render_section(report: Report, name: str, drawn: Iterable[Plot]) -> str:
+    images = "".join(_render_plot(plot) for plot in drawn if plot.name in (name, f"{name}-timeline"))
+    return f"<p>{images}</p>{as_html(report.results(name).table())}"
+
+
+def _render_plot(plot: Plot) -> str:
+    return (
+        f'<img alt="{escape(plot.caption)}" title="{escape(plot.caption)}" style="max-width: 100%" '
+        f'src="data:image/png;base64,{base64.b64encode(plot.png).decode()}">'
+    )
+
+
+def _copyable_metrics(report: Report, name: str, command: str) -> str:
+    """Return one line of HTML per metric for easy copying, with its range, the versions and the command used."""
+    host = report.surroundings
+    origin = f"rayraft {host['rayraft']}, commit {host['commit']}, Ray {host['ray']}, {host['cores']} cores: {command}"
+    own = {figure: series for figure, series in report.figures().items() if figure.startswith(f"{name}.")}
+    lines = "".join(f"<code>{escape(f'{figure}: {series} ({origin})')}</code>" for figure, series in own.items())
+    return f'<details class="copy"><summary>Metrics to copy ({len(own)})</summary>{lines}</details>'

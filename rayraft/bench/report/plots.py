@@ -1,0 +1,241 @@
+"""Plot results as PNGs narrow enough for a small screen."""
+
+from __future__ import annotations
+
+import math
+import textwrap
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import cycle
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeGuard
+
+from rayraft.bench.aliases import split_size
+from rayraft.bench.report.curve_plot import draw_curves, draw_offered
+from rayraft.bench.report.metrics import Metric, Unit
+from rayraft.bench.report.plot_style import (
+    COLORS,
+    EVENT_COLORS,
+    GRID_COLOR,
+    LATENCY_COLOR,
+    MIN_RATIO_FOR_LOG_SCALE,
+    TEXT_COLOR,
+    THROUGHPUT_COLOR,
+    figure_to_png,
+    format_axis,
+    new_figure,
+    style_axes,
+)
+from rayraft.bench.report.report import Report
+from rayraft.bench.report.results import Results, Row
+from rayraft.client.trace import SPAN_LABELS, STEPS
+from rayraft.machine.wire.spans import FOLLOWER_SPANS
+from rayraft.util.console import format_duration
+
+if TYPE_CHECKING:
+    from matplotlib.axes import Axes
+
+__all__ = [  # the chaos report draws with the same style
+    "EVENT_COLORS", "GRID_COLOR", "LATENCY_COLOR", "TEXT_COLOR", "Plot", "draw_throughput", "draw_timeline",
+    "figure_to_png", "new_figure", "plot_report", "style_axes",
+]  # fmt: skip
+
+# The units that get their own panel, and the panel titles.
+PANEL_TITLES: Final = {
+    Unit.SECONDS: "Latency: lower is better",
+    Unit.PER_SECOND: "Throughput: higher is better",
+    Unit.BYTES: "Size: lower is better",
+}
+WIDTH, ROW_HEIGHT, LABEL_WIDTH = 6.4, 0.3, 34  # inches, inches, characters per line of a row label
+LEGEND_COLUMNS: Final = 4
+TABLE_ONLY_COLUMNS: Final = ("p95", "p99.9", "min", "max")  # plotted only if a row has nothing else
+SPAN_COLORS: Final = {step: f"C{number}" for number, step in enumerate(STEPS)}  # from matplotlib's default cycle
+MIN_SPAN_FRACTION_FOR_LABEL: Final = 0.07  # fraction of the total; a narrower span is too small for its label
+
+
+class Plot(NamedTuple):
+    name: str
+    caption: str
+    png: bytes
+
+
+def plot_report(report: Report) -> Iterator[Plot]:
+    """Plot the results of each section, plus a timeline for the sections that recorded one."""
+    for name, last in report.sections.items():
+        results = report.results(name)
+        section, nodes = split_size(name)
+        if last.is_user_method:
+            section = ""
+        if section in ("curve", "offered"):
+            repeats = [one[name].as_json() for one in report.repeats if name in one]
+            nodes = results.groups[0].voters if results.groups else nodes or report.settings["nodes"]
+            yield Plot(
+                name, results.title, draw_curves(repeats) if section == "curve" else draw_offered(repeats, nodes)
+            )
+        elif section == "anatomy":
+            yield Plot(
+                name, "Sequential put latency by span, averaged around each percentile.", draw_breakdown(results)
+            )
+        elif drawn := draw_section_results(results):
+            yield Plot(name, results.title, drawn)
+        if len(timeline := last.details.get("timeline", ())) > 1:
+            near = [(time, rate) for time, rate in timeline if -0.5 <= time <= 2.0]
+            events = [(time, event) for time, event in last.details["events"] if time <= 2.0]
+            kill = draw_timeline(near, events, "Throughput during leader failover", "Time since the kill (s)")
+            yield Plot(f"{name}-timeline", "Sequential put throughput around the last leader kill.", kill)
+
+
+def _add_legend(axes: Axes) -> None:
+    """Place the legend above the axes, where it covers no data and adds no width."""
+    axes.legend(
+        frameon=False, fontsize=8, loc="lower right", bbox_to_anchor=(1.02, 0.98), ncols=LEGEND_COLUMNS, columnspacing=1
+    )
+
+
+# --- throughput over time ---------------------------------------------------------------------------------------------
+
+
+def draw_throughput(axes: Axes, rates: Sequence[tuple[float, float]], label: str) -> None:
+    """Draw (time, throughput) points as a step plot."""
+    times, heights = zip(*rates, strict=True)
+    axes.fill_between(times, heights, step="post", color=THROUGHPUT_COLOR, alpha=0.15, linewidth=0)
+    axes.step(times, heights, where="post", color=THROUGHPUT_COLOR, linewidth=1.4)
+    axes.set_ylim(0, max(heights) * 1.08 or 1)
+    axes.set_ylabel(label, color=TEXT_COLOR)
+    axes.yaxis.set_major_formatter(lambda rate, _: f"{rate:,.0f}" if rate >= 10 or rate == int(rate) else f"{rate:g}")
+
+
+def draw_timeline(
+    rates: Sequence[tuple[float, float]], events: Sequence[tuple[float, str]], title: str, x_label: str
+) -> bytes:
+    """Return a PNG of (time, ops/s) points, with a vertical line for each event."""
+    drawing = new_figure(10.0, 4.2, title)
+    axes: Axes = drawing.subplots()
+    style_axes(axes)
+    draw_throughput(axes, rates, "Throughput (ops/s)")
+    for (time, event), color in zip(events, cycle(EVENT_COLORS), strict=False):
+        axes.axvline(time, color=color, linewidth=1, linestyle=(0, (4, 2)), label=f"{event}, {time:.2f} s")
+    axes.set_xlabel(x_label, color=TEXT_COLOR)
+    if events:
+        _add_legend(axes)
+    return figure_to_png(drawing)
+
+
+# --- section results --------------------------------------------------------------------------------------------------
+
+
+def draw_section_results(results: Results) -> bytes | None:
+    """Return a PNG with one bar panel per unit. Return None if there is no data."""
+    panels = [
+        (unit, rows, columns)
+        for unit in PANEL_TITLES
+        if (selection := _rows_with_unit(results, unit))
+        for rows, columns in [selection]
+    ]
+    if not panels:
+        return None
+    heights = [1 + sum(max(1, len(columns) * 0.55) for _ in rows) for _, rows, columns in panels]
+    drawing = new_figure(WIDTH, 0.3 + 0.45 * len(panels) + ROW_HEIGHT * sum(heights))
+    every = drawing.subplots(len(panels), 1, squeeze=False, height_ratios=heights)
+    for (axes,), panel in zip(every, panels, strict=True):
+        _draw_bars(axes, *panel)
+    return figure_to_png(drawing)
+
+
+def _rows_with_unit(results: Results, unit: Unit) -> tuple[list[tuple[str, Row]], list[str]] | None:
+    """Return the rows (labeled with their headings) and the columns that have metrics in ``unit``."""
+    heading, rows, columns = "", [], dict[str, None]()
+    for row in results.rows:
+        if not row.name.startswith(" "):
+            heading = row.name.partition(" (")[0]
+        cells = [column for column, cell in row.cells.items() if _has_bar(cell, unit)]
+        cells = [column for column in cells if column.rpartition(" ")[2] not in TABLE_ONLY_COLUMNS] or cells
+        if cells:
+            rows.append((f"{heading}: {row.name.strip()}" if row.name.startswith(" ") else row.name, row))
+            columns.update(dict.fromkeys(cells))
+    return (rows, [*columns]) if rows else None
+
+
+def _has_bar(cell: Metric | str | None, unit: Unit) -> TypeGuard[Metric]:
+    return isinstance(cell, Metric) and cell.unit is unit and cell.value > 0
+
+
+def _bar_label(cell: Metric | str) -> str:
+    return f"{cell} (n={cell.samples:,})" if isinstance(cell, Metric) and cell.samples else str(cell)
+
+
+def _draw_bars(axes: Axes, unit: Unit, rows: Sequence[tuple[str, Row]], columns: Sequence[str]) -> None:
+    width, seen = 0.84 / len(columns), list[float]()
+    for number, (column, color) in enumerate(zip(columns, COLORS, strict=False)):
+        cells = [(at, row.cells.get(column)) for at, (_, row) in enumerate(rows)]
+        shown = {at: cell.value for at, cell in cells if _has_bar(cell, unit)}
+        if shown:
+            seen += shown.values()
+            positions = [at + (number - (len(columns) - 1) / 2) * width for at in shown]
+            bars = axes.barh(positions, [*shown.values()], width * 0.9, color=color, label=column)
+            texts = [_bar_label(rows[at][1].cells[column]) for at in shown]
+            axes.bar_label(bars, texts, fontsize=7, color=TEXT_COLOR, padding=2)
+    if max(seen) > MIN_RATIO_FOR_LOG_SCALE * min(seen):
+        axes.set_xscale("log")
+        axes.set_xlabel("log scale", fontsize=8, color=TEXT_COLOR)
+        axes.set_xlim(min(seen) / 2, max(seen) * 20)
+    else:
+        axes.set_xlim(0, max(seen) * 1.45)
+    labels = [textwrap.fill(name, LABEL_WIDTH, break_long_words=False, break_on_hyphens=False) for name, _ in rows]
+    axes.set_yticks(range(len(rows)), labels)
+    axes.invert_yaxis()
+    format_axis(axes.xaxis, unit)
+    style_axes(axes, grid="x")
+    has_legend = len(columns) > 1 or columns[0] in TABLE_ONLY_COLUMNS
+    legend_rows = math.ceil(len(columns) / LEGEND_COLUMNS) if has_legend else 0
+    # Above the legend.
+    axes.set_title(PANEL_TITLES[unit], loc="left", fontsize=9, color=TEXT_COLOR, pad=6 + 14 * legend_rows)
+    if has_legend:
+        _add_legend(axes)
+
+
+# --- latency breakdown ------------------------------------------------------------------------------------------------
+
+
+def draw_breakdown(anatomy: Results) -> bytes:
+    """Return a PNG of the leader and follower spans of sequential puts, next to untraced and etcd totals."""
+    drawing = new_figure(10, 5.2, "Put latency breakdown")
+    spans_of_one_caller = anatomy.rows[1].cells
+    percentiles = {name: cell for name, cell in spans_of_one_caller.items() if name in ("p50", "p99")}
+    for (axes,), percentile in zip(drawing.subplots(len(percentiles), 1, squeeze=False), percentiles, strict=True):
+        count = getattr(percentiles[percentile], "samples", None)
+        durations: dict[str, float] = {}
+        for row in anatomy.rows:  # the rows for sequential puts come first
+            if isinstance(cell := row.cells.get(percentile), Metric) and not math.isnan(cell.value):
+                durations.setdefault(row.name.strip(), cell.value)
+        leader = {span: durations[SPAN_LABELS[span]] for span in STEPS}
+        lanes: dict[str, Mapping[str, float]] = {f"traced, {format_duration(durations['total'])}": leader}
+        follower = {
+            span: durations[name]
+            for span in FOLLOWER_SPANS
+            if (name := f"follower, in parallel: {SPAN_LABELS[span]}") in durations
+        }
+        begins = [0.0]
+        if follower:  # the follower's lane ends when the leader starts to apply the entry
+            lanes["follower, in parallel"] = follower
+            before = [span for span in STEPS if span not in ("apply", "answer")]
+            begins.append(max(0.0, sum(leader[span] for span in before) - sum(follower.values())))
+        for who, name in (("untraced", "rayraft, untraced"), ("etcd", "etcd, sequential")):
+            if name in durations:
+                lanes[f"{who}, {format_duration(durations[name])}"] = {"": durations[name]}
+                begins.append(0.0)
+        for lane, (begin, spans) in enumerate(zip(begins, lanes.values(), strict=True)):
+            for span, seconds in spans.items():
+                name = SPAN_LABELS.get(span, "")
+                color, label = SPAN_COLORS.get(span, GRID_COLOR), name if lane == 0 else ""
+                axes.barh(lane, seconds, 0.62, begin, color=color, alpha=0.6, edgecolor="white", label=label)
+                if seconds > MIN_SPAN_FRACTION_FOR_LABEL * durations["total"]:
+                    text = name.replace(" ", "\n")
+                    axes.text(begin + seconds / 2, lane, text, ha="center", va="center", fontsize=8, color=TEXT_COLOR)
+                begin += seconds
+        axes.set_yticks(range(len(lanes)), [*lanes])
+        axes.invert_yaxis()
+        about = f" of {count:,} traced puts" if count else ""
+        axes.set_title(f"{percentile} latency{about}: lower is better", loc="left", fontsize=10, color=TEXT_COLOR)
+        style_axes(axes, grid="x")
+        format_axis(axes.xaxis, Unit.SECONDS)
+    drawing.legend(*axes.get_legend_handles_labels(), loc="outside lower center", ncols=len(STEPS), fontsize=8)
+    return figure_to_png(drawing)

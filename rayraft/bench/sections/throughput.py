@@ -1,0 +1,312 @@
+"""Throughput sections: puts by client style, value size and group size."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import asdict, dataclass, replace
+from itertools import product
+from typing import Final
+
+from rayraft.bench.load import baselines
+from rayraft.bench.load.definition import BATCHED_STYLES, ClientStyle, Load, LoadResult
+from rayraft.bench.load.rounds import alternate
+from rayraft.bench.load.run import check_key_coverage, run_load
+from rayraft.bench.load.verifier import Verification
+from rayraft.bench.load.ycsb import PUT_ONLY_WORKLOAD, key_name
+from rayraft.bench.plan import MAX_STORED_BYTES, GroupUnderTest, Plan
+from rayraft.bench.progress import ProgressDisplay
+from rayraft.bench.report.histogram import Histogram
+from rayraft.bench.report.metrics import Latency, Metric, count_metric, rate_metric, throughput_ratio
+from rayraft.bench.report.results import Results, Row
+from rayraft.machine.calls import encode_call
+from rayraft.util.console import format_rate, format_size
+
+MAX_CALL_BYTES: Final = 512 << 10  # the default batch shrinks to fit this many value bytes
+# One --batch and one --records serve every value size, so what suits 256 bytes must not exhaust the memory at 1 MiB.
+MAX_SWEEP_BYTES_IN_FLIGHT: Final = 256 << 20
+MAX_SWEEP_STORED_BYTES: Final = 1 << 30
+TRANSPORT_LABELS: Final = {"links": "links", "remote calls alone": "Ray remote calls"}  # JSON key: display name
+ROUNDS_PER_TRANSPORT: Final = 4  # alternating rounds per transport
+
+
+@dataclass(frozen=True, slots=True)
+class ThroughputResult:
+    """The results of one load."""
+
+    workload: str
+    style: str
+    width: int
+    batch: int
+    value_size: int
+    records: int
+    operations: int
+    commands: int
+    seconds: float
+    rate: float
+    latency: dict[str, Latency]  # by operation type
+    errors: dict[str, int]
+    stale_reads: int
+    verification: Verification
+    pipe: float | None = None  # ops/s of the pipe baseline, with calls of the same size
+    offered: float | None = None  # ops/s of an open loop
+    late: int = 0  # open loop: operations sent behind schedule, or never
+
+    @property
+    def data_intact(self) -> bool:
+        return self.verification.intact and not self.stale_reads
+
+    @property
+    def lost_write_count(self) -> str:
+        """The number of acknowledged writes that are missing, corrupted, or were not visible to a read."""
+        lost = self.verification.lost + self.verification.damaged + self.stale_reads
+        return f"{lost} of {self.commands:,}"
+
+    @property
+    def client_description(self) -> str:
+        if self.offered:
+            return f"open loop at {format_rate(self.offered)}"
+        return {
+            ClientStyle.CLOSED.value: f"{self.width} threads, closed loop",
+            ClientStyle.AWAITED.value: f"{self.width} coroutines, closed loop",
+            ClientStyle.PIPELINED.value: f"one client, {self.width} calls in flight",
+            ClientStyle.PACKED.value: f"batches of {self.batch}, {self.width} in flight",
+        }[self.style]
+
+    def results(self) -> Results:
+        rows = [Row("all operations", {"ops/s": rate_metric("rate", self.rate)}), *self.operation_rows()]
+        notes = [
+            f"acknowledged writes lost: {self.lost_write_count}",
+            f"history linearizable: {self.verification.history}",
+        ]
+        if self.pipe is not None:
+            rows.append(Row("baseline: pipe", {"ops/s": rate_metric("pipe", self.pipe)}))
+            rows.append(Row("puts / pipe", {"ops/s": throughput_ratio("of_pipe", self.rate / self.pipe)}))
+            notes += [baselines.BASELINE_FOOTNOTE, f"{baselines.PIPE_BASELINE_FOOTNOTE} (same call size)"]
+        title = f"Put throughput, {self.value_size}-byte values: {self.client_description}"
+        return Results(title, rows, notes, details=asdict(self), intact=self.data_intact)
+
+    def operation_rows(self, prefix: str = "", indent: str = "") -> Iterator[Row]:
+        """Yield one row per operation type, then one per error type."""
+        for kind, latency in self.latency.items():
+            yield Row(
+                indent + ("put" if self.workload == PUT_ONLY_WORKLOAD.name else kind),  # metric names keep "update"
+                {"ops/s": rate_metric("", latency.count / self.seconds), **latency.table_cells(prefix + kind)},
+            )
+        for error, number in self.errors.items():
+            yield Row(f"{indent}failed: {error}", {"ops/s": count_metric(number)})
+        if self.offered:
+            yield Row(f"{indent}sent late or not at all", {"ops/s": count_metric(self.late)})
+
+    def batched_put_table_cells(self, name: str) -> dict[str, Metric | str]:
+        """Return the table cells for batched puts."""
+        latency = self.latency.get("update", Latency.from_samples(()))  # absent if every put failed
+        cells = {"ops/s": rate_metric(f"{name}.rate", self.rate), **latency.compact_cells(name)}
+        return (
+            {**cells, "puts / pipe": throughput_ratio(f"{name}.of_pipe", self.rate / self.pipe)} if self.pipe else cells
+        )
+
+
+def measure_throughput(plan: Plan, stage: ProgressDisplay, load: Load, title: str) -> ThroughputResult:
+    """Run a load and verify every key. With `Plan.rate`, the operations arrive in an open loop, not in its style."""
+    if plan.rate:
+        load = replace(load, style=ClientStyle.PIPELINED, width=plan.outstanding, rate=plan.rate)
+    return _measure_load(plan, stage, load, title)
+
+
+def _measure_load(
+    plan: Plan, stage: ProgressDisplay, load: Load, title: str, packed: tuple[int, int] | None = None
+) -> ThroughputResult:
+    """Run a load against a key-value store, then verify every key.
+
+    If ``packed`` is given as (commands per call, calls in flight), also measure the same calls replicated without Raft,
+    as a baseline.
+    """
+    if "records" in plan.given:
+        check_key_coverage(load)
+    with plan.shared_group(stage) as target:
+        if not load.seconds:
+            target.warm_up(load)
+        result, pipe = (
+            _run_with_pipe_baseline(plan, target, load, title, *packed) if packed else (target.run(title, load), None)
+        )
+        verification, recorder = target.verify(), result.recorder
+    return ThroughputResult(
+        load.workload.name,
+        load.style.value,
+        load.width,
+        load.batch if load.style in BATCHED_STYLES else 1,
+        plan.put_value_bytes,
+        load.records,
+        result.operations,
+        result.command_count,
+        result.seconds,
+        result.rate,
+        {kind.value: Latency.of(latencies) for kind, latencies in recorder.latencies.items()},
+        dict(recorder.errors),
+        recorder.stale_reads,
+        verification,
+        pipe,
+        load.rate,
+        recorder.late,
+    )
+
+
+def _run_with_pipe_baseline(
+    plan: Plan, target: GroupUnderTest, load: Load, title: str, commands: int, calls: int
+) -> tuple[LoadResult, float]:
+    """Run a load, and also return the ops/s of the baseline that replicates writes without Raft.
+
+    The baseline is averaged over runs before and after the load, because machine speed drifts.
+    """
+    payload, stage = commands * _encoded_put_size(plan), target.progress_display
+    with (
+        plan.disks.directory() as directory,
+        baselines.replicated_write_baseline(directory, plan.nodes, calls, fsync=plan.settings.fsync) as pipe,
+    ):
+        with stage.phase("Pipe baseline"):
+            pipe.put(bytes(payload))  # wait for the actors to start
+            before = pipe.throughput(payload, calls, plan.seconds / 4)
+        result = target.run(title, load)
+        with stage.phase("Pipe baseline"):
+            return result, commands * (before + pipe.throughput(payload, calls, plan.seconds / 4)) / 2
+
+
+def _encoded_put_size(plan: Plan) -> int:
+    """Return the size of one encoded put, as a client sends it."""
+    return len(encode_call("put", (key_name(0), bytes(plan.put_value_bytes)), {}))
+
+
+def _put_only_load(plan: Plan, style: ClientStyle, width: int, batch: int = 1) -> Load:
+    return Load(PUT_ONLY_WORKLOAD, plan.record_count, style, width, batch, plan.seconds, seed=plan.seed)
+
+
+def _measure_batched(plan: Plan, stage: ProgressDisplay, *, pipe: bool = True) -> ThroughputResult:
+    load, shape = _put_only_load(plan, ClientStyle.PACKED, plan.in_flight, plan.batch), (plan.batch, plan.in_flight)
+    return _measure_load(plan, stage, load, f"Puts in batches of {plan.batch:,}", shape if pipe else None)
+
+
+def packed(plan: Plan, stage: ProgressDisplay) -> Results:
+    """Throughput of explicitly batched puts."""
+    return _measure_batched(plan, stage).results()
+
+
+def single(plan: Plan, stage: ProgressDisplay) -> Results:
+    """Pipelined puts from one thread, batched by the client."""
+    client, each = plan.settings.client, _encoded_put_size(plan)
+    together = max(1, min(client.packet_bytes // each, client.packet_calls, plan.outstanding))
+    shape = (together, max(1, min(client.max_window, plan.outstanding // together)))
+    load, title = _put_only_load(plan, ClientStyle.PIPELINED, plan.outstanding), "Pipelined puts, batched by the client"
+    return _measure_load(plan, stage, load, title, shape).results()
+
+
+def callers(plan: Plan, stage: ProgressDisplay) -> Results:
+    """Closed-loop puts from many threads."""
+    title = f"{plan.threads} threads, closed loop"
+    return _measure_load(plan, stage, _put_only_load(plan, ClientStyle.CLOSED, plan.threads), title).results()
+
+
+def coroutines(plan: Plan, stage: ProgressDisplay) -> Results:
+    """Closed-loop puts from many coroutines in one event loop.
+
+    Waking a coroutine is much cheaper in Python than waking a thread.
+    """
+    title = f"{plan.callers} coroutines, closed loop"
+    return _measure_load(plan, stage, _put_only_load(plan, ClientStyle.AWAITED, plan.callers), title).results()
+
+
+# --- parameter sweeps -------------------------------------------------------------------------------------------------
+
+
+def sizes(plan: Plan, stage: ProgressDisplay) -> Results:
+    """Throughput with values from 16 bytes to 1 MiB."""
+    measured = [_measure_batched(_with_value_size(plan, size), stage) for size in plan.value_sizes]
+    rows = []
+    for one in measured:
+        cells: dict[str, Metric | str] = {"records": count_metric(one.records), "batch": count_metric(one.batch)}
+        cells |= one.batched_put_table_cells(f"{one.value_size}")
+        rows.append(
+            Row(format_size(one.value_size), {**cells, "bandwidth": f"{format_size(one.rate * one.value_size)}/s"})
+        )
+    intact = all(one.data_intact for one in measured)
+    title = "Batched puts by value size"
+    return Results(
+        title, rows, (baselines.PIPE_BASELINE_FOOTNOTE,), "value size", details={"rows": measured}, intact=intact
+    )
+
+
+def _with_value_size(plan: Plan, size: int) -> Plan:
+    """Return the plan for one size of the sweep, with as many records and as large a batch as fit."""
+    call_bytes = MAX_SWEEP_BYTES_IN_FLIGHT // plan.in_flight if "batch" in plan.given else MAX_CALL_BYTES
+    stored_bytes = MAX_SWEEP_STORED_BYTES if "records" in plan.given else MAX_STORED_BYTES
+    reason = f"more values of {format_size(size)} could exhaust the memory; use --only batched --value-size {size}"
+    batch = plan.adjust("batch", max(1, min(plan.batch, call_bytes // size)), reason)
+    records = plan.adjust("records", min(plan.records, max(4 * plan.in_flight, stored_bytes // size)), reason)
+    return replace(plan, value_size=size, batch=batch, records=records)
+
+
+def nodes(plan: Plan, stage: ProgressDisplay) -> Results:
+    """Throughput of groups with 1, 3, 5 and 7 nodes."""
+    plan.shut_down_shared_group()
+    alone = replace(plan, shared=None)  # use only new groups, because a warm group is faster
+    return group_size_results(
+        {
+            count: _measure_batched(replace(alone, nodes=count), stage, pipe=plan.group_pipes)
+            for count in plan.group_sizes
+        }
+    )
+
+
+def group_size_results(measured: dict[int, ThroughputResult]) -> Results:
+    rows, base, written = [], measured.get(3), "write bandwidth"
+    for count, one in measured.items():
+        cells = one.batched_put_table_cells(f"{count}")
+        if base is not None and base.rate:  # above 1, this group writes more bytes per second in total
+            cells[written] = throughput_ratio(
+                f"{count}.per_byte" if one is not base else "", one.rate * count / (base.rate * 3)
+            )
+        rows.append(Row(f"{count}", cells))
+    notes = (
+        baselines.PIPE_BASELINE_FOOTNOTE,
+        f"{written}: bytes/s written by all nodes, relative to a three-node group",
+    )
+    intact = all(one.data_intact for one in measured.values())
+    title = "Batched puts by group size"
+    return Results(title, rows, notes, "nodes", details={"rows": measured}, intact=intact)
+
+
+def links(plan: Plan, stage: ProgressDisplay) -> Results:
+    """Puts over links compared with Ray remote calls.
+
+    Two groups are measured in alternating rounds, so drift in machine speed affects both equally.
+    """
+    records = plan.records_for(plan.callers)
+    sides = [*product(TRANSPORT_LABELS, (1, plan.callers))]
+    with (
+        plan.with_settings(links=True).preloaded_group(stage, records) as linked,
+        plan.with_settings(links=False).preloaded_group(stage, records) as unlinked,
+    ):
+        targets = dict(zip(TRANSPORT_LABELS, (linked, unlinked), strict=True))
+
+        def measure(side: tuple[str, int], turn: int) -> LoadResult:
+            target, seconds = targets[side[0]], plan.seconds / ROUNDS_PER_TRANSPORT
+            load = target.put_only_load(ClientStyle.CLOSED, side[1], seconds=seconds, turn=turn)
+            if not turn:
+                target.warm_up(load)
+            return run_load(target.handle, load, target.verifier)
+
+        rounds = alternate(stage, "Puts", sides, ROUNDS_PER_TRANSPORT, measure)
+        intact = linked.verify().intact and unlinked.verify().intact
+    latencies = {side: Latency.of(Histogram.merged(one.latencies() for one in rounds[side])) for side in sides}
+    rows, raw_rows = [], []
+    for name in TRANSPORT_LABELS:
+        one, many = latencies[name, 1], latencies[name, plan.callers]
+        seconds = sum(result.seconds for result in rounds[name, plan.callers])
+        per_second, figure = many.count / seconds, name.replace(" ", "_")
+        cells = {**one.compact_cells(f"{figure}.one", "1 thread "),
+                 f"{plan.callers} threads ops/s": rate_metric(f"{figure}.many.rate", per_second),
+                 **many.compact_cells(f"{figure}.many", f"{plan.callers} threads ")}  # fmt: skip
+        rows.append(Row(TRANSPORT_LABELS[name], cells))
+        raw_rows.append({"name": name, "one": one, "many": many, "rate": per_second})
+    details = {"value_size": plan.put_value_bytes, "callers": plan.callers, "rows": raw_rows, "whole": intact}
+    title = f"Links compared with Ray remote calls, {plan.put_value_bytes}-byte puts"
+    return Results(title, rows, details=details, intact=intact)

@@ -1,0 +1,170 @@
+"""Run the selected sections, optionally several times."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from dataclasses import replace
+from functools import partial
+from typing import Final
+
+from rich.console import Console
+from rich.markup import escape
+
+from rayraft.bench.aliases import section_label, split_size, with_size
+from rayraft.bench.emulated import measured_round_trips
+from rayraft.bench.load.bottleneck import collect_warnings
+from rayraft.bench.observe import collect_groups
+from rayraft.bench.peers.etcd_binary import etcd_version
+from rayraft.bench.plan import Plan
+from rayraft.bench.progress import ProgressDisplay
+from rayraft.bench.quiet import wait_until_idle
+from rayraft.bench.report.groups import distinct
+from rayraft.bench.report.metrics import Unit, describe_machines
+from rayraft.bench.report.report import Report
+from rayraft.bench.report.results import Results
+from rayraft.bench.report.wording import counted
+from rayraft.bench.sections.index import SECTIONS, SectionFunction
+from rayraft.bench.selection import OPEN_LOOP_SECTIONS, RUN_ONCE_SECTIONS, check_sections
+from rayraft.bench.session import reserve_machines
+from rayraft.lab.cpu import cpu_ticks
+from rayraft.util.console import format_duration
+
+ETCD_SECTIONS: Final = (
+    "anatomy",
+    "curve",
+    "disk",
+    "gateway",
+    "handles",
+    "locality",
+    "network",
+    "peers",
+    "slow_disk",
+    "steady_state",
+    "workers",
+)
+
+
+def run_sections(
+    plan: Plan,
+    sections: Iterable[str] | Mapping[str, SectionFunction],
+    console: Console,
+    repeats: int = 1,
+    report: Report | None = None,
+    stage: ProgressDisplay | None = None,
+) -> Report:
+    """Run the sections and print their tables. Raises BadConfiguration for an unknown section.
+
+    Each repeat runs all sections, so a temporary slowdown does not skew a single section. Results are added to
+    ``report`` as each section finishes, so the caller keeps them if a later section fails.
+    """
+    chosen = sections if isinstance(sections, Mapping) else {name: SECTIONS[name] for name in check_sections(sections)}
+    report, stage = report or Report.of(plan), stage or ProgressDisplay(console)
+    if not chosen.keys().isdisjoint(ETCD_SECTIONS) and (version := etcd_version(plan.etcd or "etcd")):
+        report.surroundings["etcd"] = version
+    with reserve_machines(_max_nodes(plan, chosen), stage.print_line):
+        host = report.surroundings
+        host["was_idle"] = wait_until_idle(host["load_average"] / host["cores"])
+        return _run_and_print_sections(plan, expand_sizes(plan, chosen), console, repeats, report, stage)
+
+
+def expand_sizes(plan: Plan, chosen: Mapping[str, SectionFunction]) -> dict[str, SectionFunction]:
+    """Return the sections to run by the key of their results: one per group size if the plan lists several."""
+    expanded: dict[str, SectionFunction] = {}
+    for name, measure in chosen.items():
+        built_in = SECTIONS.get(name) is measure
+        keep_rate = name in OPEN_LOOP_SECTIONS or not built_in
+        for nodes in plan.node_counts if plan.node_counts and built_in and name not in RUN_ONCE_SECTIONS else [None]:
+            expanded[with_size(name, nodes)] = partial(_run_section, measure, nodes, keep_rate)
+    return expanded
+
+
+def _run_section(
+    measure: SectionFunction, nodes: int | None, keep_rate: bool, plan: Plan, stage: ProgressDisplay
+) -> Results:
+    began = time.time()
+    with collect_warnings() as warnings, collect_groups() as recorded:
+        results = measure(replace(plan, nodes=nodes or plan.nodes, rate=plan.rate if keep_rate else None), stage)
+    title = f"{results.title} ({counted(nodes, 'node')})" if nodes else results.title
+    samples = [metric.samples for metric in results.figures() if metric.samples is not None]
+    rates = [metric.value for metric in results.figures() if metric.unit is Unit.PER_SECOND]
+    if (samples or rates) and not any((*samples, *rates)):
+        advice = "" if "errors" in warnings else " Increase --seconds or --rate."
+        warnings["no calls"] = f"No call completed, so nothing was measured.{advice}"
+    groups = distinct([recorded.values()])
+    if any("tmpfs" in group.nodes.get("file_system", ()) for group in groups):
+        warnings["tmpfs"] = "The data is on tmpfs, where fsync costs nothing. Choose a data directory on a disk."
+    doubts, period = (*results.warnings, *warnings.values()), (began, time.time())
+    return replace(results, title=title, warnings=doubts, period=period, groups=tuple(groups))
+
+
+def _max_nodes(plan: Plan, names: Collection[str]) -> int:
+    """Return the size of the largest group that these sections start."""
+    if SECTIONS.keys().isdisjoint(names):  # the user's own object is already running
+        return 0
+    return max(*plan.sizes_to_measure, *(plan.group_sizes if "nodes" in names else [0]))
+
+
+def _run_and_print_sections(
+    plan: Plan,
+    chosen: Mapping[str, SectionFunction],
+    console: Console,
+    repeats: int,
+    report: Report,
+    stage: ProgressDisplay,
+) -> Report:
+    report.surroundings["machines"] = describe_machines()
+    if round_trips := measured_round_trips():
+        report.surroundings["round_trip_ms"] = round_trips
+    console.print(report.heading_table())
+    for warning in report.warnings():
+        console.print(f"[yellow]{escape(warning)}[/]", highlight=False)
+    ticks = cpu_ticks()
+    try:
+        for repeat, name in _iterate_repeats_and_sections([*chosen], repeats, stage):
+            try:
+                results = chosen[name](replace(plan, repeat=repeat), stage)
+            except BaseException as error:
+                reason = f"{type(error).__name__}: {error}".removesuffix(": ")
+                report.ended_early = f"in section {section_label(name)}: {reason}"
+                with contextlib.suppress(OSError):  # the terminal may have hung up
+                    stage.print_line(f"The run ended early in section {section_label(name)}.")
+                raise
+            measures_etcd = not results.is_user_method and split_size(name)[0] in ETCD_SECTIONS
+            if measures_etcd and "etcd" in report.surroundings:
+                results = replace(results, notes=(*results.notes, f"etcd is version {report.surroundings['etcd']}"))
+            report.add(repeat, name, results)
+            console.print(results.table())
+            for line in dict.fromkeys(map(str, results.groups)):
+                console.print(f"[dim]group: {escape(line)}[/]", highlight=False)
+            for warning in results.warnings:
+                console.print(f"[yellow]{escape(warning)}[/]", highlight=False)
+    finally:
+        plan.shut_down_shared_group()
+    _, steal = cpu_ticks().fractions_since(ticks)
+    report.surroundings["steal"] = round(steal, 3)
+    for line in report.describe_groups(lambda group: group.platform):
+        console.print(f"[dim]nodes run: {escape(line)}[/]", highlight=False)
+    if warning := report.steal_warning:
+        console.print(f"[yellow]{warning}[/]")
+    if repeats > 1:
+        console.print(report.medians(console.width))
+    return report
+
+
+def _iterate_repeats_and_sections(names: list[str], repeats: int, stage: ProgressDisplay) -> Iterator[tuple[int, str]]:
+    """Yield (repeat, section) in order, printing the estimated remaining time once it is known."""
+    took: dict[str, float] = {}
+    total = len(names) * repeats
+    for index in range(total):
+        repeat, name = index // len(names), names[index % len(names)]
+        if total > 1:
+            usual = sum(took.values()) / len(took) if took else 0.0
+            remaining = sum(took.get(names[later % len(names)], usual) for later in range(index, total))
+            rest = f", about {format_duration(round(remaining))} left" if took else ""
+            which = f" (repeat {repeat + 1} of {repeats})" if repeats > 1 else ""
+            stage.print_line(f"[dim][{index + 1}/{total}] {section_label(name)}{which}{rest}[/]")
+        begin = time.monotonic()
+        yield repeat, name
+        took[name] = time.monotonic() - begin

@@ -1,0 +1,1 @@
+"""What the clients of one process share, and how they handle its forks, interrupts and exit."""

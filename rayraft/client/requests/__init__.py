@@ -1,0 +1,1 @@
+"""Turn calls into numbered requests, send them to the leader and retry them. Start with `pipeline.py`."""

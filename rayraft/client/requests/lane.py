@@ -1,0 +1,238 @@
+"""A lane: the queued and in-flight calls of one kind (commands, or queries at one consistency level)."""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from math import inf
+from typing import NamedTuple
+
+from rayraft.client.config import ClientConfig
+from rayraft.client.reads import Reads
+from rayraft.client.requests.coalescing import Coalescer
+from rayraft.client.requests.node_errors import NodeErrors
+from rayraft.client.requests.pacing import Pacer
+from rayraft.client.requests.retry import RetryState
+from rayraft.client.results import Packet, Reply
+from rayraft.client.trace import CommandTrace
+from rayraft.machine.wire.chunks import with_chunked_reply_flags
+from rayraft.machine.wire.requests import MAX_REQUESTS_IN_FLIGHT, encode_queries, pack_calls
+from rayraft.machine.wire.spans import LeaderSteps
+from rayraft.raft.types import NO_NODE, NodeId
+
+REPLY_SIZE_SMOOTHING = 4  # roughly how many recent replies the reply size estimate averages over
+
+
+class SentRequest(RetryState):
+    """A request that has been sent, and its outcome."""
+
+    number: int
+    packets: list[Packet]  # the packets whose calls it carries, in order
+    data: bytes
+    first_sent_at: float  # `uptime` when the commands were first sent; the group applied them after that
+    last_sent_at: float = 0.0  # `time.monotonic` at the latest attempt
+    stale_nodes: frozenset[NodeId] = frozenset()  # nodes whose state may be older than the query allows
+    outcome: Reply | BaseException | None = None
+    traces: Sequence[CommandTrace] = ()  # one per traced command
+    running_attempts: tuple[tuple[int, NodeId], ...] = ()  # outstanding attempts of a query, and their nodes
+    may_have_crashed_node: bool = False  # a node was lost while running this query
+
+    def finish_attempt(self, attempt: int) -> NodeId:
+        """Record that a query attempt got a reply. Return its node, or NO_NODE if it was not running."""
+        node = dict(self.running_attempts).get(attempt, NO_NODE)
+        self.running_attempts = tuple(each for each in self.running_attempts if each[0] != attempt)
+        return node
+
+    def on_latency_spans(self, steps: LeaderSteps) -> None:
+        for tracing in self.traces:
+            tracing.leader_spans = steps
+
+    def is_abandoned(self, now: float) -> bool:
+        """Return whether all its calls are past their deadlines and no caller is waiting for them."""
+        deadline = max((packet.deadline for packet in self.packets), default=inf)
+        return now > deadline and not any(packet.waiter_count for packet in self.packets)
+
+    def deliver(self) -> None:
+        """Pass the reply or the error to each batch of calls in this request. This is idempotent."""
+        start, outcome = 0, self.outcome
+        for packet in self.packets:
+            if isinstance(outcome, Reply):
+                packet.complete(outcome, start)
+                start += packet.sent_call_count
+            elif outcome is not None:
+                packet.fail(outcome)
+
+
+class HeldQueries(NamedTuple):
+    """Queries that are sent once their callers' earlier commands have completed."""
+
+    packet: Packet
+    commands: list[Packet]
+
+
+@dataclass(slots=True)
+class CallLane:
+    """The calls of one kind: a packet being filled, the queued packets, and the requests in flight by number.
+
+    ``reads`` is None for commands.
+
+    1. Each packet is in exactly one place. If Ctrl-C leaves it in several, ``sent`` takes precedence, then
+       ``queued_packets``.
+    2. At most `MAX_REQUESTS_IN_FLIGHT` requests are in flight, whatever the configured window.
+    """
+
+    node_errors: NodeErrors
+    reads: Reads | None = None
+    current_packet: Packet = field(init=False)
+    queued_packets: deque[Packet] = field(default_factory=deque)
+    sent_requests: dict[int, SentRequest] = field(default_factory=dict)
+    held_queries: list[HeldQueries] = field(default_factory=list)
+    may_extend_held_packet: bool = False
+    last_request_number: int = 0
+    coalescer: Coalescer = field(default_factory=Coalescer)
+    pacer: Pacer = field(default_factory=Pacer)
+    from_any_node: bool = False
+    direct_prefix: bytes = b""  # what precedes a lone query in a request, if the direct path may send it
+    deferred_request_count: int = 0  # requests in ``sent`` that a node has deferred; they do not hold up other queries
+    round_trip_size_ratio: float = 1.0  # request plus reply bytes per request byte, since query replies can be large
+
+    def __post_init__(self) -> None:
+        self.current_packet = Packet(self.node_errors)
+        self.from_any_node = self.reads is not None and self.reads.from_any_node
+        if self.reads is not None and not self.from_any_node and not self.reads.max_age:
+            self.direct_prefix = with_chunked_reply_flags(encode_queries(pack_calls([b""]), self.reads.consistency))
+
+    def close_current_packet(self) -> None:
+        """Queue the packet being filled and start a new one."""
+        if self.current_packet.calls:
+            self.current_packet.close()
+            self.queued_packets.append(self.current_packet)
+            self.current_packet = Packet(self.node_errors)
+
+    def packet_behind(self, commands: list[Packet], config: ClientConfig) -> Packet:
+        """Return a packet with room for a query that must wait for ``commands``."""
+        if self.held_queries and self.held_queries[-1].commands == commands:
+            last = self.held_queries[-1].packet
+            is_small = last.size * self.round_trip_size_ratio < config.packet_bytes
+            if is_small and len(last.calls) < config.packet_calls and self.may_extend_held_packet and not last.sealed:
+                return last
+        self.held_queries.append(held := HeldQueries(Packet(self.node_errors), commands))
+        self.may_extend_held_packet = True
+        return held.packet
+
+    def release_queries(self, now: float) -> None:
+        """Queue the held queries whose commands have completed, and those that have all been withdrawn."""
+        held, self.held_queries = self.held_queries, []
+        for each in held:
+            packet = each.packet
+            if now > packet.deadline and not packet.waiter_count:
+                packet.withdraw(range(len(packet.calls)))
+            if packet.sent_call_count and not all(command.done for command in each.commands):
+                self.held_queries.append(each)
+            else:
+                self.queued_packets.append(packet)
+
+    def has_free_slot(self, config: ClientConfig) -> bool:
+        """Return whether a request may be sent now, however few calls it has."""
+        in_flight = len(self.sent_requests) - self.deferred_request_count
+        if in_flight < config.window:
+            return True
+        pacer = self.pacer
+        return pacer.interval > 0 and in_flight < MAX_REQUESTS_IN_FLIGHT and time.monotonic() >= pacer.next_send_at
+
+    @property
+    def next_paced_send_at(self) -> float:
+        """When the calls that the `Pacer` holds back may be sent."""
+        is_held = self.pacer.interval and (self.current_packet.calls or self.queued_packets)
+        return self.pacer.next_send_at if is_held else inf
+
+    def next_packets(self, config: ClientConfig, has_slot: bool) -> list[Packet]:
+        """Return the queued packets to send in the next request, or an empty list if none should be sent now.
+
+        With a free slot, anything queued is sent. Otherwise there must be enough to justify another request. Nothing
+        is sent while the window is full.
+        """
+        if has_slot and not self.sent_requests and len(self.queued_packets) == 1:  # a lone caller
+            return [self.queued_packets[0]]
+        if not self.queued_packets or self._is_window_full(config):
+            return []
+        if not has_slot and not self._has_enough_queued(config):
+            return []
+        packets: list[Packet] = []
+        size = 0
+        for packet in self.queued_packets:
+            if packets and (size + packet.size) * self.round_trip_size_ratio > config.request_bytes:
+                break
+            packets.append(packet)
+            size += packet.size
+        return packets
+
+    def _is_window_full(self, config: ClientConfig) -> bool:
+        if len(self.sent_requests) >= MAX_REQUESTS_IN_FLIGHT:
+            return True
+        if len(self.sent_requests) < config.max_window:
+            return False
+        if not self.pacer.interval:
+            return True
+        in_flight = sum(len(sent.data) for sent in self.sent_requests.values()) * self.round_trip_size_ratio
+        return in_flight >= config.max_window * config.request_bytes + self.pacer.bandwidth_delay_bytes
+
+    def _has_enough_queued(self, config: ClientConfig) -> bool:
+        """Return whether enough calls are queued to justify another concurrent request."""
+        in_flight = sum(len(sent.data) for sent in self.sent_requests.values())
+        enough = min(
+            max(config.packet_bytes / self.round_trip_size_ratio, in_flight),
+            config.request_bytes / self.round_trip_size_ratio,
+        )
+        size = calls = 0
+        for packet in self.queued_packets:
+            size, calls = size + packet.size, calls + len(packet.calls)
+            if size >= enough or calls >= config.packet_calls:
+                return True
+        return False
+
+    def record_reply_size(self, request: int, reply: int) -> None:
+        """Update the reply size estimate from the sizes of a query and its reply, in bytes."""
+        self.round_trip_size_ratio += (1.0 + reply / request - self.round_trip_size_ratio) / REPLY_SIZE_SMOOTHING
+
+    def in_flight(self, first: float = -inf) -> list[Packet]:
+        """Return the packets of the requests numbered ``first`` and above, in order."""
+        return [
+            packet for number, sent in sorted(self.sent_requests.items()) if number >= first for packet in sent.packets
+        ]
+
+    def packets(self) -> list[Packet]:
+        """Return all nonempty packets, in order."""
+        held = (each.packet for each in self.held_queries)
+        return [
+            packet for packet in (*self.in_flight(), *self.queued_packets, self.current_packet, *held) if packet.calls
+        ]
+
+    def requeued_from(self, first: float) -> tuple[dict[int, SentRequest], deque[Packet]]:
+        """Return the in-flight requests and queued packets after requeuing the requests from number ``first`` on."""
+        before = {number: sent for number, sent in self.sent_requests.items() if number < first}
+        return before, deque([*self.in_flight(first), *self.queued_packets])
+
+    def clear(self) -> list[Packet]:
+        """Remove and return all packets."""
+        self.close_current_packet()
+        packets = self.packets()
+        self.sent_requests, self.queued_packets, self.held_queries = {}, deque(), []
+        return packets
+
+    def repair_after_interrupt(self, defer: Callable[[Callable[[], None]], None]) -> None:
+        """Rebuild the queues after Ctrl-C interrupted an update, so that no call is lost or sent twice."""
+        for sent in self.sent_requests.values():
+            if sent.outcome is not None:
+                defer(sent.deliver)
+            sent.running_attempts = ()  # the last attempt may not have been sent, or its reply may be lost
+        in_flight = self.in_flight()
+        self.sent_requests = {number: sent for number, sent in self.sent_requests.items() if sent.outcome is None}
+        self.last_request_number = max(self.last_request_number, *self.sent_requests, 0)
+        self.queued_packets = deque(
+            packet for packet in self.queued_packets if not packet.done and packet not in in_flight
+        )
+        if self.current_packet in (*self.queued_packets, *in_flight):
+            self.current_packet = Packet(self.node_errors)

@@ -1,0 +1,182 @@
+"""Leader discovery: followers redirect the client to the leader, and watches report every change.
+
+Watch responses also list the members, so the client can look up a new node before it needs it. By then the Ray head,
+which resolves node addresses, may be down.
+"""
+
+from __future__ import annotations
+
+import random
+import struct
+from collections.abc import Callable, Collection, Sequence
+from functools import partial
+from math import inf
+from typing import NamedTuple
+
+from rayraft.client.endpoints import Endpoints
+from rayraft.machine.wire.requests import Status, decode_leader_hint
+from rayraft.raft.types import NO_NODE, NodeId
+from rayraft.util.backoff import Backoff
+
+MAX_WATCHED_NODES = 3  # nodes watched at once, so that a survivor reports a new leader
+AVOID_FAILED_NODE_SECONDS = 10.0  # seconds to avoid an unresponsive node for calls that another node can serve
+WATCH_RETRY_SECONDS = 0.1  # seconds before an unresponsive node is watched again
+# A faster watch response with no change means that the node is at its watch limit.
+IMMEDIATE_RESPONSE_SECONDS = 1.0
+MAX_WATCH_BACKOFF = 5.0  # seconds before retrying a node that is at its watch limit, or whose group was shut down
+REFRESH_DELAY_SECONDS = 0.5  # seconds before looking up a lost node, so that the election and pending calls go first
+
+
+class View(NamedTuple):
+    """A node's view of the group, as reported to clients."""
+
+    term: int = 0
+    leader: NodeId = NO_NODE
+    members: tuple[NodeId, ...] = ()
+
+    def encode(self) -> bytes:
+        return struct.pack(f"<{2 + len(self.members)}Q", self.term, self.leader, *self.members)
+
+    @classmethod
+    def decode(cls, data: bytes) -> View:
+        term, leader, *members = struct.unpack(f"<{len(data) // 8}Q", data)
+        return cls(term, leader, tuple(members))
+
+
+class LeaderTracker:
+    """Tracks the leader and picks the node for each request. Not thread-safe: use it under the owner's lock.
+
+    1. The known term never decreases. Within a term, the leader does not change once known (election safety).
+    2. A node that failed to reply is not retried until another node has been tried.
+    """
+
+    def __init__(self, endpoints: Endpoints, rng: random.Random) -> None:
+        self._endpoints = endpoints
+        self._rng = rng
+        self.term = 0
+        self.leader: NodeId = NO_NODE
+        self._suspected_node: NodeId = NO_NODE
+        self._avoid_until: dict[NodeId, float] = {}  # nodes whose last call failed, and until when to avoid them
+        self._nodes: Sequence[NodeId] = ()
+        self._watch_due: dict[NodeId, float] = {}  # the watched nodes, and when to watch each of them again
+        self._watched_since: dict[NodeId, float] = {}
+        self._watch_backoffs: dict[NodeId, Backoff] = {}  # the nodes that declined their last watch or were shut down
+        self._round_robin = 0
+        self._choose_watched_nodes()
+
+    def _choose_watched_nodes(self) -> None:
+        """Keep watching the remaining nodes and add others at random, so that clients spread across nodes."""
+        self._nodes = self._endpoints.nodes
+        retained = {node: due for node, due in self._watch_due.items() if node in self._nodes}
+        others = [node for node in self._nodes if node not in retained]
+        self._rng.shuffle(others)
+        self._watch_due = retained | dict.fromkeys(others[: MAX_WATCHED_NODES - len(retained)], 0.0)
+
+    def _update_leader(self, term: int, leader: NodeId) -> bool:
+        """Record the leader that a node reported. Return whether the known leader changed."""
+        if term < self.term or leader == NO_NODE:
+            return False
+        if leader not in self._endpoints.nodes:
+            self._endpoints.refresh()
+            return False
+        if term == self.term and self.leader == leader:
+            self._suspected_node = NO_NODE  # another node confirms this leader, so try it again
+            return False
+        self.term, self.leader, self._suspected_node = term, leader, NO_NODE
+        return True
+
+    def record_success(self, node: NodeId) -> None:
+        """Record that ``node`` served a call and is therefore the leader."""
+        if self.leader == NO_NODE:
+            self.leader = node
+        if self._suspected_node == node:
+            self._suspected_node = NO_NODE
+
+    def suspect_node(self, node: NodeId) -> None:
+        """Record that a call to ``node`` failed, or that it is not the leader."""
+        if node == self.leader:
+            self._suspected_node = node
+
+    def record_failure(self, node: NodeId, now: float) -> None:
+        """Record that a call to ``node`` failed or timed out."""
+        self._avoid_until[node] = now + AVOID_FAILED_NODE_SECONDS
+        self.suspect_node(node)
+
+    def record_rejection(self, node: NodeId, reply: bytes | BaseException, now: float) -> bool:
+        """Record an unsuccessful reply. Return whether the known leader changed."""
+        if isinstance(reply, BaseException):
+            self.record_failure(node, now)
+            if self._endpoints.shutdown_error is not None:  # a caller cannot wait for the watches to notice a restart
+                self._endpoints.refresh(REFRESH_DELAY_SECONDS)
+            return False
+        self._avoid_until.pop(node, None)
+        if reply[0] != Status.NOT_LEADER:
+            return False
+        self.suspect_node(node)
+        leader, term = decode_leader_hint(reply[1:])
+        return self._update_leader(term, leader)
+
+    def target_node(self, now: float) -> NodeId:
+        """Return the leader or, if it is unknown or unresponsive, another node that may redirect to it."""
+        if self.leader != NO_NODE and self.leader != self._suspected_node:
+            return self.leader
+        return self._next_node(now, exclude={self._suspected_node})
+
+    def read_target_node(self, now: float, too_stale: Collection[NodeId]) -> NodeId:
+        """Return a node for a query that any node can serve. Prefer the leader if other nodes were ``too_stale``."""
+        if too_stale and self.target_node(now) == self.leader and self.leader not in too_stale:
+            return self.leader
+        return self._next_node(now, exclude=too_stale)
+
+    def _next_node(self, now: float, exclude: Collection[NodeId]) -> NodeId:
+        """Pick nodes round-robin, avoiding those in ``exclude`` and those that failed recently if possible."""
+        known = self._endpoints.nodes
+        answering = [node for node in known if self._avoid_until.get(node, 0.0) <= now]
+        nodes = (
+            [node for node in answering if node not in exclude]
+            or [node for node in known if node not in exclude]
+            or answering
+            or known
+        )
+        self._round_robin += 1
+        return nodes[self._round_robin % len(nodes)]
+
+    def send_watches(self, now: float, done: Callable[[NodeId, bytes | BaseException], None]) -> float:
+        """Send the due watches and return when the next is due. ``done`` must forward to `on_watch_response`."""
+        if self._endpoints.nodes is not self._nodes:
+            self._choose_watched_nodes()
+        for node in [node for node, due in self._watch_due.items() if due <= now]:
+            self._watch_due[node], self._watched_since[node] = inf, now
+            self._endpoints.watch(node, self.term, self.leader, partial(done, node))
+        return min(self._watch_due.values(), default=inf)
+
+    def on_watch_response(self, node: NodeId, response: bytes | BaseException, now: float) -> bool:
+        """Record the response to a watch. Return whether the known leader changed."""
+        if isinstance(response, BaseException):
+            is_running = self._endpoints.shutdown_error is None  # otherwise the failures may never end
+            self._schedule_watch(node, now + (WATCH_RETRY_SECONDS if is_running else self._next_watch_delay(node)))
+            self.record_failure(node, now)
+            self._endpoints.refresh(REFRESH_DELAY_SECONDS)
+            return False
+        self._avoid_until.pop(node, None)
+        view = View.decode(response)
+        if not set(view.members).issubset(self._endpoints.nodes):
+            self._endpoints.refresh()
+        changed = self._update_leader(view.term, view.leader)
+        # A node that responds with no change may be at its watch limit, so retry after a delay.
+        self._schedule_watch(node, now if changed else now + self._watch_backoff(node, now))
+        return changed
+
+    def _watch_backoff(self, node: NodeId, now: float) -> float:
+        """Return a delay that doubles with each immediate response, since hundreds of clients may be polling."""
+        if now - self._watched_since.get(node, 0.0) >= IMMEDIATE_RESPONSE_SECONDS:
+            self._watch_backoffs.pop(node, None)
+            return WATCH_RETRY_SECONDS
+        return self._next_watch_delay(node)
+
+    def _next_watch_delay(self, node: NodeId) -> float:
+        return self._watch_backoffs.setdefault(node, Backoff(2 * WATCH_RETRY_SECONDS, MAX_WATCH_BACKOFF)).next_delay()
+
+    def _schedule_watch(self, node: NodeId, due: float) -> None:
+        if node in self._watch_due:  # otherwise the membership has changed
+            self._watch_due[node] = due

@@ -1,0 +1,1 @@
+"""Watches, and the long polls that carry their events."""

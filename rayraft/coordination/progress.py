@@ -1,0 +1,181 @@
+"""`rayraft.Progress`: checkpoints a batch job so that it resumes where it stopped."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Hashable, Iterable
+from hashlib import blake2b
+from typing import Any
+
+from msgspec import msgpack
+
+from rayraft.client.handle import Handle
+from rayraft.client.interception import recorded
+from rayraft.client.waiting import LazyCall, WaitGenerator, sync_and_async, wait
+from rayraft.coordination.payloads import list_failures
+from rayraft.coordination.tasks import Task, TaskSource
+from rayraft.coordination.workflow_scope import is_next_step_recorded
+from rayraft.machine.hashing.digest import digest_of
+from rayraft.util.parameters import Duration
+
+log = logging.getLogger("rayraft")
+ADD_PARTS_BATCH_SIZE = 10_000  # parts per command
+
+
+class Part(Task):
+    """A part of a batch job that this process is working on. Do the work in a ``with`` block.
+
+    The part is permanently done when the block exits normally. It becomes available again if the block raises an
+    exception, the process exits, or the part is garbage collected. A part that fails repeatedly is retried with
+    exponential backoff.
+
+    Attributes:
+        key: The part's entry in the list of items.
+        attempt: The number of times the part has been started, including this one.
+        lost: A `threading.Event` that is set when the ``ttl`` expires and another worker may take the part.
+    """
+
+    __slots__ = ("key",)
+
+    def __init__(self, source: Progress, ticket: str, requested_at: float, key: Hashable, attempt: int) -> None:
+        super().__init__(source, ticket, requested_at, attempt)
+        self.key: Any = key
+
+    def __repr__(self) -> str:
+        return f"<rayraft Part {self.key!r}, attempt {self.attempt}>"
+
+
+class Progress(TaskSource[Part]):
+    """Tracks a batch job. Completed parts stay completed across crashes and restarts.
+
+    ```python
+    work = rayraft.Progress(coord, "embed-v3", items=files)
+    for part in work:
+        with part:
+            embed(part.key)
+    ```
+
+    Run the loop in any number of tasks: each part goes to one of them. The loop ends when all parts are done. It waits
+    while other workers process the last parts, because those parts may still fail. ``async for`` is also supported.
+    """
+
+    kind, command, _task = "progress", "work", Part
+
+    def __init__(
+        self,
+        coordinator: Handle,
+        name: str,
+        items: Iterable[Hashable] = (),
+        *,
+        ttl: Duration | None = None,
+        attempts: int | None = None,
+    ) -> None:
+        """Create a reference to a batch job without contacting the coordinator.
+
+        Args:
+            coordinator: The handle of a `rayraft.Coordinator`.
+            name: The name of the batch job.
+            items: The parts of the job: names, numbers or any other hashable values. This object hands out only these
+                parts. Without ``items``, it hands out the parts that other clients have added. A part's class name is
+                part of its identity, so renaming or moving the class, even out of ``__main__``, repeats finished
+                parts. For dataclasses and enums, `rayraft.renamed_from` prevents that.
+            ttl: Seconds after which a part becomes available again, unless its worker calls `Part.renew`. Use this if
+                workers may hang.
+            attempts: The number of failures after which a part taken through this object is dead-lettered (see
+                `failed`), as in `Queue`. Without a limit, the loop ends once the other parts are done and the part has
+                failed 8 times. The part is retried when the application restarts.
+        """
+        super().__init__(coordinator, name, ttl, attempts)
+        # An empty list means that there is no work. An empty tuple is the default, for compatibility.
+        self._new = None if isinstance(items, tuple) and not items else [*dict.fromkeys(items)]
+        self._items = None if self._new is None else _items_hash(self._new)
+
+    def __getstate__(self) -> dict[str, Any]:
+        if self._new is not None and not is_next_step_recorded():  # if it is, an earlier execution has planned here
+            wait(self.plan.generator())  # not recorded, because a replay pickles less
+        self._mark_planned()
+        return super().__getstate__()
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        super().__setstate__({"_items": None, **state, "_new": None})
+
+    def _mark_planned(self, items: object = ()) -> None:
+        self._new = None
+
+    @recorded(on_success=_mark_planned)
+    @sync_and_async
+    def plan(self, items: Iterable[Hashable] = ()) -> WaitGenerator[None]:
+        """Add parts, starting with those passed to the constructor. A loop calls this when it starts."""
+        if self._new is not None:
+            list_args: tuple[Any, ...] = (self._items, len(self._new)) if self.knows_failures else ()
+            for start in range(0, max(1, len(self._new)), ADD_PARTS_BATCH_SIZE):
+                yield LazyCall(
+                    self._coordinator.plan,
+                    self._place,
+                    self._sealed("plan", self._new[start : start + ADD_PARTS_BATCH_SIZE]),
+                    *list_args,
+                )
+            self._new = None
+        added = self._sealed("plan", items)
+        list_args = (self._items,) if self.knows_failures and self._items else ()
+        for start in range(0, len(added), ADD_PARTS_BATCH_SIZE):
+            yield LazyCall(self._coordinator.plan, self._place, added[start : start + ADD_PARTS_BATCH_SIZE], *list_args)
+
+    def _take_command_arguments(self, wait: bool, *finished: str) -> tuple[Any, ...]:
+        return self._ttl, [*finished], *((wait, self._attempts, self._items) if self.knows_failures else ())
+
+    def _prepare(self) -> WaitGenerator[None]:
+        if self._new is not None:
+            yield from self.plan.generator()
+
+    def _next_for_iteration(self) -> WaitGenerator[Part | None]:
+        part = yield from self._next_task(None)
+        if part is None and self.knows_failures:
+            failures = yield from list_failures(self._coordinator, self._place, 4)
+            if failed_keys := [repr(each[0]) for each in failures.get(self._place, ())]:
+                names = ", ".join([*failed_keys[:3], "others"][: len(failed_keys)])
+                log.warning(
+                    "the loop over %r ended without completing %s: failed() shows the errors, and retry() tries again",
+                    self.name,
+                    names,
+                )
+        return part
+
+    @sync_and_async
+    def take(self) -> WaitGenerator[Part | None]:
+        """Return a part to work on, or None if all parts are done."""
+        return (yield from self._next_task(None))
+
+    @recorded(query=True, on_success=_mark_planned)
+    @sync_and_async
+    def counts(self) -> WaitGenerator[dict[str, int]]:
+        """Return the number of parts that are ``todo``, ``doing``, ``done`` and, if any, permanently ``failed``."""
+        if self._new is not None:
+            yield from self.plan.generator()
+        summary = yield from self._summary()
+        if self.knows_failures:  # Such a coordinator also tracks item lists, and only this object's list counts.
+            summary = yield LazyCall(self._coordinator.counts, self._place, self._items)
+        counts = {state: summary.get(state, 0) for state in ("todo", "doing", "done")}
+        return {**counts, "failed": summary["failed"]} if "failed" in summary else counts
+
+    @recorded()
+    @sync_and_async
+    def retry(self, *ids: Any) -> WaitGenerator[int]:
+        """Redo the given parts, even if they are done, or by default all failed parts. Return how many."""
+        self._require_failure_tracking("retry()")
+        return (yield LazyCall(self._coordinator.retry, self._place, self._sealed("retry", ids), self._items))  # type: ignore[no-any-return]
+
+    @recorded()
+    @sync_and_async
+    def forget(self) -> WaitGenerator[bool]:
+        """Discard all progress so that the job starts over. Return False if a part is being worked on."""
+        forgotten: bool = yield LazyCall(self._coordinator.forget, self._place)
+        return forgotten
+
+
+def _items_hash(items: list[Hashable]) -> str:
+    """Return an identifier for a list of items. Equal lists get the same identifier in every process."""
+    try:
+        return blake2b(msgpack.encode(items), digest_size=8).hexdigest()
+    except Exception:  # the list contains values other than strings and numbers
+        return digest_of(items).hex()[:16]

@@ -1,0 +1,1 @@
+"""Emulated machines with their own networks and disks, in Linux namespaces. Start with `machines.py`."""

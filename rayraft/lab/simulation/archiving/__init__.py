@@ -1,0 +1,1 @@
+"""The simulation of a group with an archive. Start with `scenario.py`."""

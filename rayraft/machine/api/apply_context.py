@@ -1,0 +1,47 @@
+"""What the running command knows about its log entry."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import TYPE_CHECKING
+
+from rayraft.machine.code.purpose import Purpose
+from rayraft.machine.wire.requests import CLASS_RULES
+
+if TYPE_CHECKING:
+    from rayraft.machine.api.services import Services
+
+
+class ApplyContext:
+    """The context of the command or query that is running. A node runs one at a time."""
+
+    __slots__ = ("bootstrap_time", "leader_validated_calls", "rules", "services", "time")
+
+    def __init__(self) -> None:
+        self.time: int | None = None  # log time in ms; None outside a node
+        self.bootstrap_time = 0  # Unix time in s of the group's bootstrap, restore or recovery; 0 if unknown
+        self.rules = 0  # those of the command's `CommandBatch`
+        self.services: Services | None = None  # set only while a command runs
+        self.leader_validated_calls = False  # the leader was able to unpickle the command's arguments
+
+    @property
+    def command_purpose(self) -> Purpose:
+        """How the running command treats the script classes in its arguments."""
+        return Purpose.COMMAND if self.rules >= CLASS_RULES else Purpose.LEGACY_COMMAND
+
+    def predates(self, rules: int) -> bool:
+        """Return whether a command is running that was logged before these rules."""
+        return self.services is not None and self.rules < rules
+
+    @contextmanager
+    def during_init(self) -> Iterator[None]:
+        """Run ``__init__`` at log time 0, so that every node constructs the same object."""
+        before, self.time = self.time, 0
+        try:
+            yield
+        finally:
+            self.time = before
+
+
+APPLY_CONTEXT = ApplyContext()

@@ -1,0 +1,176 @@
+"""The `command` and `query` decorators, which mark the methods that a handle exposes."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, Concatenate, TypeVar, overload
+
+from rayraft.errors import BadConfiguration
+from rayraft.machine.sharding.routes import MergeFunction, Route
+from rayraft.machine.user_class import MARK_ATTRIBUTE, check_state_is_snapshottable, unwrap_user_class
+
+if TYPE_CHECKING:
+    from rayraft.machine.typed import MarkDecorator, MarkedMethod, Parameters, Returned
+
+Method = TypeVar("Method", bound=Callable[..., Any])
+# Attributes of handles and batches, which would shadow user methods of the same name.
+RESERVED_METHOD_NAMES = frozenset({"batch", "close", "cluster", "name", "options", "results"})
+_DESCRIPTOR_TYPES = (staticmethod, classmethod, property)
+_ASYNC_OR_GENERATOR_CHECKS = (inspect.iscoroutinefunction, inspect.isgeneratorfunction, inspect.isasyncgenfunction)
+
+
+class Mark:
+    """The metadata that the decorators attach to a method.
+
+    Nodes store it with the class. Older versions have no ``route`` slot, so it is set only when there is a route.
+    """
+
+    __slots__ = ("atomic", "is_command", "route")
+
+    def __init__(self, is_command: bool, atomic: bool, route: Route | None = None) -> None:
+        self.is_command = is_command
+        self.atomic = atomic
+        if route is not None:
+            self.route = route
+
+
+def method_route(mark: Mark) -> Route | None:
+    """Return how a method's calls are routed in a sharded object, or None if it has no route."""
+    return getattr(mark, "route", None)
+
+
+def any_time(method: Method) -> Method:
+    """Allow a command that goes to all shards to run during resharding. It must be safe to apply twice or late."""
+    mark = getattr(method, MARK_ATTRIBUTE)
+    mark.route = replace(mark.route, any_time=True)
+    return method
+
+
+@overload
+def command(method: Callable[Concatenate[Any, Parameters], Returned]) -> MarkedMethod[Parameters, Returned]: ...
+@overload
+def command(
+    *,
+    atomic: bool = False,
+    key: str | None = None,
+    keys: str | Sequence[str] | None = None,
+    prefix: str | None = None,
+    merge: MergeFunction | None = None,
+) -> MarkDecorator: ...
+def command(
+    method: Any = None,
+    *,
+    atomic: bool = False,
+    key: str | None = None,
+    keys: str | Sequence[str] | None = None,
+    prefix: str | None = None,
+    merge: MergeFunction | None = None,
+) -> Any:
+    """Mark a method that changes the object. Each call is logged on a majority and applied once on every node.
+
+    The method must be deterministic: it may depend only on the object and its arguments, not on the clock, random
+    numbers, set order or anything external.
+
+    If the method raises, the caller gets the exception, with the remote traceback as a note on Python 3.11 and later.
+    Changes made before the exception remain. ``atomic=True`` rolls them back by copying the whole object before each
+    call, so use it only for small objects.
+
+    The other arguments route the calls of a sharded object, ``rayraft.start(..., shards=8)``.
+
+    Args:
+        method: The method, when ``@rayraft.command`` is used without parentheses.
+        atomic: Roll back the method's changes if it raises.
+        key: The name of the argument whose value selects the shard.
+        keys: The name of a dict or list argument with many keys; the call is split across shards. Alternatively, the
+            names of several such arguments, whose keys must all be in one shard.
+        prefix: The name of the argument that holds a key prefix.
+        merge: A function, such as `sum`, that combines a list of per-shard results into the result for all keys. It
+            also receives any call arguments that it has parameters for. Without a key, the call goes to every shard.
+    """
+    mark = _make_decorator(True, atomic, key, keys, prefix, merge)
+    return mark if method is None else mark(method)
+
+
+@overload
+def query(method: Callable[Concatenate[Any, Parameters], Returned]) -> MarkedMethod[Parameters, Returned]: ...
+@overload
+def query(
+    *,
+    key: str | None = None,
+    keys: str | Sequence[str] | None = None,
+    prefix: str | None = None,
+    merge: MergeFunction | None = None,
+) -> MarkDecorator: ...
+def query(
+    method: Any = None,
+    *,
+    key: str | None = None,
+    keys: str | Sequence[str] | None = None,
+    prefix: str | None = None,
+    merge: MergeFunction | None = None,
+) -> Any:
+    """Mark a read-only method. It sees the latest state, adds no log entry and must not change the object.
+
+    The routing arguments are the same as for `command`.
+    """
+    mark = _make_decorator(False, False, key, keys, prefix, merge)
+    return mark if method is None else mark(method)
+
+
+def _make_decorator(is_command: bool, atomic: bool, *routing: Any) -> Callable[[Method], Method]:
+    def mark(method: Method) -> Method:
+        if isinstance(method, _DESCRIPTOR_TYPES):
+            raise BadConfiguration(_not_plain_method_message(getattr(method, "__name__", "the decorated object")))
+        setattr(
+            method,
+            MARK_ATTRIBUTE,
+            Mark(is_command, atomic, Route.from_decorator_arguments(method, *routing) if callable(method) else None),
+        )
+        return method
+
+    return mark
+
+
+def marked_methods(cls: type) -> dict[str, Mark]:
+    """Return a class's marked methods by name. An override inherits its base's mark unless it has its own.
+
+    Raises BadConfiguration if the class has no command, or a marked method cannot be called through a handle.
+    """
+    check_state_is_snapshottable(cls := unwrap_user_class(cls))
+    marks: dict[str, Mark] = {}
+    for name in dir(cls):
+        mark, function = _find_inherited_mark(cls, name), inspect.getattr_static(cls, name, None)
+        if mark is None or function is None:  # a subclass removes a method by setting it to None
+            continue
+        if name in RESERVED_METHOD_NAMES or name.startswith("_"):
+            raise BadConfiguration(f"{cls.__name__}.{name} cannot be a command or query: handles reserve that name")
+        if isinstance(function, _DESCRIPTOR_TYPES if mark.is_command else property):
+            raise BadConfiguration(_not_plain_method_message(f"{cls.__name__}.{name}"))
+        if any(is_other(function) for is_other in _ASYNC_OR_GENERATOR_CHECKS):
+            raise BadConfiguration(f"{cls.__name__}.{name} must be a plain method, not a coroutine or generator")
+        marks[name] = mark
+    if not any(mark.is_command for mark in marks.values()):
+        raise BadConfiguration(f"{cls.__name__} has no method marked with @rayraft.command")
+    return marks
+
+
+def command_flags(marks: Mapping[str, Mark]) -> dict[str, bool]:
+    """Map the name of each marked method to whether it is a command."""
+    return {name: mark.is_command for name, mark in marks.items()}
+
+
+def _find_inherited_mark(cls: type, name: str) -> Mark | None:
+    """Return the `command` or `query` metadata of the method ``name``, from the first class in the MRO that has it."""
+    for base in cls.__mro__:
+        member = vars(base).get(name)
+        function = member.fget if isinstance(member, property) else getattr(member, "__func__", member)
+        mark = getattr(function, MARK_ATTRIBUTE, None)
+        if isinstance(mark, Mark):
+            return mark
+    return None
+
+
+def _not_plain_method_message(name: str) -> str:
+    return f"{name} must be a plain method to be a command or query, not a staticmethod, classmethod or property"

@@ -1,0 +1,148 @@
+"""The replicated state behind `rayraft.after`, `rayraft.emit`, `rayraft.new_token` and related functions."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from copy import copy
+from typing import Any, NamedTuple
+
+from rayraft.errors import StaleFence
+from rayraft.machine.api.change_feed import ChangeFeed
+from rayraft.machine.api.timers import Timers, WithTimers
+from rayraft.machine.disk.rows import RowStore
+from rayraft.machine.pickling.global_generators import GlobalGenerators
+from rayraft.machine.sharding.shard import Shard
+
+MAX_FENCES = 100_000  # the least recently used fence is evicted first
+TOKENS_PER_SECOND = 1_000_000
+
+
+class WithServices(NamedTuple):
+    """A snapshot of the object plus the state of its change feed, fencing tokens or shard.
+
+    It is written only if commands used a service other than timers. ``used`` may gain new keys.
+    """
+
+    used: dict[str, Any]
+    saved: Any
+
+
+class Services:
+    """Timers, the change feed, tokens and fences. Their state is replicated along with the object.
+
+    1. Tokens strictly increase, both within a group and across a restore or recovery.
+    2. A fenced call runs only if no earlier call had a newer token for the same fence.
+    """
+
+    __slots__ = ("_last_token", "feed", "fences", "generators", "initial_rows", "owner", "rows", "shard", "timers")
+
+    def __init__(self, rows: RowStore | None = None) -> None:
+        self.rows = rows or RowStore()
+        self.owner: Any = None  # the object whose methods the timers call
+        self.timers = Timers(self.rows)
+        self.feed = ChangeFeed()
+        self._last_token = 0
+        self.shard = Shard()
+        self.generators = GlobalGenerators()
+        self.fences: dict[str, int] = {}  # name -> newest token, least recently used first
+        self.initial_rows: list[bytes] | None = None  # `initial_row_digests`, if they were stored at bootstrap
+
+    @contextmanager
+    def without_owner(self) -> Iterator[None]:
+        """Let a migration schedule the methods of the object that it is building."""
+        owner, self.owner = self.owner, None
+        try:
+            yield
+        finally:
+            self.owner = owner
+
+    @property
+    def last_token(self) -> int:
+        return self._last_token
+
+    def next_token(self, bootstrap_time: int) -> int:
+        """Return the next token of a group that was bootstrapped at Unix time ``founded``.
+
+        Tokens lost with a suffix of the log must not be reissued, so each group starts at a number that its
+        predecessors cannot have reached.
+        """
+        self._last_token = max(self._last_token + 1, bootstrap_time * TOKENS_PER_SECOND)
+        return self._last_token
+
+    def merge_fences(self, fences: Mapping[str, int]) -> None:
+        """Merge the newest fencing token of each lock, received with keys that move here from another shard."""
+        for name, token in fences.items():
+            self.fences[name] = max(token, self.fences.pop(name, 0))
+        while len(self.fences) > MAX_FENCES:
+            del self.fences[next(iter(self.fences))]
+
+    def check_fence(self, name: str, token: int) -> None:
+        """Record a lock's fencing token, or raise StaleFence if an earlier call had a newer one."""
+        newest = self.fences.pop(name, 0)
+        self.fences[name] = max(newest, token)
+        if len(self.fences) > MAX_FENCES:
+            del self.fences[next(iter(self.fences))]
+        if token < newest:
+            raise StaleFence(
+                f"this call was made under {name!r} with token {token}, but the lock was lost: a holder with the "
+                f"newer token {newest} has since made a call. This call had no effect"
+            )
+
+    # --- rollbacks, snapshots and digests -----------------------------------------------------------------------------
+
+    def checkpoint(self) -> tuple[Any, ...]:
+        """Return what `roll_back` needs to undo subsequent changes."""
+        return self.timers.last_timer_id, copy(self.timers.saved()), self.feed.last_event_number, self._last_token
+
+    def roll_back(self, checkpoint: tuple[Any, ...]) -> None:
+        last, waiting, events, self._last_token = checkpoint
+        self.timers.replace(last, waiting)
+        self.feed.truncate(events)
+
+    def wrap_for_snapshot(self, saved: Any) -> Any:
+        """Combine the object state ``saved`` with the timers, change feed and tokens, if any were used."""
+        if self.timers.last_timer_id or self.timers.is_on_disk:
+            saved = WithTimers(self.timers.last_timer_id, self.timers.saved(), saved)
+        parts = {
+            "feed": (self.feed.last_event_number, list(self.feed.events)) if self.feed.last_event_number else None,
+            "old": self.feed.deleted_values,
+            "token": self._last_token,
+            "fences": self.fences,
+            "shard": self.shard.to_snapshot(),
+            "generators": self.generators.saved(),
+        }
+        used: dict[str, Any] = {name: value for name, value in parts.items() if value}
+        if self.initial_rows is not None:
+            used["initial_rows"] = self.initial_rows
+        return WithServices(used, saved) if used else saved
+
+    def unwrap_snapshot(self, saved: Any) -> Any:
+        """Load the timers, change feed and tokens from a snapshot, and return the object's own state."""
+        used, saved = saved if isinstance(saved, WithServices) else ({}, saved)
+        last, waiting, saved = saved if isinstance(saved, WithTimers) else (0, {}, saved)
+        self.timers.replace(last, waiting)
+        last, events = used.get("feed", (0, []))
+        self.feed.load(last, events, used.get("old", {}))
+        self._last_token = used.get("token", 0)
+        self.fences = dict(used.get("fences", {}))
+        self.generators.restore(used.get("generators", {}))
+        self.initial_rows = used.get("initial_rows")
+        self.shard = Shard(used.get("shard", {}))
+        return saved
+
+    def summary(self) -> tuple[Any, ...]:
+        """Return the state that is equal on all nodes, or () if no service was used. Logs contain its digest."""
+        summary: tuple[Any, ...] = (
+            (self.timers.last_timer_id, self.timers.summary()) if self.timers.last_timer_id else ()
+        )
+        if self.feed.last_event_number or self._last_token or self.fences:
+            summary = *summary, "services", self.feed.last_event_number, self._last_token, self.fences
+        if shard := self.shard.summary():
+            summary = *summary, "shard", shard
+        return summary
+
+    def check(self) -> None:
+        self.timers.check()
+        self.feed.check()
+        assert max(self.fences.values(), default=0) >= 0, "2: tokens are non-negative"

@@ -1,0 +1,1 @@
+"""Checks of a user's class: nondeterministic commands, queries that write, and changed packages."""

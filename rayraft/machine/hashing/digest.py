@@ -1,0 +1,263 @@
+"""Hash any Python state, independent of object identity, shared references and set order."""
+
+from __future__ import annotations
+
+import hashlib
+import sys
+from collections import deque
+from collections.abc import Callable, Iterable
+from types import BuiltinFunctionType, FunctionType, SimpleNamespace
+from typing import Any, NamedTuple, TypeAlias
+
+import cloudpickle
+
+from rayraft.machine.hashing.enums import is_default_pickled_enum
+from rayraft.machine.hashing.graph import DIGEST_SIZE, Graph, Vertex
+from rayraft.machine.hashing.tensors import tensor_content
+from rayraft.machine.pickling.recursion import with_deep_stack
+from rayraft.machine.pickling.state import cached_property_names
+
+# Returns a list's items as chunks from `encode_items`, or None. The walk does not count these values, so they must have
+# no cycles, and one digest may get at most ten million of them: more could exceed the limits of `Graph` unnoticed.
+ListEncoder: TypeAlias = Callable[[list[Any]], "list[bytes] | None"]
+DIGEST_HOOK = "__rayraft_digest__"  # returns what to hash in place of an object
+_COSTLY_OBJECT = 64  # values visited
+_MAX_REPEATED_COST = 10_000  # below this, building a graph is not worth its time
+_TYPES_HASHED_BY_NAME = (type, FunctionType, BuiltinFunctionType)
+_STREAMING_THRESHOLD = 10_000  # items or bytes at which a value is hashed in place instead of from pickle's copy
+_NO_STATE_OR_ITEMS = b"NoneType:None;" * 3
+_bytes_wrapper_headers: dict[int, bytes] = {}  # by class ID, because a metaclass can make a class unhashable
+
+
+class _StreamedList(NamedTuple):
+    """A wrapper that is hashed like a list of ``length`` items, without building the list."""
+
+    length: int
+    items: Iterable[Any]
+
+
+class _RawBytes(NamedTuple):
+    """A wrapper that is hashed like the bytes of ``view``, without copying them."""
+
+    view: memoryview
+
+
+class _TooManyRepeats(BaseException):
+    """Ends a walk that spends most of its time on objects that it has already hashed."""
+
+
+class _Walk(dict[int, int]):
+    """One traversal of a value. It maps the ID of each enclosing object to its depth, to detect cycles.
+
+    Only costly objects are remembered, so a large value needs little memory. Repeats of the others multiply the
+    cost by at most `_COSTLY_OBJECT`, which is why every value that exceeds the limits of `Graph` ends the walk.
+    """
+
+    __slots__ = ("cost", "costly", "encode_list", "repeated_cost", "stand_in")
+
+    def __init__(self, stand_in: Callable[[Any], Any] | None, encode_list: ListEncoder | None = None) -> None:
+        self.stand_in, self.encode_list = stand_in, encode_list
+        self.cost = self.repeated_cost = 0  # in values visited
+        self.costly: dict[int, Any] = {}  # by ID; the reference keeps the ID from being reused
+
+
+class _GraphWalk(_Walk):
+    """A traversal that visits each object once. Here ``self`` stays empty, and a `Vertex` replaces each hasher."""
+
+    __slots__ = ("_objects", "_positions")
+
+    def graph_of(self, value: Any) -> Graph:
+        self._objects, self._positions = [value], {id(value): 0}
+        vertices = []
+        for each in self._objects:  # it grows meanwhile
+            vertex, self.cost = Vertex(), 1
+            _hash_compound(vertex, each, self)
+            vertex.size = self.cost
+            vertices.append(vertex)
+        return Graph(vertices)
+
+    def link(self, vertex: Vertex, child: Any) -> None:
+        position = self._positions.setdefault(id(child), len(self._objects))
+        if position == len(self._objects):
+            self._objects.append(child)
+        vertex.parts.append(position)
+
+
+def digest_of(
+    value: Any, stand_in: Callable[[Any], Any] | None = None, encode_list: ListEncoder | None = None
+) -> bytes:
+    """Return 16 bytes that are equal for equal states. Dict order counts, since all replicas insert alike.
+
+    ``stand_in`` is called with every object except plain values, containers, classes and functions, and returns what to
+    hash in its place. ``encode_list`` saves time and does not affect the result.
+    """
+    try:
+        return with_deep_stack(lambda: _digest(value, _Walk(stand_in, encode_list)))
+    except _TooManyRepeats:
+        pass
+    return with_deep_stack(lambda: _GraphWalk(stand_in).graph_of(value).digest())
+
+
+def encode_items(items: list[Any], stand_in: Callable[[Any], Any]) -> bytes:
+    """Return the bytes that `digest_of` hashes for these items of a list. They must have no cycles."""
+    data = bytearray()
+    hasher = SimpleNamespace(update=data.extend)
+    for item in items:
+        walk = _Walk(stand_in)
+        walk.repeated_cost = -sys.maxsize  # there is no graph to fall back on
+        _hash_value(hasher, item, walk)
+    return bytes(data)
+
+
+def register_bytes_wrapper(cls: type) -> None:
+    """Speed up hashing for a class that always reduces to ``cls(self.data)``. Its digests stay the same."""
+    _bytes_wrapper_headers[id(cls)] = f"o{cls.__module__}.{cls.__qualname__}:tuple1:".encode()
+
+
+def _digest(value: Any, walk: _Walk) -> bytes:
+    hasher = hashlib.blake2b(digest_size=DIGEST_SIZE)
+    _hash_value(hasher, value, walk)
+    return hasher.digest()
+
+
+def _hash_value(hasher: Any, value: Any, walk: _Walk) -> None:
+    kind = type(value)
+    if kind is bytes:
+        hasher.update(b"b%d:" % len(value))
+        hasher.update(value)
+    elif kind is str:
+        data = value.encode("utf-8", "surrogatepass")
+        hasher.update(b"s%d:" % len(data))
+        hasher.update(data)
+    elif kind is int:
+        hasher.update(b"i%x;" % value)  # hexadecimal, because Python limits the length of decimal conversions
+    elif kind is float or kind is bool or value is None or kind is complex:
+        hasher.update(f"{kind.__name__}:{value!r};".encode())
+    elif kind is _RawBytes:
+        hasher.update(b"b%d:" % value.view.nbytes)
+        hasher.update(value.view)
+    elif (key := id(value)) in walk:
+        hasher.update(b"cycle%d;" % walk[key])
+    elif type(walk) is _GraphWalk:
+        walk.link(hasher, value)
+    else:
+        walk[key], cost_before, repeated_before = len(walk), walk.cost, walk.repeated_cost
+        walk.cost += 1
+        _hash_compound(hasher, value, walk)
+        del walk[key]
+        if (cost := walk.cost - cost_before) >= _COSTLY_OBJECT:
+            if key in walk.costly:
+                walk.repeated_cost = repeated_before + cost
+                if walk.repeated_cost > max(_MAX_REPEATED_COST, walk.cost // 2):
+                    raise _TooManyRepeats
+            walk.costly[key] = value
+
+
+def _hash_compound(hasher: Any, value: Any, walk: _Walk) -> None:
+    kind = type(value)
+    if kind is dict:
+        hasher.update(b"d%d:" % len(value))
+        walk.cost += 2 * len(value)
+        for key, item in value.items():
+            _hash_value(hasher, key, walk)
+            _hash_value(hasher, item, walk)
+    elif kind is list or kind is tuple:
+        hasher.update(f"{kind.__name__}{len(value)}:".encode())
+        walk.cost += len(value)
+        if walk.encode_list is not None and kind is list and (chunks := walk.encode_list(value)) is not None:
+            for chunk in chunks:
+                hasher.update(chunk)
+            return
+        for item in value:
+            _hash_value(hasher, item, walk)
+    elif kind is _StreamedList:
+        hasher.update(b"list%d:" % value.length)
+        walk.cost += value.length
+        for item in value.items:
+            _hash_value(hasher, item, walk)
+    elif isinstance(value, (set, frozenset)):
+        hasher.update(f"u{kind.__module__}.{kind.__qualname__}{len(value)}:".encode())
+        walk.cost += len(value)
+        _hash_set(hasher, value, walk)
+        if kind is not set and kind is not frozenset:
+            _hash_value(hasher, getattr(value, "__dict__", None), walk)
+    elif isinstance(value, _TYPES_HASHED_BY_NAME):
+        hasher.update(f"f{value.__module__}.{value.__qualname__};".encode())
+    elif walk.stand_in is not None and (other := walk.stand_in(value)) is not value:
+        _hash_value(hasher, other, walk)
+    else:
+        _hash_object(hasher, value, walk)
+
+
+def _hash_set(hasher: Any, items: Iterable[Any], walk: _Walk) -> None:
+    if type(walk) is _GraphWalk:
+        hasher.parts.append(members := [])
+        for item in items:
+            members.append(Vertex())
+            _hash_value(members[-1], item, walk)
+        return
+    for item in sorted([_digest(item, walk) for item in items]):
+        hasher.update(item)
+
+
+def _hash_object(hasher: Any, value: Any, walk: _Walk) -> None:
+    """Hash any other object by its class and the state that pickle would store."""
+    if (header := _bytes_wrapper_headers.get(id(type(value)))) is not None and type(value.data) is bytes:
+        hasher.update(b"%bb%d:" % (header, len(value.data)))
+        hasher.update(value.data)
+        hasher.update(_NO_STATE_OR_ITEMS)
+        return
+    hasher.update(f"o{type(value).__module__}.{type(value).__qualname__}:".encode())
+    if (summarize := getattr(type(value), DIGEST_HOOK, None)) is not None:
+        _hash_value(hasher, summarize(value), walk)
+        return
+    if "torch" in sys.modules and (tensor := tensor_content(value)) is not None:
+        _hash_value(hasher, tensor[0], walk)
+        _hash_value(hasher, _RawBytes(tensor[1]), walk)
+        return
+    try:
+        reduced = (type(value), (value._value_,)) if is_default_pickled_enum(value) else _reduce_without_copy(value)
+    except Exception:
+        hasher.update(cloudpickle.dumps(value))
+        return
+    if isinstance(reduced, str):
+        hasher.update(reduced.encode())
+        return
+    _, args, *rest = reduced
+    state, items, pairs = (*rest[:3], None, None, None)[:3]
+    kind: type = type(value)
+    if type(state) is dict and (caches := cached_property_names(kind)) and not caches.isdisjoint(state):
+        # Queries fill caches on only one node.
+        state = {name: item for name, item in state.items() if name not in caches}
+    for part in (args, state, _as_hashable_list(value, items, 3), _as_hashable_list(value, pairs, 4)):
+        _hash_value(hasher, part, walk)
+        if walk.costly:
+            walk.costly.pop(id(part), None)  # it is usually a temporary copy
+
+
+def _reduce_without_copy(value: Any) -> Any:
+    """Return ``value.__reduce_ex__(2)``, but without copying the data of a large NumPy array."""
+    numpy = sys.modules.get("numpy")
+    if (
+        numpy is None
+        or type(value) is not numpy.ndarray
+        or value.nbytes < _STREAMING_THRESHOLD
+        or value.dtype.kind not in "biufcSU"
+    ):
+        return value.__reduce_ex__(2)
+    if not value.flags.c_contiguous:
+        return value.__reduce_ex__(2)
+    make, args, (version, _, dtype, fortran, _) = numpy.empty(0, value.dtype).__reduce_ex__(2)
+    return make, args, (version, value.shape, dtype, fortran, _RawBytes(memoryview(value.reshape(-1).view("B"))))
+
+
+def _as_hashable_list(value: Any, items: Iterable[Any] | None, position: int) -> Any:
+    """Return a value that is hashed like ``list(items)``.
+
+    ``items`` is the element at ``position`` in the tuple that ``value.__reduce_ex__`` returns.
+    """
+    if items is None:
+        return None
+    if isinstance(value, (dict, list, deque)) and len(value) >= _STREAMING_THRESHOLD:
+        return _StreamedList(sum(1 for _ in items), value.__reduce_ex__(2)[position])
+    return list(items)

@@ -1,0 +1,71 @@
+"""Tell which state digests are comparable.
+
+Equal states can hash differently with other packages or another version of rayraft. So equal hashes always agree, but
+unequal hashes prove a difference only if their tags are equal.
+"""
+
+from __future__ import annotations
+
+from enum import Enum
+from typing import Any
+
+from rayraft.machine.checks.packages import InstalledPackages
+from rayraft.machine.disk.disk_dict import stored_table_of
+from rayraft.machine.disk.rows import RowStore
+from rayraft.machine.disk.values import is_package_class
+from rayraft.machine.hashing.content import content_of
+
+DIGEST_SCHEME = 3  # increment this whenever `content_digest` changes for any value
+_SCHEME_WITH_PICKLED_ENUMS = 2  # it differs from scheme 3 only where Python pickles enums by name
+UNTAGGED = ""  # rayraft's own classes, and versions that predate tags
+# Replaces `UNTAGGED` for a state with enum members, because untagged nodes may hash them by name.
+ENUMS_TAG = f"{DIGEST_SCHEME}:enums"
+FOREIGN_ROWS = "+foreign-rows"  # the suffix of a tag if stored rows were hashed under another tag
+IS_PORTABLE, HAS_ENUMS = 1, 2  # the flags in the last byte of a `tagged_digest`
+
+
+def tag_of(environment: InstalledPackages | None, scheme: int = DIGEST_SCHEME) -> str:
+    return UNTAGGED if environment is None else f"{scheme}:{environment.id:x}"
+
+
+def has_foreign_rows(rows: RowStore, saved_tag: str, environment: InstalledPackages | None) -> bool:
+    """Return whether rows that were saved with ``saved_tag`` may have other hashes than this node would give them."""
+    if environment is None or saved_tag == tag_of(environment):
+        return False
+    if rows.has_package_objects and saved_tag != tag_of(environment, _SCHEME_WITH_PICKLED_ENUMS):
+        return True
+    is_hashed_by_value = saved_tag.startswith(f"{DIGEST_SCHEME}:") and not saved_tag.endswith(FOREIGN_ROWS)
+    return not is_hashed_by_value and rows.may_have_enum_names()
+
+
+class UnchangedContent:
+    """The stand-in for one digest of rayraft's own classes. It replaces nothing, and only sets ``flags``."""
+
+    flags = IS_PORTABLE
+
+    def __call__(self, value: Any) -> Any:
+        if issubclass(type(value), Enum):
+            self.flags = HAS_ENUMS
+        return value
+
+
+class TaggedContent(UnchangedContent):
+    """The `content_of` for one digest with ``tag``.
+
+    A row keeps the hash from when it was written, and nodes upgrade at different entries. With `FOREIGN_ROWS`, a table
+    that holds enums or objects from packages therefore counts only by its length.
+    """
+
+    def __init__(self, tag: str) -> None:
+        self._has_foreign_rows = tag.endswith(FOREIGN_ROWS)
+
+    def __call__(self, value: Any) -> Any:
+        if (table := stored_table_of(value)) is not None and table.has_version_dependent_hashes:
+            self.flags = HAS_ENUMS if table.has_enums else self.flags & ~IS_PORTABLE
+            return ("rows", table.length) if self._has_foreign_rows else value
+        content, kind = content_of(value), type(value)
+        if issubclass(kind, Enum):
+            self.flags = HAS_ENUMS
+        elif content is not value or (is_package_class(kind) and kind.__module__ not in ("numpy", "numpy.dtypes")):
+            self.flags &= ~IS_PORTABLE
+        return content

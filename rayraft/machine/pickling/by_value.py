@@ -1,0 +1,114 @@
+"""Pickle classes from a script or notebook by value.
+
+Importing this module registers two `functools` types with cloudpickle (but not pickle): `cached_property`, which holds
+a lock before Python 3.12, and `lru_cache` wrappers, which are otherwise pickled by name.
+"""
+
+from __future__ import annotations
+
+import io
+import sys
+import threading
+import uuid
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from functools import cached_property, lru_cache
+from operator import getitem
+from typing import Any
+
+import cloudpickle
+
+from rayraft.machine.pickling import cloudpickle_private
+from rayraft.machine.user_class import without_ray_remote
+from rayraft.versions import pickled_as
+
+
+def _reduce_cached_property(member: cached_property[Any]) -> tuple[Any, ...]:
+    attributes = {name: value for name, value in vars(member).items() if name != "lock"}
+    return cached_property, (member.func,), attributes
+
+
+@pickled_as("rayraft.machine.travelling")
+def make_cached(function: Callable[..., Any], maxsize: int | None, typed: bool) -> Any:
+    return lru_cache(maxsize, typed)(function)
+
+
+def _reduce_lru_cache(cached: Any) -> str | tuple[Any, ...]:
+    module = cached.__module__
+    if module != "__main__" and module not in cloudpickle.list_registry_pickle_by_value():
+        return str(cached.__qualname__)
+    settings = cached.cache_parameters()
+    return make_cached, (cached.__wrapped__, settings["maxsize"], settings["typed"])
+
+
+FUNCTOOLS_REDUCERS: dict[type, Any] = {type(lru_cache(_reduce_lru_cache)): _reduce_lru_cache}
+if sys.version_info < (3, 12):
+    FUNCTOOLS_REDUCERS[cached_property] = _reduce_cached_property
+cloudpickle.Pickler.dispatch_table.update(FUNCTOOLS_REDUCERS)
+
+
+_cloudpickle_registry_lock = threading.RLock()  # cloudpickle's registry of by-value modules is global
+
+
+@contextmanager
+def pickling_by_value(modules: Iterable[str]) -> Iterator[None]:
+    """Pickle the contents of ``modules`` by value rather than by name within the context."""
+    with _cloudpickle_registry_lock:
+        already = {"__main__", *cloudpickle.list_registry_pickle_by_value()}
+        ours = [sys.modules[name] for name in modules if name in sys.modules and name not in already]
+        for module in ours:
+            cloudpickle.register_pickle_by_value(module)
+        try:
+            yield
+        finally:
+            for module in ours:
+                cloudpickle.unregister_pickle_by_value(module)
+
+
+def class_copier() -> Callable[[Any], tuple[Any, ...] | None]:
+    """Return a visitor for `pickle_with_visitor` that gives each class of a script a new cloudpickle ID.
+
+    Loading a class under an ID that the process knows overwrites that class in place, even in a dry run.
+    """
+    salt = uuid.uuid4().hex
+
+    def visit(obj: Any) -> tuple[Any, ...] | None:
+        if not isinstance(obj, type) or obj.__module__ != "__main__":
+            return None
+        make, (*arguments, class_id, extra), *rest = cloudpickle_private.dynamic_class_reduce(obj)
+        return make, (*arguments, f"{class_id}.{salt}", extra), *rest
+
+    return visit
+
+
+def original_class(class_id: str) -> type | None:
+    """Return the class of which `class_copier` made the copy with this ID, if it exists in this process."""
+    cls: type | None = cloudpickle_private.tracked_class(class_id.rpartition(".")[0])
+    return cls
+
+
+def reduce_with_slots(obj: Any) -> Any:
+    """Reduce an object so that a class with real slots can load it.
+
+    The by-value copy of such a class keeps the attributes in ``__dict__``, so pickle would store each of them twice.
+    """
+    reduced = obj.__reduce_ex__(5)
+    state = reduced[2] if type(reduced) is tuple and len(reduced) > 2 and not hasattr(obj, "__setstate__") else None
+    if type(state) is not tuple or [*map(type, state)] != [dict, dict]:
+        return reduced
+    others = {name: value for name, value in state[0].items() if name not in state[1]}
+    return *reduced[:2], (others or None, state[1]), *reduced[3:]
+
+
+def pickle_with_visitor(value: Any, visit: Callable[[Any], tuple[Any, ...] | None] = lambda _: None) -> bytes:
+    """Pickle like cloudpickle. ``visit`` sees all but plain values and containers, and may return a reduce tuple."""
+
+    class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
+        def reducer_override(self, obj: Any) -> Any:
+            if (plain := without_ray_remote(obj)) is not obj:
+                return getitem, ((plain,), 0)
+            return visit(obj) or super().reducer_override(obj)
+
+    stream = io.BytesIO()
+    Pickler(stream, 5).dump(value)
+    return stream.getvalue()

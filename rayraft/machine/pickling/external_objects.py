@@ -1,0 +1,127 @@
+"""Objects that can be unpickled only while an external system is running, such as Ray actor handles.
+
+Nodes keep them pickled, so that neither commands nor snapshots depend on that system.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import pickle
+from collections.abc import Callable
+from types import MethodType
+from typing import Any, NamedTuple
+
+import cloudpickle
+
+from rayraft.errors import Unreadable
+from rayraft.machine.pickling import cloudpickle_private
+from rayraft.util.lazy import load_if_ray_is_imported
+
+LEGACY_ACTOR_HANDLE_MARKER = b"_deserialization_helper"  # appears in Ray's own pickle of an actor handle
+
+
+class ForeignClass(NamedTuple):
+    """How to describe, compare and check objects that depend on an external system, such as Ray actor handles."""
+
+    description: str
+    storage_advice: str  # advice on what to store instead, in order to look the object up
+    identity_key: Callable[[Any], bytes]  # equal for equal objects
+    is_alive: Callable[[Any], bool] = lambda found: True
+
+
+_foreign_classes: dict[str, ForeignClass] = {}
+
+
+def foreign_reducer(cls: type, kind: ForeignClass) -> Callable[[Any], tuple[Any, ...]]:
+    """Register ``cls`` as depending on an external system, and return a reducer that keeps its instances pickled."""
+    _foreign_classes[cls.__name__] = kind
+    return lambda found: (Foreign, (cls.__name__, kind.identity_key(found), cloudpickle.dumps(found, 5)))
+
+
+class Foreign:
+    """An opaque wrapper for a foreign object. Wrappers of the same object compare equal.
+
+    Stored pickles refer to this class, so it must stay importable from here.
+    """
+
+    __slots__ = ("data", "key", "kind")
+
+    def __init__(self, kind: str, key: bytes, data: bytes) -> None:
+        self.kind, self.key, self.data = kind, key, data
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return Foreign, (self.kind, self.key, self.data)
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Foreign) and (self.kind, self.key) == (other.kind, other.key)
+
+    def __hash__(self) -> int:
+        return hash(self.key)
+
+    def __repr__(self) -> str:
+        return f"<{self._class().description}, still pickled>"
+
+    def __getattr__(self, name: str) -> Any:
+        """Forward attribute access to the wrapped object, if it can be unpickled."""
+        if name.startswith("__"):
+            raise AttributeError(name)
+        return getattr(self.open(), name)
+
+    def _class(self) -> ForeignClass:
+        load_if_ray_is_imported()
+        return _foreign_classes.get(self.kind) or ForeignClass(f"a {self.kind}", "a name or ID to look it up by", bytes)
+
+    def open(self) -> Any:
+        """Unpickle the object. Raise Unreadable if its system has shut down."""
+        kind, cause = self._class(), None
+        if not _foreign_classes:  # unpickling would import Ray, and might start it
+            raise Unreadable(
+                f"this {self.kind} works only in a process that is connected to its Ray cluster, and this process has "
+                f"not imported Ray. Use it inside the cluster, or store {kind.storage_advice}"
+            )
+        try:
+            value = pickle.loads(self.data)
+            if kind.is_alive(value):
+                return value
+        except Exception as error:
+            cause = error
+        raise Unreadable(
+            f"this is {kind.description} from a different Ray cluster or one that has shut down. Store "
+            f"{kind.storage_advice}"
+        ) from cause
+
+
+def open_if_possible(kind: str, key: bytes, data: bytes) -> Any:
+    """Return the unpickled object, or else its `Foreign` wrapper, which raises Unreadable on first use."""
+    closed = Foreign(kind, key, data)
+    try:
+        return closed.open()
+    except Unreadable:
+        return closed
+
+
+class _PickledCall:
+    """Pickles as the call ``make(*args)``."""
+
+    def __init__(self, make: Any, args: tuple[Any, ...]) -> None:
+        self._function_and_args = make, args
+
+    def __reduce__(self) -> Any:
+        return self._function_and_args
+
+
+def legacy_builtin_type(name: str) -> Any:
+    """Replace cloudpickle's ``_builtin_type``, so that actor handles stored by older versions stay pickled."""
+    return _bind_method if name == "MethodType" else cloudpickle_private.builtin_type(name)
+
+
+def _bind_method(function: Any, owner: Any) -> Any:
+    method = MethodType(function, owner)
+    if getattr(function, "__name__", "").encode() != LEGACY_ACTOR_HANDLE_MARKER:
+        return method
+
+    def close(state: Any, *rest: Any) -> Foreign:
+        key = hashlib.blake2b(state if isinstance(state, bytes) else repr(state).encode(), digest_size=16).digest()
+        return Foreign("ActorHandle", key, cloudpickle.dumps(_PickledCall(method, (state, *rest)), 5))
+
+    return close

@@ -1,0 +1,106 @@
+"""Choose how each object in a state is pickled."""
+
+from __future__ import annotations
+
+import gc
+import io
+from collections import OrderedDict
+from collections.abc import Callable, Sequence
+from operator import getitem
+from types import FunctionType, MappingProxyType, MethodType
+from typing import Any
+
+import cloudpickle
+
+from rayraft.machine.pickling.fidelity.arrays import ArrayReducer
+from rayraft.machine.pickling.fidelity.constants import constants_of, is_sentinel
+from rayraft.machine.pickling.fidelity.identity import reduce_owner, reduce_owner_method, reduce_sentinel
+from rayraft.machine.pickling.fidelity.losses import Losses
+from rayraft.machine.pickling.fidelity.subclasses import subclass_reducer
+from rayraft.machine.pickling.fidelity.survey import Survey, Traversal, is_pandas_class, is_subclass
+from rayraft.machine.pickling.fidelity.tensors import TensorReducer, reduce_optimizer, reduce_untyped_storage
+
+Reduce = Callable[[Any], Any]
+_DICT_VIEWS = {
+    id(type(method(cls()))): method for cls in (dict, OrderedDict) for method in (cls.keys, cls.values, cls.items)
+}
+
+
+def state_reducer(owners: Sequence[Any], traverse: Traversal, losses: Losses) -> Reduce:
+    """Return the `reducer_override` for one pickle. References to any of ``owners`` load as the first."""
+    reducers: dict[int, Reduce | None] = {}  # by class ID, because a metaclass can make a class unhashable
+    choose = None  # created on demand, because an atomic command often pickles only plain values
+
+    def reduce(obj: Any) -> Any:
+        nonlocal choose
+        try:
+            reducer = reducers[id(type(obj))]
+        except KeyError:
+            choose = choose or _reducer_chooser(owners, traverse, losses)
+            reducer = reducers[id(type(obj))] = choose(type(obj))
+        return NotImplemented if reducer is None else reducer(obj)
+
+    return reduce
+
+
+def code_reducer() -> Reduce:
+    """Return cloudpickle's reducer for the classes and functions of one pickle."""
+    reduce: Reduce = cloudpickle.Pickler(io.BytesIO()).reducer_override
+    return reduce
+
+
+def _reducer_chooser(owners: Sequence[Any], traverse: Traversal, losses: Losses) -> Callable[[type], Reduce | None]:
+    reduce_code = code_reducer()
+    survey = Survey(traverse)
+    arrays = ArrayReducer(survey, losses.add)
+    tensors = TensorReducer(survey, arrays, losses.add)
+    cls: type = type(owners[0]) if owners else object
+    constants = constants_of(cls)
+    names = {id(value): name for name, value in reversed(constants.items())}
+    owner_ids = set(map(id, owners))
+    kinds_with_identity = {id(type(each)) for each in (*owners, *constants.values())}
+
+    def reduce_identity(obj: Any) -> Any:
+        if id(obj) in owner_ids:
+            return reduce_owner(obj) if obj is owners[0] else (getitem, ((owners[0],), 0))
+        if (name := names.get(id(obj))) is not None:
+            if is_sentinel(obj):
+                return reduce_sentinel(name, obj)
+            losses.add(obj, f"the identity of the constant {name.lstrip(':')}")
+        return NotImplemented
+
+    def reduce_memoryview(view: memoryview) -> Any:
+        losses.add(view, "a memoryview")
+        return NotImplemented
+
+    def choose(kind: type) -> Reduce | None:
+        if kind is FunctionType or issubclass(kind, type):
+            return reduce_code
+        if id(kind) in kinds_with_identity:
+            return reduce_identity
+        if kind is MethodType:
+            return lambda method: reduce_owner_method(method) if id(method.__self__) in owner_ids else NotImplemented
+        if id(kind) in _DICT_VIEWS or kind is MappingProxyType:
+            return _reduce_dict_view
+        if kind is memoryview:
+            return reduce_memoryview
+        if (reduce_subclass := subclass_reducer(kind, losses.add)) is not None:
+            return reduce_subclass
+        if is_subclass(kind, "numpy", "ndarray"):
+            return arrays.reduce
+        if is_subclass(kind, "torch", "Tensor"):
+            return tensors.reduce
+        if is_subclass(kind, "torch", "TypedStorage"):
+            return tensors.reduce_storage
+        if is_subclass(kind, "torch", "UntypedStorage"):
+            return reduce_untyped_storage
+        if is_subclass(kind, "torch.optim", "Optimizer"):
+            return reduce_optimizer
+        return arrays.reduce_pandas if is_pandas_class(kind) else None
+
+    return choose
+
+
+def _reduce_dict_view(view: Any) -> Any:
+    [mapping] = gc.get_referents(view)
+    return _DICT_VIEWS.get(id(type(view)), MappingProxyType), (mapping,)

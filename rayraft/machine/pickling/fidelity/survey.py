@@ -1,0 +1,143 @@
+"""A second pass over a state, which finds all its arrays and tensors. It runs on demand, and copies no array data."""
+
+from __future__ import annotations
+
+import sys
+from bisect import bisect_right
+from collections.abc import Callable
+from itertools import pairwise
+from typing import Any, TypeAlias
+
+from rayraft.machine.pickling.fidelity.regions import Region, allocation_of, bounds_of, bytes_at, shared_regions
+
+# Pickles the state with a `reducer_override`, and returns a test of whether a bytearray was part of it.
+Traversal: TypeAlias = Callable[[Callable[[Any], Any]], Callable[[bytearray], bool]]
+_SKIP = tuple, ()
+
+
+class Survey:
+    """Lookups use addresses, because ``__getstate__`` may create new views in each pass."""
+
+    def __init__(self, traverse: Traversal) -> None:
+        self.is_done = False
+        self._traverse = traverse
+        self._arrays: list[Any] = []
+        self._in_pandas: dict[int, Any] = {}
+        self._tensors: dict[int, list[Any]] = {}  # by the address of their storage
+        self._sliced_storages: set[int] = set()
+        self._regions: list[Region] = []
+        self._unsupported: list[Region] = []
+
+    def region_of(self, array: Any) -> Region | None:
+        self._run()
+        return _find(self._regions, array)
+
+    def cannot_share(self, array: Any) -> bool:
+        """Return whether an array shares memory in a way that loading does not restore."""
+        self._run()
+        return _find(self._unsupported, array) is not None
+
+    def has_only_small_slices(self, storage: Any) -> bool:
+        """Return whether the tensors of a storage leave most of it unused, and overlap nothing."""
+        self._run()
+        memory = exported_memory(storage)
+        return storage.data_ptr() in self._sliced_storages and (memory is None or self.region_of(memory) is None)
+
+    def _run(self) -> None:
+        if self.is_done:
+            return
+        self.is_done = True
+        is_in_state = self._traverse(self._visit)
+        plain, others = [], []
+        for array in self._arrays:
+            if is_plain_array(array) and id(array) not in self._in_pandas:
+                plain.append(array)
+            else:
+                others.append(array)
+        buffers = {id(each): each for each in map(allocation_of, plain) if type(each) is bytearray}
+        held = [sys.modules["numpy"].frombuffer(each, "B") for each in buffers.values() if is_in_state(each)]
+        for address, tensors in self._tensors.items():
+            storages = {storage._cdata: storage for storage in (each.untyped_storage() for each in tensors)}
+            plain += [memory for memory in map(exported_memory, storages.values()) if memory is not None]
+            if _are_small_slices(tensors):
+                self._sliced_storages.add(address)
+        self._regions = shared_regions(plain + held)
+        for array in held:
+            if (region := _find(self._regions, array)) is not None:
+                region.buffer = allocation_of(array)
+        if ids := set(map(id, others)):
+            regions = shared_regions(plain + others)
+            self._unsupported = [each for each in regions if not ids.isdisjoint(map(id, each.members))]
+
+    def _visit(self, obj: Any) -> Any:
+        kind = type(obj)
+        if is_subclass(kind, "numpy", "ndarray"):
+            if obj.nbytes:
+                self._arrays.append(obj)
+            return NotImplemented if obj.dtype.hasobject else _SKIP
+        if is_subclass(kind, "torch", "Tensor"):
+            if is_dense_tensor(obj):
+                self._tensors.setdefault(obj.untyped_storage().data_ptr(), []).append(obj)
+            return tuple, ([vars(obj), obj.grad if obj.is_leaf else None],)
+        if is_pandas_class(kind):
+            return collect_arrays(obj.__reduce_ex__(5), self._in_pandas)
+        return NotImplemented
+
+
+def _find(regions: list[Region], array: Any) -> Region | None:
+    if not regions:
+        return None
+    start, end = bounds_of(array)
+    position = bisect_right(regions, start, key=lambda region: region.start)
+    return regions[position - 1] if position and end <= regions[position - 1].end else None
+
+
+def _are_small_slices(tensors: list[Any]) -> bool:
+    if 2 * sum(each.nbytes for each in tensors) >= tensors[0].untyped_storage().nbytes():
+        return False
+    extents = []
+    for each in tensors:
+        last = sum((length - 1) * stride for length, stride in zip(each.shape, each.stride(), strict=True))
+        extents.append((each.data_ptr(), each.data_ptr() + (last + 1) * each.element_size()))
+    return all(one[1] <= other[0] for one, other in pairwise(sorted(extents)))
+
+
+def is_subclass(cls: type, module: str, name: str) -> bool:
+    """Like `issubclass`, without importing the module."""
+    return module in sys.modules and issubclass(cls, getattr(sys.modules[module], name, ()))
+
+
+def is_plain_array(array: Any) -> bool:
+    """Return whether an array is fully described by its bytes, dtype and layout."""
+    return type(array) is sys.modules["numpy"].ndarray and not array.dtype.hasobject
+
+
+def is_dense_tensor(tensor: Any) -> bool:
+    torch = sys.modules["torch"]
+    is_wrapper = type(tensor).__torch_dispatch__ is not torch.Tensor.__torch_dispatch__
+    if is_wrapper or torch.nn.parameter.is_lazy(tensor):
+        return False
+    return bool(tensor.is_cpu and tensor.layout is torch.strided and not (tensor.is_quantized or tensor.is_nested))
+
+
+def exported_memory(storage: Any) -> Any:
+    """Return a storage as an array if NumPy may share it, which PyTorch records by making it non-resizable."""
+    if storage.resizable() or storage.device.type != "cpu" or not storage.nbytes() or "numpy" not in sys.modules:
+        return None
+    return bytes_at(storage.data_ptr(), storage.nbytes(), storage)
+
+
+def is_pandas_class(cls: type) -> bool:
+    return str(cls.__module__).partition(".")[0] == "pandas" and not issubclass(cls, type)
+
+
+def collect_arrays(reduced: Any, arrays: dict[int, Any]) -> Any:
+    """Add the arrays in a pandas object's reduce tuple to ``arrays``, by ID, and return the tuple."""
+    parts, seen = [reduced], set()
+    for part in parts:  # grows during iteration
+        if isinstance(part, sys.modules["numpy"].ndarray):
+            arrays[id(part)] = part
+        elif type(part) in (tuple, list, dict) and id(part) not in seen:
+            seen.add(id(part))
+            parts.extend(part.values() if type(part) is dict else part)
+    return reduced

@@ -1,0 +1,284 @@
+"""Give every node the same recursion depth, for recursive commands and for deeply nested objects.
+
+At Python's default limit, pickling or hashing a linked list fails after about 300 objects. Unpickling has no such
+limit, so any saved state can be restored on every node.
+"""
+
+from __future__ import annotations
+
+import gc
+import io
+import pickle
+import sys
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from types import BuiltinFunctionType, FunctionType, ModuleType
+from typing import Any, BinaryIO, TypeVar, cast
+
+import cloudpickle
+
+from rayraft.machine.api.apply_context import APPLY_CONTEXT
+from rayraft.machine.pickling.fidelity.identity import with_added_attributes
+from rayraft.machine.pickling.fidelity.losses import Losses
+from rayraft.machine.pickling.fidelity.reducer import Reduce, code_reducer, state_reducer
+from rayraft.machine.pickling.memo import CompactMemo
+from rayraft.machine.pickling.state import added_attributes, object_state
+from rayraft.machine.wire.requests import SUBCLASS_RULES
+from rayraft.util.per_process import per_process_lock
+from rayraft.util.portability import IS_WINDOWS
+
+Result = TypeVar("Result")
+RECURSION_HEADROOM = 1000  # frames that a command may add to the current stack; Python's default limit
+# Thread stack sizes to try, in bytes. Only used pages take memory. Windows rejects 256 MiB or more.
+STACK_SIZES = (1 << 26,) if IS_WINDOWS else (1 << 30, 1 << 28, 1 << 26)
+STACK_BYTES_PER_CALL = 2048  # maximum stack bytes per call
+# Since Python 3.12, calls between Python functions use no C stack, but the C pickler stops at a nesting depth of about
+# 1,000 to 10,000 regardless of the stack size.
+PYTHON_FRAMES_USE_HEAP = sys.version_info >= (3, 12)
+MAX_RECURSION_DEPTH = 50_000_000  # the limit when frames use no C stack; memory runs out first
+PICKLE_PROTOCOL = cloudpickle.DEFAULT_PROTOCOL
+_MAX_MEMO_REFERENCE_BYTES = 17  # a whole pickle that only refers to an earlier object; any bytearray takes more
+_BUILTIN_DATA_TYPES = {bool, bytes, dict, float, int, list, set, str, tuple, type(None)}
+_CODE_TYPES = (type, FunctionType, BuiltinFunctionType, ModuleType)
+_deep_stack_lock = per_process_lock()
+_thread_state = threading.local()
+
+
+def is_recursion_error(error: BaseException) -> bool:
+    """Return whether ``error`` is a RecursionError or was caused by one, as when cloudpickle wraps it."""
+    return isinstance(error, RecursionError) or isinstance(error.__cause__, RecursionError)
+
+
+def with_deep_stack(work: Callable[[], Result]) -> Result:
+    """Return ``work()``. If it exceeds the recursion limit, retry it in a thread with a large stack.
+
+    During the retry this thread blocks, and the raised recursion limit applies to all threads.
+    """
+    try:
+        return work()
+    except Exception as error:
+        if not is_recursion_error(error) or has_deep_stack():
+            raise
+    with _deep_stack_lock():
+        limit = sys.getrecursionlimit()
+        try:
+            for size in STACK_SIZES:
+                sys.setrecursionlimit(MAX_RECURSION_DEPTH if PYTHON_FRAMES_USE_HEAP else size // STACK_BYTES_PER_CALL)
+                with ThreadPoolExecutor(1, "rayraft-deep", setattr, (_thread_state, "has_deep_stack", True)) as thread:
+                    before = threading.stack_size(size)
+                    try:
+                        done = thread.submit(work)
+                    except RuntimeError:  # not enough memory for a stack of this size
+                        continue
+                    finally:
+                        threading.stack_size(before)
+                    return done.result()
+        finally:
+            sys.setrecursionlimit(limit)
+    raise RecursionError("not enough memory for a thread stack that can traverse such deeply nested objects")
+
+
+def has_deep_stack() -> bool:
+    """Return whether the current thread is the one with the large stack."""
+    return getattr(_thread_state, "has_deep_stack", False)
+
+
+@contextmanager
+def use_compact_pickle_memo() -> Iterator[None]:
+    """Let `dump` in this thread trade time for memory. The result is an ordinary pickle."""
+    _thread_state.compact = True
+    try:
+        yield
+    finally:
+        _thread_state.compact = False
+
+
+def dump(value: Any, stream: BinaryIO, owners: Sequence[Any] = (), limit: int = sys.maxsize) -> Losses:
+    """Pickle a node's state. If that fails with `is_recursion_error`, retry in `with_deep_stack`.
+
+    References to ``owners`` load as the object that gets the state (`Owner`). If ``stream`` accepts only ``limit``
+    bytes, the search for shared memory gives up there too.
+    """
+    with dumping_state():
+        if not (added := owners and added_attributes(owners[0])) or APPLY_CONTEXT.predates(SUBCLASS_RULES):
+            return dump_faithfully(value, stream, owners, limit)
+        # Failing, or saving a part, would break a subclass that creates a resource whenever its attribute is missing.
+        kept = {name: each for name, each in added.items() if _is_picklable(each, owners, limit)}
+        losses = dump_faithfully(with_added_attributes(value, kept), stream, owners, limit)
+        for name in added.keys() - kept.keys():
+            losses.add(added[name], f"the unpicklable attribute {name!r}")
+        return losses
+
+
+def _is_picklable(value: Any, owners: Sequence[Any], limit: int) -> bool:
+    try:
+        dump_faithfully(value, cast(BinaryIO, _CountingSink(limit)), owners, limit)
+    except (MemoryError, _SizeLimitExceeded):
+        raise
+    except Exception as error:
+        return is_recursion_error(error)
+    return True
+
+
+def dump_faithfully(
+    value: Any,
+    stream: BinaryIO,
+    owners: Sequence[Any],
+    limit: int = sys.maxsize,
+    wrap: Callable[[Reduce], Reduce] = lambda reduce: reduce,
+) -> Losses:
+    """Like `dump`, but a DiskDict takes its items along. ``wrap`` can override the reducer of each pass."""
+    losses = Losses()
+
+    def traverse(visit: Reduce) -> Callable[[bytearray], bool]:
+        sink, reduce_code = _CountingSink(limit), code_reducer()
+        pickler = _new_pickler(sink, wrap(lambda obj: reduce_code(obj) if isinstance(obj, _CODE_TYPES) else visit(obj)))
+        pickler.dump(value)
+        sink.limit = sys.maxsize
+
+        def is_in_state(buffer: bytearray) -> bool:
+            sink.size = 0
+            pickler.dump(buffer)
+            return sink.size <= _MAX_MEMO_REFERENCE_BYTES
+
+        return is_in_state
+
+    _new_pickler(stream, wrap(state_reducer(owners, traverse, losses))).dump(value)
+    return losses
+
+
+def _new_pickler(stream: Any, reduce: Reduce) -> Any:
+    compact = getattr(_thread_state, "compact", False)
+    pickler: Any
+    if (substitute := getattr(_thread_state, "substitute", None)) is not None:
+        pickler = _SubstitutingPickler(stream, reduce, substitute)
+    elif compact or (PYTHON_FRAMES_USE_HEAP and has_deep_stack()):
+        pickler = _DeepPickler(stream, reduce)
+    else:
+        pickler = cloudpickle.Pickler(stream, PICKLE_PROTOCOL)
+        pickler.reducer_override = reduce
+    if compact:
+        pickler.memo = CompactMemo()
+    return pickler
+
+
+class _SizeLimitExceeded(ValueError):
+    pass
+
+
+class _CountingSink:
+    def __init__(self, limit: int) -> None:
+        self.size, self.limit = 0, limit
+
+    def write(self, data: Any) -> None:
+        self.size += memoryview(data).nbytes
+        if self.size > self.limit:
+            raise _SizeLimitExceeded("size limit exceeded")
+
+
+@contextmanager
+def dumping_state() -> Iterator[None]:
+    """Pickle each DiskDict in this thread as a reference to its rows, instead of with its items."""
+    before, _thread_state.is_dumping_state = is_dumping_state(), True
+    try:
+        yield
+    finally:
+        _thread_state.is_dumping_state = before
+
+
+def is_dumping_state() -> bool:
+    return getattr(_thread_state, "is_dumping_state", False)
+
+
+def dumps(value: Any) -> bytes:
+    return save_to_bytes(lambda stream: dump(value, stream))
+
+
+def dump_object(obj: Any, *aliases: Any) -> bytes:
+    """Pickle an object's state for `load_object`. References to ``aliases`` become references to the object."""
+    return save_to_bytes(lambda stream: dump(object_state(obj), stream, (obj, *aliases)))
+
+
+def dump_with_substitutes(obj: Any, substitute: Callable[[Any], Any]) -> bytes:
+    """Like `dump_object`, but slower, and with ``substitute(part)`` in place of each part of the state."""
+
+    def save(stream: BinaryIO) -> None:
+        _thread_state.substitute = substitute
+        try:
+            dump(object_state(obj), stream, (obj,))
+        finally:
+            _thread_state.substitute = None
+
+    return save_to_bytes(save)
+
+
+def save_to_bytes(save: Callable[[BinaryIO], object]) -> bytes:
+    """Return the bytes that ``save`` writes, using a large stack if needed."""
+
+    def work() -> bytes:
+        stream = io.BytesIO()
+        save(stream)
+        return stream.getvalue()
+
+    return with_deep_stack(work)
+
+
+class _DeepPickler(pickle._Pickler):
+    """A pure-Python equivalent of cloudpickle's pickler. It is about ten times slower."""
+
+    dispatch_table = cloudpickle.Pickler.dispatch_table
+
+    def __init__(self, stream: BinaryIO, reduce: Reduce) -> None:
+        super().__init__(stream, PICKLE_PROTOCOL)
+        self._reduce = reduce
+
+        def save_reduce(*reduced: Any, obj: Any = None) -> None:
+            pickle._Pickler.save_reduce(self, *reduced, obj=obj)  # type: ignore[attr-defined]
+
+        # Calling a bound method with *args uses C stack, but calling a function does not.
+        self.save_reduce = save_reduce
+
+    def reducer_override(self, obj: Any) -> Any:
+        return NotImplemented if type(obj) in _BUILTIN_DATA_TYPES else self._reduce(obj)
+
+
+class _SubstitutingPickler(_DeepPickler):
+    def __init__(self, stream: BinaryIO, reduce: Reduce, substitute: Callable[[Any], Any]) -> None:
+        super().__init__(stream, reduce)
+        self._substitute = substitute
+
+    def save(self, obj: Any, save_persistent_id: bool = True) -> None:
+        pickle._Pickler.save(self, self._substitute(obj), save_persistent_id)  # type: ignore[attr-defined]
+
+
+def nesting_depth(value: Any) -> int:
+    """Return the nesting depth of ``value``: the distance to the farthest object reachable from it."""
+    seen, level, depth = {id(value)}, [value], 0
+    while level:
+        depth += any(type(each) is not dict for each in level)  # an object and its __dict__ count as one level
+        referents = {id(each): each for each in gc.get_referents(*level) if not isinstance(each, _CODE_TYPES)}
+        level = [each for each in referents.values() if id(each) not in seen]
+        seen.update(referents)
+    return depth
+
+
+def set_recursion_headroom() -> None:
+    """Set the recursion limit to `RECURSION_HEADROOM` frames beyond the caller's current depth.
+
+    Python has one limit per process and counts from the bottom of each thread's stack. One node could therefore raise
+    RecursionError where another succeeds, and their states would diverge. Since Python 3.12, recursion purely in C has
+    a separate limit that cannot be changed.
+    """
+    try:
+        sys.setrecursionlimit(1)
+    except RecursionError as error:  # only this message counts C calls, which leave no frame
+        limit = int(str(error).partition("recursion depth ")[2].partition(":")[0]) + RECURSION_HEADROOM
+    if limit == sys.getrecursionlimit():  # setting it visits every thread, and a node has many
+        return
+    if has_deep_stack():
+        sys.setrecursionlimit(limit)
+        return
+    with _deep_stack_lock():  # lowering the limit under a deep traversal in another thread can abort the process
+        sys.setrecursionlimit(limit)

@@ -1,0 +1,111 @@
+"""Locate the unpicklable value in a state or class, and name it as it appears in the user's code."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any, TypeAlias
+
+import cloudpickle
+
+from rayraft.machine.code.functions import closure_values, underlying_functions, used_globals
+from rayraft.machine.pickling.recursion import dumping_state, is_recursion_error, nesting_depth
+from rayraft.machine.pickling.state import object_state, state_attributes
+
+_MAX_DEPTH = 20
+_MAX_KEY_CHARS = 40
+_NamedChildValues: TypeAlias = Sequence[tuple[Any, Any]]  # (name, value) pairs
+
+
+def _type_name(value: Any) -> str:
+    return f"{type(value).__module__}.{type(value).__qualname__}"
+
+
+def is_picklable(value: Any) -> bool:
+    try:
+        cloudpickle.dumps(value)
+    except Exception:
+        return False
+    return True
+
+
+def unpicklable_member(cls: type) -> str:
+    """Describe the member that prevents a class from being pickled by value, or return "" if none is found.
+
+    Classes in modules that the nodes can import are not affected.
+    """
+    bases = [base for base in cls.__mro__ if base.__module__ == cls.__module__]
+    members = [(f"{base.__name__}.{name}", value) for base in bases for name, value in vars(base).items()]
+    members = [(name, value) for name, value in members if not is_picklable(value)]
+    used = [
+        (f"{name}, which uses {each}", value)
+        for name, member in members
+        for function in underlying_functions(member)
+        for each, value in (used_globals(function) | closure_values(function)).items()
+        if not isinstance(value, type) and not is_picklable(value)
+    ]
+    plain = [(name, value) for name, value in members if not any(underlying_functions(value))]
+    # Plain members come first, since any unpicklable one also breaks every function that refers to the class.
+    return next((f"{name}, a {_type_name(value)}" for name, value in (*plain, *used)), members[0][0] if members else "")
+
+
+def explain_pickle_error(obj: Any, error: Exception) -> str:
+    """Explain why pickling the state of ``obj`` raised ``error``, and how to fix it."""
+    try:
+        with dumping_state():
+            attribute = _first_unpicklable(list((state_attributes(object_state(obj)) or {}).items()))
+            cause = _locate_unpicklable(*attribute) if attribute else ""
+        what = f"the attribute {attribute[0]!r}" if attribute else "the state"
+    except Exception:  # `__getstate__` raised, and `error` explains why
+        what, cause = "the state", ""
+    if is_recursion_error(error):
+        return (
+            f"{what} of {type(obj).__name__} has objects nested {nesting_depth(obj):,} deep, which exceeds this node's "
+            f"stack, so no snapshot can be saved ({error}). Store the objects in a dict by ID, and link them by ID"
+        )
+    return (
+        f"{what} of {type(obj).__name__} cannot be pickled ({cause or error}), so no snapshot can be saved. Create "
+        "it inside the method that needs it, or omit it in __getstate__ and recreate it in __setstate__"
+    )
+
+
+def _locate_unpicklable(attribute: str, value: Any) -> str:
+    """Name the innermost unpicklable part of an attribute, as in ``self.jobs[3].guard is a _thread.lock``.
+
+    This costs about two picklings of the attribute per nesting level.
+    """
+    path = f"self.{attribute}"
+    for _ in range(_MAX_DEPTH):
+        parts, write = _child_values(value)
+        if (part := _first_unpicklable(parts)) is None:
+            break
+        path, value = path + write(part[0]), part[1]
+    return f"{path} is a {_type_name(value)}"
+
+
+def _child_values(value: Any) -> tuple[_NamedChildValues, Callable[[Any], str]]:
+    """Return a value's named parts, and a function that formats a name as a subscript or attribute access."""
+    if isinstance(value, dict):
+        return list(value.items()), _format_subscript
+    if isinstance(value, (list, tuple)):
+        return list(enumerate(value)), _format_subscript
+    try:
+        reduced = value.__reduce_ex__(2)
+    except Exception:
+        return [], str
+    state = reduced[2] if isinstance(reduced, tuple) and len(reduced) > 2 else None
+    return list((state_attributes(state) or {}).items()), ".{}".format
+
+
+def _format_subscript(key: Any) -> str:
+    text = repr(key)
+    return f"[{text if len(text) <= _MAX_KEY_CHARS else text[:_MAX_KEY_CHARS] + '…'}]"
+
+
+def _first_unpicklable(parts: _NamedChildValues) -> tuple[Any, Any] | None:
+    """Return the first unpicklable part. Bisection is far faster than pickling each part separately."""
+    if not parts or is_picklable(parts):
+        return None
+    while len(parts) > 1:
+        half = parts[: len(parts) // 2]
+        parts = parts[len(half) :] if is_picklable(half) else half
+    return None if is_picklable(parts[0][1]) else parts[0]

@@ -1,0 +1,370 @@
+"""Unpickle messages between clients and nodes, mapping by-value classes to the receiver's own classes.
+
+A class that is shipped by value (from a script, a notebook or an upgrade) is recreated in each process that loads it,
+and instances of two such copies never compare equal. So wherever a pickle contains a class, each side substitutes its
+existing class of the same name. A node's classes were shipped with the group's class. A client's classes are in its
+modules and its script.
+"""
+
+from __future__ import annotations
+
+import io
+import pickle
+import re
+import sys
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextvars import ContextVar
+from functools import partial
+from typing import Any, BinaryIO, cast, get_origin
+
+from rayraft.errors import RayraftError, Unreadable
+from rayraft.machine.code.canonical import canonicalize, is_in_use, is_original, set_class_state
+from rayraft.machine.code.former_names import ModuleAndName, classes_by_former_name, former_names, moved_class_hint
+from rayraft.machine.code.modules import MAIN_MODULE, Overlay
+from rayraft.machine.code.purpose import Purpose
+from rayraft.machine.pickling import cloudpickle_private
+from rayraft.machine.pickling.buffer_streams import Part, PartStream
+from rayraft.machine.pickling.by_value import original_class
+from rayraft.machine.pickling.external_objects import legacy_builtin_type, open_if_possible
+from rayraft.machine.pickling.fidelity.fallback import load_with_fallback
+from rayraft.machine.pickling.fidelity.identity import Owner
+from rayraft.util.buffers import LARGE_BYTES, join
+
+_BY_VALUE_MARKER = b"_make_skeleton_"  # appears in every pickle that contains a class by value
+_CLASS_ID_PATTERN = re.compile(rb"(?s)\x8c.[0-9a-f]{32}")  # cloudpickle's ID of such a class, as a pickled string
+_FOREIGN_CLASS = ("rayraft.machine.foreign", "Foreign")
+_FOREIGN_MARKER = _FOREIGN_CLASS[0].encode()
+_CLOUDPICKLE_MODULE = "cloudpickle.cloudpickle"
+_MAX_LOCAL_CLASSES = 1000
+_EMPTY_STREAM = io.BytesIO()
+# Overrides `loads_result` in workflows and steps, which are shipped by value with their own copies of user classes.
+LOADS_OVERRIDE: ContextVar[Callable[[bytes], Any] | None] = ContextVar("rayraft_own_loads", default=None)
+unpickled_modules: set[str] = set()  # those that states and calls have referred to in this process
+
+
+class ShippedClasses(dict[ModuleAndName, type]):
+    """The classes shipped with the group's class, by value or in its stored modules.
+
+    ``successors`` has the classes that an upgrade chose for stored names (`rayraft.machine.code.successors`).
+    """
+
+    def __init__(
+        self,
+        made: Mapping[ModuleAndName, type] = {},
+        overlay: Overlay | None = None,
+        successors: Mapping[ModuleAndName, type] = {},
+        ambiguous_names: Collection[ModuleAndName] = (),
+    ) -> None:
+        super().__init__(made)
+        self.overlay, self.successors, self.ambiguous_names = overlay, successors, ambiguous_names
+        self.update(former_names([*made.values(), *(overlay.module_globals() if overlay is not None else ())]))
+        self.update(successors)
+
+    def __bool__(self) -> bool:
+        """Return whether an ordinary unpickler would lack any of these classes."""
+        return bool(len(self)) or (self.overlay is not None and not self.overlay.is_installed)
+
+    def get(self, name: ModuleAndName, default: Any = None) -> Any:
+        cls = super().get(name)
+        if cls is None and self.overlay is not None:
+            cls = self.overlay.find_attribute(*name)
+        return default if cls is None else cls
+
+
+def load_with_class_mapping(stream: BinaryIO, names: Mapping[ModuleAndName, type]) -> Any:
+    """Unpickle, substituting the class in ``names`` for any class with the same module and name."""
+    unpickler = _StateUnpickler(stream, names.get)
+    value = _load_state(unpickler, stream)
+    canonicalize(unpickler.all_created_classes, Purpose.STATE, names)
+    return value
+
+
+def class_names_in_pickle(state: bytes) -> set[ModuleAndName]:
+    """Return the names of all classes and functions that a pickled state refers to."""
+    asked: set[ModuleAndName] = set()
+    _load_state(ClassMappingUnpickler(stream := io.BytesIO(state), asked.add), stream)
+    return asked
+
+
+def class_ids_in_pickle(data: bytes) -> frozenset[bytes]:
+    """Return the IDs of the classes that a pickle has by value, and any strings like them, without loading it."""
+    return frozenset(_CLASS_ID_PATTERN.findall(data) if _BY_VALUE_MARKER in data else ())
+
+
+def loads_own_state(data: bytes) -> Any:
+    """Unpickle a state or call that this process has pickled."""
+    return _load_state(ClassMappingUnpickler(stream := io.BytesIO(data)), stream)
+
+
+def _load_state(unpickler: ClassMappingUnpickler, stream: BinaryIO) -> Any:
+    start = stream.tell()
+
+    def rewind() -> BinaryIO:
+        stream.seek(start)
+        return stream
+
+    return load_with_fallback(unpickler, rewind)
+
+
+def load_object(cls: type, pickled_state: bytes) -> Any:
+    """Build an instance from the result of `dump_object`."""
+    owner = Owner(cls)
+    return owner.build(owner.load(loads_own_state, pickled_state))
+
+
+def loads(data: bytes, names: Mapping[ModuleAndName, type]) -> Any:
+    return load_with_class_mapping(io.BytesIO(data), names)
+
+
+def loads_call(
+    data: bytes | memoryview,
+    names: Mapping[ModuleAndName, type],
+    purpose: Purpose = Purpose.QUERY,
+    unshipped: list[ModuleAndName] | None = None,
+) -> Any:
+    """Unpickle a call or moved rows, using the classes in ``names`` or else canonical copies of the pickle's own.
+
+    The names of the latter are appended to ``unshipped``.
+    """
+    if type(data) is bytes and pickle.STACK_GLOBAL not in data and not names:  # it refers to no class or function
+        return pickle.loads(data)
+    unpickler = CallUnpickler(data, names, purpose)
+    call = unpickler.load()
+    if unshipped is not None:
+        unshipped += unpickler.unshipped
+    if created := unpickler.all_created_classes:
+        known = canonicalize(created, purpose, names)
+        # Reloading also undoes what `__init_subclass__` has done, which a node that had the classes does not run.
+        if known or purpose is Purpose.COMMAND:
+            del call
+            unpickler = CallUnpickler(data, names, purpose)
+            unpickler.has_other_copies = bool(known)
+            call = unpickler.load()
+            canonicalize([cls for cls in unpickler.all_created_classes if cls not in created], purpose, names)
+    return call
+
+
+def loads_result(data: bytes | list[Part]) -> Any:
+    """Unpickle a result on the client, using the client's own classes for objects and exceptions.
+
+    Raise Unreadable if a module or class is missing.
+    """
+    own = LOADS_OVERRIDE.get()
+    if own is None:
+        return loads_with_unpickler(data, ResultUnpickler)
+    return own(join(data) if isinstance(data, list) else data)
+
+
+def loads_with_unpickler(
+    data: bytes | list[Part], make: Callable[[Any], ResultUnpickler], *, is_plain: bool = True
+) -> Any:
+    """Unpickle a result with the unpickler that ``make`` creates. If ``is_plain``, try the fast path first."""
+    if isinstance(data, list) or len(data) > LARGE_BYTES:  # searching it would take longer than loading it
+        data = data if isinstance(data, list) else [data]
+    elif is_plain and _BY_VALUE_MARKER not in data and _FOREIGN_MARKER not in data:
+        try:
+            return pickle.loads(data)
+        except Exception:  # the slow path resolves former names and reports what is missing
+            pass
+    unpickler, reopen = make(data), partial(_open_result, data)
+    try:
+        result = load_with_fallback(unpickler, reopen)
+        return load_with_fallback(make(data), reopen) if unpickler.match_local_classes() else result
+    except RayraftError:
+        raise
+    except Exception as error:
+        sought = ".".join(unpickler.last_class_looked_up) if isinstance(error, (ImportError, AttributeError)) else ""
+        raise Unreadable(
+            f"the group's reply cannot be unpickled in this process ({type(error).__name__}: {error}). The stored "
+            "value is intact. Install or import what is missing here"
+            + (f". {moved_class_hint(sought)}" if sought else "")
+        ) from error
+
+
+def _open_result(data: bytes | list[Part]) -> BinaryIO:
+    return cast(BinaryIO, PartStream(data)) if isinstance(data, list) else io.BytesIO(data)
+
+
+class ClassMappingUnpickler(pickle.Unpickler):
+    """Substitutes the classes that ``find`` returns by name.
+
+    ``created_classes`` holds the classes that it had to build. Of several with one name, it has the last to be
+    completed, and ``ambiguous_names`` has the name.
+    """
+
+    has_other_copies = False  # whether the pickle's classes are being merged with other copies
+
+    def __init__(self, stream: BinaryIO, find: Callable[[ModuleAndName], Any] = lambda name: None) -> None:
+        super().__init__(stream)
+        self._lookup_class = find
+        self.created_classes: dict[ModuleAndName, type] = {}
+        self.all_created_classes: list[type] = []
+        self.ambiguous_names: set[ModuleAndName] = set()
+        self._incomplete: dict[int, ModuleAndName] = {}  # by class ID, because a metaclass can make a class unhashable
+
+    def load(self) -> Any:
+        try:
+            return super().load()
+        finally:
+            # The memo and the stack hold this object's methods, and the garbage collector cannot see that cycle in
+            # every version of Python. Reinitializing clears both, which would otherwise keep the value alive forever.
+            super().__init__(_EMPTY_STREAM)
+
+    def find_class(self, module: str, name: str) -> Any:
+        if module == _CLOUDPICKLE_MODULE and name in ("_make_skeleton_class", "_make_skeleton_enum", "_class_setstate"):
+            return {"_make_skeleton_class": self._make_class, "_make_skeleton_enum": self._make_enum}.get(
+                name, self._set_class_state
+            )
+        if module == _CLOUDPICKLE_MODULE and name == "_builtin_type":
+            return legacy_builtin_type
+        unpickled_modules.add(module)
+        known = self._lookup_class((module, name))
+        return super().find_class(module, name) if known is None else known
+
+    def _make_class(self, kind: Any, name: str, bases: Any, attributes: dict[str, Any], *rest: Any) -> Any:
+        make = cloudpickle_private.make_skeleton_class
+        return self._find_or_create(
+            (attributes.get("__module__", ""), name), make, kind, name, bases, attributes, *rest
+        )
+
+    def _make_enum(self, bases: Any, name: str, qualname: str, members: Any, module: str, *rest: Any) -> Any:
+        make = cloudpickle_private.make_skeleton_enum
+        return self._find_or_create((module, name), make, bases, name, qualname, members, module, *rest)
+
+    def _find_or_create(self, name: ModuleAndName, make: Any, *args: Any) -> Any:
+        known = self._lookup_class(name)
+        return self._create_class(name, make, *args) if known is None else known
+
+    def _create_class(self, name: ModuleAndName, make: Any, *args: Any) -> Any:
+        made = make(*args)
+        self._incomplete[id(made)] = name
+        return made
+
+    def _set_class_state(self, cls: type, state: Any) -> type:
+        if (name := self._incomplete.pop(id(cls), None)) is None:  # a substituted class is already complete
+            return cls
+        set_class_state(cls, state, even_if_original=self.has_other_copies)
+        # The methods of a dataclass with slots refer to the class that the decorator replaced, which has no instances.
+        if name not in self._incomplete.values():
+            if self.created_classes.get(name, cls) not in cls.__mro__:
+                self.ambiguous_names.add(name)
+            self.created_classes[name] = cls
+            self.all_created_classes.append(cls)
+        return cls
+
+
+class _StateUnpickler(ClassMappingUnpickler):
+    """Rebuilds a script class if the copy that this node has derives from another copy of its base."""
+
+    def _create_class(self, name: ModuleAndName, make: Any, *args: Any) -> Any:
+        if (known := cloudpickle_private.tracked_class(args[-2])) is not None:
+            bases = args[0] if make is cloudpickle_private.make_skeleton_enum else args[2]
+            copies = {(base.__module__, base.__name__): base for base in known.__bases__}
+            for base in (get_origin(each) or each for each in bases):
+                key = getattr(base, "__module__", ""), getattr(base, "__name__", "")
+                if copies.get(key, base) is not base and self._lookup_class(key) is None:
+                    cloudpickle_private.redirect_tracked_classes(known, None)
+        return super()._create_class(name, make, *args)
+
+
+class CallUnpickler(_StateUnpickler):
+    """Also loads script classes that the group's class does not use. See `rayraft.machine.code.canonical`."""
+
+    unshipped: tuple[ModuleAndName, ...] = ()
+    _reused: tuple[type, ...] = ()
+
+    def __init__(self, data: bytes | memoryview, names: Mapping[ModuleAndName, type], purpose: Purpose) -> None:
+        super().__init__(io.BytesIO(data) if type(data) is bytes else cast(BinaryIO, PartStream([data])), names.get)
+        self._purpose = purpose
+
+    def _create_class(self, name: ModuleAndName, make: Any, *args: Any) -> Any:
+        self.unshipped += (name,)
+        known = cloudpickle_private.tracked_class(args[-2])
+        if known is None or not is_in_use(known):
+            return super()._create_class(name, make, *args)
+        self._reused += (known,)
+        return known
+
+    def _set_class_state(self, cls: type, state: Any) -> type:
+        if self._purpose is Purpose.COMMAND and cls in self._reused:
+            set_class_state(cls, state, even_if_original=self.has_other_copies)
+        return super()._set_class_state(cls, state)
+
+
+# --- on the client ----------------------------------------------------------------------------------------------------
+
+
+def _imported_class(name: ModuleAndName) -> Any:
+    """Return a class that this process has imported. ``__main__`` is excluded because it differs per process."""
+    cls = getattr(sys.modules.get(name[0]), name[1], None) if name[0] != MAIN_MODULE else None
+    return cls if isinstance(cls, type) else classes_by_former_name.get(name)
+
+
+class ResultUnpickler(ClassMappingUnpickler):
+    """Unpickles a result with the client's classes, including those in its script.
+
+    A class can be compared with the script's class only after it is fully built, so the first result that contains it
+    is read twice.
+
+    ``_local_classes`` maps cloudpickle's per-process class ID to the client's class. An entry is valid while the script
+    binds the name to the same class. A notebook cell creates a new class each time it runs.
+    """
+
+    _local_classes: dict[str, tuple[Any, type | None]] = {}  # noqa: RUF012
+
+    def __init__(self, data: bytes | list[Part]) -> None:
+        super().__init__(_open_result(data), _imported_class)
+        self._new_classes_by_id: dict[str, type] = {}
+        self.last_class_looked_up: ModuleAndName = ("", "")  # the last class that was looked up
+
+    def find_class(self, module: str, name: str) -> Any:
+        if (module, name) == ("_pickle", "loads"):  # a sealed value
+            return loads_result
+        self.last_class_looked_up = module, name
+        return open_if_possible if (module, name) == _FOREIGN_CLASS else super().find_class(module, name)
+
+    def _create_class(self, name: ModuleAndName, make: Any, *args: Any) -> Any:
+        class_id = args[-2]
+        tracked = cloudpickle_private.tracked_class(class_id)
+        if tracked is not None and (is_original(tracked) or tracked is _lookup_in_main_module(name[1])):
+            return tracked
+        at_that_time, own = self._local_classes.get(class_id, (None, None))
+        is_known = class_id in self._local_classes and at_that_time is _lookup_in_main_module(name[1])
+        if is_known and own is not None:
+            return own
+        made = original_class(class_id or "") or super()._create_class(name, make, *args)
+        if name[0] == MAIN_MODULE and not is_known and made is not _lookup_in_main_module(name[1]):
+            self._new_classes_by_id[class_id] = made
+        return made
+
+    def match_local_classes(self) -> bool:
+        """Look for local classes that match the newly built ones, and return whether there are any."""
+        if len(self._local_classes) > _MAX_LOCAL_CLASSES:
+            self._local_classes.clear()
+        matches = {
+            class_id: (_lookup_in_main_module(made.__name__), next(_matching_classes(made), None))
+            for class_id, made in self._new_classes_by_id.items()
+        }
+        self._local_classes.update(matches)
+        return any(own is not None for _, own in matches.values())
+
+
+def _lookup_in_main_module(name: str) -> Any:
+    return getattr(sys.modules.get(MAIN_MODULE), name, None)
+
+
+def _matching_classes(made: type) -> Iterator[type]:
+    """Yield this process's classes, from its script or from a task, with the same name and shape as ``made``."""
+    here = [_lookup_in_main_module(made.__name__), *cloudpickle_private.tracked_classes()]
+    shape = _class_structure(made)
+    return (cls for cls in here if isinstance(cls, type) and cls is not made and _class_structure(cls) == shape)
+
+
+def _class_structure(cls: type) -> Any:
+    """Return a class's name, members and fields. Method bodies are ignored, since a client may have edited them."""
+    members = {name for name in vars(cls) if not (name.startswith("_") and name.endswith("_"))} - {"_abc_impl"}
+    members.update(vars(cls).get("__slots__", ()))  # a by-value copy lacks their descriptors
+    code = getattr(vars(cls).get("__init__"), "__code__", None)
+    made_of = (code.co_varnames, code.co_names) if code is not None else None
+    fields = list(vars(cls).get("__annotations__", ()))
+    return cls.__module__, cls.__qualname__, [base.__name__ for base in cls.__bases__], members, made_of, fields

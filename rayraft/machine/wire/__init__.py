@@ -1,0 +1,1 @@
+"""The encodings of requests, log entries and replies. Start with `requests.py`."""

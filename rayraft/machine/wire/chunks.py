@@ -1,0 +1,74 @@
+"""The protocol for fetching a large reply in chunks, called pieces.
+
+A node that defers a query replies with an empty `ReplyChunk`. The client then fetches consecutive pieces from that node
+until it has the body of an OK reply. An empty piece means that the query is still running. Any other response to a
+fetch is the final reply, and BUSY means that the node does not know the ticket.
+"""
+
+from __future__ import annotations
+
+import struct
+from typing import NamedTuple
+
+from rayraft.machine.wire.requests import Status
+
+_FETCH_PREFIX = b"\xff"  # starts a fetch, which is sent like a query; real queries start with their `Consistency`
+REPLY_CHUNK_BYTES = 4 << 20
+FETCH_LONG_POLL_SECONDS = 1.0  # how long a node holds a fetch while the query is running
+
+_FETCH_REQUEST_FORMAT = struct.Struct("<cQQ")
+_CHUNK_HEADER = struct.Struct("<BQQQ")
+# Older nodes accept no extra field in the query header, so the flags overwrite the low bytes of ``max_age``. This
+# changes it by less than one part per million.
+_MAGIC, _FLAGS_OFFSET, _RESENT = b"\xa7\x5e\xc1", 4, 1
+
+
+class ReplyChunk(NamedTuple):
+    ticket: int
+    total_bytes: int  # bytes in the whole body; 0 until the node has written all of it
+    offset: int
+    data: memoryview
+
+
+def encode_reply_chunk(ticket: int, total: int = 0, offset: int = 0, *data: bytes | memoryview) -> bytes:
+    return b"".join((_CHUNK_HEADER.pack(Status.PIECE, ticket, total, offset), *data))
+
+
+def chunk_has_data(piece: bytes) -> bool:
+    return len(piece) > _CHUNK_HEADER.size
+
+
+def decode_reply_chunk(answer: bytes) -> ReplyChunk:
+    _, ticket, total, offset = _CHUNK_HEADER.unpack_from(answer)
+    return ReplyChunk(ticket, total, offset, memoryview(answer)[_CHUNK_HEADER.size :])
+
+
+def encode_chunk_request(ticket: int, offset: int) -> bytes:
+    return _FETCH_REQUEST_FORMAT.pack(_FETCH_PREFIX, ticket, offset)
+
+
+def renewal_ticket(ticket: int) -> int:
+    """Convert a ticket to or from the one whose fetch only postpones its expiry. Any release replies with BUSY."""
+    return ticket ^ 0xFFFF_FFFF_FFFF_FFFF
+
+
+def is_chunk_request(data: bytes) -> bool:
+    return len(data) == _FETCH_REQUEST_FORMAT.size and data.startswith(_FETCH_PREFIX)
+
+
+def decode_chunk_request(data: bytes) -> tuple[int, int]:
+    """Decode a request for a reply chunk into the ID of the deferred query and the byte offset."""
+    return _FETCH_REQUEST_FORMAT.unpack(data)[1:]
+
+
+def with_chunked_reply_flags(queries: bytes, *, resent: bool = False) -> bytes:
+    """Flag encoded queries as accepting a chunked reply. ``resent`` means that a node failed to answer them."""
+    return b"".join((queries[:1], _MAGIC, b"\1" if resent else b"\0", queries[_FLAGS_OFFSET + 1 :]))
+
+
+def accepts_chunked_reply(queries: bytes) -> bool:
+    return queries.startswith(_MAGIC, 1)
+
+
+def is_resent_query(queries: bytes) -> bool:
+    return queries.startswith(_MAGIC, 1) and queries[_FLAGS_OFFSET] == _RESENT

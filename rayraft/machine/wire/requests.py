@@ -1,0 +1,282 @@
+"""The wire format between clients and nodes: requests, the batches in log entries, and replies.
+
+A client encodes a request once. The leader and the log treat it as opaque bytes, and only `apply` decodes it.
+"""
+
+from __future__ import annotations
+
+import enum
+import struct
+from collections.abc import Callable, Iterator, Sequence
+from operator import itemgetter
+from typing import Any, Final, NamedTuple, TypeAlias
+
+import msgspec
+
+from rayraft.machine.outcomes import ExecutionRecord
+from rayraft.util.buffers import LARGE_BYTES, join
+
+NEW_SESSION = 0
+CLOSE_SESSION = 0  # the request number that closes a session
+TIMER_SESSION = (1 << 64) - 1  # the pseudo-session in which a leader logs due timers
+ARCHIVE_SESSION = TIMER_SESSION - 1  # the pseudo-session of `rayraft.machine.archive_state`
+# The most unanswered requests that a client sends in one session, and so the most that a leader has to reorder.
+MAX_REQUESTS_IN_FLIGHT = 128
+_UNIQUE_SESSION_ID_BIT = 1 << 63  # set in the nonce of a request that opens a session; see `session_id`
+_BATCH_POSITION_BITS = 20
+# A change to what a command does needs a new version of the rules, because logged entries must replay unchanged.
+TIMER_RULES = 1  # `rayraft.after` accepts a timedelta, and rejects the methods of other objects
+CLASS_RULES = 1  # a command updates the script classes in its arguments
+FALLBACK_RULES = 1  # a command stores and loads values that plain pickle changes or cannot load
+ROLLBACK_RULES = 1  # timers roll back atomic commands too, and a node stops if a rollback fails
+SUBCLASS_RULES = 1  # rollbacks and upgrades keep the attributes of a `KeyValue` subclass, and its timers block moves
+RELOAD_RULES = 1  # a move reloads an object whose `__getstate__` omits attributes
+FRAGMENT_RULES = 2  # an entry may hold a `Fragment`
+LATEST_RULES = FRAGMENT_RULES
+RequestKey: TypeAlias = tuple[int, int]  # (session, number)
+
+_REQUEST_HEADER = struct.Struct("<QQQ")
+SESSION_ID_BYTES = 8  # a request starts with its session
+_QUERY_HEADER = struct.Struct("<Bd")
+_LEADER_HINT_FORMAT = struct.Struct("<QQ")
+_MSGPACK_LIST_HEADER = struct.Struct(">BI")  # a MessagePack list header
+_MSGPACK_ARRAY32_TAG = 0xDD
+_new_tuple: Any = tuple.__new__  # builds a named tuple without a Python-level call
+_encoder = msgspec.msgpack.Encoder()
+_packet_decoder = msgspec.msgpack.Decoder(list[msgspec.Raw])
+
+
+class RequestHeader(NamedTuple):
+    """Identifies a request. A session's requests are numbered 1, 2, 3, … and applied exactly once, in order.
+
+    The client has received all replies up to number ``answered``, so the group can discard them.
+
+    A request in session `NEW_SESSION` opens a session. Its number is a random nonce, and ``answered`` is the session's
+    idle TTL in milliseconds of log time (0 means one hour). The number `CLOSE_SESSION` closes a session.
+    """
+
+    session: int
+    number: int
+    last_reply_received: int
+
+    @property
+    def key(self) -> RequestKey:
+        return self.session, self.number
+
+
+def pack_calls(calls: Sequence[bytes]) -> bytes:
+    """Combine already encoded calls (`rayraft.machine.calls`) into one MessagePack list, called a packet."""
+    return b"".join((_MSGPACK_LIST_HEADER.pack(_MSGPACK_ARRAY32_TAG, len(calls)), *calls))
+
+
+def unpack_calls(packet: bytes) -> list[bytes]:
+    """Split a packet into its encoded calls. The state machine uses the faster, single-pass `decode_calls`."""
+    return [bytes(call) for call in _packet_decoder.decode(packet)]
+
+
+def view_calls(packet: bytes | memoryview) -> Iterator[memoryview]:
+    """Like `unpack_calls`, but without copying."""
+    return map(memoryview, _packet_decoder.decode(packet))
+
+
+def count_calls(request: bytes) -> int:
+    """Return the number of calls that a request from `encode_request` announces."""
+    return int.from_bytes(request[_REQUEST_HEADER.size + 1 : _REQUEST_HEADER.size + _MSGPACK_LIST_HEADER.size], "big")
+
+
+def encode_request(session: int, number: int, answered: int, commands: Sequence[bytes]) -> bytes:
+    header = _REQUEST_HEADER.pack(session, number, answered)
+    packet = _MSGPACK_LIST_HEADER.pack(_MSGPACK_ARRAY32_TAG, len(commands))
+    if commands and len(commands[-1]) > LARGE_BYTES:
+        return join((header, packet, *commands))
+    return b"".join((header, packet, *commands))
+
+
+def encode_open_session(nonce: int, ttl_ms: int) -> bytes:
+    """Encode a request that opens a session. ``nonce`` is a random 63-bit number."""
+    return _REQUEST_HEADER.pack(NEW_SESSION, nonce | _UNIQUE_SESSION_ID_BIT, ttl_ms)
+
+
+def encode_timer_request(calls: Sequence[bytes]) -> bytes:
+    """Encode the leader's own request to run due timers (`rayraft.machine.api.timers`)."""
+    return _REQUEST_HEADER.pack(TIMER_SESSION, 0, 0) + pack_calls(calls)
+
+
+def encode_close_session(session: int) -> bytes:
+    """Encode a request that closes a session and releases its cached replies."""
+    return _REQUEST_HEADER.pack(session, CLOSE_SESSION, 0) + pack_calls(())
+
+
+def session_id(nonce: int, index: int, position: int) -> int:
+    """Return the ID of the session opened by the request at ``position`` in the entry at ``index``.
+
+    The ID differs each time the request is applied, and between groups. An ID built from index and position alone would
+    repeat in every new group, so a client with a session in an earlier group of the same name could be mistaken for a
+    client of the new one. A nonce without `_UNIQUE_SESSION_ID_BIT` comes from a log of an older version.
+    """
+    unique_here = index << _BATCH_POSITION_BITS | position
+    return nonce ^ unique_here if nonce & _UNIQUE_SESSION_ID_BIT else unique_here
+
+
+def request_header(request: bytes) -> RequestHeader:
+    header: RequestHeader = _new_tuple(RequestHeader, _REQUEST_HEADER.unpack_from(request))
+    return header
+
+
+# Returns the packet of commands in a request.
+request_packet: Callable[[bytes], bytes] = itemgetter(slice(_REQUEST_HEADER.size, None))
+
+
+def replace_request_commands(request: bytes, packet: bytes) -> bytes:
+    """Return the request with its packet of commands replaced."""
+    return request[: _REQUEST_HEADER.size] + packet
+
+
+def request_commands(request: bytes) -> list[bytes]:
+    return unpack_calls(request_packet(request))
+
+
+class Consistency(enum.IntEnum):
+    """How fresh the state that a query reads must be."""
+
+    LINEARIZABLE = 0  # the leader's state, after a quorum confirms its leadership
+    LEASE = 1  # the leader's state while its lease is valid; otherwise as above
+    FOLLOWER = 2  # also linearizable, but served by the queried node at the leader's read index
+    STALE = 3  # the queried node's state, if it is within the caller's staleness bound
+
+
+class QueryHeader(NamedTuple):
+    """How to serve a query. ``max_age`` is the staleness bound in seconds, for STALE only.
+
+    A linearizable read may set it to `MONITORING_READ`, which older versions ignore.
+    """
+
+    consistency: Consistency
+    max_age: float
+
+
+def encode_queries(packet: bytes, consistency: Consistency = Consistency.LINEARIZABLE, max_age: float = 0.0) -> bytes:
+    """Encode a packet of queries (`pack`) with its consistency level."""
+    return _QUERY_HEADER.pack(consistency, max_age) + packet
+
+
+def consistency_of(data: bytes) -> int | None:
+    """Return the `Consistency` of encoded queries without decoding the rest, or None if ``data`` is too short."""
+    return data[0] if len(data) >= _QUERY_HEADER.size else None
+
+
+def query_header(data: bytes) -> QueryHeader:
+    """Decode a query header. Raise ValueError if it is malformed."""
+    try:
+        consistency, max_age = _QUERY_HEADER.unpack_from(data)
+    except struct.error as error:
+        raise ValueError(str(error)) from error
+    return QueryHeader(Consistency(consistency), max_age)
+
+
+def query_packet(data: bytes) -> bytes:
+    return data[_QUERY_HEADER.size :]
+
+
+MONITORING_READ: Final = -1.0  # flags the polling of a status display, which is not counted as a read
+_MONITORING_HEADER = _QUERY_HEADER.pack(Consistency.LINEARIZABLE, MONITORING_READ)
+
+
+def is_monitoring_read(data: bytes) -> bool:
+    """Return whether encoded queries were sent by a status display, and so must not be counted as user reads."""
+    return data.startswith(_MONITORING_HEADER)
+
+
+class Fragment(msgspec.Struct, frozen=True):
+    """The bytes at ``offset`` of a request of ``total`` bytes (`rayraft.machine.wire.fragments`).
+
+    It is a map where older versions expect a list, so they fail instead of skipping the request.
+    """
+
+    offset: int
+    total: int
+    data: bytes
+    calls: int = 0  # in the request; set in its last fragment
+
+    @property
+    def is_last(self) -> bool:
+        return self.offset + len(self.data) == self.total
+
+
+class CommandBatch(msgspec.Struct, frozen=True, array_like=True):
+    """The data of one COMMAND entry: the log time in milliseconds, and the requests in order.
+
+    ``founded`` is the Unix time in seconds at which the leader's group was bootstrapped, restored or recovered.
+    ``opened`` means that the leader unpickled every call before logging it, so a node that fails to do so is missing a
+    dependency. ``limits_iteration`` means that a loop over a `DiskDict` has a step limit, which must not change how
+    older entries replay. ``wall_time`` is the leader's Unix time in milliseconds, if the group has an archive.
+    ``rules`` is the version of the rules that the commands run under, at most `LATEST_RULES`.
+    ``execution`` is for `rayraft.replica.faults.replay_check`. Older versions ignore and omit the fields that they
+    lack.
+    """
+
+    time: int
+    requests: list[bytes] | Fragment
+    founded: int = 0
+    opened: bool = False
+    limits_iteration: bool = False
+    wall_time: int = 0
+    rules: int = 0
+    execution: ExecutionRecord | None = None
+
+    @property
+    def whole_requests(self) -> list[bytes]:
+        return [] if isinstance(self.requests, Fragment) else self.requests
+
+
+def with_execution_record(fields: tuple[object, ...], record: ExecutionRecord) -> tuple[object, ...]:
+    """Extend the fields that follow a batch's requests with the omitted defaults and ``record``."""
+    return (*fields, *_BATCH_DEFAULTS[len(fields) :], record)
+
+
+_BATCH_DEFAULTS = msgspec.structs.astuple(CommandBatch(0, []))[2:-1]
+
+
+# A tuple of the fields may leave out the last ones.
+encode_batch: Callable[[CommandBatch | tuple[object, ...]], bytes] = _encoder.encode
+decode_batch: Callable[[bytes], CommandBatch] = msgspec.msgpack.Decoder(CommandBatch).decode
+
+
+class Status(enum.IntEnum):
+    """The first byte of every reply."""
+
+    OK = 0  # the encoded results follow
+    SESSION_EXPIRED = 1
+    OUT_OF_ORDER = 2  # an earlier request in the session is not applied yet; resend
+    NOT_LEADER = 3  # a hint follows (`decode_leader_hint`); a command may or may not have been logged
+    BUSY = 4  # nothing was done; retry later
+    FAILED = 5  # the node cannot serve; a UTF-8 message follows
+    REFUSED = 6  # the admin request was rejected; a UTF-8 reason follows
+    TOO_STALE = 7  # this node's state may be too stale for the query; try another node
+    WRONG_SHARD = 8  # another shard owns the keys; this and all later requests in the session are rejected
+    PIECE = 9  # the reply is chunked (`rayraft.machine.wire.chunks`); only for clients that support it
+
+
+def reply(status: Status, body: bytes = b"") -> bytes:
+    return bytes((status,)) + body
+
+
+WRONG_SHARD_REPLY = reply(Status.WRONG_SHARD)
+# Means WRONG_SHARD, from a group that was started without shards. Clients of older releases, which cannot follow the
+# keys, raise it as an error. Newer clients compare the bytes, so they must not change.
+SHARDED_ONLINE_REPLY = reply(
+    Status.REFUSED,
+    b"WrongVersion: this group has been sharded, and this client's version of rayraft cannot reach the other shards. "
+    b"Upgrade rayraft in this process and connect again. Commands that were sent before the first rejected one may "
+    b"have taken effect",
+)
+
+
+def not_leader_reply(leader: int, term: int) -> bytes:
+    return reply(Status.NOT_LEADER, _LEADER_HINT_FORMAT.pack(leader, term))
+
+
+def decode_leader_hint(body: bytes) -> tuple[int, int]:
+    """Return (leader, term) from a NOT_LEADER reply. Leader 0 means unknown."""
+    leader, term = _LEADER_HINT_FORMAT.unpack(body)
+    return leader, term

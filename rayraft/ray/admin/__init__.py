@@ -1,0 +1,12 @@
+"""Operations on a group: membership changes, rolling restarts, upgrades, backups and repairs.
+
+Start with `group.py`, the node actors that every operation calls. `membership.py`, `scale_and_restart.py`,
+`upgrades.py`, `backup.py` and `poison_commands.py` implement the methods of `rayraft.Cluster`.
+"""
+
+from typing import TYPE_CHECKING
+
+from rayraft.util.lazy import lazy_attributes
+
+if not TYPE_CHECKING:
+    __getattr__, __dir__ = lazy_attributes(__name__)

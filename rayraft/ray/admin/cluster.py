@@ -1,0 +1,699 @@
+"""Find, reconfigure and shut down groups. `Cluster` is the admin interface to one group."""
+
+from __future__ import annotations
+
+import contextlib
+import enum
+import itertools
+import logging
+import pickle
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from multiprocessing.reduction import ForkingPickler
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, ClassVar
+
+import ray
+
+from rayraft.archive.restoring import format_time
+from rayraft.archive.upload.source import ArchiveStatus
+from rayraft.client.client import Client
+from rayraft.client.config import ClientConfig
+from rayraft.client.handle import DEFAULT_TIMEOUT_S, ClientProvider, Handle, PartHandle, provider_of
+from rayraft.client.process.pool import PooledClientProvider, can_pool
+from rayraft.client.waiting import MIN_REPLY_TIMEOUT_SECONDS
+from rayraft.errors import (
+    ArchiveFenced,
+    ArchiveUnavailable,
+    BadConfiguration,
+    GroupExists,
+    NoQuorum,
+    NoSuchGroup,
+    RayraftError,
+    WrongGroup,
+    WrongVersion,
+)
+from rayraft.machine.pickling.arguments import SealedArguments
+from rayraft.machine.user_class import unwrap_user_class
+from rayraft.raft.types import Configuration, NodeId
+from rayraft.ray.admin import archive, membership, poison_commands, scale_and_restart, upgrades
+from rayraft.ray.admin.actors import gather, result_of, terminate_actor
+from rayraft.ray.admin.backup import take_backup
+from rayraft.ray.admin.deadlines import (
+    check_not_negative,
+    deadline,
+    deadline_from_timeout_argument,
+    independent_deadline,
+    poll,
+)
+from rayraft.ray.admin.environments import NewEnvironment
+from rayraft.ray.admin.group import GroupActors, new_client, newest_class_report
+from rayraft.ray.admin.locations import record_members
+from rayraft.ray.admin.scale_and_restart import Progress, ignore_progress
+from rayraft.ray.admin.stop_snapshots import StopSnapshots
+from rayraft.ray.client import values
+from rayraft.ray.client.redirect import follow_object
+from rayraft.ray.client.sharing import close_shared_clients, shared_client_provider
+from rayraft.ray.context import check_not_forked, ray_is_up, ray_session
+from rayraft.ray.control.policy import Supervision
+from rayraft.ray.discovery.binding import Binding, running_name
+from rayraft.ray.discovery.names import (
+    NAMESPACE,
+    Groups,
+    actor_names,
+    check_group_name,
+    find_nodes,
+    find_supervisor,
+    is_shard,
+    is_worker_of,
+    list_groups,
+    object_name_of,
+    resolve_group,
+    shard_number_of,
+)
+from rayraft.ray.discovery.registry import forget_records
+from rayraft.ray.machines.placement import Place
+from rayraft.ray.private import is_ray_client
+from rayraft.ray.session import connect_to_ray, remember_parent_ray_address
+from rayraft.ray.spec import NodeReport
+from rayraft.replica.administration import PreferLeaders
+from rayraft.storage.backup import BackupHeader
+from rayraft.util.lazy import load_if_ray_is_imported
+from rayraft.util.parameters import Duration, normalize_arguments, to_seconds
+from rayraft.versions import stored_with
+
+if TYPE_CHECKING:
+    from rayraft.ray.typed import ClassOf
+
+log = logging.getLogger("rayraft")
+SHUTDOWN_CATCH_UP_SECONDS = 5.0  # time for lagging nodes to catch up before shutdown
+SHUTDOWN_SNAPSHOT_SECONDS = 10.0  # or a third of the timeout, if that is longer
+SHUTDOWN_HOLD_SECONDS = 45.0  # commands wait this long after the snapshot, which covers the release of the archive
+NODE_STOP_TIMEOUT_SECONDS = 10.0  # time allowed for a node to close its disk
+# A pickled handle stores its cluster ID in ``sealed``, under a key that no method has. Older versions would drop a new
+# field, so replicas that store a handle would diverge during a rolling upgrade.
+_CLUSTER_ID_KEY = "#cluster"
+
+
+class Origin(enum.Enum):
+    """Whether `rayraft.start` bootstrapped the group, found it running, resumed it, or restored it."""
+
+    NEW = "a new group"
+    RUNNING = "it runs already"
+    RESUMED = "resumed from its disks"
+    RESTORED = "restored from its archive"
+
+
+@dataclass(frozen=True, slots=True)
+class Found:
+    """The result of `rayraft.start`. Its string form is a one-line summary."""
+
+    origin: Origin
+    places: Mapping[NodeId, Place]  # the machine of each node
+    lost: Mapping[NodeId, str]  # voters that did not start, with reasons
+    unfinished: Mapping[NodeId, str] = field(default_factory=dict)  # directories of nodes that never became members
+    data_dir: str = ""
+    stuck: str = ""  # the poison command that the group is stuck on, if any
+    restored_until: float | None = None  # the Unix time up to which a restored group has all commands
+
+    def __str__(self) -> str:
+        machines = set(self.places.values())
+        where = ", ".join(f"node {node} on {place}" for node, place in sorted(self.places.items()))
+        if len(machines) == 1 < len(self.places):
+            where = f"its {len(self.places)} nodes share the machine {machines.pop()}"
+        data = f" in {self.data_dir}" if self.data_dir else ""
+        origin = "already running" if self.origin is Origin.RUNNING else self.origin.value  # the values are public
+        if self.restored_until is not None:
+            origin += f" as of {format_time(self.restored_until)}"
+        text = f"{origin}{data}; {where}"
+        if self.lost:
+            text += "; without " + ", ".join(f"node {node} ({why})" for node, why in sorted(self.lost.items()))
+        for node, directory in sorted(self.unfinished.items()):
+            text += f"; excluding node {node}, whose join was interrupted (its directory {directory} is not needed)"
+        return text
+
+
+class Cluster(GroupActors):
+    """The admin interface to inspect and reconfigure a running group. Available as ``handle.cluster``.
+
+    It keeps working when the group is restarted. If another group has taken the name, its methods raise WrongGroup.
+    While the object has several shards, ``handle.cluster`` acts as a `ShardedCluster`, even if it was obtained earlier.
+    """
+
+    _object_view: ClassVar[Callable[[Cluster], Cluster]]  # `ObjectCluster`, whose module imports this one
+
+    def __init__(self, name: str, handles: Mapping[NodeId, Any] | None = None, binding: Binding | None = None) -> None:
+        super().__init__(name, handles, binding)
+        self.found: Found | None = None  # the result of `rayraft.start`; None after `connect`
+        self.protocol = 0  # the newest node's protocol version; set when a handle is created
+        self.commands = self.queries = frozenset[str]()
+        self.sealed: SealedArguments = {}
+        self._client_closers: list[Callable[[], None]] = []
+
+    def __repr__(self) -> str:
+        return f"<rayraft cluster of {self._name!r}>"
+
+    def _update_methods(self, newest: NodeReport) -> None:
+        self.commands = frozenset(name for name, is_command in newest.methods.items() if is_command)
+        self.queries = frozenset(newest.methods) - self.commands
+        self.sealed = newest.sealed
+
+    def refresh(self) -> None:
+        """Look up the group's nodes again, in case another client has changed the membership."""
+        self.look_again()
+
+    def operator(self) -> Cluster:
+        if is_shard(self._display_name):
+            return self
+        load_if_ray_is_imported()
+        return Cluster._object_view(self)
+
+    def passed(self, config: ClientConfig) -> Passed:
+        sealed: SealedArguments = {**self.sealed, _CLUSTER_ID_KEY: {self._cluster_id: True}}
+        return Passed(self._display_name, self.commands, self.queries, config, sealed)
+
+    @property
+    def _cluster_id(self) -> str:
+        return self._binding.cluster_id
+
+    @normalize_arguments
+    @deadline_from_timeout_argument
+    def supervision(self, timeout_s: Duration = 5.0, *, timeout: Duration = 5.0) -> Supervision | Exception | None:
+        """Return the supervisor's recent actions and what it is waiting for, or the error if it does not respond.
+
+        Return None if the group has no supervisor.
+        """
+        supervisor = self._find_supervisor()
+        if supervisor is None:
+            return None
+        status: Supervision | Exception = result_of(supervisor.status.remote(*_supervisor_call_arguments(self._name)))
+        return status
+
+    @normalize_arguments
+    @deadline_from_timeout_argument
+    def backup(self, path: str | Path, *, timeout_s: Duration = 3600.0, timeout: Duration = 3600.0) -> BackupHeader:
+        """Back up the object to the file ``path`` without downtime, and return the backup's header.
+
+        The file contains every command that was acknowledged before this call. `rayraft.restore` starts a new group
+        from it. ``path`` is a local path, or an ``s3://``, ``gs://`` or ``az://`` URL.
+
+        Raises BadConfiguration if ``path`` is a directory, NoQuorum, DiskFull or DiskFailed if the file cannot be
+        written, or ArchiveUnavailable if it cannot be uploaded. No partial file is left behind.
+        """
+        return take_backup(self, path, timeout_s=to_seconds(timeout_s))
+
+    @normalize_arguments
+    @deadline_from_timeout_argument
+    def flush_archive(self, timeout_s: Duration = 60.0, *, timeout: Duration = 60.0) -> None:
+        """Wait until every command that was acknowledged before this call is in the archive.
+
+        Raises ArchiveUnavailable after ``timeout_s`` seconds, ArchiveFenced, NoQuorum, or BadConfiguration if the group
+        has no archive.
+        """
+        archive.flush_archive(self)
+
+    def archive_status(self) -> ArchiveStatus | None:
+        """Return the archive's URL, lag and errors as the leader sees them, or None if the group has no archive.
+
+        Raises NoQuorum if no node responds within 30 seconds.
+        """
+        return archive.archive_status(self)
+
+    # --- membership and leadership ------------------------------------------------------------------------------------
+
+    @normalize_arguments
+    @deadline_from_timeout_argument
+    def add_node(
+        self,
+        *,
+        directory: str | Path | None = None,
+        machine: str | None = None,
+        witness: bool = False,
+        learner: bool = False,
+        timeout_s: Duration = 120.0,
+        timeout: Duration = 120.0,
+    ) -> NodeId:
+        """Start a new node, promote it to voter once it has caught up, and return its ID.
+
+        Args:
+            directory: A custom data directory. ``data_dir/node-ID`` then becomes a symlink to it.
+            machine: The label, address or hostname of its machine. Defaults to a machine with no node of this group.
+            witness: Add a witness, which votes but stores no data.
+            learner: Add a learner, which stores all data but does not vote.
+            timeout_s: The time limit in seconds.
+            timeout: Another name for ``timeout_s``.
+
+        Raises NotEnoughMachines, MembershipRefused, NoQuorum, or a StorageError for the directory. Node IDs are never
+        reused, and neither is the directory of a failed attempt.
+        """
+        return membership.add_member(self, membership.NewNode(directory, machine), witness=witness, learner=learner)
+
+    @normalize_arguments
+    @deadline_from_timeout_argument
+    def remove_node(self, node: NodeId, *, timeout_s: Duration = 60.0, timeout: Duration = 60.0) -> None:
+        """Remove ``node`` from the group, even if it is down or is the leader.
+
+        Its directory is kept but cannot be reused. Raises NoQuorum, or MembershipRefused, for example if too few of the
+        other nodes respond.
+        """
+        membership.remove_member(self, node)
+
+    @normalize_arguments
+    @deadline_from_timeout_argument
+    def replace_node(
+        self,
+        node: NodeId,
+        *,
+        directory: str | Path | None = None,
+        machine: str | None = None,
+        timeout_s: Duration = 120.0,
+        timeout: Duration = 120.0,
+    ) -> NodeId:
+        """Replace ``node``, which may be down, with a new node, and return the new ID.
+
+        The new node runs on another machine if one is free, and otherwise on the machine of ``node``. If the
+        replacement is interrupted, call this again, or let the supervisor finish it after a minute. Raises the same
+        errors as `add_node`.
+        """
+        return membership.replace(self, membership.NewNode(directory, machine, replaces=node, operator_requested=True))
+
+    @normalize_arguments
+    @deadline_from_timeout_argument
+    def set_members(
+        self,
+        voters: Sequence[NodeId],
+        *,
+        learners: Sequence[NodeId] = (),
+        timeout_s: Duration = 120.0,
+        timeout: Duration = 120.0,
+    ) -> None:
+        """Set the membership to exactly these nodes in a single change. All other nodes are removed.
+
+        Raises MembershipRefused or NoQuorum.
+        """
+        membership.set_members(self, voters, learners)
+
+    @normalize_arguments
+    @deadline_from_timeout_argument
+    def transfer_leadership(self, to: NodeId, *, timeout_s: Duration = 30.0, timeout: Duration = 30.0) -> None:
+        """Transfer leadership to node ``to`` once it has caught up. Raises MembershipRefused or NoQuorum."""
+        membership.transfer_leadership(self, to)
+
+    @normalize_arguments
+    @deadline_from_timeout_argument
+    def prefer_leader(self, *nodes: NodeId, timeout_s: Duration = 30.0, timeout: Duration = 30.0) -> None:
+        """Keep leadership on the first healthy node in ``nodes``. With no arguments, clear the preference."""
+        membership.send_admin_request(self, PreferLeaders(list(nodes)))
+
+    # --- upgrades, repair and scaling ---------------------------------------------------------------------------------
+
+    @normalize_arguments
+    @deadline_from_timeout_argument
+    def upgrade(
+        self,
+        machine: ClassOf[Any],
+        *,
+        ignore_unreachable: bool = False,
+        timeout_s: Duration = 120.0,
+        without_absent: bool = False,
+        timeout: Duration = 120.0,
+    ) -> int:
+        """Replace the class without downtime, and return its version, which is 1 after the first upgrade.
+
+        On every node, earlier calls run on the old class and later calls on the new one. The new class inherits the
+        object's attributes, unless it defines the class method ``__rayraft_migrate__(cls, old)``, which returns the new
+        object and must be deterministic like a command. Every node first tests the migration on a copy of its state. To
+        call new methods, `connect` again. To roll back, upgrade to the old class.
+
+        If the group is stuck on a poison command, the new class applies that command. If it is a shard, the whole
+        object is upgraded; see `ShardedCluster.upgrade`.
+
+        Raises UpgradeFailed, with nothing changed, if the class cannot be loaded, its migration raises, another upgrade
+        is in progress, or a node is unreachable and ``ignore_unreachable`` is False. After a CommandTimeout, the
+        upgrade may still take effect. ``without_absent`` is an older name for ``ignore_unreachable``.
+        """
+        self.look_again()
+        cls, is_stuck = unwrap_user_class(machine), poison_commands.is_stuck(self.quick_reports())
+        version: int
+        if is_shard(self.name) or self._shard_count > 1:
+            load_if_ray_is_imported()
+            whole: Any = Cluster._object_view(self)
+            number = shard_number_of(self.name) if is_shard(self.name) else 0
+            version = whole._all_shards()._upgrade(cls, ignore_unreachable, number)
+        else:
+            upgrade = poison_commands.upgrade_stuck_group if is_stuck else upgrades.upgrade
+            version = upgrade(self, cls, without_absent=ignore_unreachable)
+        self._update_methods(newest_class_report(self.reports()))
+        return version
+
+    @normalize_arguments
+    @deadline_from_timeout_argument
+    def skip_command(
+        self,
+        *,
+        ignore_unreachable: bool = False,
+        allow_acknowledged: bool = False,
+        timeout_s: Duration = 120.0,
+        without_absent: bool = False,
+        although_answered: bool = False,
+        timeout: Duration = 120.0,
+    ) -> str:
+        """Skip the poison command that the group is stuck on, and return its description.
+
+        The command has no effect on any node, and its caller gets CommandFailed. Every node is first asked
+        whether it has applied the command.
+
+        Args:
+            ignore_unreachable: Ignore unreachable nodes. If one of them has applied the command, that is undone.
+            allow_acknowledged: Skip the command even if it was applied before and may have been acknowledged.
+            timeout_s: The time limit in seconds.
+            without_absent: An older name for ``ignore_unreachable``.
+            although_answered: An older name for ``allow_acknowledged``.
+            timeout: Another name for ``timeout_s``.
+
+        Raises NoQuorum, or RayraftError if the group is not stuck or has applied the command in the meantime.
+        """
+        stuck = poison_commands.skip_command(
+            self,
+            without_absent=ignore_unreachable,
+            although_answered=allow_acknowledged,
+            timeout_s=to_seconds(timeout_s),
+        )
+        return stuck.command
+
+    @normalize_arguments
+    @deadline_from_timeout_argument
+    def retry_command(self, *, timeout_s: Duration = 120.0, timeout: Duration = 120.0) -> str:
+        """Retry the poison command that the group is stuck on, and return its description.
+
+        Use this after repairing a library or a machine. Raises NoQuorum, or RayraftError if the group is not stuck or
+        has skipped the command in the meantime.
+        """
+        return poison_commands.retry_command(self, timeout_s=to_seconds(timeout_s)).command
+
+    @normalize_arguments
+    @deadline_from_timeout_argument
+    def scale(
+        self,
+        nodes: int,
+        *,
+        timeout_s: Duration = 600.0,
+        on_progress: Progress = ignore_progress,
+        timeout: Duration = 600.0,
+    ) -> Configuration:
+        """Resize the group to 1, 3, 5, 7 or 9 voters without downtime, and return the new configuration.
+
+        New nodes catch up first, and then the membership changes atomically. Learners are promoted before new nodes are
+        started. When scaling down, unreachable nodes are removed first, then nodes that share a machine. The leader is
+        kept if possible. If scaling is interrupted, call this again.
+
+        Raises BadConfiguration, NoQuorum, or MembershipRefused if a majority of the new voters would be unreachable.
+        """
+        self.look_again()
+        return scale_and_restart.scale(self, nodes, on_progress)
+
+    def reshard(self, shards: int, **options: Any) -> None:
+        """Split the object into ``shards`` shards without downtime. See `ShardedCluster.reshard`.
+
+        The object keeps its name, its ``data_dir`` and its archive.
+        """
+        if is_shard(name := self._display_name):
+            whole = object_name_of(name)
+            raise BadConfiguration(f"{name!r} is a shard of {whole!r}. Use rayraft.connect({whole!r}).cluster.reshard")
+        self.operator().reshard(shards, **options)
+
+    @normalize_arguments
+    @deadline_from_timeout_argument
+    def restart_nodes(
+        self,
+        *,
+        allow_downtime: bool = False,
+        timeout_s: Duration = 600.0,
+        on_progress: Progress = ignore_progress,
+        runtime_env: Mapping[str, Any] | None = None,
+        timeout: Duration = 600.0,
+    ) -> None:
+        """Perform a rolling restart: restart the node processes one at a time, the leader last.
+
+        Each node must be back and caught up before the next one restarts. Raises NoQuorum before a restart that would
+        break the quorum, unless ``allow_downtime`` is True, which groups of one or two nodes require.
+
+        With ``runtime_env``, the group moves to the calling job's runtime environment, updated with these fields.
+        Raises BadConfiguration if a node cannot run in it.
+        """
+        self.look_again()
+        environment = None if runtime_env is None else NewEnvironment(runtime_env)
+        scale_and_restart.restart_nodes(self, allow_downtime, on_progress, set(), environment)
+        scale_and_restart.restart_supervisor(self, environment)
+
+    @normalize_arguments
+    def shutdown(self, timeout_s: Duration = 30.0, *, timeout: Duration = 30.0) -> None:
+        """Shut down the group. Its data is kept, and `rayraft.start` resumes from it.
+
+        The nodes and the archive get a snapshot, so that the next start replays nothing. It is skipped with a warning
+        if the group is unhealthy, or after 10 seconds or a third of ``timeout_s``, whichever is longer.
+
+        Lagging nodes get a few seconds to catch up first. Raises GroupExists if any of the group's actors remain after
+        ``timeout_s`` seconds, and WrongGroup if another group has taken its name.
+
+        A group with an archive first uploads its last commands. If that fails for ``timeout_s`` seconds, the group
+        still shuts down, and this raises ArchiveUnavailable.
+        """
+        check_not_negative(timeout_s := to_seconds(timeout_s))
+        failure = self._terminate(timeout_s, release=True)
+        if failure is not None:
+            raise ArchiveUnavailable(
+                f"{self._name!r} has shut down, but its archive may be incomplete ({failure}). Keep its disks, and "
+                "start it again to upload the rest"
+            )
+
+    def _release_archive(self, timeout_s: float) -> RayraftError | None:
+        """Return the reason if the archive could not be completed."""
+        try:
+            with deadline(timeout_s):
+                if has_archive := self._find_archive().exists:
+                    archive.release_archive(self)
+                elif has_archive is None:
+                    log.warning(
+                        f"no node of {self._name!r} can report its archive, so nothing is uploaded before it shuts "
+                        "down. If it has an archive, keep its disks, and start it again to upload the rest"
+                    )
+        except (ArchiveFenced, BadConfiguration, WrongVersion):  # this group cannot extend the archive
+            pass
+        except RayraftError as error:
+            return error
+        return None
+
+    @independent_deadline()  # also cleans up after a start that has timed out
+    def _terminate(self, timeout_s: float = 30.0, *, release: bool = False) -> RayraftError | None:
+        """Stop the group's actors. With ``release``, return the result of `_release_archive`."""
+        self._close_clients()
+        stop_supervisor(self._display_name, self._binding)  # first, or it would restart the nodes
+        failure = self._stop_nodes(timeout_s, release=release)
+        for _ in itertools.chain([None], poll(timeout_s)):  # however slow the first round is, a second one checks it
+            try:
+                remaining = _kill_actors(self)  # also those that another client has just started
+            except WrongGroup:  # it could start only because this group is gone
+                remaining = []
+            except NoQuorum:
+                remaining = ["nodes that do not respond"]
+            if not remaining:
+                return failure
+        raise GroupExists(
+            f"{self._name!r} did not shut down. Still running or restarted: {' and '.join(remaining)}. Make sure "
+            "that no other client is starting or reconfiguring the group, then try again"
+        )
+
+    def _close_clients(self) -> None:
+        for close in self._client_closers:
+            close()
+        for name in {self._name, self._display_name}:
+            close_shared_clients(name, self._cluster_id)
+
+    def _stop_nodes(self, timeout_s: float, *, release: bool) -> RayraftError | None:
+        """Let the nodes catch up and close their disks. Return the same as `_terminate`."""
+        try:
+            self._handles = self._find_nodes()
+        except WrongGroup:
+            raise
+        except NoSuchGroup:
+            return None
+        snapshots, failure = StopSnapshots(self, hold_s=SHUTDOWN_HOLD_SECONDS), None
+        try:
+            if release:
+                snapshots.take(min(timeout_s, max(SHUTDOWN_SNAPSHOT_SECONDS, timeout_s / 3)), upload=True)
+                failure = self._release_archive(timeout_s)
+            # An incompatible group must be stoppable, to restart it on this version.
+            with contextlib.suppress(WrongVersion):
+                self.wait_until_all_have(min(timeout_s, SHUTDOWN_CATCH_UP_SECONDS))
+            record_members(self)
+        except BaseException:
+            snapshots.end_hold()
+            raise
+        gather(
+            {node: handle.stop.remote() for node, handle in self._handles.items()},
+            min(timeout_s, NODE_STOP_TIMEOUT_SECONDS),
+        )
+        return failure
+
+    def _new_handle_client(self, config: ClientConfig) -> Client:
+        check_not_forked()
+        return follow_object(new_client(self, config), self._display_name, self._cluster_id)
+
+    def handle(self, config: ClientConfig, timeout_s: float) -> Handle:
+        newest = newest_class_report(self.quick_reports())
+        self._binding.bind_to_running()
+        self._update_methods(newest)
+        self.protocol = newest.protocol
+        if is_ray_client():
+            values.register_ray_client_types()
+        if can_pool(self._display_name, config):
+            key = self._name, self._cluster_id, ray_session(), frozenset(self._handles.items())
+            provider = PooledClientProvider(key, lambda: self._new_handle_client(config), config)
+            self._client_closers.append(provider.closer())
+            return Handle(provider, self, timeout_s)
+        client = self._new_handle_client(config)
+        self._client_closers.append(client.close)
+        return Handle(ClientProvider(lambda _: (client, client.hold()), config), self, timeout_s)
+
+
+@stored_with(4)
+@dataclass(frozen=True, slots=True)
+class Passed:
+    """The group metadata in a handle passed from another process. It makes no calls until the handle is used."""
+
+    name: str
+    commands: frozenset[str]
+    queries: frozenset[str]
+    config: ClientConfig
+    sealed: SealedArguments = field(default_factory=dict)
+
+    def operator(self) -> Cluster:
+        connect_to_ray(self.name)
+        return bound_cluster(self.name, Binding(self.name, self._cluster_id)).operator()
+
+    @property
+    def _cluster_id(self) -> str:
+        """The ID that the handle is bound to. Empty if an older version made the handle."""
+        return str(next(iter(self.sealed.get(_CLUSTER_ID_KEY, ())), ""))
+
+    def passed(self, config: ClientConfig) -> Passed:
+        return replace(self, config=config)
+
+    def access(self) -> ClientProvider:
+        return shared_client_provider(self.name, self.config, self._cluster_id)
+
+
+def _reduce_for_child(passed: Passed) -> tuple[Any, ...]:
+    """Pickle a handle for a child process, with this Ray cluster's address. Stored handles must not include it."""
+    address = ray.get_runtime_context().gcs_address if ray_is_up() and not is_ray_client() else ""
+    return _from_parent, (pickle.dumps(passed), address)
+
+
+def _from_parent(passed: bytes, address: str) -> Any:
+    remember_parent_ray_address(address)
+    return pickle.loads(passed)
+
+
+ForkingPickler.register(Passed, _reduce_for_child)
+
+
+def connect(name: str, *, timeout_s: float = DEFAULT_TIMEOUT_S, config: ClientConfig | None = None) -> Handle:
+    """Return a handle to a single group. `rayraft.connect` also handles sharded objects."""
+    cluster = find_cluster(name)
+    with deadline(max(timeout_s, MIN_REPLY_TIMEOUT_SECONDS)):
+        handle = cluster.handle(config or ClientConfig(), timeout_s)
+    return PartHandle(provider_of(handle), cluster, timeout_s) if is_shard(name) else handle
+
+
+def find_cluster(name: str, running: Groups | None = None) -> Cluster:
+    """Return the admin interface to a group running in this Ray cluster. Raises NoSuchGroup.
+
+    ``running`` is a recent result of `list_groups`.
+    """
+    check_group_name(name, of_shard=True)
+    connect_to_ray(name)
+    group = name
+    if is_shard(name):
+        running = list_groups() if running is None else running
+        group = resolve_group(running, name)
+    cluster = Cluster(group, find_nodes(group, running))
+    cluster._alias = name
+    return cluster
+
+
+def bound_cluster(name: str, binding: Binding) -> Cluster:
+    """Like `find_cluster`, for a group of the object that ``binding`` identifies."""
+    cluster = Cluster(running_name(name), binding=binding)
+    cluster._alias = name
+    return cluster
+
+
+def shut_down(name: str, timeout_s: float = 30.0) -> None:
+    """Shut down a group, even if only its supervisor is left. Raises NoSuchGroup."""
+    check_group_name(name, of_shard=True)
+    connect_to_ray(name)
+    try:
+        cluster = find_cluster(name)
+    except NoSuchGroup:
+        if find_supervisor(name) is None:
+            raise
+        cluster = Cluster(name, {})
+    cluster.shutdown(timeout_s)
+
+
+def forget(name: str) -> bool:
+    """Delete the Ray cluster's record of an object's data location, so that `start` can bootstrap it again.
+
+    No data is deleted. Return whether a record existed. Raises GroupExists while the object is running.
+    """
+    check_group_name(name)
+    connect_to_ray(name)
+    if any(object_name_of(group) == name for group in list_groups()):
+        raise GroupExists(f"{name!r} is running. Shut it down first with `rayraft shutdown {name}`")
+    return bool(forget_records(name))
+
+
+def stop_supervisor(name: str, binding: Binding | None = None) -> None:
+    """Stop the supervisor of a group or sharded object. For a single shard, only stop supervising that shard.
+
+    Raises WrongGroup if the name no longer belongs to the object of ``binding``.
+    """
+    supervisor = find_supervisor(name)
+    if binding is not None:
+        binding.check_name(has_helpers=supervisor is not None)
+    if supervisor is None:
+        return
+    result_of(supervisor.stop.remote(*_supervisor_call_arguments(name)), NODE_STOP_TIMEOUT_SECONDS)
+    if not is_shard(name):
+        ray.kill(supervisor, no_restart=True)
+
+
+def _supervisor_call_arguments(name: str) -> tuple[str, ...]:
+    """Return the extra arguments for a supervisor call: the group name if the group is a shard."""
+    return (name,) if is_shard(name) else ()
+
+
+def find_helpers(name: str, *, with_supervisor: bool = True) -> dict[str, Any]:
+    """Return a group's actors other than its nodes, by description."""
+    actors: dict[str, Any] = {}
+    if with_supervisor and not is_shard(name) and (supervisor := find_supervisor(name)) is not None:
+        actors["its supervisor"] = supervisor
+    for worker in [actor for actor in actor_names() if is_worker_of(name, actor)]:
+        with contextlib.suppress(ValueError):
+            actors[worker] = ray.get_actor(worker, namespace=NAMESPACE)
+    return actors
+
+
+def _kill_actors(group: Cluster) -> list[str]:
+    """Kill all of a group's actors, and return their descriptions. An empty list means that none were left."""
+    name, binding = group.name, group._binding
+    actors, nodes = find_helpers(name, with_supervisor=not is_shard(group._display_name)), {}
+    with contextlib.suppress(NoSuchGroup):
+        nodes = find_nodes(name)
+    if actors:
+        binding.check_name(has_helpers=True)
+    actors |= {f"node {node}": actor for node, actor in binding.check(name, nodes).items()}
+    for actor in actors.values():
+        terminate_actor(actor)
+    return list(actors)

@@ -1,0 +1,469 @@
+"""Online membership changes. New nodes catch up as learners before they vote (thesis §4.2.1).
+
+Each change either returns once it is committed or raises. All changes can be retried after an error: completed work is
+not repeated.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import itertools
+import logging
+import re
+from collections.abc import Callable, Collection, Sequence
+from pathlib import Path
+
+import msgspec
+
+from rayraft.errors import MembershipRefused, NoQuorum, NotEnoughMachines
+from rayraft.machine.wire.requests import Status
+from rayraft.raft.membership import ChangeKind, MembershipChange
+from rayraft.raft.types import NO_NODE, Configuration, NodeId
+from rayraft.ray.admin.actors import NameTaken, create_actor, result_of, spec_from_template, terminate_actor
+from rayraft.ray.admin.deadlines import FOREVER, deadline, deadline_expired, independent_deadline, poll, seconds_left
+from rayraft.ray.admin.environments import in_group_environment
+from rayraft.ray.admin.group import MAX_CAUGHT_UP_LAG, GroupActors
+from rayraft.ray.admin.locations import known_locations, publish_locations, record_members
+from rayraft.ray.machines.disk_survey import alive_machines
+from rayraft.ray.machines.placement import Machine, Place, eligible_machines, free_machines, plan
+from rayraft.ray.machines.provisioning import MachineShortfall, explain_unusable_machines, wait_for_machines
+from rayraft.ray.machines.survey_tasks import retire_disk_remotely, survey
+from rayraft.ray.reports import received_reports
+from rayraft.ray.spec import NodeSpec, NodeState
+from rayraft.replica.administration import AdminRequest, ChangeMembers, TransferLeadership, encode_admin_request
+
+log = logging.getLogger("rayraft")
+LEADER_RECHECK_SECONDS = 2.0  # wait for a response this long before checking for a new leader
+REMOVAL_NOTICE_TIMEOUT_SECONDS = 5.0  # timeout for a removed node to notice its removal
+ROLLBACK_SECONDS = 5.0  # timeout for a rollback; if it fails, the supervisor finishes it later
+# Timeout for a node that failed to join to flag its disk; its process may still be starting.
+FAILED_JOIN_CLEANUP_SECONDS = 10.0
+DISK_SURVEY_TIMEOUT_SECONDS = 90.0  # timeout for surveying a new node's machine; Ray abandons a hung worker after 60 s
+DIRECTORY_RELEASE_TIMEOUT_SECONDS = 5.0  # timeout for a running node to notice that its directory was emptied
+USED_IDS_SURVEY_SECONDS = 10.0  # timeout for the other machines to report which node IDs are used
+# Finds the nodes in a leader's refusal that are silent or lagging. Leaders of all versions send only this text.
+_NOT_READY_PATTERN = re.compile(r"\(unreachable: \[([\d, ]+)\]\)|node (\d+) is \d+ entries behind")
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class NewNode:
+    """Options for a new node. Unless a machine is given, the node is placed on any machine with capacity."""
+
+    directory: str | Path | None = None
+    machine: str | None = None
+    replaces: NodeId = NO_NODE  # see `NodeSpec`; the replaced node's machine is used if no other is free
+    operator_requested: bool = False  # see `NodeSpec`
+    machine_to_avoid: Place | None = None  # a machine to avoid: it may be down although Ray has not noticed yet
+
+
+# --- admin operations -------------------------------------------------------------------------------------------------
+
+
+def add_member(cluster: GroupActors, new: NewNode, *, witness: bool = False, learner: bool = False) -> NodeId:
+    """Start a node with an unused ID, let it catch up, and promote it to voter. Return the ID.
+
+    If another client adds a node with a higher ID in the meantime, this node is terminated and a new one is started.
+    """
+    while True:
+        spec, cluster_id = _start_node(cluster, new)
+        node, may_vote = spec.node_id, witness
+        try:
+            _change_membership(cluster, ChangeKind.ADD_WITNESS if witness else ChangeKind.ADD_LEARNER, node)
+            if not witness and not learner:
+                _wait_until_caught_up(cluster, node)
+                may_vote = True
+                _promote(cluster, ChangeMembers([MembershipChange(ChangeKind.ADD_VOTER, node)], []), [node])
+            record_members(cluster)
+            return node
+        except BaseException as error:
+            again = (
+                isinstance(error, MembershipRefused)
+                and _higher_id_joined_first(cluster, node)
+                and not deadline_expired()
+            )
+            _abort_join(cluster, spec, cluster_id, may_vote)
+            if not again:
+                raise
+        if new.directory is not None:
+            raise MembershipRefused(
+                f"node {node} was not added because another client added a node at the same time: retry with a "
+                f"different directory, because this one now belongs to node {node}"
+            )
+
+
+def remove_member(cluster: GroupActors, node: NodeId, timeout_s: float = FOREVER) -> None:
+    """Remove ``node`` from the group within ``timeout_s`` and terminate its actor. Its directory is kept."""
+    _require_member(cluster, node)
+    with deadline(timeout_s):
+        _change_membership(cluster, ChangeKind.REMOVE, node)
+    _terminate_removed(cluster, node)
+
+
+def replace(cluster: GroupActors, new: NewNode) -> NodeId:
+    """Replace a node with a new one in a single joint change, once the new node has caught up. Return the new ID.
+
+    An interrupted replacement is finished by the supervisor or by the next identical call.
+    """
+    old = new.replaces
+    before = _require_member(cluster, old)
+    node = _existing_replacement(cluster, new, before) or begin_replacement(cluster, new)
+    try:
+        finish_replacement(cluster, old, node)
+    except MembershipRefused as error:
+        configuration = cluster.configuration()
+        if configuration.has_member(old) or not configuration.has_member(node):
+            raise
+        if old in before.voters and node not in configuration.voters:  # a different node replaced it
+            with contextlib.suppress(Exception):
+                remove_member(cluster, node, ROLLBACK_SECONDS)
+            raise MembershipRefused(
+                f"another client has already replaced node {old} of {cluster.name!r} (voters: "
+                f"{', '.join(map(str, configuration.voters))}), so the redundant replacement, node {node}, was "
+                "removed"
+            ) from error
+        _terminate_removed(cluster, old)  # another client finished the change, or the response was lost
+    return node
+
+
+def _existing_replacement(cluster: GroupActors, new: NewNode, configuration: Configuration) -> NodeId:
+    """Return a healthy member already started for this replacement on a suitable machine, or NO_NODE."""
+    if new.directory is None:
+        for node, report in received_reports(cluster.reports()).items():
+            fits = report.replaces == new.replaces and new.machine in (None, report.home.value)
+            if fits and report.replica and configuration.has_member(node):
+                return node
+    return NO_NODE
+
+
+def begin_replacement(cluster: GroupActors, new: NewNode) -> NodeId:
+    """Start the new node, the first half of `replace`. It joins as a learner, or as a witness if the old node
+    is one.
+    """
+    witness = new.replaces in _require_member(cluster, new.replaces).witnesses
+    return add_member(cluster, new, witness=witness, learner=not witness)
+
+
+def finish_replacement(cluster: GroupActors, old: NodeId, new: NodeId) -> None:
+    """Swap the learner ``new`` in for ``old`` once it has caught up, the second half of `replace`.
+
+    The change is rejected unless ``old`` is still a member, so only one of two concurrent replacements succeeds.
+    """
+    configuration = _require_member(cluster, old)
+    changes = [MembershipChange(ChangeKind.REMOVE, old)]
+    if new not in configuration.witnesses:
+        _wait_until_caught_up(cluster, new)
+    if old in configuration.voters and new not in configuration.voters:
+        changes.insert(0, MembershipChange(ChangeKind.ADD_VOTER, new))
+    _promote(cluster, ChangeMembers(changes, [old, new]), [new])
+    _terminate_removed(cluster, old)
+
+
+@independent_deadline()
+def remove_learners(cluster: GroupActors, added: Sequence[NodeId]) -> None:
+    """Remove the nodes in ``added`` that are still learners. Fails fast with NoQuorum if the group is down."""
+    if added:
+        cluster.leader(ROLLBACK_SECONDS)
+        for node in set(added) & set(cluster.configuration().learners):
+            remove_member(cluster, node, ROLLBACK_SECONDS)
+
+
+def set_members(cluster: GroupActors, voters: Sequence[NodeId], learners: Sequence[NodeId]) -> None:
+    """Set the exact membership in one change that promotes, demotes and removes nodes (joint consensus, Raft §6)."""
+    if both := sorted(set(voters) & set(learners)):
+        raise MembershipRefused(f"{both} cannot be both voters and learners: put each node in only one list")
+    configuration = cluster.configuration()
+    members, target = set(configuration.members()), {*voters, *learners}
+    if unknown := target - members:
+        raise MembershipRefused(f"{sorted(unknown)} are not members: start them with add_node(learner=True) first")
+    removed = sorted(members - target)
+    changes = [MembershipChange(ChangeKind.ADD_VOTER, node) for node in voters if node not in configuration.witnesses]
+    changes += [MembershipChange(ChangeKind.ADD_LEARNER, node) for node in learners]
+    changes += [MembershipChange(ChangeKind.REMOVE, node) for node in removed]
+    promoted = set(voters) - set(configuration.voters)
+    for node in promoted:
+        _wait_until_caught_up(cluster, node)
+    _promote(cluster, ChangeMembers(changes, []), promoted)
+    for node in removed:
+        _terminate_removed(cluster, node)
+
+
+def transfer_leadership(cluster: GroupActors, to: NodeId) -> None:
+    """Transfer leadership to node ``to``."""
+    _require_member(cluster, to)
+    while cluster.leader(seconds_left()) != to:
+        send_admin_request(cluster, TransferLeadership(to))
+
+
+def _require_member(cluster: GroupActors, node: NodeId) -> Configuration:
+    configuration = cluster.configuration()
+    if not configuration.has_member(node):
+        members = ", ".join(map(str, configuration.members()))
+        raise MembershipRefused(
+            f"node {node!r} is not a member of {cluster.name!r} (members: {members}): pass one of these IDs"
+        )
+    return configuration
+
+
+# --- new nodes --------------------------------------------------------------------------------------------------------
+
+
+def _start_node(cluster: GroupActors, new: NewNode) -> tuple[NodeSpec, str]:
+    """Start a node on a blank disk with the next free ID, ready to be added. Return its spec and the cluster ID."""
+    leader, status = cluster.leader_report()
+    if leader.identity is None:
+        raise NoQuorum(f"node {leader.node_id}, the leader of {cluster.name!r}, has no identity on its disk")
+    cluster_id = leader.identity.cluster_id
+    template = dataclasses.replace(spec_of(cluster, leader.node_id), cluster_id=cluster_id)
+    place, used = _choose_machine(cluster, template, status.configuration, new)
+    if new.directory is not None:
+        _wait_until_directory_unused(cluster, place, str(Path(new.directory).expanduser().resolve()))
+    highest = max(status.configuration.highest_id, *status.configuration.members(), *cluster.nodes)
+    # Skip IDs used by nodes that never became members, because their disks may reappear.
+    for node in (node for node in itertools.count(highest + 1) if node not in used):
+        spec = spec_from_template(template, node, place)
+        directory = spec.directory if new.directory is None else str(Path(new.directory).expanduser().resolve())
+        spec = dataclasses.replace(spec, directory=directory, replaces=new.replaces, ordered=new.operator_requested)
+        with contextlib.suppress(NameTaken):  # another client is adding a node concurrently
+            actor = in_group_environment(cluster, create_actor, spec)
+            break
+        if deadline_expired():
+            raise MembershipRefused(f"other processes keep adding nodes to {cluster.name!r}: try again later")
+    cluster.admit(node, actor)
+    try:
+        joined = result_of(actor.join.remote(cluster_id))
+        if isinstance(joined, Exception):
+            raise MembershipRefused(f"node {node} did not start on machine {place} in time: {joined}") from joined
+        if joined.state is not NodeState.RUNNING:
+            raise joined.error or MembershipRefused(f"node {node} is {joined.state.value}: {directory} cannot be used")
+        publish_locations(cluster, {node: place})
+    except BaseException:
+        _discard_unjoined_node(cluster, spec, cluster_id)
+        raise
+    return spec, cluster_id
+
+
+def _wait_until_directory_unused(cluster: GroupActors, place: Place, directory: str) -> None:
+    """Wait for any node running in ``directory`` to stop, so that it cannot write among the new node's files."""
+    for node, report in received_reports(cluster.quick_reports()).items():
+        if (report.home, report.directory) == (place, directory):
+            for _ in poll(DIRECTORY_RELEASE_TIMEOUT_SECONDS):
+                now = result_of(cluster.actor(node).report.remote(), DIRECTORY_RELEASE_TIMEOUT_SECONDS)
+                if isinstance(now, Exception) or now.replica is None:
+                    break
+
+
+def spec_of(cluster: GroupActors, node: NodeId) -> NodeSpec:
+    """Return the spec that a node was started with. Raises NoQuorum."""
+    spec = result_of(cluster.actor(node).spec.remote(), 30.0)
+    if not isinstance(spec, NodeSpec):
+        raise NoQuorum(f"node {node} of {cluster.name!r} is unreachable: {spec}")
+    return spec
+
+
+def wait_for_capacity(cluster: GroupActors, count: int, on_progress: Callable[[str], None]) -> None:
+    """Request machines for ``count`` new nodes from the autoscaler in one batch, and wait for them.
+
+    Raises NotEnoughMachines, naming the whole shortfall, before any node is started.
+    """
+    leader, status = cluster.leader_report()
+    rules, homes = spec_of(cluster, leader.node_id).placement, _member_locations(cluster, status.configuration)
+    wait_for_machines(
+        cluster.name,
+        rules,
+        lambda: MachineShortfall.for_new_nodes(count, alive_machines(rules.label), rules, homes.values()),
+        on_progress,
+    )
+    plan(cluster.name, range(count), alive_machines(rules.label), rules, homes)
+
+
+def _choose_machine(
+    cluster: GroupActors, template: NodeSpec, configuration: Configuration, new: NewNode
+) -> tuple[Place, set[NodeId]]:
+    """Choose a machine for a new node. Return it with the IDs already used. Raises NotEnoughMachines or NoQuorum."""
+    rules, homes = template.placement, _member_locations(cluster, configuration)
+    if new.machine is not None:
+        rules = msgspec.structs.replace(rules, machines=(new.machine,), allow_colocated=True)
+    staying = {node: home for node, home in homes.items() if node != new.replaces}
+    unusable: list[Place] = []
+
+    def usable() -> list[Machine]:
+        avoided = [*unusable, *filter(None, [new.machine_to_avoid])]
+        return [machine for machine in alive_machines(rules.label) if not any(map(machine.is_at, avoided))]
+
+    while True:  # each iteration rules out one machine
+        wait_for_machines(
+            cluster.name, rules, lambda: MachineShortfall.for_new_nodes(1, usable(), rules, staying.values())
+        )
+        machines = usable()
+        if new.machine is not None and not unusable and not any(new.machine in machine.names for machine in machines):
+            names = ", ".join(machine.name for machine in machines)
+            raise NotEnoughMachines(f"no machine named {new.machine!r} is up (up: {names or 'none'})")
+        with explain_unusable_machines(unusable):
+            beside = homes if free_machines(machines, rules, homes.values()) else staying
+            if new.replaces in homes:  # the new node may reuse the old node's zone
+                others = [machine for machine in machines if not machine.is_at(homes[new.replaces])]
+                if free_machines(others, rules, staying.values()) and not rules.allow_colocated:
+                    machines, beside = others, staying
+            place = plan(cluster.name, [0], machines, rules, beside)[0]
+        chosen = [machine for machine in machines if machine.is_at(place)]
+        there = survey(template.data_dir, chosen, seconds_left(DISK_SURVEY_TIMEOUT_SECONDS))
+        if place not in there.machines_without_rayraft:
+            break
+        unusable.append(place)
+    if place not in there.results_by_machine:
+        raise NoQuorum(f"machine {place}, chosen for a new node of {cluster.name!r}, became unreachable: try again")
+    others = [machine for machine in eligible_machines(usable(), template.placement) if machine not in chosen]
+    elsewhere = survey(template.data_dir, others, USED_IDS_SURVEY_SECONDS, strict=False)
+    return place, there.used_node_ids() | elsewhere.used_node_ids() | known_locations(
+        cluster.name, cluster.quick_reports()
+    ).keys()
+
+
+def _member_locations(cluster: GroupActors, configuration: Configuration) -> dict[NodeId, Place]:
+    known = known_locations(cluster.name, cluster.quick_reports())
+    return {node: place for node, place in known.items() if configuration.has_member(node)}
+
+
+def _wait_until_caught_up(cluster: GroupActors, node: NodeId) -> None:
+    for _ in poll():
+        _, status = cluster.leader_report()
+        match = status.match.get(node, 0)
+        if match and match >= status.commit - MAX_CAUGHT_UP_LAG:
+            return
+    raise MembershipRefused(
+        f"node {node} did not catch up in time ({match} of {status.commit} log entries): retry with a larger timeout_s"
+    )
+
+
+def _promote(cluster: GroupActors, request: ChangeMembers, learners: Collection[NodeId]) -> None:
+    """Send ``request``, and retry until the deadline while one of ``learners`` is silent or has fallen behind again."""
+    for _ in poll():
+        try:
+            return send_admin_request(cluster, request)
+        except MembershipRefused as error:
+            refusal, match = error, _NOT_READY_PATTERN.search(str(error))
+            if match is None or not any(int(node) in learners for node in (match[1] or match[2]).split(",")):
+                raise
+    raise refusal
+
+
+def _higher_id_joined_first(cluster: GroupActors, node: NodeId) -> bool:
+    """Return whether another client's node with a higher ID became a member first."""
+    with contextlib.suppress(NoQuorum):
+        configuration = cluster.configuration()
+        return node <= configuration.highest_id and not configuration.has_member(node)
+    return False
+
+
+# --- terminating nodes ------------------------------------------------------------------------------------------------
+
+
+@independent_deadline()
+def _abort_join(cluster: GroupActors, spec: NodeSpec, cluster_id: str, may_vote: bool) -> None:
+    """Remove and terminate a node that could not be added.
+
+    If no leader confirms the removal, the node may still be a member. In that case it is terminated only if it cannot
+    vote and the group has a supervisor, which finishes the removal when it sees the flagged disk. Otherwise the node
+    keeps running.
+    """
+    node, may_end = spec.node_id, False
+    with contextlib.suppress(Exception), deadline(ROLLBACK_SECONDS):
+        _change_membership(cluster, ChangeKind.REMOVE, node)
+        may_end = True
+    with contextlib.suppress(Exception):  # Ray's head is down
+        may_end = may_end or (not may_vote and cluster._find_supervisor() is not None)
+    if may_end:
+        _discard_unjoined_node(cluster, spec, cluster_id)
+    else:
+        text = "%r: node %d was left running because it may have become a member. If configuration() lists it, "
+        log.warning(text + "remove it with remove_node(%d)", cluster.name, node, node)
+
+
+@independent_deadline()
+def _discard_unjoined_node(cluster: GroupActors, spec: NodeSpec, cluster_id: str) -> None:
+    """Terminate a node that will not become a member, and flag its disk so that the node never starts from it."""
+    node = spec.node_id
+    silent = isinstance(
+        result_of(cluster.actor(node).retire.remote(cluster_id), FAILED_JOIN_CLEANUP_SECONDS), Exception
+    )
+    terminate_node(cluster, node, graceful=not silent)
+    if silent:  # the process has exited, so it can no longer write an identity
+        with contextlib.suppress(Exception):  # if the machine is down, a cold start detects the leftover directory
+            retire_disk_remotely(spec.home, spec.directory, node, cluster_id, FAILED_JOIN_CLEANUP_SECONDS)
+
+
+def _terminate_removed(cluster: GroupActors, node: NodeId) -> None:
+    """Terminate a removed node once it has noticed its removal and flagged its disk. A leader steps down first."""
+    if node not in cluster.nodes:  # its actor has already exited
+        return
+    for _ in poll(REMOVAL_NOTICE_TIMEOUT_SECONDS):
+        report = result_of(cluster.actor(node).report.remote(), REMOVAL_NOTICE_TIMEOUT_SECONDS)
+        if isinstance(report, Exception) or report.state is not NodeState.RUNNING:
+            break
+    retire(cluster, node)
+    record_members(cluster)
+
+
+def retire(cluster: GroupActors, node: NodeId, *, graceful: bool = True) -> None:
+    """Make a node that is no longer a member flag its disk as removed, then terminate its actor."""
+    if graceful:
+        result_of(cluster.actor(node).retire.remote(), REMOVAL_NOTICE_TIMEOUT_SECONDS)
+    terminate_node(cluster, node, graceful=graceful)
+
+
+def terminate_node(cluster: GroupActors, node: NodeId, *, graceful: bool = True) -> None:
+    """Terminate a non-member's actor. Pass ``graceful=False`` if its machine is down."""
+    actor = cluster.dismiss(node)
+    if actor is not None:
+        if graceful:
+            result_of(actor.stop.remote(), 10.0)
+        with contextlib.suppress(Exception):
+            terminate_actor(actor)
+
+
+# --- admin requests ---------------------------------------------------------------------------------------------------
+
+
+def _change_membership(cluster: GroupActors, kind: ChangeKind, node: NodeId) -> None:
+    send_admin_request(cluster, ChangeMembers([MembershipChange(kind, node)], []))
+
+
+def send_admin_request(cluster: GroupActors, request: AdminRequest) -> None:
+    """Send an admin request to the leader, retrying on the new leader if leadership changes.
+
+    Admin requests are idempotent: each states the desired result and is rejected if that result has become impossible.
+    """
+    data = encode_admin_request(request)
+    for _ in poll():
+        leader = cluster.leader(seconds_left())
+        reply = _call_leader(cluster, leader, data)
+        if isinstance(reply, bytes) and reply[0] == Status.OK:
+            return
+        if isinstance(reply, bytes) and reply[0] == Status.REFUSED:
+            raise MembershipRefused(reply[1:].decode())
+        if isinstance(request, TransferLeadership) and not deadline_expired():
+            return  # the caller checks which node is the leader now
+    raise MembershipRefused(
+        f"the change did not complete in time; the leader, node {leader}, replied: {_describe_reply(reply)}. It may "
+        "still take effect: check handle.cluster.configuration(), or try again"
+    )
+
+
+def _call_leader(cluster: GroupActors, leader: NodeId, data: bytes) -> bytes | Exception:
+    """Return the leader's reply to an admin request. If the leader hangs, wait only until another node is elected."""
+    answer = cluster.actor(leader).order.remote(data)
+    while True:
+        reply: bytes | Exception = result_of(answer, LEADER_RECHECK_SECONDS)
+        if not isinstance(reply, TimeoutError) or deadline_expired():
+            return reply
+        with contextlib.suppress(NoQuorum):
+            if cluster.leader(0.1) != leader:
+                return reply
+
+
+def _describe_reply(reply: bytes | Exception) -> str:
+    if isinstance(reply, Exception):
+        return str(reply)
+    status = Status(reply[0])
+    return reply[1:].decode() if status is Status.FAILED else status.name.lower().replace("_", " ")

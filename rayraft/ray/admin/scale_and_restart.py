@@ -1,0 +1,389 @@
+"""Online scaling and rolling restarts."""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from types import MappingProxyType
+from typing import Any, TypeAlias
+
+import ray
+from ray.exceptions import ActorDiedError
+
+from rayraft.errors import MembershipRefused, NoQuorum, RayraftError
+from rayraft.raft.quorum import majority
+from rayraft.raft.types import Configuration, NodeId
+from rayraft.ray.admin import membership
+from rayraft.ray.admin.actors import actor_running_node, gather, map_concurrently, replace_actor, result_of
+from rayraft.ray.admin.deadlines import FOREVER, deadline, independent_deadline, poll, seconds_left
+from rayraft.ray.admin.environments import NewEnvironment, in_group_environment
+from rayraft.ray.admin.group import MAX_CAUGHT_UP_LAG, GroupActors
+from rayraft.ray.admin.stop_snapshots import StopSnapshots
+from rayraft.ray.control.policy import Rules, Supervision
+from rayraft.ray.discovery.names import find_nodes, is_shard, list_groups, shard_number_of
+from rayraft.ray.machines.disk_survey import alive_machines
+from rayraft.ray.machines.placement import MACHINE_LABEL, zones_of
+from rayraft.ray.process.hosting.handle import HostedNode
+from rayraft.ray.reports import Reports, received_reports, running_replicas
+from rayraft.ray.settings import GROUP_SIZES, invalid_group_size_error
+from rayraft.ray.spec import NodeReport, NodeState
+from rayraft.replica import ReplicaStatus
+from rayraft.replica.administration import PreferLeaders
+from rayraft.util.lazy import load_everything
+
+PRE_RESTART_WAIT_SECONDS = 5.0
+MAX_SNAPSHOT_SECONDS = 30.0
+SNAPSHOT_TIME_SHARE = 0.1  # of the remaining time, so that slow snapshots do not make the restart time out
+RESTART_RECOVERY_TIMEOUT_SECONDS = 20.0
+RESTORE_PREFERRED_LEADERS_SECONDS = 60.0  # timeout for finding the leader and restoring the preferred leaders
+Progress: TypeAlias = Callable[[str], None]
+replace_supervisor: Any = None  # set by `rayraft.ray.control.supervisor`, which imports this module
+
+
+def ignore_progress(_: str) -> None:
+    """Discard a progress message."""
+
+
+def _healthy_replicas(reports: Reports) -> dict[NodeId, ReplicaStatus]:
+    """Return the status of each node that is reachable, running and not diverged."""
+    return running_replicas(
+        {node: report for node, report in received_reports(reports).items() if report.state is NodeState.RUNNING}
+    )
+
+
+# --- scaling ----------------------------------------------------------------------------------------------------------
+
+
+def scale(cluster: GroupActors, nodes: int, on_progress: Progress) -> Configuration:
+    """Change the number of voters.
+
+    Invariants:
+
+    1. The voters change in a single joint configuration change, and only if a majority of the new voters is reachable
+       and caught up.
+    2. On failure, the learners added by this call are removed. If the calling process is killed first, a retry promotes
+       those learners to voters.
+    """
+    if nodes not in GROUP_SIZES:
+        raise invalid_group_size_error(nodes)
+    configuration, reports = cluster.configuration(), cluster.reports()
+    if configuration.witnesses:
+        raise MembershipRefused("a group with witnesses cannot be scaled: use add_node, remove_node and set_members")
+    zones = _zones(reports) if nodes < len(configuration.voters) else {}
+    stay = _voters_to_keep(configuration, reports, nodes, cluster.leader(seconds_left()), zones)
+    healthy = _healthy_replicas(reports)
+    unhealthy, coming = [node for node in stay if node not in healthy], nodes - len(stay)
+    if nodes - len(unhealthy) < majority(nodes):
+        raise MembershipRefused(
+            f"only {nodes - len(unhealthy)} of {nodes} voters would be reachable, which is not a majority: first bring "
+            f"back or replace nodes {', '.join(map(str, unhealthy))}"
+        )
+    learners = [node for node in configuration.learners if node in healthy][:coming]
+    still_learners = [node for node in configuration.learners if node not in learners]
+    added: list[NodeId] = []
+    try:
+        if coming > len(learners):
+            membership.wait_for_capacity(cluster, coming - len(learners), on_progress)
+        while len(learners) + len(added) < coming:
+            on_progress(f"starting node {len(stay) + len(learners) + len(added) + 1} of {nodes}")
+            added.append(membership.add_member(cluster, membership.NewNode(), learner=True))
+        target = sorted([*stay, *learners, *added])
+        if set(target) != set(configuration.voters) or configuration.is_joint:
+            on_progress(_describe_change(configuration, target))
+            _require_voters_unchanged(cluster, configuration)
+            membership.set_members(cluster, target, still_learners)
+    except BaseException:
+        with suppress(Exception):
+            membership.remove_learners(cluster, added)
+        raise
+    _terminate_leftover_actors(cluster)
+    return cluster.configuration()
+
+
+def _require_voters_unchanged(cluster: GroupActors, before: Configuration) -> None:
+    """Raise MembershipRefused if another client has changed the voters, so that its change is not undone."""
+    now = cluster.configuration()
+    if set(now.voters) != set(before.voters):
+        raise MembershipRefused(
+            f"another client changed the voters to {', '.join(map(str, now.voters))} in the meantime: if that is not "
+            "what you want, try again"
+        )
+
+
+def _terminate_leftover_actors(cluster: GroupActors) -> None:
+    """Terminate actors left over from an interrupted operation. A node with an ID below the highest can never join."""
+    configuration = cluster.configuration()
+    cluster.look_again()
+    for node in set(cluster.nodes) - set(configuration.members()):
+        if node <= configuration.highest_id:
+            membership.terminate_node(cluster, node)
+
+
+def _describe_change(configuration: Configuration, target: list[NodeId]) -> str:
+    come = [str(node) for node in target if node not in configuration.voters]
+    go = [str(node) for node in configuration.voters if node not in target]
+    parts = [f"promoting nodes {', '.join(come)}"] * bool(come) + [f"removing nodes {', '.join(go)}"] * bool(go)
+    return " and ".join(parts)
+
+
+def _zones(reports: Reports) -> dict[NodeId, str]:
+    homes = {node: report.home for node, report in received_reports(reports).items()}
+    return zones_of(homes, alive_machines(MACHINE_LABEL))
+
+
+def _voters_to_keep(
+    configuration: Configuration,
+    reports: Reports,
+    nodes: int,
+    leader: NodeId,
+    zones: Mapping[NodeId, str] = MappingProxyType({}),
+) -> list[NodeId]:
+    """Return the voters to keep.
+
+    Unhealthy nodes are removed first, then nodes on crowded machines and in crowded zones. The leader is removed last.
+    """
+    stay, healthy = list(configuration.voters), _healthy_replicas(reports)
+    homes = {node: str(report.home) for node, report in received_reports(reports).items()}
+    while len(stay) > nodes:
+        machines, crowds = Counter(map(homes.get, stay)), Counter(zones[node] for node in stay if node in zones)
+        ranks = {
+            node: (node not in healthy, node != leader, machines[homes.get(node)], crowds[zones.get(node, "")], node)
+            for node in stay
+        }
+        stay.remove(max(stay, key=ranks.__getitem__))
+    return stay
+
+
+# --- rolling restart --------------------------------------------------------------------------------------------------
+
+
+def restart_nodes(
+    cluster: GroupActors,
+    allow_downtime: bool,
+    on_progress: Progress,
+    restarted_hosts: set[Any],
+    environment: NewEnvironment | None = None,
+) -> None:
+    """Restart the node processes one at a time. A host restarts with all its nodes, including other groups' nodes.
+
+    ``restarted_hosts`` holds the hosts that were already restarted and is updated in place. If ``environment`` is
+    given, each actor is replaced by one in that environment. Invariants:
+
+    1. A voter is restarted only while a majority excluding it is up and caught up.
+    2. The leader is restarted last, after transferring leadership.
+    3. No node is restarted if the version installed here is incompatible with the running nodes.
+    4. No node is restarted unless the new environment works on every node's machine.
+    """
+    cluster.reports()  # raises WrongVersion
+    if environment is not None:
+        on_progress("installing the runtime environment")
+        map_concurrently(environment.check, [membership.spec_of(cluster, node) for node in cluster.nodes])
+    with _without_preferred_leaders(cluster):
+        leader, done = cluster.leader(seconds_left()), set[NodeId]()
+        while True:
+            todo = [node for node in cluster.configuration().members() if node not in done and node in cluster.nodes]
+            if not todo:
+                if cluster._find_archive().exists:  # its log has commands that ran with the old packages
+                    StopSnapshots(cluster).take(_snapshot_seconds(), (), upload=True)
+                return
+            reports = cluster.reports()
+            node = _next_to_restart(todo, leader, reports)
+            host = getattr(cluster.actor(node), "host", None)
+            if host is None or host not in restarted_hosts:
+                cohosted = list(_cohosted_nodes(cluster, node))
+                if not allow_downtime:  # checked again below, because the snapshot takes time
+                    _wait_until_safe_to_restart(cluster, cluster.configuration(), node)
+                _snapshot_before_restart(cohosted, allow_downtime)
+                for group, leaving in cohosted:
+                    if not allow_downtime:
+                        _wait_until_safe_to_restart(group, group.configuration(), leaving)
+                    _hand_over_leadership(group, leaving, on_progress)
+                on_progress(f"restarting node {node} ({len(done) + 1} of {len(done) + len(todo)})")
+                if environment is None:
+                    _restart(cluster, node, reports.get(node))
+                else:
+                    _recreate(cluster, node, environment)
+                restarted_hosts.add(getattr(cluster.actor(node), "host", None) if node in cluster.nodes else host)
+            done.add(node)
+            leader = cluster.leader(seconds_left())
+
+
+def restart_supervisor(cluster: GroupActors, environment: NewEnvironment | None) -> None:
+    """Restart the group's supervisor, if it has one, so that it runs the same code as the nodes."""
+    supervisor = cluster._find_supervisor()
+    if supervisor is not None and environment is None:
+        ray.kill(supervisor, no_restart=False)
+    elif supervisor is not None and environment is not None:
+        status = result_of(
+            supervisor.status.remote(*[cluster.name] * is_shard(cluster.name)), RESTART_RECOVERY_TIMEOUT_SECONDS
+        )
+        rules = status.rules if isinstance(status, Supervision) else Rules()
+        spec = membership.spec_of(cluster, cluster.leader(seconds_left()))
+        load_everything()  # sets `replace_supervisor`
+        environment.call(spec, replace_supervisor, spec.group, rules)
+
+
+def _snapshot_seconds() -> float:
+    return min(MAX_SNAPSHOT_SECONDS, SNAPSHOT_TIME_SHARE * seconds_left())
+
+
+def _snapshot_before_restart(nodes: list[tuple[GroupActors, NodeId]], allow_downtime: bool) -> None:
+    """Take a snapshot on each node. A sole voter also holds commands, because it can copy no other node's state."""
+    seconds = _snapshot_seconds()
+    with deadline(seconds):
+        for group, node in nodes:
+            status = running_replicas(group.quick_reports()).get(node) if allow_downtime else None
+            is_alone = status is not None and {*status.configuration.voters} <= {node, *status.configuration.witnesses}
+            StopSnapshots(group, hold_s=PRE_RESTART_WAIT_SECONDS if is_alone else 0.0).take(seconds, [node])
+
+
+def _next_to_restart(todo: list[NodeId], leader: NodeId, reports: Reports) -> NodeId:
+    """Choose the next node. Unhealthy nodes go first: a restart may fix them and does not weaken the group."""
+    return min(todo, key=lambda node: (node == leader, node in _healthy_replicas(reports), node))
+
+
+@contextmanager
+def _without_preferred_leaders(cluster: GroupActors) -> Iterator[None]:
+    """Temporarily clear the preferred leaders, which would otherwise regain leadership before being restarted."""
+    preferred = cluster.configuration().preferred
+    if preferred:
+        membership.send_admin_request(cluster, PreferLeaders([]))
+    try:
+        yield
+    except BaseException:
+        with suppress(RayraftError), independent_deadline(RESTORE_PREFERRED_LEADERS_SECONDS):
+            _restore_preferred_leaders(cluster, preferred)
+        raise
+    with independent_deadline(max(RESTORE_PREFERRED_LEADERS_SECONDS, seconds_left())):
+        _restore_preferred_leaders(cluster, preferred)
+
+
+def _restore_preferred_leaders(cluster: GroupActors, preferred: tuple[NodeId, ...]) -> None:
+    """Restore the preferred leaders, except those that have left the group."""
+    if preferred:
+        there = cluster.configuration().members()
+        membership.send_admin_request(cluster, PreferLeaders([node for node in preferred if node in there]))
+
+
+def _wait_until_safe_to_restart(cluster: GroupActors, configuration: Configuration, node: NodeId) -> None:
+    """Wait briefly for a majority excluding ``node`` to catch up. Raise NoQuorum if it does not."""
+    for _ in poll(PRE_RESTART_WAIT_SECONDS):
+        reports = cluster.reports()
+        commit = max((status.commit for status in running_replicas(reports).values()), default=0)
+        current = {
+            other
+            for other, status in _healthy_replicas(reports).items()
+            if status.applied >= commit - MAX_CAUGHT_UP_LAG
+        }
+        for voters in (configuration.voters, configuration.outgoing):
+            up = [voter for voter in voters if voter != node and voter in current]
+            if node in voters and len(up) < majority(len(voters)):
+                break
+        else:
+            return
+    if voters == (node,):
+        raise NoQuorum(
+            f"node {node} of {cluster.name!r} was not restarted because it is the only voter, so the group would be "
+            "unavailable: to restart it anyway, pass allow_downtime=True"
+        )
+    raise NoQuorum(
+        f"node {node} of {cluster.name!r} was not restarted: without it, only {len(up)} of {len(voters)} voters are "
+        "up and caught up, which is not a majority. Bring the others back first, or pass allow_downtime=True to "
+        "restart it anyway"
+    )
+
+
+def _cohosted_nodes(cluster: GroupActors, node: NodeId) -> Iterator[tuple[GroupActors, NodeId]]:
+    """Yield (group, node) for each node that restarts with ``node``: the node itself and the others on its host."""
+    yield cluster, node
+    if isinstance(cluster.actor(node), HostedNode):
+        groups = list_groups()
+        for name, other in groups.nodes_on_same_host(cluster.name, node):
+            yield GroupActors(name, cluster._binding.check(name, find_nodes(name, groups)), cluster._binding), other
+
+
+def _hand_over_leadership(cluster: GroupActors, node: NodeId, on_progress: Progress) -> None:
+    """If ``node`` is the leader, transfer leadership to another eligible node, if there is one."""
+    if cluster.leader(seconds_left()) != node:
+        return
+    healthy, configuration = _healthy_replicas(cluster.reports()), cluster.configuration()
+    if candidates := (healthy.keys() & configuration.voters) - {node, *configuration.witnesses}:
+        successor = max(candidates, key=lambda other: (healthy[other].applied, -other))
+        on_progress(f"transferring leadership from node {node} to node {successor}")
+        membership.transfer_leadership(cluster, successor)
+
+
+def _restart(cluster: GroupActors, node: NodeId, before: NodeReport | Exception | None) -> None:
+    """Kill a node's process and wait until the new process has caught up.
+
+    Ray restarts the actor under the same name on the same machine. Stops waiting if another client removes the node.
+    """
+    ray.kill(cluster.actor(node), no_restart=False)
+    _wait_until_restarted(cluster, node, before.pid if isinstance(before, NodeReport) else 0)
+
+
+def _recreate(cluster: GroupActors, node: NodeId, environment: NewEnvironment) -> None:
+    """Replace a node's actor with one in ``environment``. Roll back if the node fails there."""
+    sharing = list(_cohosted_nodes(cluster, node))
+    specs = sorted((membership.spec_of(*each) for each in sharing), key=lambda spec: shard_number_of(spec.group))
+    gather(
+        {number: group.actor(each).stop.remote() for number, (group, each) in enumerate(sharing)},
+        PRE_RESTART_WAIT_SECONDS,
+    )
+    try:
+        cluster.admit(node, environment.recreate(actor_running_node(cluster.actor(node)), specs)[cluster.name, node])
+        _wait_until_restarted(cluster, node, 0)
+    except BaseException:
+        with suppress(Exception), independent_deadline(RESTORE_PREFERRED_LEADERS_SECONDS):
+            cluster.look_again()
+            failed = actor_running_node(cluster.actor(node)) if node in cluster.nodes else None
+            actors = in_group_environment(cluster, replace_actor, failed, specs, without=failed)
+            cluster.admit(node, actors[cluster.name, node])
+        raise
+
+
+def _wait_until_restarted(cluster: GroupActors, node: NodeId, old_pid: int) -> None:
+    """Wait until the node runs under a PID other than ``old_pid`` and has caught up. Raises NoQuorum."""
+    actor = cluster.actor(node)
+    goal, failing_since = 0, FOREVER
+    for _ in poll():
+        report = result_of(actor.report.remote(), 5.0)
+        if isinstance(report, ActorDiedError):  # the actor is permanently dead
+            actor = _replacement_actor(cluster, node)
+            if actor is None:
+                return
+        if isinstance(report, NodeReport) and report.pid != old_pid:
+            failing = report.state is NodeState.FAILED
+            failing_since = min(failing_since, time.monotonic()) if failing else FOREVER
+            # Until then the node may recover on its own.
+            if time.monotonic() - failing_since > RESTART_RECOVERY_TIMEOUT_SECONDS:
+                raise NoQuorum(
+                    f"node {node} of {cluster.name!r} cannot start, so no more nodes will be restarted: {report.error}"
+                )
+            if not goal and _healthy_replicas({node: report}):
+                _, leader = cluster.leader_report(seconds_left())
+                goal = leader.commit
+            if goal and report.replica is not None and report.replica.applied >= goal:
+                return
+    reason = report if isinstance(report, Exception) else report.error or report.state.value
+    raise NoQuorum(
+        f"node {node} of {cluster.name!r} did not restart in time, so no more nodes will be restarted: {reason}"
+    )
+
+
+def _replacement_actor(cluster: GroupActors, node: NodeId) -> Any | None:
+    """Return the new actor of a node whose actor was terminated, or None if the node was removed.
+
+    Raises NoQuorum or NoSuchGroup.
+    """
+    actor = cluster._binding.check(cluster.name, find_nodes(cluster.name)).get(node)
+    if actor is not None:
+        cluster.admit(node, actor)
+    elif node in cluster.configuration().members():
+        raise NoQuorum(
+            f"the actor of node {node} of {cluster.name!r} was terminated during its restart, so no more nodes will "
+            "be restarted: retry once the supervisor has restarted the node, or replace the node"
+        )
+    return actor

@@ -1,0 +1,63 @@
+"""The dicts that ``cluster.status()`` returns, which a notebook or the REPL shows as a table."""
+
+from __future__ import annotations
+
+import html
+import io
+from collections.abc import Iterable, Mapping
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from rich.table import Table
+
+
+class StatusDict(dict[int, Any]):
+    """Node reports by node ID or, for a sharded object, a dict of them by shard number."""
+
+    def __init__(self, reports: Mapping[int, Any] | Iterable[tuple[int, Any]] = (), name: str = "") -> None:
+        super().__init__(reports)
+        self._name = name
+        self.update({key: StatusDict(each, f"{name}#{key}") for key, each in self.items() if type(each) is dict})
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return dict, (dict(self),)  # earlier versions lack this class
+
+    def _table_and_notes(self) -> tuple[Table, list[str]]:
+        from rayraft.ray.admin.group_status import MEMBER_COLUMNS, GroupStatus, shard_table  # Rich is slow to import
+
+        if any(isinstance(each, dict) for each in self.values()):
+            shards = {f"{self._name}#{number}": GroupStatus(each) for number, each in sorted(self.items())}
+            notes = [f"{name}: {note}" for name, shard in shards.items() for note in shard.notes()]
+            return shard_table(self._name, shards, len(shards)), notes
+        group = GroupStatus(self)
+        return group.node_table(f"group {self._name}", MEMBER_COLUMNS), group.notes()
+
+    def __repr__(self) -> str:
+        from rich.console import Console
+
+        table, notes = self._table_and_notes()
+        Console(file=(output := io.StringIO()), width=120, color_system=None, force_jupyter=False, emoji=False).print(
+            table
+        )
+        lines = [*output.getvalue().splitlines(), *(line for note in notes for line in note.splitlines())]
+        return "\n".join(_escape_controls(line.rstrip()) for line in lines if line.strip())
+
+    def _repr_html_(self) -> str:
+        from rich.markup import render
+
+        def elements(tag: str, cells: Iterable[object]) -> str:
+            return "".join(f"<{tag}>{html.escape(render(str(cell), emoji=False).plain)}</{tag}>" for cell in cells)
+
+        table, notes = self._table_and_notes()
+        head = elements("th", (column.header for column in table.columns))
+        rows = zip(*(column.cells for column in table.columns), strict=True)
+        body = "".join(f"<tr>{elements('td', row)}</tr>" for row in rows)
+        paragraphs = "".join(f"<p>{html.escape(note)}</p>" for note in notes)
+        return (  # the classes keep notebooks from typesetting text between dollar signs
+            f'<div class="tex2jax_ignore mathjax_ignore"><table>{elements("caption", [table.title])}'
+            f"<thead><tr>{head}</tr></thead><tbody>{body}</tbody></table>{paragraphs}</div>"
+        )
+
+
+def _escape_controls(text: str) -> str:
+    return "".join(char if char.isprintable() else repr(char)[1:-1] for char in text)

@@ -1,0 +1,174 @@
+"""Take snapshots before nodes stop, so that they replay nothing when they start, possibly with other packages."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Collection
+from typing import Any
+
+import msgspec
+
+from rayraft.errors import NoQuorum, RayraftError
+from rayraft.raft.quorum import majority
+from rayraft.raft.types import NO_NODE, NodeId
+from rayraft.ray.admin.actors import error_message, format_node_reasons, gather
+from rayraft.ray.admin.deadlines import deadline, independent_deadline, poll
+from rayraft.ray.admin.group import GroupActors, serving_leader
+from rayraft.ray.dispatch import call_node
+from rayraft.ray.reports import Reports, received_reports, running_replicas
+from rayraft.ray.wire import STOP_SNAPSHOT_PROTOCOL
+from rayraft.replica import ReplicaStatus
+from rayraft.replica.snapshots.planned_snapshots import SnapshotProgress
+
+log = logging.getLogger("rayraft")
+STALL_SECONDS = 2.0  # the wait for a report, for an election, and for a node that receives no entries
+MIXED_VERSIONS_SECONDS = 5.0  # their digests may not be comparable, which older nodes do not report
+POLL_SECONDS = 0.02
+TOO_SLOW_MESSAGE = "it did not finish in time"
+
+
+class StopSnapshots:
+    """The snapshots for one stop of a group's nodes.
+
+    1. A snapshot that fails causes a warning, and never prevents the stop.
+    2. With ``hold_s``, the snapshots cover the leader's whole log as of a moment at which it already held commands.
+       They stay held for ``hold_s`` seconds after `take`, within which the caller stops the nodes.
+    """
+
+    def __init__(self, group: GroupActors, *, hold_s: float = 0.0) -> None:
+        self._group, self._hold_s = group, hold_s
+        self._holding: set[NodeId] = set()
+        self._leader, self._goal = NO_NODE, 0
+
+    def take(self, timeout_s: float, nodes: Collection[NodeId] | None = None, *, upload: bool = False) -> None:
+        """Record a snapshot on ``nodes``, or on all. With ``upload``, also put the leader's into the archive."""
+        try:
+            with deadline(timeout_s):
+                problem = self._take(timeout_s, nodes, upload)
+        except RayraftError as error:
+            problem = str(error)
+        if problem:
+            log.warning(
+                f"a snapshot of {self._group.name!r} was skipped ({problem}). No data is lost, but commands remain to "
+                "be replayed. Before you upgrade packages, shut the group down while it is healthy, with a larger "
+                "timeout if the snapshot was too slow"
+            )
+
+    def end_hold(self, after_s: float = 0.0) -> None:
+        """Let the group accept commands again after ``after_s`` seconds, if it is still running."""
+        with independent_deadline(STALL_SECONDS):
+            self._call(self._holding, "hold_commands", after_s)
+
+    def _call(self, nodes: Collection[NodeId], operation: str, *arguments: Any) -> dict[NodeId, Any]:
+        actors = {node: self._group.actor(node) for node in self._group.nodes if node in nodes}
+        return gather({node: call_node(actor, operation, *arguments) for node, actor in actors.items()})
+
+    def _take(self, timeout_s: float, nodes: Collection[NodeId] | None, upload: bool) -> str:
+        reports, leader = self._wait_for_leader()
+        healthy, members = _healthy_nodes(reports), leader.configuration.members()
+        wanted = {node for node in members if nodes is None or node in nodes} - {*leader.configuration.witnesses}
+        failed = dict.fromkeys(wanted - healthy, "it is down or halted")
+        upload = upload and leader.archive is not None and not leader.archive.fenced
+        targets = (wanted & healthy) | ({leader.leader} if upload else set())
+        if not targets:
+            return format_node_reasons(failed)
+        involved = targets | {leader.leader}
+        current = {node for node, each in received_reports(reports).items() if each.protocol >= STOP_SNAPSHOT_PROTOCOL}
+        if self._hold_s:
+            self._holding = involved & current  # any of them may become the leader
+            self._call(self._holding, "hold_commands", timeout_s + self._hold_s)
+        if involved <= current:
+            failed |= self._record(targets, healthy & current)
+        else:
+            failed |= self._record_on_older_nodes(
+                involved, leader.commit, MIXED_VERSIONS_SECONDS if current else timeout_s
+            )
+        problems = [format_node_reasons(failed)] if failed else []
+        if upload and (reason := self._upload(targets - failed.keys())):
+            problems.append(f"its archive: {reason}")
+        return "; ".join(problems)
+
+    def _wait_for_leader(self) -> tuple[Reports, ReplicaStatus]:
+        """Raises NoQuorum, at once if too few nodes are healthy to verify a snapshot."""
+        for _ in poll(STALL_SECONDS):
+            reports = self._group._call_nodes(
+                "report", STALL_SECONDS, lambda some: _can_verify(some) and serving_leader(some) is not None
+            )
+            if not _can_verify(reports):
+                raise NoQuorum("too many of its nodes are down or halted")
+            if (leader := serving_leader(reports)) is not None:
+                return reports, leader
+        raise NoQuorum("it has no leader")
+
+    def _record(self, targets: set[NodeId], nodes: set[NodeId]) -> dict[NodeId, str]:
+        """Return the ``targets`` that record no snapshot, with reasons. The leader is among ``nodes``."""
+        failed: dict[NodeId, str] = {}
+        progressed: dict[NodeId, tuple[int, float]] = {}  # the applied index, and since when the node waits there
+        waiting, term, to_verify, led_at = set(targets), 0, 0, time.monotonic()
+        for _ in poll(pause=POLL_SECONDS):
+            goals = {node: self._goal if node in waiting else 0 for node in nodes - failed.keys() | {self._leader}}
+            answers = self._advance(goals, to_verify)
+            now = time.monotonic()
+            for node, answer in answers.items():
+                if reason := error_message(answer) if isinstance(answer, Exception) else answer.error:
+                    failed.setdefault(node, reason)
+            progress = {node: each for node, each in answers.items() if isinstance(each, SnapshotProgress)}
+            for node, each in progress.items():
+                applied, since = progressed.get(node, (-1, now))
+                if applied != each.applied or not each.is_waiting_for_log:
+                    progressed[node] = each.applied, now
+                elif now - since > STALL_SECONDS:
+                    failed[node] = "it has not caught up with the log"
+                if each.is_recorded and goals[node]:
+                    waiting.discard(node)
+            for node, each in progress.items():
+                led_at = now if each.leader_term else led_at
+                if each.leader_term > term:  # its log may differ from its predecessor's
+                    self._leader, self._goal, term, waiting = node, each.last_index, each.leader_term, set(targets)
+            if waiting <= failed.keys():
+                break
+            if now - led_at > STALL_SECONDS:
+                raise NoQuorum("it has lost its leader")
+            to_verify = max((progress[node].unverified_index for node in waiting if node in progress), default=0)
+        return {node: failed.get(node, TOO_SLOW_MESSAGE) for node in waiting}
+
+    def _advance(self, goals: dict[NodeId, int], to_verify: int) -> dict[NodeId, SnapshotProgress | Exception]:
+        actors = {node: self._group.actor(node) for node in self._group.nodes if node in goals}
+        answers = gather({node: call_node(actors[node], "advance_snapshot", goals[node], to_verify) for node in actors})
+        return {
+            node: each if isinstance(each, Exception) else msgspec.convert(each, SnapshotProgress)
+            for node, each in answers.items()
+        }
+
+    def _record_on_older_nodes(self, nodes: set[NodeId], commit: int, timeout_s: float) -> dict[NodeId, str]:
+        group = self._group
+        subset = GroupActors(group.name, {node: group.actor(node) for node in nodes}, group._binding)
+        with deadline(timeout_s):
+            for _ in poll(STALL_SECONDS):
+                if all(status.applied >= commit for status in running_replicas(subset.quick_reports()).values()):
+                    break
+            return subset.take_snapshot(timeout_s)
+
+    def _upload(self, recorded: set[NodeId]) -> str:
+        """Return the reason if the archive does not get the leader's snapshot."""
+        if self._leader not in recorded:
+            return "the leader has no snapshot, or the group runs an older version of rayraft"
+        for _ in poll(pause=POLL_SECONDS):
+            answer = self._call([self._leader], "archive_snapshot", self._goal)[self._leader]
+            if answer is not None:
+                return error_message(answer) if isinstance(answer, Exception) else str(answer)
+        return TOO_SLOW_MESSAGE
+
+
+def _healthy_nodes(reports: Reports) -> set[NodeId]:
+    return {node for node, status in running_replicas(reports).items() if not status.diverged and status.stuck is None}
+
+
+def _can_verify(reports: Reports) -> bool:
+    """Return whether a majority of the voters that store the state is healthy."""
+    newest = max(running_replicas(reports).values(), key=lambda status: status.commit, default=None)
+    if newest is None:
+        return False
+    voters = newest.configuration.all_voters() - set(newest.configuration.witnesses)
+    return len(voters & _healthy_nodes(reports)) >= majority(len(voters))

@@ -1,0 +1,218 @@
+"""Online class upgrades. Every node performs a dry run first, then a single log command applies the upgrade."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+from typing import Any
+
+from rayraft.errors import ClassNotLoadable, NoQuorum, RayraftError, UpgradeFailed
+from rayraft.machine.api.decorators import marked_methods
+from rayraft.machine.calls import encode_call
+from rayraft.machine.checks.lint import determinism_warning
+from rayraft.machine.code.canonical import qualified_class_name
+from rayraft.machine.code.classes import pack_class, read_attached_sources, unpack_class, with_new_attribute_values
+from rayraft.machine.code.fingerprint import edited_parts, fingerprint_class
+from rayraft.machine.code.former_names import ModuleAndName, is_class_available, is_importable, moved_class_hint
+from rayraft.machine.code.migration import MIGRATE_HOOK, generate_migration_hook
+from rayraft.machine.code.modules import unpack_sources
+from rayraft.machine.code.successors import StoredClasses, changed_classes, find_successors
+from rayraft.machine.objects import UPGRADE_COMMAND
+from rayraft.machine.sharding.rollout import for_single_group
+from rayraft.raft.types import Configuration, NodeId
+from rayraft.ray.admin.actors import error_message, errors_by_node, format_node_reasons, gather, result_of
+from rayraft.ray.admin.deadlines import independent_deadline, seconds_left
+from rayraft.ray.admin.group import GroupActors, new_client
+from rayraft.ray.admin.notices import warn_once
+from rayraft.ray.reports import received_reports
+from rayraft.ray.wire import SUCCESSORS_PROTOCOL
+from rayraft.sharding.manifest import random_id
+
+log = logging.getLogger("rayraft")
+CODE_COMPARISON_TIMEOUT_SECONDS = 10.0
+MIN_UPGRADE_TIMEOUT_SECONDS = 1.0  # minimum timeout for the upgrade command once the dry run has passed
+
+
+def code_differences(cluster: GroupActors, node: NodeId, cls: type, founding: bytes, *, strict: bool) -> list[str]:
+    """Return the names of the parts of ``cls`` that differ from the code running on ``node``.
+
+    ``founding`` is the pickled initial class that `start` would send. Returns an empty list if the comparison fails,
+    for example because the nodes run an older rayraft. With ``strict``, waits for the node until the deadline and then
+    raises NoQuorum. Otherwise, waits briefly and then logs a warning.
+    """
+    attached = read_attached_sources(founding)
+    sources = unpack_sources(attached.sources) if attached is not None else {}
+    answer = fetch_code(cluster, node, list(sources), strict=strict)
+    if isinstance(answer, Exception):
+        log.debug("could not compare the code of %r with %s: %s", cluster.name, qualified_class_name(cls), answer)
+        return []
+    parts = edited_parts(answer.parts, fingerprint_class(cls, answer.modules, sources).parts)
+    gone = sorted(module for module in answer.modules - sources.keys() if not is_importable(module))
+    return [part.removeprefix(f"{cls.__name__}.") for part in parts] + [f"the module {module}" for module in gone]
+
+
+def fetch_code(cluster: GroupActors, node: NodeId, modules: list[str], *, strict: bool) -> Any:
+    """Return the fingerprint of the node's class, or the exception. See `code_differences` for ``strict``."""
+    with independent_deadline(max(CODE_COMPARISON_TIMEOUT_SECONDS, seconds_left() if strict else 0.0)):
+        answer = ask_node(cluster, node, "code", modules)
+    if type(answer) is TimeoutError:
+        message = f"node {node} of {cluster.name!r} did not respond in time, so it is unknown whether it runs your code"
+        if strict:
+            raise NoQuorum(f"{message}. Try again with cluster.upgrade(...) or start(..., upgrade=True)")
+        log.warning(message)
+    return answer
+
+
+@independent_deadline(CODE_COMPARISON_TIMEOUT_SECONDS)
+def stored_class_differences(cluster: GroupActors, node: NodeId, cls: type) -> list[str]:
+    """Return the script classes on ``node`` that have moved or changed, although ``cls`` does not refer to them."""
+    stored = _stored_classes(cluster, node)
+    return [] if stored is None else changed_classes(stored, find_successors(cls, stored))
+
+
+def _stored_classes(cluster: GroupActors, node: NodeId) -> StoredClasses | None:
+    """Return None if the node cannot tell, as with an older rayraft. The dry run still finds what is left behind."""
+    fields = ask_node(cluster, node, "left_behind", b"")
+    if type(fields) is TimeoutError:
+        log.warning(
+            f"node {node} of {cluster.name!r} did not list the classes of its stored objects in time, so it is unknown "
+            "whether they were edited. If they were, call handle.cluster.upgrade(...)"
+        )
+    return StoredClasses(*fields[: len(StoredClasses._fields)]) if type(fields) is tuple else None
+
+
+def pack_with_successors(cls: type, nodes: Sequence[tuple[GroupActors, NodeId]]) -> bytes:
+    """Pack the class with successors for the classes that are stored on ``nodes``, which has one node per shard."""
+    successors: dict[ModuleAndName, type] = {}
+    for cluster, node in nodes:
+        if (stored := _stored_classes(cluster, node)) is not None:
+            successors.update(find_successors(cls, stored))
+    for cluster, _ in nodes if successors else ():
+        reports = received_reports(cluster.quick_reports())
+        if older := sorted(each for each, report in reports.items() if report.protocol < SUCCESSORS_PROTOCOL):
+            raise UpgradeFailed(
+                f"{cluster.name!r} was not upgraded to the new {cls.__name__}, and nothing was changed: node "
+                f"{older[0]} runs an older rayraft, which cannot replace the stored classes "
+                f"{', '.join(map('.'.join, successors))}. Run `rayraft restart {cluster.name}` first"
+            )
+    return pack_class(cls, successors)
+
+
+def upgrade(cluster: GroupActors, cls: type, *, without_absent: bool) -> int:
+    """Upgrade a group that is not sharded. Return the new class version, which is 1 after the first upgrade."""
+    check_class(cls)
+    leader = cluster.leader(seconds_left())
+    packed = with_new_attributes(cluster, cls, leader)
+    check_missing_classes(cluster, cls, packed, leader)
+    replaces = dry_run(cluster, qualified_class_name(cls), packed, without_absent)
+    return commit_upgrade(cluster, replaces, for_single_group(packed, replaces, random_id()))
+
+
+def check_class(cls: type) -> None:
+    marked_methods(cls)
+    if warning := determinism_warning(cls):
+        warn_once(warning, warning)
+
+
+def commit_upgrade(cluster: GroupActors, replaces: int, packed: bytes) -> int:
+    """Apply a class that has passed the dry run at version ``replaces``. Return the new version."""
+    # Older nodes do not take the third argument.
+    is_current = all(
+        each.protocol >= SUCCESSORS_PROTOCOL for each in received_reports(cluster.quick_reports()).values()
+    )
+    call = encode_call(UPGRADE_COMMAND, (replaces, packed, True) if is_current else (replaces, packed), {})
+    client = new_client(cluster)
+    try:
+        remaining = max(MIN_UPGRADE_TIMEOUT_SECONDS, seconds_left())
+        version: int = client.command(call, remaining).result(remaining)
+    finally:
+        client.close()
+    # Take a snapshot so that a restarting node does not need the old class. Do not wait for slow nodes.
+    cluster.take_snapshot(seconds_left() / len(cluster.nodes))
+    return version
+
+
+def ask_node(cluster: GroupActors, node: NodeId, method: str, *arguments: Any) -> Any:
+    """Call ``method`` on ``node`` and return the result or the exception: AttributeError if an older rayraft
+    lacks it.
+    """
+    remote_method = getattr(cluster.actor(node), method, None)
+    if remote_method is None:
+        return AttributeError(f"node {node} runs an older version of rayraft")
+    return result_of(remote_method.remote(*arguments))
+
+
+def with_new_attributes(cluster: GroupActors, cls: type, node: NodeId) -> bytes:
+    """Return the packed class, with successors for the classes on ``node`` and values for the attributes it lacks.
+
+    The values are chosen once, here, so that all nodes get the same ones. Raises UpgradeFailed.
+    """
+    return add_new_attributes(cluster, pack_with_successors(cls, [(cluster, node)]), node, cls)
+
+
+def add_new_attributes(cluster: GroupActors, packed: bytes, node: NodeId, cls: type | None) -> bytes:
+    """Replace the attribute values in ``packed`` with those that ``node`` needs. ``cls`` is its class, if at hand."""
+    packed, qualified_name = with_new_attribute_values(packed, b""), unpack_class(packed).name
+    name = qualified_name.rpartition(".")[2] if cls is None else cls.__name__
+    attributes = ask_node(cluster, node, "new_attributes", packed)
+    if type(attributes) is AttributeError:  # the node runs an older rayraft, which does not add attributes
+        return packed
+    if isinstance(attributes, Exception):  # otherwise the dry run could pass with the attributes missing
+        is_refusal = isinstance(attributes, (UpgradeFailed, ClassNotLoadable))
+        raise upgrade_error(node, qualified_name, attributes) from (None if is_refusal else NoQuorum(str(attributes)))
+    if attributes.others:
+        names = ", ".join(attributes.others)
+        hook = MIGRATE_HOOK if cls is None else generate_migration_hook(cls, [*attributes.others, *attributes.plain])
+        raise UpgradeFailed(
+            f"{cluster.name!r} was not upgraded to the new {name}, and nothing was changed: the stored "
+            f"object has no {names}, which the new __init__ sets. Add this to the class, with values that suit the "
+            f"stored data:\n\n{hook}\n"
+        )
+    if not attributes.plain:
+        return packed
+    shown = ", ".join(f"{name} = {value}" for name, value in attributes.plain.items())
+    log.warning("%r: adding the new attributes of %s to the stored object: %s", cluster.name, name, shown)
+    return with_new_attribute_values(packed, attributes.values)
+
+
+def check_missing_classes(cluster: GroupActors, cls: type, packed: bytes, node: NodeId) -> None:
+    """Raise UpgradeFailed if the state contains instances of a class that this driver does not define."""
+    names = ask_node(cluster, node, "left_behind", packed)
+    missing = [] if isinstance(names, Exception) else [name for name in names if not is_class_available(name)]
+    if missing:
+        raise UpgradeFailed(
+            f"{cluster.name!r} was not upgraded to the new {cls.__name__}, and nothing was changed: it contains "
+            f"instances of {', '.join(missing)}, which this driver does not define. {moved_class_hint(missing[0])}, "
+            "and call start again"
+        )
+
+
+def dry_run(cluster: GroupActors, name: str, packed: bytes, without_absent: bool) -> int:
+    """Make every member load the class and migrate a copy of its state. Return the leader's class version."""
+    report, status = cluster.leader_report(seconds_left())
+    leader, members = report.node_id, non_witness_members(status.configuration)
+    calls = {node: cluster.actor(node).prepare_upgrade.remote(packed) for node in members if node in cluster.nodes}
+    answers = gather(calls)
+    errors = {node: NoQuorum("it has no actor") for node in members if node not in answers} | errors_by_node(answers)
+    for node, error in sorted(errors.items()):
+        if isinstance(error, (UpgradeFailed, ClassNotLoadable)):
+            raise upgrade_error(node, name, error) from None
+    if leader in errors or (errors and not without_absent):
+        absent = format_node_reasons(
+            {node: error_message(why) if isinstance(why, RayraftError) else why for node, why in errors.items()}
+        )
+        raise UpgradeFailed(
+            f"nothing was changed because some nodes could not confirm that they can load {name}: {absent}. Bring "
+            "them back or remove them first, or pass ignore_unreachable=True to proceed without them. A node that "
+            "cannot load the class stops when it reaches the upgrade"
+        ) from NoQuorum(absent)
+    return int(answers[leader])
+
+
+def non_witness_members(configuration: Configuration) -> list[NodeId]:
+    """Return the members that hold a replica, that is, all but the witnesses."""
+    return [node for node in configuration.members() if node not in configuration.witnesses]
+
+
+def upgrade_error(node: NodeId, name: str, error: Exception) -> UpgradeFailed:
+    return UpgradeFailed(f"node {node} cannot upgrade to {name}, so nothing was changed: {error_message(error)}")

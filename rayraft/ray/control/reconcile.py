@@ -1,0 +1,358 @@
+"""One reconciliation pass of the supervisor: observe the group, and execute the resulting operations."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from dataclasses import dataclass, field, replace
+
+from rayraft.errors import DamagedLog, DamagedSnapshot, LostDisk, NoQuorum, WrongDirectory
+from rayraft.raft.types import NO_NODE, Configuration, NodeId
+from rayraft.ray.admin import membership
+from rayraft.ray.admin.actors import NameTaken, create_actor, gather, restart_process, spec_from_template
+from rayraft.ray.admin.cluster import Cluster
+from rayraft.ray.admin.deadlines import deadline
+from rayraft.ray.admin.environments import in_group_environment
+from rayraft.ray.admin.group import cluster_id_in, serving_leader
+from rayraft.ray.admin.locations import current_group_record, publish_locations
+from rayraft.ray.admin.relocation import DiskFinder, expected_locations, relocate, stranded_nodes
+from rayraft.ray.control.policy import (
+    Action,
+    GroupView,
+    Health,
+    Member,
+    NonMember,
+    RepairOperation,
+    Rules,
+    UnresponsivePeriod,
+)
+from rayraft.ray.discovery.names import list_groups
+from rayraft.ray.discovery.registry import GroupRecord, make_record, save_record
+from rayraft.ray.machines.autoscaler import SharedMachineRequest
+from rayraft.ray.machines.disk_survey import Disk, alive_machines
+from rayraft.ray.machines.placement import Machine, Place, eligible_machines, free_machines
+from rayraft.ray.machines.provisioning import MachineShortfall
+from rayraft.ray.machines.survey_tasks import BackgroundSurvey, retire_disk_remotely
+from rayraft.ray.reports import node_locations, received_reports, running_replicas, status_with_newest_log
+from rayraft.ray.spec import NodeSpec, NodeState
+
+REPLY_TIMEOUT_SECONDS = 5.0  # a node that takes longer to report counts as down
+OPERATION_TIMEOUT_SECONDS = 120.0
+REPLACEMENT_TIMEOUT_SECONDS = 600.0  # a snapshot may have to be sent first
+# How long to wait for a worker machine before a node of a serving group moves to the head.
+MOVE_TO_HEAD_DELAY_SECONDS = 60.0
+_DISK_DAMAGE_ERRORS = (LostDisk, WrongDirectory, DamagedLog, DamagedSnapshot)
+
+
+@dataclass(slots=True)
+class SupervisorCache:
+    """State that a supervisor caches between passes. All of it can be rediscovered."""
+
+    node_conditions: dict[NodeId, tuple[str, float]] = field(default_factory=dict)
+    specs: dict[NodeId, NodeSpec] = field(default_factory=dict)
+    configuration: Configuration | None = None
+    surveyed_machines: set[tuple[str, ...]] = field(default_factory=set)  # the Ray nodes of surveyed machines
+    # The Ray nodes of machines without rayraft.
+    machines_without_rayraft: set[tuple[str, ...]] = field(default_factory=set)
+    # Whether the data there outlives the machine.
+    disk_outlives_machine: dict[Place, bool] = field(default_factory=dict)
+    disk_survey: BackgroundSurvey = field(default_factory=BackgroundSurvey)
+    disk_finder: DiskFinder = field(default_factory=DiskFinder)
+    disks_to_retire: dict[NodeId, Disk] = field(default_factory=dict)  # disks of removed nodes
+    unresponsive_periods: dict[NodeId, UnresponsivePeriod] = field(default_factory=dict)
+
+    def condition_since(self, node: NodeId, condition: str, now: float) -> float:
+        """Return the time since which ``node`` has been in ``condition``."""
+        if self.node_conditions.get(node, ("", 0.0))[0] != condition:
+            self.node_conditions[node] = (condition, now)
+        return self.node_conditions[node][1]
+
+    def track_unresponsiveness(self, node: NodeId, is_silent: bool, now: float) -> UnresponsivePeriod | None:
+        if not is_silent:
+            self.unresponsive_periods.pop(node, None)
+            return None
+        return self.unresponsive_periods.setdefault(node, UnresponsivePeriod(now))
+
+
+class ReconcilePass:
+    """One observation of the group, and the operations that may follow from it."""
+
+    def __init__(self, cluster: Cluster, cache: SupervisorCache) -> None:
+        self._cluster, self._cache = cluster, cache
+        self._reports = received_reports(cluster.reports(REPLY_TIMEOUT_SECONDS))
+        stored = current_group_record(cluster.name, self._reports)
+        self._locations = node_locations(self._reports.values(), stored)
+        self._fetch_specs()
+        leader, newest = serving_leader(self._reports), status_with_newest_log(self._reports)
+        if leader is not None:
+            cache.configuration = leader.configuration
+        elif cache.configuration is None and newest is not None:
+            cache.configuration = newest.configuration
+        # When no node is left, the record is the only source of the membership.
+        recorded = Configuration(voters=tuple(sorted(stored.places))) if stored is not None else None
+        configuration = cache.configuration or recorded
+        template = next(iter(cache.specs.values()), stored.template if stored is not None else None)
+        if configuration is None or template is None:
+            raise NoQuorum(f"no node of {cluster.name!r} reports the group's membership")
+        self.configuration, self._spec_template = configuration, template
+        self._machines = alive_machines(template.placement.label)
+        self._leader = leader.leader if leader is not None else NO_NODE
+        self._group_record = self._make_record(stored)
+        if self._group_record is not None:  # the specs of older versions have no cluster ID
+            self._spec_template = replace(template, cluster_id=self._group_record.cluster_id)
+        now = time.monotonic()
+        self._node_moves = self._find_moves()
+        self._expected_locations = expected_locations(stored, self._node_moves)
+        if not self._node_moves:  # moves are urgent
+            self._survey_new_machines()
+        self.view = self._build_group_view(now)
+        if (
+            leader is not None
+            and self._group_record is not None
+            and self._group_record != stored
+            and self._all_members_respond()
+        ):
+            save_record(self._group_record)
+        if leader is not None and any(
+            r.replica and self._locations.items() - r.places.items() for r in self._reports.values()
+        ):
+            publish_locations(cluster, {})
+
+    def _fetch_specs(self) -> None:
+        """Fetch each node's spec once, and again after the node has moved."""
+        specs = self._cache.specs
+        for node in [node for node, spec in specs.items() if spec.home != self._locations.get(node, spec.home)]:
+            del specs[node]
+        unknown = [node for node in self._reports if node not in specs]
+        replies = gather({node: self._cluster.actor(node).spec.remote() for node in unknown}, REPLY_TIMEOUT_SECONDS)
+        specs |= {node: spec for node, spec in replies.items() if isinstance(spec, NodeSpec)}
+
+    def _make_record(self, stored: GroupRecord | None) -> GroupRecord | None:
+        """Return the up-to-date group record, or None if the group's ID is unknown."""
+        cluster_id = cluster_id_in(self._reports) or (stored.cluster_id if stored is not None else "")
+        homes = {node: home for node in self.configuration.members() if (home := self._location_of(node)) is not None}
+        template = stored.template if stored is not None else self._spec_template
+        return make_record(template, cluster_id, homes, self._machines) if cluster_id else None
+
+    def _all_members_respond(self) -> bool:
+        """Return whether all members respond.
+
+        An unresponsive member may be in the middle of a move by another process, which records the new location first.
+        """
+        return self._reports.keys() >= {*self.configuration.members()}
+
+    def _find_moves(self) -> dict[NodeId, NodeSpec]:
+        """Return new specs for the members whose disks have appeared on other machines."""
+        if self._group_record is None:
+            return {}
+        record = replace(self._group_record, template=self._spec_template)
+        stranded = stranded_nodes(record.places, self._reports, self._cluster.nodes, self._machines)
+        return self._cache.disk_finder.find_moves(record, stranded, self._machines)
+
+    def _may_move(self, node: NodeId, waited: float) -> bool:
+        spec = self._node_moves.get(node)
+        if spec is None:
+            return False
+        to_head = any(machine.is_head and machine.is_at(spec.home) for machine in self._machines)
+        return not to_head or self._leader == NO_NODE or waited >= MOVE_TO_HEAD_DELAY_SECONDS
+
+    def _survey_new_machines(self) -> None:
+        """Scan new machines for removed nodes' disks that are not yet flagged, and detect machines without rayraft."""
+        cache, homes = self._cache, self._locations.values()
+        allowed = eligible_machines(self._machines, self._spec_template.placement)
+        cache.surveyed_machines &= {machine.ray_nodes for machine in self._machines}
+        new = [
+            machine
+            for machine in self._machines
+            if machine.ray_nodes not in cache.surveyed_machines
+            and (machine in allowed or any(map(machine.is_at, homes)))
+        ]
+        if self._group_record is None or self._leader == NO_NODE:
+            return
+        result = cache.disk_survey.poll(
+            self._spec_template.data_dir, [machine for machine in new if machine.drain_deadline is None]
+        )
+        cache.disk_outlives_machine |= {
+            place: answer.ground.is_volume for place, answer in result.results_by_machine.items()
+        }
+        cache.surveyed_machines |= {
+            each.ray_nodes
+            for each in new
+            if each.place in (*result.results_by_machine, *result.machines_without_rayraft)
+        }
+        cache.machines_without_rayraft |= {
+            machine.ray_nodes for machine in new if machine.place in result.machines_without_rayraft
+        }
+        cache.disks_to_retire |= {
+            disk.node: disk
+            for disk in result.disks
+            if disk.identity is not None
+            and disk.identity.cluster_id == self._group_record.cluster_id
+            and not disk.identity.removed
+            and not self.configuration.has_member(disk.node)
+            and disk.node <= self.configuration.highest_id
+        }
+
+    def request_machines(self, request: SharedMachineRequest, rules: Rules) -> None:
+        """Request a machine from the autoscaler for each member that has lost its machine."""
+        homeless = [
+            member.node for member in self.view.members if not member.machine_up and not member.disk_is_on_other_machine
+        ]
+        if self.view.has_leader and rules.replace_after is None:  # the machine might never be used
+            homeless = []
+        homes = {node: home for node in self.configuration.members() if (home := self._location_of(node)) is not None}
+        placement, lost = self._spec_template.placement, {str(homes.get(node)) for node in homeless}
+        lack = MachineShortfall.for_new_nodes(len(homeless), self._usable_machines(), placement, homes.values())
+        request.update(self._cluster.name, lost, lack.selectors(placement))
+
+    def _usable_machines(self) -> list[Machine]:
+        return [machine for machine in self._machines if machine.ray_nodes not in self._cache.machines_without_rayraft]
+
+    # --- the view -----------------------------------------------------------------------------------------------------
+
+    def _build_group_view(self, now: float) -> GroupView:
+        nodes = self.configuration.members()
+        return GroupView(
+            members=tuple(self._build_member(node, now) for node in nodes),
+            non_members=tuple(self._build_non_member(node, now) for node in self._cluster.nodes if node not in nodes),
+            disks_to_retire=self._cache.disks_to_retire.keys() - {*nodes, *self._cluster.nodes},
+            has_leader=self._leader != NO_NODE,
+            is_reconfiguring=self.configuration.is_joint,
+            is_stuck_on_poison_command=any(status.stuck for status in running_replicas(self._reports).values()),
+        )
+
+    def _build_member(self, node: NodeId, now: float) -> Member:
+        spec = self._cache.specs.get(node)
+        home = self._location_of(node)
+        machine = next((each for each in self._machines if home is not None and each.is_at(home)), None)
+        leaves = machine is not None and machine.drain_deadline is not None
+        health = self._health(node)
+        if health is Health.HEALTHY and leaves:
+            health = Health.DRAINING
+        machine_up = machine is not None and not leaves  # nothing can be started there
+        since = self._cache.condition_since(node, f"{health.value} on {home}", now)
+        return Member(
+            node=node,
+            is_voter=node in self.configuration.voters,
+            health=health,
+            health_since=since,
+            machine_up=machine_up,
+            has_spare_machine=self._has_spare_machine(node),
+            replaces_node=spec.replaces if spec is not None else NO_NODE,
+            operator_requested=spec is not None and spec.ordered,
+            unresponsive_period=self._cache.track_unresponsiveness(
+                node, machine_up and self._is_unresponsive(node), now
+            ),
+            is_leader=node == self._leader,
+            disk_is_on_other_machine=self._may_move(node, now - since),
+            may_relocate_soon=node in self._node_moves or self._cache.disk_finder.is_searching(node),
+            disk_outlives_machine=home is not None and self._cache.disk_outlives_machine.get(home, False),
+            can_be_leader=node not in self.configuration.witnesses,
+            disk_is_retired=node in self._reports and self._reports[node].state is NodeState.REMOVED,
+            problem="is on a draining machine" if leaves else self._describe_problem(node, health, machine_up),
+        )
+
+    def _describe_problem(self, node: NodeId, health: Health, machine_up: bool) -> str:
+        if health is Health.DAMAGED:
+            return "has a lost or damaged disk"
+        if not machine_up:
+            return "is on a machine that is down"
+        return "is not responding" if node not in self._reports else "cannot serve"
+
+    def _is_unresponsive(self, node: NodeId) -> bool:
+        """Return whether the node has an actor but responds to neither the supervisor nor any peer.
+
+        If a peer can reach the node, only the supervisor may be partitioned from it.
+        """
+        heard = any(
+            node == other.leader or node in other.answering for other in running_replicas(self._reports).values()
+        )
+        return node in self._cluster.nodes and node not in self._reports and not heard
+
+    def _location_of(self, node: NodeId) -> Place | None:
+        spec = self._cache.specs.get(node)
+        return self._locations.get(node) or (spec.home if spec is not None else None)
+
+    def _health(self, node: NodeId) -> Health:
+        report = self._reports.get(node)
+        if report is None:
+            return Health.DOWN if node in self._cluster.nodes else Health.NO_ACTOR
+        if report.state is NodeState.BLANK or isinstance(report.error, _DISK_DAMAGE_ERRORS):
+            return Health.DAMAGED
+        return Health.HEALTHY if report.replica is not None else Health.DOWN
+
+    def _build_non_member(self, node: NodeId, now: float) -> NonMember:
+        spec = self._cache.specs.get(node)
+        return NonMember(
+            node=node,
+            was_member=node <= self.configuration.highest_id,
+            first_seen_at=self._cache.condition_since(node, "stranger", now),
+            replaces_node=spec.replaces if spec is not None else NO_NODE,
+        )
+
+    def _location_to_avoid(self, node: NodeId) -> Place | None:
+        """Return the machine that a replacement for ``node`` must avoid, because it may be down undetected."""
+        return None if self._health(node) is Health.DAMAGED else self._location_of(node)
+
+    def _has_spare_machine(self, node: NodeId) -> bool:
+        others = {member: home for member in self.configuration.members() if (home := self._location_of(member))}
+        others.pop(node, None)
+        avoided = self._location_to_avoid(node)
+        machines = [machine for machine in self._usable_machines() if avoided is None or not machine.is_at(avoided)]
+        return bool(free_machines(machines, self._spec_template.placement, others.values()))
+
+    # --- operations ---------------------------------------------------------------------------------------------------
+
+    def execute(self, operation: RepairOperation) -> None:
+        """Execute the operation. After a failure, the next pass decides again."""
+        cluster, node = self._cluster, operation.node
+        match operation.action:
+            case Action.RECREATE_ACTOR:
+                self._recreate_actor(node)
+            case Action.MOVE_NODE:
+                assert self._group_record is not None
+                self._move_node(self._group_record, node)
+            case Action.RESTART_PROCESS:
+                self._cache.unresponsive_periods[node] = UnresponsivePeriod(
+                    time.monotonic(), self._cache.unresponsive_periods[node].kill_count + 1
+                )
+                restart_process(cluster.actor(node))
+            case Action.TRANSFER_LEADERSHIP:
+                if self.configuration.preferred[:1] == (node,):  # it would regain leadership
+                    cluster.prefer_leader(operation.successor_node, timeout_s=REPLY_TIMEOUT_SECONDS)
+                cluster.transfer_leadership(operation.successor_node, timeout_s=OPERATION_TIMEOUT_SECONDS)
+            case Action.BEGIN_REPLACEMENT:
+                new = membership.NewNode(replaces=node, machine_to_avoid=self._location_to_avoid(node))
+                with deadline(OPERATION_TIMEOUT_SECONDS):
+                    membership.begin_replacement(cluster, new)
+            case Action.FINISH_REPLACEMENT:
+                with deadline(REPLACEMENT_TIMEOUT_SECONDS):
+                    membership.finish_replacement(cluster, node, operation.successor_node)
+            case Action.WITHDRAW_REPLACEMENT | Action.REMOVE_LEARNER:
+                membership.remove_member(cluster, node, OPERATION_TIMEOUT_SECONDS)
+            case Action.STOP_NON_MEMBER:
+                membership.retire(cluster, node, graceful=node in self._reports)
+            case Action.RETIRE_DISK:
+                disk = self._cache.disks_to_retire.pop(node)
+                if disk.identity is not None:
+                    retire_disk_remotely(disk.place, disk.directory, node, disk.identity.cluster_id, 30.0)
+
+    def _move_node(self, record: GroupRecord, node: NodeId) -> None:
+        spec, known = self._node_moves[node], self._cache.specs.get(node)
+        if known is not None:  # it may be in the middle of a replacement
+            spec = replace(spec, replaces=known.replaces, ordered=known.ordered)
+        self._cache.unresponsive_periods.pop(node, None)  # its new process gets the full time to start
+        with deadline(OPERATION_TIMEOUT_SECONDS):
+            relocate(self._cluster, record, spec, self._expected_locations)
+
+    def _recreate_actor(self, node: NodeId) -> None:
+        spec = self._cache.specs.get(node)
+        if spec is None:
+            home = self._location_of(node)
+            if home is None:
+                raise NoQuorum(f"no node knows the machine of node {node}")
+            spec = spec_from_template(self._spec_template, node, home)
+        spec = replace(spec, cluster_id=self._spec_template.cluster_id)
+        if node not in list_groups().get(self._cluster.name, ()):  # otherwise its actor was just being replaced
+            with contextlib.suppress(NameTaken):
+                self._cluster.admit(node, in_group_environment(self._cluster, create_actor, spec))

@@ -1,0 +1,65 @@
+"""Acquire the lease on a node's directory for this process and its Ray cluster."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+from rayraft.client.process.identity import boot_id, has_exited, process_name
+from rayraft.client.process.uptime import uptime
+from rayraft.errors import DiskFailed
+from rayraft.ray.machines.storage_checks import is_local_disk, ray_cluster_of
+from rayraft.storage.guards.directory_lease import DirectoryLease, LeaseOwner
+
+
+def acquire_lease(directory: str | Path) -> DirectoryLease:
+    """Acquire and return the lease on ``directory``. Raises DirectoryInUse or DiskFailed."""
+    lease = _new_directory_lease(directory)
+    lease.acquire()
+    return lease
+
+
+def refuse_if_leased(directory: str | Path) -> None:
+    """Raise DirectoryInUse if a node on any host is using ``directory``. Nothing is written."""
+    with contextlib.suppress(OSError):
+        _new_directory_lease(directory).refuse_if_held()
+
+
+@contextlib.contextmanager
+def holding_leases(directories: Iterable[str | Path]) -> Iterator[Callable[[], None]]:
+    """Hold the leases of ``directories`` for work on them without a running node. Raises DirectoryInUse.
+
+    Yields a function that raises unless all the leases are still valid.
+    """
+    leases: list[DirectoryLease] = []
+
+    def hold(directory: Path) -> None:
+        lease = _new_directory_lease(directory)
+        try:
+            lease.acquire(keep_copied=True)  # only a node that runs on a copy makes it current
+        except DiskFailed:  # its log cannot be opened either, which the caller reports
+            refuse_if_leased(directory)
+            return
+        leases.append(lease)
+        lease.keep_alive(lambda _: None)
+
+    def ensure_valid() -> None:
+        for lease in leases:
+            lease.ensure_valid()
+
+    try:
+        with ThreadPoolExecutor() as pool:  # each may have to wait for a lease to expire
+            list(pool.map(hold, {Path(directory).resolve() for directory in directories}))
+        yield ensure_valid
+    finally:
+        for lease in leases:
+            lease.release()
+
+
+def _new_directory_lease(directory: str | Path) -> DirectoryLease:
+    cluster = ray_cluster_of(str(os.getpid()))
+    owner = LeaseOwner(os.uname().nodename, process_name(), boot_id(), cluster.address if cluster else "")
+    return DirectoryLease(directory, owner, has_exited, shared=not is_local_disk(directory), clock=uptime)

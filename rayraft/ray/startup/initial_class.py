@@ -1,0 +1,295 @@
+"""Bootstrap: store and load a group's initial class, the class that each node's log starts with.
+
+A restarted node replays its log and must reach the same state. Every node therefore stores the class, its arguments and
+the source of the user's modules before its identity is sealed. The node runs this stored code, regardless of later
+edits to the files or the class passed to `start`. The identity describes the class.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Iterable
+from contextlib import nullcontext
+from pathlib import Path
+from typing import Any
+
+import cloudpickle
+
+from rayraft.errors import BadConfiguration, ClassNotLoadable, DiskFailed, RayraftError, StorageError, UpgradeFailed
+from rayraft.machine.api.decorators import marked_methods
+from rayraft.machine.code.classes import (
+    PYTHON_VERSION,
+    LoadedClass,
+    Upgraded,
+    attach_sources,
+    is_python_compatible,
+    load_initial_class,
+    pack_initial_class,
+    python_mismatch_message,
+    read_attached_sources,
+    unpack_class,
+    with_attached_sources,
+)
+from rayraft.machine.code.fingerprint import code_digest, is_same_definition
+from rayraft.machine.code.modules import MAIN_MODULE, legacy_keyvalue_sources, unpack_sources
+from rayraft.machine.disk.rows import CURRENT
+from rayraft.machine.objects import ObjectMachine
+from rayraft.machine.pickling.unpickling import ShippedClasses
+from rayraft.storage.files import sync_directory, write_file
+from rayraft.storage.guards.identity import FoundingClass, Identity
+
+log = logging.getLogger("rayraft")
+CLASS_FILE = "class"
+INITIAL_CLASS_FILE = "founding-class"  # renamed to this at the first upgrade, after which `start` may get another class
+
+
+class NodeMachine(ObjectMachine):
+    """The state machine in a node process, which makes the modules of its class importable."""
+
+    def construct(self) -> None:
+        if not self.is_blank:
+            return
+        try:
+            with nullcontext() if is_built_in(self.cls.__module__) else self.services.generators.tracking():
+                super().construct()
+        except RayraftError:
+            raise
+        except Exception as error:
+            raise BadConfiguration(
+                f"{self.cls.__name__} cannot be created from the args and kwargs passed to start: "
+                f"{type(error).__name__}: {error}"
+            ) from error
+
+    def live_object(self) -> Any:
+        """Return the object itself, not a copy. Read it only on the thread that applies commands."""
+        CURRENT.rows = self.rows
+        return self._object
+
+    def serve_only_upgraded(self, reason: str) -> None:
+        """Reject all calls with ``reason`` until an upgrade is applied.
+
+        Use this when the initial class cannot run here, which is harmless if the log starts after an upgrade.
+        """
+
+        def refuse(*_: object) -> bytes:
+            raise ClassNotLoadable(reason)
+
+        vars(self).update(apply=refuse, query=refuse)
+
+    def _use_class(self, loaded: LoadedClass, upgraded: Upgraded) -> None:
+        super()._use_class(loaded, upgraded)
+        if upgraded.version:
+            vars(self).pop("apply", None)
+            vars(self).pop("query", None)
+        if loaded.names.overlay is not None:
+            loaded.names.overlay.install()
+
+
+def open_initial_class(founding: bytes) -> tuple[type, Any, Any, ShippedClasses]:
+    """Call `load_initial_class`, and raise ClassNotLoadable if it fails."""
+    try:
+        return load_initial_class(founding)
+    except Exception as error:
+        raise ClassNotLoadable(
+            f"the group's class or its arguments cannot be loaded on machine {os.uname().nodename} "
+            f"({type(error).__name__}: {error}). Install their modules on every machine, or let Ray ship them with "
+            'ray.init(runtime_env={"working_dir": "."}) or {"py_modules": [...]}'
+        ) from error
+
+
+def make_initial_machine(founding: bytes) -> NodeMachine:
+    """Create the initial object. Raises ClassNotLoadable or BadConfiguration."""
+    return NodeMachine(*open_initial_class(founding))
+
+
+def make_blank_machine(founding: bytes) -> NodeMachine:
+    """Create a machine without running a user's constructor. Raises ClassNotLoadable or BadConfiguration."""
+    cls, args, kwargs, names = open_initial_class(founding)
+    return NodeMachine(cls, args, kwargs, names, blank=not is_built_in(cls.__module__))
+
+
+def is_built_in(name: str) -> bool:
+    """Return whether a module or qualified class name is that of a built-in class, which always starts empty."""
+    return name.startswith("rayraft.machine.")
+
+
+def resolve_stored_class(stored: bytes, given: bytes | None) -> tuple[bytes, str]:
+    """Return the initial class to run for a disk, an archive or a backup that holds the class ``stored``.
+
+    That is the stored class with its stored source, unless it is bytecode for another Python version. In that case,
+    return the result of `substitute_initial_class`, or raise ClassNotLoadable if no class is ``given``.
+    """
+    attached = read_attached_sources(stored)
+    if attached is None or is_python_compatible(stored):
+        return stored, ""
+    if given is None:
+        raise ClassNotLoadable(python_mismatch_message("of this object", attached.python))
+    return substitute_initial_class(stored, given)
+
+
+def class_to_restore(stored: bytes, given: bytes | None) -> bytes:
+    """Like `resolve_stored_class`, but raise ClassNotLoadable instead of returning an unusable substitute."""
+    founding, reason = resolve_stored_class(stored, given)
+    if reason:
+        raise ClassNotLoadable(reason)
+    return founding
+
+
+# --- storage ----------------------------------------------------------------------------------------------------------
+
+
+def store_initial_class(directory: str, founding: bytes) -> bytes:
+    """Durably store ``founding`` unless the directory already has an initial class. Return the stored class.
+
+    ``founding`` is the pickle of (class, args, kwargs). The source of their modules is attached if missing. Raises
+    StorageError.
+    """
+    stored = founding_machine(directory)
+    if stored is not None:
+        return stored
+    founding = attach_module_sources(founding)
+    path = Path(directory) / CLASS_FILE
+    try:
+        write_file(path, pack_initial_class(founding))
+    except OSError as error:
+        raise DiskFailed(f"cannot write {path}: {error}") from error
+    return founding
+
+
+def attach_module_sources(founding: bytes) -> bytes:
+    if read_attached_sources(founding) is not None:
+        return founding
+    cls, args, kwargs = cloudpickle.loads(founding)
+    return attach_sources(founding, cls, args, kwargs)
+
+
+def delete_initial_class(directory: str) -> None:
+    """Delete the class stored by a failed bootstrap attempt. Raises OSError."""
+    (Path(directory) / CLASS_FILE).unlink(missing_ok=True)
+
+
+def record_upgrade_on_disk(directory: str) -> None:
+    """Record on disk that the group's class may now differ from its initial class. Raises DiskFailed."""
+    path = Path(directory) / CLASS_FILE
+    try:
+        if path.exists():
+            path.rename(path.with_name(INITIAL_CLASS_FILE))
+            sync_directory(path.parent)
+    except OSError as error:
+        raise DiskFailed(f"cannot rename {path}: {error}") from error
+
+
+def founding_machine(directory: str) -> bytes | None:
+    """Return the initial class stored in a node's directory.
+
+    Return None if there is none, or if an old version of rayraft stored it under a different Python version. Raises
+    StorageError.
+    """
+    for name in (CLASS_FILE, INITIAL_CLASS_FILE):
+        path = Path(directory) / name
+        try:
+            stored = unpack_class(path.read_bytes())
+        except FileNotFoundError:
+            continue
+        except (OSError, UpgradeFailed) as error:
+            raise StorageError(f"{path} cannot be read: {error}") from error
+        founding = stored.pickle
+        if read_attached_sources(founding) is None:  # stored by an old version, without module sources
+            return (
+                with_attached_sources(founding, legacy_keyvalue_sources()) if stored.python == PYTHON_VERSION else None
+            )
+        return founding
+    return None
+
+
+def substitute_initial_class(stored: bytes, given: bytes) -> tuple[bytes, str]:
+    """Substitute the class passed to `start` for an initial class compiled for a different Python version.
+
+    Also return the reason why the substitute must not be used. The reason is empty if both classes have the same
+    source, or if there is no source to compare, as in a notebook.
+    """
+    cls, *_ = cloudpickle.loads(given)
+    old, new = read_attached_sources(stored), read_attached_sources(attach_module_sources(given))
+    assert old is not None
+    assert new is not None
+    sources, script = unpack_sources(old.sources), unpack_sources(new.sources).get(MAIN_MODULE)
+    reason = (
+        ""
+        if is_same_definition(cls.__name__, sources.pop(MAIN_MODULE, None), script)
+        else python_mismatch_message(cls.__name__, old.python)
+    )
+    return with_attached_sources(given, sources | ({MAIN_MODULE: script} if script is not None else {})), reason
+
+
+def guess_initial_class(given: bytes, identity: Identity) -> tuple[bytes, bool]:
+    """Return the class to run for a group bootstrapped by a version that did not store its class.
+
+    The result is ``given``, the class passed to `start`, with that version's `rayraft.KeyValue`. Also return whether it
+    is known to be the initial class.
+    """
+    given = attach_module_sources(given)
+    attached = read_attached_sources(given)
+    assert attached is not None
+    given = with_attached_sources(given, unpack_sources(attached.sources) | legacy_keyvalue_sources())
+    founding = identity.founding
+    if founding is None or founding.python != PYTHON_VERSION or not founding.code:
+        return given, False
+    cls, *_ = open_initial_class(given)
+    return given, (cls.__name__, code_digest(cls)) == (founding.name, founding.code)
+
+
+# --- identifying the initial class ------------------------------------------------------------------------------------
+
+
+def describe_class(cls: type) -> FoundingClass:
+    marks = sorted(marked_methods(cls).items())
+    return FoundingClass(
+        name=cls.__name__,
+        commands=tuple(name for name, mark in marks if mark.is_command),
+        queries=tuple(name for name, mark in marks if not mark.is_command),
+        code=code_digest(cls),
+        python=PYTHON_VERSION,
+    )
+
+
+def check_initial_class(group: str, given: FoundingClass, recorded: Iterable[FoundingClass]) -> bool:
+    """Return whether a group that was never upgraded may be started with the class ``given``.
+
+    ``recorded`` lists the initial classes described on the group's disks. Return False if only some nodes have stored
+    the class and ``given`` differs from it. Raises BadConfiguration if ``given`` has a different name, or lacks a
+    command that may be in the log of a node with no stored class. Warn if `code_digest` shows that such nodes would
+    replay their logs with edited code.
+    """
+    recorded = list(recorded)
+    for known in recorded:
+        if known.name != given.name:
+            raise _wrong_class_error(group, known, given)
+    if any(known.kept for known in recorded) and any(not known.kept and known.code != given.code for known in recorded):
+        return False
+    for known in recorded:
+        if not known.kept and {*known.commands} - {*given.commands}:
+            raise _wrong_class_error(group, known, given)
+    for known in recorded:
+        if known.kept or known.python != given.python or "" in (known.code, given.code):
+            continue
+        if known.code != given.code:
+            log.warning(
+                f"the code of {given.name} was edited since {group!r} was bootstrapped by a version of rayraft that "
+                "did not store it. The edited code now replays the group's log and may reach a different state. If "
+                "you still have the old code, shut the group down, start it once with the old code so that it is "
+                f"stored, and then start it with the new code. Otherwise, call handle.cluster.upgrade({given.name})"
+            )
+            break
+    return True
+
+
+def _wrong_class_error(group: str, known: FoundingClass, given: FoundingClass) -> BadConfiguration:
+    return BadConfiguration(
+        f"{group!r} was bootstrapped with the class {_format_class(known)}, not {_format_class(given)}. Start it with "
+        "its initial class, then change the class with handle.cluster.upgrade(NewClass)"
+    )
+
+
+def _format_class(described: FoundingClass) -> str:
+    return f"{described.name} (methods: {', '.join(sorted(described.commands + described.queries))})"

@@ -1,0 +1,202 @@
+"""Start an object: bootstrap it, resume it from its disks, or connect to it if it is already running."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, cast
+
+import msgspec
+
+from rayraft.archive.options import Archive
+from rayraft.client.handle import DEFAULT_TIMEOUT_S, Handle
+from rayraft.errors import WrongArchive
+from rayraft.machine.checks.lint import determinism_warning
+from rayraft.machine.code.class_state import class_state_warning
+from rayraft.machine.sharding.routing_table import Table
+from rayraft.ray.admin.cluster import Cluster
+from rayraft.ray.admin.deadlines import deadline
+from rayraft.ray.admin.notices import warn_once
+from rayraft.ray.discovery.names import list_groups, shard_numbers_in
+from rayraft.ray.machines.disk_survey import DiskSurvey
+from rayraft.ray.machines.placement import PlacementLike, placement_of
+from rayraft.ray.session import ensure_ray, owns_ray_cluster
+from rayraft.ray.settings import Settings
+from rayraft.ray.sharding.cluster import check_routes
+from rayraft.ray.sharding.starting import Conversion, ObjectStarter, table_on_nodes
+from rayraft.ray.startup.archived import is_sharded_archive
+from rayraft.ray.startup.attempt import StartAttempt, retry_start
+from rayraft.ray.startup.options import StartOptions, check_arguments
+from rayraft.ray.startup.plan import directory_in_use_error, survey_when_ready
+from rayraft.sharding.layout import ShardLayout
+from rayraft.sharding.startup import StartRequest, not_sharded_error
+from rayraft.util.parameters import Duration, normalize_arguments, to_seconds
+
+if TYPE_CHECKING:
+    from rayraft.machine.typed import Instance
+    from rayraft.ray.typed import ClassOf
+
+
+@normalize_arguments
+def start(
+    machine: ClassOf[Instance],
+    *,
+    name: str,
+    shards: int | None = None,
+    nodes: int = 3,
+    witnesses: int = 0,
+    data_dir: str | Path,
+    args: Sequence[Any] = (),
+    kwargs: Mapping[str, Any] | None = None,
+    placement: PlacementLike = None,
+    allow_colocated: bool = False,
+    supervise: bool = True,
+    settings: Settings | None = None,
+    timeout_s: Duration = DEFAULT_TIMEOUT_S,
+    start_timeout_s: Duration = 120.0,
+    upgrade: bool | None = None,
+    create: bool = True,
+    archive: str | Path | Archive | Literal[False] | None = None,
+    takeover: bool = False,
+    timeout: Duration = DEFAULT_TIMEOUT_S,
+    start_timeout: Duration = 120.0,
+) -> Instance:
+    """Start a Raft group that replicates one instance of your class, and return a handle to it.
+
+    Bootstrap the group if it is new, resume it if its data exists, restore it if only its archive exists, or connect
+    to it if it is already running. ``handle.cluster.found`` reports which case applied. The call returns once the
+    group is serving.
+
+    Args:
+        machine: Your class, with methods decorated by `rayraft.command` and `rayraft.query`. Type checkers treat the
+            handle as an instance of it; see `Replicated`. ``@ray.remote`` on the class is ignored.
+        name: The name of the group in the Ray cluster.
+        shards: The number of shards, each a group with its own nodes, for higher throughput. The methods must then
+            declare which shard a call goes to; see `command`. With None, an existing object keeps its shards, and a new
+            object is a single group, which can be sharded later.
+        nodes: The number of voting nodes: 1, 3, 5, 7 or 9.
+        witnesses: How many of the nodes vote without storing a replica.
+        data_dir: Where the nodes store their data, each in a directory ``node-i`` on its own machine. The path is the
+            same on every machine, except that ``{machine}`` is replaced by the machine's name.
+        args: Positional arguments for ``__init__``, which runs when the group is bootstrapped.
+        kwargs: Keyword arguments for ``__init__``.
+        placement: The machines to use, as a list, ``["m1", "m2"]``, or as required labels, ``{"disk": "ssd"}``.
+        allow_colocated: Whether nodes may share a machine if there are too few. This is always allowed in a local Ray
+            cluster that this process started.
+        supervise: Whether to run a supervisor actor that replaces lost nodes.
+        settings: See `Settings`.
+        timeout_s: The timeout for calls on the handle, in seconds.
+        start_timeout_s: How long to wait until the group is serving, including the wait for machines.
+        upgrade: What to do if the class was edited since bootstrap. True always upgrades to the new code, and False
+            never does. None upgrades if the group was not running, and otherwise keeps the old code and logs a warning.
+        create: Whether to bootstrap the group if it has never existed. Pass False in production, so that an unmounted
+            volume causes an error instead of an empty object.
+        archive: Where to archive the log continuously, so that the object outlives its cluster: an ``s3://``, ``gs://``
+            or ``az://`` URL, a shared directory, or an `Archive`. None keeps the group's current archive, if any, and
+            False switches it off.
+        takeover: Whether to restore from the archive even if a group in another cluster is still writing to it. That
+            group is fenced, and the commands that it has not archived are lost. By default, this call waits for it.
+            It also lets a copy of the group's disks continue the original's archive.
+        timeout: Another name for ``timeout_s``.
+        start_timeout: Another name for ``start_timeout_s``.
+
+    Raises:
+        BadConfiguration: An argument is invalid.
+        ClassNotLoadable: A machine lacks a module that the class needs.
+        NotEnoughMachines: There are fewer machines than nodes, and the autoscaler did not add enough in time.
+        NoSuchGroup: The group has no data, and ``create`` is False.
+        WrongDirectory: ``data_dir`` belongs to another group.
+        LostDisk: A majority of the disks are missing, or the group existed before and no disk was found.
+        DamagedLog: A majority of the disks are missing or damaged.
+        GroupExists: Another group has this name.
+        NoQuorum: A majority of the nodes did not start in time.
+        UpgradeFailed: The object cannot be migrated to the edited class.
+        ArchiveUnavailable: The archive is unreachable, so the newest state cannot be determined.
+        ArchiveInUse: A group in another cluster kept writing to the archive for ``start_timeout_s``.
+        WrongArchive: The archive belongs to another group or to the original of copied disks, or its shards are from
+            different moments of a reshard.
+        DamagedArchive: An object that the restore needs is missing or damaged.
+    """
+    timeout_s, start_timeout_s = to_seconds(timeout_s), to_seconds(start_timeout_s)
+    rules = placement_of(placement, allow_colocated=allow_colocated)
+    options = check_arguments(machine, name, nodes, witnesses, data_dir, args, kwargs, rules, settings, timeout_s)
+    options = replace(options, supervise=supervise, start_timeout_s=start_timeout_s, upgrade=upgrade, create=create)
+    return cast("Instance", start_object(replace(options.with_archive(archive), takeover=takeover), shards))
+
+
+class BackupToRestore(NamedTuple):
+    """The backup that `restore` seeds an object from."""
+
+    path: Path
+    name: str  # of the object that it was taken of
+    shards: int
+    is_sharded: bool  # whether the new object is
+    convert: Conversion | None
+
+
+def start_object(options: StartOptions, shards: int | None, backup: BackupToRestore | None = None) -> Handle:
+    """Implement `start` and `restore` for validated options."""
+    for warning in (class_state_warning(options.cls), determinism_warning(options.cls)):
+        if warning:
+            warn_once(warning, warning)
+    ensure_ray()
+    rules = options.spec_template.placement
+    if not (rules.allow_colocated or rules.where or rules.machines) and owns_ray_cluster():  # there is only one machine
+        options = options.with_template(placement=msgspec.structs.replace(rules, allow_colocated=True))
+    if shards is not None and not options.restore_from:  # an archive names its initial class, not its current one
+        check_routes(options.cls, shards)
+    return retry_start(lambda attempt: _start_object(options, shards, backup, attempt))
+
+
+def _start_object(
+    options: StartOptions, shards: int | None, backup: BackupToRestore | None, attempt: StartAttempt
+) -> Handle:
+    with deadline(options.start_timeout_s):
+        layout, expected, disks = _find_layout(options, shards, backup)
+        has_directories = any(each.shard_count for each in disks)
+        request = StartRequest(layout, shards, options.restore_from or "", has_shard_directories=has_directories)
+        if backup is not None:
+            request = replace(
+                request, restore_from=str(backup.path), backup_shards=backup.shards, backup_name=backup.name
+            )
+        starter = ObjectStarter(options, request, attempt, backup.convert if backup else None)
+        if expected:
+            # Other shards cannot be running unless the first one has existed.
+            running = list_groups()
+            has_existed = layout.group(0) not in running and bool(shard_numbers_in(running, options.name))
+            starter.create_actors(range(expected), disks, is_listed=has_existed)
+    return starter.start()
+
+
+def _find_layout(
+    options: StartOptions, shards: int | None, backup: BackupToRestore | None
+) -> tuple[ShardLayout, int, list[DiskSurvey]]:
+    """Find out where shard 0 is, or will be.
+
+    Also return for how many shards to create actors in advance, which only saves time, and any survey of their disks.
+    """
+    name, running = options.name, list_groups()
+    root, nested = ShardLayout(name, is_root=True), ShardLayout(name)
+    needs_shards = shards not in (None, 1) and not (backup or options.restore_from)
+    if name in running:
+        if needs_shards and table_on_nodes(Cluster(name)) == Table.first(1):
+            raise not_sharded_error(name, shards)
+        return root, 0, []
+    if nested.group(0) in running:
+        return nested, 0, []
+    if backup is not None and backup.is_sharded:
+        return nested, backup.shards, []
+    url = options.restore_from or (options.archive and options.archive.url)
+    if url and (is_nested := is_sharded_archive(url)) is not None:
+        if not is_nested and needs_shards and is_sharded_archive(root.location(url, 1)) is None:
+            raise WrongArchive(
+                f"{url} is the archive of an object without shards. Start it without shards=, or choose another archive"
+            )
+        return nested if is_nested else root, 1, []
+    disks = survey_when_ready(options)
+    if backup is not None and disks.shard_count:
+        raise directory_in_use_error(options.data_dir)
+    if disks.has_first_shard_directory or (shards is not None and not disks.disks):
+        return nested, shards or disks.shard_count, []
+    return root, 1, [disks]

@@ -1,0 +1,199 @@
+"""Checks a replay of the log against the first execution, which may have had other packages or files.
+
+The leader logs its package versions once per term, and with each entry the outcomes of those that it has applied since
+the previous one. The last entries have no successor yet, so each node also keeps its own latest outcomes on its disk.
+"""
+
+from __future__ import annotations
+
+import logging
+import traceback
+
+from rayraft.machine.outcomes import (
+    NO_ERRORS,
+    TIMER_POSITION,
+    ExecutionRecord,
+    OutcomeRecorder,
+    first_error_position,
+)
+from rayraft.machine.protocol import StateMachine
+from rayraft.machine.wire.requests import decode_batch, request_commands, request_packet, with_execution_record
+from rayraft.raft.quorum import UNBOUNDED_INDEX
+from rayraft.raft.raft import Raft
+from rayraft.raft.reads import FOREVER
+from rayraft.raft.types import Entry
+from rayraft.replica.config import ReplayCheckLevel
+from rayraft.replica.faults.call_by_call import format_call
+from rayraft.storage.crash_marker import CrashMarker
+
+log = logging.getLogger("rayraft")
+REPORT_DELAY_SECONDS = 0.5  # without further commands, after which the last outcomes get an entry of their own
+MAX_UNCONFIRMED_OUTCOMES = 10_000  # a leader of an older version logs none
+MAX_ERROR_CHARS = 300
+
+
+class ReplayCheck:
+    """Decides after each entry whether the state is still the one that was acknowledged.
+
+    An entry is *live* if its leader had not committed it yet when this process first heard from a leader. All earlier
+    entries are *replayed*, whether they come from the disk, an archive or the leader.
+
+    1. A replayed command runs only with the packages of its leader, or with those that this node had when it stored the
+       entry. Equal outcomes would not prove an equal state.
+    2. A replayed entry has its recorded outcome, and so has a live one if the leader has other packages. Other live
+       differences are left to the `DivergenceCheck`, in which the majority may overrule the leader.
+    3. ``_unconfirmed`` has the entries with errors after ``_confirmed``, up to ``_executed``.
+    4. No snapshot is taken before the log that this process started with has been checked.
+    """
+
+    def __init__(self, level: ReplayCheckLevel, raft: Raft, machine: StateMachine, marker: CrashMarker) -> None:
+        self._level, self._raft, self._machine, self._marker = level, raft, machine, marker
+        self._stored_index = raft.log.last_index()
+        self._first_contact: tuple[int, int] | None = None  # the term and commit index of the first leader
+        self._live_from = UNBOUNDED_INDEX
+        self._executed = self._confirmed = self.last_command_index = 0
+        self._unconfirmed: dict[int, tuple[int, str]] = {}  # the outcome, and the first error
+        self._reported = (0, 0)  # the term and the last index of the latest record that this node proposed
+        self._has_warned = False
+        self.report_due_at = FOREVER
+        if raft.log.term(marker.record.outcomes_last) != marker.record.outcomes_term:  # they describe another log
+            marker.forget_outcomes()
+
+    def on_leader_contact(self, term: int, commit: int) -> None:
+        self._first_contact = self._first_contact or (term, commit)
+
+    def on_state_replaced(self) -> None:
+        """Forget the stored outcomes, because they may come from an incorrect state."""
+        self._marker.forget_outcomes()
+
+    @property
+    def may_snapshot(self) -> bool:
+        raft_log = self._raft.log
+        return self._machine.recorder is None or raft_log.applied >= min(self._stored_index, raft_log.commit)
+
+    def check(self) -> None:
+        assert all(self._confirmed < index <= self._executed for index in self._unconfirmed), "3: an outcome is stale"
+
+    # --- recording ----------------------------------------------------------------------------------------------------
+
+    def with_record(self, fields: tuple[object, ...]) -> tuple[object, ...]:
+        """Append the outcomes that the log lacks to the fields of a batch that this leader is about to propose."""
+        term, reported = self._reported
+        versions = None
+        if term != self._raft.term and (environment := self._machine.environment) is not None:
+            self.on_leader_contact(self._raft.term, self._raft.log.commit)
+            reported, versions = 0, dict(environment.versions)
+        after, self._reported = max(reported, self._confirmed), (self._raft.term, self._executed)
+        outcomes = {index: outcome for index, (outcome, _) in self._unconfirmed.items() if index > after}
+        return with_execution_record(fields, ExecutionRecord(after, self._executed, outcomes, versions))
+
+    def take_due_report(self) -> bool:
+        """Return whether the leader must propose an entry only for its record."""
+        self.report_due_at = FOREVER
+        return self.last_command_index > self._confirmed
+
+    # --- checking -----------------------------------------------------------------------------------------------------
+
+    def refusal(self, entry: Entry, recorder: OutcomeRecorder) -> str:
+        """Return why the state after ``entry`` must not be used, or an empty string. Reset ``recorder``."""
+        index, record, commands, outcome = entry.index, recorder.record, recorder.commands, recorder.outcome()
+        if index != self._executed + 1 or len(self._unconfirmed) > MAX_UNCONFIRMED_OUTCOMES:
+            self._confirmed, self._unconfirmed = index - 1, {}
+        self._executed = index
+        if index < self._live_from:
+            self._note_if_live(entry)
+        if outcome != NO_ERRORS:
+            error = recorder.errors[0][1]
+            text = traceback.format_exception_only(error)[0] if index < self._live_from else type(error).__name__
+            self._unconfirmed[index] = outcome, text.strip()[:MAX_ERROR_CHARS]
+            recorder.errors.clear()
+        recorder.record, recorder.commands = None, 0
+        if commands:
+            self.last_command_index, self.report_due_at = index, self._raft.now + REPORT_DELAY_SECONDS
+        refusal = "" if record is None else self._compare_with_log(record, entry.term)
+        if index < self._live_from:
+            refusal = refusal or self._compare_with_disk(entry, outcome)
+            if commands and record is not None:
+                refusal = refusal or self._compare_packages(entry)
+        if not refusal:
+            self._marker.record_outcome(index, entry.term, outcome)
+        return refusal
+
+    def _note_if_live(self, entry: Entry) -> None:
+        contact, stored, environment = self._first_contact, self._marker.record, self._machine.environment
+        if contact is not None and entry.term >= contact[0] and entry.index > contact[1]:
+            self._live_from = entry.index
+            if environment is not None and stored.environment != environment.id:
+                stored.environment_since, stored.environment = entry.index, environment.id
+
+    def _compare_with_log(self, record: ExecutionRecord, term: int) -> str:
+        after, self._confirmed = max(record.after, self._confirmed), max(record.last, self._confirmed)
+        if not (record.outcomes or self._unconfirmed):
+            return ""
+        refusal = ""
+        for index in sorted({*record.outcomes, *self._unconfirmed}):
+            recorded, (own, _) = record.outcomes.get(index, NO_ERRORS), self._unconfirmed.get(index, (NO_ERRORS, ""))
+            if after < index <= record.last and own != recorded:
+                if self._marker.outcome_at(index) == own:
+                    self._marker.forget_outcomes()  # they would refuse a correct replay
+                if index < self._live_from or self._machine.changed_packages(term):
+                    refusal = refusal or self._refuse_outcome(index, term, recorded)
+        self._unconfirmed = {index: own for index, own in self._unconfirmed.items() if index > self._confirmed}
+        return refusal
+
+    def _compare_with_disk(self, entry: Entry, outcome: int) -> str:
+        stored = self._marker.outcome_at(entry.index)
+        return "" if stored is None or stored == outcome else self._refuse_outcome(entry.index, entry.term, stored)
+
+    def _compare_packages(self, entry: Entry) -> str:
+        stored, environment = self._marker.record, self._machine.environment
+        is_unchanged = environment is None or stored.environment == environment.id
+        if is_unchanged and stored.environment_since <= entry.index <= self._stored_index:
+            return ""
+        if (self._has_warned and self._level != "strict") or not (
+            changed := self._machine.changed_packages(entry.term)
+        ):
+            return ""
+        problem = f"{self._command_at(entry.index, 0)} first ran with other packages: {changed}"
+        if self._level != "strict":
+            return self._tolerate(problem)
+        return (
+            f"the log cannot be replayed safely, because {problem}. The data is intact. Start the group with the old "
+            "versions, shut it down so that it takes a snapshot, and then upgrade. If the new versions compute the "
+            "same results, start it once with Settings(replay_check='outcomes') instead"
+        )
+
+    def _refuse_outcome(self, index: int, term: int, recorded: int) -> str:
+        if self._raft.log.repairs.last_repair_up_to(index) > index:  # an operator has changed the history on purpose
+            return ""
+        own, error = self._unconfirmed.get(index, (NO_ERRORS, ""))
+        now, then = (first_error_position(each) if each != NO_ERRORS else UNBOUNDED_INDEX for each in (own, recorded))
+        command = self._command_at(index, min(now, then))
+        if now < then:
+            problem = f"{command} succeeded when it first ran, but now raises {error}"
+        elif then < now:
+            problem = f"{command} raised an exception when it first ran, but now succeeds"
+        else:
+            problem = f"{command} and the commands after it in that entry now raise other exceptions"
+        if self._level == "off":
+            return self._tolerate(problem)
+        changed = self._machine.changed_packages(term)
+        return (
+            f"the replay of the log differs: {problem}. Changed packages: {changed or 'none'}. The data is intact. "
+            "Restore the packages, files and variables that the command used, and start the group again. To accept "
+            "the different state, which can lose acknowledged writes, start it once with Settings(replay_check='off')"
+        )
+
+    def _tolerate(self, problem: str) -> str:
+        if not self._has_warned:
+            self._has_warned = True
+            log.warning("node %d continues because replay_check=%r: %s", self._raft.id, self._level, problem)
+        return ""
+
+    def _command_at(self, index: int, position: int) -> str:
+        command = "a timer's call" if position == TIMER_POSITION else "a command"
+        if index >= self._raft.log.first_index():
+            requests = decode_batch(self._raft.log.entries(index, 0, index + 1)[0].data).whole_requests
+            calls = [call for request in requests if request_packet(request) for call in request_commands(request)]
+            command = format_call(calls[position]) if position < len(calls) else command
+        return f"{command} (entry {index})"

@@ -1,0 +1,267 @@
+"""Forked children of a node's process, isolated so that they disturb neither the node nor its neighbors.
+
+1. A child exits with its node, even if it is blocked on a lock that was held during the fork.
+2. It keeps none of the node's open files. Otherwise the node's connections would outlive the node, and Ray and the
+   other nodes would mistake it for a slow one.
+3. A background child runs at low priority, and only one runs per machine at a time.
+4. Its result or failure is reported through its pipe, never through its exit status. If SIGCHLD is ignored, as Ray may
+   leave it, the kernel reaps the child and its PID may already belong to another process.
+5. It aborts before its pages exhaust memory, and is the OOM killer's first choice if that comes too late.
+6. It is never forked while another thread is in the middle of user code (`rayraft.machine.user_code`).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import fcntl
+import gc
+import itertools
+import os
+import select
+import signal
+import tempfile
+import threading
+import time
+import weakref
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Final
+
+from rayraft.machine.pickling.global_generators import save_global_generators
+from rayraft.machine.user_code import is_user_code_running
+from rayraft.replica.memory.headroom import headroom
+
+# Added to the parent's niceness; under contention the child gets a third of its share, enough to finish in time.
+CHILD_NICE_INCREMENT = 5
+MAX_LOCK_WAIT_SECONDS = 60.0  # seconds to wait for other children on the machine, so a hung one cannot block the rest
+POLL_SECONDS = 0.02  # seconds
+MAX_PAGE_COPY_RATE = 4 << 30  # the assumed maximum rate, in bytes per second, at which headroom shrinks
+MAX_RESULT_BYTES: Final = 4095  # bytes; together with `_RESULT_PREFIX`, this fits in a pipe without blocking
+
+_RESULT_PREFIX: Final = b"+"  # prefixes a result; any other byte prefixes a failure reason
+_FAILURE_PREFIX: Final = b"-"
+_OUT_OF_MEMORY_PREFIX: Final = b"m"
+_children: set[ForkedChild] = set()  # children that may still be running
+_fork_count = 0
+_SET_PARENT_DEATH_SIGNAL = 1  # Linux: PR_SET_PDEATHSIG
+_prctl = getattr(ctypes.CDLL(None), "prctl", None)  # resolved early, since a child must not wait for the loader lock
+
+
+class ParentExited(Exception):
+    """The node has exited, so the child's work is no longer needed."""
+
+
+class ChildFailed(Exception):
+    """A forked child exited without a result."""
+
+
+class OutOfHeadroom(ChildFailed):
+    """A forked child aborted because memory ran low. The work may still succeed in the parent process."""
+
+
+class ForkedChild:
+    """A handle to a forked child, which may be running or finished."""
+
+    def __init__(self, pid: int, pipe: int) -> None:
+        self.pid = pid
+        self.pipe = pipe  # the read end of the result pipe
+        self._reaped = False  # once `waitpid` has reaped the child, its PID may be reused
+        self._pidfd: int | None = None  # a pidfd, which unlike the PID is never reused
+        with contextlib.suppress(AttributeError, OSError):  # not available on every system
+            self._pidfd = os.pidfd_open(pid)
+            weakref.finalize(self, os.close, self._pidfd)
+
+    def result(self) -> bytes | None:
+        """Return the child's result, or None while it is running. Raise ChildFailed if it failed."""
+        ended = self.has_ended()  # checked before reading, so a finished child's result is complete
+        try:
+            output = os.read(self.pipe, len(_RESULT_PREFIX) + MAX_RESULT_BYTES)
+        except BlockingIOError:
+            if not ended:
+                return None
+            output = b""  # another process has inherited the pipe
+        if output[:1] == _OUT_OF_MEMORY_PREFIX:
+            raise OutOfHeadroom("memory ran low, so its forked process aborted")
+        if output[:1] != _RESULT_PREFIX:
+            raise ChildFailed(
+                output[1:].decode(errors="replace") or "its process exited without a result and may have been killed"
+            )
+        return output[1:]
+
+    def wait(self, seconds: float) -> bytes:
+        """Wait for the result and stop the child. Raise ChildFailed on failure or after ``seconds``."""
+        poller = select.poll()
+        poller.register(self.pipe, select.POLLIN)
+        try:
+            poller.poll(seconds * 1000)
+            result = self.result()
+        finally:
+            self.kill()
+        if result is None:
+            raise ChildFailed(f"its process did not finish within {seconds} s")
+        return result
+
+    def has_ended(self) -> bool:
+        try:
+            return self._wait(block=False)
+        except ChildProcessError:  # already reaped
+            return True
+
+    def kill(self) -> None:
+        """Kill the child if it is still running.
+
+        A thread reaps it, because the kernel takes 0.1 s to free the pages that a large child has written.
+        """
+        os.close(self.pipe)
+        with contextlib.suppress(ProcessLookupError):
+            if self._pidfd is not None:
+                signal.pidfd_send_signal(self._pidfd, signal.SIGKILL)
+            elif not self.has_ended():
+                os.kill(self.pid, signal.SIGKILL)
+        with contextlib.suppress(RuntimeError):  # without a thread, the child remains a zombie
+            threading.Thread(target=self._reap, name="rayraft-reap", daemon=True).start()
+
+    def _reap(self) -> None:
+        with contextlib.suppress(ChildProcessError):  # the kernel has reaped it
+            self._wait(block=True)
+        _children.discard(self)
+
+    def _wait(self, *, block: bool) -> bool:
+        """Return whether the child has exited. Where the system allows, only ``block`` reaps it."""
+        if not hasattr(os, "waitid"):  # macOS
+            if not self._reaped and os.waitpid(self.pid, 0 if block else os.WNOHANG)[0]:
+                self._reaped = True
+            return self._reaped
+        options = os.WEXITED if block else os.WEXITED | os.WNOHANG | os.WNOWAIT
+        if self._pidfd is not None:
+            return os.waitid(os.P_PIDFD, self._pidfd, options) is not None
+        return os.waitid(os.P_PID, self.pid, options) is not None
+
+
+def fork(work: Callable[[], bytes], *, keep: int | None = None, background: bool = True) -> ForkedChild:
+    """Fork a child that calls ``work``, which must return at most `MAX_RESULT_BYTES` bytes.
+
+    The child sees the state as of this call, however late it starts (`MAX_LOCK_WAIT_SECONDS`), but has none of the open
+    files except the descriptor ``keep``. It exits without cleanup, and is killed when the calling thread ends. Turn off
+    ``background`` if a caller is waiting for the result. Raise OSError if the fork fails.
+    """
+    global _fork_count
+    _raise_if_user_code_is_running()
+    save_global_generators()
+    node = os.getpid()
+    pipe, pipe_end = os.pipe()
+    try:
+        pid = os.fork()
+    except OSError:
+        os.close(pipe)
+        os.close(pipe_end)
+        raise
+    if pid == 0:
+        answering = threading.Lock()  # never released, so the headroom guard cannot append to a result
+
+        def answer(output: bytes) -> None:
+            answering.acquire()
+            try:
+                os.write(pipe_end, output)
+            finally:
+                os._exit(0)
+
+        try:
+            _raise_if_user_code_is_running()  # a thread may have entered it since the first check
+            _exit_with_parent(node)
+            _close_descriptors_except({pipe_end} if keep is None else {pipe_end, keep})
+            gc.disable()  # a collection writes to every object it visits, which copies shared pages
+            os.nice(CHILD_NICE_INCREMENT if background else 0)
+            _abort_child_on_low_memory(lambda: answer(_OUT_OF_MEMORY_PREFIX))
+            with machine_wide_lock(lambda: _raise_if_parent_exited(node)) if background else contextlib.nullcontext():
+                answer(_RESULT_PREFIX + work())  # exit while holding the lock, since the next child needs this memory
+        except BaseException as error:
+            answer(_FAILURE_PREFIX + f"{type(error).__name__}: {error}".encode()[:MAX_RESULT_BYTES])
+        finally:
+            os._exit(0)
+    os.close(pipe_end)
+    os.set_blocking(pipe, False)
+    child = ForkedChild(pid, pipe)
+    _fork_count += 1
+    _children.add(child)
+    has_live_child()  # drops the children that have exited
+    return child
+
+
+def _raise_if_user_code_is_running() -> None:
+    if is_user_code_running():
+        raise OSError("the process cannot fork while another thread is running the class's code")
+
+
+def fork_count() -> int:
+    """Return how many times this process has forked."""
+    return _fork_count
+
+
+def has_live_child() -> bool:
+    """Return whether a forked child currently shares this process's memory."""
+    for child in list(_children):
+        if child.has_ended():
+            _children.discard(child)
+    return bool(_children)
+
+
+def _exit_with_parent(node: int) -> None:
+    if _prctl is not None:
+        _prctl(_SET_PARENT_DEATH_SIGNAL, signal.SIGKILL)
+    else:
+        threading.Thread(target=_exit_when_orphaned, args=(node,), name="rayraft-orphan", daemon=True).start()
+    _raise_if_parent_exited(node)  # the parent may have exited before that took effect
+
+
+def _exit_when_orphaned(node: int) -> None:
+    while os.getppid() == node:
+        time.sleep(POLL_SECONDS)
+    os._exit(0)
+
+
+def _raise_if_parent_exited(node: int) -> None:
+    if os.getppid() != node:
+        raise ParentExited
+
+
+def _abort_child_on_low_memory(abort: Callable[[], None]) -> None:
+    """Abort this forked child when free memory runs low, because other processes may grow after the fork."""
+
+    def watch() -> None:
+        while (left := headroom()) >= 0:
+            time.sleep(min(max(left / MAX_PAGE_COPY_RATE, POLL_SECONDS), 1.0))
+        abort()
+
+    with contextlib.suppress(OSError):
+        Path("/proc/self/oom_score_adj").write_text("1000")
+    with contextlib.suppress(RuntimeError):  # no thread can be started
+        threading.Thread(target=watch, name="rayraft-headroom", daemon=True).start()
+
+
+def _close_descriptors_except(keep: set[int]) -> None:
+    """Close every descriptor, such as sockets and database files, except ``keep`` and the standard streams."""
+    highest = max(map(int, os.listdir("/dev/fd")))
+    for below, above in itertools.pairwise([2, *sorted(keep), highest + 1]):
+        os.closerange(max(below + 1, 3), above)
+
+
+@contextlib.contextmanager
+def machine_wide_lock(check: Callable[[], None]) -> Iterator[None]:
+    """Wait until no other child is working on this machine, to leave CPU and memory for commits.
+
+    ``check`` is called while waiting, and may raise.
+    """
+    with contextlib.ExitStack() as held:
+        with contextlib.suppress(OSError):  # correctness does not depend on this lock
+            lock = os.open(tempfile.gettempdir(), os.O_RDONLY)  # a path that every child shares
+            held.callback(os.close, lock)
+            deadline = time.monotonic() + MAX_LOCK_WAIT_SECONDS
+            while time.monotonic() < deadline:
+                with contextlib.suppress(BlockingIOError):
+                    fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                    break
+                time.sleep(POLL_SECONDS)
+                check()
+        yield

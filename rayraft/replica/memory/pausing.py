@@ -1,0 +1,109 @@
+"""Reading the whole state without a fork: a thread reads it while the node pauses applying entries.
+
+This needs no second copy of the state. The node still sends heartbeats, votes and stores entries, so a leader keeps its
+term and a follower still counts toward the quorum.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections.abc import Callable
+from functools import partial
+
+from rayraft.errors import QueryAborted
+from rayraft.machine.user_code import UserCall
+from rayraft.raft.quorum import UNBOUNDED_INDEX
+from rayraft.raft.raft import Raft
+from rayraft.replica.memory.forked import ChildFailed
+
+MAX_QUERY_PAUSE_SECONDS = 10.0  # how long a query may run in the node's own process, after which the process exits
+
+
+def endless_query_error() -> QueryAborted:
+    return QueryAborted(
+        f"a query has run in the node's process for more than {MAX_QUERY_PAUSE_SECONDS:g} s. It cannot be stopped "
+        "safely, so the node restarts. Make the query faster, or split it into several calls"
+    )
+
+
+class StateReaderThread:
+    """A thread with the interface of a `ForkedChild`."""
+
+    def __init__(self, work: Callable[[], bytes]) -> None:
+        self.pid = os.getpid()
+        self._outcome: bytes | str | None = None  # the result, or an error message
+        self._thread = threading.Thread(target=self._run, args=(work,), name="rayraft-reader", daemon=True)
+        try:
+            self._thread.start()
+        except RuntimeError as error:
+            self._outcome = f"no thread could be started: {error}"
+
+    def _run(self, work: Callable[[], bytes]) -> None:
+        try:
+            self._outcome = work()
+        except BaseException as error:  # a user's __getstate__ may raise anything
+            self._outcome = f"{type(error).__name__}: {error}"
+
+    def has_ended(self) -> bool:
+        return self._outcome is not None
+
+    def result(self) -> bytes | None:
+        """Return the result, or None while the thread is running. Raise ChildFailed if it failed."""
+        if isinstance(outcome := self._outcome, str):
+            raise ChildFailed(outcome)
+        return outcome
+
+    def join(self) -> None:
+        if not self.has_ended():
+            self._thread.join()
+
+
+Pause = Callable[[StateReaderThread], None]  # keeps the state unchanged until the thread has ended
+
+
+class ApplyPause:
+    """Keeps a node's state unchanged while any ``readers`` are running.
+
+    1. No entry is applied and no query runs, because even a query may fill a cache or a defaultdict.
+    2. Any code that replaces the state calls `wait` first.
+    3. The pause lasts at least as long as ``query`` is set, even if the query has just ended.
+    """
+
+    def __init__(self, raft: Raft) -> None:
+        self._raft = raft
+        self.readers: list[StateReaderThread | UserCall] = []
+        self.query: UserCall | None = None  # the query that is running beside the event loop; set by `QueryRunner`
+        self.last_applicable_index = UNBOUNDED_INDEX  # the last index that may be applied
+        self.pause_count = 0  # number of pauses so far for snapshots, digests and backups
+
+    def at(self, index: int, *, is_query: bool = False) -> Pause:
+        return partial(self.pause_for_reader, index=index, is_query=is_query)
+
+    def pause_for_reader(self, reader: StateReaderThread | UserCall, index: int, *, is_query: bool = False) -> None:
+        """Hold the state at entry ``index`` until ``reader`` has finished."""
+        self.readers.append(reader)
+        self.last_applicable_index = self._raft.apply_limit = index
+        self.pause_count += not is_query
+
+    def resume_if_readers_done(self, apply_limit: int) -> bool:
+        """Resume applying entries, up to ``apply_limit``, if all readers have finished. Return whether they have."""
+        if self.query is not None:
+            return False
+        self.readers = [reader for reader in self.readers if not reader.has_ended()]
+        if self.readers:
+            return False
+        self.last_applicable_index, self._raft.apply_limit = UNBOUNDED_INDEX, apply_limit
+        return True
+
+    def wait(self) -> None:
+        """Block until all readers have finished. Applying resumes at the end of the turn.
+
+        Raise QueryAborted if a query does not end. The process must then exit.
+        """
+        if self.query is not None:
+            self.query.join(MAX_QUERY_PAUSE_SECONDS)
+            if not self.query.has_ended():
+                raise endless_query_error()
+        for reader in self.readers:
+            reader.join()

@@ -1,0 +1,145 @@
+"""Reading the whole state in the background, for snapshots, backups, digests and queries."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from contextlib import suppress
+
+from rayraft.machine.user_code import is_user_code_running
+from rayraft.replica.memory.forked import MAX_LOCK_WAIT_SECONDS, ChildFailed, ForkedChild, OutOfHeadroom, fork
+from rayraft.replica.memory.headroom import has_memory_to_fork, headroom, state_bytes
+from rayraft.replica.memory.hugepages import HugePageCollapser
+from rayraft.replica.memory.pausing import Pause, StateReaderThread
+
+HANG_TIMEOUT_SECONDS = 300.0  # in addition to the wait for other children on the machine
+BYTES_PER_TIMEOUT = 512 << 20  # work that reports no progress gets one more timeout for this much state
+
+Work = Callable[[], bytes]
+
+
+class WorkHung(ChildFailed):
+    """The work made no progress, for example because a lock was held during the fork."""
+
+
+class StateReader:
+    """Runs one piece of work at a time, on the state as it was at the start. New work cancels the current one.
+
+    1. The work runs in a forked child. If memory is short, user code is running or the fork fails, it runs in a thread
+       while the node pauses (`rayraft.replica.memory.pausing`).
+    2. After a child has run out of memory, the next work does not fork.
+    3. Work that hangs fails. A child is killed. A thread cannot be, so the pause lasts until it returns.
+    """
+
+    def __init__(self, timeout: float = HANG_TIMEOUT_SECONDS, extra_bytes: Callable[[], int] = lambda: 0) -> None:
+        """``extra_bytes`` estimates what a child allocates besides its copy of the state."""
+        self._time_limit, self._extra_bytes = MAX_LOCK_WAIT_SECONDS + timeout, extra_bytes
+        self._huge_page_collapser = HugePageCollapser()
+        self.busy = False  # until `poll` reports the outcome; not a property, because every turn reads it
+        self.worker: ForkedChild | StateReaderThread | None = None
+        self.skips_next_fork = self._last_fork_failed = False
+        self._last_thread: StateReaderThread | None = None
+        self._progress: int | None = None
+        self._progressed_at = 0.0
+
+    def would_pause(self) -> bool:
+        """Return whether work that started now would probably pause the node."""
+        return self.skips_next_fork or self._last_fork_failed or not has_memory_to_fork(self._extra_bytes())
+
+    def has_headroom(self, copies: int, extra: int) -> bool:
+        """Return whether ``copies`` more copies of the state, plus ``extra`` bytes, fit in memory."""
+        return copies * state_bytes() + extra <= headroom()
+
+    def prepare(self) -> bool:
+        """Prepare the process so that `start` is fast. Call this repeatedly until it returns True."""
+        return self.would_pause() or self._huge_page_collapser.prepare()
+
+    def start(self, work: Work, pause: Pause | None, *, in_thread: Work | None = None) -> None:
+        """Start ``work``, or ``in_thread`` if there is no child. Without ``pause``, only a child may run it."""
+        if not self.try_fork(work) and pause is not None:
+            self.start_thread(in_thread or work, pause)
+
+    def try_fork(self, work: Work, *, keep: int | None = None, background: bool = True) -> bool:
+        """Start ``work`` in a child, and return whether that was possible. See `fork` for the options."""
+        self.cancel()
+        if not (self.skips_next_fork or is_user_code_running()) and has_memory_to_fork(self._extra_bytes()):
+            with suppress(OSError):
+                self._watch(fork(work, keep=keep, background=background))
+            self._last_fork_failed = not self.busy
+        return self.busy
+
+    def start_thread(self, work: Work, pause: Pause) -> None:
+        self.cancel()
+        self._last_thread, self.skips_next_fork = StateReaderThread(work), False
+        self._watch(self._last_thread)
+        pause(self._last_thread)
+
+    def _watch(self, worker: ForkedChild | StateReaderThread) -> None:
+        self.busy, self.worker, self._progress, self._progressed_at = True, worker, None, time.monotonic()
+
+    def poll(self, progress: int | None = None) -> bytes | None:
+        """Return the result once, and otherwise None. Raise ChildFailed if the work failed or hung.
+
+        Each change of ``progress`` restarts the timeout.
+        """
+        if self.worker is None:
+            return None
+        try:
+            if (result := self.worker.result()) is None:
+                self._raise_if_hung(progress)
+                return None
+        except ChildFailed as error:
+            self.skips_next_fork = isinstance(error, OutOfHeadroom)
+            self.cancel()
+            raise
+        self.cancel()
+        return result
+
+    def _raise_if_hung(self, progress: int | None) -> None:
+        if progress != self._progress:
+            self._progress, self._progressed_at = progress, time.monotonic()
+        elif (seconds := time.monotonic() - self._progressed_at) > self._time_limit and (
+            progress is not None or seconds > self._time_limit * (1 + state_bytes() // BYTES_PER_TIMEOUT)
+        ):
+            raise WorkHung(f"it hung for {seconds:.0f} s")
+
+    def cancel(self) -> None:
+        """Kill the child, or abandon the thread."""
+        worker, self.worker, self.busy = self.worker, None, False
+        if isinstance(worker, ForkedChild):
+            worker.kill()
+
+    def join(self) -> None:
+        """Wait until the last thread has returned, even if it was abandoned."""
+        if self._last_thread is not None:
+            self._last_thread.join()
+
+    def check(self) -> None:
+        assert self.busy == (self.worker is not None), "1: the work has a child or a thread"
+        assert not (self.skips_next_fork and isinstance(self.worker, ForkedChild)), "2: it does not fork"
+
+
+class InlineReader:
+    """A `StateReader` that works synchronously, so it is deterministic. It suits the simulator and small states."""
+
+    def __init__(self) -> None:
+        self.busy, self._result = False, b""
+
+    def would_pause(self) -> bool:
+        return False
+
+    def has_headroom(self, copies: int, extra: int) -> bool:
+        return True
+
+    def prepare(self) -> bool:
+        return True
+
+    def start(self, work: Work, pause: Pause | None) -> None:
+        self.busy, self._result = True, work()
+
+    def poll(self) -> bytes | None:
+        was_busy, self.busy = self.busy, False
+        return self._result if was_busy else None
+
+    def cancel(self) -> None:
+        self.busy = False

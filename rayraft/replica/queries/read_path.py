@@ -1,0 +1,159 @@
+"""The read path of a replica: the Raft core confirms a read, and then the object serves it (thesis §6.4)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable
+from dataclasses import dataclass
+from functools import partial
+
+from rayraft.machine.calls import view_if_large
+from rayraft.machine.wire.chunks import accepts_chunked_reply, is_resent_query
+from rayraft.machine.wire.requests import (
+    Consistency,
+    Status,
+    consistency_of,
+    is_monitoring_read,
+    not_leader_reply,
+    query_header,
+    query_packet,
+    reply,
+)
+from rayraft.raft.raft import Raft
+from rayraft.raft.reads import ReadState
+from rayraft.raft.ready import NotLeader
+from rayraft.replica.admission import ReplyCallback
+from rayraft.replica.faults.health import StateHealth
+from rayraft.replica.group_commit import MAX_HELD_BYTES, Collector
+from rayraft.replica.memory.pausing import ApplyPause
+from rayraft.replica.queries.query_runner import PreparedQuery, QueryRunner
+from rayraft.replica.status import Counters
+
+_LINEARIZABLE_PREFIX = bytes([Consistency.LINEARIZABLE])
+
+
+@dataclass(slots=True, eq=False)
+class PendingRead:
+    queries: bytes
+    reply_callback: ReplyCallback
+
+
+class ReadHandler:
+    """The reads that are waiting for a reply.
+
+    1. Each read gets exactly one reply.
+    2. A read is served from a state at or after the index at which the core confirmed it. A stale read is served from a
+       state no older than its caller allows.
+    3. A halted node rejects all reads.
+    4. No read runs while the node is paused, or before it knows that it is not a witness.
+    """
+
+    def __init__(
+        self,
+        raft: Raft,
+        querying: QueryRunner,
+        health: StateHealth,
+        pause: ApplyPause,
+        counters: Counters,
+        clock: Callable[[], float],
+    ) -> None:
+        self._raft, self._query_runner, self._health = raft, querying, health
+        self._apply_pause, self._counters, self._clock = pause, counters, clock
+        self.new_reads: list[PendingRead] = []  # not yet passed to the core
+        self.collector = Collector()
+        self.confirmed_reads: list[ReadState] = []  # confirmed at an index that may not be applied yet
+        self._pending: dict[PendingRead, None] = {}  # all pending reads, here or in the core, in arrival order
+
+    def can_serve_now(self, queries: bytes, now: float) -> bool:
+        """Return whether the queries can be served now. If so, `run` them; otherwise `submit` them."""
+        if queries[:1] == _LINEARIZABLE_PREFIX or self._health.halted is not None or self._apply_pause.readers:
+            return False
+        kind = consistency_of(queries)
+        if kind == Consistency.LEASE:
+            return self._raft.can_serve_lease_read(now)
+        return kind == Consistency.STALE and now - self._raft.fresh_as_of <= query_header(queries).max_age
+
+    def submit(self, queries: bytes, answer: ReplyCallback, link: Hashable = None) -> None:
+        pending = PendingRead(queries, answer)
+        self._pending[pending] = None
+        self.new_reads.append(pending)
+        self.collector.callers.add(link)
+        # Other reads may need no round, so they fill the batch instead of waiting for it.
+        self.collector.size += len(queries) if queries[:1] == _LINEARIZABLE_PREFIX else MAX_HELD_BYTES
+
+    def start_new_reads(self) -> None:
+        """Pass the new reads to the core, unless they wait for more."""
+        raft = self._raft
+        if self._health.halted is not None:
+            self.reject_all(self._health.rejection_reply())
+        if self.collector.holds(self._clock(), len(self._pending) > len(self.new_reads)):
+            return
+        arrived, self.new_reads = self.new_reads, []
+        for pending in arrived:
+            try:
+                if consistency_of(pending.queries) == _LINEARIZABLE_PREFIX[0]:
+                    raft.read_index(pending)
+                elif (consistency := query_header(pending.queries).consistency) is Consistency.LEASE:
+                    raft.lease_read(pending)
+                elif consistency is Consistency.FOLLOWER:
+                    raft.follower_read(pending)
+                else:
+                    self._serve_stale_read(pending)
+            except NotLeader as error:
+                self._reply(pending, not_leader_reply(error.leader, raft.term))
+            except ValueError as error:
+                self._reply(pending, reply(Status.FAILED, f"malformed queries: {error}".encode()))
+
+    def _serve_stale_read(self, pending: PendingRead) -> None:
+        if self.can_serve_now(pending.queries, self._raft.now):
+            self._run_pending(pending)
+        elif self._raft.is_leader:  # no other node is fresher, and a linearizable read meets every bound
+            self._raft.read_index(pending)
+        else:
+            self._raft.wake()  # heartbeats tighten the staleness bound
+            self._reply(pending, reply(Status.TOO_STALE))
+
+    def reject_reads(self, tokens: list[PendingRead]) -> None:
+        for pending in tokens:
+            self._reply(pending, not_leader_reply(self._raft.leader, self._raft.term))
+
+    def serve_confirmed(self) -> None:
+        """Serve the reads whose index has been applied."""
+        if self._apply_pause.readers:
+            return
+        applied = self._raft.log.applied
+        waiting = self.confirmed_reads
+        self.confirmed_reads = [state for state in waiting if state.index > applied]
+        for state in waiting:
+            if state.index <= applied:
+                for pending in state.tokens:
+                    self._run_pending(pending)
+
+    def _run_pending(self, pending: PendingRead) -> None:
+        if pending in self._pending:  # otherwise it was rejected while the core was confirming it
+            del self._pending[pending]
+            self.run(pending.queries, pending.reply_callback)
+
+    def run(self, queries: bytes, answer: ReplyCallback) -> None:
+        """Serve the queries from the current state, or from a later one if they are deferred."""
+        self._counters.reads += not is_monitoring_read(queries)  # monitoring queries are not counted
+        ask = partial(self._prepare_query, queries)
+        self._query_runner.run(ask, answer, pieces=accepts_chunked_reply(queries), resent=is_resent_query(queries))
+
+    def _prepare_query(self, queries: bytes) -> PreparedQuery | bytes:
+        raft = self._raft
+        if not raft.is_leader and (raft.removed or not raft.stores_data):
+            return reply(Status.FAILED, b"this node stores no data. Query another node")
+        # A follower with a stale state may not have received the keys yet.
+        is_old = queries[0] == Consistency.STALE and not raft.is_leader
+        return PreparedQuery(query_packet(view_if_large(queries)), Status.TOO_STALE if is_old else Status.WRONG_SHARD)
+
+    def _reply(self, pending: PendingRead, data: bytes) -> None:
+        if pending in self._pending:  # otherwise it was rejected while the core was confirming it
+            del self._pending[pending]
+            pending.reply_callback(data)
+
+    def reject_all(self, data: bytes) -> None:
+        self.new_reads, self.confirmed_reads = [], []
+        self.collector.clear()
+        for pending in list(self._pending):
+            self._reply(pending, data)

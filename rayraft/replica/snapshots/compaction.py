@@ -1,0 +1,304 @@
+"""Log compaction (§7): take periodic snapshots and delete the entries that they cover."""
+
+from __future__ import annotations
+
+import logging
+from collections import deque
+from collections.abc import Sequence
+
+import rayraft.replica.snapshots.compaction_policy as policy
+from rayraft.machine.protocol import StateMachine
+from rayraft.raft.quorum import UNBOUNDED_INDEX
+from rayraft.raft.raft import Raft
+from rayraft.raft.types import ENTRY_OVERHEAD_BYTES, Entry, HardState, SnapshotMeta
+from rayraft.replica.admission import Admission
+from rayraft.replica.applying import EntryApplier
+from rayraft.replica.config import ReplicaConfig
+from rayraft.replica.disk_state import DiskState
+from rayraft.replica.faults.divergence_check import DivergenceCheck
+from rayraft.replica.faults.health import StateHealth
+from rayraft.replica.memory.heap import collect_all
+from rayraft.replica.memory.pausing import ApplyPause
+from rayraft.replica.snapshots.snapshotter import RetryWithoutFork, SnapshotNotSaved, Snapshotter
+from rayraft.replica.snapshots.transfer import SnapshotSender
+from rayraft.replica.snapshots.trial_load import save_with_trial_load
+from rayraft.replica.status import Counters
+from rayraft.storage.protocol import LogStore, SnapshotStore
+
+log = logging.getLogger("rayraft")
+LARGE_SNAPSHOT_BYTES = 8 << 20  # bytes; at this size, freeing the old state first is worth a full garbage collection
+
+
+class Compaction:
+    """Manages the snapshots at the start of a node's log, both its own and those received from other nodes.
+
+    1. Entries are deleted only after a later snapshot is durable and recorded in the log store. Only then is the
+       previous snapshot deleted.
+    2. No snapshot is taken of a state that is known to be incorrect.
+    3. If states are compared, a snapshot is recorded, and so becomes available to other nodes, only after a comparison
+       at or after its index has confirmed this node's state (`DivergenceCheck.verified_index`). An incorrect state
+       therefore cannot spread, a restart begins from a correct one, and the log has everything since. The exception is
+       when the next snapshot falls due before there is a verdict.
+    4. At most one snapshot is being saved or waiting to be recorded. Recording it deletes all others.
+    5. Entries that are not archived yet are kept, unless they exceed the archive's backlog limit.
+    6. For a state on disk, a leader keeps the entries that a follower needs while they are smaller than the snapshot.
+    7. A snapshot that only shortens the replay never causes the exception in 3, and is not taken while an older one is
+       being sent or uploaded, because all snapshots are kept until then.
+    """
+
+    def __init__(
+        self,
+        config: ReplicaConfig,
+        raft: Raft,
+        machine: StateMachine,
+        store: LogStore,
+        snapshots: SnapshotStore,
+        snapshotter: Snapshotter,
+        health: StateHealth,
+        pause: ApplyPause,
+        applier: EntryApplier,
+        divergence_check: DivergenceCheck,
+        sender: SnapshotSender,
+        admission: Admission,
+        counters: Counters,
+        disk: DiskState | None = None,
+    ) -> None:
+        self._config, self._raft, self._machine, self._disk = config, raft, machine, disk
+        self._store, self._snapshots, self._snapshotter = store, snapshots, snapshotter
+        self._health, self._apply_pause, self._applier = health, pause, applier
+        self._divergence_check, self._snapshot_sender = divergence_check, sender
+        self._admission, self._counters = admission, counters
+        self._interval = policy.first_interval(config, raft.id, raft.configuration.members(), store.snapshot().index)
+        # The log size between consecutive snapshots, by the index of the later one; only for snapshots with files.
+        self._interval_bytes: dict[int, int] = {}
+        self._recent_entry_sizes = deque[int](maxlen=config.snapshot_trailing)  # of applied entries, in log order
+        self._snapshot_began_at = self._last_snapshot_seconds = 0.0
+        self._snapshot_requested = False
+        self._leadership_transfer_attempted = False  # for the snapshot that is due
+        self._first_index_to_keep = 0  # the first log index to keep once the snapshot in progress is durable
+        self._pending_snapshot: SnapshotMeta | None = None  # durable, but not recorded until it is verified
+        self.pinned_snapshot: SnapshotMeta | None = None  # being uploaded, so it and the log after it are kept
+        self.has_work = True  # whether `compact_if_due` may have work to do
+        self.last_snapshot_error = ""  # why the last snapshot could not be saved or received
+
+    # --- notifications from the replica -------------------------------------------------------------------------------
+
+    def on_applied(self, entries: Sequence[Entry], seconds: float) -> None:
+        """Count newly applied entries, which took ``seconds``, toward the next snapshot."""
+        interval = self._interval
+        for entry in entries:
+            size = len(entry.data) + ENTRY_OVERHEAD_BYTES
+            interval.log_bytes += size
+            self._recent_entry_sizes.append(size)
+        applied = entries[-1].index - interval.start_index  # `is_snapshot_due`, inlined because every put comes here
+        if applied >= interval.max_entries or interval.log_bytes >= self._config.snapshot_bytes:
+            self.has_work = True
+        if self._disk is not None and self._disk.rows.next_table:
+            interval.replay_seconds += seconds
+            self.has_work = self.has_work or self._is_replay_too_long()
+
+    def on_state_replaced(self, index: int) -> None:
+        """Record that the state was rebuilt from a snapshot at ``index`` and the entries after it."""
+        self._interval.start_index, self.has_work = max(self._interval.start_index, index), True
+
+    def drop_pending_snapshot(self) -> None:
+        """Drop any snapshot that is requested or not yet recorded in the log store, because the state is incorrect."""
+        self._pending_snapshot, self._snapshot_requested = None, False
+
+    # --- restoring from a snapshot ------------------------------------------------------------------------------------
+
+    def load(self, snapshot: SnapshotMeta) -> None:
+        """Restore the state from the recorded ``snapshot``, and delete all other snapshots."""
+        if snapshot.index:
+            state = self._snapshots.load(snapshot)
+            self._apply_pause.wait()
+            if self._snapshots.size(snapshot) >= LARGE_SNAPSHOT_BYTES:
+                self._machine.discard_state()
+                collect_all()
+            if self._disk is not None:
+                self._snapshotter.close()  # a snapshot of the old state must not be committed after the cleanup below
+                self._disk.load(snapshot)
+            self._applier.restore(state, snapshot.index)
+        self._snapshots.discard_except(snapshot)
+
+    def restore_from_peer_snapshot(self, snapshot: SnapshotMeta) -> None:
+        """Restore the state from another node's ``snapshot``. The log already covers it and is kept."""
+        keep_from = snapshot.index + 1 - self._config.snapshot_trailing
+        self._compact(snapshot, keep_from)
+        self.load(snapshot)
+
+    def install(self, snapshot: SnapshotMeta, hard_state: HardState, *, bare: bool) -> None:
+        """Replace the state and the log with the leader's ``snapshot``. ``bare`` means that it contains no state."""
+        if bare:
+            self._snapshots.save(snapshot, self._machine.save)  # an empty state for a restart to load
+        # Entries after the snapshot may already be committed, but they are written later. Until then, the stored commit
+        # index must not include them.
+        self._store.install(snapshot, HardState(hard_state.term, hard_state.vote, snapshot.index))
+        if bare:
+            self._snapshots.discard_except(snapshot)
+        else:
+            self.load(snapshot)
+        self._pending_snapshot, self.last_snapshot_error = None, ""
+        self._interval.log_bytes, self._interval.replay_seconds = 0, 0.0
+        self._recent_entry_sizes.clear()
+        self._counters.snapshots_installed += 1
+
+    # --- deciding when to take a snapshot -----------------------------------------------------------------------------
+
+    @property
+    def is_saving_snapshot(self) -> bool:
+        return self._snapshotter.busy or self._snapshot_requested
+
+    @property
+    def busy(self) -> bool:
+        """Return whether `compact_if_due` has work to do soon, even without any input."""
+        return self.has_work and (self._snapshotter.busy or self._needs_snapshot())
+
+    @property
+    def unverified_snapshot_index(self) -> int:
+        """Return the index of the snapshot that is waiting to be verified against other replicas, or 0."""
+        return self._pending_snapshot.index if self._pending_snapshot is not None else 0
+
+    @property
+    def is_snapshot_in_use(self) -> bool:
+        """Whether a snapshot is being sent or uploaded."""
+        return self.pinned_snapshot is not None or bool(self._snapshot_sender.transfers_by_follower)
+
+    def is_state_small(self, max_bytes: int) -> bool:
+        """Return whether the last snapshot had at most ``max_bytes``, and the next one needs no long pause."""
+        last = self._store.snapshot()
+        return (not last.index or self._snapshots.size(last) <= max_bytes) and not self._snapshotter.would_pause_long()
+
+    def _snapshot_due(self) -> bool:
+        return policy.is_snapshot_due(self._config, self._interval, self._raft.log.applied)
+
+    def _is_replay_too_long(self) -> bool:
+        """Return whether a state on disk should be saved early, because that is cheaper than replaying the log."""
+        limit = self._config.max_replay_time
+        return (
+            limit is not None
+            and self._interval.replay_seconds >= max(limit, self._last_snapshot_seconds)
+            and self._pending_snapshot is None
+            and not self.is_snapshot_in_use
+        )
+
+    def _needs_snapshot(self) -> bool:
+        return self._health.halted is None and (
+            self._snapshot_requested or self._snapshot_due() or self._is_replay_too_long()
+        )
+
+    def _may_start_snapshot(self) -> bool:
+        """Return whether a snapshot can start. A leader first prepares its memory, because forking stalls clients."""
+        free = not self._snapshotter.busy and self._raft.apply_limit == UNBOUNDED_INDEX
+        return free and (
+            not self._raft.is_leader or (not self._transfer_leadership_before_pause() and self._snapshotter.prepare())
+        )
+
+    def _transfer_leadership_before_pause(self) -> bool:
+        """Transfer leadership before a long pause, once per snapshot. Return whether a transfer is in progress.
+
+        Requested snapshots are exempt, because a node may be waiting for the leader's snapshot, and every node may have
+        received the same request.
+        """
+        may = not (self._leadership_transfer_attempted or self._snapshot_requested)
+        if may and self._snapshotter.would_pause_long():
+            self._leadership_transfer_attempted = True
+            self._raft.transfer_to_best_follower()
+        return self._leadership_transfer_attempted and bool(self._raft.transferring)
+
+    # --- taking and recording snapshots -------------------------------------------------------------------------------
+
+    def request_snapshot(self) -> None:
+        """Request a snapshot as soon as one can be taken."""
+        self._snapshot_requested, self.has_work = self._health.halted is None, True
+
+    def compact_if_due(self) -> None:
+        """Take a snapshot if one is due, and compact the log once it is complete."""
+        try:
+            if self._snapshotter.busy or self._pending_snapshot is not None:
+                self._record_snapshot_if_verified()
+            if self._needs_snapshot() and self._may_start_snapshot():
+                if self._snapshot_due():
+                    self._record_snapshot_and_compact()  # there is still no verdict, and the log must not grow forever
+                self.begin_snapshot()
+        except RetryWithoutFork:
+            self._interval.start_index, self._interval.max_entries = self._store.snapshot().index, 1
+        except SnapshotNotSaved as error:  # the log is still complete, so retry when the next snapshot is due
+            if not self.last_snapshot_error:
+                log.warning("node %d: %s", self._raft.id, error)
+            self.last_snapshot_error = str(error)
+        self.has_work = (
+            self._snapshot_requested
+            or self._pending_snapshot is not None
+            or self._snapshotter.busy
+            or self._snapshot_due()
+        )
+
+    def begin_snapshot(self) -> None:
+        """Start a snapshot of the current state. Raise SnapshotNotSaved on failure."""
+        self._snapshot_requested, self._leadership_transfer_attempted, self.has_work = False, False, True
+        self._interval.replay_seconds, self._snapshot_began_at = 0.0, self._raft.now
+        index = self._raft.log.applied
+        term = self._raft.log.term(index)
+        members = self._raft.log.configurations.in_effect_at(index)
+        if self._snapshotter.busy or self._health.halted is not None:
+            return
+        if term is None or index <= self._store.snapshot().index or index == self.unverified_snapshot_index:
+            return
+        if not members.voters:  # a node that has just joined must first learn the membership from the log
+            return
+        self._pending_snapshot = None
+        if not self._machine.is_in_memory:
+            self._interval_bytes[index] = self._interval.log_bytes
+            self._machine.collect_garbage()
+        self._interval = policy.Interval(index, self._config.snapshot_entries)
+        self._first_index_to_keep = index + 1 - policy.trailing_entry_count(self._config, self._recent_entry_sizes)
+        save = save_with_trial_load(self._machine, self._machine.save)
+        self._snapshotter.begin(SnapshotMeta(index, term, members), save, self._apply_pause.at(index))
+
+    def _record_snapshot_if_verified(self) -> None:
+        """Record the new snapshot in the log store once it is durable and matches the other replicas' state."""
+        done = self._snapshotter.poll() if self._snapshotter.busy else None
+        if done is not None and self._health.halted is None:
+            self._pending_snapshot, self._last_snapshot_seconds = done, self._raft.now - self._snapshot_began_at
+        if not self._config.digest_entries or self.unverified_snapshot_index <= self._divergence_check.verified_index:
+            self._record_snapshot_and_compact()
+
+    def record_snapshot_for_halted_peer(self, index: int) -> None:
+        """Record the pending snapshot for a node that needs one at ``index`` or later.
+
+        This applies when the comparison had too few matching states to confirm the snapshot, but did not show this node
+        to be incorrect.
+        """
+        if index <= self.unverified_snapshot_index <= self._divergence_check.last_decided_index:
+            self._record_snapshot_and_compact()
+
+    def _record_snapshot_and_compact(self) -> None:
+        """Record the pending snapshot and compact the log."""
+        done, self._pending_snapshot = self._pending_snapshot, None
+        if done is None or done.index <= self._store.snapshot().index:
+            return
+        self._compact(done, min(self._first_index_to_keep, done.index + 1))
+        # Otherwise a slow follower might never receive a complete snapshot.
+        if not self.is_snapshot_in_use:
+            self._snapshots.discard_except(done)
+        self._counters.snapshots += 1
+        self._admission.prune_idle_sessions()
+        self.last_snapshot_error = ""
+
+    def _compact(self, snapshot: SnapshotMeta, keep_from: int) -> None:
+        first = self._store.first_index()
+        if self._disk is not None:  # a new node that is sent entry 1 instead of a snapshot would run the constructor
+            keep_from = max(keep_from, 2)
+        keep_from = min(keep_from, policy.first_index_for_archive(self._machine.archive, self.pinned_snapshot))
+        if self._snapshots.has_files(snapshot):
+            followers = {node: progress for node, progress in self._raft.progress.items() if node != self._raft.id}
+            transfers, limit = self._snapshot_sender.transfers_by_follower, self._snapshots.size(snapshot)
+            receiving = {node: transfer.request.snapshot.index for node, transfer in transfers.items()}
+            needed = policy.first_index_for_followers(followers, receiving, first, self._interval_bytes, limit)
+            keep_from = min(keep_from, needed)
+        self._store.compact(snapshot, max(first, keep_from))
+        self._interval_bytes = {index: size for index, size in self._interval_bytes.items() if index >= keep_from}
+
+    def close(self) -> None:
+        self._snapshotter.close()

@@ -1,0 +1,135 @@
+"""Snapshots that leave nothing to replay: before a planned stop, and when a small object goes idle."""
+
+from __future__ import annotations
+
+import msgspec
+
+from rayraft.raft.quorum import UNBOUNDED_INDEX
+from rayraft.raft.raft import Raft
+from rayraft.raft.reads import FOREVER
+from rayraft.replica.config import ReplicaConfig
+from rayraft.replica.faults.divergence_check import DivergenceCheck
+from rayraft.replica.faults.health import StateHealth
+from rayraft.replica.faults.replay_check import ReplayCheck
+from rayraft.replica.snapshots.compaction import Compaction
+from rayraft.storage.protocol import LogStore
+
+TICK_SECONDS = 0.25  # idleness is sampled, so that it costs a command nothing
+MAX_IDLE_SNAPSHOT_BYTES = 32 << 20
+IDLE_SNAPSHOT_INTERVAL_SECONDS = 60.0  # each one needs a comparison, whose entries an archive has to upload
+LEADER_LAG_SECONDS = 1.0  # the leader goes last, so that the comparison for its snapshot verifies all of them
+HALTED_MESSAGE = "the node is halted"
+
+
+class SnapshotProgress(msgspec.Struct, frozen=True):
+    """How far a node is with the snapshot that an operator waits for. It is sent by field name."""
+
+    leader_term: int = 0  # 0 unless it leads
+    last_index: int = 0
+    applied: int = 0
+    is_waiting_for_log: bool = False
+    unverified_index: int = 0
+    is_recorded: bool = False
+    error: str = ""  # why waiting longer would not help
+
+
+class PlannedSnapshots:
+    """Requests snapshots from `Compaction`, whose invariants apply to them too.
+
+    1. While ``holds_commands``, a leader proposes no request or timer, but still compares states.
+    2. A hold expires, so the group outlives an operator that dies during a stop.
+    3. Only a command of a user's class makes an idle snapshot due, and at most one.
+    """
+
+    def __init__(
+        self,
+        config: ReplicaConfig,
+        raft: Raft,
+        store: LogStore,
+        compaction: Compaction,
+        divergence_check: DivergenceCheck,
+        replay_check: ReplayCheck,
+        health: StateHealth,
+    ) -> None:
+        self._raft, self._store, self._compaction, self._health = raft, store, compaction, health
+        self._divergence_check, self._replay_check = divergence_check, replay_check
+        self.holds_commands, self._hold_until = False, 0.0
+        self.index_to_verify = 0  # of another node's snapshot
+        self._requested_goal = 0
+        self._idle_delay = config.idle_snapshot_delay
+        self._seen_command_index = 0
+        self._idle_at, self._last_idle_at = FOREVER, -FOREVER
+        self.next_tick = 0.0  # `tick` is called in the first turn after this
+        self.next_deadline = FOREVER  # when it needs such a turn
+
+    def tick(self) -> None:
+        now = self._raft.now
+        self.next_tick = now + TICK_SECONDS
+        if self.holds_commands and now >= self._hold_until:
+            self.hold_commands(0.0)
+        if self._idle_delay is not None:
+            self._snapshot_if_idle(now, self._idle_delay)
+
+    # --- before a stop ------------------------------------------------------------------------------------------------
+
+    def hold_commands(self, until: float) -> None:
+        """Keep commands and timers out of the log until this time, which replaces that of an earlier call."""
+        self.holds_commands, self._hold_until = until > self._raft.now, until
+        self._divergence_check.staggers = not self.holds_commands  # no command needs a free majority
+
+    def advance(self, goal: int, index_to_verify: int) -> SnapshotProgress:
+        """Work toward a recorded snapshot at ``goal`` or later, if it is not 0. Call this until it succeeds or fails.
+
+        A leader also starts a comparison that covers ``index_to_verify``.
+        """
+        raft = self._raft
+        if raft.leading is not None:
+            raft.leading.heartbeat_due = raft.now  # followers learn the commit index from it
+            self.index_to_verify = min(index_to_verify, raft.log.applied)
+            self._divergence_check.has_work = True
+        is_recorded = self._store.snapshot().index >= goal
+        return SnapshotProgress(
+            leader_term=raft.term if raft.is_leader else 0,
+            last_index=raft.log.last,
+            applied=raft.log.applied,
+            is_waiting_for_log=raft.log.applied < goal and raft.apply_limit == UNBOUNDED_INDEX,
+            unverified_index=self._compaction.unverified_snapshot_index,
+            is_recorded=is_recorded,
+            error=HALTED_MESSAGE if self._health.halted is not None else "" if is_recorded else self._request(goal),
+        )
+
+    def _request(self, goal: int) -> str:
+        """Request the snapshot unless it is under way. Return the reason if it has failed."""
+        compaction = self._compaction
+        if self._raft.log.applied < goal or compaction.is_saving_snapshot:
+            return ""
+        if compaction.unverified_snapshot_index >= goal:
+            return "no majority has confirmed its state" if self._has_failed_verification() else ""
+        if self._requested_goal == goal and compaction.last_snapshot_error:
+            self._requested_goal = 0
+            return compaction.last_snapshot_error
+        self._requested_goal = goal
+        compaction.request_snapshot()
+        return ""
+
+    def _has_failed_verification(self) -> bool:
+        check, index = self._divergence_check, self._compaction.unverified_snapshot_index
+        return check.verified_index < index <= check.last_decided_index and not check.digester.busy
+
+    # --- when idle ----------------------------------------------------------------------------------------------------
+
+    def _snapshot_if_idle(self, now: float, delay: float) -> None:
+        compaction, index = self._compaction, self._replay_check.last_command_index
+        if index != self._seen_command_index:
+            self._seen_command_index = index
+            self._idle_at = max(now + delay, self._last_idle_at + IDLE_SNAPSHOT_INTERVAL_SECONDS)
+        due = self._idle_at + LEADER_LAG_SECONDS * self._raft.is_leader
+        self.next_deadline = max(due, self.next_tick) if now < due else FOREVER
+        if now < due or not self._raft.leader or compaction.is_saving_snapshot or compaction.is_snapshot_in_use:
+            return
+        is_needed = index > max(self._store.snapshot().index, compaction.unverified_snapshot_index)
+        # Replacing a snapshot that cannot be verified would postpone the compaction forever.
+        if is_needed and not self._has_failed_verification() and compaction.is_state_small(MAX_IDLE_SNAPSHOT_BYTES):
+            self._last_idle_at = self._idle_at
+            compaction.request_snapshot()
+        self._idle_at = FOREVER

@@ -1,0 +1,147 @@
+"""Taking snapshots without blocking commits: a forked child saves the state, if memory allows."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from typing import BinaryIO, Protocol
+
+from rayraft.machine.pickling.recursion import with_deep_stack
+from rayraft.raft.types import SnapshotMeta
+from rayraft.replica.memory.forked import ChildFailed, ForkedChild, OutOfHeadroom
+from rayraft.replica.memory.headroom import estimate_pickle_memo_bytes, state_bytes
+from rayraft.replica.memory.pausing import Pause, StateReaderThread
+from rayraft.replica.memory.state_reader import HANG_TIMEOUT_SECONDS, StateReader, WorkHung
+from rayraft.replica.snapshots.low_memory import save_snapshot_in_process
+from rayraft.storage.protocol import SnapshotStore
+from rayraft.storage.snapshot.file_store import FileSnapshotStore
+
+SaveStateCallback = Callable[[BinaryIO], None]
+LARGE_STATE_BYTES = 64 << 20  # bytes; for a smaller state, a pause costs callers less than a leader change
+
+
+class SnapshotNotSaved(Exception):
+    """The state could not be saved. The log is still complete, so the node keeps running."""
+
+
+class RetryWithoutFork(SnapshotNotSaved):
+    """The child process saving a snapshot ran low on memory. Retry now without forking, which needs less."""
+
+
+class Snapshotter(Protocol):
+    """Saves one snapshot at a time. If `begin` or `poll` raises SnapshotNotSaved, none is in progress."""
+
+    @property
+    def busy(self) -> bool: ...
+
+    def prepare(self) -> bool:
+        """Prepare the process so that `begin` is fast. Call this repeatedly until it returns True."""
+
+    def would_pause_long(self) -> bool:
+        """Return whether a snapshot would now pause the node long enough to justify a leadership transfer."""
+
+    def begin(self, meta: SnapshotMeta, save: SaveStateCallback, pause: Pause) -> None:
+        """Start saving the current state."""
+
+    def poll(self) -> SnapshotMeta | None:
+        """Return the snapshot that has become durable since the last call, if any."""
+
+    def close(self) -> None: ...
+
+
+class InlineSnapshotter:
+    """Saves synchronously, so it is deterministic. It suits the simulator and small states."""
+
+    def __init__(self, store: SnapshotStore) -> None:
+        self._store = store
+        self._finished_snapshot: SnapshotMeta | None = None
+
+    @property
+    def busy(self) -> bool:
+        return self._finished_snapshot is not None
+
+    def prepare(self) -> bool:
+        return True
+
+    def would_pause_long(self) -> bool:
+        return False
+
+    def begin(self, meta: SnapshotMeta, save: SaveStateCallback, pause: Pause) -> None:
+        try:
+            with_deep_stack(lambda: self._store.save(meta, save))
+        except Exception as error:
+            raise SnapshotNotSaved(snapshot_not_saved_error(meta, f"{type(error).__name__}: {error}")) from error
+        self._finished_snapshot = meta
+
+    def poll(self) -> SnapshotMeta | None:
+        done, self._finished_snapshot = self._finished_snapshot, None
+        return done
+
+    def close(self) -> None:
+        self._finished_snapshot = None
+
+
+class ForkSnapshotter:
+    """Saves with a `StateReader`. Writing to the file counts as progress.
+
+    After a hang, the next snapshot does not fork: some states hang in every child, and the log must not grow forever.
+    """
+
+    def __init__(self, store: FileSnapshotStore, *, timeout: float = HANG_TIMEOUT_SECONDS) -> None:
+        self._default_store = self._store = store
+        self._reader = StateReader(timeout, estimate_pickle_memo_bytes)
+        self._meta, self._cancelled = SnapshotMeta(), threading.Event()
+
+    @property
+    def busy(self) -> bool:
+        return self._reader.busy
+
+    def prepare(self) -> bool:
+        return self._reader.prepare()
+
+    def would_pause_long(self) -> bool:
+        """Work that has failed in a child may hang in a thread, however small the state is."""
+        return self._reader.skips_next_fork or (state_bytes() >= LARGE_STATE_BYTES and self._reader.would_pause())
+
+    def begin(
+        self, meta: SnapshotMeta, save: SaveStateCallback, pause: Pause, store: FileSnapshotStore | None = None
+    ) -> None:
+        """``store`` replaces the usual one for this snapshot."""
+        self._store = target = store or self._default_store
+        self._meta, self._cancelled = meta, (cancelled := threading.Event())
+
+        def in_child() -> bytes:
+            with_deep_stack(lambda: target.save(meta, save))
+            return b""
+
+        def in_thread() -> bytes:
+            save_snapshot_in_process(target, meta, save, cancelled)
+            return b""
+
+        self._reader.start(in_child, pause, in_thread=in_thread)
+
+    def poll(self) -> SnapshotMeta | None:
+        if (worker := self._reader.worker) is None:
+            return None
+        try:
+            written = self._store.bytes_saved_so_far(self._meta, worker.pid)
+            return None if self._reader.poll(progress=written) is None else self._meta
+        except ChildFailed as error:
+            self._cancel(worker)
+            self._reader.skips_next_fork |= isinstance(error, WorkHung)
+            failure = RetryWithoutFork if isinstance(error, OutOfHeadroom) else SnapshotNotSaved
+            raise failure(snapshot_not_saved_error(self._meta, str(error))) from error
+
+    def close(self) -> None:
+        self._cancel(self._reader.worker)
+        self._reader.join()
+
+    def _cancel(self, worker: ForkedChild | StateReaderThread | None) -> None:
+        self._cancelled.set()
+        self._reader.cancel()
+        if isinstance(worker, ForkedChild):
+            self._store.remove_unfinished_save(self._meta, worker.pid)
+
+
+def snapshot_not_saved_error(meta: SnapshotMeta, reason: str) -> str:
+    return f"the state at index {meta.index} could not be saved, so the log was not compacted: {reason}"

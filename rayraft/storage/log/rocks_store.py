@@ -1,0 +1,502 @@
+"""The on-disk log in RocksDB. Each `write` is one batch, and each `sync` syncs the write-ahead log once."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, MutableSequence, Sequence
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import NoReturn, TypeVar
+
+from msgspec.structs import replace
+from rocksdict import Rdict, WriteBatch
+
+from rayraft.errors import DamagedLog, DiskFailed, LostDisk, StorageError, WrongDirectory
+from rayraft.raft.types import Configuration, Entry, EntryKind, HardState, SnapshotMeta
+from rayraft.storage.files import make_directory
+from rayraft.storage.log import records
+from rayraft.storage.log.invariants import check_bounds, check_compact, check_install
+from rayraft.storage.log.locking import DirectoryLock
+from rayraft.storage.log.records import (
+    HARD_STATE,
+    LOG_START_KEY,
+    BadRecord,
+    HardStateRecord,
+    LogStartRecord,
+    entry_key,
+    pack,
+    unpack,
+)
+from rayraft.storage.log.rocks_open import (
+    CONFIGURATION_AND_REPAIR_KINDS,
+    DamagedEntry,
+    ScanResult,
+    damaged_log_error,
+    is_corruption_error,
+    open_database,
+    preallocate_wal,
+    scan,
+)
+from rayraft.storage.log.sync_thread import SyncThread
+from rayraft.storage.log.sync_watermark import SyncPoint, SyncWatermark
+from rayraft.storage.space import disk_failed_error, path_exists, translate_disk_errors
+
+T = TypeVar("T")
+_STORE_CLOSED_MESSAGE = "the store is closed"
+WAL_CHECK_INTERVAL = 128  # writes between checks for a new write-ahead log (`preallocate_wal`)
+
+
+class RocksLogStore:
+    """The `LogStore` of a running node.
+
+    All records share one key space (see `records`), so each batch is one atomic write. Only the bounds of the log are
+    kept in memory; callers that frequently read recent entries must cache them.
+
+    Invariants, in addition to those of `rayraft.storage.protocol`:
+
+    1. There is one entry record for each index in ``[first, last]`` and none outside that range; its key, index and
+       checksum agree. Terms never decrease, and none is below the anchor's ``base_term``.
+    2. ``commit`` is at most the last index, and no entry has a term above the hard state's. `write` checks this.
+    3. ``_log_start``, ``_last_index``, ``_hard_state``, ``_configuration_and_repair_entries`` and ``_rocksdb_sequence``
+       match what RocksDB holds.
+    4. The watermark never exceeds what is durable (see `sync_watermark`), and ``_last_written_point`` is at least the
+       watermark.
+    5. Once ``_failure`` is set, the disk is never written again.
+    6. The directory is locked from before the first read until `close`.
+    7. Nothing is written or synced between `start_sync` and `finish_sync`. RocksDB therefore never switches files under
+       that sync, and no second sync can succeed after the first has consumed an I/O error.
+
+    Only one thread may write. `sync` may run concurrently in another thread, and covers the writes that returned before
+    it began. A forked child must exit with ``os._exit`` and never touch the store.
+    """
+
+    def __init__(
+        self,
+        path: str | Path,
+        initial: Configuration,
+        *,
+        owner: str = "",
+        create: bool = True,
+        fsync: bool = True,
+        fence: Callable[[], None] | None = None,
+        wake: Callable[[], None] = lambda: None,
+    ) -> None:
+        """Open the log in the directory ``path`` and read all of it. Everything read is durable afterwards.
+
+        ``initial`` is the configuration of a new log. ``owner`` identifies the disk (`Identity.disk_id`); a log created
+        for another disk is rejected. With ``create=False`` the log must exist, as it must for a sealed identity.
+        ``fsync=False`` skips all syncs so that benchmarks can measure their cost; a power loss then loses data.
+        ``fence`` is called before each write and after each sync, and raises if another process may have taken over the
+        directory. ``wake`` is called from another thread when a background sync is done.
+
+        Raises DamagedLog, LostDisk (no log, ``create=False``), WrongDirectory (``owner``), DirectoryInUse or
+        DiskFailed.
+        """
+        self._path = Path(path)
+        self._fsync, self._check_directory_ownership = fsync, fence
+        self._failure: str | None = None
+        self._log_id = records.log_id_for_disk(owner)
+        self._log_start = LogStartRecord(records.LOG_FORMAT_VERSION, owner, SnapshotMeta(configuration=initial), 1, 0)
+        self._last_index = 0
+        self._hard_state = HardState()
+        # (index, kind) of entries of `CONFIGURATION_AND_REPAIR_KINDS`, including old ones.
+        self._configuration_and_repair_entries: list[tuple[int, int]] = []
+        self._last_written_point = self._last_synced_point = SyncPoint(0, 1, 0)
+        # RocksDB's latest sequence number; may exceed ``_last_written_point`` after a power loss.
+        self._rocksdb_sequence = 0
+        self._write_count = 0
+        self._wake = wake
+        self._sync_thread: SyncThread | None = None
+        self._has_unfinished_sync = False
+        self._background_sync_seconds = 0.0
+        # Its first item gets `sequence_number` after each sync, before anything is acknowledged (`host_watermark`).
+        self.host_watermark: MutableSequence[int] = [0]
+        watermark_path, database = self._path / "acknowledged", self._path / "rocksdb"
+        with ExitStack() as undo:
+            with translate_disk_errors(watermark_path):
+                self._lock = self._lock_directory(create)  # lock before reading: another store may be writing
+                undo.callback(self._lock.release)
+                self._sync_watermark = self._open_watermark(watermark_path, database, create)
+                undo.callback(self._sync_watermark.close)
+            with translate_disk_errors(self._path):
+                watermark = self._sync_watermark.read()
+                fresh = create and watermark is not None and watermark.sequence_number == 0
+                if fresh:
+                    make_directory(database)
+                self._db: Rdict = open_database(database, owner, watermark, create=fresh)
+            undo.pop_all()
+        try:
+            self._load(watermark, fresh)
+        except BaseException:
+            self._failure = "the log was rejected"
+            self.close()
+            raise
+
+    # --- reading ------------------------------------------------------------------------------------------------------
+
+    def hard_state(self) -> HardState:
+        return self._hard_state
+
+    def snapshot(self) -> SnapshotMeta:
+        return self._log_start.snapshot
+
+    def first_index(self) -> int:
+        return self._log_start.first
+
+    def last_index(self) -> int:
+        return self._last_index
+
+    @property
+    def sequence_number(self) -> int:
+        """RocksDB's sequence number of the last synced write."""
+        return self._last_synced_point.sequence_number
+
+    def term(self, index: int) -> int:
+        """See `LogStore`. Raises DamagedLog if the record is corrupt, or DiskFailed if it cannot be read."""
+        if index == self._log_start.first - 1:
+            return self._log_start.base_term
+        if not self._log_start.first <= index <= self._last_index:
+            raise KeyError(index)
+        head = self._get(entry_key(index), records.decode_entry_header, index)
+        if head is None:
+            raise self._damage_error(index, f"entry {index} is missing")
+        return head.term
+
+    def entries(self, low: int, high: int, max_bytes: int) -> list[Entry]:
+        """See `LogStore`. Raises DamagedLog if a record is corrupt, or DiskFailed if one cannot be read."""
+        if low >= high:
+            return []
+        if low < self._log_start.first or high - 1 > self._last_index:
+            raise KeyError(low if low < self._log_start.first else high - 1)
+        entries: list[Entry] = []
+        index, total = low, 0
+        cursor = None
+        try:
+            cursor = self._db.iter()
+            cursor.seek(entry_key(low))
+            while index < high:
+                key = entry_key(index)
+                if not cursor.valid() or cursor.key() != key:
+                    cursor.status()
+                    raise BadRecord(f"entry {index} is missing")
+                entry = records.decode_entry(unpack(key, cursor.value()))
+                total += entry.size
+                if total > max_bytes and entries:
+                    break
+                entries.append(entry)
+                index += 1
+                cursor.next()
+        except Exception as error:
+            raise self._read_error(index, error) from error
+        finally:
+            del cursor  # a traceback would keep the cursor alive, and with it the directory lock
+        return entries
+
+    def configuration_indexes(self) -> list[int]:
+        return self._indexes_of_entry_kind(EntryKind.CONFIGURATION)
+
+    def repair_indexes(self) -> list[int]:
+        return self._indexes_of_entry_kind(EntryKind.REPAIR)
+
+    def _indexes_of_entry_kind(self, entry_kind: EntryKind) -> list[int]:
+        return [
+            index
+            for index, kind in self._entries_above_snapshot(self._configuration_and_repair_entries)
+            if kind == entry_kind
+        ]
+
+    def _entries_above_snapshot(self, indexed: list[tuple[int, int]]) -> list[tuple[int, int]]:
+        return [item for item in indexed if item[0] > self._log_start.snapshot.index]
+
+    # --- writing ------------------------------------------------------------------------------------------------------
+
+    def write(self, hard_state: HardState | None, entries: Sequence[Entry]) -> None:
+        """See `LogStore`. Raises DiskFailed, or ValueError before writing anything that violates an invariant."""
+        low = entries[0].index if entries else self._last_index + 1
+        if not self._log_start.snapshot.index < low <= self._last_index + 1:
+            raise ValueError(
+                f"entry {low} does not continue the log after {self._log_start.snapshot.index}..{self._last_index}"
+            )
+        if hard_state is None and not entries:
+            return
+        batch = WriteBatch(raw_mode=True)
+        last = low - 1
+        indexed = self._configuration_and_repair_entries and [
+            item for item in self._configuration_and_repair_entries if item[0] < low
+        ]
+        for entry in entries:
+            last += 1
+            if entry.kind in CONFIGURATION_AND_REPAIR_KINDS:
+                indexed.append((last, entry.kind))
+            if entry.index != last:
+                raise ValueError(f"expected entry {last}, got {entry.index}")
+            key = entry_key(last)
+            batch.put(key, pack(key, entry))
+        if last < self._last_index:
+            batch.delete_range(entry_key(last + 1), entry_key(self._last_index + 1))
+        state = self._hard_state if hard_state is None else hard_state
+        if state.commit > last or (entries and entries[-1].term > state.term):
+            raise ValueError(f"{state} does not allow a log that ends at {entries[-1:] or last}")
+        self._put(batch, state, low, last)
+        self._last_index, self._configuration_and_repair_entries = last, indexed
+
+    def sync(self, then: Callable[[], None] | None = None) -> None:
+        if self._failure is not None:
+            self._raise_failure()
+        written = self._last_written_point
+        try:
+            if self._has_unfinished_sync and self._sync_thread is not None:  # it covers all writes (7)
+                self._has_unfinished_sync = False
+                self._background_sync_seconds = self._sync_thread.wait()
+            elif self._fsync:
+                self._db.flush_wal(True)  # unlike a synced write, this releases the GIL
+        except Exception as error:
+            raise self._record_disk_failure("sync", error) from error
+        if self._check_directory_ownership is not None:
+            self._check_directory_ownership()
+        self.host_watermark[0] = written.sequence_number
+        if then is not None:  # callers wait only for the log sync, not for the watermark
+            then()
+        try:
+            self._sync_watermark.store(written)
+        except OSError as error:
+            raise self._record_disk_failure("sync", error) from error
+        self._last_synced_point = written
+
+    def start_sync(self) -> None:
+        """See `BackgroundSyncStore`. The thread only syncs; the fence and the watermarks wait for `finish_sync`."""
+        self.finish_sync()
+        if self._sync_thread is None:
+            self._sync_thread = SyncThread(lambda: self._db.flush_wal(self._fsync), self._wake)
+        self._sync_thread.start()
+        self._has_unfinished_sync = True
+
+    @property
+    def is_syncing(self) -> bool:
+        return self._has_unfinished_sync and self._sync_thread is not None and not self._sync_thread.is_done
+
+    def finish_sync(self) -> float:
+        if self._failure is not None:
+            self._raise_failure()
+        if self._has_unfinished_sync:
+            self.sync()
+        return self._background_sync_seconds
+
+    def compact(self, snapshot: SnapshotMeta, first_index: int) -> None:
+        """See `LogStore`. Raises DiskFailed, or ValueError if this would leave a gap or move backward."""
+        check_compact(self, snapshot, first_index)
+        first = max(first_index, self._log_start.first)
+        anchor = replace(self._log_start, snapshot=snapshot, first=first, base_term=self.term(first - 1))
+        self._write_log_bounds(anchor, self._hard_state, drop_below=first, last=self._last_index)
+
+    def install(self, snapshot: SnapshotMeta, hard_state: HardState) -> None:
+        """See `LogStore`. Raises DiskFailed, or ValueError for a snapshot older than the recorded one."""
+        check_install(self, snapshot)
+        anchor = replace(self._log_start, snapshot=snapshot, first=snapshot.index + 1, base_term=snapshot.term)
+        self._write_log_bounds(anchor, hard_state, drop_below=self._last_index + 1, last=snapshot.index)
+
+    def _write_log_bounds(self, anchor: LogStartRecord, state: HardState, *, drop_below: int, last: int) -> None:
+        """Durably set the log's bounds to ``anchor`` and ``last``, dropping the entries below ``drop_below``."""
+        batch = WriteBatch(raw_mode=True)
+        if drop_below > self._log_start.first:
+            batch.delete_range(entry_key(self._log_start.first), entry_key(drop_below))
+        batch.put(LOG_START_KEY, pack(LOG_START_KEY, anchor))
+        self._put(batch, state, min(last, self._last_index) + 1, last)
+        self._log_start, self._last_index = anchor, last
+        self._configuration_and_repair_entries = [
+            item for item in self._entries_above_snapshot(self._configuration_and_repair_entries) if item[0] <= last
+        ]
+        self.sync()
+
+    def close(self) -> None:
+        """Release the directory. This is idempotent. Raises DiskFailed if RocksDB cannot flush pending data."""
+        if self._failure == _STORE_CLOSED_MESSAGE:
+            return
+        if self._sync_thread is not None:
+            with suppress(Exception):  # nothing that this sync covers has been acknowledged
+                self.finish_sync()
+            self._sync_thread.close()
+        failed, self._failure = self._failure, _STORE_CLOSED_MESSAGE
+        self._sync_watermark.close()
+        try:
+            self._db.close()
+        except Exception as error:
+            if failed is None:
+                raise DiskFailed(f"{self._path}: close failed: {error}") from error
+        finally:
+            self._lock.release()
+
+    def check(self) -> None:
+        """Raise AssertionError or DamagedLog unless the invariants hold. Reads the whole log."""
+        result = self._scan()
+        assert result.last_index == self._last_index, (
+            f"the log ends at {result.last_index}, not at {self._last_index} (3)"
+        )
+        known = self._entries_above_snapshot(self._configuration_and_repair_entries)
+        assert self._entries_above_snapshot(result.configuration_and_repair_entries) == known, (
+            "the configurations or repairs differ (3)"
+        )
+        assert self._get(LOG_START_KEY, records.decode_log_start, 1) == self._log_start, "the anchor differs (3)"
+        stored = self._get(HARD_STATE, records.decode_hard_state_record, 1)
+        assert stored is not None, "the hard state is missing (3)"
+        assert stored.hard_state == self._hard_state, f"the hard state is {stored}, not {self._hard_state} (3)"
+        assert stored.number in (0, self._last_written_point.sequence_number), (
+            f"the last write is {stored.number}, not {self._last_written_point} (3)"
+        )
+        watermark = self._sync_watermark.read()
+        assert self._rocksdb_sequence == self._db.latest_sequence_number(), "RocksDB's sequence number differs (3)"
+        assert watermark is not None, "the watermark is damaged (4)"
+        assert watermark.sequence_number <= self._last_written_point.sequence_number, (
+            "the watermark is ahead of the log (4)"
+        )
+        check_bounds(self, result.last_term)
+
+    def verify_metadata(self) -> None:
+        """Reread the log start, hard state and sync watermark. Raises DamagedLog if they have changed on disk."""
+        if (anchor := self._get(LOG_START_KEY, records.decode_log_start, 1)) != self._log_start:
+            raise self._damage_error(1, f"the record of where the log begins is {anchor} instead of {self._log_start}")
+        state = self._get(HARD_STATE, records.decode_hard_state_record, self._last_index + 1)
+        if state is None or state.hard_state != self._hard_state:
+            raise self._damage_error(self._last_index + 1, f"term and vote are {state} instead of {self._hard_state}")
+        with translate_disk_errors(self._path, "reading the watermark file"):
+            watermark = self._sync_watermark.read()
+        if watermark is None:
+            raise self._damage_error(self._last_index + 1, "the watermark file fails its checksum")
+
+    # --- opening ------------------------------------------------------------------------------------------------------
+
+    def _lock_directory(self, create: bool) -> DirectoryLock:
+        if not path_exists(self._path):
+            if not create:
+                raise self._lost_disk_error()
+            make_directory(self._path)
+        return DirectoryLock(self._path)
+
+    def _open_watermark(self, path: Path, database: Path, create: bool) -> SyncWatermark:
+        """Open the watermark file. It is created before the database, so an existing database must have one."""
+        if path_exists(path):
+            return SyncWatermark(path)
+        if path_exists(database):
+            raise self._damage_error(1, f"the watermark file {path.name} is missing")
+        if not create:
+            raise self._lost_disk_error()
+        return SyncWatermark.create(path)
+
+    def _lost_disk_error(self) -> LostDisk:
+        return LostDisk(
+            f"the log {self._path} is gone, but its node was a member of the group. The node must not vote without "
+            "its log: restore the directory, or replace the node (replace_node)"
+        )
+
+    def _load(self, watermark: SyncPoint | None, fresh: bool) -> None:
+        self._rocksdb_sequence = self._db.latest_sequence_number()
+        anchor = self._get(LOG_START_KEY, records.decode_log_start, 1)
+        if anchor is None:
+            if not fresh:
+                raise self._damage_error(1, "the record of where the log begins is missing")
+            self._write_log_bounds(self._log_start, self._hard_state, drop_below=1, last=0)
+            return
+        if anchor.format != records.LOG_FORMAT_VERSION:
+            raise StorageError(
+                f"{self._path} has format {anchor.format}, but this version of rayraft reads format "
+                f"{records.LOG_FORMAT_VERSION}: use a newer version"
+            )
+        if anchor.owner != self._log_start.owner:
+            raise WrongDirectory(
+                f"{self._path} holds the log of disk {anchor.owner!r}, not {self._log_start.owner!r}, so it came from "
+                "another data directory. Move it back"
+            )
+        self._log_start = anchor
+        result = self._scan()
+        self._last_index = result.last_index
+        self._configuration_and_repair_entries = result.configuration_and_repair_entries
+        stored = self._get(HARD_STATE, records.decode_hard_state_record, self._last_index + 1)
+        if stored is None:
+            raise self._damage_error(self._last_index + 1, "the record of term and vote is missing")
+        self._hard_state = stored.hard_state
+        last_write = stored.number or self._rocksdb_sequence
+        self._check_watermark(watermark, last_write)
+        try:
+            check_bounds(self, result.last_term)
+        except AssertionError as error:
+            raise self._damage_error(self._last_index + 1, str(error)) from error
+        # RocksDB flushes recovered writes to a synced table while opening, so everything read is durable.
+        self._last_written_point = SyncPoint(last_write, self._last_index + 1, self._last_index)
+        self.sync()
+
+    def _check_watermark(self, watermark: SyncPoint | None, last_write: int) -> None:
+        """Raise DamagedLog if a synced write is missing."""
+        if watermark is None:
+            raise self._damage_error(
+                self._last_index + 1, "the watermark file fails its checksum: synced entries may be missing"
+            )
+        if last_write < watermark.sequence_number:
+            raise self._damage_error(
+                min(watermark.lowest_written_index, self._last_index + 1),
+                f"writes {last_write + 1}..{watermark.sequence_number} had been synced but are missing; the log was "
+                f"acknowledged up to index {watermark.last_index} but ends at {self._last_index}",
+            )
+
+    def _scan(self) -> ScanResult:
+        try:
+            return scan(self._db, self._log_start)
+        except DamagedEntry as bad:
+            raise self._damage_error(bad.index, str(bad)) from bad
+        except Exception as error:
+            raise disk_failed_error(self._path, error, "reading") from error
+
+    # --- disk access --------------------------------------------------------------------------------------------------
+
+    def _get(self, key: bytes, decode: Callable[[memoryview], T], index: int) -> T | None:
+        """Return the record at ``key``. Raises DamagedLog, reporting ``index``, if it is corrupt."""
+        try:
+            value: bytes | None = self._db.get(key)
+            return None if value is None else decode(unpack(key, value))
+        except Exception as error:
+            raise self._read_error(index, error) from error
+
+    def _put(self, batch: WriteBatch, state: HardState, low: int, last: int) -> None:
+        """Write ``batch`` with the hard state as its last record, which crash recovery (`tail`) searches for."""
+        if self._has_unfinished_sync:
+            self.finish_sync()
+        if self._failure is not None:
+            self._raise_failure()
+        if self._check_directory_ownership is not None:
+            self._check_directory_ownership()
+        written = self._last_written_point
+        number = self._rocksdb_sequence + len(batch) + 1
+        stored = HardStateRecord(
+            state.term, state.vote, state.commit, number, self._last_synced_point.sequence_number, self._log_id
+        )
+        batch.put(HARD_STATE, pack(HARD_STATE, stored))
+        try:
+            self._db.write(batch)
+        except Exception as error:
+            raise self._record_disk_failure("write", error) from error
+        self._rocksdb_sequence = number
+        self._last_written_point = SyncPoint(
+            number, low if written is self._last_synced_point else min(low, written.lowest_written_index), last
+        )
+        self._hard_state = state
+        self._write_count += 1
+        if not self._write_count % WAL_CHECK_INTERVAL:
+            preallocate_wal(self._path / "rocksdb")
+
+    def _raise_failure(self) -> NoReturn:
+        raise DiskFailed(f"{self._path}: {self._failure}; no further writes are accepted")
+
+    def _record_disk_failure(self, operation: str, error: Exception) -> DiskFailed:
+        self._failure = f"{operation} failed: {error}"
+        return disk_failed_error(self._path, error, operation)
+
+    def _read_error(self, index: int, error: Exception) -> StorageError:
+        """Return the exception to raise for an ``error`` that occurred while reading ``index``."""
+        if self._failure == _STORE_CLOSED_MESSAGE:
+            return StorageError(f"{self._path}: {_STORE_CLOSED_MESSAGE}")
+        return (
+            self._damage_error(index, str(error))
+            if is_corruption_error(error)
+            else disk_failed_error(self._path, error, "reading")
+        )
+
+    def _damage_error(self, index: int, reason: str) -> DamagedLog:
+        return damaged_log_error(self._path, index, reason)

@@ -1,0 +1,1 @@
+"""Small helpers that know nothing of Raft or Ray, for use by every other package."""

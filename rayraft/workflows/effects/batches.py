@@ -1,0 +1,87 @@
+"""Records a workflow's batch of commands as one history entry."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from hashlib import blake2b
+from typing import Any
+
+from rayraft.client.handle import Handle, group_of
+from rayraft.client.interception import ObjectCall, as_operation, intercepted
+from rayraft.client.results import Packet, Reply, Result
+from rayraft.client.waiting import wait
+from rayraft.errors import BadCall
+from rayraft.machine.calls import Raised
+from rayraft.machine.hashing.content import content_of
+from rayraft.workflows.values.call_identity import HASH_BYTES, call_hash
+
+
+class BatchedResult(Result[Any]):
+    """The result of a command in a `RecordedBatch`. It completes when the block exits, in every execution."""
+
+    __slots__ = ()
+
+
+class RecordedBatch:
+    """Takes the place of a `Batch` in a workflow. A replay collects the commands, but does not send them."""
+
+    def __init__(self, handle: Handle) -> None:
+        self._group, self._batch = group_of(handle), handle.batch()
+        self._sent: list[Result] = []
+        self._delivered = Packet(collecting=True)  # completes with the recorded outcomes
+        self._hash = blake2b(digest_size=HASH_BYTES)
+        self._identity = self._hash.copy()  # covers only the method names, which a replay must repeat
+
+    def __enter__(self) -> RecordedBatch:
+        self._batch.__enter__()
+        return self
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        if error is not None or not self._sent:
+            return
+        name = f"{self._group.name}.batch[{self._identity.hexdigest()}]"
+        call = ObjectCall(name, as_operation(lambda _: self._send()), (self._hash.hexdigest(),))
+        self._delivered.collecting = False
+        try:
+            outcomes = wait(intercepted(call))
+        except Exception as failure:
+            self._delivered.mark_retrieved()
+            self._delivered.fail(failure)
+            raise
+        self._delivered.complete(Reply(decoded=[value if ok else Raised.of(value) for ok, value in outcomes]))
+
+    def _send(self) -> list[tuple[bool, Any]]:
+        self._batch.__exit__(None, None, None)
+        outcomes = []
+        for each in self._sent:
+            try:
+                outcomes.append((True, each.result()))
+            except Exception as error:
+                outcomes.append((False, error))
+        return outcomes
+
+    def __getattr__(self, name: str) -> Callable[..., Result]:
+        if name.startswith("_"):
+            raise AttributeError(name)
+        collect = getattr(self._batch, name)
+
+        def add(*args: Any, **kwargs: Any) -> Result:
+            if not self._delivered.collecting:
+                raise BadCall("this batch was already sent: start another with `with handle.batch() as batch:`")
+            self._sent.append(sent := collect(*args, **kwargs))
+            self._identity.update(f"{name},".encode())
+            self._hash.update(call_hash(name, args, kwargs, convert=content_of).hash)
+            self._delivered.add(sent._packet.calls[sent._position], 0.0)
+            return BatchedResult(self._delivered, len(self) - 1, 0.0)
+
+        return add
+
+    def __len__(self) -> int:
+        return len(self._sent)
+
+    @property
+    def results(self) -> list[Any]:
+        if not self._sent:
+            return []
+        self._delivered.check_sent()
+        return self._delivered.outcomes()

@@ -1,0 +1,238 @@
+"""Records a workflow's calls to handles and primitives, so that a replay reuses their outcomes."""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import logging
+from collections.abc import Callable, Generator
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from rayraft.client.handle import Group, Handle
+from rayraft.client.interception import ObjectCall, as_operation
+from rayraft.client.unretrieved import ErrorTracker
+from rayraft.client.waiting import SyncOrAsync, Waitable, WaitableFuture, WaitGenerator, wait, wait_async
+from rayraft.coordination.workflow_scope import CURRENT_WORKFLOW_SCOPE, Branch
+from rayraft.errors import CommandTimeout
+from rayraft.workflows.effects.batches import RecordedBatch
+from rayraft.workflows.effects.deduplication import deduplicated, warn_of_changed_arguments
+from rayraft.workflows.engine.history import HistoryEntry
+from rayraft.workflows.engine.recording import EFFECT, WAIT
+from rayraft.workflows.engine.results import RecordedResult
+from rayraft.workflows.engine.step_calls import history_entry_for_outcome
+from rayraft.workflows.outcomes import Outcome, pack
+
+if TYPE_CHECKING:
+    from rayraft.workflows.engine.execution import HistorySlot
+
+log = logging.getLogger("rayraft")
+
+
+class CallRecorder:
+    """The `Interceptor` of one thread or task."""
+
+    def __init__(self, scope: Branch) -> None:
+        self._scope = scope
+
+    def perform(self, call: ObjectCall) -> Waitable:
+        """Return a call that starts when the workflow waits for it."""
+        return SyncOrAsync(lambda: CallResult(self._scope, call).block(), lambda: self.start(call))
+
+    def start(self, call: ObjectCall) -> CallResult:
+        return CallResult(self._scope, call).start()
+
+    def call_method(self, method: Any, group: Group, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        return CallResult(self._scope, _method_call(method, group, args, kwargs)).block()
+
+    def send_method(self, method: Any, group: Group, args: tuple[Any, ...], kwargs: dict[str, Any]) -> CallResult:
+        return CallResult(self._scope, _method_call(method, group, args, kwargs)).send(method.remote)
+
+    def batch(self, handle: Handle) -> RecordedBatch:
+        return RecordedBatch(handle)
+
+    def latest_fence(self, fence: str) -> str:
+        return self._scope.run.holdings.latest_fence(fence)
+
+
+def _method_call(method: Any, group: Group, args: tuple[Any, ...], kwargs: dict[str, Any]) -> ObjectCall:
+    name = method._name
+    return ObjectCall(f"{group.name}.{name}", as_operation(method), args, kwargs, name in group.queries)
+
+
+class CallResult(RecordedResult):
+    """One call to a handle or primitive. In a workflow, it takes the place of a `Result`."""
+
+    def __init__(self, scope: Branch, call: ObjectCall) -> None:
+        run = scope.run
+        self._call, self._is_abandoned = call, False
+        self._retrieved = set()
+        self._claim: HistorySlot = run.claim_history_slot(
+            scope,
+            call.name,
+            call.args,
+            {**call.kwargs},
+            is_step=False,
+            has_effect=not call.is_query,
+            is_query=call.is_query,
+            checks_arguments=False,
+        )
+        super().__init__(self._claim)
+        if (entry := self._claim.entry) is not None and entry.hash != self._claim.hash:
+            warn_of_changed_arguments(self._claim, entry.call)
+        if call.is_query:
+            run.failures.query_keys.add(self.key)
+        run.cancellation.raise_before_call(self._claim)
+
+    # --- starting -----------------------------------------------------------------------------------------------------
+
+    def block(self) -> Any:
+        """Perform or replay the call, and return its result."""
+        run, claim = self.run, self._claim
+        if self._call.may_wait:
+            self.start()
+            position = "" if run.cancellation.is_cleanup(claim.branch) else self.key
+            try:
+                run.wait(claim.branch, self.is_recorded, position, awaits_calls=True)
+            finally:
+                self._stop_waiting()
+        elif claim.entry is None:
+            run.gate.block(claim)
+            before = CURRENT_WORKFLOW_SCOPE.set(None)
+            try:
+                entry = wait(self._make_entry(self._operation(), claim.branch.last_sent_call))
+            finally:
+                CURRENT_WORKFLOW_SCOPE.reset(before)
+            run.recorder.record(entry)
+        return self.deliver(claim.branch).get()
+
+    def start(self) -> CallResult:
+        """Perform the call in the background, unless it is recorded."""
+
+        async def work() -> HistoryEntry:
+            try:
+                return await wait_async(self._make_entry(self._operation(), None))
+            except asyncio.CancelledError:
+                if not self._is_abandoned:
+                    raise
+                return self._entry_for(Outcome(error=asyncio.CancelledError()))  # so that a replay does not wait again
+
+        if self._claim.entry is None:
+            self._copy_arguments()
+            self.run.recorder.start(self.key, WAIT if self._call.may_wait else EFFECT, work())
+        return self
+
+    def send(self, remote: Callable[..., Waitable]) -> CallResult:
+        """Like `start`, but send the call from this thread, which keeps a handle's calls in order."""
+        if self._claim.entry is None:
+            if self.key in self.run.gate.held:
+                self._copy_arguments()
+            self.run.gate.call_when_admitted(self.key, partial(self._send_now, remote))
+        return self
+
+    def _send_now(self, remote: Callable[..., Waitable]) -> None:
+        if self.run.stop_exception is not None:
+            return
+        try:
+            reply = remote(*self._call.args, **self._call.kwargs)
+        except Exception as error:
+            (reply := WaitableFuture()).resolve(error)
+        branch, committed = self._claim.branch, self.run.history.commit_future(self.key)
+        previous, branch.last_sent_call = branch.last_sent_call, (answered := WaitableFuture(), committed)
+
+        def receive() -> WaitGenerator[Any]:
+            return (yield reply)
+
+        async def work() -> HistoryEntry:
+            try:
+                return await wait_async(self._make_entry(receive(), previous))
+            finally:
+                answered.resolve(None)
+
+        self.run.recorder.start(self.key, EFFECT, work())
+
+    def _copy_arguments(self) -> None:
+        """Copy the arguments, which the workflow may change before the call is sent."""
+        args, kwargs = map(_snapshot, self._call.args), self._call.kwargs.items()
+        self._call = self._call._replace(args=tuple(args), kwargs={name: _snapshot(each) for name, each in kwargs})
+
+    def _operation(self) -> WaitGenerator[Any]:
+        call = self._call
+        steps = call.operation(*call.args, **call.kwargs)
+        return (yield from steps if call.is_query else deduplicated(self._claim, call, steps))
+
+    # --- recording ----------------------------------------------------------------------------------------------------
+
+    def _make_entry(
+        self, steps: WaitGenerator[Any], previous: tuple[WaitableFuture, WaitableFuture] | None
+    ) -> WaitGenerator[HistoryEntry]:
+        try:
+            outcome = Outcome((yield from steps))
+        except Exception as error:
+            outcome = Outcome(error=error)
+        if previous is not None:
+            # Record calls in order, or a replay could repeat a write after the one that overwrote it. The background
+            # loop sends entries in order, so only a thread has to wait for the commit.
+            answered, committed = previous
+            yield SyncOrAsync(partial(self._await_commit, committed), lambda: answered)
+        return self._entry_for(outcome)
+
+    def _await_commit(self, committed: WaitableFuture) -> None:
+        self.run.wait(self._claim.branch, committed.done)
+        self.run.raise_if_stopped()
+
+    def _entry_for(self, outcome: Outcome) -> HistoryEntry:
+        entry, self.outcome = history_entry_for_outcome(self._claim, outcome)
+        if entry.is_query and outcome.error is None and not entry.succeeded:
+            log.warning("a replay of the run %r will repeat a query, because %s", self.run.name, self.outcome.error)
+            entry, self.outcome = self._claim.make_entry(True, b""), outcome
+        if isinstance(error := self.outcome.error, Exception):
+            name = self._call.name
+            self._tracker = ErrorTracker((0,), self._retrieved, lambda _: (name, error))
+        return entry
+
+    # --- waiting ------------------------------------------------------------------------------------------------------
+
+    def __await__(self) -> Generator[Any, None, Any]:
+        try:
+            return (yield from super().__await__())
+        finally:
+            self._stop_waiting()
+
+    async def stored(self) -> Outcome:
+        stored = await super().stored()
+        if stored.data or self.outcome is None:
+            return stored
+        return Outcome(data=pack(self.call, self.outcome.value, dumps=self.run.classes.dumps))
+
+    def _stop_waiting(self) -> None:
+        if self._call.may_wait and (operation := self.run.recorder.operations.get(self.key)) is not None:
+            self._is_abandoned = self.run.stop_exception is None
+            operation.cancel()
+
+    def mark_awaited(self) -> None:
+        self._retrieved.add(0)
+
+    def deliver(self, branch: Branch | None) -> Outcome:
+        self.mark_awaited()
+        if (outcome := super().deliver(branch)).error is None:
+            self._call.on_success()
+        return outcome
+
+    @property
+    def failed(self) -> bool:
+        """Whether the call has failed."""
+        return self.done() and not self._entry().succeeded
+
+    def _timeout(self, timeout: float | None) -> TimeoutError:
+        return CommandTimeout(f"{super()._timeout(timeout)}: call result() again to keep waiting", outcome_known=False)
+
+    def __repr__(self) -> str:
+        return f"<rayraft Result of {self.call}>"
+
+
+def _snapshot(argument: Any) -> Any:
+    with suppress(Exception):  # the call itself reports an argument that cannot be sent
+        return argument if isinstance(argument, Handle) else copy.deepcopy(argument)
+    return argument

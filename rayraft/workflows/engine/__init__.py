@@ -1,0 +1,12 @@
+"""The workflow engine: replays a function against its recorded history and records new outcomes.
+
+Start with `worker.py`, which takes a run and executes it, then read `execution.py`. `step_calls.py` runs steps,
+`recording.py` commits their outcomes, and `event_loop.py` makes asyncio deterministic.
+"""
+
+from typing import TYPE_CHECKING
+
+from rayraft.util.lazy import lazy_attributes
+
+if not TYPE_CHECKING:
+    __getattr__, __dir__ = lazy_attributes(__name__)

@@ -1,0 +1,803 @@
+"""`rayraft.Flow`: one run of a durable workflow."""
+
+from __future__ import annotations
+
+import copy
+import inspect
+import logging
+import sys
+import weakref
+from asyncio import _get_running_loop as running_loop
+from collections.abc import Callable, Iterator
+from concurrent.futures import CancelledError
+from contextlib import suppress
+from datetime import datetime
+from functools import partial
+from pathlib import PurePath
+from typing import Any, Final, NoReturn
+
+from rayraft.client.handle import Handle, is_same_group, supports, timeout_of, waits_for_archive
+from rayraft.client.hints import reject_await
+from rayraft.client.results import unlogged
+from rayraft.client.waiting import (
+    LazyCall,
+    SyncAndAsyncMethod,
+    SyncOrAsync,
+    Timeouts,
+    WaitGenerator,
+    lazy_remote,
+    run_in_thread,
+    sync_and_async,
+    wait_async,
+)
+from rayraft.client.waiting import wait as take_steps
+from rayraft.coordination.features import features_of, other_python_of, require_lifecycle
+from rayraft.coordination.mailbox import check_handle, not_a_coordinator_message
+from rayraft.coordination.primitive import Primitive, check_delay, check_timeout, unsupported_error
+from rayraft.coordination.workflow_scope import CURRENT_WORKFLOW_SCOPE, Branch, current_run_name
+from rayraft.errors import BadCall, FlowStopped, FlowTimeout, LockLost, RayraftError
+from rayraft.machine.coordination.flows import DEATHS
+from rayraft.machine.coordination.holdings import FINISHED, HOLDING, removals
+from rayraft.machine.coordination.pools import CLOSED, SHARED_POOL
+from rayraft.machine.coordination.runs import (
+    ARGUMENTS,
+    CANCELLED,
+    CONFLICT,
+    DONE,
+    FAILED,
+    INTERNAL,
+    MAIL,
+    NO_MODULES,
+    NO_STORED_CODE,
+    RUNS,
+    STALE,
+    TIMED_OUT,
+    UNSIGNED,
+    Step,
+)
+from rayraft.machine.coordination.schedules import RUN_PREFIX
+from rayraft.machine.coordination.workflows import Submission
+from rayraft.machine.hashing.content import content_of
+from rayraft.machine.hashing.digest import digest_of
+from rayraft.machine.paused_runs import describe_pause
+from rayraft.machine.pickling.arguments import pickle_value
+from rayraft.machine.pickling.portable import find_code, load_with_stubs
+from rayraft.machine.pickling.unpickling import loads_result
+from rayraft.util.parameters import RUN_TIMEOUT, Duration, normalize_arguments
+from rayraft.workflows.effects.children import (
+    ChildResult,
+    ParentCall,
+    child_result,
+    perform_recorded_operation,
+    send_from_run,
+    start_child,
+)
+from rayraft.workflows.engine.execution import RunExecution
+from rayraft.workflows.engine.results import StepResult
+from rayraft.workflows.engine.runtime import backend_for, workflow_runtime
+from rayraft.workflows.engine.worker import ContinueAsNew, acquire_run, execute_run
+from rayraft.workflows.outcomes import Outcome, check_size, remove_files, spilled_files, with_remote_traceback
+from rayraft.workflows.paused_runs import resume_paused
+from rayraft.workflows.removed_jobs import report_removed_jobs, warn_of_removed_jobs
+from rayraft.workflows.run_calls import run_calls
+from rayraft.workflows.run_states import state_label
+from rayraft.workflows.values.call_identity import NO_RECEIVER, WITH_ENUM_NAMES, Receiver, call_hash, stable_content
+from rayraft.workflows.values.classes import Classes
+from rayraft.workflows.values.code import (
+    Call,
+    PackedCode,
+    flag_as_archived,
+    pack_code,
+    pack_code_as_source,
+)
+from rayraft.workflows.waits import seconds_until
+
+log = logging.getLogger("rayraft")
+# How long to wait for Ray's head; the command itself has already taken effect.
+RESTORE_WORKERS_TIMEOUT_SECONDS: Final = 10.0
+CANCEL_CLEANUP_WAIT_SECONDS = 10.0  # how long `Flow.result` waits for a cancelled run to clean up
+PAUSE_CHECK_SECONDS = 2.0  # how long `Flow.result` waits before it checks whether the run is paused
+MIN_READ_AHEAD, MAX_READ_AHEAD = 2, 256  # outcomes that `rayraft.wait` requests at once
+OMITTED_CODE: Final = b"-"  # a signature without code tells the coordinator that the caller only waits
+# This process's worker pools, keyed by the hash of their modules.
+_worker_pools_by_handle: weakref.WeakKeyDictionary[Handle, dict[str, str]] = weakref.WeakKeyDictionary()
+
+
+class _BoundResultMethod(SyncAndAsyncMethod[..., Any]):
+    """`Flow.result` bound to a run. Its generator returns an `Outcome`, since it cannot raise StopIteration."""
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        if running_loop() is not None:
+            reject_await(sys._getframe(1), self._name)
+        return take_steps(self.generator(*args, **kwargs)).get()
+
+    def remote(self, *args: Any, **kwargs: Any) -> Any:
+        return lazy_remote(self._result(*args, **kwargs), self._name)
+
+    async def _result(self, *args: Any, **kwargs: Any) -> Any:
+        return (await wait_async(self.generator(*args, **kwargs))).get()
+
+
+class _result_method(sync_and_async[Any, ..., Any]):
+    def __get__(self, instance: Any, owner: type) -> Any:
+        return self if instance is None else _BoundResultMethod(partial(self._generator, instance), "result")
+
+
+class Flow(Primitive):
+    """A run of a durable workflow: a function that resumes where it was after a crash.
+
+    ```python
+    @rayraft.step(retries=3)
+    def fetch(url): ...
+
+    def nightly(day):
+        files = rayraft.wait([fetch.remote(url) for url in sources(day)])
+        return publish(files)
+
+    run = rayraft.Flow(coord, "nightly/2026-12-24", nightly, "2026-12-24")
+    print(run.result())
+    ```
+
+    Each `step` is executed once, and its outcome is recorded. After a crash the function is replayed against these
+    outcomes, so it must be deterministic: do all external reads in steps. Inside a workflow, each
+    method of a `Flow` is recorded too, and any run that the workflow starts becomes its child.
+
+    If the handle has ``durability="archive"``, each outcome is archived before the workflow sees it. The setting is
+    stored with the run's code, so it applies in every process that executes the run, and to the run's children.
+    """
+
+    kind = "flow"
+    # Defaults for attributes that pickles from earlier versions lack.
+    _timeout, _is_detached, _is_started = 0.0, False, False
+    _arguments_hash = NO_RECEIVER  # inside a workflow, the hash of the arguments that it was started with
+    _code: tuple[PackedCode, bytes] | None = None  # the submitted code and the signature of its arguments
+
+    def __init__(
+        self, coordinator: Handle, name: str, function: Callable[..., Any] | None = None, /, *args: Any, **kwargs: Any
+    ) -> None:
+        """Create a reference to a run without contacting the coordinator.
+
+        Args:
+            coordinator: The handle of a `rayraft.Coordinator`.
+            name: The name of the run. This is its idempotency key: each name is executed once.
+            function: The workflow, either a function or a coroutine function. Omit it to refer to an existing run,
+                which continues with its stored code.
+            args: Positional arguments for the function.
+            kwargs: Keyword arguments for the function.
+        """
+        if not features_of(check_handle(coordinator)).runs:
+            if supports(coordinator, "acquire"):
+                raise unsupported_error(coordinator, "runs")
+            raise BadCall(not_a_coordinator_message(coordinator))
+        super().__init__(coordinator, name)
+        if function is not None and (not callable(function) or inspect.isgeneratorfunction(function)):
+            raise BadCall(f"a workflow must be a function that returns its result, not {function!r}")
+        self._function: Call | None = None if function is None else (function, args, kwargs)
+        self._is_fresh = function is not None  # a new Flow with a function represents a restarted application
+
+    def __getstate__(self) -> dict[str, Any]:
+        return {**vars(self), "_code": None}
+
+    @normalize_arguments
+    def options(
+        self, *, timeout: Duration | None = None, detached: bool | None = None, timeout_s: Duration | None = None
+    ) -> Flow:
+        """Return a reference to the same run with options, which apply if `start` or `result` creates the run.
+
+        Args:
+            timeout: Seconds after which the run is cancelled and `result` raises `FlowTimeout`. The timeout counts from
+                the start of the run and includes suspensions and crashes.
+            detached: Whether a child run continues when its parent is cancelled.
+            timeout_s: Another name for ``timeout``.
+        """
+        other = copy.copy(self)
+        if timeout is not None:
+            limit = RUN_TIMEOUT.check("the timeout of a run", timeout)
+            require_lifecycle(self._coordinator, "run timeouts")
+            other._timeout = limit
+        other._is_detached = self._is_detached if detached is None else bool(detached)
+        return other
+
+    # --- execution ----------------------------------------------------------------------------------------------------
+
+    @_result_method
+    @normalize_arguments
+    def result(self, timeout: Duration | None = None, *, timeout_s: Duration | None = None) -> WaitGenerator[Any]:
+        """Return the workflow's return value, or raise its exception.
+
+        This process executes the run unless another process is already doing so, and takes over if that process dies.
+        After `start`, this method waits for Ray's workers instead. It raises TimeoutError after ``timeout`` seconds,
+        and the run continues.
+
+        If this `Flow` was given a function and the run had already failed, it is retried from the failed step with that
+        function. Otherwise waiting changes nothing. If the run is paused (see `status`), this raises FlowStopped.
+
+        If the cluster runs another Python version, this process never executes the run: it calls `start` and waits.
+        """
+        limit = check_timeout(timeout)
+        if isinstance(scope := CURRENT_WORKFLOW_SCOPE.get(), Branch):
+            return (yield from child_result(scope, ChildFlow(self), limit))
+        return (yield from self._run_to_completion(Timeouts(limit, timeout_of(self._coordinator)), None))
+
+    def _future(self) -> StepResult:
+        """Return a future for the result, for use with `rayraft.wait` and similar functions."""
+        if isinstance(scope := CURRENT_WORKFLOW_SCOPE.get(), Branch):
+            return ChildResult.of(scope, ChildFlow(self)).start()
+        future = StepResult(f"the run {self.name!r}")
+        finishing = wait_async(self._run_to_completion(Timeouts(None, timeout_of(self._coordinator)), None))
+        workflow_runtime.submit(finishing).add_done_callback(lambda done: future.arrival.compute(done.result))
+        return future
+
+    @property
+    def _only_waits(self) -> bool:
+        """Whether `result` would neither execute the run nor record a history entry."""
+        is_in_workflow = isinstance(CURRENT_WORKFLOW_SCOPE.get(), Branch)
+        return self._is_started and not is_in_workflow and features_of(self._coordinator).lifecycle
+
+    @staticmethod
+    def _results(runs: list[Flow]) -> list[Any]:
+        """Return the results of runs that `_only_waits`, in order.
+
+        Waiting for a run costs a command, so this waits for one at a time and reads ahead with batched queries.
+        """
+        results: list[Any] = []
+        window = MIN_READ_AHEAD
+        while ahead := runs[len(results) : len(results) + window]:
+            window = min(2 * window, MAX_READ_AHEAD)
+            replies = [unlogged(run._coordinator.run_outcome.remote(run.name)) for run in ahead]
+            for at, (run, reply) in enumerate(zip(ahead, replies, strict=True)):
+                if (outcome := run._decode_outcome(reply.result())) is None:
+                    results.append(run._future().result())
+                    window = max(MIN_READ_AHEAD, at)
+                    break
+                results.append(outcome.get())
+        return results
+
+    def _run_to_completion(self, limits: Timeouts, parent: ChildResult | None) -> WaitGenerator[Outcome]:
+        """Execute the run or wait for it, and return its outcome."""
+        may_execute = other_python_of(self._coordinator) is None  # a history holds version-specific hashes and code
+        if not may_execute and self._function and not self._is_started and (parent is None or self._is_fresh):
+            yield from self._start(*self._pack_code(None, required=True), 0, parent.parent_call if parent else None)
+            self._is_fresh, self._is_started = False, parent is None  # a parent's replay would not set it
+        if self._is_started and parent is None:
+            if (outcome := (yield from self._outcome(must_exist=False))) is not None:
+                return outcome
+            if self._code is None:
+                self._pack_code(None, required=False)  # for the classes in the outcome
+        if self._is_started or not may_execute or (parent and self._function is None):
+            code, signature = PackedCode(b"", self._code[0].classes if self._code else Classes()), OMITTED_CODE
+        else:
+            code, signature = (parent and self._code) or self._pack_code(None, required=False)
+        call = None if parent is None else parent.parent_call
+        cleanup: Timeouts | None = None  # set once the run is known to be cancelled
+        may_be_paused = parent is None  # a parent just waits, because it would take the error for its child's failure
+
+        def send(data: bytes, *submission: Any) -> WaitGenerator[Any]:
+            awaits_cleanup = [cleanup is not None or parent is not None] if submission else []
+            wait, retry_failed = (cleanup or limits).seconds_left, self._is_fresh and bool(data)
+            check_after = PAUSE_CHECK_SECONDS if may_be_paused else None
+            args = data, may_execute, retry_failed, *submission, *awaits_cleanup
+            acquire = partial(acquire_run, self._coordinator, self.name, wait, *args, max_queued_s=check_after)
+            return acquire() if parent is None else parent.wait_in_line(acquire)
+
+        while True:
+            try:
+                run = yield from self._submit(send, code, signature, call, keep=False)
+            except LockLost:  # the response was missed
+                continue
+            self._is_fresh, outcome = False, None
+            checks_pause, may_be_paused = may_be_paused and run is None, False
+            if checks_pause:
+                if reason := (yield from self._status()).get("paused"):
+                    message = f"the run {self.name!r} is paused, because it was {reason}: retry() resumes it"
+                    return Outcome(error=FlowStopped(message))
+                if limits.seconds_left != 0:
+                    continue
+            if run == CANCELLED:
+                left = limits.seconds_left
+                cleanup = Timeouts(
+                    CANCEL_CLEANUP_WAIT_SECONDS if left is None else min(left, CANCEL_CLEANUP_WAIT_SECONDS),
+                    limits.reply_timeout_s,
+                )
+                continue
+            if run is not None:
+                outcome = yield from (self._outcome() if run is False else self._execute_here(run, code, limits, call))
+            if outcome is not None:
+                return outcome
+            if run is None or (run is not False and limits.seconds_left == 0):
+                status, cleanup = (yield from self._status()), None
+                if status["state"] == CANCELLED and parent is None:
+                    suffix = " and has not finished cleaning up" if status.get("cleaning_up") else ""
+                    return Outcome(error=self._cancelled_error(status.get("cancelled_by", ""), suffix))
+                if limits.seconds_left == 0:
+                    message = f"the run {self.name!r} did not finish within {limits.timeout_s:g} s"
+                    raise TimeoutError(f"{message} (state: {state_label(status['state'])})")
+
+    def _execute_here(
+        self, run: RunExecution, code: PackedCode, limits: Timeouts, parent: ParentCall | None
+    ) -> WaitGenerator[Outcome | None]:
+        """Execute the run in this process. With a timeout, use another thread, which outlives the timeout."""
+        # A suspended child resumes in its parent's replay, but its cleanup after a cancellation needs its stored code.
+        may_suspend = (
+            parent is not None
+            and parent.may_suspend(self._coordinator)
+            and not self._is_detached
+            and has_code(code.data)
+        )
+        working = partial(
+            execute_run, run, self._function, code.classes.copy() if self._function else None, on_worker=may_suspend
+        )
+        try:
+            if limits.seconds_left is None:
+                outcome: Outcome | None = yield SyncOrAsync(working)
+            else:
+                done = run_in_thread(working)
+                with suppress(TimeoutError):
+                    yield done.with_timeout(limits.seconds_left)
+                outcome = done.result() if done.done() else None
+        except FlowStopped as error:
+            return Outcome(error=error)
+        except BaseException:
+            run.abandon()
+            raise
+        if outcome is not None and self._function is None:  # the stored code has its own copies of the user's classes
+            return (yield from self._outcome())
+        return outcome
+
+    def _outcome(self, *, must_exist: bool = True) -> WaitGenerator[Outcome | None]:
+        record = yield from run_calls(self._coordinator).outcome(self.name)
+        if record is None and must_exist:
+            problem = "has been deleted" if self._is_started else "does not exist"
+            raise BadCall(
+                f"the run {self.name!r} {problem}: create it with rayraft.Flow(coordinator, name, function, ...)"
+            )
+        return self._decode_outcome(record)
+
+    def _decode_outcome(self, record: Any) -> Outcome | None:
+        if record is None or record[0] is None:
+            return None
+        (state, data), trace, reason = record
+        loads = self._code[0].classes.loads if self._code is not None else loads_result
+        other = other_python_of(self._coordinator)
+        if state == DONE:
+            data = data if other is None else other.safe_pickle(f"the run {self.name!r} is done, but its result", data)
+            return Outcome(loads(data), data=data)
+        if state == CANCELLED:
+            suffix = ", and its cleanup failed (cancel() retries the cleanup)" if trace else ""
+            return Outcome(error=with_remote_traceback(self._cancelled_error(reason, suffix), trace))
+        if not data:
+            return Outcome(error=FlowStopped(f"the run {self.name!r} lost {DEATHS} workers at the same step: {trace}"))
+        if other is not None:  # without the data, which a parent would record and load
+            return Outcome(error=with_remote_traceback(other.load_error(data), trace, as_cause=True))
+        return Outcome(error=with_remote_traceback(loads(data), trace, as_cause=True), data=data)
+
+    def _cancelled_error(self, reason: str, suffix: str = "") -> CancelledError:
+        if reason == TIMED_OUT:
+            return FlowTimeout(
+                f"the run {self.name!r} exceeded its timeout{suffix}: retry() resumes it with a new timeout"
+            )
+        return CancelledError(f"the run {self.name!r} was cancelled{suffix}: retry() resumes it")
+
+    @sync_and_async
+    def start(self, delay: Duration | datetime = 0) -> WaitGenerator[Flow]:
+        """Submit the run to Ray's workers, which execute it even if this process exits. Return this `Flow`.
+
+        The workers use this process's Ray runtime environment. ``delay`` postpones the start by a duration or until a
+        `datetime`. An existing run keeps its arguments and switches to this version of the code.
+        """
+        check_delay(delay := seconds_until(delay, backend_for(self._coordinator)))
+        if isinstance(scope := CURRENT_WORKFLOW_SCOPE.get(), Branch):
+            yield from start_child(scope, ChildFlow(self), delay)
+        else:
+            yield from self._start(*self._pack_code(None, required=True), delay, None)
+        self._is_fresh, self._is_started = False, True
+        return self
+
+    def _start(
+        self, code: PackedCode, signature: bytes, delay: float, parent: ParentCall | None
+    ) -> WaitGenerator[None]:
+        group, modules = self._coordinator, code.modules.digest if features_of(self._coordinator).lifecycle else ""
+        host = backend_for(group)
+        ensure_workers = SyncOrAsync(lambda: host.ensure_workers(group, modules))
+        pools = _worker_pools_by_handle.setdefault(group, {})
+
+        def send(data: bytes, *submission: Any) -> WaitGenerator[Any]:
+            while True:
+                # Create the pool before the run, because this process may exit between the two.
+                if (pool := pools.get(modules)) is None:
+                    pool = pools[modules] = yield ensure_workers
+                if data and (other := other_python_of(group)) is not None:
+                    data = other.check_pickle(f"the run {self.name!r}", data)
+                extra_args = () if pool == SHARED_POOL and not submission else (pool, *submission)
+                if (
+                    response := (yield LazyCall(group.begin_run, self.name, data, host.now(), delay, *extra_args))
+                ) != CLOSED:
+                    return response
+                pools.pop(modules, None)
+
+        has_workers = yield from self._submit(send, code, signature, parent, keep=True)
+        if has_workers is None:
+            yield from self._outcome()
+        elif not has_workers:
+            yield ensure_workers
+
+    def _pack_code(self, parent: RunExecution | None, *, required: bool) -> tuple[PackedCode, bytes]:
+        """Return the packed call, including the user modules it needs, and the hash of its arguments."""
+        if self._function is None:
+            return PackedCode(b"", Classes()), b""
+        function = self._function[0]
+        name = getattr(function, "__qualname__", None) or repr(function)
+        other = None
+        with suppress(RayraftError):  # `_start` checks again, where a workflow outlasts an outage
+            other = other_python_of(self._coordinator) if required or parent is None else None
+        try:
+            pack = pack_code if other is None else pack_code_as_source
+            code = pack(self._function, parent.classes if parent is not None else None)
+            check_size(
+                self._coordinator,
+                f"{name}, including its arguments and dependencies,",
+                code.data + code.modules.sources,
+            )
+        except Exception as error:
+            if required:
+                raise BadCall(
+                    f"cannot send {name} to Ray's workers: {error}. Create objects that cannot be pickled inside a step"
+                ) from error
+            code = PackedCode(NO_STORED_CODE, Classes() if parent is None else parent.classes.copy())
+        if other is not None and required:  # otherwise the code is not sent
+            code = code._replace(data=other.check_pickle(f"the workflow {name}", code.data))
+        group = self._coordinator
+        inherits = parent is not None and parent.is_archived and is_same_group(parent.coordinator, group)
+        if inherits or waits_for_archive(group):
+            code = code._replace(data=flag_as_archived(code.data))
+        self._code = code, hash_run_arguments(self._function)
+        return self._code
+
+    def _submit(
+        self,
+        send: Callable[..., WaitGenerator[Any]],
+        code: PackedCode,
+        signature: bytes,
+        parent: ParentCall | None,
+        *,
+        keep: bool,
+    ) -> WaitGenerator[Any]:
+        """Call ``send(code, submission)`` until the coordinator accepts it. Omit the code if arguments conflict."""
+        group, data = self._coordinator, code.data
+        submitter = parent.run.ticket if parent is not None and parent.shares_group(self._coordinator) else ""
+        is_cleanup = parent is not None and parent.is_cleanup
+        submission = Submission(
+            signature, False, self._timeout, submitter, self._is_detached, code.modules.digest, is_cleanup=is_cleanup
+        )
+        response = UNSIGNED if data and not features_of(group).lifecycle else None
+        older_hashes = self._older_hashes(signature)
+        while True:
+            if response == NO_MODULES:
+                submission = submission._replace(sources=code.modules.sources)
+            elif response == UNSIGNED and (yield from self._may_replace_code(signature, keep=keep)):
+                submission = submission._replace(compared=True)
+            elif response == CONFLICT and (older := next(older_hashes, None)):
+                submission = submission._replace(signature=older)
+            elif response == CONFLICT and (yield from self._has_equal_arguments()):
+                submission = submission._replace(signature=b"", compared=True)
+            elif response is not None:
+                yield from self._report_conflict(parent)
+                data = b""
+            response = yield from send(data, *run_calls(group).submission_arguments(submission))
+            if response == STALE and parent is not None:
+                parent.run.lose()
+                raise parent.run.stop_execution()
+            if response not in (NO_MODULES, UNSIGNED, CONFLICT):
+                return response
+
+    def _older_hashes(self, signature: bytes) -> Iterator[bytes]:
+        """Yield the other forms of ``signature``. Earlier versions hashed arrays, frames and enums as they pickle."""
+        if self._function is not None and hash_run_arguments(self._function) == signature:
+            arguments = _run_arguments(self._function)
+            with_names = [call_hash("", *arguments, convert=convert).hash for convert in WITH_ENUM_NAMES]
+            yield from sorted({call_hash("", *arguments).hash, *with_names} - {signature})
+
+    def _may_replace_code(self, signature: bytes, *, keep: bool) -> WaitGenerator[bool]:
+        """Return whether a run stored without an argument hash may get this code, by comparing its arguments."""
+        stored = yield LazyCall(self._coordinator.run, self.name, sys.maxsize)
+        if stored is None or not (keep or (yield from self._status()).get("kept")):
+            return True
+        with suppress(Exception):  # the run is done, or its code cannot be loaded here
+            loads = loads_result if other_python_of(self._coordinator) is None else load_with_stubs
+            return hash_run_arguments(loads(stored[0])) == signature
+        return True
+
+    def _has_equal_arguments(self) -> WaitGenerator[bool]:
+        """Compare a run's stored arguments with these, because some types hash differently in each Python version."""
+        stored = yield LazyCall(self._coordinator.run, self.name, sys.maxsize)
+        with suppress(Exception):  # the run is done, or its code cannot be loaded here
+            # Stored bytecode comes from the cluster's version, so the hashes of a client with that version are final.
+            if self._function and (other_python_of(self._coordinator) is not None or not find_code(stored[0])):
+                calls = self._function, load_with_stubs(stored[0])
+                return len({digest_of(_run_arguments(call), _comparable_value) for call in calls}) == 1
+        return False
+
+    def _report_conflict(self, parent: ParentCall | None) -> WaitGenerator[None]:
+        problem = f"the run {self.name!r} already exists with different arguments"
+        advice = "Use another name, or forget() the run first"
+        if parent is not None:  # the workflow would go on with a result that belongs to other arguments
+            raise BadCall(
+                f"{problem}. {advice}. If {parent.run.name!r} created it, retry(step=...) from the step that did so "
+                "deletes it"
+            )
+        if (yield from self._status())["state"] == FAILED:
+            raise BadCall(f"{problem}. It has failed: retry() resumes it with its original arguments. {advice}")
+        log.warning("%s, so the arguments of this call are ignored. %s", problem, advice)
+
+    # --- inspection and control ---------------------------------------------------------------------------------------
+
+    @sync_and_async
+    def send(self, message: Any) -> WaitGenerator[None]:
+        """Send a message to the run. The message is queued until the workflow calls `rayraft.receive`.
+
+        If the run ends first, its `status` counts the message under ``unread_messages``.
+        """
+        scope = CURRENT_WORKFLOW_SCOPE.get()
+        data = scope.run.classes.dumps(message, portable=True) if isinstance(scope, Branch) else pickle_value(message)
+        check_size(self._coordinator, "the message", data)
+        rejection = BadCall(
+            f"cannot deliver the message: the run {self.name!r} has not started or has already finished"
+        )
+
+        def sending() -> WaitGenerator[None]:
+            other = other_python_of(self._coordinator)
+            portable = data if other is None else other.check_pickle("the message", data)
+            if not (yield LazyCall(self._coordinator.send_to_run, self.name, portable)):
+                raise rejection
+
+        group = self._coordinator
+        if self.name.startswith(RUN_PREFIX) and features_of(group).schedules:
+            log.warning("the message to %r is discarded, because a schedule reads none: send it to a run", self.name)
+        if isinstance(scope, Branch) and is_same_group(scope.run.coordinator, group) and features_of(group).lifecycle:
+            yield from send_from_run(scope, self, data, rejection)
+        else:
+            yield from perform_recorded_operation(self, "send", sending)
+            yield from self._restore_workers()
+
+    def _restore_workers(self) -> WaitGenerator[None]:
+        """Ensure that a waiting run gets a worker. Without a supervisor, nothing else restarts killed actors."""
+        group = self._coordinator
+        if features_of(group).pools and not isinstance(CURRENT_WORKFLOW_SCOPE.get(), Branch):
+            with suppress(Exception):  # the caller must not repeat a command that has taken effect
+                if (yield LazyCall(group.lacks_workers, self.name)):
+                    yield run_in_thread(partial(backend_for(group).restore_workers, group)).with_timeout(
+                        RESTORE_WORKERS_TIMEOUT_SECONDS
+                    )
+
+    @sync_and_async
+    def status(self) -> WaitGenerator[dict[str, Any]]:
+        """Return the run's ``state``, the number of recorded ``steps``, and other details.
+
+        The states are ``working``, ``waiting`` (for one of Ray's workers), ``left`` (displayed as abandoned: until an
+        application calls `result`), ``resting`` (displayed as suspended), ``done``, ``failed``, ``cancelled`` and ``not
+        begun``. ``cleaning_up`` indicates that a cancelled run is still executing. An unfinished run that
+        `rayraft.restore` has copied from an archive also has ``paused``, with the reason, until `retry` or
+        `Flows.resume` resumes it.
+        """
+        scope = CURRENT_WORKFLOW_SCOPE.get()
+        status: dict[str, Any] = yield from perform_recorded_operation(self, "status", self._status, has_effect=False)
+        if isinstance(scope, Branch) and status["state"] in (FAILED, CANCELLED):
+            scope.run.failures.polled_runs.add(self.name)
+        return status
+
+    def _status(self) -> WaitGenerator[dict[str, Any]]:
+        statuses = yield LazyCall((yield from self._flushed_handle()).runs, self.name, exact=True)
+        return describe_pause(statuses.get(self.name, {"state": "not begun"}))
+
+    @sync_and_async
+    def cancel(self) -> WaitGenerator[bool]:
+        """Cancel the run and its children. Return False if the run is already done or cancelled.
+
+        `asyncio.CancelledError` is raised in the workflow at its next step or wait. The workflow may then run steps to
+        clean up. If it returns without another step or wait, the run is done. If the cleanup has failed, calling this
+        again retries it, and returns True.
+        """
+        return (yield from perform_recorded_operation(self, "cancel", partial(self._cancel, cleanup=True)))  # type: ignore[no-any-return]
+
+    @sync_and_async
+    def terminate(self) -> WaitGenerator[bool]:
+        """Cancel the run and its children without cleanup, or abort their cleanup. No further step starts."""
+        return (yield from perform_recorded_operation(self, "terminate", partial(self._cancel, cleanup=False)))  # type: ignore[no-any-return]
+
+    def _cancel(self, *, cleanup: bool) -> WaitGenerator[bool]:
+        cancelled = yield from run_calls(self._coordinator).cancel(self.name, cleanup)
+        yield from self._restore_workers()
+        if cancelled:
+            yield from report_removed_jobs(self._coordinator, self.name)
+        return cancelled
+
+    @sync_and_async
+    def retry(self, step: int | None = None) -> WaitGenerator[bool]:
+        """Resume a failed, cancelled or paused run. For any other run, change nothing and return False.
+
+        Failed steps are repeated, but completed steps are not. If ``step`` is a step number from `rayraft flows steps`,
+        that step and all later ones are repeated. The children that they created are deleted, and the messages that the
+        run received from then on are discarded. This raises BadCall while such a child is unfinished, or a cleanup is
+        pending.
+        """
+        if step is not None and (type(step) is not int or step < 1):
+            raise BadCall(f"step must be a positive integer, as shown by `rayraft flows steps`, not {step!r}")
+        return (yield from perform_recorded_operation(self, "retry", partial(self._retry, step)))  # type: ignore[no-any-return]
+
+    def _retry(self, step: int | None) -> WaitGenerator[bool]:
+        group = self._coordinator
+        if step is not None:
+            retried: int = yield from self._rewind(step)
+        else:
+            is_paused = "paused" in (yield from self._status())
+            resumed = is_paused and (yield from resume_paused(group, self.name, exact=True))
+            retried = resumed or (yield LazyCall(group.retry, RUNS, [self.name]))
+        yield from self._restore_workers()
+        return bool(retried)
+
+    def _rewind(self, step: int) -> WaitGenerator[bool]:
+        group, status, history = self._coordinator, (yield from self._status()), (yield from self._history())
+        if status["state"] in (DONE, "working", "not begun"):
+            raise BadCall(f"cannot rewind the run {self.name!r} to step {step}: it is {status['state']}")
+        if status["state"] not in (FAILED, CANCELLED) and not (status["state"] == "resting" and status["failures"]):
+            return False
+        keep_count = count_entries_before_step(history, step)
+        if keep_count is None:
+            raise BadCall(
+                f"the run {self.name!r} has no step {step}: `rayraft flows steps` lists its {status['steps']} steps"
+            )
+        rewound = yield from run_calls(group).rewind(self.name, keep_count)
+        if rewound and (messages := sum(key.startswith(MAIL) for key, _ in history[keep_count:])):
+            log.warning(
+                "rewinding %r discarded %d message(s) that it had received: send them again", self.name, messages
+            )
+        if rewound and (jobs := _finished_jobs(dict(history[keep_count:]))):
+            log.warning(
+                "rewinding %r does not return the %d job(s) that it had finished or removed with get(), from %s: put "
+                "them again if they are still needed",
+                self.name,
+                len(jobs),
+                ", ".join(sorted({*jobs})),
+            )
+        needed = spilled_files(entry[3] for _, entry in history[:keep_count])
+        remove_files({*spilled_files(entry[3] for _, entry in history[keep_count:])} - {*needed} if rewound else ())
+        return rewound
+
+    @sync_and_async
+    def forget(self) -> WaitGenerator[bool]:
+        """Delete the run so that its name can be reused.
+
+        Return False if the run is unknown or executing, if it is a child that is cleaning up, or if another run that is
+        not done has it as a child. Any other unfinished run is deleted without its cleanup, with a warning.
+        """
+        forgetting = partial(self._forget, current_run_name())
+        forgotten: bool = yield from perform_recorded_operation(self, "forget", forgetting)
+        self._is_started &= not forgotten
+        return forgotten
+
+    def _forget(self, caller: str) -> WaitGenerator[bool]:
+        history = dict((yield from self._history()))
+        files = spilled_files(entry[3] for entry in history.values())
+        status = yield from self._status()
+        response = yield from run_calls(self._coordinator).delete(self.name, caller)
+        if response is True:
+            warn_of_deleted_work(self.name, status)
+            warn_of_removed_jobs(self.name, removals(history), is_deleted=True)
+        if isinstance(response, str):
+            log.warning(
+                f"the run {self.name!r} is kept, because {response!r} may still need its result. Forget that run "
+                "first, or rewind it with retry(step=...)"
+            )
+        remove_files(files if response is True else ())
+        return response is True
+
+    def _has_stored_code(self) -> bool:
+        """Return whether the run's stored code is the code that this object submitted."""
+        return self._code is not None and self._coordinator.run(self.name, sys.maxsize)[0] == self._code[0].data
+
+    def _history(self) -> WaitGenerator[list[tuple[str, Step]]]:
+        history: list[tuple[str, Step]] = []
+        while (page := (yield LazyCall(self._coordinator.run, self.name, len(history)))) and page[-1]:
+            history += page[-1]
+        return history
+
+
+def _finished_jobs(entries: dict[str, Step]) -> list[str]:
+    """Return the calls among ``entries`` that took a job which the run has acknowledged since."""
+    return [step[0] for key, step in entries.items() if (end := entries.get(HOLDING + key)) and end[3] == FINISHED]
+
+
+def warn_of_deleted_work(name: str, status: dict[str, Any]) -> None:
+    if status.get("cleaning_up") or (status.get("steps") and status["state"] not in (DONE, FAILED, CANCELLED)):
+        log.warning(
+            "the run %r was deleted without its cleanup: to run that, cancel() and wait for result() first", name
+        )
+    if unread := status.get("unread_messages"):
+        log.warning("the run %r was deleted with %d unread message(s)", name, unread)
+
+
+class ChildFlow:
+    """What a parent's execution may do with a `Flow`, whose own public names belong to users."""
+
+    def __init__(self, reference: Flow) -> None:
+        self.reference, self.name = reference, reference.name
+        self.coordinator, self.call = reference._coordinator, reference._function
+
+    @property
+    def is_inline(self) -> bool:
+        """Whether waiting for the run executes it in this process."""
+        return self.call is not None and not self.reference._is_started
+
+    @property
+    def started_arguments(self) -> Receiver | None:
+        """The hash of the arguments as they were at `Flow.start`, or None before it."""
+        return self.reference._arguments_hash if self.reference._is_started else None
+
+    def remember_arguments(self, arguments: Receiver) -> None:
+        self.reference._arguments_hash = arguments
+
+    def pack_code(self, parent: RunExecution) -> None:
+        self.reference._pack_code(parent, required=False)
+
+    def submission(self, delay: float, parent: ParentCall) -> Callable[[], WaitGenerator[None]]:
+        """Pack the code now, and return an idempotent operation that starts the run."""
+        return partial(self.reference._start, *self.reference._pack_code(parent.run, required=True), delay, parent)
+
+    def run_to_completion(self, parent: ChildResult) -> WaitGenerator[Outcome]:
+        return self.reference._run_to_completion(Timeouts(None, timeout_of(self.coordinator)), parent)
+
+
+def count_entries_before_step(history: list[tuple[str, Step]], step: int) -> int | None:
+    """Return how many history entries to keep when a run is retried from step number ``step``.
+
+    The recorded decisions and the message that lead up to the step are dropped with it. Return None if the history ends
+    too early.
+    """
+    steps = [at for at, (key, _) in enumerate(history) if not key.startswith(INTERNAL)]
+    if step > len(steps) + 1:
+        return None
+    return steps[step - 2] + 1 if step > 1 else sum(key == ARGUMENTS for key, _ in history[:1])
+
+
+def has_code(data: bytes) -> bool:
+    return data not in (b"", NO_STORED_CODE, flag_as_archived(NO_STORED_CODE))
+
+
+def hash_run_arguments(call: Call) -> bytes:
+    return call_hash("", *_run_arguments(call), convert=content_of).hash
+
+
+def _comparable_value(value: Any) -> Any:
+    """Like `stable_content`. Equal paths may differ in how they were joined, which Python 3.13 pickles."""
+    return (type(value).__name__, value.parts) if isinstance(value, PurePath) else stable_content(value)
+
+
+def _run_arguments(call: Call) -> tuple[tuple[Any, ...], dict[str, Any]]:
+    """Return a run's arguments, including a bound method's ``self`` and a partial's arguments."""
+    function, args, kwargs = call
+    while isinstance(function, partial):
+        args, kwargs = (*function.args, *args), function.keywords | kwargs
+        function = function.func
+    owner = function.__self__ if inspect.ismethod(function) else None
+    if owner is None and not inspect.isroutine(function) and type(function).__module__.partition(".")[0] != "rayraft":
+        owner = function
+    return args if owner is None else (owner, *args), dict(sorted(kwargs.items()))
+
+
+def continue_as_new(*args: Any, **kwargs: Any) -> NoReturn:
+    """Restart the current run with these arguments and an empty history.
+
+    This keeps the history of an endless loop from growing. The workflow unwinds as it would for a ``return``. The run
+    keeps its name, its unread messages and its children. A child's name is still executed only once: reusing it returns
+    the old outcome. Put a counter in the name, or `Flow.forget` the child first.
+    """
+    scope = CURRENT_WORKFLOW_SCOPE.get()
+    if not isinstance(scope, Branch):
+        raise BadCall("rayraft.continue_as_new() must be called in the function of a rayraft.Flow, outside its steps")
+    run = scope.run
+    require_lifecycle(run.coordinator, "continue_as_new")
+    try:
+        data = run.classes.dumps((args, kwargs), portable=True)
+    except Exception as error:
+        raise BadCall(f"the arguments of continue_as_new() cannot be stored ({error}): pass plain data") from error
+    raise ContinueAsNew(check_size(run.coordinator, "the call to continue_as_new()", data))

@@ -1,0 +1,179 @@
+"""`rayraft.Flows`: all workflow runs of a coordinator."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from itertools import islice
+from typing import Any, Final
+
+from rayraft.client.handle import Handle
+from rayraft.client.waiting import wait
+from rayraft.coordination.features import features_of, other_python_of, require_lifecycle
+from rayraft.coordination.primitive import unsupported_error
+from rayraft.coordination.workflow_scope import CURRENT_WORKFLOW_SCOPE, Branch, current_run_name
+from rayraft.errors import BadCall
+from rayraft.machine.coordination.holdings import removals
+from rayraft.machine.coordination.runs import CANCELLED, DONE, FAILED, LEFT, RESTING, RUNS, WAITING, WORKING
+from rayraft.machine.coordination.schedules import RUN_PREFIX
+from rayraft.machine.paused_runs import describe_pause
+from rayraft.util.parameters import Duration, logged_duration
+from rayraft.workflows.engine.runtime import backend_for
+from rayraft.workflows.flow import Flow, warn_of_deleted_work
+from rayraft.workflows.outcomes import remove_files, spilled_files
+from rayraft.workflows.paused_runs import resume_paused
+from rayraft.workflows.removed_jobs import warn_of_removed_jobs
+from rayraft.workflows.run_calls import run_calls
+from rayraft.workflows.run_states import state_label, state_value
+from rayraft.workflows.run_upgrade import RunUpgrade
+
+PAGE_SIZE = 1000  # runs per query
+FINISHED_STATES: Final = DONE, FAILED, CANCELLED
+STATES: Final = WORKING, WAITING, LEFT, RESTING, *FINISHED_STATES
+States = str | Iterable[str] | None
+
+
+class Flows:
+    """Lists, counts, resumes, upgrades and deletes the workflow runs of a coordinator.
+
+    ```python
+    runs = rayraft.Flows(coord)
+    for name, status in runs.list("order/", state="failed"):
+        print(name, status["error"])
+    runs.set_retention(timedelta(days=30))
+    ```
+    """
+
+    def __init__(self, coordinator: Handle) -> None:
+        """Create the view without contacting ``coordinator``, the handle of a `rayraft.Coordinator`."""
+        self._handle = Flow(coordinator, "any")._coordinator
+
+    @property
+    def _coordinator(self) -> Handle:
+        if isinstance(CURRENT_WORKFLOW_SCOPE.get(), Branch):
+            raise BadCall("a replay would see different runs than this execution: use rayraft.Flows inside a step")
+        return self._handle
+
+    def list(
+        self, prefix: str = "", *, state: States = None, after: str = "", limit: int | None = None
+    ) -> Iterator[tuple[str, dict[str, Any]]]:
+        """Yield the name and `Flow.status` of each matching run, sorted by name. Pagination is automatic.
+
+        Args:
+            prefix: Include only runs whose names start with this prefix.
+            state: Include only runs in this state, or in one of these states. ``"abandoned"`` and ``"suspended"`` are
+                accepted for ``"left"`` and ``"resting"``.
+            after: Include only names that sort after this one, typically the last name of the previous page.
+            limit: The maximum number of runs. Default: no limit.
+        """
+        if not isinstance(prefix, str) or not isinstance(after, str):
+            raise BadCall(f"prefix and after must be strings, not {prefix!r} and {after!r}")
+        if limit is not None and (type(limit) is not int or limit < 0):
+            raise BadCall(f"limit must be a non-negative integer, or None for all runs, not {limit!r}")
+        states, page_size = _check_states(state, STATES), min(PAGE_SIZE, limit or PAGE_SIZE)
+        runs = run_calls(self._coordinator).statuses(prefix, states, after, page_size)
+        return ((name, describe_pause(status)) for name, status in islice(runs, limit))
+
+    def counts(self, prefix: str = "") -> dict[str, int]:
+        """Return the number of runs in each state, counting those whose names start with ``prefix``."""
+        return run_calls(self._coordinator).counts(prefix)
+
+    def resume(self, prefix: str = "") -> int:
+        """Resume the paused runs whose names start with ``prefix``, and their children. Return how many there were.
+
+        `rayraft.restore` pauses the unfinished runs and the schedules that it copies from an archive, because resuming
+        them repeats whatever the original has done since. The run of a schedule is named ``schedule:NAME``.
+        """
+        if not isinstance(prefix, str):
+            raise BadCall(f"prefix must be a string, not {prefix!r}")
+        group = self._coordinator
+        if count := wait(resume_paused(group, prefix, exact=False)):
+            backend_for(group).restore_workers(group)
+        return count
+
+    def upgrade(self, function: Callable[..., Any], prefix: str = "") -> int:
+        """Move the runs of ``function`` that are not done to its current code, and return how many were moved.
+
+        Each run keeps its arguments, including its ``self`` and those of a partial, and its history, state, timers and
+        messages. A run that is executing gets the code at its next replay, and a warning names it. Started runs move to
+        this process's runtime environment. A run that cannot be moved keeps its code, and a warning gives the reason.
+
+        Args:
+            function: The workflow. Its runs are found by its module and name.
+            prefix: Move only runs whose names start with this prefix. With a prefix, a function that was defined in a
+                script is found by its name alone.
+        """
+        if function is None or not isinstance(prefix, str):
+            raise BadCall(f"upgrade() takes a workflow function and a string prefix, not {function!r} and {prefix!r}")
+        Flow(group := self._coordinator, "any", function)
+        if not features_of(group).ownership:
+            raise unsupported_error(group, "upgrading runs")
+        if (other := other_python_of(group)) is not None:
+            raise BadCall(f"upgrade() has to load the bytecode of the runs, but {other}: call it on the cluster")
+        runs = self.list(prefix, state=[state for state in STATES if state != DONE])
+        return RunUpgrade(group, function, prefix).apply(name for name, _ in runs if not name.startswith(RUN_PREFIX))
+
+    def forget(self, prefix: str = "", *, state: States = DONE, older_than: Duration = 0) -> int:
+        """Delete finished runs, by default those that succeeded, and return how many were deleted.
+
+        Their names can then be reused. A child is kept while its parent may still need it.
+
+        Args:
+            prefix: Delete only runs whose names start with this prefix.
+            state: ``"done"``, ``"failed"``, ``"cancelled"``, or several of these.
+            older_than: Delete only runs that finished at least this many seconds ago.
+        """
+        group, age = self._coordinator, logged_duration(0).check("older_than", older_than)
+        require_lifecycle(group, "bulk deletion of runs")
+        before, count = backend_for(group).now() - age, 0
+        states, is_final = _check_states(state, FINISHED_STATES) or FINISHED_STATES, False
+        while not is_final:  # deleting a parent frees its children
+            runs, deleted, kept = self.list(prefix, state=states), 0, 0
+            while page := [*islice(runs, PAGE_SIZE)]:
+                old = {
+                    name: run for name, run in page if not run["cleaning_up"] and (not age or run["since"] <= before)
+                }
+                for each in FINISHED_STATES:
+                    statuses = {name: run for name, run in old.items() if run["state"] == each}
+                    deleted += (forgotten := self._forget(statuses, each))
+                    kept += len(statuses) - forgotten
+            count, is_final = count + deleted, not (deleted and kept and {*states} != {DONE})
+        return count
+
+    def _forget(self, statuses: dict[str, dict[str, Any]], state: str) -> int:
+        """Delete runs unless their state has changed. Those that may have spilled files or messages go one by one."""
+        group, count = self._coordinator, 0
+        separate = {name: run for name, run in statuses.items() if run["steps"] or run.get("unread_messages")}
+        for name, status in separate.items():
+            history = dict(wait(Flow(group, name)._history()))
+            count += (forgotten := run_calls(group).delete_many([name], state, current_run_name()))
+            if forgotten:
+                warn_of_deleted_work(name, status)
+                warn_of_removed_jobs(name, removals(history), is_deleted=True)
+                remove_files(spilled_files(entry[3] for entry in history.values()))
+        names = [name for name in statuses if name not in separate]
+        return count + (run_calls(group).delete_many(names, state, current_run_name()) if names else 0)
+
+    def set_retention(self, period: Duration | None) -> None:
+        """Delete each run automatically ``period`` seconds after it finishes. None, the default, keeps all runs."""
+        require_lifecycle(self._coordinator, "run retention")
+        self._coordinator.retain_runs(
+            None if period is None else logged_duration(1).check("the retention period", period)
+        )
+
+    def retention(self) -> float | None:
+        """Return the retention period in seconds, or None."""
+        return (self._coordinator.look(RUNS) or {}).get("retention")
+
+
+def _check_states(given: States, allowed: tuple[str, ...]) -> tuple[str, ...]:
+    states = (
+        ()
+        if given is None
+        else tuple(given)
+        if isinstance(given, Iterable) and not isinstance(given, str)
+        else (given,)
+    )
+    states = tuple(map(state_value, states))
+    if any(state not in allowed for state in states):
+        raise BadCall(f"state must be one or more of {', '.join(map(state_label, allowed))}, not {given!r}")
+    return states

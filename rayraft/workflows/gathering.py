@@ -1,0 +1,222 @@
+"""`rayraft.get` and `rayraft.wait_ready`: the equivalents of ``ray.get`` and ``ray.wait`` for ``.remote`` calls."""
+
+from __future__ import annotations
+
+import inspect
+import queue
+import time
+import weakref
+from collections.abc import Awaitable, Iterable
+from contextlib import suppress
+from itertools import islice
+from math import inf
+from numbers import Integral
+from typing import Any, TypeVar, overload
+
+from rayraft.client.interception import current_interceptor, lazy_calls
+from rayraft.client.process.interrupts import wait_for
+from rayraft.client.results import Packet, Result, unlogged
+from rayraft.client.waiting import LAZY_CALL_SUFFIX
+from rayraft.coordination.workflow_scope import CURRENT_WORKFLOW_SCOPE, Branch
+from rayraft.errors import BadCall, BadConfiguration, CommandTimeout
+from rayraft.util.parameters import NOT_NEGATIVE, Duration, normalize_arguments
+from rayraft.workflows.effects.batches import BatchedResult
+from rayraft.workflows.engine.results import RecordedResult, StepResult, completion_order
+from rayraft.workflows.engine.runtime import workflow_runtime
+from rayraft.workflows.outcomes import Outcome
+
+Value = TypeVar("Value")
+Remote = TypeVar("Remote", bound=Awaitable[Any])
+
+_started_coroutines: weakref.WeakKeyDictionary[Any, StepResult] = weakref.WeakKeyDictionary()
+# A future's callbacks cannot be removed, so each step gets only one, which completes a stand-in.
+_stand_ins: weakref.WeakKeyDictionary[StepResult, Result] = weakref.WeakKeyDictionary()
+
+
+@overload
+def get(results: Awaitable[Value], *, timeout: Duration | None = None, timeout_s: Duration | None = None) -> Value: ...
+@overload
+def get(
+    results: Iterable[Awaitable[Value]], *, timeout: Duration | None = None, timeout_s: Duration | None = None
+) -> list[Value]: ...
+@normalize_arguments
+def get(results: Any, *, timeout: Duration | None = None, timeout_s: Duration | None = None) -> Any:
+    """Return the value of a ``.remote`` call, or the values of a list of calls in order, like ``ray.get``.
+
+    Raise the first error in that order. Raise TimeoutError after ``timeout`` seconds in total, while the calls
+    continue. Without a timeout, that of each call's handle applies.
+    """
+    if _is_result(results):
+        return get([results], timeout=timeout)[0]
+    limit = _check_limit(timeout)
+    futures = [*map(_start, _check_results("get", results))]
+    pending = set() if limit is None else {*range(len(futures))} - {*_ready_positions(futures, len(futures), limit)}
+    try:
+        values = [each.result() for each in futures[: min(pending, default=None)]]  # a timeout must not hide an error
+    except Exception:
+        for each in futures:  # the first error stands for the others
+            if not isinstance(each, StepResult):
+                unlogged(each)
+            else:
+                each.mark_awaited()
+        raise
+    if limit is not None and pending:
+        raise _timeout_error(len(pending), limit)
+    return values
+
+
+@normalize_arguments
+def wait_ready(
+    results: Iterable[Remote],
+    *,
+    num_returns: int = 1,
+    timeout: Duration | None = None,
+    fetch_local: bool = True,
+    timeout_s: Duration | None = None,
+) -> tuple[list[Remote], list[Remote]]:
+    """Wait until ``num_returns`` calls have completed, and return those and the others, like ``ray.wait``.
+
+    Both lists keep the order of ``results``. A call that has failed is ready too.
+
+    Args:
+        results: Distinct results of ``.remote`` calls.
+        num_returns: The maximum length of the first list.
+        timeout: Seconds after which to return whatever is ready. Without it, CommandTimeout is raised if no call
+            completes within the timeout of its handle.
+        fetch_local: Ignored, because a reply always includes its value.
+        timeout_s: Another name for ``timeout``.
+    """
+    limit, given = _check_limit(timeout), _check_results("wait_ready", results)
+    if not given:
+        return [], []
+    if len({*given}) < len(given):
+        raise BadConfiguration("rayraft.wait_ready takes each result only once: remove the duplicates")
+    if not (isinstance(num_returns, Integral) and 1 <= num_returns <= len(given)):
+        raise BadConfiguration(f"num_returns must be an integer from 1 to {len(given)}, not {num_returns!r}")
+    ready = {*_ready_positions([*map(_start, given)], num_returns, limit)}
+    return [each for at, each in enumerate(given) if at in ready], [
+        each for at, each in enumerate(given) if at not in ready
+    ]
+
+
+def _check_limit(timeout: Duration | None) -> float | None:
+    return None if timeout is None else float(NOT_NEGATIVE.check("timeout", timeout))
+
+
+def _is_result(item: Any) -> bool:
+    if inspect.iscoroutine(item):
+        return item.__qualname__.endswith(LAZY_CALL_SUFFIX)
+    return callable(getattr(type(item), "_parts", None)) or isinstance(item, StepResult)
+
+
+def _check_results(function: str, results: Any) -> list[Any]:
+    if not isinstance(results, Iterable):
+        raise BadCall(f"rayraft.{function} takes a list of results of rayraft's .remote calls, not {results!r:.100}")
+    given, in_workflow = [*results], isinstance(CURRENT_WORKFLOW_SCOPE.get(), Branch)
+    for each in given:
+        if not _is_result(each):
+            raise BadCall(
+                f"rayraft.{function} takes results of rayraft's .remote calls, not {each!r:.100}. Use ray.get for an "
+                "ObjectRef, and rayraft.wait for runs"
+            )
+        if in_workflow and not (isinstance(each, RecordedResult | BatchedResult) or each in lazy_calls):
+            raise BadCall(
+                f"in a workflow function, rayraft.{function} takes only remote steps and recorded calls, because a "
+                f"replay could not repeat the wait for {each!r:.100}. Move that call into a step, or await it"
+            )
+    return given
+
+
+def _start(result: Any) -> Any:
+    """Return a future for a result. A coroutine starts in the background loop when it is first seen."""
+    if not inspect.iscoroutine(result):
+        return result
+    if result in lazy_calls and (workflow := current_interceptor()) is not None:
+        if result not in _started_coroutines:
+            result.close()
+            _started_coroutines[result] = workflow.start(lazy_calls[result])
+        return _started_coroutines[result]
+    new = StepResult(result.__qualname__.removesuffix(LAZY_CALL_SUFFIX))
+    if (future := _started_coroutines.setdefault(result, new)) is new:
+        future.run_in_background(_outcome_of([result]))
+    return future
+
+
+async def _outcome_of(box: list[Any]) -> Outcome:
+    try:
+        return Outcome(await box.pop())  # in a variable, the error's traceback would keep the coroutine alive
+    except BaseException as error:
+        return Outcome(error=error)
+
+
+def _parts_of(future: Any) -> Iterable[Result]:
+    """Return the results that must all complete before a future is ready."""
+    if not isinstance(future, StepResult):
+        return future._parts()  # type: ignore[no-any-return]
+    if future not in _stand_ins:
+        _stand_ins[future] = (packet := Packet()).add(b"step", inf)
+        arrival = future.run.history.commit_future(future.key) if isinstance(future, RecordedResult) else future.arrival
+        arrival.add_done_callback(lambda _: packet.complete(None))
+    return (_stand_ins[future],)
+
+
+def _ready_positions(futures: list[Any], count: int, limit: float | None) -> list[int]:
+    """Return the positions of ``count`` completed futures, or of fewer after ``limit`` seconds."""
+    if isinstance(CURRENT_WORKFLOW_SCOPE.get(), Branch):  # a replay must get the same answer
+        ready = [at for at, each in enumerate(futures) if isinstance(each, BatchedResult)][:count]
+        others = [at for at, each in enumerate(futures) if not isinstance(each, BatchedResult)]
+        order = completion_order([futures[at] for at in others], limit)
+        with suppress(TimeoutError):
+            ready.extend(others[at] for at in islice(order, count - len(ready)))
+        return ready
+    ready = [*islice((at for at, each in enumerate(futures) if each.done()), count)]
+    return ready if len(ready) == count else _wait_for_packets(futures, count, limit)
+
+
+def _wait_for_packets(futures: list[Any], count: int, limit: float | None) -> list[int]:
+    ready, missing, patience = list[int](), [0] * len(futures), 0.0
+    positions: dict[Packet, list[tuple[int, int]]] = {}
+    for at, future in enumerate(futures):
+        for part in _parts_of(future):
+            part._packet.check_sent()
+            positions.setdefault(part._packet, []).append((at, part._position))
+            missing[at] += 1
+            patience = max(patience, part._longest_wait())
+    completed: queue.SimpleQueue[Packet] = queue.SimpleQueue()
+
+    def take(seconds: float) -> bool:
+        try:
+            packet = completed.get(timeout=seconds)
+        except queue.Empty:
+            return False
+        for at, position in positions.pop(packet, ()):
+            if not packet.done and position not in packet.aborted:
+                positions.setdefault(packet, []).append((at, position))
+                continue
+            missing[at] -= 1
+            if not missing[at]:
+                ready.append(at)
+        return True
+
+    has_steps = any(isinstance(each, StepResult) for each in futures)  # they may need this task's CPUs
+    wait, start = workflow_runtime.backend.wait_for_remote_steps if has_steps else wait_for, time.monotonic()
+    try:
+        for packet in positions:
+            packet.subscribe(completed)
+        while len(ready) < count:
+            if not wait(take, patience if limit is None else max(0.0, start + limit - time.monotonic())):
+                if limit is None:
+                    raise _timeout_error(len(futures) - len(ready), patience)
+                break
+    finally:
+        for packet in positions:
+            packet.unsubscribe(completed)
+    return ready[:count]
+
+
+def _timeout_error(count: int, seconds: float) -> CommandTimeout:
+    return CommandTimeout(
+        f"{count} of the calls did not complete within {seconds:g} s. They may still take effect: wait again, or check "
+        "cluster.status()",
+        outcome_known=False,
+    )

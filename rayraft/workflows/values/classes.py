@@ -1,0 +1,203 @@
+"""Pickles the values of a run so that each user class exists only once per execution.
+
+A class that is pickled by value is recreated by every process that loads it, and two copies are not equal. Values
+therefore refer to such a class by name, and the reader uses the copy that came with the code it is executing.
+"""
+
+from __future__ import annotations
+
+import importlib
+import io
+import pickle
+from collections.abc import Callable, Generator, Mapping
+from contextlib import contextmanager
+from functools import partial, reduce
+from types import FunctionType, ModuleType
+from typing import Any, Final, TypeAlias
+
+from rayraft.machine.pickling import cloudpickle_private
+from rayraft.machine.pickling.arguments import PICKLE_PROTOCOL, PLAIN_TYPES, ValuePickler
+from rayraft.machine.pickling.unpickling import (
+    LOADS_OVERRIDE,
+    ClassMappingUnpickler,
+    ResultUnpickler,
+    loads_with_unpickler,
+)
+
+ClassKey: TypeAlias = tuple[str, str, int]  # module, qualified name, and an ordinal among classes with that name
+# The ordinal of a class that is not part of the code, and must not be mistaken for one that is.
+UNREGISTERED_CLASS_ORDINAL: Final = -1
+_CLOUDPICKLE_CLASS_FACTORIES: Final = (cloudpickle_private.make_skeleton_class, cloudpickle_private.make_skeleton_enum)
+
+
+def known_class(module: str, qualname: str, ordinal: int) -> Any:
+    """Import a class that is not part of the reader's code. Stored pickles refer to this function by name."""
+    return reduce(getattr, qualname.split("."), importlib.import_module(module))
+
+
+def external(index: int) -> Any:
+    """Act as the placeholder in a pickle for an object that is passed out of band."""
+    raise LookupError(f"external object {index} is missing")
+
+
+class Classes:
+    """The user's classes in one execution of a workflow or of a remote step."""
+
+    def __init__(self) -> None:
+        self.names: dict[type, ClassKey] = {}
+        self.tracker_ids: dict[type, str] = {}  # cloudpickle's ID for each class in the process that defined it
+        self.modules: dict[int, ModuleType] = {}  # modules that were pickled by value, keyed by id
+        self.namespace: Mapping[str, Any] = {}  # the function's globals, used if it cannot be pickled
+        self._by_name: dict[ClassKey, type] = {}
+
+    def copy(self) -> Classes:
+        copy = Classes()
+        copy.names, copy.tracker_ids, copy.modules = {**self.names}, {**self.tracker_ids}, {**self.modules}
+        copy._by_name = {**self._by_name}
+        return copy
+
+    def add(self, cls: type, ordinal: int | None = None) -> None:
+        """Register a class. Without ``ordinal``, it gets the next free ordinal for its name."""
+        if cls in self.names:
+            return
+        if ordinal is None:
+            ordinal = 0
+            while (cls.__module__, cls.__qualname__, ordinal) in self._by_name:
+                ordinal += 1
+        self.names[cls] = name = cls.__module__, cls.__qualname__, ordinal
+        self._by_name[name] = cls
+
+    def register_classes_of(self, value: Any, seen: set[int] | None = None) -> None:
+        """Register the classes in a value or a function's closure that the workflow defined at run time."""
+        if type(value) is not FunctionType:
+            cls = value if isinstance(value, type) else type(value)
+            if (
+                cls not in self.names
+                and cls not in PLAIN_TYPES
+                and not cloudpickle_private.should_pickle_by_reference(cls)
+            ):
+                self.add(cls, 0 if "<locals>" in cls.__qualname__ else None)
+        elif value.__closure__ and id(value) not in (seen := seen or set()):
+            seen.add(id(value))
+            for cell in value.__closure__:
+                content = cloudpickle_private.get_cell_contents(cell)
+                content = content.function if type(content).__name__ == "StepFunction" else content
+                if isinstance(content, (type, FunctionType)):
+                    self.register_classes_of(content, seen)
+
+    def find(self, module: str, qualname: str, ordinal: int = 0) -> Any:
+        cls = self._by_name.get((module, qualname, ordinal))
+        if cls is None:  # pickles from earlier versions have no qualified names
+            cls = self._by_name.get((module, qualname.rpartition(".")[2], 0))
+        if cls is None and self.namespace.get("__name__") == module:
+            cls = self.namespace.get(qualname)
+        return cls if isinstance(cls, type) else None
+
+    def dumps(self, value: Any, *, portable: bool = False) -> bytes:
+        """Pickle a value. Only a ``portable`` pickle can be read without the run's code."""
+        if type(value) in PLAIN_TYPES:
+            return pickle.dumps(value, PICKLE_PROTOCOL)
+        return ClassPickler(self, portable=portable).dumps(value)
+
+    def loads(self, data: bytes, **hooks: Any) -> Any:
+        """Unpickle a value using these classes. Raise Unreadable on failure."""
+        return loads_with_unpickler(data, partial(_ValueUnpickler, self, **hooks), is_plain=not (hooks or self.names))
+
+    def load_code(self, data: bytes, externals: Callable[[int], Any] = external) -> Any:
+        """Unpickle code, and register a new copy of each class in it that is not yet known."""
+        return _CodeUnpickler(self, data, externals).load()
+
+    @contextmanager
+    def active(self) -> Generator[None]:
+        """Use these classes for every value that this context reads from any group."""
+        before = LOADS_OVERRIDE.set(self.loads)
+        try:
+            yield
+        finally:
+            LOADS_OVERRIDE.reset(before)
+
+
+class ClassPickler(ValuePickler):
+    """Pickles a registered class by name, or by value together with its name."""
+
+    def __init__(self, classes: Classes, *, portable: bool = True, registers: bool = False) -> None:
+        self._stream = io.BytesIO()
+        super().__init__(self._stream, PICKLE_PROTOCOL)
+        self._classes, self._portable, self._registers = classes, portable, registers
+
+    def dumps(self, value: Any) -> bytes:
+        self.dump(value)
+        return self._stream.getvalue()
+
+    def reducer_override(self, obj: Any) -> Any:
+        classes = self._classes
+        if id(obj) in classes.modules:  # a different version of the module may be importable here
+            state = {name: value for name, value in vars(obj).items() if name != "__builtins__"}
+            return cloudpickle_private.dynamic_subimport, (obj.__name__, state)
+        is_class = issubclass(type(obj), type)
+        if is_class and not self._portable and obj in classes.names:
+            return known_class, classes.names[obj]
+        reduced = super().reducer_override(obj)
+        if not is_class or reduced is NotImplemented or reduced[0] not in _CLOUDPICKLE_CLASS_FACTORIES:
+            return reduced
+        if self._registers:
+            classes.add(obj)
+            classes.tracker_ids.setdefault(obj, reduced[1][-2])
+        make, (*args, tracker_id, _), *rest = reduced
+        extra = {"qualname": obj.__qualname__, "ordinal": classes.names.get(obj, (UNREGISTERED_CLASS_ORDINAL,))[-1]}
+        return make, (*args, classes.tracker_ids.get(obj, tracker_id), extra), *rest
+
+
+class _ValueUnpickler(ResultUnpickler):
+    def __init__(self, classes: Classes, data: bytes, persistent_load: Callable[[Any], Any] | None = None) -> None:
+        super().__init__(data)
+        self._classes, self._resolve = classes, persistent_load
+
+    def persistent_load(self, pid: Any) -> Any:
+        assert self._resolve is not None
+        return self._resolve(pid)
+
+    def find_class(self, module: str, name: str) -> Any:
+        if (module, name) == (__name__, "known_class"):
+            return lambda *full: self._classes.find(*full) or known_class(*full)
+        return self._classes.find(module, name) or super().find_class(module, name)
+
+    def _find_or_create(self, name: tuple[str, str], make: Any, *args: Any) -> Any:
+        extra = args[-1] or {"qualname": name[1], "ordinal": 0}
+        if extra["ordinal"] == UNREGISTERED_CLASS_ORDINAL:
+            return self._create_class(name, make, *args)
+        return self._classes.find(name[0], extra["qualname"], extra["ordinal"]) or super()._find_or_create(
+            name, make, *args
+        )
+
+
+class _CodeUnpickler(ClassMappingUnpickler):
+    """Creates classes outside cloudpickle's tracker, so executions in a process share no classes or globals."""
+
+    def __init__(self, classes: Classes, data: bytes, externals: Callable[[int], Any]) -> None:
+        super().__init__(io.BytesIO(data))
+        self._classes, self._externals = classes, externals
+        self._known_classes = {tracker_id: cls for cls, tracker_id in [*classes.tracker_ids.items()]}
+
+    def find_class(self, module: str, name: str) -> Any:
+        if (module, name) == (__name__, "external"):
+            return self._externals
+        resolved = super().find_class(module, name)
+        return self._module if resolved is cloudpickle_private.dynamic_subimport else resolved
+
+    def _module(self, name: str, state: dict[str, Any]) -> ModuleType:
+        module: ModuleType = cloudpickle_private.dynamic_subimport(name, state)
+        self._classes.modules[id(module)] = module
+        return module
+
+    def _find_or_create(self, name: tuple[str, str], make: Any, *args: Any) -> Any:
+        *shape, tracker_id, extra = args
+        if tracker_id in self._known_classes:
+            return self._known_classes[tracker_id]
+        made = self._create_class((name[0], tracker_id), make, *shape, None, None)
+        if extra:
+            made.__qualname__ = extra["qualname"]
+        if not extra or extra["ordinal"] != UNREGISTERED_CLASS_ORDINAL:
+            self._classes.add(made, extra["ordinal"] if extra else None)
+        self._classes.tracker_ids[made] = tracker_id
+        return made

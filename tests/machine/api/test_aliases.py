@@ -1,0 +1,67 @@
+"""`rayraft.on_process_exit` and `rayraft.renamed_from` are interchangeable with their original names."""
+
+from __future__ import annotations
+
+import importlib.util
+import pickle
+import sys
+from pathlib import Path
+
+import pytest
+
+import rayraft
+from rayraft.machine.checks.lint import determinism_warning
+from rayraft.machine.code.fingerprint import fingerprint_class
+
+SOURCE = """
+import time
+
+import rayraft
+from rayraft import {on_exit} as on_exit, {renamed} as renamed
+
+@renamed("old_desks.Desk")
+class Desk:
+    @rayraft.command
+    def sit(self, process):
+        on_exit(process, self.leave)
+        self.since = time.time()
+
+    def leave(self):
+        self.since = None
+"""
+
+
+@pytest.mark.parametrize(
+    ("alias", "module", "original"),
+    [
+        ("on_process_exit", "rayraft.machine.moment", "after_end"),
+        ("renamed_from", "rayraft.machine.former", "formerly"),
+    ],
+)
+def test_public_function_alias_is_exported_and_pickles_under_the_original_name(
+    alias: str, module: str, original: str
+) -> None:
+    assert {alias, original} <= {*rayraft.__all__}
+    assert getattr(rayraft, alias) is getattr(rayraft, original)
+    assert pickle.dumps(getattr(rayraft, alias), 0).startswith(f"c{module}\n{original}\n".encode())
+
+
+def test_using_an_api_alias_changes_neither_lint_warnings_nor_the_code_fingerprint(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("rayraft.machine.code.former_names.classes_by_former_name", {})
+    results = []
+    for on_exit, renamed in [("after_end", "formerly"), ("on_process_exit", "renamed_from")]:
+        path = tmp_path / on_exit / "desks.py"
+        path.parent.mkdir()
+        path.write_text(SOURCE.format(on_exit=on_exit, renamed=renamed))
+        spec = importlib.util.spec_from_file_location("desks", path)
+        assert spec is not None
+        assert spec.loader is not None
+        module = importlib.util.module_from_spec(spec)
+        monkeypatch.setitem(sys.modules, "desks", module)
+        spec.loader.exec_module(module)
+        results.append((determinism_warning(module.Desk), fingerprint_class(module.Desk, ["desks"], {})))
+    assert results[0] == results[1]
+    [fault] = results[1][0].splitlines()[1:]
+    assert "time.time()" in fault

@@ -1,0 +1,62 @@
+"""A restored backup runs the code that wrote it."""
+
+from __future__ import annotations
+
+import importlib
+import sys
+from pathlib import Path
+from typing import Any
+
+import cloudpickle
+import pytest
+
+import rayraft
+from rayraft.machine.code import classes
+from rayraft.ray.startup.initial_class import class_to_restore
+
+METERS = """
+import rayraft
+UNITS = 1
+
+class Track:
+    def __init__(self):
+        self.length = 7 * UNITS
+
+    @rayraft.command
+    def meters(self):
+        return self.length / UNITS, UNITS
+"""
+MIGRATION = """
+    @classmethod
+    def __rayraft_migrate__(cls, old):
+        new = cls()
+        new.length = old.length * UNITS
+        return new
+"""
+
+
+@pytest.mark.cluster
+def test_restore_runs_the_stored_code_and_migrates_to_a_given_class(
+    start_group: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def install(source: str) -> Any:
+        (tmp_path / "stored_track.py").write_text(source)
+        monkeypatch.syspath_prepend(tmp_path)
+        sys.modules.pop("stored_track", None)
+        return importlib.import_module("stored_track")
+
+    start_group(install(METERS).Track, "track", nodes=1).cluster.backup(path := tmp_path / "backup")
+    new = install(METERS.replace("UNITS = 1", "UNITS = 1000") + MIGRATION)
+    for name, cls, units in ("stored", None, 1), ("given", new.Track, 1000):
+        start_group.names.append(name)
+        copy = rayraft.restore(path, cls, name=name, nodes=1, data_dir=tmp_path / name, supervise=False)
+        assert copy.meters() == (7, units)
+    assert sys.modules.pop("stored_track") is new
+
+
+def test_bytecode_of_another_python_is_refused_before_it_is_loaded(monkeypatch: pytest.MonkeyPatch) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr(classes, "PYTHON_VERSION", (3, 2))
+        stored = classes.with_attached_sources(cloudpickle.dumps((lambda: None, (), {})), {})
+    with pytest.raises(rayraft.ClassNotLoadable, match=r"Python 3\.2"):
+        class_to_restore(stored, None)

@@ -1,0 +1,143 @@
+"""The snapshots before a stop, with real replicas whose clock moves only while the operator polls."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+
+import rayraft
+from rayraft.raft.types import EntryKind, NodeId
+from rayraft.ray.admin import stop_snapshots
+from rayraft.ray.admin.stop_snapshots import STALL_SECONDS, StopSnapshots
+from rayraft.ray.process.service import NodeService
+from rayraft.ray.spec import NodeReport, NodeState
+from rayraft.replica.faults.health import HaltReason
+from tests.replica.support import Caller, Group, corrupt, no_snapshots, write
+
+LIMIT = 10.0
+
+
+class Ticking(rayraft.KeyValue):
+    @rayraft.command
+    def tick(self) -> None:
+        rayraft.after(0.01, self.tick)
+
+
+class Operated(Group):
+    """Also stands for the group's `GroupActors`."""
+
+    name, nodes = "g", (1, 2, 3)
+
+    def __init__(self) -> None:
+        super().__init__(Ticking, digest_entries=1000)
+        self.caller = Caller(self, self.elect())
+        self.meanwhile: Callable[[], object] = lambda: None
+        write(self, self.caller, 2)
+
+    def actor(self, node: NodeId) -> Any:
+        return SimpleNamespace(_running=lambda: SimpleNamespace(run=lambda work: work(self[node])))
+
+    def _call_nodes(self, *_: Any) -> dict[NodeId, NodeReport]:
+        return {
+            node: NodeReport(node, NodeState.RUNNING, None, None, 0, "", {}, "", 0, 0, replica.status())
+            for node, replica in self.replicas.items()
+        }
+
+    def poll(self, timeout_s: float = LIMIT, pause: float = 0.05) -> Iterator[None]:
+        end = self.now + timeout_s
+        while self.now < end:
+            yield
+            self.meanwhile()
+            self.step(pause)
+
+    def take(self, nodes: list[NodeId] | None = None, hold_s: float = 1.0) -> float:
+        """Return the simulated duration."""
+        began = self.now
+        StopSnapshots(cast("Any", self), hold_s=hold_s).take(LIMIT, nodes)
+        return self.now - began
+
+    def with_nothing_to_replay(self) -> set[NodeId]:
+        log = self.elect().raft.log
+        entries = log.entries(log.first_index(), 1 << 30, log.last + 1)
+        last = max(entry.index for entry in entries if entry.kind is EntryKind.COMMAND)
+        return {node for node, replica in self.replicas.items() if replica.recorded_snapshot.index >= last}
+
+
+@pytest.fixture
+def group(monkeypatch: pytest.MonkeyPatch) -> Operated:
+    group = Operated()
+    monkeypatch.setattr(stop_snapshots, "call_node", lambda node, name, *args: getattr(NodeService, name)(node, *args))
+    monkeypatch.setattr(stop_snapshots, "gather", dict)
+    monkeypatch.setattr(stop_snapshots, "poll", group.poll)
+    monkeypatch.setattr(stop_snapshots, "time", SimpleNamespace(monotonic=lambda: group.now))
+    return group
+
+
+def test_no_command_or_timer_follows_the_snapshots(group: Operated, caplog: pytest.LogCaptureFixture) -> None:
+    group.caller.run(group.elect(), "tick")
+    group.meanwhile = lambda: group.caller.submit(group.elect(), "put", "k", 1)
+    assert group.take() < 0.3
+    group.rest()
+    assert group.with_nothing_to_replay() == {1, 2, 3}
+    assert "skipped" not in caplog.text
+
+
+def test_new_leader_holds_commands_too(group: Operated) -> None:
+    group.caller.run(old := group.elect(), "tick")
+    group.meanwhile = lambda: old.raft.is_leader and old.raft.transfer_to_best_follower()
+    group.take()
+    group.rest()
+    assert group.elect() is not old
+    assert group.with_nothing_to_replay() == {1, 2, 3}
+
+
+def test_group_resumes_if_the_stop_never_comes(group: Operated) -> None:
+    group.take()
+    write(group, group.caller, 1)
+
+
+def test_one_follower_records_a_snapshot_under_load(group: Operated) -> None:
+    node, answers = group.followers()[0].raft.id, []
+    group.meanwhile = lambda: answers.append(group.caller.submit(group.elect(), "put", "k", 1))
+    group.take([node], hold_s=0.0)
+    assert [each for each in group.nodes if group[each].recorded_snapshot.index] == [node]
+    assert all(answers)
+
+
+def test_stop_without_a_quorum_does_not_wait(group: Operated, caplog: pytest.LogCaptureFixture) -> None:
+    for follower in group.followers():
+        group.kill(follower.raft.id)
+    assert group.take() == 0
+    assert "skipped (too many of its nodes are down or halted)" in caplog.text
+
+
+@pytest.mark.parametrize("fault", ["down", "halted", "partitioned", "corrupt", "failing save"])
+def test_faulty_node_is_skipped_by_name(group: Operated, fault: str, caplog: pytest.LogCaptureFixture) -> None:
+    node, group.lose = group.followers()[0].raft.id, no_snapshots
+    group.rest()
+    if fault == "down":
+        group.kill(node)
+    elif fault == "halted":
+        group[node].halt(HaltReason.DIVERGED, group[node].raft.log.applied)
+    elif fault == "partitioned":
+        group.cut = {node}
+        write(group, group.caller, 1)
+    elif fault == "corrupt":
+        corrupt(group, node)
+    else:
+        group.snapshots[node].save = lambda *_: 1 / 0  # type: ignore[method-assign,assignment]
+    assert group.take() < 0.5 + STALL_SECONDS * (fault == "partitioned")
+    assert group.with_nothing_to_replay() == {1, 2, 3} - {node}
+    assert f"skipped (node {node}" in caplog.text
+
+
+def test_states_without_a_majority_are_not_recorded(group: Operated, caplog: pytest.LogCaptureFixture) -> None:
+    group.rest()
+    for node in group.nodes:
+        corrupt(group, node, value=node)
+    assert group.take() < 0.5
+    assert not group.with_nothing_to_replay()
+    assert "no majority has confirmed" in caplog.text

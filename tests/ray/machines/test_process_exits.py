@@ -1,0 +1,16 @@
+"""Collecting the exit statuses of client processes."""
+
+from __future__ import annotations
+
+from concurrent.futures import Future
+from types import SimpleNamespace
+
+from rayraft.ray.machines.process_exits import _collect_exit_statuses
+
+
+def test_collecting_process_exit_statuses_returns_partial_results_on_timeout() -> None:
+    """On Python 3.10, `as_completed` does not raise the built-in TimeoutError."""
+    answered: Future[dict[str, bool]] = Future()
+    answered.set_result({"a": True})
+    calls = [SimpleNamespace(future=lambda: answered), SimpleNamespace(future=Future)]
+    assert _collect_exit_statuses(calls, 2, 0.0) == {"a": True}

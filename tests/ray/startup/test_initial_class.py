@@ -1,0 +1,258 @@
+"""The class with which a node's log begins is kept as it was, whatever happens to its file."""
+
+from __future__ import annotations
+
+import io
+import os
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import cloudpickle
+import msgspec
+import pytest
+
+from rayraft.errors import BadConfiguration, ClassNotLoadable, StorageError
+from rayraft.machine.code import classes
+from rayraft.machine.code.classes import is_python_compatible, pack_class
+from rayraft.machine.code.modules import Source
+from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
+from rayraft.ray.machines.disk_survey import read_directories
+from rayraft.ray.startup.initial_class import (
+    CLASS_FILE,
+    attach_module_sources,
+    check_initial_class,
+    delete_initial_class,
+    describe_class,
+    founding_machine,
+    make_initial_machine,
+    record_upgrade_on_disk,
+    store_initial_class,
+    substitute_initial_class,
+)
+from rayraft.storage.guards.identity import FoundingClass, create_identity, seal
+from tests.machine.purses import Purse
+from tests.machine.support import run, saved
+
+# Wallet stays in its test module, where it is packed as bytecode. A test there depends on that.
+from tests.machine.test_upgrade import Wallet
+
+HEAD = """
+import sys
+import cloudpickle
+from rayraft.ray import founding
+from rayraft.ray.startup.initial_class import founding_machine, store_initial_class, make_initial_machine
+from tests.machine.purses import Purse
+from tests.machine.support import run
+"""
+
+
+TALLY = """
+import threading
+import rayraft
+from worth import FACTOR
+lock = threading.Lock()
+
+class Tally:
+    def __init__(self):
+        self.total = 0
+
+    @rayraft.command
+    def add(self, number):
+        from worth import worth
+        with lock:
+            self.total += worth(number) * FACTOR
+        return self.total
+"""
+WORTH = """
+FACTOR = 1
+def worth(number):
+    return number * 1
+"""
+
+
+class Files:
+    """Modules that the test edits, and processes that import them anew."""
+
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self.write(TALLY, WORTH)
+
+    def write(self, tally: str, worth: str) -> None:
+        (self.directory / "tally.py").write_text(tally)
+        (self.directory / "worth.py").write_text(worth)
+
+    def run(self, script: str) -> str:
+        done = subprocess.run(
+            [sys.executable, "-c", HEAD + script, str(self.directory)],
+            env={**os.environ, "PYTHONPATH": os.pathsep.join([str(self.directory), *filter(None, sys.path)])},
+            capture_output=True,
+            text=True,
+            check=False,
+        )
+        assert done.returncode == 0, done.stderr[-3000:]
+        return done.stdout.strip()
+
+
+@pytest.fixture
+def files(tmp_path: Path) -> Files:
+    return Files(tmp_path)
+
+
+KEEP = "import tally; store_initial_class(sys.argv[1], cloudpickle.dumps((tally.Tally, (), {})))"
+ADD = """
+machine = make_initial_machine(founding_machine(sys.argv[1]))
+print(run(machine, "add", 5), machine.cls.__module__, machine.cls.add.__globals__["__file__"])
+"""
+
+
+@pytest.mark.long
+def test_stored_initial_class_is_unaffected_by_source_file_edits(files: Files) -> None:
+    """This includes what it uses from other modules, and what it imports only when it is called."""
+    files.run(KEEP + ADD)
+    files.write(TALLY.replace("FACTOR\n", "0\n"), WORTH.replace("* 1", "* 100").replace("= 1", "= 100"))
+    assert files.run(ADD) == f"5 tally {files.directory}/tally.py"
+    files.write("raise SystemError", "raise SystemError")
+    again = "store_initial_class(sys.argv[1], cloudpickle.dumps((Purse, (), {})))"
+    assert files.run(again + ADD).startswith("5 tally"), "another class does not replace it"
+
+
+@pytest.mark.long
+def test_planted_bug_that_omits_module_sources_is_caught(files: Files) -> None:
+    files.run(
+        KEEP.replace(
+            "store_initial_class", "founding.attach_module_sources = lambda machine: machine; store_initial_class"
+        )
+    )
+    files.write(TALLY, WORTH.replace("* 1", "* 100"))
+    assert not files.run(ADD).startswith("5 tally")
+
+
+def test_loading_the_initial_class_returns_none_if_it_was_never_stored_or_was_deleted(tmp_path: Path) -> None:
+    assert founding_machine(str(tmp_path)) is None
+    store_initial_class(str(tmp_path), cloudpickle.dumps((Purse, (), {})))
+    assert founding_machine(str(tmp_path)) is not None
+    delete_initial_class(str(tmp_path))
+    assert founding_machine(str(tmp_path)) is None
+
+
+def script(text: str, monkeypatch: pytest.MonkeyPatch) -> bytes:
+    """Return what `start` sends for the class of a script."""
+    scope: dict[str, Any] = {"__name__": "__main__"}
+    exec(text, scope)
+    monkeypatch.setattr(classes, "main_source", lambda: Source(text, "script.py", package=False))
+    return attach_module_sources(cloudpickle.dumps((scope["Tally"], (), {})))
+
+
+SCRIPT = """
+import rayraft
+RATE = 1
+class Tally:
+    @rayraft.command
+    def add(self, number):
+        return number * RATE
+def unused(): return 1
+"""
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "runs"),
+    [("return 1", "return 2", True), ("RATE\n", "-RATE\n", False), ("RATE = 1", "RATE = 2", False)],
+)
+def test_class_defined_in_a_script_runs_on_another_python_version_only_if_unedited(
+    old: str, new: str, runs: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A module needs only its source, but a class of a script is sent as bytecode."""
+    kept, given = script(SCRIPT, monkeypatch), script(SCRIPT.replace(old, new), monkeypatch)
+    assert is_python_compatible(kept)
+    monkeypatch.setattr(classes, "PYTHON_VERSION", (3, 99))
+    assert not is_python_compatible(kept)
+    assert is_python_compatible(attach_module_sources(cloudpickle.dumps((Purse, (), {}))))
+    machine, reason = substitute_initial_class(kept, given)
+    assert is_python_compatible(machine)
+    founded = make_initial_machine(machine)
+    if runs:
+        assert reason == ""
+        return
+    assert f"sent by Python {sys.version_info[0]}.{sys.version_info[1]}, but this is Python 3.99" in reason
+    founded.serve_only_upgraded(reason)
+    with pytest.raises(ClassNotLoadable, match="pass the unchanged class"):
+        run(founded, "add", 5)
+
+
+def test_snapshot_taken_after_an_upgrade_does_not_need_the_initial_class() -> None:
+    upgraded = ObjectMachine(Purse)
+    run(upgraded, UPGRADE_COMMAND, 0, pack_class(Wallet))
+    founded = make_initial_machine(cloudpickle.dumps((Purse, (), {})))
+    founded.serve_only_upgraded("another Python")
+    founded.restore(io.BytesIO(saved(upgraded)))
+    assert run(founded, "put", 5) == 5
+
+
+def test_corrupt_initial_class_file_raises_storage_error(tmp_path: Path) -> None:
+    store_initial_class(str(tmp_path), cloudpickle.dumps((Purse, (), {})))
+    content = bytearray((tmp_path / CLASS_FILE).read_bytes())
+    content[len(content) // 2] ^= 1
+    (tmp_path / CLASS_FILE).write_bytes(content)
+    with pytest.raises(StorageError, match="cannot be read"):
+        founding_machine(str(tmp_path))
+
+
+FOUNDED = describe_class(Purse)
+
+
+def test_missing_initial_class_is_stored_only_if_the_code_is_unchanged() -> None:
+    kept, edited = changed(kept=True), changed(code="edited")
+    assert check_initial_class("bank", FOUNDED, [kept, FOUNDED])
+    assert not check_initial_class("bank", edited, [kept, FOUNDED])
+
+
+def changed(**parts: object) -> FoundingClass:
+    return msgspec.structs.replace(FOUNDED, **parts)
+
+
+@pytest.mark.parametrize("other", [changed(name="Wallet"), changed(commands=())])
+def test_class_check_rejects_a_class_that_was_renamed_or_lost_commands_since_bootstrap(other: FoundingClass) -> None:
+    with pytest.raises(BadConfiguration, match=r"bootstrapped with the class Purse .*upgrade\(NewClass\)"):
+        check_initial_class("bank", other, [FOUNDED])
+
+
+def test_class_check_allows_removed_commands_if_the_original_class_is_stored_on_disk(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    check_initial_class("bank", changed(commands=()), [changed(kept=True, code="edited")])
+    with pytest.raises(BadConfiguration, match=r"Purse .*not Wallet"):
+        check_initial_class("bank", changed(name="Wallet"), [changed(kept=True)])
+    assert not caplog.text
+
+
+@pytest.mark.parametrize(
+    ("founded", "warned"),
+    [
+        ([FOUNDED, FOUNDED], 0),
+        ([changed(code="edited")] * 3, 1),
+        ([changed(code="edited", python=(3, 99))], 0),
+        ([changed(code="")], 0),
+        ([], 0),
+    ],
+)
+def test_class_edited_since_bootstrap_logs_one_warning_on_the_same_python_version(
+    founded: list[FoundingClass], warned: int, caplog: pytest.LogCaptureFixture
+) -> None:
+    check_initial_class("bank", FOUNDED, founded)
+    assert caplog.text.count("the code of Purse was edited since 'bank' was bootstrapped") == warned
+
+
+def test_disk_scan_reports_the_initial_class_and_whether_it_is_stored(tmp_path: Path) -> None:
+    directory = str(tmp_path / "node-1")
+    create_identity(directory, group="bank", cluster_id="c0ffee", node_id=1, voters=(1,))
+    seal(directory, FOUNDED)
+    (found,) = read_directories(str(tmp_path))
+    assert found.identity is not None
+    assert (found.identity.founding, found.keeps_class) == (FOUNDED, False)
+    store_initial_class(directory, cloudpickle.dumps((Purse, (), {})))
+    assert not read_directories(str(tmp_path))[0].keeps_class, "`start` may not be given another one yet"
+    record_upgrade_on_disk(directory)
+    assert read_directories(str(tmp_path))[0].keeps_class
+    assert founding_machine(directory) is not None

@@ -1,0 +1,83 @@
+"""A small object gets a snapshot when it goes idle. `tests.ray.admin.test_stop_snapshots` covers planned stops."""
+
+from __future__ import annotations
+
+import pytest
+
+import rayraft
+from rayraft.machine.checks.packages import InstalledPackages
+from rayraft.machine.replicated import ReplicatedMachine
+from rayraft.raft.types import NodeId
+from rayraft.replica.faults.health import HaltReason
+from rayraft.replica.snapshots import planned_snapshots
+from tests.replica.support import Caller, Group, no_snapshots
+
+
+class Tally:
+    def __init__(self) -> None:
+        self.count = 0
+
+    @rayraft.command
+    def add(self) -> None:
+        self.count += 1
+
+    @rayraft.command
+    def add_tomorrow(self) -> None:
+        rayraft.after(86_400, self.add)
+
+
+class Idling(Group):
+    def __init__(self, delay: float | None = 3.0) -> None:
+        super().__init__(Tally, digest_entries=1000, idle_snapshot_delay=delay, idle_after=5, idle_heartbeat_interval=2)
+        self.caller = Caller(self, self.elect())
+
+    def make_machine(self, node: NodeId) -> ReplicatedMachine:
+        machine = super().make_machine(node)
+        machine.record_outcomes(lambda: InstalledPackages({}))
+        return machine
+
+    def snapshots_after(self, command: str | None, seconds: int) -> list[int]:
+        if command:
+            self.caller.run(self.elect(), command)
+        for _ in range(seconds * 10):
+            self.step(0.1)
+        return [replica.counters.snapshots for replica in self.replicas.values()]
+
+
+def test_idle_group_takes_one_snapshot_and_quiesces() -> None:
+    group = Idling()
+    assert group.snapshots_after("add", 6) == [1, 1, 1]
+    last = group.elect().raft.log.last
+    assert group.snapshots_after(None, 130) == [1, 1, 1]
+    assert group.elect().raft.log.last == last
+    assert all(follower.raft.elections.quiesced for follower in group.followers())
+
+
+def test_entries_that_only_advance_time_cause_no_snapshot() -> None:
+    assert Idling().snapshots_after("add_tomorrow", 130) == [1, 1, 1]
+
+
+def test_busy_group_takes_none_and_a_sporadic_one_takes_one_per_minute() -> None:
+    group = Idling()
+    assert [group.snapshots_after("add", 2) for _ in range(5)][-1] == [0, 0, 0]
+    assert [group.snapshots_after("add", 10) for _ in range(5)][-1] == [1, 1, 1]
+    assert group.snapshots_after(None, 20) == [2, 2, 2]
+
+
+def test_large_object_takes_no_further_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(planned_snapshots, "MAX_IDLE_SNAPSHOT_BYTES", 10)
+    group = Idling()
+    assert group.snapshots_after("add", 6) == group.snapshots_after("add", 70)
+
+
+def test_halted_node_takes_no_snapshot() -> None:
+    group = Idling()
+    group.snapshots_after("add", 1)
+    halted, group.lose = group.followers()[0], no_snapshots
+    halted.halt(HaltReason.DIVERGED, halted.raft.log.applied)
+    group.snapshots_after(None, 6)
+    assert halted.recorded_snapshot.index == halted.compaction.unverified_snapshot_index == 0
+
+
+def test_idle_snapshots_can_be_disabled() -> None:
+    assert Idling(None).snapshots_after("add", 10) == [0, 0, 0]

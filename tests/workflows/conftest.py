@@ -1,0 +1,2 @@
+from tests.coordination.conftest import group as group
+from tests.coordination.conftest import processes as processes
