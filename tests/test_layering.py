@@ -50,6 +50,8 @@ def imported(source: str) -> Iterator[str]:
             yield from (alias.name for alias in node.names)
         elif isinstance(node, ast.ImportFrom) and node.module == "rayraft":
             yield from (f"rayraft.{alias.name}" if alias.name in MAY_IMPORT else "rayraft" for alias in node.names)
+        elif isinstance(node, ast.ImportFrom) and node.module == "rayraft.legacy":
+            yield from (f"{node.module}.{alias.name}" for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
             yield node.module or ""
         waiting += ast.iter_child_nodes(node)
@@ -60,11 +62,24 @@ def wrong_imports(room: str, source: str) -> list[str]:
     wrong = []
     for module in imported(source):
         package, _, rest = module.partition(".")
-        if package == "rayraft" and (rest.partition(".")[0] or "rayraft") not in allowed:
+        if package == "rayraft" and room_of(rest) not in allowed:
             wrong.append(module)
         if package == "ray" and room not in ("ray", "lab", "bench"):
             wrong.append(module)
     return wrong
+
+
+def files_of(room: str) -> list[Path]:
+    """A reader of older data, `legacy/<package>_<topic>.py`, belongs to the layer of its package."""
+    files = {*(PACKAGE / room).rglob("*.py"), *PACKAGE.glob(f"{room}.py"), *PACKAGE.glob(f"legacy/{room}_*.py")}
+    return sorted(file for file in files if room_of(named(file).removesuffix(".py").replace("/", ".")) == room)
+
+
+def room_of(module: str) -> str:
+    """Return the layer of a module, whose name is relative to the package."""
+    room, _, rest = module.partition(".")
+    served = rest.partition("_")[0]
+    return served if room == "legacy" and served in MAY_IMPORT else room or "rayraft"
 
 
 def named(file: Path) -> str:
@@ -74,8 +89,7 @@ def named(file: Path) -> str:
 @pytest.mark.long
 @pytest.mark.parametrize("room", MAY_IMPORT)
 def test_each_package_imports_only_from_lower_layers(room: str) -> None:
-    files = sorted((PACKAGE / room).rglob("*.py")) or [PACKAGE / f"{room}.py"]
-    wrong = {named(file): wrong_imports(room, file.read_text()) for file in files}
+    wrong = {named(file): wrong_imports(room, file.read_text()) for file in files_of(room)}
     assert not {name: found for name, found in wrong.items() if found}
 
 
