@@ -35,7 +35,7 @@ MAY_IMPORT = {
 MAY_IMPORT["ray"] |= {"gateway", "workflows"}
 MAY_IMPORT["connecting"] = MAY_IMPORT["ray"] | {"ray"}  # only if it is given a name, or runs in a Ray cluster
 MAY_IMPORT["testing"] = MAY_IMPORT["ray"] | {"ray"}  # for the checks of `start`, which call nothing of Ray
-MAY_IMPORT["lab"] = MAY_IMPORT["ray"] | {"ray", "rayraft", "bench"}
+MAY_IMPORT["lab"] = MAY_IMPORT["ray"] | {"ray", "rayraft"}
 MAY_IMPORT["bench"] = MAY_IMPORT["lab"] | {"lab"}
 
 

@@ -21,9 +21,10 @@ from rayraft.bench.load.verifier import Verification
 from rayraft.bench.load.ycsb import WORKLOADS, Operation, Workload
 from rayraft.bench.plan import GroupUnderTest, Plan
 from rayraft.bench.progress import ProgressDisplay
-from rayraft.bench.report.metrics import Latency, describe_environment
+from rayraft.bench.report.metrics import Latency
 from rayraft.bench.report.plots import draw_timeline
 from rayraft.errors import CommandTimeout, StateDiverged
+from rayraft.lab.environment import describe_environment
 from rayraft.lab.history import Report, Verdict
 from rayraft.lab.stats import longest_gap
 from rayraft.util.console import format_duration, format_rate, make_table

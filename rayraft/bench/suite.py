@@ -21,7 +21,7 @@ from rayraft.bench.plan import Plan
 from rayraft.bench.progress import ProgressDisplay
 from rayraft.bench.quiet import wait_until_idle
 from rayraft.bench.report.groups import distinct
-from rayraft.bench.report.metrics import Unit, describe_machines
+from rayraft.bench.report.metrics import Unit
 from rayraft.bench.report.report import Report
 from rayraft.bench.report.results import Results
 from rayraft.bench.report.wording import counted
@@ -29,6 +29,7 @@ from rayraft.bench.sections.index import SECTIONS, SectionFunction
 from rayraft.bench.selection import OPEN_LOOP_SECTIONS, RUN_ONCE_SECTIONS, check_sections
 from rayraft.bench.session import reserve_machines
 from rayraft.lab.cpu import cpu_ticks
+from rayraft.lab.environment import describe_machines
 from rayraft.util.console import format_duration
 
 ETCD_SECTIONS: Final = (

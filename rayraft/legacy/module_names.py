@@ -174,7 +174,7 @@ MOVED = {
     "lab.bench.report.html_report": "bench.report.html_report",
     "lab.bench.report.metrics": "bench.report.metrics",
     "lab.bench.report.outputs": "bench.report.outputs",
-    "lab.bench.report.plot_style": "bench.report.plot_style",
+    "lab.bench.report.plot_style": "lab.plot_style",
     "lab.bench.report.plots": "bench.report.plots",
     "lab.bench.report.report": "bench.report.report",
     "lab.bench.report.results": "bench.report.results",

@@ -17,7 +17,6 @@ from rayraft.bench import plan as plan_module
 from rayraft.bench import quiet
 from rayraft.bench.plan import Plan
 from rayraft.bench.progress import ProgressDisplay
-from rayraft.bench.report import metrics
 from rayraft.bench.report.html_report import render_page
 from rayraft.bench.report.report import Report
 from rayraft.bench.report.results import Results
@@ -25,6 +24,7 @@ from rayraft.bench.report.targets import targets_table
 from rayraft.bench.sections.curve import Curve, curve_results
 from rayraft.bench.suite import run_sections
 from rayraft.errors import BadConfiguration
+from rayraft.lab import environment
 from rayraft.lab.cpu import CpuTicks
 from tests.bench.support import FAILOVER, everything, text
 
@@ -42,15 +42,15 @@ def run(plan: Plan, name: str, results: Results, report: Report | None = None) -
 
 
 def test_report_does_not_name_the_commit_of_the_users_project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert (metrics.SOURCE_ROOT / "rayraft/__init__.py").exists()
+    assert (environment.SOURCE_ROOT / "rayraft/__init__.py").exists()
     git = ["git", "-C", tmp_path, "-c", "user.name=a", "-c", "user.email=a@example.com"]
     subprocess.run([*git, "init"], check=True)
     subprocess.run([*git, "commit", "--allow-empty", "--no-gpg-sign", "-m", "a"], check=True)
-    monkeypatch.setattr(metrics, "SOURCE_ROOT", tmp_path)
-    assert metrics.git_commit() == subprocess.check_output([*git, "rev-parse", "HEAD"], text=True)[:12]
+    monkeypatch.setattr(environment, "SOURCE_ROOT", tmp_path)
+    assert environment.git_commit() == subprocess.check_output([*git, "rev-parse", "HEAD"], text=True)[:12]
     (packages := tmp_path / ".venv/site-packages").mkdir(parents=True)
-    monkeypatch.setattr(metrics, "SOURCE_ROOT", packages)
-    assert metrics.git_commit() == "unknown"
+    monkeypatch.setattr(environment, "SOURCE_ROOT", packages)
+    assert environment.git_commit() == "unknown"
 
 
 def test_every_report_names_the_version_of_etcd(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -11,9 +11,9 @@ from rich.console import Console
 
 import rayraft
 from rayraft.bench.peers.etcd_binary import check_etcd_path
-from rayraft.bench.report.metrics import TYPED_COMMAND_ENV_VAR, describe_environment
 from rayraft.bench.report.outputs import Outputs
 from rayraft.bench.report.results import Results
+from rayraft.lab.environment import TYPED_COMMAND_ENV_VAR, describe_environment
 
 
 def test_report_from_emulated_machines_shows_the_original_command_line(monkeypatch: pytest.MonkeyPatch) -> None:

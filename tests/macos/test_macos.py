@@ -29,7 +29,7 @@ import importlib, pkgutil, rayraft
 for module in pkgutil.walk_packages(rayraft.__path__, "rayraft."):
     if not module.name.endswith("__main__"):
         importlib.import_module(module.name)
-from rayraft.bench.report.metrics import describe_environment
+from rayraft.lab.environment import describe_environment
 assert describe_environment()["cores"]
 """
 

@@ -19,8 +19,8 @@ from typing import Any, Final, NamedTuple
 
 from rayraft.bench.peers.processes import LOOPBACK, START_TIMEOUT_SECONDS, NotInstalled, PeerProcess, wait_until_up
 from rayraft.bench.peers.systems import LOAD_GENERATOR_DIR
-from rayraft.bench.report.metrics import node_niceness
 from rayraft.errors import RayraftError
+from rayraft.lab.environment import node_niceness
 from rayraft.lab.janitor import Janitor
 
 DEBIAN_POSTGRES_DIR: Final = Path("/usr/lib/postgresql")  # Debian keeps the server's binaries off the PATH

@@ -21,10 +21,10 @@ from typing import Any, Final, TypeVar
 import ray
 
 from rayraft.bench.load.bottleneck import warn
-from rayraft.bench.report.metrics import node_niceness
 from rayraft.bench.sync_delay import command_prefix
 from rayraft.errors import RayraftError
 from rayraft.lab.cpu import process_cpu_seconds
+from rayraft.lab.environment import node_niceness
 from rayraft.lab.janitor import Janitor
 from rayraft.ray.machines.placement import MACHINE_LABEL, machines_of
 

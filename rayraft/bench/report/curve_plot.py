@@ -8,8 +8,8 @@ from typing import Any, Final, NamedTuple
 
 from rayraft.bench.load.bottleneck import MAX_LATE_FRACTION
 from rayraft.bench.report.metrics import Unit
-from rayraft.bench.report.plot_style import COLORS, TEXT_COLOR, figure_to_png, format_axis, new_figure, style_axes
 from rayraft.bench.report.wording import counted
+from rayraft.lab.plot_style import COLORS, TEXT_COLOR, figure_to_png, format_axis, new_figure, style_axes
 
 SIZE_COLORS: Final = (COLORS[0], COLORS[2], COLORS[3], COLORS[1], COLORS[4])
 PERCENTILES: Final = ("p50", "p99")
@@ -110,10 +110,10 @@ def _draw(
     first = panels[0]
     if any(point.latency for point in every):
         first.set_yscale("log")
-    format_axis(first.yaxis, Unit.SECONDS)
+    format_axis(first.yaxis, Unit.SECONDS.display)
     if max(rates) > LINEAR_RANGE_FACTOR * min(rates):
         first.set_xscale("log")
-    format_axis(first.xaxis, Unit.COUNT)
+    format_axis(first.xaxis, Unit.COUNT.display)
     note = f"{min(counts):,} to {max(counts):,} samples per point"
     if limited:
         note += "; loads at which a load generator was the bottleneck are left out, so a curve may end early"

@@ -11,32 +11,26 @@ from typing import TYPE_CHECKING, Final, NamedTuple, TypeGuard
 from rayraft.bench.aliases import split_size
 from rayraft.bench.report.curve_plot import draw_curves, draw_offered
 from rayraft.bench.report.metrics import Metric, Unit
-from rayraft.bench.report.plot_style import (
+from rayraft.bench.report.report import Report
+from rayraft.bench.report.results import Results, Row
+from rayraft.client.trace import SPAN_LABELS, STEPS
+from rayraft.lab.plot_style import (
     COLORS,
     EVENT_COLORS,
     GRID_COLOR,
-    LATENCY_COLOR,
     MIN_RATIO_FOR_LOG_SCALE,
     TEXT_COLOR,
-    THROUGHPUT_COLOR,
+    draw_throughput,
     figure_to_png,
     format_axis,
     new_figure,
     style_axes,
 )
-from rayraft.bench.report.report import Report
-from rayraft.bench.report.results import Results, Row
-from rayraft.client.trace import SPAN_LABELS, STEPS
 from rayraft.machine.wire.spans import FOLLOWER_SPANS
 from rayraft.util.console import format_duration
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
-
-__all__ = [  # the chaos report draws with the same style
-    "EVENT_COLORS", "GRID_COLOR", "LATENCY_COLOR", "TEXT_COLOR", "Plot", "draw_throughput", "draw_timeline",
-    "figure_to_png", "new_figure", "plot_report", "style_axes",
-]  # fmt: skip
 
 # The units that get their own panel, and the panel titles.
 PANEL_TITLES: Final = {
@@ -91,16 +85,6 @@ def _add_legend(axes: Axes) -> None:
 
 
 # --- throughput over time ---------------------------------------------------------------------------------------------
-
-
-def draw_throughput(axes: Axes, rates: Sequence[tuple[float, float]], label: str) -> None:
-    """Draw (time, throughput) points as a step plot."""
-    times, heights = zip(*rates, strict=True)
-    axes.fill_between(times, heights, step="post", color=THROUGHPUT_COLOR, alpha=0.15, linewidth=0)
-    axes.step(times, heights, where="post", color=THROUGHPUT_COLOR, linewidth=1.4)
-    axes.set_ylim(0, max(heights) * 1.08 or 1)
-    axes.set_ylabel(label, color=TEXT_COLOR)
-    axes.yaxis.set_major_formatter(lambda rate, _: f"{rate:,.0f}" if rate >= 10 or rate == int(rate) else f"{rate:g}")
 
 
 def draw_timeline(
@@ -182,7 +166,7 @@ def _draw_bars(axes: Axes, unit: Unit, rows: Sequence[tuple[str, Row]], columns:
     labels = [textwrap.fill(name, LABEL_WIDTH, break_long_words=False, break_on_hyphens=False) for name, _ in rows]
     axes.set_yticks(range(len(rows)), labels)
     axes.invert_yaxis()
-    format_axis(axes.xaxis, unit)
+    format_axis(axes.xaxis, unit.display)
     style_axes(axes, grid="x")
     has_legend = len(columns) > 1 or columns[0] in TABLE_ONLY_COLUMNS
     legend_rows = math.ceil(len(columns) / LEGEND_COLUMNS) if has_legend else 0
@@ -236,6 +220,6 @@ def draw_breakdown(anatomy: Results) -> bytes:
         about = f" of {count:,} traced puts" if count else ""
         axes.set_title(f"{percentile} latency{about}: lower is better", loc="left", fontsize=10, color=TEXT_COLOR)
         style_axes(axes, grid="x")
-        format_axis(axes.xaxis, Unit.SECONDS)
+        format_axis(axes.xaxis, Unit.SECONDS.display)
     drawing.legend(*axes.get_legend_handles_labels(), loc="outside lower center", ncols=len(STEPS), fontsize=8)
     return figure_to_png(drawing)

@@ -19,9 +19,10 @@ from rayraft.bench.report.compare import Comparison, compare
 from rayraft.bench.report.exports import write_csv, write_histogram_logs
 from rayraft.bench.report.groups import GroupDescription, distinct
 from rayraft.bench.report.host import host_warnings, steal_warning
-from rayraft.bench.report.metrics import Series, describe_environment
+from rayraft.bench.report.metrics import Series
 from rayraft.bench.report.results import TEXT_WIDTH, Results, as_text, merge_warnings
 from rayraft.bench.report.wording import counted
+from rayraft.lab.environment import describe_environment
 from rayraft.ray.machines.storage_checks import file_system
 from rayraft.util.console import format_size, make_table, wrap_name
 

@@ -11,8 +11,11 @@ from rich.console import Console
 from rich.markup import escape
 from rich.table import Table
 
-from rayraft.bench.report.metrics import describe_environment
-from rayraft.bench.report.plots import (
+from rayraft.lab.chaos.final_check import ARCHIVE, BLOCKS, FINAL_STATE, HISTORY, REPLICAS, WORK
+from rayraft.lab.chaos.run import Outcome, describe_round_trips
+from rayraft.lab.chaos.schedule import FaultKind
+from rayraft.lab.environment import describe_environment
+from rayraft.lab.plot_style import (
     EVENT_COLORS,
     GRID_COLOR,
     LATENCY_COLOR,
@@ -22,9 +25,6 @@ from rayraft.bench.report.plots import (
     new_figure,
     style_axes,
 )
-from rayraft.lab.chaos.final_check import ARCHIVE, BLOCKS, FINAL_STATE, HISTORY, REPLICAS, WORK
-from rayraft.lab.chaos.run import Outcome, describe_round_trips
-from rayraft.lab.chaos.schedule import FaultKind
 from rayraft.lab.stats import percentile
 from rayraft.util.console import format_duration, make_table
 

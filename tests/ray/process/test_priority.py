@@ -15,8 +15,8 @@ import pytest
 import ray
 
 import rayraft
-from rayraft.bench.report.metrics import node_niceness
 from rayraft.errors import BadConfiguration
+from rayraft.lab.environment import node_niceness
 from rayraft.ray.process.priority import CPU_TIME_SLICE_NS, NICENESS, request_short_time_slices, set_niceness
 
 THREADS = """

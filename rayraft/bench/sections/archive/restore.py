@@ -21,10 +21,10 @@ from rayraft.bench.load.verifier import WriteVerifier
 from rayraft.bench.observe import record_group
 from rayraft.bench.plan import NO_AUTO_SNAPSHOT_SETTINGS, Plan
 from rayraft.bench.progress import ProgressDisplay
-from rayraft.bench.report.metrics import node_niceness
 from rayraft.bench.scratch import temporary_group_name
 from rayraft.bench.sections.archive.history import newest_point
 from rayraft.bench.session import node_reports
+from rayraft.lab.environment import node_niceness
 from rayraft.lab.stats import clock
 from rayraft.machine.keyvalue import KeyValue
 from rayraft.machine.replicated import ReplicatedMachine

@@ -27,7 +27,6 @@ from rayraft.bench.report.metrics import (
     Metric,
     Unit,
     count_metric,
-    describe_machines,
     duration_metric,
     latency_ratio,
     rate_metric,
@@ -47,6 +46,7 @@ from rayraft.bench.sections.archive.store import scratch_archive, store_label
 from rayraft.bench.session import node_reports
 from rayraft.client.handle import Handle
 from rayraft.errors import ArchiveUnavailable
+from rayraft.lab.environment import describe_machines
 from rayraft.lab.stats import clock
 
 # Each round spans at least one upload interval.

@@ -10,12 +10,12 @@ from typing import Final
 
 from rayraft.bench.plan import Plan
 from rayraft.bench.progress import ProgressDisplay
-from rayraft.bench.report.metrics import describe_machines
 from rayraft.bench.report.results import Results
 from rayraft.bench.sections.disk.etcd import growing_etcd
 from rayraft.bench.sections.disk.group import GrowingGroup, growing_group
 from rayraft.bench.sections.disk.table import DiskColumn, disk_results
 from rayraft.errors import BadConfiguration
+from rayraft.lab.environment import describe_machines
 from rayraft.lab.stats import clock
 from rayraft.machine.keyvalue import KeyValue
 from rayraft.machine.keyvalue_disk import DiskKeyValue

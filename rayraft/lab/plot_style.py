@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import io
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Final, Literal
-
-from rayraft.bench.report.metrics import Unit
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -58,11 +57,22 @@ def style_axes(axes: Axes, grid: Literal["x", "y"] = "y") -> None:
     axes.set_axisbelow(True)
 
 
-def format_axis(axis: Any, unit: Unit) -> None:
+def format_axis(axis: Any, display: Callable[[float], str]) -> None:
+    """Give an axis a few ticks that suit its scale, labeled by ``display``."""
     from matplotlib.ticker import LogLocator, MaxNLocator, NullFormatter
 
     is_log, (low, high) = axis.get_scale() == "log", axis.get_view_interval()
     steps = (1, 2, 5) if is_log and high < MIN_RATIO_FOR_LOG_SCALE * low else (1,)
     axis.set_major_locator(LogLocator(subs=steps, numticks=7) if is_log else MaxNLocator(5))
     axis.set_minor_formatter(NullFormatter())
-    axis.set_major_formatter(lambda value, _: unit.display(value) if value else "0")
+    axis.set_major_formatter(lambda value, _: display(value) if value else "0")
+
+
+def draw_throughput(axes: Axes, rates: Sequence[tuple[float, float]], label: str) -> None:
+    """Draw (time, throughput) points as a step plot."""
+    times, heights = zip(*rates, strict=True)
+    axes.fill_between(times, heights, step="post", color=THROUGHPUT_COLOR, alpha=0.15, linewidth=0)
+    axes.step(times, heights, where="post", color=THROUGHPUT_COLOR, linewidth=1.4)
+    axes.set_ylim(0, max(heights) * 1.08 or 1)
+    axes.set_ylabel(label, color=TEXT_COLOR)
+    axes.yaxis.set_major_formatter(lambda rate, _: f"{rate:,.0f}" if rate >= 10 or rate == int(rate) else f"{rate:g}")
