@@ -17,7 +17,7 @@ network-5ms:
   command: rayraft bench --only network --machines 4 --delay-ms 5 --repeats 3
 
 quick:
-  table: "The project's performance targets"
+  table: "A survey of 16 sections at small sizes"
   command: rayraft bench quick
 
 clients:

@@ -11,8 +11,8 @@ from typing import Any, Final
 from rayraft.bench.emulated import check_placement
 from rayraft.bench.ignored_options import ignored_option_warnings
 from rayraft.bench.plan import PLAN_FIELDS_BY_OPTION, Plan, unknown_option_error
+from rayraft.bench.quick import QUICK_SECTIONS, SIZES_PER_KEY, quick_options, quick_plan
 from rayraft.bench.report.outputs import Outputs
-from rayraft.bench.report.targets import QUICK_SECTIONS, SIZES_PER_KEY, quick_options, quick_plan
 from rayraft.bench.sections.index import SECTIONS, SectionFunction
 from rayraft.bench.sections.user_methods import method_section
 from rayraft.bench.sections.uses import USER_METHODS

@@ -14,8 +14,8 @@ from rayraft.archive.ownership import create_archive
 from rayraft.archive.records import RecordKind, encode_record
 from rayraft.archive.restoring import archived_entries
 from rayraft.bench.plan import Plan
+from rayraft.bench.quick import QUICK_SECTIONS
 from rayraft.bench.report.results import Results
-from rayraft.bench.report.targets import QUICK_SECTIONS
 from rayraft.bench.sections.archive.history import (
     count_restore_requests,
     lengthen_history,

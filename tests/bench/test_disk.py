@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from rayraft.bench.plan import Plan
-from rayraft.bench.report.targets import QUICK_SECTIONS
+from rayraft.bench.quick import QUICK_SECTIONS
 from rayraft.bench.sections.disk.group import FILL_BATCH_KEYS, batch_items
 from rayraft.bench.sections.disk.section import GB, check_disk_space, run_steps
 from rayraft.bench.sections.disk.table import DiskColumn, allocated_bytes, disk_results

@@ -20,13 +20,12 @@ from rayraft.bench.progress import ProgressDisplay
 from rayraft.bench.report.html_report import render_page
 from rayraft.bench.report.report import Report
 from rayraft.bench.report.results import Results
-from rayraft.bench.report.targets import targets_table
 from rayraft.bench.sections.curve import Curve, curve_results
 from rayraft.bench.suite import run_sections
 from rayraft.errors import BadConfiguration
 from rayraft.lab import environment
 from rayraft.lab.cpu import CpuTicks
-from tests.bench.support import FAILOVER, everything, text
+from tests.bench.support import FAILOVER, everything
 
 
 def program(path: Path, output: str) -> Path:
@@ -60,7 +59,7 @@ def test_every_report_names_the_version_of_etcd(tmp_path: Path, monkeypatch: pyt
     assert plan.etcd == str(binary)
     report, printed = run(plan, "peers", everything(1.0)["peers"])
     assert report.as_json()["surroundings"]["etcd"] == "3.5.99"
-    for shown in (printed, repr(report), render_page(report, []).partition("<script")[0], text(targets_table(report))):
+    for shown in (printed, repr(report), render_page(report, []).partition("<script")[0]):
         assert "3.5.99" in shown
     assert "etcd" not in run(plan, "kills", FAILOVER)[0].surroundings
 

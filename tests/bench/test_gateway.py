@@ -14,32 +14,23 @@ from rayraft.bench.peers.clients.outside_load import run_puts
 from rayraft.bench.peers.processes import NotInstalled
 from rayraft.bench.plan import Plan
 from rayraft.bench.progress import ProgressDisplay
-from rayraft.bench.report.report import Report, plan_settings_as_json
-from rayraft.bench.report.results import Results
-from rayraft.bench.report.targets import TARGETS
 from rayraft.bench.sections.gateway import gateway
 from tests.bench.support import example_gateway_results, named, text
 
-RAY_CLIENT_TARGET, ETCD_TARGET = (target for target in TARGETS if target.metric.startswith("gateway."))
 
-
-def report_of(results: Results) -> Report:
-    return Report({}, plan_settings_as_json(Plan()), [{"gateway": results}])
-
-
-def test_gateway_performance_targets_are_measured_as_ratios_to_ray_client_and_etcd() -> None:
-    report = report_of(example_gateway_results())
-    assert RAY_CLIENT_TARGET.measured_value(report) == pytest.approx(0.1)
-    assert ETCD_TARGET.measured_value(report) == pytest.approx(1.25)
-    assert named(example_gateway_results())["batched.of_inside"] == pytest.approx(0.8)
+def test_gateway_is_measured_as_ratios_to_ray_client_and_etcd() -> None:
+    metrics = named(example_gateway_results())
+    assert metrics["sequential.of_ray_client_p50"] == pytest.approx(0.1)
+    assert metrics["sequential.of_etcd_p50"] == pytest.approx(1.25)
+    assert metrics["batched.of_inside"] == pytest.approx(0.8)
 
 
 def test_missing_comparison_system_is_skipped_with_its_reason() -> None:
     results = example_gateway_results(missing=["etcd"])
     assert "etcd was not measured: install it" in text(results.table())
-    assert ETCD_TARGET.measured_value(report_of(results)) is None
-    assert ETCD_TARGET.why_not_measured(report_of(results)) == "etcd is not installed"
-    assert RAY_CLIENT_TARGET.measured_value(report_of(results)) is not None
+    assert "etcd" in results.details["left_out"]
+    assert "sequential.of_etcd_p50" not in named(results)
+    assert "sequential.of_ray_client_p50" in named(results)
 
 
 @pytest.mark.parametrize("records", [1, 7, 1000])

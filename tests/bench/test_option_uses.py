@@ -186,7 +186,7 @@ def test_quick_applies_the_options_before_it(plans: list[Plan], tmp_path: Path) 
     printed = bench(*before, "quick", "--only", "value-size", "--seconds", "3", "--keys", "100")
     assert (plans[0].value_sizes, plans[0].seconds, plans[0].records) == ((64, 128), 3, 16_000)
     assert len(json.loads((tmp_path / "run.json").read_text())["repeats"]) == 2
-    for words in ("Performance targets", "--seconds is given twice", "--keys is ignored"):
+    for words in ("--seconds is given twice", "--keys is ignored"):
         assert words in printed
 
 

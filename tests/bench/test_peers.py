@@ -18,9 +18,8 @@ from rayraft.bench.peers.processes import PeerCluster
 from rayraft.bench.peers.systems import etcd_leader
 from rayraft.bench.plan import Plan
 from rayraft.bench.progress import ProgressDisplay
+from rayraft.bench.quick import quick_plan
 from rayraft.bench.report.metrics import Latency
-from rayraft.bench.report.report import Report
-from rayraft.bench.report.targets import TARGETS, quick_plan
 from rayraft.bench.sections.peer_comparison import SystemResult, peers, results_by_system, scenarios
 from rayraft.ray.settings import Settings
 from tests.bench.support import text
@@ -83,7 +82,6 @@ def test_system_with_zero_throughput_is_shown_with_errors_and_no_ratio() -> None
     assert {"batches_of_120.etcd.rate"} <= {figure.name for figure in found.figures()}
     assert not [figure.name for figure in found.figures() if "ours" in figure.name or "best_of" in figure.name]
     assert "17,160" in text(found.table())
-    assert all(aim.measured_value(Report({}, {}, [{"peers": found}])) is None for aim in TARGETS)
 
 
 def test_missing_comparison_system_is_reported_with_an_install_hint() -> None:

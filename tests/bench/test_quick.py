@@ -7,7 +7,7 @@ from pathlib import Path
 
 from typer.testing import CliRunner
 
-from rayraft.bench.report.targets import QUICK_SECTIONS
+from rayraft.bench.quick import QUICK_SECTIONS
 from rayraft.bench.sections.index import SECTIONS
 from rayraft.cli import app
 
@@ -23,8 +23,6 @@ def test_quick_benchmark_shares_groups_between_sections_and_leaves_no_data(ray_c
     result = CliRunner().invoke(app, f"bench {options} quick {sizes}", env={"COLUMNS": "160"})
     assert result.exit_code == 0, result.output
     assert result.output.count("Starting 1 node") == 2, "only `reads` needs other settings"
-    assert "Performance targets" in result.output
-    assert "not measured" in result.output
     assert not data.exists()
 
     saved, sections = json.loads(file.read_text()), ["callers", "coroutines", "reads"]

@@ -1,4 +1,4 @@
-"""A report of every section: the page needs no other files, the pictures are there, and the aims are judged."""
+"""A report of every section: the page needs no other files, and the pictures are there."""
 
 from __future__ import annotations
 
@@ -25,11 +25,11 @@ from rayraft.bench.report.metrics import Metric, Unit
 from rayraft.bench.report.plots import Plot, draw_breakdown
 from rayraft.bench.report.report import Report, plan_settings_as_json
 from rayraft.bench.report.results import Results, Row
-from rayraft.bench.report.targets import TARGETS, TARGETS_FOOTNOTE, targets_table
+from rayraft.bench.report.targets import TARGETS_FOOTNOTE
 from rayraft.bench.sections.breakdown import span_breakdowns
 from rayraft.bench.sections.coordination import coordination_results
 from rayraft.bench.sections.index import SECTIONS
-from rayraft.bench.sections.peer_comparison import results_by_system, scenarios
+from rayraft.bench.sections.peer_comparison import scenarios
 from rayraft.bench.sections.sharding import (
     CALLERS_PER_SHARD,
     KEYS_PER_CALL,
@@ -39,7 +39,6 @@ from rayraft.bench.sections.workflows import workflow_results
 from rayraft.bench.sections.workloads import workload_results
 from rayraft.client.trace import SPAN_LABELS, STEPS, Trace
 from rayraft.machine.sharding.routes import initial_shard_for_key
-from rayraft.ray.settings import Settings
 from tests.bench.support import (
     SURROUNDINGS,
     constant,
@@ -86,7 +85,6 @@ def test_html_report_is_self_contained(report: Report, tmp_path: Path) -> None:
     assert "one &lt;of&gt; them" in page
     assert "etcd --name m0" in page
     assert "Other was not measured: is absent" in page
-    assert "Performance targets" not in page
     assert json.loads((tmp_path / "out" / "report.json").read_text())["figures"]["packed.rate"]["median"] == 90_000
 
 
@@ -230,85 +228,32 @@ def test_replay_rate_is_derived_from_the_slope_of_recovery_time(report: Report) 
     assert report.figures()["recovery.replay"].median == pytest.approx(400_000)
 
 
-def test_performance_targets_are_evaluated_against_the_measured_values(report: Report) -> None:
+def test_ratios_are_derived_from_the_measured_values(report: Report) -> None:
     report.repeats = [everything(1.0)]
-    judged = {
-        aim.label: (aim.measured_value(report), aim.bound.is_met(aim.measured_value(report) or 0)) for aim in TARGETS
+    found = {name: series.median for name, series in report.figures().items()}
+    expected = {
+        "peers.batches_of_120.etcd.ours": 3.0,
+        "peers.best_of_etcd": 3.0,
+        "single.of_pipe": 0.8,
+        "callers.rate": 9_000,
+        "reads.linearizable.of_puts": 5.0,
+        "imports.import.of_ray": 0.1,
+        "imports.help.of_ray": 0.7,
     }
-    assert judged["batches of 120 puts / etcd"] == (pytest.approx(3.0), False)
-    assert judged["peak batched puts / etcd peak"] == (pytest.approx(3.0), False)
-    assert judged["pipelined puts from one thread / pipe"] == (pytest.approx(0.8), True)
-    assert judged["puts from {callers} threads, closed loop"] == (9_000, False)
-    assert judged["batched linearizable reads / batched puts"] == (pytest.approx(5.0), True)
-    assert judged["write bandwidth, 5 and 7 nodes / 3 nodes"] == (pytest.approx(6 * 5 / (9 * 3)), True)
-    assert judged["import rayraft / import ray"] == (pytest.approx(0.1), True)
-    assert judged["rayraft --help / import ray"] == (pytest.approx(0.7), False)
-    assert None not in [measured for measured, _ in judged.values()]
-    assert "not measured" in text(targets_table(Report(SURROUNDINGS, plan_settings_as_json(Plan()))))
+    assert {name: found[name] for name in expected} == pytest.approx(expected)
+    assert found["nodes.5.per_byte"] == pytest.approx(6 * 5 / (9 * 3))
 
 
-def judgement(report: Report, what: str) -> str:
-    """Return the last cell of an aim's row."""
-    table = targets_table(report)
-    rows = zip(*(column.cells for column in table.columns), strict=True)
-    return next(str(last) for name, *_, last in rows if str(name).endswith(what))
-
-
-@pytest.mark.parametrize(
-    ("what", "plan", "missing"),
-    [
-        ("pipelined puts from one thread", Plan(nodes=5), "3 nodes"),
-        ("pipelined puts from one thread", Plan(value_size=1000), "256-byte values"),
-        ("pipelined puts from one thread", Plan(settings=Settings(fsync=False)), "synced writes"),
-        ("pipelined puts from one thread", Plan(settings=Settings(channels=False)), "links"),
-        ("pipelined puts from one thread", Plan(settings=Settings(links=False)), "links"),
-        ("pipelined puts from one thread", Plan(seconds=0.5, nodes=1), "3 nodes, 2 seconds or more"),
-        ("threads, closed loop", Plan(callers=8), "64 callers"),
-        ("peak batched puts / etcd peak", Plan(records=1000), "16,000 records or more"),
-        ("peak batched puts / etcd peak", Plan(batch=10), "8 batches of 2,000"),
-        ("sequential put, p99 / relay", Plan(sequential=20), "600 commands or more"),
-        ("write bandwidth, 5 and 7 nodes / 3 nodes", Plan(group_sizes=(3, 5)), "groups of 3, 5 and 7"),
-    ],
-)
-def test_performance_target_is_evaluated_only_with_its_required_settings(
-    report: Report, what: str, plan: Plan, missing: str
-) -> None:
-    assert judgement(report, what) in ("[green]yes[/]", "[bold red]no[/]")
-    report.settings = plan_settings_as_json(plan)
-    assert f"not evaluated: requires {missing}" in judgement(report, what)
-
-
-def test_performance_target_is_not_evaluated_on_multiple_machines(report: Report) -> None:
-    report.surroundings = {**SURROUNDINGS, "machines": ["4 CPUs", "4 CPUs"]}
-    assert "one machine" in judgement(report, "pipelined puts from one thread")
-
-
-def test_etcd_target_is_evaluated_regardless_of_node_count_and_fsync_options(report: Report) -> None:
-    report.settings = plan_settings_as_json(Plan(nodes=5, settings=Settings(fsync=False)))
-    assert judgement(report, "peak batched puts / etcd peak") == "[bold red]no[/]"
-
-
-def test_performance_target_is_evaluated_on_the_median_of_the_repeats(report: Report) -> None:
-    report.repeats = [{"single": throughput(rate).results()} for rate in (60_000.0, 70_000.0, 10_000.0)]
-    assert judgement(report, "pipelined puts from one thread") == "[green]yes[/]"
-
-
-def test_performance_target_names_the_comparison_system_that_is_not_installed(report: Report) -> None:
-    report.repeats = [{"peers": results_by_system(256, [], {"rayraft": "this"}, {"etcd": "no etcd"})}]
-    assert judgement(report, "peak batched puts / etcd peak") == "etcd is not installed"
-    assert judgement(report, "peak batched puts / PySyncObj peak") == ""
+def test_table_names_the_comparison_system_that_is_not_installed() -> None:
     one, pair = latency(0.001), (0.1, 0.1)
     times = coordination_results(one, one, None, "kazoo is not installed", one, [0.02], 1.0, 1.0, 1.0, 1.0, pair, pair)
-    report.repeats = [{"coordination": times}]
-    assert judgement(report, "lock and unlock / kazoo on ZooKeeper") == "kazoo is not installed"
-    report.repeats = [
-        {"workflows": workflow_results(500, {"rayraft": [constant(1.0)]}, {"rayraft": [1.0]}, "DBOS is not installed")}
-    ]
-    assert judgement(report, "runs/s / DBOS") == "DBOS is not installed"
+    assert "kazoo is not installed" in text(times.table())
+    flows = workflow_results(500, {"rayraft": [constant(1.0)]}, {"rayraft": [1.0]}, "DBOS is not installed")
+    assert "DBOS is not installed" in text(flows.table())
 
 
 def test_table_has_a_footnote_for_each_baseline_term_that_it_uses(report: Report) -> None:
-    tables = [section.table() for section in report.sections.values()] + [targets_table(report)]
+    tables = [section.table() for section in report.sections.values()]
     for table in tables:
         shown = " ".join(text(table).split())
         terms = {

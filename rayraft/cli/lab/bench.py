@@ -16,9 +16,9 @@ from typer.core import TyperGroup
 from rayraft.bench.aliases import section_label
 from rayraft.bench.emulated import emulated_machines, measured_round_trips, run_on_first_machine
 from rayraft.bench.plan import PLAN_FIELDS_BY_OPTION, Plan, option_flag
+from rayraft.bench.quick import QUICK_KEYS, QUICK_SECTIONS, quick_options
 from rayraft.bench.report.compare import compare, min_repeats
 from rayraft.bench.report.report import Report, without_options
-from rayraft.bench.report.targets import QUICK_KEYS, QUICK_SECTIONS, quick_options, targets_table
 from rayraft.bench.request import parse_request
 from rayraft.bench.sections.archive.store import with_archive_store
 from rayraft.bench.sections.index import SECTIONS, SECTIONS_BY_TOPIC
@@ -49,6 +49,7 @@ HELP_PANELS: Final = {
     "Compare with etcd or other settings": ("etcd", "fsync", "links"),
 }
 OTHER_OPTIONS_PANEL: Final = "Size one section"
+RUN_EXIT_CODES: Final = "0 on success; 1 if the run failed or an acknowledged write was lost; 2 for an invalid option."
 METAVARS: Final = {
     "seconds": "SECONDS",
     "warmup": "SECONDS",
@@ -83,7 +84,7 @@ def _bench_help_text() -> str:
     return build_help(
         "\n\n".join(paragraphs) + "\n\nMost sections also measure a baseline without rayraft, which separates "
         "rayraft's overhead from the machine's.",
-        "0 on success; 1 if the run failed or an acknowledged write was lost; 2 for an invalid option.",
+        RUN_EXIT_CODES,
     )
 
 
@@ -276,8 +277,6 @@ def _run(options: Mapping[str, Any], *, quick: bool = False) -> None:
     try:
         with with_archive_store(request.plan, names, address) as plan, bench_session(address) as console:
             run_sections(plan, names, console, request.repeats, report)
-            if quick:
-                console.print(targets_table(report))
     except BaseException:
         try:
             outputs.write(report, typer.echo)
@@ -324,13 +323,7 @@ def compare_runs(
     comparison.print(make_console(), only_changed=changed)
 
 
-@command(
-    None,
-    "quick",
-    "0 whether or not the targets are met; 1 if the run failed or an acknowledged write was lost; 2 for an invalid "
-    "option.",
-    bench,
-)
+@command(None, "quick", RUN_EXIT_CODES, bench)
 @_with_plan_options(**{name: quick_options().get(name) for name in ("seconds", "records", "commands", "etcd")})
 def quick_run(
     context: typer.Context,
@@ -355,11 +348,9 @@ def quick_run(
     address: OptionalClusterAddressOption = None,
     **options: Any,
 ) -> None:
-    """Check rayraft's performance targets in about five minutes.
+    """Run many sections at small sizes, in about six minutes.
 
-    Most targets are ratios to a baseline or to another system, such as etcd. Prints each target, the measured value,
-    and whether the target is met. Any other option of `rayraft bench` goes before `quick`, as in `rayraft bench --json
-    run.json quick`.
+    Any other option of `rayraft bench` goes before `quick`, as in `rayraft bench --json run.json quick`.
     """
     before, after = _given_options(context.parent), _given_options(context)
     _warn_ignored((name for name in after if name in before), "is given twice: the value after `quick` is used")
