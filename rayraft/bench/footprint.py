@@ -85,14 +85,17 @@ def peak_memory_factor(shape: str, pass_name: str) -> float:
                 machine.save(stream)
 
         def install() -> None:
-            machine.discard_state()
+            machine.instance.discard_state()
             gc.collect()
             with file.open("rb") as stream:
                 machine.restore(stream)
 
         if pass_name == "install":
             _peak_memory_in_forked_child(save)
-        others = {"install": install, "upgrade": lambda: machine.dry_run_upgrade(machine.pickled_state(), packed)}
+        others = {
+            "install": install,
+            "upgrade": lambda: machine.upgrades.dry_run(machine.upgrades.pickled_state(), packed),
+        }
         work: Callable[[], object] = machine.digest if pass_name.endswith("digest") else others.get(pass_name, save)
         return 1 + (_peak_memory_in_forked_child if pass_name.startswith("fork") else _peak_rss_growth)(work) / size
 

@@ -114,7 +114,7 @@ class ReplicatedMachine:
             return ""
         if self._changes is None:
             self._changes = self.environment.changes_since(self._leader_versions[1])
-        used = self._used_packages.of(self.machine.loaded_class, self.environment) if self._changes else ()
+        used = self._used_packages.of(self.machine.instance.loaded_class, self.environment) if self._changes else ()
         return ", ".join(change for package, change in self._changes.items() if package in used)
 
     @property
@@ -225,7 +225,7 @@ class ReplicatedMachine:
         return request if checked is packet else replace_request_commands(request, checked)
 
     def encode_timer_call(self, number: int) -> bytes:
-        return self.machine.encode_timer_call(number)
+        return self.machine.timer_calls.encode(number)
 
     def collect_garbage(self) -> None:
         self.rows.drop_unused_tables()
@@ -248,7 +248,7 @@ class ReplicatedMachine:
         self.machine.construct()
 
     def discard_state(self) -> None:
-        self.machine.discard_state()
+        self.machine.instance.discard_state()
 
     def restore(self, stream: BinaryIO) -> None:
         self.fragments, sessions = _read_preamble(stream)
@@ -262,7 +262,7 @@ class ReplicatedMachine:
 
     def trial_load(self, stream: BinaryIO) -> None:
         _read_preamble(stream)
-        self.machine.trial_load(stream)
+        self.machine.snapshots.trial_load(stream)
 
     def encode_scan_query(self, prefix: str, *, exact: bool) -> bytes:
         """Return a packet that calls the object's ``scan`` query, or empty bytes if it has none.

@@ -77,7 +77,7 @@ class Blueprint:
             raise BadConfiguration(
                 f"{self.cls.__name__} cannot be created from args and kwargs: {type(error).__name__}: {error}"
             ) from error
-        machine.check_picklable()
+        machine.snapshots.check_picklable()
         return ReplicatedMachine(machine)
 
     def verify_replay(self, entries: list[Entry], digest: bytes) -> None:

@@ -17,7 +17,8 @@ from rayraft.machine.coordination.pools import Pool
 from rayraft.machine.coordination.registry import KINDS
 from rayraft.machine.coordination.runs import Run
 from rayraft.machine.coordination.schedules import ScheduleState
-from rayraft.machine.objects import FIRE_TIMER_COMMAND, UPGRADE_COMMAND, ObjectMachine
+from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
+from rayraft.machine.timer_calls import FIRE_TIMER_COMMAND
 from rayraft.machine.wire.requests import pack_calls
 from tests.machine.support import ask, run
 from tests.releases.support import StoredGroup, samples

@@ -14,7 +14,8 @@ from rayraft.machine.api.context import APPLY_CONTEXT
 from rayraft.machine.calls import encode_call
 from rayraft.machine.coordination import ledgers, retries
 from rayraft.machine.coordination.coordinator import Coordinator
-from rayraft.machine.objects import FIRE_TIMER_COMMAND, ObjectMachine
+from rayraft.machine.objects import ObjectMachine
+from rayraft.machine.timer_calls import FIRE_TIMER_COMMAND
 from rayraft.machine.wire.requests import pack_calls
 from tests.coordination.seeded import check_model
 from tests.machine.support import ask, restored, run, saved

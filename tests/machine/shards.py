@@ -90,6 +90,7 @@ class Shards:
             if operation.method != ROUTING_TABLE:
                 self.largest_command = max(self.largest_command, size)
             result = (ask if operation.is_query else run)(machine, operation.method, *operation.args)
+            machine.instance.check()
             machine.mover.check()
             machine.attributes.check()
             return result

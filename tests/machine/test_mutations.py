@@ -10,6 +10,7 @@ import pytest
 
 from rayraft.machine import calls, objects, sessions
 from rayraft.machine.hashing import digest
+from rayraft.machine.instance import Instance
 from rayraft.machine.sessions import SessionTable
 from rayraft.machine.wire.requests import RequestHeader
 from tests.machine import test_objects, test_replicated, test_sessions
@@ -183,9 +184,7 @@ def test_result_isolation_check_detects_results_that_are_not_copied(monkeypatch:
 def test_rollback_test_detects_a_planted_bug_that_keeps_attributes_added_by_the_command(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(
-        objects.ObjectMachine, "_replace_object", lambda self, obj: vars(self._object).update(vars(obj))
-    )
+    monkeypatch.setattr(Instance, "replace_object", lambda self, obj: vars(self.obj).update(vars(obj)))
     caught_by(lambda: test_objects.test_rolling_back_removes_attributes_that_the_command_made(test_objects.Drafts))
 
 

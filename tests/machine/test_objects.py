@@ -585,7 +585,7 @@ class Holder:
 def test_unpicklable_state_error_names_the_offending_attribute(cls: type, lock: Any, words: str) -> None:
     machine = ObjectMachine(cls, (lock,))
     with pytest.raises(BadConfiguration, match=words):
-        machine.check_picklable()
+        machine.snapshots.check_picklable()
     with pytest.raises(TypeError, match=words):
         saved(machine)
 
@@ -601,7 +601,7 @@ def test_disk_error_during_save_is_not_reported_as_a_pickling_error() -> None:
 
 def test_picklable_state_passes_the_picklability_check() -> None:
     for machine in (ObjectMachine(Slotted, ("none",)), ObjectMachine(Ledger), ObjectMachine(Secretive, ("none",))):
-        machine.check_picklable()
+        machine.snapshots.check_picklable()
 
 
 def fail_to_load(kind: type[BaseException]) -> None:

@@ -260,10 +260,10 @@ def test_migration_hook_with_a_missing_import_stops_the_node() -> None:
 
 def test_dry_run_reports_a_failing_migration_without_changing_the_state() -> None:
     machine = full()
-    before, state = machine.digest(), machine.pickled_state()
-    machine.dry_run_upgrade(state, pack_class(Wallet))
+    before, state = machine.digest(), machine.upgrades.pickled_state()
+    machine.upgrades.dry_run(state, pack_class(Wallet))
     with pytest.raises(UpgradeFailed, match="butterfingers"):
-        machine.dry_run_upgrade(state, pack_class(Clumsy))
+        machine.upgrades.dry_run(state, pack_class(Clumsy))
     assert machine.digest() == before
 
 

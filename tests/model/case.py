@@ -150,7 +150,7 @@ class Case(SeededCase):
         return decode_stored_table(self._groups[0].leader.shard.table, self.initial_count)
 
     def _program_of(self, group: Group) -> Program:
-        return self._programs[group.leader.machine.upgraded_class]
+        return self._programs[group.leader.machine.instance.last_upgrade.packed]
 
     # --- calls --------------------------------------------------------------------------------------------------------
 

@@ -55,7 +55,7 @@ class Deployment:
 
     def _class_of(self, number: int) -> ShardClass:
         machine = self.shard(number).leader.machine
-        return ShardClass(machine.version, machine.upgraded_class, _class_code(machine.cls))
+        return ShardClass(machine.version, machine.instance.last_upgrade.packed, _class_code(machine.cls))
 
     def _new_id(self) -> str:
         return self._rng.randbytes(8).hex()
@@ -74,7 +74,9 @@ class Deployment:
     def upgrade(self, client: Client) -> Task:
         """Upgrade to the client's class if any shard runs another."""
         shards = [self._class_of(number) for number in range(len(self.table.joined))]
-        new = NewClass(client.pack_class(self.shard(0).leader.machine.stored_classes()), _class_code(client.cls))
+        new = NewClass(
+            client.pack_class(self.shard(0).leader.machine.upgrades.stored_classes()), _class_code(client.cls)
+        )
         if all(new.code.matches(each.code) for each in shards):
             yield from self.finish_upgrade()
         elif self.is_single_group:

@@ -97,19 +97,19 @@ class Group:
 
     def dry_run_upgrade(self, client: Client) -> tuple[int, bytes]:
         """Pack and check a class as `Cluster.upgrade` does. Return the command's arguments, or raise UpgradeFailed."""
-        packed = client.pack_class(self.leader.machine.stored_classes())
+        packed = client.pack_class(self.leader.machine.upgrades.stored_classes())
         for replica in self._replicas:
             machine = replica.machine
-            machine.dry_run_upgrade(machine.pickled_state(), packed)
+            machine.upgrades.dry_run(machine.upgrades.pickled_state(), packed)
         return self.leader.machine.version, packed
 
     def try_upgrade(self, packed: bytes) -> bytes:
         """Execute `TryUpgrade`."""
         machine, rollout = self.leader.machine, rollout_of(packed)
-        loaded = machine._load_packed_class(with_new_attribute_values(packed, b""))
-        state = machine.pickled_state()
+        loaded = machine.instance.load_packed_class(with_new_attribute_values(packed, b""))
+        state = machine.upgrades.pickled_state()
         values = new_attributes(machine.live_object(), loaded, self._initial_class).values
-        machine.dry_run_upgrade(state, packed := with_rollout(with_new_attribute_values(packed, values), rollout))
+        machine.upgrades.dry_run(state, packed := with_rollout(with_new_attribute_values(packed, values), rollout))
         return packed
 
     def upgrade(self, replaces: int, packed: bytes) -> int:

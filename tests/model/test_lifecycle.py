@@ -9,12 +9,12 @@ from typing import Any
 
 import pytest
 
-from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.sharding.attributes.commands import AttributeCommands
 from rayraft.machine.sharding.attributes.copies import MISSING
 from rayraft.machine.sharding.attributes.roles import AttributeRoles
 from rayraft.machine.sharding.commands import IDENTIFY_SHARD
 from rayraft.machine.sharding.manifest import Phase
+from rayraft.machine.upgrades import Upgrades
 from rayraft.sharding import attributes, manifest, startup
 from rayraft.sharding.operations import ShardCommand
 from tests.model.case import CaseFailed
@@ -98,21 +98,21 @@ def a_new_shard_lacks_an_added_attribute(patch: Patch) -> None:
 
 
 def a_returning_shard_keeps_its_old_class(patch: Patch) -> None:
-    adopt = ObjectMachine.adopt
+    adopt = AttributeCommands._adopt
 
-    def adopt_unless_upgraded(self: ObjectMachine, loaded: Any, upgraded: Any, obj: Any) -> None:
-        if not self.services.shard.last_move or upgraded.version == self.version:
+    def adopt_unless_upgraded(self: AttributeCommands, loaded: Any, upgraded: Any, obj: Any) -> None:
+        if not self._instance.services.shard.last_move or upgraded.version == self._instance.version:
             adopt(self, loaded, upgraded, obj)
 
-    patch.setattr(ObjectMachine, "adopt", adopt_unless_upgraded)
+    patch.setattr(AttributeCommands, "_adopt", adopt_unless_upgraded)
 
 
 def an_upgrade_is_not_tried_on_every_shard_first(patch: Patch) -> None:
-    patch.setattr(ObjectMachine, "dry_run_upgrade", lambda *args: None)
+    patch.setattr(Upgrades, "dry_run", lambda *args: None)
 
 
 def a_corrected_migration_runs_twice(patch: Patch) -> None:
-    patch.setattr(ObjectMachine, "_has_migrated", lambda *args: False)
+    patch.setattr(Upgrades, "_has_migrated", lambda *args: False)
 
 
 def a_shrink_without_a_hook_drops_attributes(patch: Patch) -> None:

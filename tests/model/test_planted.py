@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from rayraft.machine import objects
+from rayraft.machine import snapshots
 from rayraft.machine.code import classes
 from rayraft.machine.code.compatibility import CompatibilityCheck
 from rayraft.machine.disk.values import decode_record
@@ -153,7 +153,7 @@ def values_keep_their_old_class_if_the_main_class_is_unchanged(patch: Patch) -> 
 
 @found_as("1: the replicas have diverged", on_disk("restored"), first_seed=171)
 def a_restart_rewrites_the_rows_that_it_reads(patch: Patch) -> None:
-    patch.setattr(objects, "loading_state", nullcontext)
+    patch.setattr(snapshots, "loading_state", nullcontext)
 
 
 @found_as("(takes no arguments|cannot be unpickled)", first_seed=4)

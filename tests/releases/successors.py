@@ -27,7 +27,7 @@ def make_sample() -> bytes:
     script = run_as_script()
     machine = ObjectMachine(script["Stock"])
     run(machine, "add", script["Sku"]("tea"))
-    run(machine, UPGRADE_COMMAND, 0, pack_class(Stock, find_successors(Stock, machine.stored_classes())))
+    run(machine, UPGRADE_COMMAND, 0, pack_class(Stock, find_successors(Stock, machine.upgrades.stored_classes())))
     return saved(machine)
 
 

@@ -14,7 +14,7 @@ import cloudpickle
 import pytest
 
 from rayraft.errors import ClassNotLoadable, UpgradeFailed
-from rayraft.machine import objects
+from rayraft.machine import instance
 from rayraft.machine.api.decorators import command
 from rayraft.machine.calls import encode_call
 from rayraft.machine.checks.determinism import find_first_divergence
@@ -182,7 +182,7 @@ def test_node_that_cannot_load_the_new_class_stops_and_recovers_on_restart(monke
     group, leader, caller = a_group()
     group.until(group.all_equal)
     poor = group.followers()[0]
-    load_class = objects.load_class
+    load_class = instance.load_class
 
     def load(packed: bytes, stand_in: type) -> Any:
         if turning and turning[-1] is poor:
@@ -196,7 +196,7 @@ def test_node_that_cannot_load_the_new_class_stops_and_recovers_on_restart(monke
         turning.append(self)
         turn(self, now)
 
-    monkeypatch.setattr(objects, "load_class", load)
+    monkeypatch.setattr(instance, "load_class", load)
     monkeypatch.setattr(Replica, "turn", noted)
     caller.submit(leader, UPGRADE_COMMAND, 0, pack_class(Wallet))
     with pytest.raises(ClassNotLoadable):
@@ -344,7 +344,7 @@ def test_planted_restore_that_ignores_the_upgraded_class_is_caught(monkeypatch: 
     monkeypatch.setattr(
         ObjectMachine,
         "restore",
-        lambda self, stream: self._replace_object(object_from_state(self.cls, _state_in(stream))),
+        lambda self, stream: self.instance.replace_object(object_from_state(self.cls, _state_in(stream))),
     )
     with pytest.raises((AssertionError, UpgradeFailed)):
         check_scenarios(range(25))

@@ -21,11 +21,11 @@ def new_class(cls: type) -> NewClass:
 
 
 def shard_class(machine: ObjectMachine, is_stuck: bool = False) -> ShardClass:
-    return ShardClass(machine.version, machine.upgraded_class, class_code(machine.cls), is_stuck)
+    return ShardClass(machine.version, machine.instance.last_upgrade.packed, class_code(machine.cls), is_stuck)
 
 
 def execute_on(machine: ObjectMachine, operation: TryUpgrade | ApplyUpgrade) -> Any:
     if isinstance(operation, ApplyUpgrade):
         return run(machine, UPGRADE_COMMAND, operation.replaces, operation.packed, True)
-    machine.dry_run_upgrade(machine.pickled_state(), operation.packed)
+    machine.upgrades.dry_run(machine.upgrades.pickled_state(), operation.packed)
     return operation.packed

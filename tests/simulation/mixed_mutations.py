@@ -14,8 +14,9 @@ from rayraft.machine.coordination.flows import Scheduling
 from rayraft.machine.coordination.locks import Line
 from rayraft.machine.coordination.queues import Jobs
 from rayraft.machine.disk.rows import RowStore
-from rayraft.machine.objects import ObjectMachine
+from rayraft.machine.instance import Instance
 from rayraft.machine.sharding.moves.index import MemoryIndex
+from rayraft.machine.snapshots import Snapshots
 from rayraft.machine.wire.requests import Consistency, encode_queries, pack_calls
 from rayraft.replica.applying import EntryApplier
 from rayraft.replica.due_timers import ScheduledCallProposer
@@ -106,7 +107,7 @@ def a_node_forgets_what_it_applied(patch: Patch) -> None:
 @detected(runs_with(Feature.MISSING_MODULES), "state machine safety")
 def a_missing_module_fails_the_command(patch: Patch) -> None:
     """A node that cannot unpickle an argument takes that for an exception of the command."""
-    patch.setattr(ObjectMachine, "_load_call", lambda self, item: load_call(item, self._loaded_class.names))
+    patch.setattr(Instance, "load_call", lambda self, item: load_call(item, self.loaded_class.names))
 
 
 # --- disk and upgrades ------------------------------------------------------------------------------------------------
@@ -120,15 +121,15 @@ def a_snapshot_lacks_the_rows(patch: Patch) -> None:
 
 @detected(runs_with(Feature.UPGRADES), "snapshot")
 def a_snapshot_forgets_the_upgrade(patch: Patch) -> None:
-    load = ObjectMachine._load_saved_state
+    load = Snapshots._load_saved_state
 
-    def mutant(self: ObjectMachine, *arguments: Any) -> Any:
-        before = self._last_upgrade
+    def mutant(self: Snapshots, *arguments: Any) -> Any:
+        before = self._instance.last_upgrade
         state = load(self, *arguments)
-        self._last_upgrade = before
+        self._instance.last_upgrade = before
         return state
 
-    patch.setattr(ObjectMachine, "_load_saved_state", mutant)
+    patch.setattr(Snapshots, "_load_saved_state", mutant)
 
 
 # --- backups ----------------------------------------------------------------------------------------------------------

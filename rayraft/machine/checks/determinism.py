@@ -330,7 +330,7 @@ def _check_round_trips(machine: ObjectMachine, calls: list[Call]) -> None:
     for number, (call, plain, restored) in enumerate(runs, 1):
         digests = {name: {plain.get(name), restored.get(name)} for name in plain | restored}
         if changed := [name for name, found in digests.items() if len(found) > 1 and _VARIES not in found]:
-            advice = "; ".join(machine.losses.messages) or (
+            advice = "; ".join(machine.snapshots.losses.messages) or (
                 "look for code that depends on the order of a set, on an object's identity, or on what __getstate__ "
                 "omits"
             )

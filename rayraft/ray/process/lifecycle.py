@@ -317,7 +317,7 @@ class NodeLifecycle:
                 self._initial_machine = make_blank_machine(self._spec.machine)
                 if constructs:
                     self._initial_machine.construct()
-                    self._initial_machine.check_picklable()
+                    self._initial_machine.snapshots.check_picklable()
             if self._state is NodeState.BLANK:
                 self._identity = create_identity(
                     self._spec.directory,
@@ -349,7 +349,7 @@ class NodeLifecycle:
             assert machine is not None
             initial_state.discard(directory)
             if constructs:
-                machine.services.initial_rows = machine.initial_rows()
+                machine.services.initial_rows = machine.instance.initial_rows()
             if constructs or identity.node_id in identity.witnesses:
                 state = ReplicatedMachine(machine)
                 state.sessions.rules = TIMER_RULES  # every version that bootstraps this way supports them
@@ -359,7 +359,7 @@ class NodeLifecycle:
 
     def initial_state_warnings(self) -> list[str]:
         """Return what the saved initial state does not preserve."""
-        return [] if self._initial_machine is None else self._initial_machine.losses.messages
+        return [] if self._initial_machine is None else self._initial_machine.snapshots.losses.messages
 
     def read_initial_state(self, offset: int) -> bytes:
         return initial_state.read_chunk(Path(self._spec.directory), offset)

@@ -154,7 +154,7 @@ class NodeService(NodeLifecycle):
 
     def upgraded_class(self) -> bytes:
         """Return the packed class from the latest upgrade, or empty bytes if the initial class is in use."""
-        return self._machine.upgraded_class if self._machine is not None else b""
+        return self._machine.instance.last_upgrade.packed if self._machine is not None else b""
 
     def sharding(self) -> tuple[dict[str, Any], bytes]:
         """Return this group's shard information and its pickled method routes.
@@ -171,7 +171,7 @@ class NodeService(NodeLifecycle):
             if shard.initial_shard_count
             else {}
         )
-        return known, cloudpickle.dumps(machine.routes)
+        return known, cloudpickle.dumps(machine.instance.routes)
 
     def prepare_upgrade(self, packed: bytes) -> int:
         """Test an upgrade to the class in ``packed`` on a copy of the state, and return the current class version.
@@ -184,14 +184,19 @@ class NodeService(NodeLifecycle):
         def between_turns(_: Replica) -> tuple[bytes, RowStore, list[tuple[str, bytes]], int]:
             if stores:  # on this thread, because the new modules become importable and no other thread may see them
                 load_class(packed, machine.cls)
-            return machine.pickled_state(), machine.rows.scratch_copy(), machine.pickled_timer_calls(), machine.version
+            return (
+                machine.upgrades.pickled_state(),
+                machine.rows.scratch_copy(),
+                machine.upgrades.pickled_timer_calls(),
+                machine.version,
+            )
 
         if stores:
             self._check_memory_for_upgrade(0)
         state, rows, calls, version = self._run_when_state_is_idle(between_turns)
         if stores:
             self._check_memory_for_upgrade(len(state))
-            machine.dry_run_upgrade(state, packed, rows, calls)
+            machine.upgrades.dry_run(state, packed, rows, calls)
         store_initial_class(self._spec.directory, self._spec.machine)
         record_upgrade_on_disk(self._spec.directory)
         self._spec = replace(self._spec, keep_class=True)
@@ -219,9 +224,9 @@ class NodeService(NodeLifecycle):
         if machine is None:
             return []
         if not packed:
-            return self._run_when_state_is_idle(lambda _: tuple(machine.stored_classes()))
+            return self._run_when_state_is_idle(lambda _: tuple(machine.upgrades.stored_classes()))
         self._check_memory_for_upgrade(0)
-        return self._run_when_state_is_idle(lambda _: machine.classes_lost_by_upgrade(packed))
+        return self._run_when_state_is_idle(lambda _: machine.upgrades.lost_classes(packed))
 
     def code(self, modules: Collection[str]) -> Code:
         """Return the code of this node's class. ``modules`` lists the modules that the caller's class uses."""

@@ -20,8 +20,6 @@ from rayraft.errors import BadConfiguration, ClassNotLoadable, DiskFailed, Rayra
 from rayraft.machine.api.decorators import marked_methods
 from rayraft.machine.code.classes import (
     PYTHON_VERSION,
-    LoadedClass,
-    Upgraded,
     attach_sources,
     is_python_compatible,
     load_initial_class,
@@ -48,7 +46,7 @@ class NodeMachine(ObjectMachine):
     """The state machine in a node process, which makes the modules of its class importable."""
 
     def construct(self) -> None:
-        if not self.is_blank:
+        if not self.instance.is_blank:
             return
         try:
             with nullcontext() if is_built_in(self.cls.__module__) else self.services.generators.tracking():
@@ -77,13 +75,13 @@ class NodeMachine(ObjectMachine):
 
         vars(self).update(apply=refuse, query=refuse)
 
-    def _use_class(self, loaded: LoadedClass, upgraded: Upgraded) -> None:
-        super()._use_class(loaded, upgraded)
-        if upgraded.version:
+    def _bind_class(self) -> None:
+        super()._bind_class()
+        if self.version:
             vars(self).pop("apply", None)
             vars(self).pop("query", None)
-        if loaded.names.overlay is not None:
-            loaded.names.overlay.install()
+        if (overlay := self.instance.loaded_class.names.overlay) is not None:
+            overlay.install()
 
 
 def open_initial_class(founding: bytes) -> tuple[type, Any, Any, ShippedClasses]:

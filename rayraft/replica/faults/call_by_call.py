@@ -11,8 +11,9 @@ from typing import Any
 from rayraft.errors import CommandFailed
 from rayraft.machine.calls import Raised, decode_msgpack_call, decode_results, encode_call, encode_results
 from rayraft.machine.checks.determinism import describe_command
-from rayraft.machine.objects import FIRE_TIMER_COMMAND, UPGRADE_COMMAND
+from rayraft.machine.objects import UPGRADE_COMMAND
 from rayraft.machine.protocol import StateMachine
+from rayraft.machine.timer_calls import FIRE_TIMER_COMMAND
 from rayraft.machine.wire.requests import (
     RequestKey,
     decode_batch,

@@ -12,7 +12,8 @@ from rayraft.machine.api import change_feed, services
 from rayraft.machine.api.change_feed import ChangeFeed, decode_value, encode_value
 from rayraft.machine.api.context import APPLY_CONTEXT
 from rayraft.machine.calls import decode_results, encode_call, encode_fenced, unwrap_result
-from rayraft.machine.objects import FIRE_TIMER_COMMAND, ObjectMachine
+from rayraft.machine.objects import ObjectMachine
+from rayraft.machine.timer_calls import FIRE_TIMER_COMMAND
 from rayraft.machine.wire.requests import pack_calls
 from tests.machine.support import ask, restored, run, saved
 

@@ -255,7 +255,7 @@ def test_shard_applies_each_call_of_a_packet_with_its_own_globals() -> None:
 def test_dry_run_on_an_earlier_state_does_not_change_the_live_classes() -> None:
     node = Node()
     node.run(Client(10).call("add", "Fee()"))
-    state = node.machine.pickled_state()
+    state = node.machine.upgrades.pickled_state()
     node.run(Client(20).call("add", "Fee()"))
-    node.machine.dry_run_upgrade(state, pack_class(Shop))
+    node.machine.upgrades.dry_run(state, pack_class(Shop))
     assert node.ask(Client().call("amounts")) == [20, 20]

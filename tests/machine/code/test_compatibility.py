@@ -97,7 +97,7 @@ class Deployment:
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(cloudpickle.cloudpickle, "_DYNAMIC_CLASS_TRACKER_BY_ID", self._node_classes[0])
             patch.setattr(cloudpickle.cloudpickle, "_DYNAMIC_CLASS_TRACKER_BY_CLASS", self._node_classes[1])
-            if hasattr(self, "machine") and (overlay := self.machine._loaded_class.names.overlay) is not None:
+            if hasattr(self, "machine") and (overlay := self.machine.instance.loaded_class.names.overlay) is not None:
                 overlay.install()
             try:
                 yield
@@ -140,19 +140,19 @@ class Deployment:
 
     def _fire_timers(self) -> None:
         for number in list(self.machine.services.timers.pending_calls):
-            self.machine.apply(pack_calls([self.machine.encode_timer_call(number)]))
+            self.machine.apply(pack_calls([self.machine.timer_calls.encode(number)]))
 
     def changed_classes(self) -> list[str]:
         with self.on_node():
-            stored = self.machine.stored_classes()
+            stored = self.machine.upgrades.stored_classes()
         return changed_classes(stored, find_successors(self.script["Store"], stored))
 
     def upgrade(self, before_commit: Callable[[], None] = lambda: None) -> None:
         with self.on_node():
-            stored = self.machine.stored_classes()
+            stored = self.machine.upgrades.stored_classes()
         packed = pack_class(self.script["Store"], find_successors(self.script["Store"], stored))
         with self.on_node():
-            self.machine.dry_run_upgrade(self.machine.pickled_state(), packed)
+            self.machine.upgrades.dry_run(self.machine.upgrades.pickled_state(), packed)
         before_commit()
         with self.on_node():
             run(self.machine, UPGRADE_COMMAND, self.machine.version, packed, True)
@@ -315,7 +315,7 @@ def test_upgrade_rejects_a_class_incompatible_with_stored_values(
     group.run_cell("tea = Item('tea')\n" + new)
     with pytest.raises(UpgradeFailed):
         group.upgrade()
-    assert group.machine._object.make() is group.machine._loaded_class.names["__main__", "Item"]
+    assert group.machine._object.make() is group.machine.instance.loaded_class.names["__main__", "Item"]
     assert group.has("tea")
 
 

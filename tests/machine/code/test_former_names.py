@@ -84,7 +84,7 @@ def test_objects_of_a_class_moved_to_another_module_load_once_its_old_name_is_de
     machine = founded(first)
     assert run(machine, "add", first.Item("lamp")) == 1
     second = program("stock_new")
-    assert machine.classes_lost_by_upgrade(pack_class(second.Stock)) == ["stock_old.Item"]
+    assert machine.upgrades.lost_classes(pack_class(second.Stock)) == ["stock_old.Item"]
     assert not former_names.is_class_available("stock_old.Item")
     with pytest.raises(Unreadable, match=r'renamed_from\("stock_old.Item"\)'):
         loads_result(sent)
@@ -92,7 +92,7 @@ def test_objects_of_a_class_moved_to_another_module_load_once_its_old_name_is_de
     packed = pack_class(second.Stock)
     assert former_names.is_class_available("stock_old.Item")
     assert loads_result(sent) == second.Item("lamp")
-    assert machine.classes_lost_by_upgrade(packed) == []
+    assert machine.upgrades.lost_classes(packed) == []
     run(machine, UPGRADE_COMMAND, 0, packed)
     assert run(machine, "add", second.Item("lamp")) == 2
     assert ask(machine, "all") == {second.Item("lamp"): 2}

@@ -215,8 +215,8 @@ def test_upgrade_gives_stored_values_the_classes_of_the_edited_modules(project: 
     uninstall_overlay()
     project.edit("bank/ledger.py", "name.upper()", "name.title()")
     packed = pack_class(project.ledger())
-    founded._initial_class.names.overlay.install()  # type: ignore[attr-defined]
-    founded.dry_run_upgrade(founded.pickled_state(), packed)
+    founded.instance.initial_class.names.overlay.install()  # type: ignore[attr-defined]
+    founded.upgrades.dry_run(founded.upgrades.pickled_state(), packed)
     assert run(founded, UPGRADE_COMMAND, 0, packed) == 1
     assert founded._object.items[0].shout() == "Tea"
 

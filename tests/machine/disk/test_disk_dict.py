@@ -111,7 +111,7 @@ def test_unpicklable_in_place_change_is_reported_and_keeps_the_old_value(
     with pytest.raises(SystemExit):
         run(machine, "do", lambda self: self.seen["a"].append(Exits()))
     run(machine, "do_later", lambda self: self.seen["a"].append(threading.Lock()))
-    machine.apply(pack_calls([machine.encode_timer_call(1)]))
+    machine.apply(pack_calls([machine.timer_calls.encode(1)]))
     assert "keeps its previous content" in caplog.text
     assert ask(machine, "all") == {"a": [1]}
 

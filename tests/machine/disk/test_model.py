@@ -209,7 +209,7 @@ def check_history(seed: int, new_engine: Callable[[], Any]) -> None:
             run_on_model(model, "plain", program)
             for machine in (restarting, steady):
                 run(machine, "later", program)
-                machine.apply(pack_calls([machine.encode_timer_call(max(machine.services.timers.pending_calls))]))
+                machine.apply(pack_calls([machine.timer_calls.encode(max(machine.services.timers.pending_calls))]))
         elif event == 1:  # replacing an item of a list is a mutation for the query guard, not for the rows
             ask(
                 restarting,

@@ -53,7 +53,7 @@ def small_pages(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def fire(machine: ObjectMachine, numbers: list[int]) -> list[int]:
-    machine.apply(pack_calls([*map(machine.encode_timer_call, numbers)]))
+    machine.apply(pack_calls([*map(machine.timer_calls.encode, numbers)]))
     return numbers
 
 

@@ -136,7 +136,7 @@ def test_upgrade_adds_a_new_disk_dict_attribute_without_a_migration_hook() -> No
 def test_migration_hook_can_convert_a_dict_to_a_disk_dict_and_rewrite_values() -> None:
     machine = on_engine(Lists)
     before = run(machine, "content")
-    machine.dry_run_upgrade(machine.pickled_state(), pack_class(Rewritten), machine.rows.scratch_copy())
+    machine.upgrades.dry_run(machine.upgrades.pickled_state(), pack_class(Rewritten), machine.rows.scratch_copy())
     assert run(machine, "content") == before, "the dry run has changed live rows"
     upgrade(machine, Rewritten)
     assert run(restarted(machine, Lists), "content") == {
@@ -150,7 +150,7 @@ def test_failed_migration_leaves_the_rows_unchanged(cls: type) -> None:
     machine = on_engine(Lists)
     before = run(machine, "content"), machine.digest()
     with pytest.raises(UpgradeFailed):
-        machine.dry_run_upgrade(machine.pickled_state(), pack_class(cls))
+        machine.upgrades.dry_run(machine.upgrades.pickled_state(), pack_class(cls))
     with pytest.raises(UpgradeFailed, match="nothing was changed"):
         upgrade(machine, cls)
     for each in (machine, restarted(machine, Lists)):
@@ -185,7 +185,7 @@ def test_key_value_store_converts_to_disk_by_upgrade_or_restore(by_upgrade: bool
     assert len(engine.rows) > 90
     assert run(converted, "version", "brief") == run(original, "version", "brief")
     for machine in (original, converted) if with_versions else ():
-        machine.apply(pack_calls([machine.encode_timer_call(1)]))
+        machine.apply(pack_calls([machine.timer_calls.encode(1)]))
     assert ask(converted, "scan") == ask(original, "scan")
     assert ask(converted, "count") == 100
 

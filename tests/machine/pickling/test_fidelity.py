@@ -186,7 +186,7 @@ class Migrating(Doubling):
 @pytest.mark.parametrize("cls", [Doubling, Migrating])
 def test_references_to_the_object_follow_an_upgrade(cls: type) -> None:
     machine = ObjectMachine(Whole)
-    machine.dry_run_upgrade(machine.pickled_state(), pack_class(cls))
+    machine.upgrades.dry_run(machine.upgrades.pickled_state(), pack_class(cls))
     run(machine, UPGRADE_COMMAND, 0, pack_class(cls), True)
     assert run(machine, "check") == 2
     assert run(restored(Whole, saved(machine)), "check") == 4
@@ -218,7 +218,7 @@ def test_loss_is_reported_once_by_attribute(caplog: pytest.LogCaptureFixture) ->
 def test_views_that_become_copies_are_reported(caplog: pytest.LogCaptureFixture) -> None:
     machine, names = ObjectMachine(Lossy), pytest.importorskip("numpy").array(["a", None, "b"])
     machine._object.windows += [names, names[1:]]
-    machine.check_picklable()
+    machine.snapshots.check_picklable()
     assert "the attribute 'windows' of Lossy" in caplog.text
 
 
@@ -236,7 +236,7 @@ def test_object_that_forwards_attributes_loads() -> None:
 
     machine = ObjectMachine(Forwarding)
     data = saved(machine)
-    machine.discard_state()
+    machine.instance.discard_state()
     machine.restore(io.BytesIO(data))
     assert machine._object.copy() == []
 
@@ -256,7 +256,7 @@ def test_attribute_that_only_the_constructor_creates_is_reported(caplog: pytest.
         def __getstate__(self) -> dict[str, Any]:
             return {name: value for name, value in vars(self).items() if name != "windows"}
 
-    ObjectMachine(Forgetful).check_picklable()
+    ObjectMachine(Forgetful).snapshots.check_picklable()
     [message] = caplog.messages
     assert "'windows' of Forgetful is missing" in message
 

@@ -121,7 +121,7 @@ def test_object_too_deep_to_pickle_raises_with_its_nesting_depth(monkeypatch: py
     monkeypatch.setattr(recursion, "STACK_SIZES", ())
     words = r"the attribute 'first' of Chain has objects nested 20,00\d deep"
     with pytest.raises(BadConfiguration, match=words):
-        machine.check_picklable()
+        machine.snapshots.check_picklable()
 
 
 def test_nesting_depth_counts_nested_containers_and_objects() -> None:

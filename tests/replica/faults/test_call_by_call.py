@@ -14,9 +14,10 @@ from rayraft.errors import CommandFailed
 from rayraft.machine.api.decorators import command
 from rayraft.machine.calls import decode_results, encode_call, unwrap_result
 from rayraft.machine.keyvalue import KeyValue
-from rayraft.machine.objects import FIRE_TIMER_COMMAND, ObjectMachine
+from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.pickling.state import object_state
 from rayraft.machine.replicated import ReplicatedMachine
+from rayraft.machine.timer_calls import FIRE_TIMER_COMMAND
 from rayraft.machine.wire.requests import (
     CommandBatch,
     Status,

@@ -8,8 +8,9 @@ import pytest
 
 import rayraft
 from rayraft.machine.api.apply_context import APPLY_CONTEXT
-from rayraft.machine.objects import FIRE_TIMER_COMMAND, ObjectMachine
+from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.pickling.state import RollbackFailed
+from rayraft.machine.timer_calls import FIRE_TIMER_COMMAND
 from rayraft.machine.wire.requests import LATEST_RULES
 from rayraft.raft.repairs import Repair
 from tests.machine.support import run

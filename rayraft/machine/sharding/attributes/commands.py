@@ -6,16 +6,15 @@ import copy
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
-from typing import Any, Final, Protocol
+from typing import Any, Final
 from zlib import crc32
 
 import msgspec
 
 from rayraft.errors import BadCall, BadConfiguration, ClassNotLoadable
-from rayraft.machine.api.services import Services
-from rayraft.machine.code.class_state import ClassState
 from rayraft.machine.code.classes import LoadedClass, Upgraded, not_loadable_error
 from rayraft.machine.code.layout import attributes_of
+from rayraft.machine.instance import Instance
 from rayraft.machine.pickling.fidelity.identity import Owner
 from rayraft.machine.pickling.recursion import dumps
 from rayraft.machine.pickling.unpickling import loads
@@ -52,23 +51,6 @@ class AttributeSurvey(msgspec.Struct):
     given: list[str] = []  # by the split hook
 
 
-class AttributeHost(Protocol):
-    """The parts of `ObjectMachine` that these commands use."""
-
-    services: Services
-    mover: Mover
-    _object: Any
-    _constructor: partial[Any]
-    _class_state: ClassState
-    _initial_class: LoadedClass
-    _loaded_class: LoadedClass
-    _last_upgrade: Upgraded
-
-    def _load_packed_class(self, packed: bytes) -> LoadedClass: ...
-    def adopt(self, loaded: LoadedClass, upgraded: Upgraded, obj: Any) -> None: ...
-    def atomically(self, action: Callable[[], Any]) -> Any: ...
-
-
 class _DryRunOver(Exception):
     pass
 
@@ -81,8 +63,8 @@ class AttributeCommands:
     3. Constructors and bytecode are consulted only in queries, so no command's outcome depends on them.
     """
 
-    def __init__(self, machine: AttributeHost) -> None:
-        self._machine = machine
+    def __init__(self, instance: Instance, mover: Mover) -> None:
+        self._instance, self._mover = instance, mover
         self.queries: dict[str, Callable[..., Any]] = {
             SURVEY_ATTRIBUTES: self.survey,
             READ_SEED: self.read_seed,
@@ -99,11 +81,11 @@ class AttributeCommands:
 
     def survey(self) -> bytes:
         """Describe the attributes. Raise BadConfiguration if the class of a shard with keys cannot be resharded."""
-        machine, shard = self._machine, self._machine.services.shard
-        cls, has_keys = machine._loaded_class.cls, self._has_keys()
+        instance, shard = self._instance, self._instance.services.shard
+        cls, has_keys = instance.cls, self._has_keys()
         survey = AttributeSurvey(cls.__name__, self._class_digest(), {}, hasattr(cls, MERGE_HOOK), has_keys)
         if has_keys:
-            survey.obstacle = machine.mover.obstacle_to_sharding()
+            survey.obstacle = self._mover.obstacle_to_sharding()
         with self._naming_errors("read"):
             if has_keys or (shard.last_move and not shard.vacant_since):
                 roles = self._roles()
@@ -112,66 +94,66 @@ class AttributeCommands:
                 survey.per_shard = roles.names(AttributeRole.PER_SHARD, AttributeRole.AMBIGUOUS)
             else:
                 values = self._values()  # hidden data matches no other shard's, so that it gets replaced
-                survey.digests = _digests(values) | dict.fromkeys(hidden_attributes(machine._object, values), b"")
+                survey.digests = _digests(values) | dict.fromkeys(hidden_attributes(instance.obj, values), b"")
         return msgspec.msgpack.encode(survey)
 
     def read_seed(self, class_digest: bytes, digests: dict[str, bytes]) -> bytes:
         """Return the class and the state for an empty shard, or b"" if its survey shows that it has them."""
-        machine = self._machine
+        instance = self._instance
         with self._naming_errors("copied to a new shard"):
             roles = self._roles()
             if unknown := roles.unknown():
-                raise BadCall(unknown_values_message(machine._loaded_class.cls.__name__, unknown))
+                raise BadCall(unknown_values_message(instance.cls.__name__, unknown))
             values = roles.values_for_new_shard()
             is_comparable = values.keys() <= roles.values.keys() - roles.hidden.keys()
             if is_comparable and (class_digest, digests) == (self._class_digest(), _digests(values)):
                 return b""
-            own = attributes_of(machine._object)
+            own = attributes_of(instance.obj)
             in_class = {("", name): values.pop(name) for name in self._class_values() if name not in own}
             new = {
                 name: each
                 for name, each in values.items()
                 if name not in roles.values or each is not roles.values[name]
             }
-            state = dump_without_rows(machine._object, new, roles.initial.objects if values else ())
-            return msgspec.msgpack.encode((*machine._last_upgrade, state, dumps(in_class)))
+            state = dump_without_rows(instance.obj, new, roles.initial.objects if values else ())
+            return msgspec.msgpack.encode((*instance.last_upgrade, state, dumps(in_class)))
 
     def read_attributes(self) -> bytes:
         with self._naming_errors("sent to another shard"):
-            own = attributes_of(self._machine._object)
+            own = attributes_of(self._instance.obj)
             inherited = {name: each for name, each in self._class_values().items() if name not in own}
-            return dump_without_rows(self._machine._object, inherited)
+            return dump_without_rows(self._instance.obj, inherited)
 
     def _roles(self) -> AttributeRoles:
-        shard = self._machine.services.shard
+        shard = self._instance.services.shard
         is_only = shard.initial_shard_count <= 1 and not shard.last_move
-        return AttributeRoles(self._machine._object, self._class_values(), self._construct, is_only_shard=is_only)
+        return AttributeRoles(self._instance.obj, self._class_values(), self._construct, is_only_shard=is_only)
 
     def _construct(self) -> InitialValues:
         """Run the constructor, and undo its effects on the class attributes and the global generators."""
-        machine, generators = self._machine, self._machine.services.generators
-        states, attributes = generators.saved(), machine._class_state.changed_attributes()
-        machine._class_state.restore_attributes({})
+        instance, generators = self._instance, self._instance.services.generators
+        states, attributes = generators.saved(), instance.class_state.changed_attributes()
+        instance.class_state.restore_attributes({})
         try:
-            initial = InitialValues(machine._constructor, machine._loaded_class, machine._last_upgrade.version)
+            initial = InitialValues(instance.constructor, instance.loaded_class, instance.version)
             for _, name in attributes:
-                initial.values.setdefault(name, copy.copy(getattr(machine._loaded_class.cls, name)))
+                initial.values.setdefault(name, copy.copy(getattr(instance.cls, name)))
             return initial
         finally:
-            machine._class_state.restore_attributes(attributes)
+            instance.class_state.restore_attributes(attributes)
             generators.restore(states)
 
     def _class_values(self) -> dict[str, Any]:
-        return {name: value for (_, name), value in self._machine._class_state.changed_attributes().items()}
+        return {name: value for (_, name), value in self._instance.class_state.changed_attributes().items()}
 
     def _values(self) -> dict[str, Any]:
-        return self._class_values() | unpartitioned_attributes(self._machine._object)
+        return self._class_values() | unpartitioned_attributes(self._instance.obj)
 
     def _class_digest(self) -> bytes:
-        return value_digest(tuple(self._machine._last_upgrade))
+        return value_digest(tuple(self._instance.last_upgrade))
 
     def _has_keys(self) -> bool:
-        shard = self._machine.services.shard
+        shard = self._instance.services.shard
         return shard.owned_slots is None or True in shard.owned_slots or bool(shard.move and shard.move.slots)
 
     # --- commands -----------------------------------------------------------------------------------------------------
@@ -181,47 +163,53 @@ class AttributeCommands:
 
         Return whether the shard is seeded for this version of the routing table.
         """
-        machine, shard = self._machine, self._machine.services.shard
+        instance, shard = self._instance, self._instance.services.shard
         data = shard.take_fragments(checksum) + last_fragment
         is_current = shard.last_move == last_move and table_version > shard.vacant_since
         if is_current and not self._has_keys() and crc32(data) == checksum:
             if data:
                 version, packed, state, in_class = msgspec.msgpack.decode(data)
-                loaded = machine._load_packed_class(packed) if version else machine._initial_class
+                loaded = instance.load_packed_class(packed) if version else instance.initial_class
                 with self._naming_errors("loaded in a new shard"):
                     obj, class_values = _load(loaded, state), loads(in_class, loaded.names)
-                machine.adopt(loaded, Upgraded(version, packed), obj)
-                machine._class_state.inherit_values(class_values)
+                self._adopt(loaded, Upgraded(version, packed), obj)
+                instance.class_state.inherit_values(class_values)
             shard.vacant_since, shard.stray_write = table_version, None
         return shard.vacant_since == table_version
 
+    def _adopt(self, loaded: LoadedClass, upgraded: Upgraded, obj: Any) -> None:
+        """Replace the class and the object with those that another shard has sent."""
+        self._instance.use_class(loaded, upgraded)
+        self._instance.replace_object(obj)
+        self._mover.after_upgrade(self._instance.routes)
+
     def vacate(self, number: int, table_version: int) -> None:
         """Record that the attributes are accounted for. If the move is aborted, the shard stops being vacant."""
-        shard = self._machine.services.shard
+        shard = self._instance.services.shard
         if (shard.last_move, shard.phase) == (number, SENDING):
             shard.vacant_since = table_version
 
     def stage(self, number: int, checksum: int, last_fragment: bytes) -> bool:
         """Try the merge hook on a `read_attributes`, and hold that until the move is decided. Return whether it is."""
-        shard = self._machine.services.shard
+        shard = self._instance.services.shard
         data = shard.take_fragments(checksum) + last_fragment
         if (shard.last_move, shard.phase) == (number, RECEIVED) and crc32(data) == checksum:
             with suppress(_DryRunOver):
-                self._machine.atomically(partial(self._call_merge_hook, data, dry_run=True))
+                self._instance.atomically(partial(self._call_merge_hook, data, dry_run=True))
             shard.unmerged[number] = data
         return number in shard.unmerged
 
     def merge(self) -> None:
         """Merge the staged attributes of completed moves. If the hook raises, they stay staged."""
-        shard = self._machine.services.shard
+        shard = self._instance.services.shard
         for number, data in sorted(shard.unmerged.items()):
             if number < shard.last_move or shard.phase == MOVED:
-                self._machine.atomically(partial(self._call_merge_hook, data))
+                self._instance.atomically(partial(self._call_merge_hook, data))
                 del shard.unmerged[number]
 
     def _call_merge_hook(self, data: bytes, *, dry_run: bool = False) -> None:
         with self._naming_errors(f"merged by {MERGE_HOOK}"):
-            getattr(self._machine._object, MERGE_HOOK)(_load(self._machine._loaded_class, data))
+            getattr(self._instance.obj, MERGE_HOOK)(_load(self._instance.loaded_class, data))
         if dry_run:
             raise _DryRunOver
 
@@ -233,13 +221,13 @@ class AttributeCommands:
             raise
         except Exception as error:
             raise BadCall(
-                f"the attributes of a {self._machine._loaded_class.cls.__name__} cannot be {action} "
+                f"the attributes of a {self._instance.cls.__name__} cannot be {action} "
                 f"({type(error).__name__}: {error}). Nothing was lost. Upgrade to a fixed class, then reshard again"
             ) from None
 
     def check(self) -> None:
         """Raise AssertionError unless the invariants hold."""
-        shard = self._machine.services.shard
+        shard = self._instance.services.shard
         assert not (shard.vacant_since and True in (shard.owned_slots or ())), "1: a vacant shard owns no slots"
         assert shard.last_move not in shard.unmerged or shard.phase in (RECEIVED, MOVED), "2: an abort unstages"
 

@@ -1,0 +1,201 @@
+"""Hold the replicated object and its class, and replace either of them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+from rayraft.errors import BadCall, ClassNotLoadable
+from rayraft.machine.api.context import APPLY_CONTEXT
+from rayraft.machine.api.decorators import marked_methods, method_route
+from rayraft.machine.api.services import Services
+from rayraft.machine.calls import (
+    Call,
+    load_call,
+)
+from rayraft.machine.code.class_state import ClassState
+from rayraft.machine.code.classes import (
+    LoadedClass,
+    Upgraded,
+    load_class,
+    not_loadable_error,
+)
+from rayraft.machine.code.purpose import Purpose
+from rayraft.machine.disk.disk_dict import has_disk_dict_in_memory
+from rayraft.machine.disk.rows import RowStore, current_rows
+from rayraft.machine.disk.tables import loading_state
+from rayraft.machine.pickling.recursion import (
+    dump_object,
+)
+from rayraft.machine.pickling.state import RollbackFailed, added_attributes, object_state
+from rayraft.machine.pickling.unpickling import (
+    load_object,
+)
+from rayraft.machine.sharding.moves.strays import initial_row_digests
+from rayraft.machine.wire.requests import ROLLBACK_RULES
+
+NOT_UPGRADED = Upgraded(0, b"")
+
+
+class Instance:
+    """The object, its class, its rows and its services: the state that the parts of an `ObjectMachine` work on.
+
+    1. It has an object unless it is blank. Only `construct` runs ``__init__`` for that object.
+    2. ``marks``, ``routes`` and ``class_state`` are those of the current class.
+
+    ``on_new_class`` and ``on_new_object`` are called after each replacement, so that methods can be bound again.
+    """
+
+    def __init__(
+        self,
+        initial_class: LoadedClass,
+        constructor: partial[Any],
+        on_new_class: Callable[[], None],
+        on_new_object: Callable[[], None],
+    ) -> None:
+        self.initial_class, self.constructor = initial_class, constructor
+        self._on_new_class, self._on_new_object = on_new_class, on_new_object
+        self.rows = RowStore()
+        self.services = Services(self.rows)
+        self.is_blank = True
+        self.obj: Any = None
+        self._initial_rows: list[bytes] | None = None
+        self._class_state_by_class: dict[type, ClassState] = {}
+        self._set_class(initial_class, NOT_UPGRADED)
+
+    # --- the class ----------------------------------------------------------------------------------------------------
+
+    @property
+    def version(self) -> int:
+        """The number of upgrades that led to the current class."""
+        return self.last_upgrade.version
+
+    def use_class(self, loaded: LoadedClass, upgraded: Upgraded) -> None:
+        """Switch to another class. The caller then replaces the object."""
+        self._set_class(loaded, upgraded)
+        self._on_new_class()
+
+    def _set_class(self, loaded: LoadedClass, upgraded: Upgraded) -> None:
+        cls = loaded.cls
+        self.marks = marked_methods(cls)
+        self.routes = {name: route for name, mark in self.marks.items() if (route := method_route(mark)) is not None}
+        self.is_built_in = cls.__module__.startswith("rayraft.")
+        self.class_state = self._class_state_by_class.setdefault(cls, ClassState(cls, empty=self.is_built_in))
+        self.cls, self.loaded_class, self.last_upgrade = cls, loaded, upgraded
+
+    def load_packed_class(self, packed: bytes) -> LoadedClass:
+        with current_rows(None):  # a DiskDict in a global variable or a default is not part of the state
+            loaded = load_class(packed, self.initial_class.cls)
+        is_initial = loaded.cls is self.initial_class.cls and not loaded.names.successors
+        return replace(self.initial_class, values=loaded.values) if is_initial else loaded
+
+    def load_call(self, item: Any) -> Call:
+        """Unpickle a call. Raise BadCall for a query, or ClassNotLoadable for a command that the leader could load."""
+        purpose = Purpose.QUERY if APPLY_CONTEXT.services is None else APPLY_CONTEXT.command_purpose
+        try:
+            return load_call(item, self.loaded_class.names, purpose)
+        except BaseException as error:  # unpickling may raise anything
+            if purpose is Purpose.QUERY:
+                raise BadCall(rejection_reason(error)) from None
+            if isinstance(error, (BadCall, ClassNotLoadable)):  # these do not depend on the node
+                raise
+            if not (isinstance(error, Exception) and APPLY_CONTEXT.leader_validated_calls):
+                raise
+            raise not_loadable_error(
+                f"the arguments of a command for {self.cls.__name__} cannot be unpickled", error
+            ) from error
+
+    # --- the object ---------------------------------------------------------------------------------------------------
+
+    def construct(self) -> None:
+        """Run ``__init__``, unless there already is a state."""
+        if not self.is_blank:
+            return
+        with APPLY_CONTEXT.during_init(), self.rows.writable():
+            self.obj = self.constructor()
+            self._move_disk_dicts_to_disk()
+        self._initial_rows, self.is_blank = initial_row_digests(self.obj), False
+        self._on_new_object()
+
+    def initial_rows(self) -> list[bytes]:
+        """Return the `initial_row_digests`. If an earlier version did not store them, use a scratch object."""
+        if self.services.initial_rows is not None:
+            return self.services.initial_rows
+        if self._initial_rows is None:
+            services, APPLY_CONTEXT.services = APPLY_CONTEXT.services, None
+            with suppress(Exception), APPLY_CONTEXT.during_init(), RowStore().writable():
+                self._initial_rows = initial_row_digests(self.constructor())
+            APPLY_CONTEXT.services = services
+        return self._initial_rows or []
+
+    def _move_disk_dicts_to_disk(self) -> None:
+        """Reload the state if it has a DiskDict from an argument or a default, as a node that restores it would."""
+        if has_disk_dict_in_memory(lambda: (object_state(self.obj), added_attributes(self.obj))):
+            self.rows.store_open_values()
+            self.obj = load_object(self.cls, dump_object(self.obj))
+
+    def replace_object(self, obj: Any) -> None:
+        """Replace the object with a new one. Reusing the old one would keep stale attributes."""
+        self.obj = obj
+        self._on_new_object()
+
+    def discard_state(self) -> None:
+        """Drop the object, so that the old and new states are never both in memory. `restore` must follow."""
+        if not self.is_blank:
+            self.replace_object(object.__new__(self.cls))
+
+    def use_migrated_object(self, obj: Any) -> None:
+        """Like `replace_object`, for an object that may have new DiskDicts in memory."""
+        self.obj = obj
+        self._move_disk_dicts_to_disk()
+        self._on_new_object()
+
+    # --- rollback -----------------------------------------------------------------------------------------------------
+
+    def atomically(self, action: Callable[[], Any]) -> Any:
+        """Run part of a command, and roll it back if it raises."""
+        before, checkpoint = dump_object(self.obj), self.services.checkpoint()
+        try:
+            with self.rows.transaction():
+                return action()
+        except BaseException:
+            try:
+                self.roll_back_to(before)
+            except Exception as error:
+                if APPLY_CONTEXT.predates(ROLLBACK_RULES):
+                    raise
+                raise RollbackFailed(
+                    f"an atomic command or a merge hook of {self.cls.__name__} cannot be rolled back, because the "
+                    f"state cannot be unpickled ({type(error).__name__}: {error}). The node restarts to discard the "
+                    "command's changes. If the group gets stuck, run `rayraft skip NAME`, then remove that value or "
+                    "fix its class"
+                ) from error
+            self.services.roll_back(checkpoint)
+            raise
+
+    def roll_back_to(self, pickled_state: bytes) -> None:
+        """Replace the object with one from `dump_object`. The rows must be the same as they were then."""
+        with self.rows.writable():
+            self.replace_object(load_object(self.cls, pickled_state))
+
+    def undo_query(self, pickled_state: bytes) -> None:
+        with self.rows.writable(), loading_state(self.rows):
+            self.roll_back_to(pickled_state)
+
+    def check(self) -> None:
+        """Raise AssertionError unless the invariants hold."""
+        assert self.is_blank or self.obj is not None, "1: there is an object"
+        assert self.class_state is self._class_state_by_class[self.cls], "2: the class state is the current class's"
+        assert self.routes.keys() <= self.marks.keys(), "2: only marked methods have routes"
+
+
+def rejection_reason(error: BaseException) -> str:
+    if isinstance(error, BadCall):
+        return str(error)
+    return (
+        f"an argument cannot be unpickled on the nodes ({type(error).__name__}: {error}). Install its dependencies "
+        "on their machines, or pass plain values. The call had no effect"
+    )

@@ -1,0 +1,147 @@
+"""Upgrade the class of the replicated object: the logged command, and the dry run that precedes it."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from rayraft.errors import UpgradeFailed
+from rayraft.machine.calls import (
+    decode_msgpack_call,
+    load_call,
+)
+from rayraft.machine.code.canonical import dry_run
+from rayraft.machine.code.classes import (
+    Upgraded,
+    shipped_sources,
+    unpack_class,
+)
+from rayraft.machine.code.compatibility import CompatibilityCheck, visit_objects
+from rayraft.machine.code.migration import MIGRATE_HOOK, migrate
+from rayraft.machine.code.modules import unpack_sources
+from rayraft.machine.code.successors import StoredClasses, list_stored_classes
+from rayraft.machine.disk.rows import CURRENT, RowStore
+from rayraft.machine.instance import Instance
+from rayraft.machine.pickling.recursion import (
+    dump_object,
+    dumps,
+)
+from rayraft.machine.pickling.state import object_state
+from rayraft.machine.pickling.unpickling import (
+    class_ids_in_pickle,
+    class_names_in_pickle,
+    load_object,
+)
+from rayraft.machine.sharding.moves.commands import Mover
+from rayraft.machine.sharding.rollout import Rollout, check_rollout, record_upgrade, rollout_of
+from rayraft.machine.user_code import UserCall
+
+
+class Upgrades:
+    """Migrates an `Instance` to a new class. A failed upgrade fails on every replica and changes nothing."""
+
+    def __init__(self, instance: Instance, mover: Mover) -> None:
+        self._instance, self._mover = instance, mover
+
+    def apply(self, replaces: int, packed: bytes, recheck: bool = False) -> int:
+        """Migrate the object to the class in ``packed`` and return the new version.
+
+        With ``recheck``, refuse if values that were stored after the dry run do not fit. If the class has a rollout,
+        that may replace other versions too.
+        """
+        instance = self._instance
+        shard, rollout = instance.services.shard, self._rollout(packed)
+        if rollout is not None:
+            if rollout == rollout_of(instance.last_upgrade.packed):
+                return instance.version
+            check_rollout(shard, rollout)
+        # A repair always replaces the current version, which may come from an earlier repair of the same command.
+        if replaces != instance.version and not (rollout and rollout.applies_to(shard.number, instance.version)):
+            raise UpgradeFailed(
+                f"another client upgraded the class concurrently: it is at version {instance.version}, not {replaces}. "
+                "Nothing was changed. Retry the upgrade if it is still needed"
+            )
+        self._mover.check_upgrade()
+        loaded = instance.load_packed_class(packed)
+        is_migrated = self._has_migrated(rollout)
+        if is_migrated and MIGRATE_HOOK not in vars(loaded.cls):
+            raise UpgradeFailed(f"the other shards still need the {MIGRATE_HOOK} that this one has run. Keep it")
+        scheduled = instance.services.timers.scheduled_methods()
+        if missing := sorted(name for name in scheduled if not hasattr(loaded.cls, name)):
+            raise UpgradeFailed(
+                f"rayraft.after has scheduled calls of {', '.join(missing)}, but the new class has no such method. "
+                "Nothing was changed. Keep the method until these calls have run"
+            )
+        with instance.rows.transaction(), instance.services.without_owner():
+            state = self.pickled_state()
+            new, *aliases = migrate(
+                instance.cls, state, loaded, instance.rows.store_open_values, is_migrated=is_migrated
+            )
+            if recheck:
+                CompatibilityCheck(instance.loaded_class, loaded).recheck_state(object_state(new), state)
+            del state
+        class_attributes = instance.class_state.changed_attributes()
+        instance.use_class(loaded, Upgraded(rollout.version if rollout else instance.version + 1, packed))
+        instance.class_state.inherit_values(class_attributes)
+        instance.use_migrated_object(load_object(instance.cls, dump_object(new, *aliases)) if aliases else new)
+        self._mover.after_upgrade(instance.routes)
+        record_upgrade(shard, instance.version, rollout)
+        return instance.version
+
+    def _rollout(self, packed: bytes) -> Rollout | None:
+        """Return the rollout that a packed class belongs to, or None if this group is not a shard.
+
+        A client of an earlier release copies the first shard's class, with its rollout, to such a group.
+        """
+        return rollout_of(packed) if self._instance.services.shard.initial_shard_count else None
+
+    def _has_migrated(self, rollout: Rollout | None) -> bool:
+        has_hook = MIGRATE_HOOK in vars(self._instance.cls)
+        return (
+            has_hook
+            and rollout is not None
+            and rollout.has_migrated(self._instance.services.shard.number, self._instance.version)
+        )
+
+    def pickled_state(self) -> bytes:
+        """Return the object's state. Its DiskDicts refer to the rows, which this thread can then read."""
+        CURRENT.rows = self._instance.rows
+        try:
+            return dumps(None) if self._instance.is_blank else dump_object(self._instance.obj)
+        except Exception as error:
+            raise UpgradeFailed(f"the state cannot be serialized, so it cannot be migrated: {error}") from error
+
+    def pickled_timer_calls(self) -> list[tuple[str, bytes]]:
+        """Return the method and the call of each pending timer whose arguments may contain objects."""
+        return [(later.method, later.call) for later in self._instance.services.timers.calls_with_pickles()]
+
+    def stored_classes(self) -> StoredClasses:
+        """Return what a client needs to choose the successors of the stored classes."""
+        classes: list[type] = []
+        for call in {class_ids_in_pickle(call): call for _, call in self.pickled_timer_calls()}.values():
+            with suppress(Exception):  # such a call fails when it is due, with or without an upgrade
+                loaded = load_call(decode_msgpack_call(call), self._instance.loaded_class.names)
+                visit_objects(loaded[1:], lambda obj: classes.append(obj) if isinstance(obj, type) else None)
+        return list_stored_classes(self._instance.loaded_class, classes)
+
+    def dry_run(
+        self, state: bytes, packed: bytes, rows: RowStore | None = None, calls: list[tuple[str, bytes]] | None = None
+    ) -> None:
+        """Dry-run an upgrade on this node. Raise UpgradeFailed or ClassNotLoadable.
+
+        With a `RowStore.scratch_copy` and the `pickled_timer_calls` from the same moment as ``state``, this is safe to
+        call from any thread.
+        """
+        instance = self._instance
+        with UserCall(), dry_run(), (rows := rows or instance.rows.scratch_copy()).writable():
+            loaded = instance.load_packed_class(packed)
+            is_migrated = self._has_migrated(self._rollout(packed))
+            new, *_ = migrate(instance.cls, state, loaded, rows.store_open_values, is_migrated=is_migrated)
+            check = CompatibilityCheck(instance.loaded_class, loaded)
+            check.check_state(object_state(new), state)
+            check.check_scheduled_calls(self.pickled_timer_calls() if calls is None else calls)
+
+    def lost_classes(self, packed: bytes) -> list[str]:
+        """Return the classes of stored objects whose modules were shipped with the old class, but not ``packed``."""
+        old, new = shipped_sources(self._instance.cls), unpack_sources(unpack_class(packed).sources)
+        names, stored = self._instance.load_packed_class(packed).names, class_names_in_pickle(self.pickled_state())
+        return sorted(".".join(name) for name in stored if name[0] in old.keys() - new.keys() and not names.get(name))
