@@ -98,17 +98,30 @@ def test_help_lists_the_main_commands() -> None:
         assert command in result.output
 
 
-@pytest.mark.parametrize("command", COMMANDS)
-def test_the_help_of_every_command_fits_a_terminal(command: str) -> None:
-    result = CliRunner().invoke(cli.app, [*command.split(), "--help"], env={"COLUMNS": "80", "NO_COLOR": "1"})
+@pytest.mark.parametrize("line", [*(f"{command} --help" for command in COMMANDS), "bench --help-all"])
+def test_the_help_of_every_command_fits_a_terminal(line: str) -> None:
+    result = CliRunner().invoke(cli.app, line.split(), env={"COLUMNS": "80", "NO_COLOR": "1"})
     assert result.exit_code == 0
     assert "Exit code: 0" in result.output
     cut = [line for line in result.output.splitlines() if len(line) > 80 or ("…" in line and "node-2, …" not in line)]
     assert not cut
 
 
+def test_bench_help_lists_the_main_options_and_sections_and_help_all_the_rest() -> None:
+    def listed(option: str) -> set[str]:
+        shown = CliRunner().invoke(cli.app, ["bench", option], env={"COLUMNS": "200", "NO_COLOR": "1"}).output
+        return {line.removeprefix("│").split()[0] for line in shown.splitlines() if line[1:4].strip()}
+
+    options = {each.opts[0] for each in all_commands().commands["bench"].params if not each.hidden}
+    sections = {*map(section_label, SECTIONS)}
+    assert options | sections <= listed("--help-all")
+    short = listed("--help")
+    assert (len(short & options - {"--help-all"}), len(short & sections)) == (12, 8)
+    assert "--help-all" in short
+
+
 def test_the_help_of_the_bench_describes_each_section() -> None:
-    lines = [line.split() for line in invoke("bench", "--help").output.splitlines()]
+    lines = [line.split() for line in invoke("bench", "--help-all").output.splitlines()]
     for section in map(section_label, SECTIONS):
         assert any(words[:1] == [section] and len(words) > 2 for words in lines), section
 

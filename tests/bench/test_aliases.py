@@ -51,7 +51,7 @@ def test_errors_and_html_reports_use_the_standard_section_names() -> None:
 
 
 def test_help_starts_with_the_common_commands_and_groups_the_options() -> None:
-    shown = CliRunner().invoke(app, ["bench", "--help"], env={"COLUMNS": "120"}).output
+    shown = CliRunner().invoke(app, ["bench", "--help-all"], env={"COLUMNS": "120"}).output
     marks = ["rayraft bench --only peers", "Latency", *HELP_PANELS, OTHER_OPTIONS_PANEL]
     assert sorted(marks, key=shown.index) == marks
     options = {option.name for option in all_commands().commands["bench"].params}

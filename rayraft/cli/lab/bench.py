@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import inspect
 import shlex
 import sys
@@ -13,7 +14,7 @@ import typer
 from rich.markup import escape
 from typer.core import TyperGroup
 
-from rayraft.bench.aliases import section_label
+from rayraft.bench.aliases import section_key, section_label
 from rayraft.bench.emulated import emulated_machines, measured_round_trips, run_on_first_machine
 from rayraft.bench.plan import PLAN_FIELDS_BY_OPTION, Plan, option_flag
 from rayraft.bench.quick import QUICK_KEYS, QUICK_SECTIONS, quick_options
@@ -39,8 +40,15 @@ from rayraft.cli.common import (
 from rayraft.cli.lab.demo import DataDirOption, KeepDataFlag, OptionalClusterAddressOption
 from rayraft.util.console import make_console
 
-# The help panels by task, in order, each with its options. The remaining options tune single sections.
+# What --help shows. --help-all and the CLI reference show everything.
+MAIN_SECTIONS: Final = ("sequential", "pipelined", "batched", "processes", "failover", "ycsb", "curve", "peers")
+MAIN_OPTIONS: Final = (
+    *("only", "nodes", "seconds", "repeats", "address", "data_dir"),
+    *("rate", "value_size", "processes", "workload", "json_file", "html", "help_all"),
+)
+# The panels of --help-all by task, in order, each with its options. The remaining options tune single sections.
 HELP_PANELS: Final = {
+    "Options": ("help_all",),  # the panel that has --help
     "Choose what to measure": ("only", "nodes", "seconds", "repeats", "warmup"),
     "Choose where to run": ("address", "machines", "delay_ms", "jitter_ms", "cores", "data_dir", "keep"),
     "Save the results": ("html", "json_file", "csv_file", "hdr"),
@@ -65,13 +73,15 @@ METAVARS: Final = {
 }
 
 
-def _bench_help_text() -> str:
-    """Return the help text: the common commands, then the first line of each section's docstring."""
-    width = max(len(section_label(name)) for name in SECTIONS)
-    topics = [
-        [topic, *(f"  {section_label(one.__name__):<{width}}  {(one.__doc__ or '').splitlines()[0]}" for one in each)]
-        for topic, each in SECTIONS_BY_TOPIC.items()
-    ]
+def _section_lines(names: Iterable[str], aligned_with: Iterable[str] = SECTIONS) -> str:
+    """Return an indented list of sections, each with the first line of its docstring."""
+    width = max(len(section_label(name)) for name in aligned_with)
+    return "\n".join(
+        f"    {section_label(name):<{width}}  {(SECTIONS[name].__doc__ or '').splitlines()[0]}" for name in names
+    )
+
+
+def _help_text(*about_sections: str) -> str:
     paragraphs = [
         "Measure latency, throughput and failover time.",
         "  rayraft bench                            # the default sections: four minutes\n"
@@ -79,13 +89,19 @@ def _bench_help_text() -> str:
         "  rayraft bench --only peers               # compare with etcd\n"
         "  rayraft bench --address HEAD:6379        # run on your Ray cluster",
         "Each section measures one thing and prints a table. Choose sections with --only:",
-        *("\n".join(f"  {line}" for line in lines) for lines in topics),
+        *about_sections,
     ]
-    return build_help(
-        "\n\n".join(paragraphs) + "\n\nMost sections also measure a baseline without rayraft, which separates "
-        "rayraft's overhead from the machine's.",
-        RUN_EXIT_CODES,
-    )
+    return build_help("\n\n".join(paragraphs), RUN_EXIT_CODES)
+
+
+SHORT_HELP: Final = _help_text(
+    _section_lines(map(section_key, MAIN_SECTIONS), aligned_with=MAIN_SECTIONS),
+    f"`rayraft bench --help-all` lists all {len(SECTIONS)} sections and all options.",
+)
+FULL_HELP: Final = _help_text(
+    *(f"  {topic}\n{_section_lines(one.__name__ for one in each)}" for topic, each in SECTIONS_BY_TOPIC.items()),
+    "Most sections also measure a baseline without rayraft, which separates rayraft's overhead from the machine's.",
+)
 
 
 def _sections_help(option: str) -> str:
@@ -98,10 +114,12 @@ def _sections_help(option: str) -> str:
 
 
 class BenchGroup(TyperGroup):
-    """Sorts the options into `HELP_PANELS`, wherever they are declared, and names the sections that use each."""
+    """Has a short help and a full one, which sorts the options into panels and names the sections that use each."""
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
+        by_name = {option.name: option for option in self.params}
+        self._main_options = [copy.copy(by_name[name]) for name in MAIN_OPTIONS]
         panels = {name: panel for panel, names in HELP_PANELS.items() for name in names}
         for option in self.params:
             option.rich_help_panel = panels.get(option.name or "", OTHER_OPTIONS_PANEL)  # type: ignore[attr-defined]
@@ -109,9 +127,22 @@ class BenchGroup(TyperGroup):
         ranks = {name: rank for rank, name in enumerate(panels)}
         self.params.sort(key=lambda option: ranks.get(option.name or "", len(ranks)))
 
+    def format_help(self, ctx: Any, formatter: Any) -> None:
+        shown = copy.copy(self)
+        if not ctx.meta.get("help_all"):
+            shown.help, shown.params = SHORT_HELP, self._main_options
+        TyperGroup.format_help(shown, ctx, formatter)
+
+
+def _show_full_help(context: typer.Context, requested: bool) -> None:
+    if requested:
+        context.meta["help_all"] = True
+        typer.echo(context.get_help())
+        raise typer.Exit
+
 
 bench = typer.Typer(cls=BenchGroup, invoke_without_command=True)
-app.add_typer(bench, name="bench", help=_bench_help_text(), rich_help_panel=HELP_PANEL_ESSENTIALS)
+app.add_typer(bench, name="bench", help=FULL_HELP, rich_help_panel=HELP_PANEL_ESSENTIALS)
 
 
 def _with_plan_options(**defaults: Any) -> Callable[[Function], Function]:
@@ -241,6 +272,12 @@ def measure(
     ] = 0.0,
     data_dir: DataDirOption = None,
     keep: KeepDataFlag = False,
+    help_all: Annotated[
+        bool,
+        typer.Option(
+            "--help-all", metavar="", help="Show all sections and options.", callback=_show_full_help, is_eager=True
+        ),
+    ] = False,
     **options: Any,
 ) -> None:
     if context.invoked_subcommand is None:
