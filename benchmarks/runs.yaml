@@ -123,4 +123,12 @@ imports:
 
 footprint:
   table: "Peak memory by operation"
-  command: python -m rayraft.lab.bench.footprint
+  command: python benchmarks/footprint.py
+
+archive-cost:
+  table: "The monthly bill of an archive"
+  command: python -m benchmarks.archive_cost
+
+archive-replay:
+  table: "A restore just before the next snapshot"
+  command: python -m benchmarks.archive_replay

@@ -6,12 +6,12 @@ from pathlib import Path
 
 import pytest
 
+from benchmarks.archive_cost import MONTH, monthly_bill
+from benchmarks.archive_model import SteadyLeader, SteadyLoad
+from benchmarks.archive_replay import archive_until_next_snapshot, time_restore
 from rayraft.archive.bundles import parse_bundle_name
 from rayraft.archive.upload.tuning import WriterTuning
-from rayraft.bench.sections.archive.cost import MONTH, monthly_bill
 from rayraft.bench.sections.archive.history import newest_header, newest_point
-from rayraft.bench.sections.archive.model import SteadyLeader, SteadyLoad
-from rayraft.bench.sections.archive.replay import archive_until_next_snapshot, time_restore
 from rayraft.machine.calls import decode_results
 from rayraft.machine.keyvalue import KeyValue
 from rayraft.machine.objects import ObjectMachine

@@ -14,11 +14,11 @@ from typing import NamedTuple
 
 from msgspec import structs
 
+from benchmarks.archive_model import SNAPSHOT_ENTRIES, SteadyLeader, SteadyLoad
 from rayraft.archive.restoring import RestorePoint, closing_entry, restore_to_disk
 from rayraft.archive.upload.tuning import WriterTuning
 from rayraft.bench.scratch import scratch_directory
 from rayraft.bench.sections.archive.history import newest_point
-from rayraft.bench.sections.archive.model import SNAPSHOT_ENTRIES, SteadyLeader, SteadyLoad
 from rayraft.machine.calls import encode_call
 from rayraft.machine.keyvalue import KeyValue
 from rayraft.machine.objects import ObjectMachine

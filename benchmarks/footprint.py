@@ -1,6 +1,6 @@
 """Measure the peak memory of each full pass over the state, as a multiple of the object's size.
 
-Run it with `python -m rayraft.bench.footprint`. It needs Linux but not Ray. Each measurement uses a fresh process.
+Run it with `python benchmarks/footprint.py`. It needs Linux but not Ray. Each measurement uses a fresh process.
 """
 
 from __future__ import annotations

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Final, NamedTuple
 
+from benchmarks.archive_model import DAY, SNAPSHOT_ENTRIES, SteadyLeader, SteadyLoad
 from rayraft.archive.upload.tuning import WriterTuning
-from rayraft.bench.sections.archive.model import DAY, SNAPSHOT_ENTRIES, SteadyLeader, SteadyLoad
 
 MONTH: Final = 30 * DAY
 TYPICAL_LOADS: Final = {
