@@ -19,7 +19,7 @@ import pytest
 import typer.testing
 from hypothesis import settings
 
-from rayraft.bench import quiet
+from rayraft.lab import cpu
 from rayraft.lab.offline import offline_environment
 from rayraft.machine.api.apply_context import APPLY_CONTEXT
 from rayraft.machine.wire.requests import LATEST_RULES
@@ -99,7 +99,7 @@ def _no_stray_ray() -> Iterator[None]:
 @pytest.fixture(autouse=True)
 def _benchmarks_do_not_wait(monkeypatch: pytest.MonkeyPatch) -> None:
     """The other tests keep the machine busy."""
-    monkeypatch.setattr(quiet, "MAX_SAMPLES", 0)
+    monkeypatch.setattr(cpu, "MAX_SAMPLES", 0)
 
 
 @pytest.fixture

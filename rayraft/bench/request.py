@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, fields, replace
+from importlib.util import find_spec
 from pathlib import Path
 from typing import Any, Final
 
@@ -12,13 +13,58 @@ from rayraft.bench.emulated import check_placement
 from rayraft.bench.ignored_options import ignored_option_warnings
 from rayraft.bench.plan import PLAN_FIELDS_BY_OPTION, Plan, unknown_option_error
 from rayraft.bench.quick import QUICK_SECTIONS, SIZES_PER_KEY, quick_options, quick_plan
-from rayraft.bench.report.outputs import Outputs
+from rayraft.bench.report.exports import require_hdrhistogram
+from rayraft.bench.report.html_report import write_report
+from rayraft.bench.report.report import Report
 from rayraft.bench.sections.index import SECTIONS, SectionFunction
 from rayraft.bench.sections.user_methods import method_section
 from rayraft.bench.sections.uses import USER_METHODS
 from rayraft.bench.selection import check_plan, check_sections, default_sections
 from rayraft.errors import BadConfiguration
+from rayraft.lab.output import prepare_output_directory
 from rayraft.ray.session import is_connected
+
+
+@dataclass(frozen=True, slots=True)
+class Outputs:
+    """The files that a run writes."""
+
+    json: Path | None = None
+    csv: Path | None = None
+    html: Path | None = None  # a directory
+    hdr: Path | None = None  # a directory
+
+    def check(self) -> None:
+        """Raise BadConfiguration if the results cannot be written, before spending minutes on the benchmark."""
+        if self.html is not None and find_spec("matplotlib") is None:
+            raise BadConfiguration("--html needs matplotlib for its plots: pip install 'rayraft[plot]', or use --json")
+        if self.hdr is not None:
+            require_hdrhistogram()
+        if self.json and self.csv and self.json.resolve() == self.csv.resolve():
+            raise BadConfiguration(f"--json and --csv both name {self.json}: give each its own file")
+        for file in filter(None, (self.json, self.csv)):
+            if file.is_dir():
+                raise BadConfiguration(f"cannot write the report to {file}: it is a directory, so give a file name")
+        for directory in filter(
+            None, (self.json and self.json.parent, self.csv and self.csv.parent, self.html, self.hdr)
+        ):
+            prepare_output_directory(directory)
+
+    def write(self, report: Report, announce: Callable[[str], None] = lambda line: None) -> None:
+        """Write the report, even a partial one, since the run may have taken a long time."""
+        if not report.repeats:
+            return
+        for label, path, save in (
+            ("Metrics", self.json, report.save),
+            ("CSV", self.csv, report.save_csv),
+            ("Histograms", self.hdr, report.save_histograms),
+        ):
+            if path is not None:
+                save(path)
+                announce(f"{label}: {path}")
+        if self.html is not None:
+            announce(f"Report: {write_report(report, self.html)}")
+
 
 OUTPUT_OPTIONS: Final = tuple(each.name for each in fields(Outputs))
 PLAN_OPTIONS: Final = (*PLAN_FIELDS_BY_OPTION, "data_dir", "keep", "fsync", "links")
@@ -108,7 +154,9 @@ def parse_request(
 
 def _section_names(only: Any) -> list[str]:
     """Return the names in a comma-separated string or in a list."""
-    parts = only.split(",") if isinstance(only, str) else [*only] if isinstance(only, Iterable) else [only]
+    if isinstance(only, str):
+        only = only.split(",")
+    parts = [*only] if isinstance(only, Iterable) else [only]
     if not parts or not all(isinstance(part, str) for part in parts):
         raise BadConfiguration(f"only must list section names, such as 'sequential,peers', not {only!r}")
     return [part.strip() for part in parts]

@@ -19,7 +19,6 @@ from rayraft.bench.observe import collect_groups
 from rayraft.bench.peers.etcd_binary import etcd_version
 from rayraft.bench.plan import Plan
 from rayraft.bench.progress import ProgressDisplay
-from rayraft.bench.quiet import wait_until_idle
 from rayraft.bench.report.groups import distinct
 from rayraft.bench.report.metrics import Unit
 from rayraft.bench.report.report import Report
@@ -28,7 +27,7 @@ from rayraft.bench.report.wording import counted
 from rayraft.bench.sections.index import SECTIONS, SectionFunction
 from rayraft.bench.selection import OPEN_LOOP_SECTIONS, RUN_ONCE_SECTIONS, check_sections
 from rayraft.bench.session import reserve_machines
-from rayraft.lab.cpu import cpu_ticks
+from rayraft.lab.cpu import cpu_ticks, wait_until_idle
 from rayraft.lab.environment import describe_machines
 from rayraft.util.console import format_duration
 

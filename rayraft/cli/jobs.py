@@ -157,7 +157,8 @@ def _call_for_each_job_id(handle: Handle, place: str, ids: list[str], method: st
     known = {format_job_id(each[0]): each[0] for each in list_failed_jobs(handle, place, NO_LIMIT).get(place, ())}
     unknown = []
     for typed in ids:
-        candidates = [known[typed]] if typed in known else [typed, *([int(typed)] if typed.isdecimal() else [])]
+        readings = [typed, int(typed)] if typed.isdecimal() else [typed]
+        candidates = [known[typed]] if typed in known else readings
         if not any(getattr(handle, method)(place, seal_ids(handle, method, place, [id])) for id in candidates):
             unknown.append(typed)
     if unknown:

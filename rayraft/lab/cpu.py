@@ -7,7 +7,11 @@ import os
 import sys
 import time
 from pathlib import Path
-from typing import NamedTuple
+from typing import Final, NamedTuple
+
+BUSY_FRACTION: Final = 0.5  # of the CPU time; above it, other work distorts the results
+SAMPLE_SECONDS: Final = 0.5
+MAX_SAMPLES: Final = 10
 
 
 class CpuTicks(NamedTuple):
@@ -34,6 +38,23 @@ def cpu_ticks() -> CpuTicks:
     names = {f"cpu{number}" for number in os.sched_getaffinity(0)}
     rows = [list(map(int, ticks[:8])) for name, *ticks in lines if name in names]
     return CpuTicks(sum(row[3] + row[4] for row in rows), sum(row[7] for row in rows), sum(map(sum, rows)))
+
+
+def wait_until_idle(load_per_core: float) -> bool:
+    """Wait a few seconds at most, and return whether the machine is idle.
+
+    The load average takes minutes to forget the previous benchmark, so a high one is checked against the CPU time.
+    """
+    if load_per_core <= BUSY_FRACTION:
+        return True
+    before = cpu_ticks()
+    for _ in range(MAX_SAMPLES if before.total else 0):
+        time.sleep(SAMPLE_SECONDS)
+        now = cpu_ticks()
+        if 1 - sum(now.fractions_since(before)) <= BUSY_FRACTION:
+            return True
+        before = now
+    return False
 
 
 def process_cpu_seconds(pid: int) -> float:

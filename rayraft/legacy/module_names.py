@@ -24,7 +24,10 @@ REMOVED_PACKAGES = {
 # Old names that are aliases of the module that has their contents. That module keeps its own name, so each class or
 # function that is pickled under the old name needs `rayraft.versions.pickled_as`.
 MERGED = {
+    "cli.values": "cli.data",
     "client.sharded": "sharding.handle",
+    "lab.bench.quiet": "lab.cpu",
+    "lab.bench.report.outputs": "bench.request",
     "machine.attributes": "machine.code.migration",
     "machine.class_state": "machine.code.class_state",
     "machine.classes": "machine.code.classes",
@@ -162,7 +165,6 @@ MOVED = {
     "lab.bench.peers.systems": "bench.peers.systems",
     "lab.bench.plan": "bench.plan",
     "lab.bench.progress": "bench.progress",
-    "lab.bench.quiet": "bench.quiet",
     "lab.bench.report.compare": "bench.report.compare",
     "lab.bench.report.curve_plot": "bench.report.curve_plot",
     "lab.bench.report.differences": "bench.report.differences",
@@ -172,7 +174,6 @@ MOVED = {
     "lab.bench.report.host": "bench.report.host",
     "lab.bench.report.html_report": "bench.report.html_report",
     "lab.bench.report.metrics": "bench.report.metrics",
-    "lab.bench.report.outputs": "bench.report.outputs",
     "lab.bench.report.plot_style": "lab.plot_style",
     "lab.bench.report.plots": "bench.report.plots",
     "lab.bench.report.report": "bench.report.report",

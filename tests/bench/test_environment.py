@@ -14,7 +14,6 @@ import pytest
 from rich.console import Console
 
 from rayraft.bench import plan as plan_module
-from rayraft.bench import quiet
 from rayraft.bench.plan import Plan
 from rayraft.bench.progress import ProgressDisplay
 from rayraft.bench.report.html_report import render_page
@@ -23,7 +22,7 @@ from rayraft.bench.report.results import Results
 from rayraft.bench.sections.curve import Curve, curve_results
 from rayraft.bench.suite import run_sections
 from rayraft.errors import BadConfiguration
-from rayraft.lab import environment
+from rayraft.lab import cpu, environment
 from rayraft.lab.cpu import CpuTicks
 from tests.bench.support import FAILOVER, everything
 
@@ -102,9 +101,9 @@ def test_report_warns_of_a_high_load_average_only_if_the_cpus_stay_busy(
         for sample in count():
             yield CpuTicks(idle=100 * max(0, sample - busy_samples), steal=0, total=100 * (sample + 1))
 
-    monkeypatch.setattr(quiet, "cpu_ticks", ticks().__next__)
-    monkeypatch.setattr(quiet, "SAMPLE_SECONDS", 0.0)
-    monkeypatch.setattr(quiet, "MAX_SAMPLES", 10)
+    monkeypatch.setattr(cpu, "cpu_ticks", ticks().__next__)
+    monkeypatch.setattr(cpu, "SAMPLE_SECONDS", 0.0)
+    monkeypatch.setattr(cpu, "MAX_SAMPLES", 10)
     report = Report.of(Plan())
     report.surroundings["load_average"] = 1000.0
     assert ("unreliable" in run(Plan(), "kills", FAILOVER, report)[1]) == warns

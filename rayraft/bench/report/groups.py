@@ -80,7 +80,10 @@ class GroupDescription:
     def _switches(self) -> Iterator[str]:
         for fact, wording in SWITCHES.items():
             values = self.nodes.get(fact, [])
-            yield f"{fact} on some nodes only" if len(values) > 1 else wording[values[0]] if values else ""
+            if len(values) > 1:
+                yield f"{fact} on some nodes only"
+            elif values:
+                yield wording[values[0]]
 
 
 def distinct(lists: Iterable[Iterable[GroupDescription]]) -> list[GroupDescription]:

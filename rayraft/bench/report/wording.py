@@ -5,4 +5,5 @@ from __future__ import annotations
 
 def counted(count: int, noun: str) -> str:
     """Return a count with its noun, such as "1 node" or "4 client processes"."""
-    return f"{count:,} {noun}{'' if count == 1 else 'es' if noun.endswith('s') else 's'}"
+    plural = f"{noun}es" if noun.endswith("s") else f"{noun}s"
+    return f"{count:,} {noun if count == 1 else plural}"

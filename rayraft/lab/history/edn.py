@@ -139,7 +139,9 @@ def _parse_atom(text: str) -> Any:
     try:
         if re.fullmatch(r"[+-]?(\d+|0x[\da-fA-F]+)N?", text):
             return int(text.removesuffix("N"), 16 if "x" in text else 10)
-        return Fraction(text) if "/" in text else Decimal(text[:-1]) if text.endswith("M") else float(text)
+        if "/" in text:
+            return Fraction(text)
+        return Decimal(text[:-1]) if text.endswith("M") else float(text)
     except (ValueError, ArithmeticError):
         raise ValueError(f"invalid number {text!r}") from None
 

@@ -211,7 +211,9 @@ def _measure_history(
 def _ratio_row(
     name: str, ours: Metric | str, theirs: Metric | str, ratio: Metric, bound: Bound | None = None, applies: bool = True
 ) -> Row:
-    target = {} if bound is None else bound.cells(ratio.value) | ({} if applies else {"met": "too small"})
+    target = {} if bound is None else bound.cells(ratio.value)
+    if target and not applies:
+        target["met"] = "too small"
     return Row(name, {"measured": ours, "reference": theirs, "ratio": ratio, **target})
 
 
