@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from datetime import datetime, timezone
 
 import msgspec
+from msgspec.structs import astuple
 
 from rayraft.archive.bundles import read_segments
 from rayraft.archive.chain import Chain, bisect_records
@@ -237,7 +238,8 @@ def closing_entry(point: RestorePoint, attachment: Attachment | None) -> Entry:
     """
     pause = [encode_timer_request([encode_call(PAUSE_RUNS, (), {})])] if attachment is None else []
     batch = CommandBatch(0, [encode_control(Attach(attachment, restored=True), 1), *pause])
-    return Entry(point.last_index + 1, max(1, point.last_term), EntryKind.COMMAND, encode_batch(batch))
+    data = encode_batch(astuple(batch)[:-1])  # without ``reload_triggers``, so that nodes of 1.1.0 build the same entry
+    return Entry(point.last_index + 1, max(1, point.last_term), EntryKind.COMMAND, data)
 
 
 def restore_to_disk(

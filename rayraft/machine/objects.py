@@ -94,7 +94,8 @@ class ObjectMachine:
         constructor = partial(cls, *args, **(kwargs or {}))
         self.instance = instance = Instance(initial_class, constructor, self._bind_class, self._bind_methods)
         self.rows, self.services = instance.rows, instance.services
-        self.mover = Mover(self.services, self.rows, instance.initial_rows, ObjectReloader(instance.roll_back_to))
+        self.reloader = ObjectReloader(instance.roll_back_to)
+        self.mover = Mover(self.services, self.rows, instance.initial_rows, self.reloader)
         self.attributes = AttributeCommands(instance, self.mover)
         self.upgrades = Upgrades(instance, self.mover)
         self.timer_calls = TimerCalls(instance, self.mover, self._record_timer_error)

@@ -14,7 +14,7 @@ from rayraft.machine.sessions import SessionTable
 from rayraft.machine.user_code import UserCall
 from rayraft.machine.wire.fragments import Reassembly
 from rayraft.machine.wire.large_results import ResultSizeBudget
-from rayraft.machine.wire.requests import RequestKey
+from rayraft.machine.wire.requests import ReloadTriggers, RequestKey
 from rayraft.raft.types import Entry
 
 
@@ -103,6 +103,9 @@ class StateMachine(Protocol):
 
     def reject_unloadable_calls(self, request: bytes) -> bytes:
         """Return the request to log, with a rejection in place of each call that this node cannot unpickle."""
+
+    def reload_triggers(self) -> ReloadTriggers | None:
+        """Return what a leader logs with each entry during a reshard, or None if the class needs nothing."""
 
     def encode_timer_call(self, number: int) -> bytes:
         """Return the command that fires timer ``number``."""

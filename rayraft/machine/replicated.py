@@ -22,6 +22,7 @@ from rayraft.machine.pickling.recursion import set_recursion_headroom
 from rayraft.machine.pickling.yielding_reader import contains_bytes
 from rayraft.machine.protocol import CommandTarget, MachineDescription, QueryTarget
 from rayraft.machine.sessions import SessionTable
+from rayraft.machine.sharding.attributes.derived import triggers_to_log
 from rayraft.machine.sharding.shard import Elsewhere, encode_broadcast
 from rayraft.machine.wire.fragments import Reassembly
 from rayraft.machine.wire.requests import (
@@ -29,6 +30,7 @@ from rayraft.machine.wire.requests import (
     CLOSE_SESSION,
     NEW_SESSION,
     TIMER_SESSION,
+    ReloadTriggers,
     RequestKey,
     Status,
     decode_batch,
@@ -148,6 +150,7 @@ class ReplicatedMachine:
         APPLY_CONTEXT.leader_validated_calls = batch.opened
         APPLY_CONTEXT.rules = self.sessions.rules = batch.rules
         self.rows.limits_iteration = batch.limits_iteration
+        self.machine.reloader.logged_triggers = batch.reload_triggers
         if self.archive.attachment is not None:
             self.archive.log_bytes += len(entry.data)
             if entry.term != self.archive.command_term:
@@ -223,6 +226,9 @@ class ReplicatedMachine:
         packet = request_packet(view_if_large(request))
         checked = self.machine.reject_unloadable_calls(packet)
         return request if checked is packet else replace_request_commands(request, checked)
+
+    def reload_triggers(self) -> ReloadTriggers | None:
+        return triggers_to_log(self.machine.cls)
 
     def encode_timer_call(self, number: int) -> bytes:
         return self.machine.timer_calls.encode(number)

@@ -69,18 +69,22 @@ class LogTime:
             self._begin_term(now)
         return self._base_log_time + int((now - self._base_local_time) * 1000)
 
-    def batch_fields(self, now: float) -> tuple[int, ...]:
+    def batch_fields(self, now: float) -> tuple[object, ...]:
         """Return the fields that follow the requests in a `CommandBatch` for local time ``now``, without defaults."""
         # Built-in classes behave the same under all rules, which are logged only to inform the next leader.
         rules = self._machine.sessions.rules
         if rules != self._raft.rules or now >= self._recheck_rules_at or self._machine.queries.guard is not None:
             rules, self._recheck_rules_at = self.shared_rules(), now + self._raft.config.heartbeat_interval
-        if self._machine.archive.attachment is not None:
-            wall_time = self._wall_clock() - (self._clock() - now)
-            fields = self.bootstrap_time, True, not self._machine.is_in_memory, int(wall_time * 1000)
-            return (*fields, rules) if rules else fields
+        wall_time = 0
+        if is_archived := self._machine.archive.attachment is not None:
+            wall_time = int((self._wall_clock() - (self._clock() - now)) * 1000)
+        triggers = self._machine.reload_triggers() if self._machine.services.shard.is_resharding else None
+        if triggers is not None:
+            return self.bootstrap_time, True, not self._machine.is_in_memory, wall_time, rules, None, triggers
         if rules:
-            return self.bootstrap_time, True, not self._machine.is_in_memory, 0, rules
+            return self.bootstrap_time, True, not self._machine.is_in_memory, wall_time, rules
+        if is_archived:
+            return self.bootstrap_time, True, not self._machine.is_in_memory, wall_time
         return (self.bootstrap_time, True) if self._machine.is_in_memory else (self.bootstrap_time, True, True)
 
     def shared_rules(self) -> int:

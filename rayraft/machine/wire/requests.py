@@ -203,6 +203,17 @@ class Fragment(msgspec.Struct, frozen=True):
         return self.offset + len(self.data) == self.total
 
 
+class ReloadTriggers(msgspec.Struct, frozen=True, array_like=True):
+    """The attributes for which a move reloads an object with state hooks, as the leader reads its class's bytecode.
+
+    Another version of Python or rayraft may read it differently, so the log holds the answer. It lists attributes
+    instead of saying yes or no, because commands that are logged but not yet applied may still change their values.
+    """
+
+    if_unset: tuple[str, ...]  # methods assign them
+    if_unsaved: tuple[str, ...] | None  # methods may change them while they hold a scalar; None stands for all
+
+
 class CommandBatch(msgspec.Struct, frozen=True, array_like=True):
     """The data of one COMMAND entry: the log time in milliseconds, and the requests in order.
 
@@ -211,8 +222,8 @@ class CommandBatch(msgspec.Struct, frozen=True, array_like=True):
     dependency. ``limits_iteration`` means that a loop over a `DiskDict` has a step limit, which must not change how
     older entries replay. ``wall_time`` is the leader's Unix time in milliseconds, if the group has an archive.
     ``rules`` is the version of the rules that the commands run under, at most `LATEST_RULES`.
-    ``execution`` is for `rayraft.replica.faults.replay_check`. Older versions ignore and omit the fields that they
-    lack.
+    ``execution`` is for `rayraft.replica.faults.replay_check`. ``reload_triggers`` is set during a reshard.
+    Older versions ignore and omit the fields that they lack.
     """
 
     time: int
@@ -223,6 +234,7 @@ class CommandBatch(msgspec.Struct, frozen=True, array_like=True):
     wall_time: int = 0
     rules: int = 0
     execution: ExecutionRecord | None = None
+    reload_triggers: ReloadTriggers | None = None
 
     @property
     def whole_requests(self) -> list[bytes]:
@@ -230,11 +242,12 @@ class CommandBatch(msgspec.Struct, frozen=True, array_like=True):
 
 
 def with_execution_record(fields: tuple[object, ...], record: ExecutionRecord) -> tuple[object, ...]:
-    """Extend the fields that follow a batch's requests with the omitted defaults and ``record``."""
-    return (*fields, *_BATCH_DEFAULTS[len(fields) :], record)
+    """Put ``record`` among the fields that follow a batch's requests, filling in any omitted ones before it."""
+    return (*fields[:_RECORD_POSITION], *_BATCH_DEFAULTS[len(fields) :], record, *fields[_RECORD_POSITION + 1 :])
 
 
-_BATCH_DEFAULTS = msgspec.structs.astuple(CommandBatch(0, []))[2:-1]
+_BATCH_DEFAULTS = msgspec.structs.astuple(CommandBatch(0, []))[2:-2]  # between ``requests`` and ``execution``
+_RECORD_POSITION = len(_BATCH_DEFAULTS)
 
 
 # A tuple of the fields may leave out the last ones.

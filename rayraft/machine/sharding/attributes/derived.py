@@ -12,6 +12,7 @@ from types import FrameType, ModuleType
 from typing import Any, Final, NamedTuple
 
 from rayraft.machine.api.decorators import marked_methods
+from rayraft.machine.class_cache import cache_per_class
 from rayraft.machine.code.layout import attributes_of
 from rayraft.machine.disk.disk_dict import DiskDict
 from rayraft.machine.pickling.state import object_state
@@ -21,6 +22,7 @@ from rayraft.machine.sharding.attributes.flow import instructions
 from rayraft.machine.sharding.attributes.helpers import CACHED_FUNCTION
 from rayraft.machine.sharding.attributes.parts import LOCK_TYPES, is_user_defined, outer_parts, saved_rows, types_in
 from rayraft.machine.sharding.moves.partitions import containers_of
+from rayraft.machine.wire.requests import ReloadTriggers
 
 _UNRELATED_TO_ROWS: Final = (*LOCK_TYPES, logging.Logger, logging.LoggerAdapter)
 _HOOKS: Final = ("__getstate__", "__setstate__", "__reduce__", "__reduce_ex__")
@@ -35,7 +37,24 @@ class Derivations(NamedTuple):
     references: int  # followed to find the helpers
 
 
-def find_derivations(obj: Any) -> Derivations:
+@cache_per_class
+def triggers_to_log(cls: type) -> ReloadTriggers | None:
+    """Return the triggers for a leader to log, or None if the class has no state hooks or cannot be scanned."""
+    try:
+        return scan_triggers(cls) if _has_hooks(cls) else None
+    except Exception:  # the move's command then scans too, and reports the error
+        return None
+
+
+def scan_triggers(cls: type) -> ReloadTriggers:
+    use = AttributeUse(cls, marked_methods(cls))
+    names = {name for code in use.codes for name in code.co_names}
+    written = tuple(name for name in sorted(names) if use.access(name, None) > Access.READ)  # alike for all `ATOMS`
+    return ReloadTriggers(tuple(sorted(_assigned(use))), None if use.is_dynamic else written)
+
+
+def find_derivations(obj: Any, triggers: ReloadTriggers | None = None) -> Derivations:
+    """Inspect an object. Without ``triggers``, as in a query or an entry of an earlier release, scan its class."""
     cls, rows = type(obj), containers_of(obj)
     values = {name: each for name, each in other_attributes(obj).items() if not isinstance(each, _UNRELATED_TO_ROWS)}
     boundary, ends = {id(obj), *map(id, rows.values())}, (*ATOMS, *_UNRELATED_TO_ROWS, *_CODE, DiskDict)
@@ -46,22 +65,22 @@ def find_derivations(obj: Any) -> Derivations:
         if any(map(_has_hooks, helpers)):
             attributes.add(name)
     if _has_hooks(cls):
-        attributes |= _omitted_or_converted(obj, values)
+        attributes |= _omitted_or_converted(obj, values, triggers or scan_triggers(cls))
     return Derivations(attributes, classes, references)
 
 
-def _omitted_or_converted(obj: Any, values: dict[str, Any]) -> set[str]:
-    cls, rows, found = type(obj), containers_of(obj), set[str]()
-    state, use = object_state(obj), AttributeUse(cls, marked_methods(cls))
+def _omitted_or_converted(obj: Any, values: dict[str, Any], triggers: ReloadTriggers) -> set[str]:
+    rows, state, found = containers_of(obj), object_state(obj), set[str]()
+    written = values.keys() if triggers.if_unsaved is None else triggers.if_unsaved
     parts = {id(part): part for part in outer_parts(state)}
     for name, value in values.items():
         if isinstance(value, ATOMS):
             is_saved = any(type(part) is dict and part.get(name) is value for part in parts.values())
-            if (not is_saved or value in _PLACEHOLDERS) and use.access(name, value) > Access.READ:
+            if (not is_saved or value in _PLACEHOLDERS) and name in written:
                 found.add(name)
         elif id(value) not in parts or (type(value) is tuple and not value):
             found.add(name)
-    return found | (rows.keys() - saved_rows(state, rows).keys()) | (_assigned(use) - attributes_of(obj).keys())
+    return found | (rows.keys() - saved_rows(state, rows).keys()) | ({*triggers.if_unset} - attributes_of(obj).keys())
 
 
 def _has_hooks(cls: type) -> bool:

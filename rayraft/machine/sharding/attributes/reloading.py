@@ -15,7 +15,7 @@ from rayraft.machine.sharding.attributes.access import AttributeUse
 from rayraft.machine.sharding.attributes.derived import find_derivations
 from rayraft.machine.sharding.attributes.helpers import CACHED_FUNCTION
 from rayraft.machine.sharding.moves.partitions import containers_of
-from rayraft.machine.wire.requests import RELOAD_RULES
+from rayraft.machine.wire.requests import RELOAD_RULES, ReloadTriggers
 
 MAX_QUICK_SEARCH_REFERENCES: Final = 100_000  # about as long as an ordinary move takes
 
@@ -27,6 +27,7 @@ class ObjectReloader:
         """``replace`` replaces the object with one from `dump_object`."""
         self._replace = replace
         self.is_slow = False
+        self.logged_triggers: ReloadTriggers | None = None  # those of the entry that is being applied
 
     def reload(self, obj: Any, *, has_changed: bool) -> bool:
         if APPLY_CONTEXT.predates(RELOAD_RULES):
@@ -36,7 +37,7 @@ class ObjectReloader:
             vars(obj).pop(name, None)
         try:
             _clear_memoized_methods([cls])  # first, because ``__getstate__`` may call them
-            derived = find_derivations(obj)
+            derived = find_derivations(obj, self.logged_triggers)
             _clear_memoized_methods(derived.classes)
             self.is_slow = bool(derived.attributes) or derived.references > MAX_QUICK_SEARCH_REFERENCES
             if not derived.attributes:

@@ -1,0 +1,63 @@
+"""The log decides whether a move reloads the object, whatever the replaying node reads in the bytecode."""
+
+from __future__ import annotations
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+
+from rayraft.machine.outcomes import ExecutionRecord
+from rayraft.machine.sharding.attributes import derived
+from rayraft.machine.wire.requests import (
+    CommandBatch,
+    ReloadTriggers,
+    decode_batch,
+    encode_batch,
+    with_execution_record,
+)
+from rayraft.raft.types import Entry, EntryKind
+from tests.releases.reload_triggers import Numbering, log_of_a_move, replay
+
+RELOADED, NOT_RELOADED = {"before": 1, "after": 1}, {"before": 1, "after": 2}
+NO_TRIGGERS = ReloadTriggers((), ())
+OLD_FIELD_COUNT = 8  # of a batch in 1.1.0
+
+
+def as_in_1_1_0(entries: list[Entry]) -> list[Entry]:
+    return [
+        replace(entry, data=encode_batch(msgspec.msgpack.decode(entry.data)[:OLD_FIELD_COUNT]))
+        if entry.kind is EntryKind.COMMAND
+        else entry
+        for entry in entries
+    ]
+
+
+def test_replay_reloads_if_the_leader_did(monkeypatch: pytest.MonkeyPatch) -> None:
+    entries = log_of_a_move()
+    monkeypatch.setattr(derived, "scan_triggers", lambda cls: NO_TRIGGERS)
+    assert replay(entries).services.owner.numbers == RELOADED
+    assert replay(as_in_1_1_0(entries)).services.owner.numbers == NOT_RELOADED, "the scan answers differently"
+
+
+def test_replay_does_not_reload_unless_the_leader_did(monkeypatch: pytest.MonkeyPatch) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr(derived, "scan_triggers", lambda cls: NO_TRIGGERS)
+        entries = log_of_a_move(type("Unscanned", (Numbering,), {}))
+    assert replay(entries).services.owner.numbers == NOT_RELOADED
+    assert replay(as_in_1_1_0(entries)).services.owner.numbers == RELOADED, "the scan answers differently"
+
+
+def test_node_that_ignores_the_triggers_reaches_the_same_state() -> None:
+    entries = log_of_a_move()
+    assert replay(as_in_1_1_0(entries)).digest() == replay(entries).digest()
+
+
+def test_leader_survives_a_class_that_it_cannot_scan(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(derived, "scan_triggers", lambda cls: 1 / 0)
+    assert decode_batch(log_of_a_move(type("Unscanned", (Numbering,), {}))[-1].data).reload_triggers is None
+
+
+def test_entry_holds_both_the_triggers_and_an_execution_record() -> None:
+    batch, record = CommandBatch(1, [], rules=2, reload_triggers=NO_TRIGGERS), ExecutionRecord(1, 2, {})
+    fields = with_execution_record(msgspec.structs.astuple(batch)[2:], record)
+    assert decode_batch(encode_batch((1, [], *fields))) == replace(batch, execution=record)
