@@ -19,10 +19,10 @@ from rayraft.client.process.owner import CallOwner
 from rayraft.client.process.process_exit import LOCK_TIMEOUT_SECONDS, ExitStage, call_at_exit
 from rayraft.client.process.uptime import uptime
 from rayraft.client.reads import Reads
-from rayraft.client.requests.direct import DirectPipeline
 from rayraft.client.requests.lane import CallLane, SentRequest
 from rayraft.client.requests.node_errors import copy_error
-from rayraft.client.requests.pipeline import OPEN_SESSION_REQUEST_NUMBER
+from rayraft.client.requests.pipeline import Pipeline
+from rayraft.client.requests.session import OPEN_SESSION_REQUEST_NUMBER
 from rayraft.client.results import Packet, Result
 from rayraft.client.watches.polls import ChangeFeedPolls, PollCallback
 from rayraft.errors import BadCall, ClientClosed
@@ -64,7 +64,7 @@ class KeepAlive:
     __slots__ = ("__weakref__",)
 
 
-class Client(DirectPipeline):
+class Client(Pipeline):
     """An application's connection to one group.
 
     1. The client closes itself once nothing holds it and every call has a reply. Because the group may be permanently
@@ -93,12 +93,12 @@ class Client(DirectPipeline):
         self.redirect: Redirect | None = None  # set if the group is a whole object, which may be sharded later
         self._polls = ChangeFeedPolls(
             endpoints,
-            self._leader_tracker,
+            self.sender.leader_tracker,
             self.node_errors,
             self.config,
-            self._lock,
-            self._wake_thread,
-            self._call_unlocked,
+            self.lock,
+            self.thread.wake,
+            self.thread.call_unlocked,
         )
         self._successor_clients: list[Client] = []  # clients that share these connections
         self.archived_sibling: Client | None = None  # set by `rayraft.client.durability.archived_client`
@@ -118,8 +118,8 @@ class Client(DirectPipeline):
 
     def start(self) -> None:
         """Start the thread now. If gevent patched before the first call, a greenlet would block on a native queue."""
-        with self._lock:
-            self._start_thread()
+        with self.lock:
+            self.thread.start()
 
     def _replacement(self, timeout_s: float, owner: CallOwner | None) -> Client:
         current_process()
@@ -132,10 +132,10 @@ class Client(DirectPipeline):
         """Return whether an exit hook may use this client: it belongs to this process, and its lock is not stuck."""
         acquired: list[bool] = []
         try:
-            return self.process.is_current and try_acquire(self._lock, LOCK_TIMEOUT_SECONDS, acquired)
+            return self.process.is_current and try_acquire(self.lock, LOCK_TIMEOUT_SECONDS, acquired)
         finally:
             if acquired:
-                self._lock.release()
+                self.lock.release()
 
     def command_soon(self, call: bytes, timeout_s: float) -> Result:
         """Send one encoded command in the background, sharing a packet with the next call if one follows at once.
@@ -143,21 +143,21 @@ class Client(DirectPipeline):
         Otherwise the client thread sends it as soon as it runs. The client stays open until the reply arrives. Unlike
         other calls, this one bypasses admission control and is accepted during `retire`. Raise ClientClosed.
         """
-        with self._lock:
+        with self.lock:
             if self._close_reason is not None:
                 raise copy_error(self._close_reason)
-            if self._thread is None:
-                self._start_thread()
+            if self.thread.started is None:
+                self.thread.start()
             try:
-                self._pending_bytes += len(call)
-                self._pending_calls += 1
-                packet = self._commands.current_packet
+                self.backlog.size += len(call)
+                self.backlog.calls += 1
+                packet = self.backlog.commands.current_packet
                 packet.must_deliver = True
                 result = packet.add(call, timeout_s)
                 packet.mark_retrieved((len(packet.calls) - 1,))  # the call is not the user's
-                self._wake_thread()
+                self.thread.wake()
             except BaseException:
-                self._repair_after_interrupt()
+                self.sender.repair_after_interrupt()
                 raise
         return result
 
@@ -166,54 +166,48 @@ class Client(DirectPipeline):
 
         Return a function that cancels the poll. Raise ClientClosed or Elsewhere.
         """
-        with self._lock:
-            if (error := self._new_call_error or (owner.error if owner else None)) is not None:
+        with self.lock:
+            if (error := self.backlog.new_call_error or (owner.error if owner else None)) is not None:
                 raise copy_error(error)
-            self._start_thread()
+            self.thread.start()
             return self._polls.add(poll, on_response, owner)
 
     def pending_commands(self) -> list[Packet]:
         """Return the batches of commands that await a reply, in order. Later calls go into new batches."""
-        if not self.process.is_current or not (self._pending_calls or self._drained):
+        if not self.process.is_current or not (self.backlog.calls or self._drained):
             return []
         acquired: list[bool] = []
         try:
-            if try_acquire(self._lock, LOCK_TIMEOUT_SECONDS, acquired):
-                self._commands.close_current_packet()
+            if try_acquire(self.lock, LOCK_TIMEOUT_SECONDS, acquired):
+                self.backlog.commands.close_current_packet()
             returned = [packet for packet in self._drained if not packet.done]
-            packets = [packet for packet in self._commands.packets() + returned if packet.sent_call_count]
+            packets = [packet for packet in self.backlog.commands.packets() + returned if packet.sent_call_count]
         finally:
             if acquired:
-                self._lock.release()
+                self.lock.release()
         if not acquired:
             report_unanswered(packets, "a thread blocked the client")
             return []
         if packets:
-            self._wake_thread()  # send them now, without waiting for more callers
+            self.thread.wake()  # send them now, without waiting for more callers
         return packets
-
-    def _close_packets(self) -> list[Packet]:
-        """Close and return all pending packets, so that each has a deadline. Later calls go into new packets."""
-        for lane in self._lanes():
-            lane.close_current_packet()
-        return self._packets()
 
     # --- keys owned by other shards -----------------------------------------------------------------------------------
 
     def _on_wrong_shard(self, lane: CallLane, refused: SentRequest) -> None:
         if self.on_keys_moved is not None:
-            self._call_unlocked(self.on_keys_moved, self)
+            self.thread.call_unlocked(self.on_keys_moved, self)
             self._halt_for_key_move()
             # Queries can be resent to any shard, in any order.
             lane.sent_requests, lane.queued_packets = lane.requeued_from(refused.number if lane.reads is None else 0)
         elif lane.reads is None:
             self.close(BadCall(WRONG_SHARD_MESSAGE))  # no later command in this session would be applied
         else:
-            self._fail(lane, refused, BadCall(WRONG_SHARD_MESSAGE))
+            self.sender.fail(lane, refused, BadCall(WRONG_SHARD_MESSAGE))
 
     def _halt_for_key_move(self) -> None:
-        self.halted, self._new_call_error = True, self._new_call_error or Elsewhere()
-        self._capacity_freed.notify_all()
+        self.sender.halted, self.backlog.new_call_error = True, self.backlog.new_call_error or Elsewhere()
+        self.backlog.changed.notify_all()
 
     def drain(self, *, stays_open: bool = False, is_removed: bool = False) -> list[tuple[Reads | None, Packet]]:
         """Stop accepting calls, wait for the executed ones to complete, and return the unexecuted ones in order.
@@ -221,26 +215,26 @@ class Client(DirectPipeline):
         This blocks while the group has no quorum. New calls raise Elsewhere and must go to a `successor`.
         ``is_removed`` means that the shard is no longer part of the object, so it may never reply.
         """
-        with self._lock:
+        with self.lock:
             self._halt_for_key_move()
-            while self._commands.sent_requests.keys() - {OPEN_SESSION_REQUEST_NUMBER}:
-                if not self._wait_for_capacity(SHUTDOWN_CHECK_SECONDS):
+            while self.backlog.commands.sent_requests.keys() - {OPEN_SESSION_REQUEST_NUMBER}:
+                if not self.backlog.wait(SHUTDOWN_CHECK_SECONDS):
                     if is_removed:
                         self._fail_commands_in_flight()
                     else:
                         self._close_if_shut_down()
             if self.closed:
                 return []
-            drained = [(lane.reads, packet) for lane in self._lanes() for packet in lane.clear()]
-            self._recount_pending_calls()
+            drained = [(lane.reads, packet) for lane in self.backlog.lanes() for packet in lane.clear()]
+            self.backlog.recount()
             self._drained = [packet for reads, packet in drained if reads is None]
             polls = self._polls.take_all()
-            self._end_session()
+            self.sender.end_session()
             if not stays_open:
-                self._close_reason = self._new_call_error = Elsewhere()
+                self._close_reason = self.backlog.new_call_error = Elsewhere()
         for poll in polls:
-            self._call_unlocked(poll.on_response, Elsewhere())
-        self._wake_thread()
+            self.thread.call_unlocked(poll.on_response, Elsewhere())
+        self.thread.wake()
         return drained
 
     def _fail_commands_in_flight(self) -> None:
@@ -250,26 +244,26 @@ class Client(DirectPipeline):
             "Read the state to check whether the command took effect",
             outcome_known=False,
         )
-        for sent in [*self._commands.sent_requests.values()]:
-            self._fail(self._commands, sent, error)
+        for sent in [*self.backlog.commands.sent_requests.values()]:
+            self.sender.fail(self.backlog.commands, sent, error)
 
     def _report_if_unreachable(self, now: float) -> None:
         """A shard that was removed cannot reject calls, so failures are the only sign that its keys have moved."""
-        is_failing = (self._pending_calls and self.node_errors.reasons) or self._polls.are_failing
+        is_failing = (self.backlog.calls and self.node_errors.reasons) or self._polls.are_failing
         if self.on_unreachable is not None and is_failing and now >= self._next_unreachable_report_at:
             self._next_unreachable_report_at = now + UNREACHABLE_REPORT_SECONDS
-            self._call_unlocked(self.on_unreachable)
+            self.thread.call_unlocked(self.on_unreachable)
 
     def _close_if_shut_down(self) -> None:
         """Close if the group was shut down and all commands in flight are past their deadlines."""
-        gone = self._endpoints.shutdown_error
-        if gone is not None and all(packet.deadline < time.monotonic() for packet in self._commands.in_flight()):
+        gone = self.endpoints.shutdown_error
+        if gone is not None and all(packet.deadline < time.monotonic() for packet in self.backlog.commands.in_flight()):
             self.close(gone)
 
     @property
     def has_lost_keys(self) -> bool:
         """Whether this client or its archived sibling is halted, so that both must be drained and replaced."""
-        return self.halted or (self.archived_sibling is not None and self.archived_sibling.halted)
+        return self.sender.halted or (self.archived_sibling is not None and self.archived_sibling.sender.halted)
 
     @property
     def is_drained(self) -> bool:
@@ -281,31 +275,31 @@ class Client(DirectPipeline):
 
         With ``keeps_links``, closing the new client leaves the connections open for this one.
         """
-        client = Client(self._endpoints, self.config, self._clock, self._linger_s, lock=self._lock)
+        client = Client(self.endpoints, self.config, self.session.clock, self._linger_s, lock=self.lock)
         client._keeps_links_open = keeps_links
         self._successor_clients.append(client)
         return client
 
     def resend(self, packet: Packet, reads: Reads | None) -> None:
         """Send calls that another client's `drain` returned unexecuted, ignoring the limits on pending calls."""
-        with self._lock:
+        with self.lock:
             if self._close_reason is None:
-                self._start_thread()
+                self.thread.start()
                 if reads is None:
-                    self._rerouted_commands.append(packet)
-                self._send_packet(self._lane(reads), packet)
-                self._wake_thread()
+                    self.query_order.rerouted_commands.append(packet)
+                self._send_packet(self.backlog.lane(reads), packet)
+                self.thread.wake()
                 return
-        self._call_unlocked(packet.fail, self._close_reason)
+        self.thread.call_unlocked(packet.fail, self._close_reason)
 
     # --- the client thread --------------------------------------------------------------------------------------------
 
     def _run_due_work(self) -> float | None:
-        with self._lock:
+        with self.lock:
             if self._close_reason is not None:
                 return None
             now = time.monotonic()
-            self._wake_on_every_reply = retired = self._retired and not self._expects_final_calls
+            self.sender.wake_on_every_reply = retired = self._retired and not self._expects_final_calls
             ends = self._idle_close_time(now) if retired else inf
             if ends <= now:
                 if self.redirect is not None:
@@ -313,7 +307,7 @@ class Client(DirectPipeline):
                 self.end_session_and_close(ClientClosed(DROPPED_MESSAGE))
                 return None
             try:
-                due = min(self._send_due_requests(now, ends), self._polls.send_due(now))
+                due = min(self.sender.send_due(now, ends), self._polls.send_due(now))
                 self._release_waiters_after_shutdown(now)
                 if self.on_unreachable is not None:
                     self._report_if_unreachable(now)
@@ -322,16 +316,16 @@ class Client(DirectPipeline):
                 self.close(error)
                 return None
         for poll in expired:
-            self._call_unlocked(
-                poll.on_response, self._endpoints.shutdown_error or ClientClosed("the group was shut down")
+            self.thread.call_unlocked(
+                poll.on_response, self.endpoints.shutdown_error or ClientClosed("the group was shut down")
             )
         return due
 
     def expects_replies(self, now: float) -> bool:
         """Return whether a call would keep this client or its archived sibling open without a handle."""
-        with self._lock:
+        with self.lock:
             return any(
-                each._pending_calls and each._last_deadline() > now
+                each.backlog.calls and each._last_deadline() > now
                 for each in (self, self.archived_sibling)
                 if each is not None and each.process.is_current and not each.closed
             )
@@ -340,24 +334,24 @@ class Client(DirectPipeline):
         """Return the earliest time at which a client that no handle uses may close (invariant 1)."""
         self._unused_since = min(self._unused_since, now)
         sibling = self.archived_sibling  # it shares this client's lock
-        if sibling is not None and sibling._pending_calls and sibling._idle_close_time(now) > now:
+        if sibling is not None and sibling.backlog.calls and sibling._idle_close_time(now) > now:
             return now + SIBLING_CHECK_SECONDS
-        return self._last_deadline() if self._pending_calls else self._unused_since + self._linger_s
+        return self._last_deadline() if self.backlog.calls else self._unused_since + self._linger_s
 
     def _last_deadline(self) -> float:
         """Return the time after which no pending call needs a reply, which is never while a caller waits."""
-        packets, is_there = self._close_packets(), self._endpoints.shutdown_error is None
+        packets, is_there = self.backlog.close_packets(), self.endpoints.shutdown_error is None
         if any(packet.waiter_count or (packet.must_deliver and is_there) for packet in packets):
             return inf
         return max(packet.deadline for packet in packets)
 
     def _release_waiters_after_shutdown(self, now: float) -> None:
         """Release callers waiting on a group that was shut down, after a grace period in which it may restart."""
-        before, gone = self.node_errors.shutdown_error, self._endpoints.shutdown_error
+        before, gone = self.node_errors.shutdown_error, self.endpoints.shutdown_error
         if gone is None and before is None:
             return
         self.node_errors.shutdown_error = gone
-        for packet in self._close_packets():  # later calls get their own packet and a full grace period
+        for packet in self.backlog.close_packets():  # later calls get their own packet and a full grace period
             if gone is None:
                 packet.stop_waiting_at = inf
             elif packet.stop_waiting_at == inf:
@@ -365,7 +359,7 @@ class Client(DirectPipeline):
                     MIN_RESTART_GRACE_SECONDS, packet.max_timeout * RESTART_GRACE_FRACTION
                 )
             elif packet.stop_waiting_at <= now and packet.waiter_count:
-                self._call_unlocked(packet.release_waiters)
+                self.thread.call_unlocked(packet.release_waiters)
 
     # --- closing ------------------------------------------------------------------------------------------------------
 
@@ -374,12 +368,12 @@ class Client(DirectPipeline):
 
         Once the last reference to it is dropped, the client closes as soon as invariant 1 allows.
         """
-        with self._lock:
+        with self.lock:
             if self._close_reason is not None:
                 raise copy_error(self._close_reason)
             held = None if self._keep_alive is None else self._keep_alive()
             if held is None:
-                held, wake = KeepAlive(), self._wake_thread
+                held, wake = KeepAlive(), self.thread.wake
                 # The garbage collector calls this function, so it must not take a lock.
                 self._keep_alive = weakref.ref(held, lambda _: wake())
                 self._unused_since = inf
@@ -388,7 +382,7 @@ class Client(DirectPipeline):
     @property
     def _retired(self) -> bool:
         """Whether no more calls can arrive, because `retire` was called or no handle uses the client."""
-        return isinstance(self._new_call_error, ClientClosed) or (
+        return isinstance(self.backlog.new_call_error, ClientClosed) or (
             self._keep_alive is not None and self._keep_alive() is None
         )
 
@@ -399,41 +393,41 @@ class Client(DirectPipeline):
     def take_calls_of(self, owner: CallOwner) -> list[Callable[[BaseException], None]]:
         """Return functions that fail the owner's pending calls and polls. Hold the lock, but call them without it."""
         failures: list[Callable[[BaseException], None]] = [*self._polls.take_callbacks_of(owner)]
-        for packet in self._close_packets():
+        for packet in self.backlog.close_packets():
             if positions := [at for at in range(len(packet.calls)) if packet.owners.get(at) is owner]:
                 failures.append(partial(packet.abort, positions))
-        for lane in self._queries.values():
+        for lane in self.backlog.queries.values():
             lane.may_extend_held_packet = False
-        self._capacity_freed.notify_all()
-        return [*failures, lambda _: self._wake_thread()]
+        self.backlog.changed.notify_all()
+        return [*failures, lambda _: self.thread.wake()]
 
     def end_session_and_close(self, error: BaseException | None = None) -> None:
         """Notify the group that this client's session has ended, then `close`."""
-        if self._lock._is_owned() and is_in_finalizer():  # type: ignore[attr-defined]
-            self._call_unlocked(self.end_session_and_close, error)
+        if self.lock._is_owned() and is_in_finalizer():  # type: ignore[attr-defined]
+            self.thread.call_unlocked(self.end_session_and_close, error)
             return
         if self.archived_sibling is not None:
             self.archived_sibling.end_session_and_close(error)
-        with self._lock:
+        with self.lock:
             if self._close_reason is None:
-                self._end_session()
+                self.sender.end_session()
         self.close(error)
 
     def retire(self, send_final_calls: Callable[[], None]) -> None:
         """End the session and close once the group has received all calls, including those from
         ``send_final_calls``. The archived sibling is retired too.
         """
-        if self._lock._is_owned() and is_in_finalizer():  # type: ignore[attr-defined]
-            self._call_unlocked(self.retire, send_final_calls)
+        if self.lock._is_owned() and is_in_finalizer():  # type: ignore[attr-defined]
+            self.thread.call_unlocked(self.retire, send_final_calls)
             return
-        with self._lock:
+        with self.lock:
             if self._close_reason is not None:
                 return
             error, clients = ClientClosed(CLOSED_MESSAGE), [self, *filter(None, [self.archived_sibling])]
             for client in clients:
-                client._new_call_error = error
-                client._capacity_freed.notify_all()
-            packets = [packet for client in clients for packet in client._close_packets()]
+                client.backlog.new_call_error = error
+                client.backlog.changed.notify_all()
+            packets = [packet for client in clients for packet in client.backlog.close_packets()]
             polls = [poll for client in clients for poll in client._polls.take_all()]
             for client in clients:
                 client._expects_final_calls = True
@@ -444,54 +438,57 @@ class Client(DirectPipeline):
                 client._expects_final_calls = False
         for packet in packets:
             if packet.must_deliver:  # an exiting process waits for this packet
-                self._call_unlocked(packet.release_waiters)
+                self.thread.call_unlocked(packet.release_waiters)
             else:
-                self._call_unlocked(packet.fail, error)
+                self.thread.call_unlocked(packet.fail, error)
         for poll in polls:
-            self._call_unlocked(poll.on_response, error)
+            self.thread.call_unlocked(poll.on_response, error)
         for client in clients:
-            client._wake_thread()
+            client.thread.wake()
 
     def close(self, error: BaseException | None = None) -> None:
         """Fail all pending calls, whose outcome is unknown, and reject new ones. This is idempotent."""
         for successor in self._successor_clients:
             successor.close(error)
         error = error or ClientClosed(CLOSED_MESSAGE)
-        with self._lock:
+        with self.lock:
             if self._close_reason is not None:
                 if self.archived_sibling is not None:  # it may still be draining
                     self.archived_sibling.close(error)
                 if self.is_drained and not self._successor_clients:
-                    self._call_unlocked(self._endpoints.close)
+                    self.thread.call_unlocked(self.endpoints.close)
                 return
-            self._close_reason = self._new_call_error = error
-            packets, polls = [packet for lane in self._lanes() for packet in lane.clear()], self._polls.take_all()
-            self._recount_pending_calls()
+            self._close_reason = self.backlog.new_call_error = error
+            packets, polls = (
+                [packet for lane in self.backlog.lanes() for packet in lane.clear()],
+                self._polls.take_all(),
+            )
+            self.backlog.recount()
         if self.archived_sibling is not None:
             self.archived_sibling.close(error)
         if self.redirect is not None:
-            self._call_unlocked(self.redirect.close)
+            self.thread.call_unlocked(self.redirect.close)
         for packet in packets:
-            self._call_unlocked(packet.fail, error)
+            self.thread.call_unlocked(packet.fail, error)
         for poll in polls:
-            self._call_unlocked(poll.on_response, error)
-        self._wake_thread()
+            self.thread.call_unlocked(poll.on_response, error)
+        self.thread.wake()
         if not self._keeps_links_open:
-            self._call_unlocked(self._endpoints.close)
+            self.thread.call_unlocked(self.endpoints.close)
 
     def _on_ray_shutdown(self, error: BaseException) -> None:
         """Close because Ray was shut down in this process, and log the commands that may have been lost."""
         packets = [packet for packet in self.pending_commands() if not packet.waiter_count]
-        self._call_unlocked(report_unanswered, packets, "the shutdown of Ray in this process")
+        self.thread.call_unlocked(report_unanswered, packets, "the shutdown of Ray in this process")
         self.close(error)
 
     def abandon(self) -> None:
         """Fail all calls in a forked child. The client keeps working in the parent."""
-        self._lock = threading.RLock()
-        self._close_reason = self._new_call_error = ClientClosed(
+        self.lock = self.thread.lock = threading.RLock()
+        self._close_reason = self.backlog.new_call_error = ClientClosed(
             FORKED_CALL_MESSAGE if self.gateway is not None else FORKED_MESSAGE
         )
-        for packet in self._packets() + self._drained:
+        for packet in self.backlog.packets() + self._drained:
             if not packet.done:
                 packet.abandon(self._close_reason)
 

@@ -84,11 +84,10 @@ class ArchivedClient(Client):
     def __init__(self, parent: Client) -> None:
         config = parent.config
         config = replace(config, window=max(config.window, min(MIN_WINDOW, config.max_window)))
-        super().__init__(ArchivedEndpoints(parent._endpoints), config, parent._clock, lock=parent._lock)
+        super().__init__(ArchivedEndpoints(parent.endpoints), config, parent.session.clock, lock=parent.lock)
         self._parent, self.on_unreachable = parent, parent.on_unreachable
-        self._query_scopes += parent._query_scopes
-        self._query_wakeups = parent._query_wakeups
-        self._close_reason, self._new_call_error = parent._close_reason, parent._new_call_error
+        self.query_order.follow(parent.query_order)
+        self._close_reason, self.backlog.new_call_error = parent._close_reason, parent.backlog.new_call_error
 
     def _replacement(self, timeout_s: float, owner: CallOwner | None) -> Client:
         return archived_client(self._parent._replacement(timeout_s, owner))
@@ -115,10 +114,10 @@ def archived_client(client: Client) -> Client:
         return client
     if (sibling := client.archived_sibling) is not None and not sibling.closed:
         return sibling
-    with client._lock:
+    with client.lock:
         sibling = client.archived_sibling
-        if sibling is None or (sibling.closed and client._new_call_error is None):
+        if sibling is None or (sibling.closed and client.backlog.new_call_error is None):
             if not client.closed:
-                client._start_thread()  # it closes both clients once they are unused
+                client.thread.start()  # it closes both clients once they are unused
             sibling = client.archived_sibling = ArchivedClient(client)
         return sibling

@@ -25,6 +25,7 @@ REMOVED_PACKAGES = {
 # function that is pickled under the old name needs `rayraft.versions.pickled_as`.
 MERGED = {
     "cli.values": "cli.data",
+    "client.direct": "client.requests.pipeline",
     "client.sharded": "sharding.handle",
     "lab.bench.quiet": "lab.cpu",
     "lab.bench.report.outputs": "bench.request",
@@ -52,7 +53,6 @@ MOVED = {
     "backoff": "util.backoff",
     "buffers": "util.buffers",
     "client.coalescing": "client.requests.coalescing",
-    "client.direct": "client.requests.direct",
     "client.download": "client.requests.download",
     "client.identity": "client.process.identity",
     "client.interrupts": "client.process.interrupts",

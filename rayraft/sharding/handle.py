@@ -186,6 +186,11 @@ class ShardedHandle(Handle):
         return _rebuild, (self._router.routing.handles, self._sharded_object, self._in_parts, settings, table)
 
 
+def router_of(handle: ShardedHandle) -> Router:
+    """Return the router. It is no public attribute, because those are the methods of the user's object."""
+    return handle._router
+
+
 def _cluster_id_of(handle: Handle) -> str:
     """Return the ID that a shard's handle is bound to, if any."""
     return getattr(group_of(handle), "_cluster_id", "")

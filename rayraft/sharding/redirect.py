@@ -7,6 +7,7 @@ import threading
 import time
 from collections.abc import Callable, Sequence
 from functools import partial
+from typing import cast
 
 from rayraft.client.client import CLOSED_MESSAGE, Client
 from rayraft.client.durability import ARCHIVE, QUORUM
@@ -18,7 +19,7 @@ from rayraft.client.requests.node_errors import NodeFailureReason
 from rayraft.client.results import Packet, Reply
 from rayraft.errors import BadCall, ClientClosed, RayraftError
 from rayraft.machine.calls import Raised, freeze_result
-from rayraft.sharding.handle import ShardedHandle, ShardedMethod
+from rayraft.sharding.handle import ShardedHandle, ShardedMethod, ShardedObject, router_of
 from rayraft.sharding.router import BROADCAST_IN_BATCH_MESSAGE, RejectedCalls, Routing, decode_user_call
 from rayraft.util.backoff import Backoff
 
@@ -49,23 +50,23 @@ class ShardRedirect:
 
     def check_invariants(self, client: Client) -> None:
         if self._is_rerouted:
-            assert client.halted
-            assert not client._pending_calls
+            assert client.sender.halted
+            assert not client.backlog.calls
             assert (self._sharded is None) == client.closed
 
     def start(self, client: Client) -> None:
-        with client._lock:
+        with client.lock:
             if self._thread is None:
                 thread = threading.Thread(target=self._run, args=(client,), name="rayraft-redirect", daemon=True)
                 thread.start()
                 self._thread = thread
 
     def handle(self, client: Client, settings: HandleSettings) -> ShardedHandle:
-        with client._lock:
+        with client.lock:
             self._waiters += 1
             try:
                 self.start(client)
-                is_over = partial(client._capacity_freed.wait_for, lambda: self._is_rerouted or client.closed)
+                is_over = partial(client.backlog.changed.wait_for, lambda: self._is_rerouted or client.closed)
                 if not wait_for(is_over, settings.timeout_s):
                     raise client.node_errors.timeout_error(
                         f"{settings.group.name!r} has been sharded, and this handle did not reach the shards within "
@@ -82,10 +83,10 @@ class ShardRedirect:
     def send_batch(self, client: Client, settings: HandleSettings, packet: Packet) -> None:
         sharded = self.handle(client, settings)
         packet.close()
-        _reroute(sharded, sharded._router.unpack_rejected(None, packet, settings.access.durability, client))
+        _reroute(sharded, router_of(sharded).unpack_rejected(None, packet, settings.access.durability, client))
 
     def clients(self) -> list[Client]:
-        handles = () if (sharded := self._sharded) is None else sharded._router.routing.handles
+        handles = () if (sharded := self._sharded) is None else router_of(sharded).routing.handles
         return [client for handle in handles if (client := provider_of(handle).current_client) is not None]
 
     def release(self) -> None:
@@ -97,7 +98,7 @@ class ShardRedirect:
             sharded.close()
 
     def _run(self, client: Client) -> None:
-        with client._lock:
+        with client.lock:
             if self._thread is not threading.current_thread():  # Ctrl-C interrupted `start`
                 return
         if (sharded := self._connect_while_needed(client)) is None:
@@ -113,9 +114,9 @@ class ShardRedirect:
         for one in rejected:
             (now if one.slots is not None or (is_ordered and one.reads is None) else later).append(one)
         _reroute(sharded, now)
-        with client._lock:
+        with client.lock:
             self._is_rerouted = True
-            client._capacity_freed.notify_all()
+            client.backlog.changed.notify_all()
         for one in sorted(later, key=lambda one: one.reads is None):
             _broadcast(sharded, one, after=now)
 
@@ -127,11 +128,11 @@ class ShardRedirect:
             except Exception as error:  # a shard is unavailable, or the Ray head is down
                 cause = error.with_traceback(None) if isinstance(error, RayraftError) else None
                 reason = NodeFailureReason(f"the group has been sharded, but {error}", cause)
-            with client._lock:
+            with client.lock:
                 clients = [client, *filter(None, [client.archived_sibling])]
                 for each in clients:
-                    each.node_errors.reasons = dict.fromkeys(client._endpoints.nodes, reason)
-                if not (self._waiters or any(each._pending_calls for each in clients)):
+                    each.node_errors.reasons = dict.fromkeys(client.endpoints.nodes, reason)
+                if not (self._waiters or any(each.backlog.calls for each in clients)):
                     self._thread = None
                     return None
             time.sleep(backoff.next_delay())
@@ -142,7 +143,7 @@ class RedirectedHandle(ShardedHandle):
 
     def __init__(self, sharded: ShardedHandle, origin: HandleSettings) -> None:
         self._origin = origin
-        super().__init__((), sharded._sharded_object, origin.chunked, sharded._router)
+        super().__init__((), cast(ShardedObject, group_of(sharded)), origin.chunked, router_of(sharded))
 
     def _shard_handle(self, routing: Routing, number: int) -> Handle:
         origin, shard = self._origin, routing.handles[number]
@@ -163,7 +164,7 @@ def _take_calls(client: Client, sharded: ShardedHandle) -> tuple[list[RejectedCa
         for reads, packet, _, _ in packets
         if reads is None
     )
-    return [one for each in packets for one in sharded._router.unpack_rejected(*each)], is_ordered
+    return [one for each in packets for one in router_of(sharded).unpack_rejected(*each)], is_ordered
 
 
 def _reroute(sharded: ShardedHandle, rejected: Sequence[RejectedCalls]) -> None:
@@ -171,15 +172,15 @@ def _reroute(sharded: ShardedHandle, rejected: Sequence[RejectedCalls]) -> None:
     start = 0
     for position, one in enumerate(rejected):
         if one.slots is None:
-            sharded._router.take_over(rejected[start:position])
+            router_of(sharded).take_over(rejected[start:position])
             _broadcast(sharded, one, after=rejected[:position])
             start = position + 1
-    sharded._router.take_over(rejected[start:])
+    router_of(sharded).take_over(rejected[start:])
 
 
 def _broadcast(sharded: ShardedHandle, one: RejectedCalls, after: Sequence[RejectedCalls]) -> None:
     """Run a call without keys on all shards, and complete its packet with the merged result."""
-    packet, first = one.packet, sharded._router.routing.handles[0]
+    packet, first = one.packet, router_of(sharded).routing.handles[0]
     [call, *others] = packet.seal()
     if others:
         packet.fail(BadCall(BROADCAST_IN_BATCH_MESSAGE))

@@ -181,7 +181,7 @@ class Scenario:
 
     def shorten_attempts(self) -> None:
         """Make later attempts time out quickly. From the start, that would duplicate the requests of the setup."""
-        self.client.config = replace(self.client.config, attempt_timeout=0.02)
+        self.client.config = self.client.sender._config = replace(self.client.config, attempt_timeout=0.02)
 
     def note(self, what: Any, timeout_s: float | None = None) -> Result:
         return self.client.command(encode_call("note", (what,), {}), WAIT_TIMEOUT if timeout_s is None else timeout_s)

@@ -19,7 +19,7 @@ from tests.client.support import WAIT_TIMEOUT, Call, Scenario, scenario_in_sessi
 
 class Probe:
     def __init__(self, s: Scenario) -> None:
-        self._lock: Any = s.client._lock
+        self._lock: Any = s.client.lock
         self._was_locked: SimpleQueue[bool] = SimpleQueue()
 
     def __call__(self, *_: object) -> None:
@@ -68,7 +68,7 @@ def test_calls_of_a_finalizer_that_interrupts_the_client_are_sent_afterwards() -
                 s.note_and_wait("blocking")
 
     with scenario_in_session(window=2) as s:
-        with s.client._lock:
+        with s.client.lock:
             Cleanup()
             assert s.endpoints.calls.empty()
         assert s.next().contents + s.next().contents == ["remote", "blocking"]

@@ -20,7 +20,7 @@ import pytest
 from rayraft.client.client import Client
 from rayraft.client.config import ClientConfig
 from rayraft.client.reads import LINEARIZABLE, Reads
-from rayraft.client.requests.pipeline import MAX_LANES
+from rayraft.client.requests.backlog import MAX_LANES
 from rayraft.client.results import Packet, Reply, Result
 from rayraft.errors import BadCall, BadConfiguration, ClientClosed, CommandTimeout, Overloaded, SessionExpired, TooStale
 from rayraft.machine.calls import encode_call, encode_results, freeze_result
@@ -352,7 +352,7 @@ def check_what_a_forgotten_session_may_have_applied_fails() -> None:
         under_way.ok()  # too late
         packet.ok()
         assert kept.result() == "kept"
-        assert s.client._pending_calls == s.client._pending_bytes == 0
+        assert s.client.backlog.calls == s.client.backlog.size == 0
 
 
 def test_session_expiry_fails_only_the_calls_that_may_already_have_been_applied() -> None:
@@ -377,7 +377,7 @@ def test_request_rejected_once_for_an_expired_session_is_resent_in_a_new_session
         packet = first_of_a_new_session(s, "a", "b", "c", "d")
         packet.ok()
         assert results(*made) == ["a", "b", "c", "d"]
-        assert s.client._pending_calls == s.client._pending_bytes == 0
+        assert s.client.backlog.calls == s.client.backlog.size == 0
 
 
 def test_session_expired_reply_fails_earlier_requests_that_are_still_unanswered() -> None:
@@ -522,7 +522,7 @@ def test_unsent_call_that_times_out_is_withdrawn_and_has_no_effect() -> None:
         with pytest.raises(CommandTimeout) as caught:
             withdrawn.result()
         assert caught.value.outcome_known
-        assert s.client._pending_calls == s.client._pending_bytes == 0
+        assert s.client.backlog.calls == s.client.backlog.size == 0
 
 
 def test_request_is_not_sent_if_all_its_calls_timed_out_in_the_client_queue() -> None:
@@ -537,7 +537,7 @@ def test_request_is_not_sent_if_all_its_calls_timed_out_in_the_client_queue() ->
         assert (packet.header.number, packet.contents) == (1, ["kept"])
         packet.ok()
         assert kept.result() == "kept"
-        assert s.client._pending_calls == s.client._pending_bytes == 0
+        assert s.client.backlog.calls == s.client.backlog.size == 0
 
 
 def test_polling_a_result_with_a_short_timeout_does_not_cancel_the_queued_call() -> None:
@@ -559,7 +559,7 @@ def test_query_past_its_deadline_is_not_retried_if_no_caller_is_waiting_for_it()
     with scenario_in_session() as s:
         s.shorten_attempts()
         endless = s.look("endless", timeout_s=0.01)
-        lane = s.client._queries[LINEARIZABLE]
+        lane = s.client.backlog.queries[LINEARIZABLE]
         assert s.next().contents == ["endless"]
         while not endless.done():  # a caller who waits for it has time for it
             threading.Event().wait(0.001)
@@ -567,7 +567,7 @@ def test_query_past_its_deadline_is_not_retried_if_no_caller_is_waiting_for_it()
             endless.result()
         assert caught.value.outcome_known
         assert not lane.packets()
-        assert s.client._pending_calls == s.client._pending_bytes == 0
+        assert s.client.backlog.calls == s.client.backlog.size == 0
         s.look("short")
         assert s.next().contents == ["short"], "the endless one was sent once"
 
@@ -575,7 +575,7 @@ def test_query_past_its_deadline_is_not_retried_if_no_caller_is_waiting_for_it()
 def test_slow_query_is_retried_only_on_nodes_that_are_not_already_running_it() -> None:
     with scenario_in_session() as s, ThreadPoolExecutor(1) as other:
         s.shorten_attempts()
-        with s.client._lock:  # the query would be abandoned if its first attempt timed out before the caller waits
+        with s.client.lock:  # the query would be abandoned if its first attempt timed out before the caller waits
             slow = s.look("slow", timeout_s=0.01)
             answer = other.submit(slow.result, WAIT_TIMEOUT)
             until(lambda: slow._packet.waiter_count)
@@ -621,7 +621,7 @@ def test_caller_blocks_at_max_open_calls_and_raises_overloaded_on_timeout() -> N
         for _ in range(2):
             s.next().ok()
         assert results(*made) == ["a", "b", "d"]
-        assert s.client._pending_calls == s.client._pending_bytes == 0
+        assert s.client.backlog.calls == s.client.backlog.size == 0
 
 
 def test_single_call_larger_than_max_open_bytes_is_still_sent() -> None:
@@ -808,7 +808,7 @@ def test_reply_is_read_by_a_background_thread_after_its_caller_times_out() -> No
             s.note_and_wait("a", 0.01)
         assert deferred[0].left
         s.next().ok()
-        assert s.client._pending_calls == 0
+        assert s.client.backlog.calls == 0
 
 
 def check_who_takes_the_answer_is_one_of_those_who_wait_for_it() -> None:
@@ -844,7 +844,7 @@ def test_batch_is_sent_in_one_request_after_earlier_calls() -> None:
         second.ok()
         assert [first.contents, second.contents] == [["a"], ["b", "c", "d", "e"]]
         assert results(*made) == ["a", "b", "c", "d", "e"]
-        assert s.client._pending_calls == s.client._pending_bytes == 0
+        assert s.client.backlog.calls == s.client.backlog.size == 0
 
 
 def test_queued_batches_share_one_request_and_each_gets_its_own_results() -> None:
@@ -953,7 +953,7 @@ def test_close_unblocks_a_caller_waiting_at_max_open_calls() -> None:
 
 def test_close_stops_the_background_thread() -> None:
     with scenario_in_session() as s:
-        thread = s.client._thread
+        thread = s.client.thread.started
         assert thread is not None
         s.client.close()
         thread.join(WAIT_TIMEOUT)
@@ -1094,8 +1094,8 @@ def on_a_bad_network(seed: int, forgets: float = 0.0, **settings: Any) -> Iterat
     client = Client(group, config)
     try:
         yield group, client
-        with client._lock:  # an expired session fails its calls before it releases their capacity
-            assert client._pending_calls == client._pending_bytes == 0
+        with client.lock:  # an expired session fails its calls before it releases their capacity
+            assert client.backlog.calls == client.backlog.size == 0
     finally:
         client.close()
         group.end()
@@ -1178,7 +1178,7 @@ def test_threads_sharing_one_client_each_get_their_own_results() -> None:
             assert list(pool.map(work, range(8))) == [[(thread, n) for n in range(50)] for thread in range(8)]
         numbers = [call.header.number for call in s.endpoints.seen if call.header.session != NEW_SESSION]
         assert numbers == list(range(1, len(numbers) + 1))
-        assert s.client._pending_calls == s.client._pending_bytes == 0
+        assert s.client.backlog.calls == s.client.backlog.size == 0
 
 
 # --- queries that any node can answer ---------------------------------------------------------------------------------
@@ -1226,14 +1226,14 @@ def test_not_leader_reply_does_not_mark_the_node_as_unresponsive() -> None:
         first.not_leader(leader=3, term=7)
         s.next().ok()
         assert result.result() == "x"
-        assert first.node not in s.client._leader_tracker._avoid_until
+        assert first.node not in s.client.sender.leader_tracker._avoid_until
 
 
 def test_number_of_query_queues_stays_bounded_when_each_read_has_its_own_staleness_limit() -> None:
     with scenario(Scripted(react=Call.ok)) as s:
         for number in range(500):
             assert look_stale(s, number, 1.0 + number).result() == number
-        assert len(s.client._queries) <= MAX_LANES
+        assert len(s.client.backlog.queries) <= MAX_LANES
 
 
 def test_query_delayed_by_backpressure_is_still_retried_after_idle_queues_are_evicted() -> None:
@@ -1241,7 +1241,7 @@ def test_query_delayed_by_backpressure_is_still_retried_after_idle_queues_are_ev
         look_stale(s, "under way")
         under_way = s.next()
         large = pool.submit(s.look, "x" * 100)
-        while not s.client._blocked_callers:
+        while not s.client.backlog.blocked_callers:
             threading.Event().wait(0.001)
         s.endpoints.react = Call.ok
         for number in range(MAX_LANES):
@@ -1277,14 +1277,14 @@ def test_client_raises_in_a_forked_child_and_keeps_working_in_the_parent() -> No
         held, let_go = threading.Event(), threading.Event()
 
         def hold() -> None:
-            with s.client._lock:
+            with s.client.lock:
                 held.set()
                 let_go.wait(WAIT_TIMEOUT)
 
         holder = threading.Thread(target=hold)
         holder.start()
         held.wait(WAIT_TIMEOUT)
-        pending = s.client._commands.current_packet.add(encode_call("note", ("open",), {}), WAIT_TIMEOUT)
+        pending = s.client.backlog.commands.current_packet.add(encode_call("note", ("open",), {}), WAIT_TIMEOUT)
         pid = os.fork()
         if pid == 0:
             told = 0
@@ -1373,7 +1373,7 @@ def check_a_client_that_nobody_held_for_its_time_leaves() -> None:
     s.open_session()
     s.next().ok()
     assert first.result() == "first"
-    thread = client._thread
+    thread = client.thread.started
     assert thread is not None
     del held
     assert s.next().header == (SESSION, CLOSE_SESSION, 0)

@@ -269,7 +269,7 @@ def test_lock_release_does_not_block_during_an_archive_outage(sandbox: Sandbox) 
     held: Any = rayraft.Lock(coord, "l").acquire()
     client = coord._access.current_client
     archive.go_down()
-    while len(client._commands.sent_requests) < client.config.window:
+    while len(client.backlog.commands.sent_requests) < client.config.window:
         coord.withdraw.remote("nobody#1")
     until(lambda: client.node_errors.reasons)
     held.release()

@@ -246,7 +246,7 @@ def test_copied_handle_reaches_the_same_group(handle: Handle) -> None:
 
 
 def thread_of(handle: Handle) -> threading.Thread:
-    thread = handle._access.client(1.0)[0]._thread
+    thread = handle._access.client(1.0)[0].thread.started
     assert thread is not None
     return thread
 

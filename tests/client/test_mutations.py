@@ -13,9 +13,11 @@ import pytest
 
 from rayraft.client.awaiting import Awaiters
 from rayraft.client.client import Client, KeepAlive
-from rayraft.client.requests import pipeline as module
+from rayraft.client.requests import sender as module
+from rayraft.client.requests.backlog import Backlog
 from rayraft.client.requests.lane import CallLane, SentRequest
-from rayraft.client.requests.pipeline import Pipeline
+from rayraft.client.requests.sender import RequestSender
+from rayraft.client.requests.session import ClientSession
 from rayraft.client.results import Packet
 from rayraft.errors import RayraftError
 from rayraft.machine.wire.requests import encode_request, request_commands
@@ -41,29 +43,28 @@ def sessions_forgotten() -> None:
 
 def numbers_anew_on_a_retry(patch: pytest.MonkeyPatch) -> None:
     """A request that is sent again gets a new number."""
-    send = Pipeline._send_attempt
+    send = RequestSender._send_attempt
 
-    def renumbered(self: Pipeline, lane: CallLane, sent: SentRequest, awaited: Packet | None = None) -> None:
+    def renumbered(self: RequestSender, lane: CallLane, sent: SentRequest, awaited: Packet | None = None) -> None:
         if sent.attempt and sent.number > 0 and lane.reads is None:
             lane.last_request_number += 1
-            sent.data = encode_request(self._session, lane.last_request_number, 0, request_commands(sent.data))
+            sent.data = encode_request(self._session.id, lane.last_request_number, 0, request_commands(sent.data))
         send(self, lane, sent, awaited)
 
-    patch.setattr(Pipeline, "_send_attempt", renumbered)
+    patch.setattr(RequestSender, "_send_attempt", renumbered)
 
 
 def opens_a_session_for_a_retry(patch: pytest.MonkeyPatch) -> None:
     """Requests that were under way when a session ended are sent again in the next one."""
 
-    def on_expired(self: Pipeline, refused: SentRequest) -> None:
-        lane = self._commands
+    def on_expired(self: ClientSession, refused: SentRequest) -> None:
+        lane = self._lane
         for sent in lane.sent_requests.values():
             lane.queued_packets.extendleft(sent.packets)
         lane.sent_requests, lane.last_request_number = {}, 0
-        self._session = 0
-        self._wake_thread()
+        self.id = 0
 
-    patch.setattr(Pipeline, "_on_session_expired", on_expired)
+    patch.setattr(ClientSession, "on_expired", on_expired)
 
 
 def full_packets_overtake(patch: pytest.MonkeyPatch) -> None:
@@ -85,14 +86,14 @@ def confirms_what_it_has_not_heard(patch: pytest.MonkeyPatch) -> None:
 
 
 def keeps_what_was_answered_in_the_account(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Pipeline, "_release_capacity", lambda self, packets: 0)
+    patch.setattr(Backlog, "release", lambda self, packets: 0)
 
 
 def gives_up_after_one_attempt(patch: pytest.MonkeyPatch) -> None:
-    def back_off(self: Pipeline, sent: SentRequest) -> None:
+    def back_off(self: RequestSender, sent: SentRequest) -> None:
         sent.next_attempt_at = inf
 
-    patch.setattr(Pipeline, "_back_off", back_off)
+    patch.setattr(RequestSender, "_back_off", back_off)
 
 
 @pytest.mark.parametrize(
@@ -132,25 +133,25 @@ def test_resending_in_flight_commands_in_a_new_session_is_caught(monkeypatch: py
 
 
 def test_replacing_a_session_with_requests_in_flight_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
-    drop = Pipeline._drop_idle_session
+    drop = ClientSession.drop_if_idle
 
-    def careless(self: Pipeline) -> None:
-        sent, self._commands.sent_requests = self._commands.sent_requests, {}
+    def careless(self: ClientSession) -> None:
+        sent, self._lane.sent_requests = self._lane.sent_requests, {}
         drop(self)
-        self._commands.sent_requests = sent
+        self._lane.sent_requests = sent
 
-    monkeypatch.setattr(Pipeline, "_drop_idle_session", careless)
+    monkeypatch.setattr(ClientSession, "drop_if_idle", careless)
     caught_by(test_client.check_a_session_with_something_under_way_is_not_left)
 
 
 def test_resending_a_possibly_applied_command_after_session_expiry_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
-    on_expired = Pipeline._on_session_expired
+    on_expired = ClientSession.on_expired
 
-    def careless(self: Pipeline, refused: SentRequest) -> None:
+    def careless(self: ClientSession, refused: SentRequest) -> None:
         refused.attempt = 1
         on_expired(self, refused)
 
-    monkeypatch.setattr(Pipeline, "_on_session_expired", careless)
+    monkeypatch.setattr(ClientSession, "on_expired", careless)
     noticed(monkeypatch, test_client.check_what_a_forgotten_session_may_have_applied_fails)
 
 
@@ -192,7 +193,7 @@ def test_planted_bug_retrying_calls_of_a_garbage_collected_handle_forever_is_cau
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(test_handle, "WAIT_TIMEOUT", WAIT_TIMEOUT)
-    monkeypatch.setattr(Client, "_idle_close_time", lambda self, now: inf if self._pending_calls else now)
+    monkeypatch.setattr(Client, "_idle_close_time", lambda self, now: inf if self.backlog.calls else now)
     caught_by(test_handle.check_a_dropped_handle_of_a_group_that_is_gone_ends_its_client)
 
 
@@ -275,10 +276,10 @@ def test_withdrawing_only_the_first_call_of_a_batch_is_caught(monkeypatch: pytes
 
 def test_duplicate_resends_triggered_by_stale_replies_are_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     """An answer to an earlier attempt must not cause another one."""
-    on_answer = Pipeline._on_reply
+    on_answer = RequestSender.on_reply
 
-    def forgetful(self: Pipeline, lane: CallLane, sent: SentRequest, attempt: int, answer: Any) -> None:
+    def forgetful(self: RequestSender, lane: CallLane, sent: SentRequest, attempt: int, answer: Any) -> None:
         on_answer(self, lane, sent, sent.attempt, answer)
 
-    monkeypatch.setattr(Pipeline, "_on_reply", forgetful)
+    monkeypatch.setattr(RequestSender, "on_reply", forgetful)
     caught_by(test_client.test_leader_change_resends_in_flight_requests_once_and_in_order)

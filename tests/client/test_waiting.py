@@ -30,7 +30,7 @@ def check_results(wait_timeout: float = WAIT_TIMEOUT) -> None:
 def check_room(wait_timeout: float = WAIT_TIMEOUT) -> None:
     with scenario(max_open_calls=1) as made:
         made.note("a")
-        interrupted(lambda: made.note("b", LONG), lambda: made.client._blocked_callers, wait_timeout)
+        interrupted(lambda: made.note("b", LONG), lambda: made.client.backlog.blocked_callers, wait_timeout)
 
 
 def check_arrivals(wait_timeout: float = WAIT_TIMEOUT) -> None:

@@ -155,7 +155,7 @@ def test_a_watch_misses_nothing_during_an_outage(served: Served) -> None:
         served.kv.put("key", 0)
         assert changes.next(WAIT_TIMEOUT).value == 0
         served.gateway.close()
-        until(lambda: not changes._client._endpoints.connection.is_up)
+        until(lambda: not changes._client.endpoints.connection.is_up)
         with pytest.raises(TimeoutError, match="the gateway at"):
             changes.next(0)
         for number in (1, 2):
@@ -185,7 +185,7 @@ def test_handles_share_one_connection_until_the_last_handle_closes(
 ) -> None:
     monkeypatch.setattr("rayraft.gateway.keepalive.has_process_name", lambda: False)
     handles = [rayraft.connect(served.url(name), token=TOKEN, ca_file=served.files.ca) for name in ("kv", "coord")]
-    references = {weakref.ref(handle._access.client(1)[0]._endpoints.connection) for handle in handles}
+    references = {weakref.ref(handle._access.client(1)[0].endpoints.connection) for handle in handles}
     assert len(references) == 1
     handles[0].put("a", 1)
     handles[0].close()
@@ -198,7 +198,7 @@ def test_pickled_gateway_handle_does_not_contain_the_auth_token(
 ) -> None:
     kv = served.connect()
     data = pickle.dumps(kv)
-    credentials = kv._access.client(1)[0]._endpoints.connection.credentials
+    credentials = kv._access.client(1)[0].endpoints.connection.credentials
     assert TOKEN.encode() not in data
     assert credentials.keys[0] not in data
     assert TOKEN not in repr([kv, kv.cluster, kv._group, credentials])

@@ -109,7 +109,7 @@ def test_inherited_pending_result_fails_in_the_child_only(served: Served, setup:
             except rayraft.ClientClosed as error:
                 assert "only the parent" in str(error)
                 kv.increment("n")
-        with kv._access.current_client._lock:
+        with kv._access.current_client.lock:
             pending = kv.increment.remote("n")
             for as_list in (False, True):
                 in_child(work)
@@ -148,7 +148,7 @@ def test_process_exits_and_reports_its_commands_if_a_thread_is_stuck_in_the_clie
         logging.basicConfig(filename=__file__ + ".log")
         held, stuck = rayraft.Lock(coord, "lock").acquire(), threading.Event()
         def block():
-            with kv._access.current_client._lock, coord._access.current_client._lock:
+            with kv._access.current_client.lock, coord._access.current_client.lock:
                 send(), stuck.set(), threading.Event().wait()
         threading.Thread(target=block, daemon=True).start()
         stuck.wait()

@@ -75,7 +75,7 @@ def test_tokens_rotate_without_a_restart(served: Served) -> None:
     assert (old.increment("n"), new.increment("n")) == (1, 2)
     served.token_file.write_text(f"new-{TOKEN}\n")
     served.gateway.maintain()
-    connection = old._access.client(1)[0]._endpoints.connection
+    connection = old._access.client(1)[0].endpoints.connection
     until(lambda: isinstance(connection.error, rayraft.AccessDenied))
     with pytest.raises(rayraft.CommandTimeout, match="does not accept this token"):
         old.options(timeout_s=0.3).increment("n")

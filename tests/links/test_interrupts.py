@@ -90,7 +90,7 @@ def test_ctrl_c_in_a_command_a_held_query_or_an_exit_hook_leaves_the_client_usab
         with scenario(Scripted(react=serve)) as s:
             s.note("first").result()
             was_interrupted = interrupted_at(point, work)
-            assert is_free(s.client._lock)
+            assert is_free(s.client.lock)
             assert (s.note("after").result(), s.look("after").result()) == ("after", "after")
         if not was_interrupted:
             assert point > 50

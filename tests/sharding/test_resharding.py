@@ -180,8 +180,8 @@ def sends_again_what_may_be_done(patch: pytest.MonkeyPatch) -> None:
     give_back = Client.drain
 
     def careless(self: Client) -> Any:
-        with self._lock:
-            lane = self._commands
+        with self.lock:
+            lane = self.backlog.commands
             lane.sent_requests, lane.queued_packets = lane.requeued_from(0)
             return give_back(self)
 

@@ -64,8 +64,8 @@ class PooledClientProvider(ClientProvider):
 def _join(key: Hashable, create: Callable[[], Client], owner: CallOwner, timeout_s: float) -> tuple[Client, KeepAlive]:
     with _lock():
         if (client := _clients().get(key)) is not None:
-            with client._lock:
-                if client.owners and client._new_call_error is None and client._endpoints.shutdown_error is None:
+            with client.lock:
+                if client.owners and client.backlog.new_call_error is None and client.endpoints.shutdown_error is None:
                     client.owners.add(owner)
                     client.has_had_several_owners = True
                     return client, OwnerKeepAlive(client, owner)
@@ -76,15 +76,16 @@ def _join(key: Hashable, create: Callable[[], Client], owner: CallOwner, timeout
 
 def _leave(client: Client, owner: CallOwner, close: Callable[[], None], release_all: Callable[[], None]) -> None:
     """Call ``close`` if no other handle needs the client. Otherwise fail the owner's calls and ``release_all``."""
-    if client._lock._is_owned() and is_in_finalizer():  # type: ignore[attr-defined]
-        client._call_unlocked(_leave, client, owner, close, release_all)
+    if client.lock._is_owned() and is_in_finalizer():  # type: ignore[attr-defined]
+        client.thread.call_unlocked(_leave, client, owner, close, release_all)
         return
-    with client._lock:
+    with client.lock:
         client.owners.discard(owner)
         clients = [client, *filter(None, [client.archived_sibling])]
         # A handle that is gone may have left the release of its locks behind.
         is_needed = bool(client.owners) or (
-            client.has_had_several_owners and any(packet.must_deliver for each in clients for packet in each._packets())
+            client.has_had_several_owners
+            and any(packet.must_deliver for each in clients for packet in each.backlog.packets())
         )
         owner.error = error = ClientClosed(CLOSED_MESSAGE)
         failures = [fail for each in clients for fail in each.take_calls_of(owner)] if is_needed else []
@@ -92,13 +93,13 @@ def _leave(client: Client, owner: CallOwner, close: Callable[[], None], release_
         close()
         return
     for shard in client.redirect.clients() if client.redirect is not None else ():
-        with shard._lock:
+        with shard.lock:
             for each in filter(None, [shard, shard.archived_sibling]):
                 failures += each.take_calls_of(owner)
     try:
         release_all()
     finally:
         for fail in failures:
-            client._call_unlocked(fail, error)
+            client.thread.call_unlocked(fail, error)
         for keep_alive in list(owner.keep_alives):
             keep_alive.token = None

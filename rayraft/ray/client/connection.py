@@ -213,7 +213,7 @@ def connection_of(handle: Handle) -> RayClientConnection | None:
     owner = getattr(group_of(handle), "_binding", None)
     # A passed handle connects on first use.
     if owner is None and (client := provider_of(handle).current_client) is not None:
-        owner = client._endpoints
+        owner = client.endpoints
     return getattr(owner, "ray_client", None)
 
 

@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 from rayraft.client import client, results
-from rayraft.client.requests import coalescing, direct, lane, pipeline
+from rayraft.client.requests import backlog, coalescing, lane, ordering, pipeline, sender, session, thread
 from rayraft.client.results import Packet, Result
 from rayraft.errors import CommandTimeout, SessionExpired
 from rayraft.machine.wire.requests import Status, reply
@@ -25,7 +25,8 @@ from tests.support import until
 
 # Python checks for signals after calls and at the ends of loops, not at these lines or when it leaves their blocks.
 BLOCKS = ("try:", "with ")
-FILES = tuple(module.__file__ for module in (client, direct, lane, pipeline, results, coalescing))
+MODULES = backlog, client, coalescing, lane, ordering, pipeline, results, sender, session, thread
+FILES = tuple(module.__file__ for module in MODULES)
 Trace = Callable[[FrameType, str, Any], Any]
 
 
@@ -69,17 +70,18 @@ def serve(call: Call) -> None:
 
 
 def start_thread(made: Scenario) -> None:
-    with made.client._lock:
-        made.client._start_thread()
+    with made.client.lock:
+        made.client.thread.start()
 
 
 def works(made: Scenario) -> None:
     """Check that the client answers new calls, and that no earlier call is left open."""
+    made.client.check_invariants()
     assert made.note("after").result() == "after"
     assert made.look("after").result() == "after"
-    lane = made.client._commands
+    lane = made.client.backlog.commands
     assert (dict(lane.sent_requests), list(lane.queued_packets), lane.current_packet.calls) == ({}, [], [])
-    assert (made.client._pending_calls, made.client._pending_bytes) == (0, 0)
+    assert (made.client.backlog.calls, made.client.backlog.size) == (0, 0)
 
 
 @pytest.mark.long
@@ -169,7 +171,7 @@ def test_ctrl_c_while_handling_session_expiry_leaves_no_call_hanging(again: bool
             if again:
                 first.fail()
                 until(lambda group=group, first=first: len(group.attempts_of(first)) > 1)
-            with made.client._lock:  # only the latest attempt counts, so the client's thread must not make another
+            with made.client.lock:  # only the latest attempt counts, so the client's thread must not make another
                 latest = group.attempts_of(first)[-1]
                 group.forget()
                 gone = interrupted_at(line, lambda latest=latest: latest.refuse(Status.SESSION_EXPIRED))

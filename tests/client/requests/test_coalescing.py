@@ -28,9 +28,9 @@ def in_round(s: Scenario, others: str = "") -> Call:
 
 def reply_with_endless_delay(s: Scenario, request: Call) -> None:
     """Reply, and extend the batching delay that follows before the client's thread can see it expire."""
-    with s.client._lock:
+    with s.client.lock:
         request.ok()
-        s.client._commands.coalescer.deadline = float("inf")
+        s.client.backlog.commands.coalescer.deadline = float("inf")
 
 
 def test_client_delays_a_request_until_all_callers_of_the_previous_one_have_called_again() -> None:
@@ -76,8 +76,8 @@ def test_calls_added_during_the_batching_delay_skip_the_check_whether_to_keep_wa
 
 def test_request_with_the_maximum_call_count_is_sent_without_a_batching_delay() -> None:
     with scenario_in_session(packet_calls=2) as s:
-        s.client._commands.coalescer.begin_round(5, 5, 0.0)
-        s.client._commands.coalescer.deadline = float("inf")
+        s.client.backlog.commands.coalescer.begin_round(5, 5, 0.0)
+        s.client.backlog.commands.coalescer.deadline = float("inf")
         s.note("a")
         s.note("b")
         assert s.next().contents == ["a", "b"]
@@ -85,9 +85,9 @@ def test_request_with_the_maximum_call_count_is_sent_without_a_batching_delay() 
 
 def test_batching_delay_sets_no_wakeup_timer_once_expired_even_if_nothing_can_be_sent() -> None:
     """Otherwise its end would stay due, and the client's thread would never sleep."""
-    with scenario() as s, s.client._lock:  # which has no session
-        s.client._commands.coalescer.begin_round(5, 5, 0.0)
-        assert s.client._send_due_requests(1.0, 2.0) == 2.0
+    with scenario() as s, s.client.lock:  # which has no session
+        s.client.backlog.commands.coalescer.begin_round(5, 5, 0.0)
+        assert s.client.sender.send_due(1.0, 2.0) == 2.0
 
 
 def test_single_caller_gets_no_batching_delay() -> None:
@@ -139,7 +139,7 @@ def test_pipelined_calls_from_one_caller_share_one_request() -> None:
         first.ok()
         second = s.next()
         second.ok()
-        with s.client._lock:  # keeps the client's thread from sending
+        with s.client.lock:  # keeps the client's thread from sending
             made += [s.note(name) for name in "def"]
             assert s.endpoints.calls.empty()
         third = s.next()
@@ -151,9 +151,9 @@ def test_pipelined_calls_from_one_caller_share_one_request() -> None:
 def test_batch_is_sent_by_the_thread_that_makes_the_last_expected_pipelined_call() -> None:
     with scenario_in_session() as s:
         request = in_round(s, "xyz")
-        with s.client._lock:  # keeps the client's thread from sending
+        with s.client.lock:  # keeps the client's thread from sending
             reply_with_endless_delay(s, request)
-            assert s.client._commands.coalescer.pipelined
+            assert s.client.backlog.commands.coalescer.pipelined
             for name in "def":
                 assert s.endpoints.calls.empty()
                 s.note(name)

@@ -18,7 +18,7 @@ def test_lone_calls_send_the_usual_requests_without_the_general_path(monkeypatch
     with scenario(Scripted(react=serve)) as s:
         assert (s.note("a").result(), s.look("b").result()) == ("a", "b")
         monkeypatch.setattr(s.client, "send", None)
-        monkeypatch.setattr(s.client, "_on_reply", None)
+        monkeypatch.setattr(s.client.sender, "on_reply", None)
         assert s.note_and_wait("c") == "c"
         assert s.client.call(encode_call("look", ("b",), {}), WAIT_TIMEOUT, LINEARIZABLE) == "b"
         usual_query, command, query = s.endpoints.seen[-3:]

@@ -16,7 +16,7 @@ from rayraft.client.requests.leader_discovery import (
     LeaderTracker,
     View,
 )
-from rayraft.client.requests.pipeline import MIN_TRANSFER_BYTES_PER_SECOND
+from rayraft.client.requests.sender import MIN_TRANSFER_BYTES_PER_SECOND
 from rayraft.errors import NoSuchGroup
 from tests.client.support import NODES, Scripted, scenario_in_session
 
@@ -127,5 +127,5 @@ def test_large_request_gets_a_longer_retry_timeout() -> None:
         begin = time.monotonic()
         s.note("x" * MIN_TRANSFER_BYTES_PER_SECOND)
         s.next()
-        [sent] = s.client._commands.sent_requests.values()
+        [sent] = s.client.backlog.commands.sent_requests.values()
         assert sent.next_attempt_at >= begin + 2.0

@@ -24,8 +24,8 @@ from tests.support import until
 
 def is_held(s: Scenario, query: Result) -> bool:
     s.client._run_due_work()
-    with s.client._lock:
-        return any(each.packet is query._packet for lane in s.client._lanes() for each in lane.held_queries)
+    with s.client.lock:
+        return any(each.packet is query._packet for lane in s.client.backlog.lanes() for each in lane.held_queries)
 
 
 @pytest.mark.parametrize("read", ["linearizable", "lease"])
@@ -90,7 +90,7 @@ def test_held_query_times_out_or_fails_with_its_client() -> None:
         with pytest.raises(CommandTimeout):
             s.look("brief", 0.01).result()
         s.client._run_due_work()
-        assert s.client._pending_calls == 1
+        assert s.client.backlog.calls == 1
         query = s.client.query(encode_call("look", ("patient",), {}), WAIT_TIMEOUT, Reads.of("follower", None))
         assert is_held(s, query)
     with pytest.raises(ClientClosed):

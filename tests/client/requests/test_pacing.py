@@ -61,8 +61,8 @@ def test_calls_made_within_one_pacing_interval_are_batched_into_one_request() ->
         s.note("a")
         first = s.next()
         s.note("b"), s.note("c")
-        with s.client._lock:  # or the client's thread could send the first two
-            s.client._commands.pacer.next_send_at = 0.0  # the interval is over
+        with s.client.lock:  # or the client's thread could send the first two
+            s.client.backlog.commands.pacer.next_send_at = 0.0  # the interval is over
             s.note("d")
         assert [first.contents, s.next().contents] == [["a"], ["b", "c", "d"]]
 
@@ -71,7 +71,7 @@ def test_the_requests_in_flight_are_bounded(monkeypatch: pytest.MonkeyPatch) -> 
     monkeypatch.setattr("rayraft.client.requests.lane.MAX_REQUESTS_IN_FLIGHT", 10)
     with client_at(0.005) as s:
         requests = [s.note(number) and s.next() for number in range(10)]
-        s.client._commands.pacer.next_send_at = 0.0
+        s.client.backlog.commands.pacer.next_send_at = 0.0
         s.note("a"), s.note("b")
         requests[0].ok()
         assert s.next().contents == ["a", "b"]
@@ -84,7 +84,7 @@ def test_high_network_latency_allows_more_full_requests_in_flight_than_the_send_
     with client_at(round_trip, max_window=2, packet_calls=1, request_bytes=1) as s:
         for number in range(12):
             s.note(number)
-        assert len(s.client._commands.sent_requests) == in_flight
+        assert len(s.client.backlog.commands.sent_requests) == in_flight
 
 
 def test_send_interval_grows_while_requests_queue_and_recovers_afterwards() -> None:

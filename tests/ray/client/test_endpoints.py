@@ -89,16 +89,16 @@ def test_two_clients_on_one_connection_do_not_deadlock_after_ray_shuts_down(monk
     first = Client(shared)
     second = first.successor(keeps_links=True)
     for client in (first, second):
-        shared.watch(1, 0, 0, partial(client._on_leader_watch_response, 1))
+        shared.watch(1, 0, 0, partial(client.sender._on_leader_watch_response, 1))
     monkeypatch.setattr(ray, "is_initialized", lambda: False)
 
     def call_from_second() -> None:
-        if second._lock.acquire(blocking=False):
+        if second.lock.acquire(blocking=False):
             shared.submit(1, b"request", lambda _: None)
-            second._lock.release()
+            second.lock.release()
 
     def call_from_first() -> None:
-        with first._lock:
+        with first.lock:
             (other := threading.Thread(target=call_from_second, daemon=True)).start()
             until(lambda: not other.is_alive() or len(shared._pending_leader_watches) < 2)
             shared.submit(1, b"request", lambda _: None)

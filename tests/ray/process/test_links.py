@@ -28,9 +28,7 @@ Start = Callable[..., rayraft.Handle]
 def links(handle: rayraft.Handle) -> list[Link]:
     client, _ = handle._access.client(30.0)
     return [
-        caller.link
-        for caller in client._endpoints._callers.values()
-        if caller.link is not None and not caller.link.lost
+        caller.link for caller in client.endpoints._callers.values() if caller.link is not None and not caller.link.lost
     ]
 
 
