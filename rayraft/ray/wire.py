@@ -17,7 +17,7 @@ The following encodings reuse a slot that means something else. Released version
 
 | Looks like | Is | Where |
 | --- | --- | --- |
-| ``seal(archive)`` | Permission to upload | `rayraft.ray.process.lifecycle` |
+| ``seal(archive)`` | Permission to upload | `rayraft.ray.process.service` |
 | ``left_behind(b"")`` | A request for the stored classes | `rayraft.ray.process.service` |
 | `StateDigest` at index -1 | A disk stamp | `rayraft.replica.faults.disk_guard` |
 | `StateDigest` at index -2 | A stall report | `rayraft.replica.queries.stalls` |

@@ -107,7 +107,7 @@ def test_background_check_detects_corruption_on_a_running_node(disk: Path, tmp_p
     copy = tmp_path / NODE
     shutil.copytree(disk, copy)
     with node_on(Order(directory=str(copy))) as node:
-        watch, loop = node._disk_monitor, node._running()
+        watch, loop = node.lifecycle.disk_monitor, node.lifecycle.running_loop()
         assert watch is not None
         watch.check_disk()
         watch.check_snapshot()  # all is well
@@ -137,7 +137,7 @@ def test_background_corruption_check_reads_every_log_entry(
     copy = tmp_path / NODE
     shutil.copytree(disk, copy)
     with node_on(Order(directory=str(copy))) as node:
-        loop = node._running()
+        loop = node.lifecycle.running_loop()
         read: list[int] = []
 
         def record(replica):  # type: ignore[no-untyped-def]
@@ -166,11 +166,11 @@ def test_disk_monitor_detects_a_deleted_file_or_directory(
     copy = tmp_path / NODE
     shutil.copytree(disk, copy)
     with node_on(Order(directory=str(copy))) as node:
-        assert node._disk_monitor is not None
-        node._disk_monitor.check_disk()
+        assert node.lifecycle.disk_monitor is not None
+        node.lifecycle.disk_monitor.check_disk()
         os.rename(copy / gone, tmp_path / "away")
         with pytest.raises(LostDisk, match="deleted or replaced"):
-            node._disk_monitor.check_disk()
+            node.lifecycle.disk_monitor.check_disk()
 
 
 def test_a_node_whose_directory_was_deleted_stops_and_never_votes_again(tmp_path: Path) -> None:

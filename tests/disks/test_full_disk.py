@@ -64,15 +64,15 @@ def test_snapshot_on_a_nearly_full_disk_fails_without_stopping_the_node(tmp_path
             running.wait_for(20)
             running.end()
         with node_on(order) as node:
-            loop = node._running()
+            loop = node.lifecycle.running_loop()
             node.campaign()
             until(lambda: status(node).applied >= 20, "the replay")  # until then there is nothing to save
             ballast = fill(mount, leave=free_space(mount)[1] - MIB)
             node.take_snapshot()
             until(lambda: "is full" in status(node).snapshot_error, "the snapshot's error")
             assert not list((mount / "node-1" / "snapshots").iterdir()), "nothing is left of the attempt"
-            assert node._disk_monitor is not None
-            node._disk_monitor.check_disk()
+            assert node.lifecycle.disk_monitor is not None
+            node.lifecycle.disk_monitor.check_disk()
             report = node.report()
             assert report.state is NodeState.RUNNING, "a snapshot that finds no room ends nothing"
             assert isinstance(report.error, DiskFull), "its operator is warned"
@@ -81,7 +81,7 @@ def test_snapshot_on_a_nearly_full_disk_fails_without_stopping_the_node(tmp_path
             until(lambda: status(node).applied > 0, "the next entry")
             node.take_snapshot()
             until(lambda: status(node).snapshot > 0, "the next snapshot")
-            node._disk_monitor.check_disk()
+            node.lifecycle.disk_monitor.check_disk()
             assert node.report().error is None
 
 
@@ -92,7 +92,7 @@ def test_partial_snapshot_filling_the_disk_does_not_block_startup(
     with node_on(order) as node:
         node.format("c1", (1,))
         node.seal()
-        snapshots = node._running().snapshots
+        snapshots = node.lifecycle.running_loop().snapshots
     snapshots.receive(SnapshotMeta(1000, 1), 0, b"half")
     (part,) = tmp_path.rglob("*.part")
     monkeypatch.setattr("rayraft.storage.space.free_space", lambda directory: (0, 1) if part.exists() else (2, 1))
@@ -108,18 +108,18 @@ def test_leader_with_a_nearly_full_disk_transfers_leadership_once(
         node.format("c1", (1,))
         node.seal()
         handed: list[int] = []
-        node._running().run(
+        node.lifecycle.running_loop().run(
             lambda replica: monkeypatch.setattr(
                 replica.raft, "transfer_to_best_follower", lambda: handed.append(1) or 2
             )
         )
-        assert node._disk_monitor is not None
-        node._disk_monitor.check_disk()
+        assert node.lifecycle.disk_monitor is not None
+        node.lifecycle.disk_monitor.check_disk()
         assert not handed
         monkeypatch.setattr("rayraft.storage.space.MAX_RESERVE_BYTES", 1 << 62)
         monkeypatch.setattr("rayraft.storage.space.DISK_SIZE_TO_RESERVE_RATIO", 1)
-        node._disk_monitor.check_disk()
-        node._disk_monitor.check_disk()
+        node.lifecycle.disk_monitor.check_disk()
+        node.lifecycle.disk_monitor.check_disk()
         assert len(handed) == 1, "and not again at every look"
 
 

@@ -48,7 +48,7 @@ def test_acknowledged_writes_survive_a_power_loss(tmp_path: Path) -> None:
             assert replica.snapshot >= first.snapshot > 0, "a snapshot that was called durable is there"
             assert numbers_of(node)[: len(acknowledged)] == acknowledged
             snapshots = FileSnapshotStore(Path(order.directory) / "snapshots")
-            meta = node._running().run(lambda replica: replica.recorded_snapshot)
+            meta = node.lifecycle.running_loop().run(lambda replica: replica.recorded_snapshot)
             snapshots.verify(meta)
 
 

@@ -1,7 +1,7 @@
 """The internals of a node process. Its operations are in `service.py`, and its actor is `rayraft.ray.node`.
 
-Start with `loop.py`, the event loop. `lifecycle.py` starts and stops the node, and `transport.py` carries its Raft
-messages.
+Start with `loop.py`, the event loop. `bootstrap.py` prepares a blank disk, `lifecycle.py` starts and stops the node,
+and `transport.py` carries its Raft messages.
 """
 
 from typing import TYPE_CHECKING

@@ -5,8 +5,9 @@ from __future__ import annotations
 import contextlib
 import threading
 import time
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Any, TypeVar
 
 import cloudpickle
@@ -26,15 +27,14 @@ from rayraft.machine.wire.spare_polls import without_spare_flag
 from rayraft.raft.types import NodeId
 from rayraft.ray.discovery.link_offers import Offer
 from rayraft.ray.discovery.registry import with_group_record
+from rayraft.ray.machines.placement import Place
 from rayraft.ray.machines.process_exits import which_ended
 from rayraft.ray.process.backup_source import BackupSource
+from rayraft.ray.process.bootstrap import Bootstrap
 from rayraft.ray.process.lifecycle import NodeLifecycle
+from rayraft.ray.process.report import node_report
 from rayraft.ray.process.runtime import RayRuntime, Runtime
-from rayraft.ray.spec import NodeSpec, NodeState
-from rayraft.ray.startup.initial_class import (
-    record_upgrade_on_disk,
-    store_initial_class,
-)
+from rayraft.ray.spec import NodeReport, NodeSpec, NodeState
 from rayraft.ray.wire import join
 from rayraft.replica import Replica
 from rayraft.replica.memory.forked import POLL_SECONDS, ChildFailed, OutOfHeadroom
@@ -42,6 +42,7 @@ from rayraft.replica.memory.headroom import estimate_pickle_memo_bytes, format_m
 from rayraft.replica.memory.state_reader import StateReader
 from rayraft.storage.backup import BackupHeader
 from rayraft.storage.event_log import read_events
+from rayraft.storage.guards.provenance import record_archive_granted
 
 Result = TypeVar("Result")
 LEADER_WATCH_TIMEOUT_SECONDS = 30.0
@@ -60,7 +61,7 @@ def concurrency_groups(links: bool) -> dict[str, int]:
     return {"peer": 24, "client": 64, "watch": 64, "presence": 10}
 
 
-class NodeService(NodeLifecycle):
+class NodeService:
     """One Raft node. To add an operation, add a method here and call it with `rayraft.ray.dispatch.call_node`.
 
     Every blocking call has a timeout, and never occupies a thread that is needed to unblock it.
@@ -73,34 +74,50 @@ class NodeService(NodeLifecycle):
         self._max_watchers = concurrency_groups(spec.links)["watch"] * 3 // 4
         self._watch_lock = threading.Lock()
         spec = with_group_record(spec)
-        super().__init__(replace(spec, machine=join(machine)) if machine else spec, runtime or RayRuntime())
+        spec = replace(spec, machine=join(machine)) if machine else spec
+        self.lifecycle = NodeLifecycle(spec, runtime or RayRuntime())
+        self._disk, self._bootstrap = self.lifecycle.disk, Bootstrap(self.lifecycle)
+
+        # Callers of every version look up these operations here, by name.
+        self.report = partial(node_report, self.lifecycle)
+        self.retire = self.lifecycle.retire
+        self.stop = self.lifecycle.stop
+        self.format = self._bootstrap.format
+        self.plant = self._bootstrap.plant
+        self.planted = self._bootstrap.planted
+        self.join = self._bootstrap.join
+        self.holds_restored_state = self._bootstrap.holds_restored_state
+        self.prepare_initial_state = self._bootstrap.prepare_initial_state
+        self.initial_state_warnings = self._bootstrap.initial_state_warnings
+        self.read_initial_state = self._bootstrap.read_initial_state
+        self.install_initial_state = self._bootstrap.install_initial_state
 
     # --- calls from peers ---------------------------------------------------------------------------------------------
 
     def deliver(self, *parts: bytes) -> bytes:
         """Receive messages from a peer that has no link to this node, and return the messages for that peer."""
-        if self._loop is None:
-            if self._state is NodeState.BLANK:
-                self._fail_without_disk()  # the sender considers this node a member
+        if self.lifecycle.loop is None:
+            if self.lifecycle.state is NodeState.BLANK:
+                self.lifecycle.fail_without_disk()  # the sender considers this node a member
             return b""
-        return self._loop.deliver(join(parts))
+        return self.lifecycle.loop.deliver(join(parts))
 
     def greet(self, node: NodeId, offer: Offer | None) -> Offer | None:
         """Exchange TCP addresses and keys with a peer that has restarted or has lost its connection to this node."""
-        return self._loop.on_greeting(node, offer) if self._loop is not None else None
+        return self.lifecycle.loop.on_greeting(node, offer) if self.lifecycle.loop is not None else None
 
     def presence(self) -> None:
         """Block as a long poll. Followers keep this call pending, so it fails as soon as this process dies."""
-        if self._loop is not None:
-            self._loop.stopped.wait(LIVENESS_LONG_POLL_SECONDS)
-            if self._state is NodeState.FAILED and self._error is not None:
-                raise self._error  # the process is about to exit
+        if self.lifecycle.loop is not None:
+            self.lifecycle.loop.stopped.wait(LIVENESS_LONG_POLL_SECONDS)
+            if self.lifecycle.state is NodeState.FAILED and self.lifecycle.error is not None:
+                raise self.lifecycle.error  # the process is about to exit
 
     # --- calls from clients -------------------------------------------------------------------------------------------
 
     def offer_link(self) -> Offer | None:
         """Return the address and key for opening a link to this process, or None if links are unavailable."""
-        return self._loop.offer if self._loop is not None else None
+        return self.lifecycle.loop.offer if self.lifecycle.loop is not None else None
 
     def submit(self, *parts: bytes) -> bytes:
         """Handle an encoded batch of commands, and return the encoded reply."""
@@ -115,21 +132,21 @@ class NodeService(NodeLifecycle):
         return self._ask("order", data)
 
     def _ask(self, kind: str, data: bytes) -> bytes:
-        if self._loop is None or self._state is not NodeState.RUNNING:
-            return reply(Status.FAILED, str(self._error or self._state.value).encode())
-        return self._loop.request(kind, data)
+        if self.lifecycle.loop is None or self.lifecycle.state is not NodeState.RUNNING:
+            return reply(Status.FAILED, str(self.lifecycle.error or self.lifecycle.state.value).encode())
+        return self.lifecycle.loop.request(kind, data)
 
     def watch(self, term: int, leader: NodeId) -> bytes:
         """Wait until the leader or term differs from the caller's, or the membership changes.
 
         Return this node's view, after at most `LEADER_WATCH_TIMEOUT_SECONDS`.
         """
-        if self._loop is None:
+        if self.lifecycle.loop is None:
             return View().encode()
         with self._room_to_wait() as has_slot:
             if not has_slot:
-                return self._loop.view.encode()
-            return self._loop.wait_for_view(term, leader, LEADER_WATCH_TIMEOUT_SECONDS).encode()
+                return self.lifecycle.loop.view.encode()
+            return self.lifecycle.loop.wait_for_view(term, leader, LEADER_WATCH_TIMEOUT_SECONDS).encode()
 
     def poll(self, data: bytes) -> bytes:
         """Long-poll the event feed (`rayraft.machine.api.change_feed`), and return the encoded reply.
@@ -152,9 +169,35 @@ class NodeService(NodeLifecycle):
 
     # --- admin calls --------------------------------------------------------------------------------------------------
 
+    def seal(self, archive: str = "") -> NodeReport:
+        """Dispatch the two requests that share this name in the protocol (`rayraft.ray.wire`)."""
+        if archive:
+            self._grant_archive(archive)
+        return self._bootstrap.seal()
+
+    def _grant_archive(self, url: str) -> None:
+        """Start uploading to ``url``. This is for a stuck group, which cannot confirm the permission in its log."""
+        if (loop := self.lifecycle.loop) is not None:
+            record_archive_granted(self._disk.spec.directory, url, self._disk.spec.launch)
+            loop.archiving.launch = ""
+            loop.run(lambda replica: replica.archiving.wake_writer())
+
+    def awaited_peers(self, failed: tuple[NodeId, ...]) -> list[NodeId] | None:
+        """Stop waiting for ``failed`` in a cold start. Return the peers still awaited, or None if not running."""
+        loop = self.lifecycle.loop
+        if loop is None or self.lifecycle.state is not NodeState.RUNNING:
+            return None
+        loop.post(lambda _: loop.guard.stop_awaiting(failed))
+        return sorted(loop.guard.awaited_peers)
+
+    def note_places(self, places: Mapping[NodeId, Place]) -> None:
+        """Persist the locations of the group's nodes. A cold start needs them if a machine is down."""
+        if self.lifecycle.state is NodeState.RUNNING:
+            self._disk.record_locations(places)
+
     def upgraded_class(self) -> bytes:
         """Return the packed class from the latest upgrade, or empty bytes if the initial class is in use."""
-        return self._machine.instance.last_upgrade.packed if self._machine is not None else b""
+        return self.lifecycle.machine.instance.last_upgrade.packed if self.lifecycle.machine is not None else b""
 
     def sharding(self) -> tuple[dict[str, Any], bytes]:
         """Return this group's shard information and its pickled method routes.
@@ -162,7 +205,7 @@ class NodeService(NodeLifecycle):
         If keys have ever moved, the first shard also includes the routing ``table``
         (`rayraft.machine.sharding.routing_table`).
         """
-        machine = self._machine
+        machine = self.lifecycle.machine
         if machine is None:
             return {}, b""
         shard = machine.services.shard
@@ -178,8 +221,8 @@ class NodeService(NodeLifecycle):
 
         Raises UpgradeFailed or ClassNotLoadable.
         """
-        machine = self._state_machine()
-        stores = self._identity is None or self._spec.node_id not in self._identity.witnesses
+        machine = self.lifecycle.state_machine()
+        stores = self._disk.identity is None or self._disk.spec.node_id not in self._disk.identity.witnesses
 
         def between_turns(_: Replica) -> tuple[bytes, RowStore, list[tuple[str, bytes]], int]:
             if stores:  # on this thread, because the new modules become importable and no other thread may see them
@@ -197,9 +240,7 @@ class NodeService(NodeLifecycle):
         if stores:
             self._check_memory_for_upgrade(len(state))
             machine.upgrades.dry_run(state, packed, rows, calls)
-        store_initial_class(self._spec.directory, self._spec.machine)
-        record_upgrade_on_disk(self._spec.directory)
-        self._spec = replace(self._spec, keep_class=True)
+        self._disk.record_upgrade()
         return int(version)
 
     def new_attributes(self, packed: bytes) -> NewAttributes:
@@ -207,11 +248,11 @@ class NodeService(NodeLifecycle):
 
         Raises ClassNotLoadable or UpgradeFailed.
         """
-        machine = self._state_machine()
+        machine = self.lifecycle.state_machine()
         self._check_memory_for_upgrade(0)
 
         def between_turns(_: Replica) -> NewAttributes:
-            return new_attributes(machine.live_object(), load_class(packed, machine.cls), self._spec.machine)
+            return new_attributes(machine.live_object(), load_class(packed, machine.cls), self._disk.spec.machine)
 
         return self._run_when_state_is_idle(between_turns)
 
@@ -220,7 +261,7 @@ class NodeService(NodeLifecycle):
 
         If ``packed`` is empty, return the fields of `StoredClasses`. See `rayraft.ray.wire`.
         """
-        machine = self._machine
+        machine = self.lifecycle.machine
         if machine is None:
             return []
         if not packed:
@@ -230,7 +271,7 @@ class NodeService(NodeLifecycle):
 
     def code(self, modules: Collection[str]) -> Code:
         """Return the code of this node's class. ``modules`` lists the modules that the caller's class uses."""
-        cls = self._state_machine().cls
+        cls = self.lifecycle.state_machine().cls
         return fingerprint_class(cls, modules, shipped_sources(cls))
 
     def digest(self) -> tuple[int, bytes]:
@@ -246,16 +287,16 @@ class NodeService(NodeLifecycle):
             return self._digest(reader)  # this time without a fork
         except ChildFailed as error:
             raise StorageError(
-                f"node {self._spec.node_id} could not compute the digest of its state: {error}"
+                f"node {self._disk.spec.node_id} could not compute the digest of its state: {error}"
             ) from None
 
     def spec(self) -> NodeSpec:
         """Return the spec that this node was started with, which serves as a template for new nodes."""
-        return self._spec
+        return self._disk.spec
 
     def events(self) -> list[tuple[float, str, bool]]:
         """Return the events that this node recorded during the last week."""
-        return [tuple(event) for event in read_events(self._spec.directory)]  # type: ignore[misc]
+        return [tuple(event) for event in read_events(self._disk.spec.directory)]  # type: ignore[misc]
 
     def which_ended(self, processes: Collection[str]) -> dict[str, bool | None]:
         """Return whether each process has exited, or None for a process that did not run on this machine."""
@@ -263,7 +304,7 @@ class NodeService(NodeLifecycle):
 
     def timed_out_processes(self, processes: Collection[str]) -> tuple[list[str], int] | None:
         """Tell another shard which processes send no keepalives to this one (`rayraft.ray.process.shard_liveness`)."""
-        return self._loop.report_timeouts(processes) if self._loop is not None else None
+        return self.lifecycle.loop.report_timeouts(processes) if self.lifecycle.loop is not None else None
 
     def silent_processes(self) -> dict[str, float]:
         """Return nothing. Supervisors from earlier versions call this, but nodes probe silent processes themselves."""
@@ -274,7 +315,7 @@ class NodeService(NodeLifecycle):
 
     def campaign(self) -> None:
         """Start an election without waiting for the timeout. Do nothing if there is a leader."""
-        self._running().run(lambda replica: replica.raft.campaign() if not replica.raft.leader else None)
+        self.lifecycle.running_loop().run(lambda replica: replica.raft.campaign() if not replica.raft.leader else None)
 
     def take_snapshot(self) -> int:
         """Request a snapshot, and return the lowest index that it can have."""
@@ -283,23 +324,27 @@ class NodeService(NodeLifecycle):
             replica.compaction.request_snapshot()
             return replica.raft.log.applied
 
-        index: int = self._running().run(request_snapshot)
+        index: int = self.lifecycle.running_loop().run(request_snapshot)
         return index
 
     def hold_commands(self, seconds: float) -> None:
         """Keep commands and timers out of the log for this long (`rayraft.ray.admin.stop_snapshots`)."""
-        self._running().run(
+        self.lifecycle.running_loop().run(
             lambda replica: replica.planned_snapshots.hold_commands(seconds and replica.clock() + seconds)
         )
 
     def advance_snapshot(self, goal: int, index_to_verify: int) -> dict[str, Any]:
         """See `PlannedSnapshots.advance`."""
-        progress = self._running().run(lambda replica: replica.planned_snapshots.advance(goal, index_to_verify))
+        progress = self.lifecycle.running_loop().run(
+            lambda replica: replica.planned_snapshots.advance(goal, index_to_verify)
+        )
         return msgspec.structs.asdict(progress)
 
     def archive_snapshot(self, index: int) -> str | None:
         """See `Archiving.upload_snapshot`."""
-        outcome: str | None = self._running().run(lambda replica: replica.archiving.upload_snapshot(index))
+        outcome: str | None = self.lifecycle.running_loop().run(
+            lambda replica: replica.archiving.upload_snapshot(index)
+        )
         return outcome
 
     def backup_begin(self) -> str:
@@ -307,7 +352,7 @@ class NodeService(NodeLifecycle):
 
         Return the ticket for the other backup calls.
         """
-        self._running()
+        self.lifecycle.running_loop()
         return self._backup().begin()
 
     def backup_header(self, ticket: str) -> BackupHeader | None:
@@ -323,9 +368,9 @@ class NodeService(NodeLifecycle):
         self._backup().end(ticket)
 
     def _backup(self) -> BackupSource:
-        if self._backups is None:
-            raise StorageError(f"node {self._spec.node_id} is not running, so it has no backup")
-        return self._backups
+        if self.lifecycle.backups is None:
+            raise StorageError(f"node {self._disk.spec.node_id} is not running, so it has no backup")
+        return self.lifecycle.backups
 
     def _check_memory_for_upgrade(self, pickled: int) -> None:
         """Raise UpgradeFailed if memory is too low for an upgrade, which once logged would get every node killed.
@@ -337,13 +382,15 @@ class NodeService(NodeLifecycle):
         if size < SMALL_STATE_BYTES:
             return
         # Until the pickle exists, use the object's size as an estimate for both pickles.
-        needed = self._replicas_on_machine() * (size + (2 * pickled or size) + 2 * estimate_pickle_memo_bytes())
+        needed = self.lifecycle.replicas_on_machine() * (
+            size + (2 * pickled or size) + 2 * estimate_pickle_memo_bytes()
+        )
         free = headroom() + pickled
         if needed > free:
             raise UpgradeFailed(
-                f"node {self._spec.node_id} has too little memory for an upgrade, which copies the object. Its machine "
-                f"needs about {format_megabytes(needed)} free and has {format_megabytes(free)}. Nothing was changed. "
-                "Add memory, or shrink the object first"
+                f"node {self._disk.spec.node_id} has too little memory for an upgrade, which copies the object. Its "
+                f"machine needs about {format_megabytes(needed)} free and has {format_megabytes(free)}. Nothing was "
+                "changed. Add memory, or shrink the object first"
             )
 
     def _run_when_state_is_idle(self, function: Callable[[Replica], Result]) -> Result:
@@ -352,7 +399,7 @@ class NodeService(NodeLifecycle):
         Loading a class would interfere with such a reader.
         """
         while True:
-            done: list[Result] = self._running().run(
+            done: list[Result] = self.lifecycle.running_loop().run(
                 lambda replica: [] if replica.apply_pause.readers else [function(replica)]
             )
             if done:
@@ -366,7 +413,7 @@ class NodeService(NodeLifecycle):
                 reader.start(replica.machine.object_digest, replica.apply_pause.at(index))
             return index
 
-        index, digest = self._running().run(start), None
+        index, digest = self.lifecycle.running_loop().run(start), None
         while reader.busy and (digest := reader.poll()) is None:
             time.sleep(POLL_SECONDS)
         return index, digest or b""

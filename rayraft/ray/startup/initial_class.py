@@ -7,9 +7,7 @@ edits to the files or the class passed to `start`. The identity describes the cl
 
 from __future__ import annotations
 
-import logging
 import os
-from collections.abc import Iterable
 from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
@@ -35,9 +33,8 @@ from rayraft.machine.disk.rows import CURRENT
 from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.pickling.unpickling import ShippedClasses
 from rayraft.storage.files import sync_directory, write_file
-from rayraft.storage.guards.identity import FoundingClass, Identity
+from rayraft.storage.guards.identity import FoundingClass
 
-log = logging.getLogger("rayraft")
 CLASS_FILE = "class"
 INITIAL_CLASS_FILE = "founding-class"  # renamed to this at the first upgrade, after which `start` may get another class
 
@@ -220,23 +217,6 @@ def substitute_initial_class(stored: bytes, given: bytes) -> tuple[bytes, str]:
     return with_attached_sources(given, sources | ({MAIN_MODULE: script} if script is not None else {})), reason
 
 
-def guess_initial_class(given: bytes, identity: Identity) -> tuple[bytes, bool]:
-    """Return the class to run for a group bootstrapped by a version that did not store its class.
-
-    The result is ``given``, the class passed to `start`, with that version's `rayraft.KeyValue`. Also return whether it
-    is known to be the initial class.
-    """
-    given = attach_module_sources(given)
-    attached = read_attached_sources(given)
-    assert attached is not None
-    given = with_attached_sources(given, unpack_sources(attached.sources) | legacy_keyvalue_sources())
-    founding = identity.founding
-    if founding is None or founding.python != PYTHON_VERSION or not founding.code:
-        return given, False
-    cls, *_ = open_initial_class(given)
-    return given, (cls.__name__, code_digest(cls)) == (founding.name, founding.code)
-
-
 # --- identifying the initial class ------------------------------------------------------------------------------------
 
 
@@ -251,38 +231,7 @@ def describe_class(cls: type) -> FoundingClass:
     )
 
 
-def check_initial_class(group: str, given: FoundingClass, recorded: Iterable[FoundingClass]) -> bool:
-    """Return whether a group that was never upgraded may be started with the class ``given``.
-
-    ``recorded`` lists the initial classes described on the group's disks. Return False if only some nodes have stored
-    the class and ``given`` differs from it. Raises BadConfiguration if ``given`` has a different name, or lacks a
-    command that may be in the log of a node with no stored class. Warn if `code_digest` shows that such nodes would
-    replay their logs with edited code.
-    """
-    recorded = list(recorded)
-    for known in recorded:
-        if known.name != given.name:
-            raise _wrong_class_error(group, known, given)
-    if any(known.kept for known in recorded) and any(not known.kept and known.code != given.code for known in recorded):
-        return False
-    for known in recorded:
-        if not known.kept and {*known.commands} - {*given.commands}:
-            raise _wrong_class_error(group, known, given)
-    for known in recorded:
-        if known.kept or known.python != given.python or "" in (known.code, given.code):
-            continue
-        if known.code != given.code:
-            log.warning(
-                f"the code of {given.name} was edited since {group!r} was bootstrapped by a version of rayraft that "
-                "did not store it. The edited code now replays the group's log and may reach a different state. If "
-                "you still have the old code, shut the group down, start it once with the old code so that it is "
-                f"stored, and then start it with the new code. Otherwise, call handle.cluster.upgrade({given.name})"
-            )
-            break
-    return True
-
-
-def _wrong_class_error(group: str, known: FoundingClass, given: FoundingClass) -> BadConfiguration:
+def wrong_class_error(group: str, known: FoundingClass, given: FoundingClass) -> BadConfiguration:
     return BadConfiguration(
         f"{group!r} was bootstrapped with the class {_format_class(known)}, not {_format_class(given)}. Start it with "
         "its initial class, then change the class with handle.cluster.upgrade(NewClass)"

@@ -19,6 +19,7 @@ from rayraft.errors import (
     NotEnoughMachines,
     WrongDirectory,
 )
+from rayraft.legacy.ray_initial_class import may_replay_with
 from rayraft.raft.quorum import majority
 from rayraft.raft.types import NodeId
 from rayraft.ray.admin.actors import format_node_reasons, spec_from_template
@@ -36,11 +37,11 @@ from rayraft.ray.session import session_name
 from rayraft.ray.settings import invalid_group_size_error
 from rayraft.ray.spec import NodeSpec
 from rayraft.ray.startup.earlier_data import describe_earlier_data
-from rayraft.ray.startup.initial_class import check_initial_class, founding_machine
+from rayraft.ray.startup.initial_class import founding_machine, wrong_class_error
 from rayraft.ray.startup.options import StartOptions
 from rayraft.ray.startup.start_warnings import warn_about_machines
 from rayraft.sharding.startup import not_sharded_error
-from rayraft.storage.guards.identity import Identity, cluster_creation_time, new_cluster_id
+from rayraft.storage.guards.identity import FoundingClass, Identity, cluster_creation_time, new_cluster_id
 
 DISK_RELEASE_TIMEOUT_SECONDS = 5.0  # timeout for the processes of a just-stopped Ray cluster to release their disks
 OUTSIDE_PLACEMENT_SURVEY_SECONDS = 30.0  # timeout for machines outside the placement to report their disks
@@ -506,3 +507,16 @@ def _conflicting_disks_error(group: str, node: NodeId, disks: Iterable[Disk], ho
         f"leftovers. Move those out of data_dir: {remembered}the current one is usually named node-{node}, and has the "
         "most recently written log"
     )
+
+
+def check_initial_class(group: str, given: FoundingClass, recorded: Iterable[FoundingClass]) -> bool:
+    """Return whether a group that was never upgraded may be started with the class ``given``.
+
+    ``recorded`` lists the initial classes described on the group's disks. Raises BadConfiguration if ``given`` has a
+    different name. See also `may_replay_with`.
+    """
+    recorded = list(recorded)
+    for known in recorded:
+        if known.name != given.name:
+            raise wrong_class_error(group, known, given)
+    return may_replay_with(group, given, recorded)

@@ -346,9 +346,9 @@ def test_node_stopped_while_waiting_to_reopen_a_failed_disk_stays_stopped(
     with disks.node_on(disks.Order(directory=str(tmp_path / "node-4"))) as node:
         assert node.join("c1").state is NodeState.RUNNING
         node.stop()
-        node._fail(DiskFailed("the disk is away"))
+        node.lifecycle.fail(DiskFailed("the disk is away"))
         monkeypatch.setattr("rayraft.ray.process.lifecycle.time", SimpleNamespace(sleep=lambda _: node.stop()))
-        node._open_again()
+        node.lifecycle._open_again()
         assert node.report().state is NodeState.STOPPED
 
 

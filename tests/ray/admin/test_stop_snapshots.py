@@ -38,7 +38,8 @@ class Operated(Group):
         write(self, self.caller, 2)
 
     def actor(self, node: NodeId) -> Any:
-        return SimpleNamespace(_running=lambda: SimpleNamespace(run=lambda work: work(self[node])))
+        loop = SimpleNamespace(run=lambda work: work(self[node]))
+        return SimpleNamespace(lifecycle=SimpleNamespace(running_loop=lambda: loop))
 
     def _call_nodes(self, *_: Any) -> dict[NodeId, NodeReport]:
         return {

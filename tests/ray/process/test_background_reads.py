@@ -78,7 +78,7 @@ def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[NodeServic
 
 
 def on(node: NodeService, function: Callable[[Replica], Any]) -> Any:
-    return node._running().run(function)
+    return node.lifecycle.running_loop().run(function)
 
 
 def append_entry(node: NodeService) -> int:

@@ -40,8 +40,8 @@ def files(order: Order) -> list[Path]:
 
 
 def look(node: NodeService) -> None:
-    assert node._disk_monitor is not None
-    node._disk_monitor.check_disk()
+    assert node.lifecycle.disk_monitor is not None
+    node.lifecycle.disk_monitor.check_disk()
 
 
 def saved(node: NodeService) -> str:

@@ -55,8 +55,8 @@ def test_join_cancelled_in_progress_marks_the_disk_as_removed(
         assert go_on.wait(30)
         return real(cluster_id, voters)
 
-    monkeypatch.setattr(node, "format", slow)
-    monkeypatch.setattr(node, "seal", node.report)
+    monkeypatch.setattr(node._bootstrap, "format", slow)
+    monkeypatch.setattr(node._bootstrap, "seal", node.report)
     join = threading.Thread(target=node.join, args=("c",))
     join.start()
     assert formatting.wait(30)
@@ -77,3 +77,17 @@ def test_cancelled_join_does_not_retire_the_directory_of_another_node(
     assert other.join("c").state is NodeState.FAILED
     other.retire("c")
     assert not is_marked(tmp_path)
+
+
+def test_invariants_hold_from_a_blank_disk_to_removal(node: NodeService) -> None:
+    def state() -> NodeState:
+        node.lifecycle.check_invariants()
+        return node.report().state
+
+    assert state() is NodeState.BLANK
+    node.format("c", ())
+    assert state() is NodeState.FORMATTED
+    node.seal()
+    assert state() is NodeState.RUNNING
+    node.retire()
+    assert state() is NodeState.REMOVED

@@ -20,7 +20,7 @@ from rayraft.machine.keyvalue import KeyValue
 from rayraft.machine.objects import UPGRADE_COMMAND
 from rayraft.machine.wire.requests import Status, encode_open_session, encode_request
 from rayraft.raft.ready import RaftConfig
-from rayraft.ray.process import lifecycle
+from rayraft.ray.process import node_disk
 from rayraft.ray.process.service import NodeService
 from rayraft.ray.spec import NodeSpec, NodeState
 from rayraft.ray.startup.initial_class import CLASS_FILE, INITIAL_CLASS_FILE
@@ -152,8 +152,8 @@ def test_log_is_replayed_with_the_code_that_wrote_it(start: Start) -> None:
 
 
 def test_planted_bug_that_does_not_store_the_class_is_caught(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(lifecycle, "founding_machine", lambda directory: None)
-    monkeypatch.setattr(lifecycle, "store_initial_class", lambda directory, machine: machine)
+    monkeypatch.setattr(node_disk, "founding_machine", lambda directory: None)
+    monkeypatch.setattr(node_disk, "store_initial_class", lambda directory, machine: machine)
     start(tally(SCRIPT)).run("add", 5)
     with pytest.raises(AssertionError):
         assert start(tally(EDITED)).run("add", 0) == 5
@@ -190,8 +190,8 @@ def test_node_from_an_older_release_saves_its_class_only_when_given_the_original
 
 
 def module_of(alone: Alone) -> str:
-    assert alone.node._machine is not None
-    doc: str = alone.node._machine.cls.put.__globals__["__doc__"]  # type: ignore[attr-defined]
+    assert alone.node.lifecycle.machine is not None
+    doc: str = alone.node.lifecycle.machine.cls.put.__globals__["__doc__"]  # type: ignore[attr-defined]
     return doc
 
 

@@ -22,7 +22,6 @@ from rayraft.ray.machines.disk_survey import read_directories
 from rayraft.ray.startup.initial_class import (
     CLASS_FILE,
     attach_module_sources,
-    check_initial_class,
     delete_initial_class,
     describe_class,
     founding_machine,
@@ -31,6 +30,7 @@ from rayraft.ray.startup.initial_class import (
     store_initial_class,
     substitute_initial_class,
 )
+from rayraft.ray.startup.plan import check_initial_class
 from rayraft.storage.guards.identity import FoundingClass, create_identity, seal
 from tests.machine.purses import Purse
 from tests.machine.support import run, saved
