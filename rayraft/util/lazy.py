@@ -84,7 +84,6 @@ def load_everything() -> None:
     global _is_fully_loaded
     with import_module("rayraft.ray.process.priority").raylet_priority():
         _bind_public_names(with_ray=True)
-        import_module("rayraft.ray.sharding.object_cluster")  # installs `Cluster._object_view`
         import_module("rayraft.ray.workflows.workers")  # installs the workflow backend
     _is_fully_loaded = True
 

@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from multiprocessing.reduction import ForkingPickler
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import TYPE_CHECKING, Any
 
 import ray
 
@@ -83,6 +83,7 @@ from rayraft.util.parameters import Duration, normalize_arguments, to_seconds
 from rayraft.versions import stored_with
 
 if TYPE_CHECKING:
+    from rayraft.ray.sharding.object_cluster import ObjectCluster
     from rayraft.ray.typed import ClassOf
 
 log = logging.getLogger("rayraft")
@@ -140,8 +141,6 @@ class Cluster(GroupActors):
     While the object has several shards, ``handle.cluster`` acts as a `ShardedCluster`, even if it was obtained earlier.
     """
 
-    _object_view: ClassVar[Callable[[Cluster], Cluster]]  # `ObjectCluster`, whose module imports this one
-
     def __init__(self, name: str, handles: Mapping[NodeId, Any] | None = None, binding: Binding | None = None) -> None:
         super().__init__(name, handles, binding)
         self.found: Found | None = None  # the result of `rayraft.start`; None after `connect`
@@ -163,10 +162,14 @@ class Cluster(GroupActors):
         self.look_again()
 
     def operator(self) -> Cluster:
-        if is_shard(self._display_name):
-            return self
+        return self if is_shard(self._display_name) else self._whole_object()
+
+    def _whole_object(self) -> ObjectCluster:
+        """Return the interface to all shards. It is a subclass, so it cannot be imported before this class exists."""
         load_if_ray_is_imported()
-        return Cluster._object_view(self)
+        from rayraft.ray.sharding.object_cluster import ObjectCluster
+
+        return ObjectCluster(self)
 
     def passed(self, config: ClientConfig) -> Passed:
         sealed: SealedArguments = {**self.sealed, _CLUSTER_ID_KEY: {self._cluster_id: True}}
@@ -334,12 +337,9 @@ class Cluster(GroupActors):
         """
         self.look_again()
         cls, is_stuck = unwrap_user_class(machine), poison_commands.is_stuck(self.quick_reports())
-        version: int
         if is_shard(self.name) or self._shard_count > 1:
-            load_if_ray_is_imported()
-            whole: Any = Cluster._object_view(self)
             number = shard_number_of(self.name) if is_shard(self.name) else 0
-            version = whole._all_shards()._upgrade(cls, ignore_unreachable, number)
+            version = self._whole_object()._all_shards()._upgrade(cls, ignore_unreachable, number)
         else:
             upgrade = poison_commands.upgrade_stuck_group if is_stuck else upgrades.upgrade
             version = upgrade(self, cls, without_absent=ignore_unreachable)

@@ -50,17 +50,32 @@ def _inspection(name: str) -> Any:
 class ObjectCluster(Cluster):
     """Acts as a `Cluster` while the object has one shard, and as a `ShardedCluster` while it has several.
 
-    Each call decides anew, because any process can reshard the object.
+    Each call decides anew, because any process can reshard the object. This is a proxy: whatever it does not define
+    itself is read from, written to and run on the first shard's `Cluster`. It is a subclass only for `isinstance`.
     """
 
     __slots__ = ("_first",)
+    _first: Cluster
 
     def __init__(self, first: Cluster) -> None:
-        self._first = first
-        self.__dict__ = vars(first)  # a view with no state of its own
+        object.__setattr__(self, "_first", first)
 
     def __reduce__(self) -> tuple[Callable[..., Any], tuple[Cluster]]:
         return methodcaller("operator"), (self._first,)  # earlier versions lack this class
+
+    def __getattribute__(self, name: str) -> Any:
+        first = object.__getattribute__(self, "_first")
+        is_own = name not in vars(first) and (name.startswith("__") or name in vars(ObjectCluster))
+        return object.__getattribute__(self, name) if is_own else getattr(first, name)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        setattr(self._first, name, value)
+
+    def __delattr__(self, name: str) -> None:
+        delattr(self._first, name)
+
+    def __dir__(self) -> list[str]:
+        return dir(self._first)
 
     def __getattr__(self, name: str) -> Any:
         # A group that was never resharded lacks these attributes, which is how programs detect shards.
@@ -164,6 +179,3 @@ def shut_down_object(name: str, timeout_s: float) -> None:
         ShardedCluster(name).shutdown(timeout_s)
     else:
         shut_down(name, timeout_s)
-
-
-Cluster._object_view = ObjectCluster

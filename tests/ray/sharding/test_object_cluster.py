@@ -6,6 +6,7 @@ import pickle
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -49,6 +50,20 @@ def test_each_call_finds_out_whether_the_object_is_sharded(method: str, monkeypa
     assert call("follower", 1, "kv#1") == "all"  # it has not replayed the reshard yet
     assert call("leader", 2) == call("follower", 1) == "all"  # the other shard is down
     assert call("leader", 1, "kv#1") == "one"  # the empty shard still has clients
+
+
+def test_every_view_reads_and_writes_the_attributes_of_the_first_shard() -> None:
+    first = Cluster("kv", {})
+    view = first.operator()
+    view.protocol = 7
+    assert first.protocol == first.operator().protocol == pickle.loads(pickle.dumps(view)).protocol == 7
+    assert isinstance(view, Cluster)
+    assert "found" in dir(view)
+    assert b"ObjectCluster" not in pickle.dumps(view)
+    for method in "reports", "backup", "reshard":
+        with patch.object(view, method) as fake:
+            assert getattr(first.operator(), method) is fake
+        assert getattr(view, method) is not fake
 
 
 def test_attributes_of_a_sharded_object_appear_with_the_first_reshard(monkeypatch: pytest.MonkeyPatch) -> None:
