@@ -15,7 +15,7 @@ from rayraft.machine.code.classes import pack_class, read_attached_sources, unpa
 from rayraft.machine.code.fingerprint import edited_parts, fingerprint_class
 from rayraft.machine.code.former_names import ModuleAndName, is_class_available, is_importable, moved_class_hint
 from rayraft.machine.code.migration import MIGRATE_HOOK, generate_migration_hook
-from rayraft.machine.code.modules import unpack_sources
+from rayraft.machine.code.modules import Sources, unpack_sources
 from rayraft.machine.code.successors import StoredClasses, changed_classes, find_successors
 from rayraft.machine.objects import UPGRADE_COMMAND
 from rayraft.machine.sharding.rollout import for_single_group
@@ -40,8 +40,7 @@ def code_differences(cluster: GroupActors, node: NodeId, cls: type, founding: by
     for example because the nodes run an older rayraft. With ``strict``, waits for the node until the deadline and then
     raises NoQuorum. Otherwise, waits briefly and then logs a warning.
     """
-    attached = read_attached_sources(founding)
-    sources = unpack_sources(attached.sources) if attached is not None else {}
+    sources = sources_of(founding)
     answer = fetch_code(cluster, node, list(sources), strict=strict)
     if isinstance(answer, Exception):
         log.debug("could not compare the code of %r with %s: %s", cluster.name, qualified_class_name(cls), answer)
@@ -49,6 +48,11 @@ def code_differences(cluster: GroupActors, node: NodeId, cls: type, founding: by
     parts = edited_parts(answer.parts, fingerprint_class(cls, answer.modules, sources).parts)
     gone = sorted(module for module in answer.modules - sources.keys() if not is_importable(module))
     return [part.removeprefix(f"{cls.__name__}.") for part in parts] + [f"the module {module}" for module in gone]
+
+
+def sources_of(founding: bytes) -> Sources:
+    attached = read_attached_sources(founding)
+    return unpack_sources(attached.sources) if attached is not None else {}
 
 
 def fetch_code(cluster: GroupActors, node: NodeId, modules: list[str], *, strict: bool) -> Any:
@@ -71,7 +75,7 @@ def stored_class_differences(cluster: GroupActors, node: NodeId, cls: type) -> l
 
 
 def _stored_classes(cluster: GroupActors, node: NodeId) -> StoredClasses | None:
-    """Return None if the node cannot tell, as with an older rayraft. The dry run still finds what is left behind."""
+    """Return the classes of the node's stored objects, or None if it cannot tell. The dry run checks them anyway."""
     fields = ask_node(cluster, node, "left_behind", b"")
     if type(fields) is TimeoutError:
         log.warning(
@@ -101,10 +105,8 @@ def pack_with_successors(cls: type, nodes: Sequence[tuple[GroupActors, NodeId]])
 def upgrade(cluster: GroupActors, cls: type, *, without_absent: bool) -> int:
     """Upgrade a group that is not sharded. Return the new class version, which is 1 after the first upgrade."""
     check_class(cls)
-    leader = cluster.leader(seconds_left())
-    packed = with_new_attributes(cluster, cls, leader)
-    check_missing_classes(cluster, cls, packed, leader)
-    replaces = dry_run(cluster, qualified_class_name(cls), packed, without_absent)
+    packed = with_new_attributes(cluster, cls, cluster.leader(seconds_left()))
+    replaces = dry_run(cluster, packed, cls, without_absent=without_absent)
     return commit_upgrade(cluster, replaces, for_single_group(packed, replaces, random_id()))
 
 
@@ -175,7 +177,7 @@ def add_new_attributes(cluster: GroupActors, packed: bytes, node: NodeId, cls: t
     return with_new_attribute_values(packed, attributes.values)
 
 
-def check_missing_classes(cluster: GroupActors, cls: type, packed: bytes, node: NodeId) -> None:
+def _check_missing_classes(cluster: GroupActors, cls: type, packed: bytes, node: NodeId) -> None:
     """Raise UpgradeFailed if the state contains instances of a class that this driver does not define."""
     names = ask_node(cluster, node, "left_behind", packed)
     missing = [] if isinstance(names, Exception) else [name for name in names if not is_class_available(name)]
@@ -187,10 +189,16 @@ def check_missing_classes(cluster: GroupActors, cls: type, packed: bytes, node: 
         )
 
 
-def dry_run(cluster: GroupActors, name: str, packed: bytes, without_absent: bool) -> int:
-    """Make every member load the class and migrate a copy of its state. Return the leader's class version."""
+def dry_run(cluster: GroupActors, packed: bytes, cls: type | None, *, without_absent: bool) -> int:
+    """Make every member load the class and migrate a copy of its state. Return the leader's class version.
+
+    ``cls`` is the packed class, if this driver defines it. It must then define the stored objects' classes too.
+    """
+    name = unpack_class(packed).name
     report, status = cluster.leader_report(seconds_left())
     leader, members = report.node_id, non_witness_members(status.configuration)
+    if cls is not None:
+        _check_missing_classes(cluster, cls, packed, leader)
     calls = {node: cluster.actor(node).prepare_upgrade.remote(packed) for node in members if node in cluster.nodes}
     answers = gather(calls)
     errors = {node: NoQuorum("it has no actor") for node in members if node not in answers} | errors_by_node(answers)

@@ -11,22 +11,20 @@ from typing import Any, TypeAlias
 
 from msgspec import structs
 
-from rayraft.client.client import Client
-from rayraft.client.durability import archived_client
 from rayraft.errors import CommandTimeout, NoQuorum, NoSuchGroup, RayraftError, WrongVersion
 from rayraft.machine.archive_state import ArchiveSettings
-from rayraft.machine.calls import encode_call
 from rayraft.machine.code.modules import restoring_overlay
 from rayraft.ray.admin.actors import create_nodes, map_concurrently, result_of
 from rayraft.ray.admin.archive import archive_of_shard, attach_archive, settings_of
 from rayraft.ray.admin.cluster import Cluster
 from rayraft.ray.admin.deadlines import deadline_expired, independent_deadline, seconds_left
 from rayraft.ray.admin.environments import in_group_environment
-from rayraft.ray.admin.group import GroupActors, new_client
+from rayraft.ray.admin.group import GroupActors
 from rayraft.ray.discovery.names import list_groups, object_name_of, shard_number_of, shard_numbers_in
 from rayraft.ray.reports import received_reports
 from rayraft.ray.sharding.protocols import supports_manifest
 from rayraft.ray.sharding.removed import set_removed_shard_aside
+from rayraft.ray.sharding.sender import CommandSender
 from rayraft.ray.sharding.sizes import GroupSize, grow_to_first_shard, match_first_shard
 from rayraft.ray.spec import NodeSpec
 from rayraft.ray.startup.initial_class import describe_class, open_initial_class
@@ -35,7 +33,7 @@ from rayraft.ray.startup.options import StartOptions
 from rayraft.ray.wire import MANIFEST_PROTOCOL, MOVE_PROTOCOL
 from rayraft.sharding.layout import ShardLayout
 from rayraft.sharding.manifest import SupportsManifest, read_manifest, read_shard_count
-from rayraft.sharding.operations import Concurrently, Operation, Pause, ShardCommand, StartShards, run_plan
+from rayraft.sharding.operations import Operation, Pause, StartShards, run_plan
 from rayraft.sharding.resharding import ProgressCallback, abort_move, reshard_concurrently
 from rayraft.storage.guards.identity import successor_cluster_id
 
@@ -54,19 +52,9 @@ def reshard(shard: FindShard, initial_shards: int, groups: int, on_progress: Pro
     ``initial_shards`` is the number of shards at bootstrap. Several clients may reshard the same object concurrently,
     and any of them may be interrupted. Raises BadConfiguration, NoQuorum, or any error from `rayraft.start`.
     """
-    clients: dict[int, Client] = {}
     archive = _archive_of_object(shard(0))
-
-    def send(command: ShardCommand) -> Callable[[], Any]:
-        """Send a command, and return a function that waits for its result."""
-        if command.group not in clients:
-            clients[command.group] = new_client(shard(command.group))
-        call, timeout_s = encode_call(command.method, command.args, {}), seconds_left(REQUEST_TIMEOUT_SECONDS)
-        if command.is_query:
-            return partial(clients[command.group].query(call, timeout_s).result, timeout_s)
-        # Each shard has its own archive. They restore to a consistent state if no step precedes the last one's upload.
-        client = clients[command.group] if archive is None else archived_client(clients[command.group])
-        return partial(client.command(call, timeout_s).result, timeout_s)
+    # Each shard has its own archive. They restore to a consistent state if no step precedes the last one's upload.
+    sender = CommandSender(shard, must_archive=lambda _: archive is not None)
 
     def execute(operation: Operation | SupportsManifest) -> Any:
         if isinstance(operation, Pause):
@@ -75,9 +63,7 @@ def reshard(shard: FindShard, initial_shards: int, groups: int, on_progress: Pro
             return _start_shards(shard, operation.groups, archive, has_joined)
         if isinstance(operation, SupportsManifest):
             return supports_manifest([*map(shard, operation.groups)])
-        if isinstance(operation, Concurrently):
-            return [wait() for wait in [send(command) for command in operation.commands]]
-        return send(operation)()
+        return sender.execute(operation, seconds_left(REQUEST_TIMEOUT_SECONDS))
 
     def has_joined(number: int) -> bool:
         return number < run_plan(read_shard_count(initial_shards), execute)
@@ -85,10 +71,6 @@ def reshard(shard: FindShard, initial_shards: int, groups: int, on_progress: Pro
     def grow(number: int) -> None:
         if number:
             grow_to_first_shard(shard(0), shard(number))
-
-    def close_clients() -> None:
-        while clients:
-            clients.popitem()[1].end_session_and_close()
 
     try:
         numbers = range(run_plan(read_shard_count(initial_shards), execute))
@@ -116,11 +98,11 @@ def reshard(shard: FindShard, initial_shards: int, groups: int, on_progress: Pro
         except (NoQuorum, CommandTimeout, KeyboardInterrupt):
             # Otherwise the keys in transit stay unavailable until another process resumes the move.
             with contextlib.suppress(RayraftError), independent_deadline(ABORT_TIMEOUT_SECONDS):
-                close_clients()
+                sender.close()
                 run_plan(abort_move(initial_shards), execute)
             raise
     finally:
-        close_clients()
+        sender.close()
 
 
 def _check_versions(groups: Iterable[GroupActors], protocol: int) -> None:

@@ -9,11 +9,8 @@ from typing import Any
 
 import cloudpickle
 
-from rayraft.client.client import Client
-from rayraft.client.durability import archived_client
 from rayraft.client.handle import Handle
 from rayraft.errors import LostDisk, NoQuorum, RayraftError, WrongArchive
-from rayraft.machine.calls import encode_call
 from rayraft.machine.sharding.commands import IDENTIFY_SHARD, MANIFEST
 from rayraft.machine.sharding.routes import Route
 from rayraft.machine.sharding.routing_table import Table
@@ -21,12 +18,13 @@ from rayraft.ray.admin.actors import gather, map_concurrently
 from rayraft.ray.admin.archive import archive_status
 from rayraft.ray.admin.cluster import Cluster, Origin, stop_supervisor
 from rayraft.ray.admin.deadlines import deadline, independent_deadline
-from rayraft.ray.admin.group import new_client, newest_class_report
+from rayraft.ray.admin.group import newest_class_report
 from rayraft.ray.admin.poison_commands import is_stuck
 from rayraft.ray.discovery.names import list_groups, object_name_of
 from rayraft.ray.machines.disk_survey import DiskSurvey
 from rayraft.ray.sharding.cluster import ShardedCluster, distribute_leaders, make_sharded_handle
 from rayraft.ray.sharding.protocols import supports_manifest
+from rayraft.ray.sharding.sender import CommandSender
 from rayraft.ray.startup.attempt import StartAttempt
 from rayraft.ray.startup.group import MIN_POST_START_SECONDS, StartedGroup, reconcile_groups, start_group
 from rayraft.ray.startup.launch import Launch, abort_launches, launch
@@ -58,7 +56,7 @@ class ObjectStarter:
         self._options, self._request, self._attempt, self._convert = options, request, attempt, convert
         self._launches: dict[str, Launch] = {}  # actors that the plan has not asked for yet
         self._started: dict[int, StartedGroup] = {}
-        self._clients: dict[int, Client] = {}
+        self._sender = CommandSender(self._shard, self._must_archive, options.settings.client)
         self._reconciled = 0  # the number of shards that were open when the class was last reconciled
         self._stops_on_error = True
         self._timeout_s = max(options.start_timeout_s, MIN_POST_START_SECONDS)
@@ -90,12 +88,12 @@ class ObjectStarter:
             return run_plan(start_shards(self._request), self._execute)
         finally:
             abort_launches(self._launches.values())
-            self._close_clients()
+            self._sender.close()
 
     def _execute(self, operation: object) -> Any:
         match operation:
             case ShardCommand():
-                return self._send(operation)
+                return self._sender.execute(operation, self._timeout_s)
             case OpenShards(numbers, is_listed):
                 return self._open_shards(numbers, is_listed)
             case SupportsManifest(numbers):
@@ -107,21 +105,13 @@ class ObjectStarter:
                 return self._assign_leaders(of_all)
             case Reshard(count):
                 self._stops_on_error = False  # every key is served, and `start` resumes the reshard
-                self._close_clients()  # a session would keep a drained shard running
+                self._sender.close()  # a session would keep a drained shard running
                 return self._object().reshard(count)
         raise TypeError(f"{operation!r} is not an operation of the start plan")
 
-    def _send(self, command: ShardCommand) -> Any:
-        if (client := self._clients.get(command.group)) is None:
-            client = new_client(self._shard(command.group), self._options.settings.client)
-            self._clients[command.group] = client
-        call = encode_call(command.method, command.args, {})
-        if command.is_query:
-            return client.query(call, self._timeout_s).result()
-        # Otherwise the archived manifest could list an ID that a shard's archive lacks, or stay in an earlier phase.
-        if command.method in (MANIFEST, IDENTIFY_SHARD) and archive_status(self._shard(command.group)) is not None:
-            client = archived_client(client)
-        return client.command(call, self._timeout_s).result()
+    def _must_archive(self, command: ShardCommand) -> bool:
+        """Keep the archived manifest from listing an ID that a shard's archive lacks, or staying in an old phase."""
+        return command.method in (MANIFEST, IDENTIFY_SHARD) and archive_status(self._shard(command.group)) is not None
 
     def _open_shards(self, numbers: range, is_listed: bool) -> list[OpenedShard]:
         if is_listed:  # these were planned before shard 0 was up
@@ -156,7 +146,7 @@ class ObjectStarter:
         shards = [shard for _, shard in sorted(self._started.items())]
         if self._reconciled != len(shards):
             self._reconciled = len(shards)
-            self._close_clients()  # a failed upgrade shuts the shards down
+            self._sender.close()  # a failed upgrade shuts the shards down
             self._stops_on_error = len(shards) > 1 or not self._request.layout.is_root  # see `reconcile_code`
             with independent_deadline(self._timeout_s):
                 reconcile_groups(shards, self._options, self._attempt)
@@ -206,12 +196,8 @@ class ObjectStarter:
         return ShardedCluster(self._options.name, self._shard(0)._binding.cluster_id)
 
     def _shard(self, number: int) -> Cluster:
-        """A reshard may have added the shard since the plan opened the others."""
+        """Return the shard, even if a reshard has added it since the plan opened the others."""
         return self._started[number].cluster if number in self._started else self._object()._shard(number)
-
-    def _close_clients(self) -> None:
-        while self._clients:
-            self._clients.popitem()[1].end_session_and_close()
 
     def _stop_launched_shards(self) -> None:
         for shard in self._started.values():

@@ -3,24 +3,24 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import closing
 from typing import Any
 
 import cloudpickle
 
 from rayraft.errors import NoQuorum, UpgradeFailed
 from rayraft.machine.api.decorators import marked_methods
-from rayraft.machine.calls import encode_call
-from rayraft.machine.code.classes import attach_sources, read_attached_sources, unpack_class
+from rayraft.machine.code.classes import attach_sources
 from rayraft.machine.code.fingerprint import fingerprint_class
-from rayraft.machine.code.modules import unpack_sources
 from rayraft.machine.sharding.commands import ROUTING_TABLE
 from rayraft.machine.sharding.rollout import rollout_of, with_rollout
 from rayraft.machine.sharding.routing_table import decode_table
 from rayraft.ray.admin import poison_commands, upgrades
 from rayraft.ray.admin.actors import map_concurrently
 from rayraft.ray.admin.deadlines import independent_deadline, seconds_left
-from rayraft.ray.admin.group import GroupActors, new_client, newest_class_report
+from rayraft.ray.admin.group import GroupActors, newest_class_report
 from rayraft.ray.sharding.protocols import supports_manifest
+from rayraft.ray.sharding.sender import CommandSender
 from rayraft.ray.spec import NodeReport
 from rayraft.sharding import upgrading
 from rayraft.sharding.manifest import SupportsManifest, read_manifest
@@ -36,8 +36,7 @@ def upgrade_shards(
 ) -> int:
     """Upgrade an object, given all its shards, and return the class version."""
     upgrades.check_class(cls)
-    attached = read_attached_sources(attach_sources(cloudpickle.dumps((cls, (), {})), cls, (), {}))
-    sources = unpack_sources(attached.sources) if attached is not None else {}
+    sources = upgrades.sources_of(attach_sources(cloudpickle.dumps((cls, (), {})), cls, (), {}))
     reports = [report for report, _ in map_concurrently(_class_report, groups)]
     nodes = [(group, report.node_id) for group, report in zip(groups, reports, strict=True)]
     version = max(report.version for report in reports)
@@ -100,27 +99,21 @@ class UpgradeExecutor:
                 case SupportsManifest():
                     return supports_manifest(self._groups)
                 case AbortMove():
-                    table = self._send(ShardCommand(0, ROUTING_TABLE, (), is_query=True))
+                    table = self.execute(ShardCommand(0, ROUTING_TABLE, (), is_query=True))
                     return table and decode_table(table).move and self.run(abort_move(len(self._groups)))
-                case Concurrently():
-                    return [self._send(command) for command in operation.commands]
-                case ShardCommand():
-                    return self._send(operation)
+                case ShardCommand() | Concurrently():
+                    with closing(CommandSender(self._shard)) as sender:
+                        return sender.execute(operation, self._timeout_s)
             group = self._groups[operation.group]
             try:
                 return (self._try if isinstance(operation, TryUpgrade) else self._apply)(group, operation)
             except UpgradeFailed as error:
                 raise UpgradeFailed(f"{group.name!r}: {error}") from error.__cause__
 
-    def _send(self, command: ShardCommand) -> Any:
-        if command.group >= len(self._groups):
+    def _shard(self, number: int) -> GroupActors:
+        if number >= len(self._groups):
             raise UpgradeFailed("a shard was added meanwhile. Upgrade again after resharding has finished")
-        client = new_client(self._groups[command.group])
-        try:
-            send = client.query if command.is_query else client.command
-            return send(encode_call(command.method, command.args, {}), self._timeout_s).result(self._timeout_s)
-        finally:
-            client.end_session_and_close()
+        return self._groups[number]
 
     def _read_class(self, group: GroupActors) -> ShardClass:
         while True:
@@ -141,10 +134,8 @@ class UpgradeExecutor:
         packed = with_rollout(packed, rollout_of(operation.packed))
         if is_stuck:
             poison_commands.dry_run_on_stuck_group(group, packed)
-            return packed
-        if cls is not None:
-            upgrades.check_missing_classes(group, cls, packed, report.node_id)
-        upgrades.dry_run(group, unpack_class(packed).name, packed, self._without_absent or operation.is_committed)
+        else:
+            upgrades.dry_run(group, packed, cls, without_absent=self._without_absent or operation.is_committed)
         return packed
 
     def _apply(self, group: GroupActors, operation: ApplyUpgrade) -> int:

@@ -152,60 +152,54 @@ def _check_same_group(cluster: Cluster, reports: Mapping[NodeId, NodeReport], op
         )
 
 
-def reconcile_code(cluster: Cluster, before: Found, options: StartOptions) -> None:
-    """Upgrade an existing group to the code passed to `start`, or warn that the group runs different code.
+def reconcile_code(groups: Mapping[Cluster, Found], options: StartOptions) -> None:
+    """Upgrade an existing object to the code passed to `start`, or warn that it runs different code.
 
-    A resumed group is upgraded unless ``upgrade`` is False. A running group may have other clients, so it is upgraded
-    only if ``upgrade`` is True. The exception is a group stuck on a command, which is upgraded by default because it
-    may be waiting for a fix. Raises UpgradeFailed or NoQuorum.
+    ``groups`` has all its shards, in order. If nothing is edited, an interrupted upgrade of the shards is finished.
+    Raises UpgradeFailed or NoQuorum. The caller then stops the shards that it has started, but not a single group.
     """
-    resumed = before.origin is not Origin.RUNNING
-    report, changed = _edits_to_apply(cluster, before, options, _may_upgrade([before], options))
-    if not changed:
-        return
+    first, found = next(iter(groups)), [*groups.values()]
+    name, is_sharded = object_name_of(first.name), len(groups) > 1 or is_shard(first.name)
+    is_resumed, is_stuck = all(each.origin is not Origin.RUNNING for each in found), any(each.stuck for each in found)
+    # By default, a running object keeps its code for its other clients, unless it is stuck and may await a fix.
+    may_upgrade = (is_resumed or is_stuck) if options.upgrade is None else options.upgrade
+    without_absent = is_resumed and not is_stuck
+
+    def compare(group: Cluster) -> tuple[NodeReport, list[str]]:
+        return _edits_to_apply(group, groups[group], options, may_upgrade)
+
+    compared = [group for group in groups if _should_compare(groups[group], options)]
+    results = map_concurrently(compare, compared) if is_sharded else [*map(compare, compared)]
+    edits = [*dict.fromkeys(part for _, parts in results for part in parts)]
     try:
-        without_absent = resumed and not before.stuck
-        version = cluster.upgrade(options.cls, ignore_unreachable=without_absent, timeout_s=seconds_left())
-    except UpgradeFailed as error:
-        # Another client upgraded it first.
-        if not resumed or newest_class_report(cluster.reports()).version != report.version:
-            raise
-        cluster.shutdown()
-        raise _shut_down_again_error(error) from None
-    _log_upgrade(cluster.name, options.cls, version, changed)
-
-
-def reconcile_shards(groups: Sequence[Cluster], options: StartOptions) -> None:
-    """Do for all shards of an object what `reconcile_code` does for a group, and finish an interrupted upgrade.
-
-    After an error, the caller stops the shards that it has started.
-    """
-    name, found = object_name_of(groups[0].name), {group: group.found for group in groups if group.found is not None}
-    is_restore = options.restore_from or options.backup_class
-    may_upgrade = _may_upgrade([*found.values()], options)
-    resumed = all(each.origin is not Origin.RUNNING for each in found.values())
-
-    def edits(group: Cluster) -> list[str]:
-        is_compared = options.upgrade is not False if is_restore else found[group].origin is not Origin.NEW
-        return _edits_to_apply(group, found[group], options, may_upgrade)[1] if is_compared else []
-
-    changed = [*dict.fromkeys(part for parts in map_concurrently(edits, found) for part in parts)]
-    try:
-        if changed:
-            without_absent = resumed and not any(each.stuck for each in found.values())
-            _log_upgrade(name, options.cls, upgrade_shards(groups, options.cls, without_absent=without_absent), changed)
+        if not edits:
+            if is_sharded:
+                finish_upgrade([*groups])
+            return
+        if is_sharded:
+            version = upgrade_shards([*groups], options.cls, without_absent=without_absent)
         else:
-            finish_upgrade(groups)
+            version = first.upgrade(options.cls, ignore_unreachable=without_absent, timeout_s=seconds_left())
     except UpgradeFailed as error:
-        if may_upgrade:
-            raise (_shut_down_again_error(error) if resumed else error) from None
-        log.error(f"{name!r}: {error}")  # correcting the data takes a handle
+        if not may_upgrade:
+            log.error(f"{name!r}: {error}")  # not raised, because correcting the data takes a handle
+            return
+        if not is_resumed:
+            raise
+        if not is_sharded:
+            [(before, _)] = results
+            if newest_class_report(first.reports()).version != before.version:
+                raise  # another client has upgraded it, and is using it
+            first.shutdown()
+        raise _shut_down_again_error(error) from None
+    _log_upgrade(name, options.cls, version, edits)
 
 
-def _may_upgrade(found: Sequence[Found], options: StartOptions) -> bool:
-    if options.upgrade is not None:
-        return options.upgrade
-    return all(each.origin is not Origin.RUNNING for each in found) or any(each.stuck for each in found)
+def _should_compare(found: Found, options: StartOptions) -> bool:
+    """Return False for a group that has just got the caller's class, or that is to keep the class of its backup."""
+    if options.restore_from or options.backup_class:
+        return options.upgrade is not False
+    return found.origin is not Origin.NEW
 
 
 def _edits_to_apply(

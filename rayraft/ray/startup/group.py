@@ -12,9 +12,8 @@ from rayraft.ray.admin.cluster import Cluster, Found, Origin
 from rayraft.ray.admin.deadlines import deadline, deadline_expired, independent_deadline, seconds_left
 from rayraft.ray.control.supervisor import ensure_supervisor
 from rayraft.ray.discovery.binding import Binding
-from rayraft.ray.discovery.names import is_shard
 from rayraft.ray.startup.archive_hooks import start_archiving
-from rayraft.ray.startup.attach import attach, reconcile_code, reconcile_shards
+from rayraft.ray.startup.attach import attach, reconcile_code
 from rayraft.ray.startup.attempt import ArchiveClaimLost, StartAttempt
 from rayraft.ray.startup.exit_snapshots import snapshot_at_exit
 from rayraft.ray.startup.launch import Launch, finish_launch, launch
@@ -50,9 +49,8 @@ def start_group(
     """
     with deadline(options.start_timeout_s):
         while (cluster := finish_launch(launched) if launched else attach(options)) is None:
-            launched = launch([options], attempt=attempt).get(
-                options.name
-            )  # None if another client is also starting it
+            # None if another client is also starting it.
+            launched = launch([options], attempt=attempt).get(options.name)
             if launched is None and deadline_expired():
                 raise NoQuorum(
                     f"{options.name!r} did not start within {options.start_timeout_s:g} s because other clients keep "
@@ -74,12 +72,8 @@ def start_group(
 
 
 def reconcile_groups(groups: Sequence[StartedGroup], options: StartOptions, attempt: StartAttempt) -> None:
-    """Bring the class of all of an object's shards in line with ``options``."""
-    first, is_restore = groups[0], options.restore_from or options.backup_class
-    if len(groups) > 1 or is_shard(first.cluster.name):
-        reconcile_shards([group.cluster for group in groups], options)
-    elif options.upgrade is not False if is_restore else first.found.origin is not Origin.NEW:
-        reconcile_code(first.cluster, first.found, options)
+    """Bring the class of all of an object's shards in line with ``options``, and let repaired shards archive."""
+    reconcile_code({group.cluster: group.found for group in groups}, options)
     for group in groups:
         if group.found.stuck:  # an upgrade may have repaired it
             planned = group.launched.plan.options if group.launched else group.options

@@ -188,7 +188,7 @@ def test_upgrade_limits_its_snapshot_wait_to_part_of_the_deadline(monkeypatch: p
     waited: list[float] = []
     done = SimpleNamespace(result=lambda timeout_s: 1)
     client = SimpleNamespace(command=lambda call, timeout_s: done, close=lambda: None)
-    monkeypatch.setattr(upgrades, "dry_run", lambda *_: 0)
+    monkeypatch.setattr(upgrades, "dry_run", lambda *_, without_absent: 0)
     monkeypatch.setattr(upgrades, "with_new_attributes", lambda *_: pack_class(KeyValue))
     monkeypatch.setattr(upgrades, "new_client", lambda *_: client)
     cluster = SimpleNamespace(

@@ -124,8 +124,9 @@ def slow_group(monkeypatch: pytest.MonkeyPatch, delay: float) -> Mock:
 
 
 def start_edited(group: Mock, origin: Origin, stuck: str = "") -> None:
+    group.name = "g"
     with deadline(DEADLINE_SECONDS):
-        reconcile_code(group, Mock(origin=origin, stuck=stuck), Mock(cls=Edited, upgrade=None))
+        reconcile_code({group: Mock(origin=origin, stuck=stuck)}, Mock(cls=Edited, upgrade=None))
 
 
 def test_resumed_group_is_upgraded_even_if_its_leader_is_slow(monkeypatch: pytest.MonkeyPatch) -> None:
