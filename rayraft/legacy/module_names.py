@@ -37,6 +37,10 @@ MERGED = {
     "ray.connecting": "connecting",
     "ray.hosting.handle": "ray.process.hosting.handle",
     "ray.hosting.host": "ray.process.hosting.host",
+    "ray.sharding.removed": "ray.sharding.resharding",
+    "ray.startup.object_id": "ray.startup.launch",
+    "ray.startup.probation": "ray.startup.launch",
+    "ray.startup.start_warnings": "ray.startup.plan",
 }
 
 # Old names, and the locations of their files. Each file runs under its old name, which is therefore its `__name__` and

@@ -478,11 +478,11 @@ def _snapshot_incomplete_reason(report: NodeReport | Exception, goal: int) -> st
 
 
 def _format_reports(reports: Reports) -> str:
-    return "\n".join(
-        f"  node {node}: {report}"
-        if isinstance(report, Exception)
-        else f"  node {node}: {report.state.value}"
-        + (f", {report.replica.role} in term {report.replica.term}" if report.replica else "")
-        + (f", {report.error}" if report.error else "")
-        for node, report in sorted(reports.items())
-    )
+    return "\n".join(f"  node {node}: {_format_report(report)}" for node, report in sorted(reports.items()))
+
+
+def _format_report(report: NodeReport | Exception) -> str:
+    if isinstance(report, Exception):
+        return str(report)
+    role = f", {report.replica.role} in term {report.replica.term}" if report.replica else ""
+    return report.state.value + role + (f", {report.error}" if report.error else "")

@@ -92,7 +92,12 @@ class GroupStatus:
             "backlog_bytes": status.backlog_bytes,
         }
         errors = {node: each.archive.error for node, each in replicas.items() if each.archive and each.archive.error}
-        state = "fenced" if status.fenced else "failing" if errors else "ok" if self.leader else "no leader"
+        if status.fenced:
+            state = "fenced"
+        elif errors:
+            state = "failing"
+        else:
+            state = "ok" if self.leader else "no leader"
         return {
             "url": status.url,
             "state": state,
@@ -167,13 +172,11 @@ class GroupStatus:
         cause = next((divergence.culprit for divergence in same if divergence.culprit), "")
         rebuilding = any(replica.diverged for replica in self._replica_reports.values())
         resolved = not rebuilding and any(divergence.over for divergence in same)
-        now = (
-            ". The replica is being rebuilt from another node"
-            if rebuilding
-            else ". All replicas match again"
-            if resolved
-            else ""
-        )
+        now = ""
+        if rebuilding:
+            now = ". The replica is being rebuilt from another node"
+        elif resolved:
+            now = ". All replicas match again"
         return [(list(newest.nodes), f"{replace(newest, culprit=cause, over=resolved)}{now}")]
 
     # --- terminal output ----------------------------------------------------------------------------------------------
@@ -213,7 +216,9 @@ class GroupStatus:
         """Add a row for this group, colored by health: name, running nodes, leader, then ``cells``."""
         archive_state = archive["state"] if (archive := self.archive) else None
         is_degraded = len(self.running_nodes) < len(self.rows_by_node) or archive_state == "failing"
-        style = "red" if self.leader is None or archive_state == "fenced" else "yellow" if is_degraded else ""
+        style = "yellow" if is_degraded else ""
+        if self.leader is None or archive_state == "fenced":
+            style = "red"
         cells = group, f"{len(self.running_nodes)} of {len(self.rows_by_node)}", self.leader or "none", *cells
         table.add_row(*(escape(str(cell)) for cell in cells), style=style)
 

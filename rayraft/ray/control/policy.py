@@ -208,7 +208,9 @@ def operations_of(view: GroupView, decision: Decision) -> list[RepairOperation]:
         for member in view.members
         if member.disk_is_on_other_machine and not member.is_serving
     ]
-    return moves if decision.operation in moves else [decision.operation] if decision.operation is not None else []
+    if decision.operation is None:
+        return []
+    return moves if decision.operation in moves else [decision.operation]
 
 
 def _leadership_transfer(view: GroupView) -> RepairOperation | None:

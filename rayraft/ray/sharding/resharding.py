@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 import time
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
@@ -15,21 +16,24 @@ from rayraft.errors import CommandTimeout, NoQuorum, NoSuchGroup, RayraftError, 
 from rayraft.machine.archive_state import ArchiveSettings
 from rayraft.machine.code.modules import restoring_overlay
 from rayraft.ray.admin.actors import create_nodes, map_concurrently, result_of
-from rayraft.ray.admin.archive import archive_of_shard, attach_archive, settings_of
+from rayraft.ray.admin.archive import archive_of_shard, attach_archive, open_chain, settings_of
 from rayraft.ray.admin.cluster import Cluster
 from rayraft.ray.admin.deadlines import deadline_expired, independent_deadline, seconds_left
 from rayraft.ray.admin.environments import in_group_environment
 from rayraft.ray.admin.group import GroupActors
 from rayraft.ray.discovery.names import list_groups, object_name_of, shard_number_of, shard_numbers_in
+from rayraft.ray.discovery.registry import find_record
+from rayraft.ray.machines.disk_survey import Disk
 from rayraft.ray.reports import received_reports
 from rayraft.ray.sharding.protocols import supports_manifest
-from rayraft.ray.sharding.removed import set_removed_shard_aside
 from rayraft.ray.sharding.sender import CommandSender
 from rayraft.ray.sharding.sizes import GroupSize, grow_to_first_shard, match_first_shard
 from rayraft.ray.spec import NodeSpec
+from rayraft.ray.startup.archived import set_disks_aside
 from rayraft.ray.startup.initial_class import describe_class, open_initial_class
 from rayraft.ray.startup.launch import abort_launches, finish_launch, launch
 from rayraft.ray.startup.options import StartOptions
+from rayraft.ray.startup.plan import survey_disks
 from rayraft.ray.wire import MANIFEST_PROTOCOL, MOVE_PROTOCOL
 from rayraft.sharding.layout import ShardLayout
 from rayraft.sharding.manifest import SupportsManifest, read_manifest, read_shard_count
@@ -37,6 +41,7 @@ from rayraft.sharding.operations import Operation, Pause, StartShards, run_plan
 from rayraft.sharding.resharding import ProgressCallback, abort_move, reshard_concurrently
 from rayraft.storage.guards.identity import successor_cluster_id
 
+log = logging.getLogger("rayraft")
 REQUEST_TIMEOUT_SECONDS = 60.0  # timeout for one admin request, so that a shard without a quorum is reported
 DRAIN_SECONDS = 1.0  # well above the router's `PROBE_INTERVAL_SECONDS`
 ABORT_TIMEOUT_SECONDS = 10.0  # for ending the move in progress after a timeout or Ctrl-C
@@ -197,3 +202,43 @@ def _start_shards_like_first_shard(
         map_concurrently(lambda part: finish_launch(launches.pop(part.name)), parts)
     finally:
         abort_launches(launches.values())
+
+
+def set_removed_shard_aside(options: StartOptions, has_joined: Callable[[], bool]) -> set[str]:
+    """Move the disks of a shard's predecessors aside, and return the known cluster IDs of those groups.
+
+    Nothing maintains the disks of a removed shard: they miss every `scale`, and their machines may be gone. So they are
+    never resumed. The new shard is a new group, which takes over the archive if there is one. That archive ends with
+    the drained state, and must stay in place for a restore of an earlier time.
+
+    Another reshard may start and add the shard at any time. A disk is moved only if, after it was found, the shard is
+    neither running nor in the routing table. Nothing is deleted that a node has run on.
+    """
+    record = find_record(options.name, options.data_dir)
+    cluster_ids = set() if record is None else {record.cluster_id}
+    # A survey shows only the newest of several predecessors.
+    while disks := [disk for disk in survey_disks(options).disks if _belongs_to(options, disk)]:
+        cluster_ids |= {disk.identity.cluster_id for disk in disks if disk.identity is not None}
+        if _needs_its_disks(options) or options.name in list_groups() or has_joined():
+            break
+        if not (moved := set_disks_aside(disks)):
+            break
+        log.warning(
+            f"{options.name!r} was removed earlier, after its keys had gone to other shards. Its old directories were "
+            f"moved to {', '.join(moved)}. You can delete them, unless rayraft 1.0 or earlier removed the shard"
+        )
+    return cluster_ids
+
+
+def _belongs_to(options: StartOptions, disk: Disk) -> bool:
+    """Return whether the disk is this shard's. Another object's disk stays, so that the launch reports it."""
+    if disk.identity is None:
+        return bool(disk.damage)
+    object_ids = {disk.identity.object_id, options.spec_template.object_id} - {""}
+    return disk.identity.group == options.name and len(object_ids) <= 1
+
+
+def _needs_its_disks(options: StartOptions) -> bool:
+    """Return whether the shard has an archive that lacks its drained state, and that only its disks can continue."""
+    head = None if options.archive is None else open_chain(options.archive.url).head()
+    return head is not None and (head.is_retired or head.base is None)

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import multiprocessing
+import secrets
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -31,6 +32,7 @@ from rayraft.ray.admin.actors import (
     NameTaken,
     actor_running_node,
     create_nodes,
+    error_message,
     errors_by_node,
     format_node_reasons,
     gather,
@@ -38,8 +40,8 @@ from rayraft.ray.admin.actors import (
     terminate_actor,
 )
 from rayraft.ray.admin.cluster import Cluster, Found, Origin, find_helpers
-from rayraft.ray.admin.deadlines import deadline_expired, deadline_extended, independent_deadline, seconds_left
-from rayraft.ray.admin.group import initial_voters
+from rayraft.ray.admin.deadlines import deadline_expired, deadline_extended, independent_deadline, poll, seconds_left
+from rayraft.ray.admin.group import GroupActors, initial_voters
 from rayraft.ray.admin.locations import record_members
 from rayraft.ray.admin.notices import announce
 from rayraft.ray.admin.poison_commands import wait_for_leader
@@ -60,7 +62,8 @@ from rayraft.ray.discovery.registry import (
     make_record,
     save_record,
 )
-from rayraft.ray.machines.disk_survey import DiskSurvey
+from rayraft.ray.dispatch import call_node
+from rayraft.ray.machines.disk_survey import DiskKind, DiskSurvey
 from rayraft.ray.machines.installation_check import check_installed
 from rayraft.ray.machines.placement import Place
 from rayraft.ray.reports import received_reports, running_replicas, status_with_newest_log
@@ -69,15 +72,15 @@ from rayraft.ray.startup.archived import prepare_launch
 from rayraft.ray.startup.attempt import StartAttempt
 from rayraft.ray.startup.construction import call_nodes, construct_once, should_construct_once
 from rayraft.ray.startup.facts import RESTORE_HINT, gather_facts
-from rayraft.ray.startup.object_id import object_id_of_shards
 from rayraft.ray.startup.options import StartOptions
 from rayraft.ray.startup.plan import StartPlan, directory_in_use_error, plan_start, survey_when_ready
-from rayraft.ray.startup.probation import wait_until_disks_compared
+from rayraft.ray.wire import COLD_START_PROTOCOL
 
 MAX_NODES_PER_HOST = 64  # per host, because the host's actor name lists all its nodes
 RESTART_POLL_SECONDS = 0.2
 DAMAGE_REPORT_SECONDS = 10.0
 BLANK_STATES = (NodeState.BLANK, NodeState.FORMATTED)
+AWAITED_PEERS_TIMEOUT_SECONDS = 5.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -234,7 +237,9 @@ def finish_launch(launched: Launch) -> Cluster:
             cluster._terminate()
         raise
     places = {node: place for node, place in plan.node_locations.items() if node in cluster.nodes}
-    origin = Origin.RESTORED if restored else Origin.NEW if is_new else Origin.RESUMED
+    origin = Origin.NEW if is_new else Origin.RESUMED
+    if restored:
+        origin = Origin.RESTORED
     unfinished, until = plan.unfinished_join_directories, restored.time if restored else None
     cluster.found = Found(origin, places, lost, unfinished, options.data_dir, str(stuck or ""), until)
     if not lost:  # otherwise a warning reports the same details
@@ -451,3 +456,56 @@ def _wait_for_first_reports(cluster: Cluster, plan: StartPlan) -> dict[NodeId, N
         )
     _raise_fatal_node_errors(cluster.name, answers.values())
     return answers
+
+
+def object_id_of_shards(shards: Sequence[StartOptions], surveys: Sequence[DiskSurvey], *, is_from_archive: bool) -> str:
+    """Return the object ID for the shards that are about to start. Raises WrongDirectory if their disks disagree.
+
+    Each shard has its own cluster ID, so only this ID shows that they belong together.
+
+    Only a new object gets a new ID. A first shard that is restored from an archive may have siblings with an old one.
+    """
+    first = shards[0]
+    disks = [disk for survey in surveys for disk in survey.disks_of_kind(DiskKind.FOUNDING, DiskKind.MEMBER)]
+    holders = defaultdict[str, set[str]](set)
+    if first.spec_template.object_id:
+        holders[first.spec_template.object_id].add("the first shard")
+    for disk in disks:
+        if disk.identity is not None and disk.identity.object_id:
+            holders[disk.identity.object_id].add(disk.directory)
+    if len(holders) > 1:
+        listed = "; ".join(sorted(", ".join(sorted(directories)) for directories in holders.values()))
+        raise WrongDirectory(
+            f"the shards of {object_name_of(first.name)!r} belong to different objects with the same name ({listed}): "
+            "attach the volumes of one object, and move the others out of data_dir"
+        )
+    is_new = first.name == anchor_of(first.name) and not disks and not is_from_archive
+    return next(iter(holders), secrets.token_hex(8) if is_new else "")
+
+
+def wait_until_disks_compared(group: GroupActors, reports: Mapping[NodeId, NodeReport]) -> None:
+    """Tell the nodes which peers have failed, until none of them awaits a peer. Raises NoQuorum.
+
+    A node cannot tell a failed peer from a slow one, and the slow one may have the only current disk. See
+    `rayraft.replica.faults.disk_guard`.
+    """
+    pending = {node: "" for node, report in reports.items() if report.protocol >= COLD_START_PROTOCOL}
+    nodes = list(pending)
+    failed = {node for node, report in reports.items() if node not in pending and report.replica is None}
+    for _ in poll():
+        calls = {node: call_node(group.actor(node), "awaited_peers", tuple(failed)) for node in nodes}
+        for node, answer in gather(calls, AWAITED_PEERS_TIMEOUT_SECONDS).items():
+            if answer is None:
+                failed.add(node)
+            if not answer:
+                pending.pop(node, None)
+            elif not isinstance(answer, Exception):
+                pending[node] = f"it has not heard from nodes {answer}"
+            elif node in pending:
+                pending[node] = pending[node] or error_message(answer)
+        if not pending:
+            return
+    raise NoQuorum(
+        f"the nodes of {group.name!r} did not compare their disks in time, so some may be out of date: "
+        f"{format_node_reasons(pending)}. Check the network between their machines, or pass a larger start_timeout_s"
+    )

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 import rayraft
-from rayraft.ray.startup.object_id import object_id_of_shards
+from rayraft.ray.startup.launch import object_id_of_shards
 
 Start = Callable[..., Any]
 

@@ -19,7 +19,6 @@ from rayraft.ray.machines.storage_checks import Ground
 from rayraft.ray.settings import Settings
 from rayraft.ray.spec import NodeSpec
 from rayraft.ray.startup import plan
-from rayraft.ray.startup import start_warnings as start_warnings
 from rayraft.ray.startup.attempt import StartAttempt
 from rayraft.ray.startup.facts import gather_facts
 from rayraft.ray.startup.options import StartOptions
@@ -67,8 +66,8 @@ def decided(
         lambda _, asked, *__, **___: DiskSurvey({each.place: answers[each.place] for each in asked}, asked),
     )
     monkeypatch.setattr(plan, "session_name", lambda: "session")
-    monkeypatch.setattr(start_warnings, "owns_ray_cluster", lambda: True)
-    monkeypatch.setattr(start_warnings, "autoscaler_status", lambda: AutoscalerStatus(0))
+    monkeypatch.setattr("rayraft.ray.startup.plan.owns_ray_cluster", lambda: True)
+    monkeypatch.setattr("rayraft.ray.startup.plan.autoscaler_status", lambda: AutoscalerStatus(0))
     founding = FoundingClass("C", (), (), "", (3, 10))
     template = NodeSpec(group, 1, "", b"", Settings().replica_config(1), placement=placement, data_dir=data_dir)
     options = StartOptions(template, object, founding, nodes, 0)

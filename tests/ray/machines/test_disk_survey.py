@@ -27,7 +27,6 @@ from rayraft.ray.machines.placement import MACHINE_LABEL, Machine, Placement
 from rayraft.ray.machines.storage_checks import DirectoryUser, Ground
 from rayraft.ray.machines.survey_tasks import survey
 from rayraft.ray.startup import plan
-from rayraft.ray.startup import start_warnings as start_warnings
 from rayraft.ray.startup.plan import StartPlan
 from rayraft.storage.guards.identity import create_identity, read_identity, record_node_removed
 from tests.ray.machines.survey_support import (

@@ -22,7 +22,7 @@ from rayraft.ray.admin.archive import open_chain
 from rayraft.ray.discovery.names import list_groups
 from rayraft.ray.machines.disk_survey import DiskSurvey, _set_aside, examine
 from rayraft.ray.machines.placement import Machine, Placement
-from rayraft.ray.sharding import removed, resharding, sizes
+from rayraft.ray.sharding import resharding, sizes
 from rayraft.ray.sharding.cluster import ShardedCluster, shut_down_empty_shards
 from rayraft.ray.sharding.sizes import GroupSize
 from rayraft.ray.startup import archived, plan
@@ -212,8 +212,8 @@ def shard(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> StartOptions:
     monkeypatch.setattr(plan, "survey", lambda path, *_, **__: DiskSurvey({at("m1"): examine(path)}, machines))
     monkeypatch.setattr(plan, "session_name", str)
     monkeypatch.setattr(archived, "set_disk_aside_remotely", lambda _, path, disk, __: _set_aside(path, disk))
-    monkeypatch.setattr(removed, "find_record", lambda *_: None)
-    monkeypatch.setattr(removed, "list_groups", dict)
+    monkeypatch.setattr(resharding, "find_record", lambda *_: None)
+    monkeypatch.setattr(resharding, "list_groups", dict)
     whole = check_arguments(rayraft.KeyValue, "kv", 1, 0, tmp_path / "data", (), None, Placement(), None, 1.0)
     return whole.with_template(object_id="ours").for_shard(1)
 
@@ -233,7 +233,7 @@ def test_disks_of_all_predecessors_are_moved_aside_intact(shard: StartOptions, c
     write_disk(shard, 1, NEW)
     write_disk(shard, 2, NEW, removed=True)
     write_disk(shard, 3, OLD)
-    assert removed.set_removed_shard_aside(shard, lambda: False) == {OLD, NEW}
+    assert resharding.set_removed_shard_aside(shard, lambda: False) == {OLD, NEW}
     assert nodes_found(shard) == []
     assert sorted(path.read_text() for path in Path(shard.data_dir).glob("stale-*/node-*/rows")) == [OLD, NEW, NEW]
     assert f"stale-{OLD}/node-3" in caplog.text
@@ -246,13 +246,13 @@ def test_disk_that_may_be_needed_stays(
     changes: dict[str, Any] = {"another object": {"object_id": "theirs"}, "another name": {"group": "other#1"}}
     write_disk(shard, 1, OLD, **changes.get(reason, {}))
     if reason == "running":
-        monkeypatch.setattr(removed, "list_groups", lambda: {shard.name: [1]})
+        monkeypatch.setattr(resharding, "list_groups", lambda: {shard.name: [1]})
     if reason == "retired archive":
         chain = open_chain(str(tmp_path / "archive"))
         create_archive(chain, shard.name, OLD, 0.0, "KeyValue", b"class", 1)
         retire(chain, OLD, 2)
         shard = replace(shard, archive=ArchiveSettings(chain.url, 1.0, 1, 1.0))
-    removed.set_removed_shard_aside(shard, lambda: reason == "joined")
+    resharding.set_removed_shard_aside(shard, lambda: reason == "joined")
     assert nodes_found(shard) == [1]
 
 
