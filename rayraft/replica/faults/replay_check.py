@@ -94,8 +94,8 @@ class ReplayCheck:
 
     # --- checking -----------------------------------------------------------------------------------------------------
 
-    def refusal(self, entry: Entry, recorder: OutcomeRecorder) -> str:
-        """Return why the state after ``entry`` must not be used, or an empty string. Reset ``recorder``."""
+    def refusal(self, entry: Entry, recorder: OutcomeRecorder) -> str | None:
+        """Return why the state after ``entry`` must not be used, or None if it may be. Reset ``recorder``."""
         index, record, commands, outcome = entry.index, recorder.record, recorder.commands, recorder.outcome()
         if index != self._executed + 1 or len(self._unconfirmed) > MAX_UNCONFIRMED_OUTCOMES:
             self._confirmed, self._unconfirmed = index - 1, {}
@@ -110,7 +110,7 @@ class ReplayCheck:
         recorder.record, recorder.commands = None, 0
         if commands:
             self.last_command_index, self.report_due_at = index, self._raft.now + REPORT_DELAY_SECONDS
-        refusal = "" if record is None else self._compare_with_log(record, entry.term)
+        refusal = None if record is None else self._compare_with_log(record, entry.term)
         if index < self._live_from:
             refusal = refusal or self._compare_with_disk(entry, outcome)
             if commands and record is not None:
@@ -120,19 +120,23 @@ class ReplayCheck:
         return refusal
 
     def _note_if_live(self, entry: Entry) -> None:
+        """End the replay if ``entry`` is the first live one, and record the packages that run it."""
         contact, stored, environment = self._first_contact, self._marker.record, self._machine.environment
         if contact is not None and entry.term >= contact[0] and entry.index > contact[1]:
             self._live_from = entry.index
             if environment is not None and stored.environment != environment.id:
                 stored.environment_since, stored.environment = entry.index, environment.id
 
-    def _compare_with_log(self, record: ExecutionRecord, term: int) -> str:
-        after, self._confirmed = max(record.after, self._confirmed), max(record.last, self._confirmed)
+    def _compare_with_log(self, record: ExecutionRecord, term: int) -> str | None:
+        """Confirm this node's outcomes against the leader's ``record``. Return a refusal if invariant 2 is violated."""
+        after = max(record.after, self._confirmed)  # earlier entries are not in the record, or were already compared
+        self._confirmed = max(record.last, self._confirmed)
         if not (record.outcomes or self._unconfirmed):
-            return ""
-        refusal = ""
+            return None
+        refusal = None
         for index in sorted({*record.outcomes, *self._unconfirmed}):
-            recorded, (own, _) = record.outcomes.get(index, NO_ERRORS), self._unconfirmed.get(index, (NO_ERRORS, ""))
+            recorded = record.outcomes.get(index, NO_ERRORS)
+            own, _ = self._unconfirmed.get(index, (NO_ERRORS, ""))
             if after < index <= record.last and own != recorded:
                 if self._marker.outcome_at(index) == own:
                     self._marker.forget_outcomes()  # they would refuse a correct replay
@@ -141,31 +145,35 @@ class ReplayCheck:
         self._unconfirmed = {index: own for index, own in self._unconfirmed.items() if index > self._confirmed}
         return refusal
 
-    def _compare_with_disk(self, entry: Entry, outcome: int) -> str:
+    def _compare_with_disk(self, entry: Entry, outcome: int) -> str | None:
+        """Return a refusal if this node stored another outcome for ``entry`` before it restarted."""
         stored = self._marker.outcome_at(entry.index)
-        return "" if stored is None or stored == outcome else self._refuse_outcome(entry.index, entry.term, stored)
+        return None if stored is None or stored == outcome else self._refuse_outcome(entry.index, entry.term, stored)
 
-    def _compare_packages(self, entry: Entry) -> str:
+    def _compare_packages(self, entry: Entry) -> str | None:
+        """Return a refusal if ``entry`` first ran with other packages (invariant 1) and the check is strict."""
         stored, environment = self._marker.record, self._machine.environment
         is_unchanged = environment is None or stored.environment == environment.id
         if is_unchanged and stored.environment_since <= entry.index <= self._stored_index:
-            return ""
-        if (self._has_warned and self._level != "strict") or not (
-            changed := self._machine.changed_packages(entry.term)
-        ):
-            return ""
+            return None
+        if self._has_warned and self._level != "strict":
+            return None
+        if not (changed := self._machine.changed_packages(entry.term)):
+            return None
         problem = f"{self._command_at(entry.index, 0)} first ran with other packages: {changed}"
         if self._level != "strict":
-            return self._tolerate(problem)
+            self._warn_once(problem)
+            return None
         return (
             f"the log cannot be replayed safely, because {problem}. The data is intact. Start the group with the old "
             "versions, shut it down so that it takes a snapshot, and then upgrade. If the new versions compute the "
             "same results, start it once with Settings(replay_check='outcomes') instead"
         )
 
-    def _refuse_outcome(self, index: int, term: int, recorded: int) -> str:
+    def _refuse_outcome(self, index: int, term: int, recorded: int) -> str | None:
+        """Explain how an entry's outcome differs from the ``recorded`` one. Return None if that is tolerated."""
         if self._raft.log.repairs.last_repair_up_to(index) > index:  # an operator has changed the history on purpose
-            return ""
+            return None
         own, error = self._unconfirmed.get(index, (NO_ERRORS, ""))
         now, then = (first_error_position(each) if each != NO_ERRORS else UNBOUNDED_INDEX for each in (own, recorded))
         command = self._command_at(index, min(now, then))
@@ -176,7 +184,8 @@ class ReplayCheck:
         else:
             problem = f"{command} and the commands after it in that entry now raise other exceptions"
         if self._level == "off":
-            return self._tolerate(problem)
+            self._warn_once(problem)
+            return None
         changed = self._machine.changed_packages(term)
         return (
             f"the replay of the log differs: {problem}. Changed packages: {changed or 'none'}. The data is intact. "
@@ -184,11 +193,10 @@ class ReplayCheck:
             "the different state, which can lose acknowledged writes, start it once with Settings(replay_check='off')"
         )
 
-    def _tolerate(self, problem: str) -> str:
+    def _warn_once(self, problem: str) -> None:
         if not self._has_warned:
             self._has_warned = True
             log.warning("node %d continues because replay_check=%r: %s", self._raft.id, self._level, problem)
-        return ""
 
     def _command_at(self, index: int, position: int) -> str:
         command = "a timer's call" if position == TIMER_POSITION else "a command"

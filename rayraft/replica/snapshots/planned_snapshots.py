@@ -87,30 +87,34 @@ class PlannedSnapshots:
             raft.leading.heartbeat_due = raft.now  # followers learn the commit index from it
             self.index_to_verify = min(index_to_verify, raft.log.applied)
             self._divergence_check.has_work = True
-        is_recorded = self._store.snapshot().index >= goal
-        return SnapshotProgress(
+        progress = SnapshotProgress(
             leader_term=raft.term if raft.is_leader else 0,
             last_index=raft.log.last,
             applied=raft.log.applied,
             is_waiting_for_log=raft.log.applied < goal and raft.apply_limit == UNBOUNDED_INDEX,
             unverified_index=self._compaction.unverified_snapshot_index,
-            is_recorded=is_recorded,
-            error=HALTED_MESSAGE if self._health.halted is not None else "" if is_recorded else self._request(goal),
+            is_recorded=self._store.snapshot().index >= goal,
         )
+        if self._health.halted is not None:
+            return msgspec.structs.replace(progress, error=HALTED_MESSAGE)
+        if progress.is_recorded or raft.log.applied < goal or self._compaction.is_saving_snapshot:
+            return progress
+        if (error := self._take_failure(goal)) is not None:
+            return msgspec.structs.replace(progress, error=error)
+        if progress.unverified_index < goal:
+            self._requested_goal = goal
+            self._compaction.request_snapshot()
+        return progress
 
-    def _request(self, goal: int) -> str:
-        """Request the snapshot unless it is under way. Return the reason if it has failed."""
+    def _take_failure(self, goal: int) -> str | None:
+        """Return why the snapshot for ``goal`` has failed, if it has. A failed save is reported once, then retried."""
         compaction = self._compaction
-        if self._raft.log.applied < goal or compaction.is_saving_snapshot:
-            return ""
         if compaction.unverified_snapshot_index >= goal:
-            return "no majority has confirmed its state" if self._has_failed_verification() else ""
+            return "no majority has confirmed its state" if self._has_failed_verification() else None
         if self._requested_goal == goal and compaction.last_snapshot_error:
             self._requested_goal = 0
             return compaction.last_snapshot_error
-        self._requested_goal = goal
-        compaction.request_snapshot()
-        return ""
+        return None
 
     def _has_failed_verification(self) -> bool:
         check, index = self._divergence_check, self._compaction.unverified_snapshot_index

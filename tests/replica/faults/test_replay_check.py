@@ -156,7 +156,7 @@ def check_differing_replay_is_refused(source: str) -> None:
 @pytest.mark.parametrize("source", ["log", "disk"])
 def test_command_that_now_raises_is_found_by_each_record(source: str, monkeypatch: pytest.MonkeyPatch) -> None:
     check_differing_replay_is_refused(source)
-    monkeypatch.setattr(ReplayCheck, f"_compare_with_{source}", lambda *_: "")
+    monkeypatch.setattr(ReplayCheck, f"_compare_with_{source}", lambda *_: None)
     caught_by(check_differing_replay_is_refused, source)
 
 
