@@ -10,13 +10,12 @@ import random
 from collections.abc import Callable, Collection, Hashable
 from typing import Any, Protocol
 
-from rayraft.machine.calls import PICKLE_PREFIX
 from rayraft.machine.checks.determinism import Evidence
 from rayraft.machine.disk.rows import MAX_BUFFER_BYTES
 from rayraft.machine.protocol import StateMachine
 from rayraft.machine.wire.archived_calls import ENVELOPE_PREFIX, ArchivedCall
 from rayraft.machine.wire.chunks import is_chunk_request
-from rayraft.machine.wire.requests import SESSION_ID_BYTES, Fragment, Status, encode_batch, not_leader_reply, reply
+from rayraft.machine.wire.requests import SESSION_ID_BYTES, Status, not_leader_reply, reply
 from rayraft.raft.quorum import UNBOUNDED_INDEX
 from rayraft.raft.raft import Raft
 from rayraft.raft.reads import FOREVER
@@ -47,15 +46,15 @@ from rayraft.replica.faults.divergence_check import DivergenceCheck
 from rayraft.replica.faults.halting import HaltedNodeRecovery
 from rayraft.replica.faults.health import Halt, HaltReason, StateHealth
 from rayraft.replica.faults.replay_check import ReplayCheck
-from rayraft.replica.faults.watchdog import SlowLeaderWatchdog
+from rayraft.replica.faults.watchdog import SlowLeaderWatchdog, StallMonitor
 from rayraft.replica.fragmenting import Fragmenter
-from rayraft.replica.group_commit import Collector
 from rayraft.replica.histograms import ReplicaLatencies
 from rayraft.replica.keepalive import Keepalive
 from rayraft.replica.log_sync import LARGE_WRITE_BYTES, SLOW_SYNC_SECONDS, BackgroundSync, SyncPolicy
 from rayraft.replica.log_time import LogTime
 from rayraft.replica.memory.pausing import ApplyPause
 from rayraft.replica.memory.state_reader import InlineReader, StateReader
+from rayraft.replica.proposing import Proposer
 from rayraft.replica.queries.query_runner import QueryRunner
 from rayraft.replica.queries.read_path import ReadHandler
 from rayraft.replica.queries.stalls import STALL_REPORT_INDEX, QueryStalls
@@ -90,9 +89,9 @@ class Replica:
     4. After `turn` has raised `DiskFailed`, this object is not used again.
     5. No caller waits for a reply from a ``halted`` node.
 
-    The write path is `submit`, `turn`, `_process_pending_work`, `_propose_requests`, `_process_ready` and `_apply`.
-    Everything else is delegated to components. Each is given the components it needs, never this object, and their only
-    callbacks into it are `halt` and `submit`.
+    The write path is `submit`, `turn`, `_process_pending_work`, `Proposer.propose_requests`, `_process_ready` and
+    `_apply`. Everything else is delegated to components. Each is given the components it needs, never this object, and
+    their only callbacks into it are `halt` and `submit`.
     """
 
     def __init__(
@@ -134,10 +133,7 @@ class Replica:
         self.counters = counters = Counters()
         self.latencies = ReplicaLatencies(clock)
         self._store, self.disk = store, disk
-        self._queued_requests: list[tuple[bytes, ReplyCallback]] = []  # queued for the next turn
-        self._last_class_upgrade_index = 0  # index of the last class upgrade that this leader proposed
         self._was_leader = False
-        self._slow_turn_index = 0  # the applied index when a slow turn last postponed the quorum check
 
         self.apply_pause = pause = ApplyPause(raft)
         self.admission = admission = Admission(machine.sessions)
@@ -202,8 +198,22 @@ class Replica:
             raft, machine, turn_clock, health, pause, self._query_stalls, forks=fork_queries
         )
         self._read_handler = ReadHandler(raft, self.query_runner, health, pause, counters, clock)
-        self._last_batch_index = 0  # of the newest entry that `command_collector` has released
-        self.command_collector, self.read_collector = Collector(), self._read_handler.collector
+        self.proposer = Proposer(
+            config,
+            raft,
+            machine,
+            clock,
+            health,
+            pause,
+            admission,
+            self.fragmenter,
+            self.log_time,
+            replay_check,
+            self.archiving,
+            self.planned_snapshots,
+            self.latencies,
+        )
+        self.command_collector, self.read_collector = self.proposer.collector, self._read_handler.collector
         self.command_collector.sibling, self.read_collector.sibling = self.read_collector, self.command_collector
         self._watch_handler = WatchHandler(
             raft, machine, turn_clock, self.query_runner, self._scheduled_call_proposer, self.liveness, cluster_id
@@ -219,6 +229,19 @@ class Replica:
         )
         timeout = config.raft.election_timeout
         self._watchdog = SlowLeaderWatchdog(slow=config.slow_turn * timeout, window=10 * timeout)
+        self._stall_monitor = StallMonitor(
+            self._watchdog,
+            timeout,
+            raft,
+            machine,
+            turn_clock,
+            self._background_sync,
+            self.fragmenter,
+            keepalive,
+            sender,
+            disk,
+            counters,
+        )
         self.extension_handlers: dict[str, Callable[[Extension], None]] = {}  # by kind
         self._message_handlers: dict[type, Callable[[Any], None]] = {
             Extension: self._on_extension,
@@ -252,7 +275,7 @@ class Replica:
             deadline = min(deadline, self._turn_clock.turn_start + 0.02, self.snapshot_sender.next_chunk_due_at)
         if self.query_runner.deferred_queries:
             deadline = min(deadline, self.query_runner.next_due)
-        if self.fragmenter.queue and self.fragmenter.is_ready and self.may_propose:
+        if self.fragmenter.queue and self.fragmenter.is_ready and self.proposer.may_propose:
             return self._turn_clock.turn_start
         halt = self._health.halted
         behind = halt is not None and halt.reason is HaltReason.BEHIND and not self.apply_pause.readers
@@ -331,15 +354,15 @@ class Replica:
 
     def submit(self, request: bytes, answer: ReplyCallback) -> None:
         """Queue an encoded request (`rayraft.machine.wire.requests`). ``answer`` gets the reply in a later `turn`."""
-        if self._turn_clock.turn_start >= self._tracing.next_sample_at and self.may_propose:
+        if self._turn_clock.turn_start >= self._tracing.next_sample_at and self.proposer.may_propose:
             answer = self._tracing.trace(answer, sample=True)
-        self._queued_requests.append((request, answer))
+        self.proposer.queued_requests.append((request, answer))
         self.command_collector.callers.add(request[:SESSION_ID_BYTES])
         self.command_collector.size += len(request)
 
     def submit_traced(self, request: bytes, answer: ReplyCallback) -> None:
         """Queue a request like `submit`, and prefix the reply with its latency spans (`rayraft.machine.wire.spans`)."""
-        self._queued_requests.append((request, self._tracing.trace(answer)))
+        self.proposer.queued_requests.append((request, self._tracing.trace(answer)))
         self.command_collector.callers.add(request[:SESSION_ID_BYTES])
         self.command_collector.size += len(request)
 
@@ -376,7 +399,7 @@ class Replica:
         """
         if poll[:1] == ENVELOPE_PREFIX:
             self._accept_archived_call(poll, answer, link)
-        elif self._must_hold_requests():
+        elif self.proposer.must_hold_requests():
             answer(reply(Status.BUSY))
         elif not self.raft.is_leader:
             answer(not_leader_reply(self.raft.leader, self.raft.term))
@@ -449,21 +472,25 @@ class Replica:
 
     def turn(self, now: float) -> None:
         """Run one event-loop iteration: propose, write, send, apply and reply. Raise DiskFailed if the disk fails."""
-        raft, due_calls, clock = self.raft, self._scheduled_call_proposer, self._turn_clock
+        raft, proposer, due_calls, clock = self.raft, self.proposer, self._scheduled_call_proposer, self._turn_clock
         if now > clock.turn_start:
             clock.turn_start = now
         raft.tick(clock.turn_start)
         if raft.syncing:
-            self._poll_background_sync()
+            self._stall_monitor.poll_background_sync()
         if now >= self.planned_snapshots.next_tick:
             self.planned_snapshots.tick()
         due_calls.next_proposal_at = FOREVER  # a leader has a turn at every heartbeat anyway
-        if raft.leading is not None and (due_calls.timers.pending_calls or self.log_time.has_work) and self.may_propose:
+        if (
+            raft.leading is not None
+            and (due_calls.timers.pending_calls or self.log_time.has_work)
+            and proposer.may_propose
+        ):
             due_calls.propose()
-        if self._replay_check.report_due_at <= now and self.may_propose and self._replay_check.take_due_report():
-            raft.propose(self._batch_requests([]))
+        if self._replay_check.report_due_at <= now and proposer.may_propose and self._replay_check.take_due_report():
+            raft.propose(proposer.batch_requests([]))
         if self.fragmenter.queue:
-            self._propose_fragments()
+            proposer.propose_fragments()
         self._process_pending_work()
         self._housekeeping()
         if self._keepalive.has_run:
@@ -471,12 +498,12 @@ class Replica:
 
     def _process_pending_work(self) -> None:
         """Process all pending requests, queries and messages."""
-        reading, more = self._read_handler, True
-        while more or self._queued_requests or reading.new_reads:
-            if self._queued_requests and not self.command_collector.holds(
-                self.clock(), self._last_batch_index > self.raft.log.applied
+        proposer, reading, more = self.proposer, self._read_handler, True
+        while more or proposer.queued_requests or reading.new_reads:
+            if proposer.queued_requests and not self.command_collector.holds(
+                self.clock(), proposer.last_batch_index > self.raft.log.applied
             ):
-                self._propose_requests()
+                proposer.propose_requests()
             if reading.new_reads:
                 reading.start_new_reads()
             ready = self.raft.ready()
@@ -484,66 +511,6 @@ class Replica:
                 return
             usual = ready.snapshot is None and not self._tracing.active
             more = self._process_ready(ready, self._store) if usual else self._process_ready_slow_path(ready)
-
-    def _propose_requests(self) -> None:
-        """Propose the queued requests."""
-        leading = self.raft.leading
-        if leading is None or not self.may_propose:
-            self._hold_or_reject_requests()
-            return
-        requests, self._queued_requests = self._queued_requests, []
-        admitted: list[bytes] = []
-        large = self.fragmenter
-        for taken, (request, answer) in enumerate(requests, 1):
-            if large.queue and not large.has_room_for(request):
-                answer(reply(Status.BUSY))
-                continue
-            for entering in self.admission.admit(request, answer):
-                if (large.queue or len(entering) > large.max_whole_bytes) and large.take(entering):
-                    continue
-                admitted.append(
-                    self.machine.reject_unloadable_calls(entering) if PICKLE_PREFIX in entering else entering
-                )
-            if self.machine.upgrade_proposed:
-                self._queued_requests = requests[taken:]
-                break
-        if admitted:
-            leading.propose(self._batch_requests(admitted))
-            self._last_batch_index = self.raft.log.last
-            self.latencies.in_flight_proposals.append((self._last_batch_index, self.clock(), len(admitted)))
-            if self.machine.upgrade_proposed:
-                self.machine.upgrade_proposed, self._last_class_upgrade_index = False, self.raft.log.last
-
-    def _propose_fragments(self) -> None:
-        """Propose as much of the large requests as flow control allows."""
-        while self.fragmenter.is_ready and self.may_propose:
-            requests = self.fragmenter.next_requests()
-            index = self.raft.propose(self._batch_requests(requests))
-            if isinstance(requests, list) or requests.is_last:
-                self.latencies.in_flight_proposals.append((index, self.clock(), 1))
-                if self.machine.upgrade_proposed:
-                    self.machine.upgrade_proposed, self._last_class_upgrade_index = False, index
-
-    def _batch_requests(self, requests: list[bytes] | Fragment) -> list[bytes]:
-        """Pack the requests into as few entries as the size limit allows."""
-        now = self.clock()
-        time = self.log_time.read(now)
-        fields: tuple[object, ...] = self.log_time.batch_fields(now)
-        if self.machine.recorder is not None:
-            fields = self._replay_check.with_record(fields)
-        if not isinstance(requests, list):
-            return [encode_batch((time, requests, *fields))]
-        batches: list[bytes] = []
-        batch: list[bytes] = []
-        size = 0
-        for request in requests:
-            if batch and size + len(request) > self.config.max_entry_bytes:
-                batches.append(encode_batch((time, batch, *fields)))
-                batch, size = [], 0
-            batch.append(request)
-            size += len(request)
-        batches.append(encode_batch((time, batch, *fields)))
-        return batches
 
     def _process_ready(self, ready: Ready, store: LogStore | Tracing) -> bool:
         """Carry out ``ready`` in order. Return whether the core has more work."""
@@ -605,73 +572,12 @@ class Replica:
 
     # --- slow paths ---------------------------------------------------------------------------------------------------
 
-    def _poll_background_sync(self) -> None:
-        assert self._background_sync is not None
-        stalled, slow = self._background_sync.poll(), self._watchdog.slow_turn_seconds
-        if stalled > slow >= self.clock() - self._turn_clock.turn_start:  # a long wait counts as a slow turn instead
-            self._record_stall(self.clock(), stalled)
-
     def _process_ready_slow_path(self, ready: Ready) -> bool:
         """Run `_process_ready` when there is a snapshot to install or requests are being traced."""
         if ready.snapshot is not None:  # it must be installed before any message is sent
             self._snapshot_exchange.install(ready)
             self.on_state_replaced(ready.snapshot.index)
         return self._process_ready(ready, self._tracing.traced_log_store(ready))
-
-    @property
-    def may_propose(self) -> bool:
-        """Whether this node can append to the log now."""
-        leading = self.raft.leading
-        return leading is not None and not (
-            leading.uncommitted_window.full or self._health.halted is not None or self._must_hold_requests()
-        )
-
-    def _may_propose_digest(self) -> bool:
-        """Like `may_propose`, but also before a planned stop, whose snapshots must be verified."""
-        leading = self.raft.leading
-        return leading is not None and not (
-            leading.uncommitted_window.full
-            or self._health.halted is not None
-            or self._must_hold_requests(for_stop=False)
-        )
-
-    def _must_hold_requests(self, *, for_stop: bool = True) -> bool:
-        """Return whether requests must wait.
-
-        A new leader does not know what its predecessor left in the log until its no-op is applied (§8). A leader that
-        is transferring leadership stops proposing (thesis §3.10), so requests wait for the next leader, or for this one
-        if the transfer fails. During a class upgrade, the leader cannot tell what the new class will be able to
-        unpickle. After a release, the archive must stay complete until the group has shut down. Unpickling an
-        argument runs user code, which must wait for a slow query. No command may follow the snapshot for a stop.
-        """
-        leading, log = self.raft.leading, self.raft.log
-        return leading is not None and (
-            log.applied < leading.noop_index
-            or leading.transfer is not None
-            or log.applied < self._last_class_upgrade_index <= log.last
-            or (self.archiving.is_draining and not self.archiving.release_awaits_verdict)
-            or self.apply_pause.query is not None
-            or (self.planned_snapshots.holds_commands and for_stop)
-        )
-
-    def _hold_or_reject_requests(self) -> None:
-        if self._must_hold_requests():
-            return
-        if self.raft.leading is None:
-            self.raft.wake()
-            refusal = not_leader_reply(self.raft.leader, self.raft.term)
-        elif self._health.halted is not None and self._health.halted.reason in (HaltReason.STUCK, HaltReason.REFUSED):
-            refusal = self._health.rejection_reply()
-        else:
-            refusal = reply(Status.BUSY)
-        self._reject_requests(refusal)
-
-    def _reject_requests(self, data: bytes) -> None:
-        requests, self._queued_requests = self._queued_requests, []
-        self.command_collector.clear()
-        self._last_batch_index = 0
-        for _, answer in requests:
-            answer(data)
 
     def halt(self, reason: HaltReason, index: int) -> None:
         """Stop serving clients until the state is rebuilt at ``index`` or later. Log replication continues."""
@@ -710,7 +616,7 @@ class Replica:
         if compares:
             check.compare()
             unverified = max(compaction.unverified_snapshot_index, self.planned_snapshots.index_to_verify)
-            if self._may_propose_digest() and check.propose(unverified):
+            if self.proposer.may_propose_digest() and check.propose(unverified):
                 self._process_pending_work()
         if self._admin_handler.pending_requests:
             self._admin_handler.reply_to_finished()
@@ -735,7 +641,7 @@ class Replica:
         if self._watch_handler.next_expiry <= self._turn_clock.turn_start:
             self._watch_handler.expire_polls(self._turn_clock.turn_start)
         if self.clock() - self._turn_clock.turn_start > self._watchdog.slow_turn_seconds or self._watchdog.slow_turns:
-            self._run_watchdog()
+            self._stall_monitor.end_turn(was_leader=self._was_leader)
 
     def _throttle(self, applied: int) -> None:
         """Pause applying entries if too many rows are waiting for the disk."""
@@ -755,33 +661,6 @@ class Replica:
             self.reject_all(not_leader_reply(self.raft.leader, self.raft.term))
             self.snapshot_sender.stop_all()
 
-    def _record_stall(self, now: float, took: float) -> None:
-        if self.fragmenter.queue or self._keepalive.has_run or self.machine.fragments.received:
-            return  # a large request slows every node, and the next leader would start it over
-        # All nodes flush and compact the same rows, so another leader would be just as slow.
-        if took > self._watchdog.slow_turn_seconds and not (
-            self.disk and self.disk.database.has_worked_in_background()
-        ):
-            self._watchdog.record_turn(now, took)
-
-    def _run_watchdog(self) -> None:
-        """Transfer leadership if this leader's disk or machine is too slow."""
-        now = self.clock()
-        took = now - self._turn_clock.turn_start
-        leading, applied = self.raft.leading, self.raft.log.applied
-        if leading is not None and took > self._watchdog.slow_turn_seconds and applied > self._slow_turn_index:
-            # A slow command, such as one that resizes a large dict, also silences the followers.
-            leading.quorum_checked_at = now + min(took, self.config.raft.election_timeout)
-            self._slow_turn_index = applied
-        self._record_stall(now, took)
-        if self._background_sync is not None and took > self._watchdog.slow_turn_seconds:
-            self._background_sync.restart_timer()
-        if self.snapshot_sender.transfers_by_follower and not self.machine.is_in_memory:
-            return  # the next leader has other files and would start over, so a long transfer might never finish
-        if self._was_leader and self._watchdog.is_unfit_to_lead(now) and self.raft.transfer_to_best_follower():
-            self._watchdog.on_leadership_transfer(now)
-            self.counters.handed_over += 1
-
     def reject_all(self, data: bytes) -> None:
         """Reply with ``data`` to every waiting caller."""
         self.fragmenter.clear()
@@ -791,7 +670,7 @@ class Replica:
         self._watch_handler.reject_all(data)
         self.query_runner.reject_all(data)
         self.archiving.reject_all(data)
-        self._reject_requests(data)
+        self.proposer.reject_all(data)
 
     def check(self) -> None:
         """Raise AssertionError if a component's invariants are violated. Call this between turns."""
@@ -801,7 +680,7 @@ class Replica:
         self.fragmenter.check()
         self.archiving.check()
         self.query_runner.check()
-        self.command_collector.check()
+        self.proposer.check()
         self.read_collector.check()
         self._replay_check.check()
         assert self._health.halted is None or not (self.pending_requests or self.pending_polls), (

@@ -191,7 +191,11 @@ class Solo:
         """Return whether only rounding delays a timer. The coordinator adds 1 ms even to one that is due at once."""
         replica = self.replica
         due = replica.machine.services.timers.next_due_time
-        return due is not None and replica.may_propose and 0 < due - replica.log_time.read(self.now()) <= ROUNDING_MS
+        return (
+            due is not None
+            and replica.proposer.may_propose
+            and 0 < due - replica.log_time.read(self.now()) <= ROUNDING_MS
+        )
 
     # --- the interface of groups --------------------------------------------------------------------------------------
 

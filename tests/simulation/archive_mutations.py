@@ -30,7 +30,7 @@ from rayraft.lab.simulation.archiving.invariants import (
 )
 from rayraft.lab.simulation.resharding import ShardSession
 from rayraft.replica.archiving import Archiving
-from rayraft.replica.replica import Replica
+from rayraft.replica.proposing import Proposer
 from tests.simulation import archive_scenarios as scenarios
 from tests.simulation.support import detected
 
@@ -69,11 +69,11 @@ def stale_disks_count_as_current(patch: pytest.MonkeyPatch) -> None:
 
 @detected(scenarios.RANDOM_DISASTERS, OUTAGE)
 def commands_wait_for_the_store(patch: pytest.MonkeyPatch) -> None:
-    must_hold = Replica._must_hold_requests
+    must_hold = Proposer.must_hold_requests
     patch.setattr(
-        Replica,
-        "_must_hold_requests",
-        lambda self, **options: must_hold(self, **options) or "store is down" in self.archiving._error,
+        Proposer,
+        "must_hold_requests",
+        lambda self, **options: must_hold(self, **options) or "store is down" in self._archiving._error,
     )
 
 

@@ -3,6 +3,17 @@
 from __future__ import annotations
 
 from collections import deque
+from dataclasses import dataclass
+
+from rayraft.machine.protocol import StateMachine
+from rayraft.raft.raft import Raft
+from rayraft.replica.clock import TurnClock
+from rayraft.replica.disk_state import DiskState
+from rayraft.replica.fragmenting import Fragmenter
+from rayraft.replica.keepalive import Keepalive
+from rayraft.replica.log_sync import BackgroundSync
+from rayraft.replica.snapshots.transfer import SnapshotSender
+from rayraft.replica.status import Counters
 
 LEADERSHIP_TRANSFER_BACKOFF_WINDOWS = 5  # in multiples of the window
 
@@ -49,3 +60,57 @@ class SlowLeaderWatchdog:
         """Record that this node has transferred leadership, or has tried to."""
         self.slow_turns.clear()
         self._backoff_until = now + LEADERSHIP_TRANSFER_BACKOFF_WINDOWS * self._window_seconds
+
+
+@dataclass(slots=True, eq=False)
+class StallMonitor:
+    """Reports to the watchdog only the stalls that another leader would avoid, and acts on its verdict."""
+
+    _watchdog: SlowLeaderWatchdog
+    _election_timeout: float
+    _raft: Raft
+    _machine: StateMachine
+    _turn_clock: TurnClock
+    _background_sync: BackgroundSync | None
+    _fragmenter: Fragmenter
+    _keepalive: Keepalive
+    _snapshot_sender: SnapshotSender
+    _disk: DiskState | None
+    _counters: Counters
+    _slow_turn_index: int = 0  # the applied index when a slow turn last postponed the quorum check
+
+    def poll_background_sync(self) -> None:
+        """Finish the background sync if it is done, and count it as a stall if it is slow."""
+        assert self._background_sync is not None
+        stalled, slow = self._background_sync.poll(), self._watchdog.slow_turn_seconds
+        if (
+            stalled > slow >= self._turn_clock.read() - self._turn_clock.turn_start
+        ):  # a long wait counts as a slow turn instead
+            self._record_stall(self._turn_clock.read(), stalled)
+
+    def end_turn(self, *, was_leader: bool) -> None:
+        """Transfer leadership if this leader's disk or machine is too slow."""
+        now = self._turn_clock.read()
+        took = now - self._turn_clock.turn_start
+        leading, applied = self._raft.leading, self._raft.log.applied
+        if leading is not None and took > self._watchdog.slow_turn_seconds and applied > self._slow_turn_index:
+            # A slow command, such as one that resizes a large dict, also silences the followers.
+            leading.quorum_checked_at = now + min(took, self._election_timeout)
+            self._slow_turn_index = applied
+        self._record_stall(now, took)
+        if self._background_sync is not None and took > self._watchdog.slow_turn_seconds:
+            self._background_sync.restart_timer()
+        if self._snapshot_sender.transfers_by_follower and not self._machine.is_in_memory:
+            return  # the next leader has other files and would start over, so a long transfer might never finish
+        if was_leader and self._watchdog.is_unfit_to_lead(now) and self._raft.transfer_to_best_follower():
+            self._watchdog.on_leadership_transfer(now)
+            self._counters.handed_over += 1
+
+    def _record_stall(self, now: float, took: float) -> None:
+        if self._fragmenter.queue or self._keepalive.has_run or self._machine.fragments.received:
+            return  # a large request slows every node, and the next leader would start it over
+        # All nodes flush and compact the same rows, so another leader would be just as slow.
+        if took > self._watchdog.slow_turn_seconds and not (
+            self._disk and self._disk.database.has_worked_in_background()
+        ):
+            self._watchdog.record_turn(now, took)

@@ -19,7 +19,7 @@ from rayraft.machine.wire.requests import Status
 from rayraft.raft.leader import LeaderRole
 from rayraft.raft.types import AnyMessage, Entry, Heartbeat, NodeId, RequestVote, TimeoutNow
 from rayraft.replica.faults import watchdog as watchdog_module
-from rayraft.replica.faults.watchdog import SlowLeaderWatchdog
+from rayraft.replica.faults.watchdog import SlowLeaderWatchdog, StallMonitor
 from rayraft.replica.replica import Replica
 from rayraft.storage.memory import MemoryLogStore
 from tests.replica.support import STEP, Caller, Group, status_of
@@ -337,7 +337,7 @@ def test_leadership_does_not_flap_when_all_nodes_are_slow() -> None:
 
 @STALLS
 def test_planted_disabled_watchdog_is_caught(stall: Stall, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Replica, "_run_watchdog", lambda self: None)
+    monkeypatch.setattr(StallMonitor, "end_turn", lambda self, was_leader: None)
     with pytest.raises(AssertionError):
         check_threeslow_turns_hand_over(stall)
 
@@ -356,9 +356,9 @@ def test_planted_bug_timing_an_event_loop_iteration_before_its_work_is_done_is_c
 
     def mutant(self: Replica, now: float) -> None:
         self._turn_clock.turn_start = max(self._turn_clock.turn_start, now)
-        self._run_watchdog()
+        self._stall_monitor.end_turn(was_leader=self._was_leader)
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(Replica, "_run_watchdog", lambda self: None)
+            patch.setattr(StallMonitor, "end_turn", lambda self, was_leader: None)
             turn(self, now)
 
     monkeypatch.setattr(Replica, "turn", mutant)
@@ -379,15 +379,15 @@ def test_planted_watchdog_that_never_expires_slow_iterations_is_caught(monkeypat
 def test_planted_step_down_without_a_leadership_transfer_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     """The leader steps down without a successor, so the others wait for their election timers."""
 
-    def step_down(self: Replica) -> None:
-        now = self.clock()
+    def step_down(self: StallMonitor, *, was_leader: bool) -> None:
+        now = self._turn_clock.read()
         self._watchdog.record_turn(now, now - self._turn_clock.turn_start)
-        if self.raft.is_leader and self._watchdog.is_unfit_to_lead(now):
+        if self._raft.is_leader and self._watchdog.is_unfit_to_lead(now):
             self._watchdog.on_leadership_transfer(now)
-            self.counters.handed_over += 1
-            self.raft.become_follower(self.raft.term, 0)
+            self._counters.handed_over += 1
+            self._raft.become_follower(self._raft.term, 0)
 
-    monkeypatch.setattr(Replica, "_run_watchdog", step_down)
+    monkeypatch.setattr(StallMonitor, "end_turn", step_down)
     with pytest.raises(AssertionError):
         check_threeslow_turns_hand_over(stall_the_disk)
 

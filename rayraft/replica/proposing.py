@@ -1,0 +1,168 @@
+"""Decide when a leader may append to its log, and pack the queued requests into entries."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+
+from rayraft.machine.calls import PICKLE_PREFIX
+from rayraft.machine.protocol import StateMachine
+from rayraft.machine.wire.requests import Fragment, Status, encode_batch, not_leader_reply, reply
+from rayraft.raft.raft import Raft
+from rayraft.replica.admission import Admission, ReplyCallback
+from rayraft.replica.archiving import Archiving
+from rayraft.replica.config import ReplicaConfig
+from rayraft.replica.faults.health import HaltReason, StateHealth
+from rayraft.replica.faults.replay_check import ReplayCheck
+from rayraft.replica.fragmenting import Fragmenter
+from rayraft.replica.group_commit import Collector
+from rayraft.replica.histograms import ReplicaLatencies
+from rayraft.replica.log_time import LogTime
+from rayraft.replica.memory.pausing import ApplyPause
+from rayraft.replica.snapshots.planned_snapshots import PlannedSnapshots
+
+
+@dataclass(slots=True, eq=False)
+class Proposer:
+    """Holds the requests that have arrived but are not in the log yet.
+
+    1. Each queued request is either passed to `Admission`, in order of arrival, or rejected.
+    2. No request is proposed after a class upgrade until that upgrade has been applied.
+    """
+
+    _config: ReplicaConfig
+    _raft: Raft
+    _machine: StateMachine
+    _clock: Callable[[], float]
+    _health: StateHealth
+    _apply_pause: ApplyPause
+    _admission: Admission
+    _fragmenter: Fragmenter
+    _log_time: LogTime
+    _replay_check: ReplayCheck
+    _archiving: Archiving
+    _planned_snapshots: PlannedSnapshots
+    _latencies: ReplicaLatencies
+    collector: Collector = field(default_factory=Collector)
+    queued_requests: list[tuple[bytes, ReplyCallback]] = field(default_factory=list)  # for the next turn
+    last_batch_index: int = 0  # of the newest entry that ``collector`` has released
+    _last_class_upgrade_index: int = 0  # of the last class upgrade that this leader proposed
+
+    def check(self) -> None:
+        self.collector.check()
+        assert not self._machine.upgrade_proposed, "2: the index of a class upgrade was not recorded"
+
+    @property
+    def may_propose(self) -> bool:
+        """Whether this node can append to the log now."""
+        leading = self._raft.leading
+        return leading is not None and not (
+            leading.uncommitted_window.full or self._health.halted is not None or self.must_hold_requests()
+        )
+
+    def may_propose_digest(self) -> bool:
+        """Like `may_propose`, but also before a planned stop, whose snapshots must be verified."""
+        leading = self._raft.leading
+        return leading is not None and not (
+            leading.uncommitted_window.full
+            or self._health.halted is not None
+            or self.must_hold_requests(for_stop=False)
+        )
+
+    def must_hold_requests(self, *, for_stop: bool = True) -> bool:
+        """Return whether requests must wait.
+
+        A new leader does not know what its predecessor left in the log until its no-op is applied (§8). A leader that
+        is transferring leadership stops proposing (thesis §3.10), so requests wait for the next leader, or for this one
+        if the transfer fails. During a class upgrade, the leader cannot tell what the new class will be able to
+        unpickle. After a release, the archive must stay complete until the group has shut down. Unpickling an
+        argument runs user code, which must wait for a slow query. No command may follow the snapshot for a stop.
+        """
+        leading, log = self._raft.leading, self._raft.log
+        return leading is not None and (
+            log.applied < leading.noop_index
+            or leading.transfer is not None
+            or log.applied < self._last_class_upgrade_index <= log.last
+            or (self._archiving.is_draining and not self._archiving.release_awaits_verdict)
+            or self._apply_pause.query is not None
+            or (self._planned_snapshots.holds_commands and for_stop)
+        )
+
+    def propose_requests(self) -> None:
+        """Propose the queued requests."""
+        leading = self._raft.leading
+        if leading is None or not self.may_propose:
+            self._hold_or_reject_requests()
+            return
+        requests, self.queued_requests = self.queued_requests, []
+        admitted: list[bytes] = []
+        large = self._fragmenter
+        for taken, (request, answer) in enumerate(requests, 1):
+            if large.queue and not large.has_room_for(request):
+                answer(reply(Status.BUSY))
+                continue
+            for entering in self._admission.admit(request, answer):
+                if (large.queue or len(entering) > large.max_whole_bytes) and large.take(entering):
+                    continue
+                admitted.append(
+                    self._machine.reject_unloadable_calls(entering) if PICKLE_PREFIX in entering else entering
+                )
+            if self._machine.upgrade_proposed:
+                self.queued_requests = requests[taken:]
+                break
+        if admitted:
+            leading.propose(self.batch_requests(admitted))
+            self.last_batch_index = self._raft.log.last
+            self._latencies.in_flight_proposals.append((self.last_batch_index, self._clock(), len(admitted)))
+            if self._machine.upgrade_proposed:
+                self._machine.upgrade_proposed, self._last_class_upgrade_index = False, self._raft.log.last
+
+    def propose_fragments(self) -> None:
+        """Propose as much of the large requests as flow control allows."""
+        while self._fragmenter.is_ready and self.may_propose:
+            requests = self._fragmenter.next_requests()
+            index = self._raft.propose(self.batch_requests(requests))
+            if isinstance(requests, list) or requests.is_last:
+                self._latencies.in_flight_proposals.append((index, self._clock(), 1))
+                if self._machine.upgrade_proposed:
+                    self._machine.upgrade_proposed, self._last_class_upgrade_index = False, index
+
+    def batch_requests(self, requests: list[bytes] | Fragment) -> list[bytes]:
+        """Pack the requests into as few entries as the size limit allows."""
+        now = self._clock()
+        time = self._log_time.read(now)
+        fields: tuple[object, ...] = self._log_time.batch_fields(now)
+        if self._machine.recorder is not None:
+            fields = self._replay_check.with_record(fields)
+        if not isinstance(requests, list):
+            return [encode_batch((time, requests, *fields))]
+        batches: list[bytes] = []
+        batch: list[bytes] = []
+        size = 0
+        for request in requests:
+            if batch and size + len(request) > self._config.max_entry_bytes:
+                batches.append(encode_batch((time, batch, *fields)))
+                batch, size = [], 0
+            batch.append(request)
+            size += len(request)
+        batches.append(encode_batch((time, batch, *fields)))
+        return batches
+
+    def _hold_or_reject_requests(self) -> None:
+        if self.must_hold_requests():
+            return
+        if self._raft.leading is None:
+            self._raft.wake()
+            refusal = not_leader_reply(self._raft.leader, self._raft.term)
+        elif self._health.halted is not None and self._health.halted.reason in (HaltReason.STUCK, HaltReason.REFUSED):
+            refusal = self._health.rejection_reply()
+        else:
+            refusal = reply(Status.BUSY)
+        self.reject_all(refusal)
+
+    def reject_all(self, data: bytes) -> None:
+        requests, self.queued_requests = self.queued_requests, []
+        self.collector.clear()
+        self.last_batch_index = 0
+        for _, answer in requests:
+            answer(data)
