@@ -15,6 +15,7 @@ from rayraft.bench.plan import Plan
 from rayraft.bench.report.metrics import Latency
 from rayraft.bench.report.report import Report, plan_settings_as_json
 from rayraft.bench.report.results import TOO_FEW_SAMPLES_FOOTNOTE, Results, Row
+from rayraft.bench.report.wording import metric_label
 from tests.bench.support import SURROUNDINGS, everything, text
 
 pytestmark = pytest.mark.long
@@ -83,5 +84,5 @@ def test_comparison_table_wraps_metric_names_only_after_a_dot(width: int) -> Non
     with console.capture() as captured:
         report.compare(report).print(console)
     shown = captured.get()
-    assert all(part in shown for name in report.figures() for part in name.split("."))
+    assert all(part in shown for name in report.figures() for part in metric_label(name).split("."))
     assert "30,000/s" in shown

@@ -26,6 +26,7 @@ from rayraft.bench.report.plots import Plot, draw_breakdown
 from rayraft.bench.report.report import Report, plan_settings_as_json
 from rayraft.bench.report.results import Results, Row
 from rayraft.bench.report.targets import TARGETS_FOOTNOTE
+from rayraft.bench.report.wording import metric_label
 from rayraft.bench.sections.breakdown import span_breakdowns
 from rayraft.bench.sections.coordination import coordination_results
 from rayraft.bench.sections.index import SECTIONS
@@ -93,9 +94,19 @@ def test_html_report_lists_each_metric_with_the_command_that_reproduces_it(repor
     copied = [unescape(line) for line in re.findall("<code>(.*?)</code>", render_page(report, []))]
     for name, series in report.figures().items():
         section = name.partition(".")[0]
-        [line] = [line for line in copied if line.startswith(f"{name}: ")]
+        [line] = [line for line in copied if line.startswith(f"{metric_label(name)}: ")]
         assert str(series) in line
         assert line.endswith(f"2 cores: rayraft bench --repeats 3 --only {section_label(section)})")
+
+
+def test_medians_and_comparisons_show_standard_terms_but_keep_the_metric_names(report: Report) -> None:
+    comparison = report.compare(report)
+    for table in (report.medians(sys.maxsize), comparison.table()):
+        labels = [*map(str, table.columns[0].cells)]
+        assert len({*labels}) == len(report.figures())
+        assert {"failover.downtime.p50", "breakdown.sequential.p50.event_loop"} <= {*labels}
+        assert not {"pipe", "packed", "singly", "ours", "anatomy"} & {*re.findall("[a-z]+", " ".join(labels))}
+    assert [change.name for change in comparison.changes] == [*report.figures()]
 
 
 def test_the_html_report_opens_with_the_latency_throughput_plot(report: Report) -> None:

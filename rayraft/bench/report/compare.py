@@ -30,6 +30,7 @@ from rayraft.bench.report.differences import find_differences
 from rayraft.bench.report.host import host_warnings
 from rayraft.bench.report.metrics import Series
 from rayraft.bench.report.results import as_html, as_text, merge_warnings
+from rayraft.bench.report.wording import metric_label
 from rayraft.errors import BadConfiguration
 from rayraft.util.console import make_table, wrap_name
 
@@ -142,9 +143,8 @@ class Comparison:
             color = colors.get(change.verdict, "dim")
             shown = [str(series) for series in (change.before, change.after)]
             figures = (f"{change.relative:+.1%}" if change.before.median else "-", f"{change.p:.3f}")
-            output.add_row(
-                wrap_name(change.name, width - NUMBER_COLUMNS_WIDTH), *shown, *figures, f"[{color}]{change.verdict}[/]"
-            )
+            label = wrap_name(metric_label(change.name), width - NUMBER_COLUMNS_WIDTH)
+            output.add_row(label, *shown, *figures, f"[{color}]{change.verdict}[/]")
         return output
 
     def print(self, console: Console, *, only_changed: bool = False) -> None:

@@ -19,6 +19,7 @@ from rayraft.bench.report.metrics import Series
 from rayraft.bench.report.plots import Plot, plot_report
 from rayraft.bench.report.report import Report, without_options
 from rayraft.bench.report.results import Results, Row, as_html
+from rayraft.bench.report.wording import metric_label
 
 LEAD_PLOTS: Final = ("curve", "offered")  # the report opens with one of these, or else with its first plot
 METHOD_OPTIONS: Final = ("seconds", "warmup", "rate", "callers", "seed")  # all that apply to a user's own object
@@ -209,6 +210,6 @@ def _copyable_metrics(report: Report, name: str, command: str) -> str:
     """Return one line of HTML per metric for easy copying, with its range, the versions and the command used."""
     host = report.surroundings
     origin = f"rayraft {host['rayraft']}, commit {host['commit']}, Ray {host['ray']}, {host['cores']} cores: {command}"
-    own = {figure: series for figure, series in report.figures().items() if figure.startswith(f"{name}.")}
+    own = {metric_label(key): series for key, series in report.figures().items() if key.startswith(f"{name}.")}
     lines = "".join(f"<code>{escape(f'{figure}: {series} ({origin})')}</code>" for figure, series in own.items())
     return f'<details class="copy"><summary>Metrics to copy ({len(own)})</summary>{lines}</details>'

@@ -21,7 +21,7 @@ from rayraft.bench.report.groups import GroupDescription, distinct
 from rayraft.bench.report.host import host_warnings, steal_warning
 from rayraft.bench.report.metrics import Series
 from rayraft.bench.report.results import TEXT_WIDTH, Results, as_text, merge_warnings
-from rayraft.bench.report.wording import counted
+from rayraft.bench.report.wording import counted, metric_label
 from rayraft.lab.environment import describe_environment
 from rayraft.ray.machines.storage_checks import file_system
 from rayraft.util.console import format_size, make_table, wrap_name
@@ -229,8 +229,8 @@ class Report:
         output.columns[0].no_wrap = True
         for name, series in self.figures().items():
             ends = (series.unit.display(end(series.values)) for end in (min, max))
-            label, count = wrap_name(name, width - NUMBER_COLUMNS_WIDTH), series.sample_note.removeprefix("n=")
-            output.add_row(escape(label), series.formatted_median, *ends, count)
+            label = wrap_name(metric_label(name), width - NUMBER_COLUMNS_WIDTH)
+            output.add_row(escape(label), series.formatted_median, *ends, series.sample_note.removeprefix("n="))
         return output
 
 
