@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import lzma
+from pathlib import Path
+
 import msgspec
 import pytest
 from msgspec.structs import replace
@@ -16,7 +19,7 @@ from rayraft.machine.wire.requests import (
     with_execution_record,
 )
 from rayraft.raft.types import Entry, EntryKind
-from tests.releases.reload_triggers import Numbering, log_of_a_move, replay
+from tests.releases.reload_triggers import FILE, Numbering, log_of_a_move, replay
 
 RELOADED, NOT_RELOADED = {"before": 1, "after": 1}, {"before": 1, "after": 2}
 NO_TRIGGERS = ReloadTriggers((), ())
@@ -45,6 +48,13 @@ def test_replay_does_not_reload_unless_the_leader_did(monkeypatch: pytest.Monkey
         entries = log_of_a_move(type("Unscanned", (Numbering,), {}))
     assert replay(entries).services.owner.numbers == NOT_RELOADED
     assert replay(as_in_1_1_0(entries)).services.owner.numbers == RELOADED, "the scan answers differently"
+
+
+@pytest.mark.parametrize("path", sorted(Path(__file__).parent.glob(f"*/{FILE}")), ids=lambda path: path.parent.name)
+def test_stored_log_replays_without_a_scan(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delattr(derived, "scan_triggers")
+    entries = msgspec.msgpack.decode(lzma.decompress(path.read_bytes()), type=list[Entry])
+    assert replay(entries).services.owner.numbers == RELOADED
 
 
 def test_node_that_ignores_the_triggers_reaches_the_same_state() -> None:
