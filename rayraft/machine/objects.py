@@ -10,6 +10,7 @@ from typing import Any, BinaryIO
 import msgspec
 
 from rayraft.errors import ArchiveFenced, BadCall, ClassNotLoadable
+from rayraft.legacy.machine_moves import bind_legacy_moves
 from rayraft.machine.api.context import APPLY_CONTEXT, QUERY_TIME
 from rayraft.machine.api.decorators import Mark as Mark  # stored classes find these three here
 from rayraft.machine.api.decorators import command as command
@@ -173,9 +174,8 @@ class ObjectMachine:
             FENCED_CALL_METHOD: self._call_fenced,
             REJECTED_CALL: lambda why: Raised.of(BadCall(why)),
             STALE_BROADCAST_CALL: raise_wrong_shard,
-            **shard_commands.bind_shard_commands(
-                self.services, self.rows, self._object, self.instance.loaded_class.names
-            ),
+            **shard_commands.bind_shard_commands(self.services, self.rows),
+            **bind_legacy_moves(self.services, self._object, self.instance.loaded_class.names),
             **self.attributes.commands,
             **bind_pause_commands(self._object),
         }

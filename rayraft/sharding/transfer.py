@@ -11,8 +11,8 @@ from zlib import crc32
 import msgspec
 
 from rayraft.errors import BadCall, CommandFailed, QueryAborted
+from rayraft.legacy.machine_moves import EXPORT_SLOTS, IMPORT_SLOTS, is_exported_data
 from rayraft.machine.sharding.attributes.commands import MERGE_ATTRIBUTES
-from rayraft.machine.sharding.commands import EXPORT_SLOTS, IMPORT_SLOTS, is_exported_data
 from rayraft.machine.sharding.moves.commands import (
     BEGIN_SENDING,
     DECIDE_MOVE,

@@ -5,19 +5,14 @@ Nodes keep them pickled, so that neither commands nor snapshots depend on that s
 
 from __future__ import annotations
 
-import hashlib
 import pickle
 from collections.abc import Callable
-from types import MethodType
 from typing import Any, NamedTuple
 
 import cloudpickle
 
 from rayraft.errors import Unreadable
-from rayraft.machine.pickling import cloudpickle_private
 from rayraft.util.lazy import load_if_ray_is_imported
-
-LEGACY_ACTOR_HANDLE_MARKER = b"_deserialization_helper"  # appears in Ray's own pickle of an actor handle
 
 
 class ForeignClass(NamedTuple):
@@ -98,30 +93,3 @@ def open_if_possible(kind: str, key: bytes, data: bytes) -> Any:
         return closed.open()
     except Unreadable:
         return closed
-
-
-class _PickledCall:
-    """Pickles as the call ``make(*args)``."""
-
-    def __init__(self, make: Any, args: tuple[Any, ...]) -> None:
-        self._function_and_args = make, args
-
-    def __reduce__(self) -> Any:
-        return self._function_and_args
-
-
-def legacy_builtin_type(name: str) -> Any:
-    """Replace cloudpickle's ``_builtin_type``, so that actor handles stored by older versions stay pickled."""
-    return _bind_method if name == "MethodType" else cloudpickle_private.builtin_type(name)
-
-
-def _bind_method(function: Any, owner: Any) -> Any:
-    method = MethodType(function, owner)
-    if getattr(function, "__name__", "").encode() != LEGACY_ACTOR_HANDLE_MARKER:
-        return method
-
-    def close(state: Any, *rest: Any) -> Foreign:
-        key = hashlib.blake2b(state if isinstance(state, bytes) else repr(state).encode(), digest_size=16).digest()
-        return Foreign("ActorHandle", key, cloudpickle.dumps(_PickledCall(method, (state, *rest)), 5))
-
-    return close

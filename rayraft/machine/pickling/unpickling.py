@@ -18,6 +18,7 @@ from functools import partial
 from typing import Any, BinaryIO, cast, get_origin
 
 from rayraft.errors import RayraftError, Unreadable
+from rayraft.legacy.machine_actor_handles import legacy_builtin_type
 from rayraft.machine.code.canonical import canonicalize, is_in_use, is_original, set_class_state
 from rayraft.machine.code.former_names import ModuleAndName, classes_by_former_name, former_names, moved_class_hint
 from rayraft.machine.code.modules import MAIN_MODULE, Overlay
@@ -25,7 +26,7 @@ from rayraft.machine.code.purpose import Purpose
 from rayraft.machine.pickling import cloudpickle_private
 from rayraft.machine.pickling.buffer_streams import Part, PartStream
 from rayraft.machine.pickling.by_value import original_class
-from rayraft.machine.pickling.external_objects import legacy_builtin_type, open_if_possible
+from rayraft.machine.pickling.external_objects import open_if_possible
 from rayraft.machine.pickling.fidelity.fallback import load_with_fallback
 from rayraft.machine.pickling.fidelity.identity import Owner
 from rayraft.util.buffers import LARGE_BYTES, join

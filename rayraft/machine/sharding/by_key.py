@@ -1,13 +1,12 @@
-"""Declare how an object is split by key, and split it as older versions did (`rayraft.machine.sharding.commands`)."""
+"""Declare how an object is split by key."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
-from itertools import chain
+from collections.abc import Callable
 from typing import Any, TypeVar
 
 from rayraft.errors import BadCall, BadConfiguration
-from rayraft.machine.disk.disk_dict import DiskDict, keys_across_commands
+from rayraft.machine.disk.disk_dict import DiskDict
 
 Class = TypeVar("Class", bound=type)
 _BY_KEY_ATTRIBUTE = "__rayraft_by_key__"
@@ -43,48 +42,6 @@ def check_reshardable(cls: type) -> None:
             f"{cls.__name__} cannot be resharded. Declare which attributes are partitioned by key, for example with "
             '@rayraft.by_key("items") on the class, and upgrade the object'
         )
-
-
-def all_object_keys(obj: Any) -> Iterator[Any]:
-    """Iterate over the keys for which the object holds data, possibly with duplicates. Commands may run meanwhile."""
-    if hasattr(obj, "__rayraft_keys__"):
-        parts = [obj.__rayraft_keys__()]
-    else:
-        parts = [getattr(obj, name) for name in partitioned_attributes(obj)]
-    return chain(*(keys_across_commands(part) if isinstance(part, DiskDict) else list(part) for part in parts))
-
-
-def existing_keys(obj: Any, keys: Iterable[Any]) -> dict[Any, None]:
-    """Return those of ``keys`` for which the object holds data."""
-    if hasattr(obj, "__rayraft_keys__"):
-        held = obj.__rayraft_keys__()
-        return {key: None for key in keys if key in held}
-    parts = [getattr(obj, name) for name in partitioned_attributes(obj)]
-    return {key: None for key in keys if any(key in part for part in parts)}
-
-
-def extract_keys(obj: Any, keys: Iterable[Any]) -> Any:
-    """Remove the object's data for ``keys`` and return it for `insert_keys`."""
-    if hasattr(obj, "__rayraft_leave__"):
-        return obj.__rayraft_leave__(keys)
-    part: dict[str, Any] = {}
-    for name in partitioned_attributes(obj):
-        held = getattr(obj, name)
-        if isinstance(held, (dict, DiskDict)):
-            part[name] = {key: held.pop(key) for key in keys if key in held}
-        else:
-            part[name] = [key for key in keys if key in held]
-            held.difference_update(part[name])
-    return part
-
-
-def insert_keys(obj: Any, part: Any) -> None:
-    """Add the data from `extract_keys` to the object."""
-    if hasattr(obj, "__rayraft_join__"):
-        obj.__rayraft_join__(part)
-        return
-    for name, items in part.items():
-        getattr(obj, name).update(items)
 
 
 def declared_attributes(cls: type) -> tuple[str, ...]:

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Container, Iterable, Mapping
-from itertools import islice
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import msgspec
 
@@ -21,6 +20,9 @@ from rayraft.machine.sharding.routes import (
     lookup_by_key_slot,
     slot_for_key,
 )
+
+if TYPE_CHECKING:
+    from rayraft.legacy.machine_moves import SlotIndex
 
 BROADCAST_CALL: Final = "__rayraft_every__"  # wraps a call to all shards: [BROADCAST, last move number, call]
 THIS_SHARD_ONLY: Final = -1  # as the move number: run the call on whichever keys this shard owns
@@ -265,37 +267,3 @@ class Shard:
     def _note_call_without_keys(self) -> None:
         if self.row_index is not None:
             self.row_index.touch_all()
-
-
-class SlotIndex:
-    """A shard's keys by slot. The index is built incrementally while the shard serves.
-
-    1. It contains every key of the object, and possibly some deleted keys.
-    2. It is not part of the state. A node builds it on demand.
-    """
-
-    def __init__(self, keys: Iterable[Any]) -> None:
-        self._unread_keys = iter(keys)  # those on disk are read on demand
-        self._unindexed_keys: list[Any] = []
-        self._keys_by_slot: dict[int, dict[Any, None]] = {}
-
-    def add(self, slot: int, key: Any) -> None:
-        self._keys_by_slot.setdefault(slot, {})[key] = None
-
-    def enqueue(self, keys: Iterable[Any]) -> None:
-        """Queue keys imported from another shard for indexing."""
-        self._unindexed_keys += keys
-
-    def index_batch(self, count: int) -> bool:
-        """Index up to ``count`` more keys. Return whether any remain."""
-        self._unindexed_keys += islice(self._unread_keys, max(0, count + 1 - len(self._unindexed_keys)))
-        for key in self._unindexed_keys[-count:]:
-            self.add(slot_for_key(key), key)
-        del self._unindexed_keys[-count:]
-        return bool(self._unindexed_keys)
-
-    def pop_slots(self, slots: Iterable[int]) -> list[Any]:
-        """Remove and return the keys in ``slots``."""
-        self._unindexed_keys += self._unread_keys
-        self.index_batch(len(self._unindexed_keys) or 1)
-        return [key for slot in slots for key in self._keys_by_slot.pop(slot, ())]

@@ -9,20 +9,13 @@ import pytest
 
 import rayraft
 from rayraft.errors import BadCall, BadConfiguration
+from rayraft.legacy.machine_moves import EXPORT_SLOTS, IMPORT_SLOTS, INDEX_KEYS, is_exported_data
 from rayraft.machine.api.change_feed import Poll
 from rayraft.machine.api.context import APPLY_CONTEXT
 from rayraft.machine.calls import decode_results, encode_call, unwrap_result
 from rayraft.machine.keyvalue import KeyValue
 from rayraft.machine.objects import ObjectMachine
-from rayraft.machine.sharding.commands import (
-    ASSIGN_SHARD,
-    EXPORT_SLOTS,
-    FINISH_MOVES,
-    IMPORT_SLOTS,
-    INDEX_KEYS,
-    ROUTING_TABLE,
-    is_exported_data,
-)
+from rayraft.machine.sharding.commands import ASSIGN_SHARD, FINISH_MOVES, ROUTING_TABLE
 from rayraft.machine.sharding.routes import HASH_SLOT_COUNT, initial_shard_for_slot, slot_for_key
 from rayraft.machine.sharding.routing_table import SLOT_IN_TRANSIT, Table, decode_table, encode_table
 from rayraft.machine.sharding.shard import THIS_SHARD_ONLY, Elsewhere, encode_broadcast
