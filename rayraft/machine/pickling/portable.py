@@ -21,7 +21,7 @@ from rayraft.errors import Unreadable
 from rayraft.machine.code.former_names import ModuleAndName, classes_by_former_name
 from rayraft.machine.code.modules import MAIN_MODULE
 from rayraft.machine.pickling.by_value import pickle_with_visitor
-from rayraft.machine.pickling.unpickling import ClassMappingUnpickler
+from rayraft.machine.pickling.unpickling import ClassMappingUnpickler, Skeleton
 from rayraft.machine.pickling.yielding_reader import contains_bytes
 from rayraft.machine.sealed import PickleOutline, Sealed, stub_for_class
 
@@ -209,5 +209,5 @@ class _StubbingUnpickler(ClassMappingUnpickler):
                 return super().find_class(module, name)
         return stub_for_class(module, name)
 
-    def _create_class(self, name: ModuleAndName, make: Any, *args: Any) -> Any:
-        return stub_for_class(*name)
+    def _create_class(self, skeleton: Skeleton) -> Any:
+        return stub_for_class(*skeleton.name)

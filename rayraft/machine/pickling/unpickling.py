@@ -4,6 +4,17 @@ A class that is shipped by value (from a script, a notebook or an upgrade) is re
 and instances of two such copies never compare equal. So wherever a pickle contains a class, each side substitutes its
 existing class of the same name. A node's classes were shipped with the group's class. A client's classes are in its
 modules and its script.
+
+| Unpickler | Loads | A by-value class that has no substitute is |
+| --- | --- | --- |
+| `ClassMappingUnpickler` | This process's own pickles | Left to cloudpickle, which reuses the class with its ID |
+| `_StateUnpickler` | Snapshots, on a node | Also rebuilt if that class derives from another copy of its base |
+| `CallUnpickler` | Arguments and moved rows, on a node | Reused if it is in use, and then updated only by a command |
+| `ResultUnpickler` | Results, on a client | Matched with a class of the same shape in the client's script |
+
+cloudpickle loads such a class in two steps, both of which are intercepted: it creates an empty `Skeleton`, and later
+sets its attributes. Classes can be compared only after the second step, when instances may already exist. So a call or
+a result whose class turns out to have an existing copy is loaded a second time, with that copy.
 """
 
 from __future__ import annotations
@@ -15,7 +26,7 @@ import sys
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextvars import ContextVar
 from functools import partial
-from typing import Any, BinaryIO, cast, get_origin
+from typing import Any, BinaryIO, NamedTuple, cast, get_origin
 
 from rayraft.errors import RayraftError, Unreadable
 from rayraft.legacy.machine_actor_handles import legacy_builtin_type
@@ -186,6 +197,16 @@ def _open_result(data: bytes | list[Part]) -> BinaryIO:
     return cast(BinaryIO, PartStream(data)) if isinstance(data, list) else io.BytesIO(data)
 
 
+class Skeleton(NamedTuple):
+    """A pickle's request for an empty class or enum."""
+
+    name: ModuleAndName
+    bases: tuple[Any, ...]
+    make: Callable[[Any, Any], Any]  # cloudpickle's constructor, which still needs the next two fields
+    class_id: Any  # the string under which cloudpickle tracks the class, or None for an untracked class
+    extra: Any  # cloudpickle ignores it; workflows store the class's qualified name and ordinal here
+
+
 class ClassMappingUnpickler(pickle.Unpickler):
     """Substitutes the classes that ``find`` returns by name.
 
@@ -201,7 +222,7 @@ class ClassMappingUnpickler(pickle.Unpickler):
         self.created_classes: dict[ModuleAndName, type] = {}
         self.all_created_classes: list[type] = []
         self.ambiguous_names: set[ModuleAndName] = set()
-        self._incomplete: dict[int, ModuleAndName] = {}  # by class ID, because a metaclass can make a class unhashable
+        self._incomplete: dict[int, ModuleAndName] = {}  # by ``id``, because a metaclass can make a class unhashable
 
     def load(self) -> Any:
         try:
@@ -212,33 +233,38 @@ class ClassMappingUnpickler(pickle.Unpickler):
             super().__init__(_EMPTY_STREAM)
 
     def find_class(self, module: str, name: str) -> Any:
-        if module == _CLOUDPICKLE_MODULE and name in ("_make_skeleton_class", "_make_skeleton_enum", "_class_setstate"):
-            return {"_make_skeleton_class": self._make_class, "_make_skeleton_enum": self._make_enum}.get(
-                name, self._set_class_state
-            )
-        if module == _CLOUDPICKLE_MODULE and name == "_builtin_type":
-            return legacy_builtin_type
+        if module == _CLOUDPICKLE_MODULE:
+            match name:
+                case "_make_skeleton_class":
+                    return self._make_class
+                case "_make_skeleton_enum":
+                    return self._make_enum
+                case "_class_setstate":
+                    return self._set_class_state
+                case "_builtin_type":
+                    return legacy_builtin_type
         unpickled_modules.add(module)
         known = self._lookup_class((module, name))
         return super().find_class(module, name) if known is None else known
 
-    def _make_class(self, kind: Any, name: str, bases: Any, attributes: dict[str, Any], *rest: Any) -> Any:
-        make = cloudpickle_private.make_skeleton_class
-        return self._find_or_create(
-            (attributes.get("__module__", ""), name), make, kind, name, bases, attributes, *rest
-        )
+    def _make_class(self, metaclass: Any, name: str, bases: Any, namespace: Any, class_id: Any, extra: Any) -> Any:
+        make = partial(cloudpickle_private.make_skeleton_class, metaclass, name, bases, namespace)
+        return self._find_or_create(Skeleton((namespace.get("__module__", ""), name), bases, make, class_id, extra))
 
-    def _make_enum(self, bases: Any, name: str, qualname: str, members: Any, module: str, *rest: Any) -> Any:
-        make = cloudpickle_private.make_skeleton_enum
-        return self._find_or_create((module, name), make, bases, name, qualname, members, module, *rest)
+    def _make_enum(
+        self, bases: Any, name: str, qualname: str, members: Any, module: str, class_id: Any, extra: Any
+    ) -> Any:
+        make = partial(cloudpickle_private.make_skeleton_enum, bases, name, qualname, members, module)
+        return self._find_or_create(Skeleton((module, name), bases, make, class_id, extra))
 
-    def _find_or_create(self, name: ModuleAndName, make: Any, *args: Any) -> Any:
-        known = self._lookup_class(name)
-        return self._create_class(name, make, *args) if known is None else known
+    def _find_or_create(self, skeleton: Skeleton) -> Any:
+        known = self._lookup_class(skeleton.name)
+        return self._create_class(skeleton) if known is None else known
 
-    def _create_class(self, name: ModuleAndName, make: Any, *args: Any) -> Any:
-        made = make(*args)
-        self._incomplete[id(made)] = name
+    def _create_class(self, skeleton: Skeleton) -> Any:
+        """Return the class for a skeleton that has no substitute. Subclasses may choose an existing one."""
+        made = skeleton.make(skeleton.class_id, skeleton.extra)
+        self._incomplete[id(made)] = skeleton.name
         return made
 
     def _set_class_state(self, cls: type, state: Any) -> type:
@@ -255,34 +281,36 @@ class ClassMappingUnpickler(pickle.Unpickler):
 
 
 class _StateUnpickler(ClassMappingUnpickler):
-    """Rebuilds a script class if the copy that this node has derives from another copy of its base."""
+    """Unpickles a state on a node. Rebuilds a script class if the node's copy derives from another copy of its base."""
 
-    def _create_class(self, name: ModuleAndName, make: Any, *args: Any) -> Any:
-        if (known := cloudpickle_private.tracked_class(args[-2])) is not None:
-            bases = args[0] if make is cloudpickle_private.make_skeleton_enum else args[2]
+    def _create_class(self, skeleton: Skeleton) -> Any:
+        if (known := cloudpickle_private.tracked_class(skeleton.class_id)) is not None:
             copies = {(base.__module__, base.__name__): base for base in known.__bases__}
-            for base in (get_origin(each) or each for each in bases):
+            for base in (get_origin(each) or each for each in skeleton.bases):
                 key = getattr(base, "__module__", ""), getattr(base, "__name__", "")
                 if copies.get(key, base) is not base and self._lookup_class(key) is None:
                     cloudpickle_private.redirect_tracked_classes(known, None)
-        return super()._create_class(name, make, *args)
+        return super()._create_class(skeleton)
 
 
 class CallUnpickler(_StateUnpickler):
-    """Also loads script classes that the group's class does not use. See `rayraft.machine.code.canonical`."""
+    """Unpickles a call on a node, with script classes that the group's class does not use.
 
-    unshipped: tuple[ModuleAndName, ...] = ()
-    _reused: tuple[type, ...] = ()
+    `rayraft.machine.code.canonical` keeps one copy of each.
+    """
+
+    unshipped: tuple[ModuleAndName, ...] = ()  # the by-value classes that had no substitute
+    _reused: tuple[type, ...] = ()  # those of them that this node already uses
 
     def __init__(self, data: bytes | memoryview, names: Mapping[ModuleAndName, type], purpose: Purpose) -> None:
         super().__init__(io.BytesIO(data) if type(data) is bytes else cast(BinaryIO, PartStream([data])), names.get)
         self._purpose = purpose
 
-    def _create_class(self, name: ModuleAndName, make: Any, *args: Any) -> Any:
-        self.unshipped += (name,)
-        known = cloudpickle_private.tracked_class(args[-2])
+    def _create_class(self, skeleton: Skeleton) -> Any:
+        self.unshipped += (skeleton.name,)
+        known = cloudpickle_private.tracked_class(skeleton.class_id)
         if known is None or not is_in_use(known):
-            return super()._create_class(name, make, *args)
+            return super()._create_class(skeleton)
         self._reused += (known,)
         return known
 
@@ -316,7 +344,7 @@ class ResultUnpickler(ClassMappingUnpickler):
     def __init__(self, data: bytes | list[Part]) -> None:
         super().__init__(_open_result(data), _imported_class)
         self._new_classes_by_id: dict[str, type] = {}
-        self.last_class_looked_up: ModuleAndName = ("", "")  # the last class that was looked up
+        self.last_class_looked_up: ModuleAndName = ("", "")  # for the error message
 
     def find_class(self, module: str, name: str) -> Any:
         if (module, name) == ("_pickle", "loads"):  # a sealed value
@@ -324,17 +352,17 @@ class ResultUnpickler(ClassMappingUnpickler):
         self.last_class_looked_up = module, name
         return open_if_possible if (module, name) == _FOREIGN_CLASS else super().find_class(module, name)
 
-    def _create_class(self, name: ModuleAndName, make: Any, *args: Any) -> Any:
-        class_id = args[-2]
+    def _create_class(self, skeleton: Skeleton) -> Any:
+        (module, name), class_id = skeleton.name, skeleton.class_id
         tracked = cloudpickle_private.tracked_class(class_id)
-        if tracked is not None and (is_original(tracked) or tracked is _lookup_in_main_module(name[1])):
+        if tracked is not None and (is_original(tracked) or tracked is _lookup_in_main_module(name)):
             return tracked
-        at_that_time, own = self._local_classes.get(class_id, (None, None))
-        is_known = class_id in self._local_classes and at_that_time is _lookup_in_main_module(name[1])
+        bound_when_matched, own = self._local_classes.get(class_id, (None, None))
+        is_known = class_id in self._local_classes and bound_when_matched is _lookup_in_main_module(name)
         if is_known and own is not None:
             return own
-        made = original_class(class_id or "") or super()._create_class(name, make, *args)
-        if name[0] == MAIN_MODULE and not is_known and made is not _lookup_in_main_module(name[1]):
+        made = original_class(class_id or "") or super()._create_class(skeleton)
+        if module == MAIN_MODULE and not is_known and made is not _lookup_in_main_module(name):
             self._new_classes_by_id[class_id] = made
         return made
 

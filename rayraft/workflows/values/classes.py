@@ -21,6 +21,7 @@ from rayraft.machine.pickling.unpickling import (
     LOADS_OVERRIDE,
     ClassMappingUnpickler,
     ResultUnpickler,
+    Skeleton,
     loads_with_unpickler,
 )
 
@@ -162,13 +163,12 @@ class _ValueUnpickler(ResultUnpickler):
             return lambda *full: self._classes.find(*full) or known_class(*full)
         return self._classes.find(module, name) or super().find_class(module, name)
 
-    def _find_or_create(self, name: tuple[str, str], make: Any, *args: Any) -> Any:
-        extra = args[-1] or {"qualname": name[1], "ordinal": 0}
+    def _find_or_create(self, skeleton: Skeleton) -> Any:
+        name = skeleton.name
+        extra = skeleton.extra or {"qualname": name[1], "ordinal": 0}
         if extra["ordinal"] == UNREGISTERED_CLASS_ORDINAL:
-            return self._create_class(name, make, *args)
-        return self._classes.find(name[0], extra["qualname"], extra["ordinal"]) or super()._find_or_create(
-            name, make, *args
-        )
+            return self._create_class(skeleton)
+        return self._classes.find(name[0], extra["qualname"], extra["ordinal"]) or super()._find_or_create(skeleton)
 
 
 class _CodeUnpickler(ClassMappingUnpickler):
@@ -190,11 +190,11 @@ class _CodeUnpickler(ClassMappingUnpickler):
         self._classes.modules[id(module)] = module
         return module
 
-    def _find_or_create(self, name: tuple[str, str], make: Any, *args: Any) -> Any:
-        *shape, tracker_id, extra = args
+    def _find_or_create(self, skeleton: Skeleton) -> Any:
+        tracker_id, extra = skeleton.class_id, skeleton.extra
         if tracker_id in self._known_classes:
             return self._known_classes[tracker_id]
-        made = self._create_class((name[0], tracker_id), make, *shape, None, None)
+        made = self._create_class(skeleton._replace(name=(skeleton.name[0], tracker_id), class_id=None, extra=None))
         if extra:
             made.__qualname__ = extra["qualname"]
         if not extra or extra["ordinal"] != UNREGISTERED_CLASS_ORDINAL:

@@ -20,6 +20,7 @@ from rayraft.machine.code.modules import MAIN_MODULE
 from rayraft.machine.hashing.content import content_of
 from rayraft.machine.pickling import cloudpickle_private
 from rayraft.machine.pickling.arguments import PICKLE_PROTOCOL, ValuePickler
+from rayraft.machine.pickling.unpickling import Skeleton
 from rayraft.workflows.steps import StepFunction
 from rayraft.workflows.values.call_identity import call_hash
 from rayraft.workflows.values.classes import Classes, _CodeUnpickler, external
@@ -243,11 +244,12 @@ class _CurrentClassUnpickler(_CodeUnpickler):
         imports = found is cloudpickle_private.subimport or found is pkgutil.resolve_name
         return partial(_import_or_missing, found) if imports else found
 
-    def _find_or_create(self, name: tuple[str, str], make: Any, *args: Any) -> Any:
-        extra = args[-1] or {"qualname": name[1], "ordinal": 0}
+    def _find_or_create(self, skeleton: Skeleton) -> Any:
+        name = skeleton.name
+        extra = skeleton.extra or {"qualname": name[1], "ordinal": 0}
         current = self._find_current(name[0], extra["qualname"], extra["ordinal"])
         if current is None:
-            return super()._find_or_create(name, make, *args)
+            return super()._find_or_create(skeleton)
         if (current.__module__, current.__name__) != name:
             self.moved_classes.append(".".join(name))
         return current
