@@ -7,13 +7,13 @@ import threading
 import time
 from collections.abc import Callable
 from numbers import Real
+from types import MethodType
 from typing import Any
 
 from rayraft.errors import BadCall
 from rayraft.machine.api.apply_context import APPLY_CONTEXT as APPLY_CONTEXT
 from rayraft.machine.api.change_feed import encode_value
 from rayraft.machine.api.services import Services
-from rayraft.machine.api.timer_target import scheduled_method_name
 from rayraft.machine.api.timers import AtEnd, Timer
 from rayraft.machine.calls import encode_call
 from rayraft.machine.disk.rows import CURRENT
@@ -152,7 +152,7 @@ def _method_name(method: Callable[..., Any], call: str) -> str:
     services = APPLY_CONTEXT.services
     if APPLY_CONTEXT.rules < TIMER_RULES or services is None:
         return method.__name__
-    return scheduled_method_name(method, method.__self__ if services.owner is None else services.owner, call)
+    return _scheduled_method_name(method, method.__self__ if services.owner is None else services.owner, call)
 
 
 def _services_for_command(function: str) -> Services | None:
@@ -164,3 +164,36 @@ def _services_for_command(function: str) -> Services | None:
             f"rayraft.{function} changes replicated state, so call it from a command, not from a query or __init__"
         )
     return APPLY_CONTEXT.services
+
+
+def _scheduled_method_name(method: MethodType, owner: Any, call: str) -> str:
+    """Return the name of ``method`` on ``owner``, which is what a timer stores.
+
+    Raise BadCall if it has none. Sessions store the message, so never change it.
+    """
+    target = method.__self__
+    if target is owner or target is type(owner) or _is_restored_reference(target, owner):
+        if getattr(target, method.__name__, None) == method:
+            return method.__name__
+        for name in dir(type(owner)):  # a private or decorated method has another name in its class
+            if inspect.getattr_static(owner, name, None) is method.__func__:
+                return name
+    raise BadCall(
+        f"{call} takes a method of the replicated {type(owner).__name__} itself, such as self.expire, not "
+        f"{type(target).__name__}.{method.__name__} of another object or of super(). Add a method that takes a key, "
+        "looks up the object and calls it, and schedule that method"
+    )
+
+
+def _is_restored_reference(target: Any, owner: Any) -> bool:
+    """Return whether ``target`` stands for ``owner``, so that restored and running replicas agree.
+
+    A snapshot may turn a reference back to the object, such as ``part.parent``, into an empty or shallow copy of it.
+    """
+    if type(target) is not type(owner):
+        return False
+    attributes, copied = getattr(owner, "__dict__", {}), getattr(target, "__dict__", {})
+    return not copied or any(
+        value is attributes.get(name) and (isinstance(value, dict | list | set) or hasattr(value, "__dict__"))
+        for name, value in copied.items()
+    )

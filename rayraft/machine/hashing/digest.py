@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ctypes
 import hashlib
 import sys
 from collections import deque
@@ -13,7 +14,6 @@ import cloudpickle
 
 from rayraft.machine.hashing.enums import is_default_pickled_enum
 from rayraft.machine.hashing.graph import DIGEST_SIZE, Graph, Vertex
-from rayraft.machine.hashing.tensors import tensor_content
 from rayraft.machine.pickling.recursion import with_deep_stack
 from rayraft.machine.pickling.state import cached_property_names
 
@@ -211,7 +211,7 @@ def _hash_object(hasher: Any, value: Any, walk: _Walk) -> None:
     if (summarize := getattr(type(value), DIGEST_HOOK, None)) is not None:
         _hash_value(hasher, summarize(value), walk)
         return
-    if "torch" in sys.modules and (tensor := tensor_content(value)) is not None:
+    if "torch" in sys.modules and (tensor := _tensor_content(value)) is not None:
         _hash_value(hasher, tensor[0], walk)
         _hash_value(hasher, _RawBytes(tensor[1]), walk)
         return
@@ -261,3 +261,34 @@ def _as_hashable_list(value: Any, items: Iterable[Any] | None, position: int) ->
     if isinstance(value, (dict, list, deque)) and len(value) >= _STREAMING_THRESHOLD:
         return _StreamedList(sum(1 for _ in items), value.__reduce_ex__(2)[position])
     return list(items)
+
+
+def _tensor_content(value: Any) -> tuple[Any, memoryview] | None:
+    """Return the description and the data of a storage or a dense tensor, or None for any other object.
+
+    Parameters and sparse or quantized tensors reduce to these. Like a pickle, the result omits the gradient.
+    Their pickles cannot be hashed, because they contain memory addresses. Digests run in forked children, where
+    PyTorch's thread pool deadlocks, so PyTorch only makes views, and NumPy copies.
+    """
+    torch, kind = sys.modules["torch"], type(value)
+    if kind.__module__ == "torch.storage" and kind in (torch.TypedStorage, torch.UntypedStorage):
+        storage = getattr(value, "_untyped_storage", value).cpu()
+        return str(getattr(value, "dtype", "")), _memory_of(storage, storage.nbytes())
+    if kind.__module__ != "torch" or kind is not torch.Tensor or value.layout != torch.strided:
+        return None
+    if value.is_quantized or value.is_nested or value.is_meta or value.is_conj() or value.is_neg():
+        return None
+    description = str(value.dtype), tuple(value.shape), value.requires_grad, vars(value)
+    tensor = value.detach().cpu()
+    if tensor.is_contiguous() or "numpy" not in sys.modules:
+        return description, _memory_of(tensor.contiguous(), tensor.numel() * tensor.element_size())
+    # NumPy lacks types such as bfloat16, so it gets each element as a row of bytes.
+    return description, memoryview(tensor.unsqueeze(-1).view(torch.uint8).numpy().tobytes())
+
+
+def _memory_of(owner: Any, size: int) -> memoryview:
+    if not size:
+        return memoryview(b"")
+    memory: Any = (ctypes.c_char * size).from_address(owner.data_ptr())
+    memory.owner = owner  # keeps the address valid
+    return memoryview(memory).cast("B")
