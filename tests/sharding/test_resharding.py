@@ -179,11 +179,11 @@ def sends_again_what_may_be_done(patch: pytest.MonkeyPatch) -> None:
     """A client does not wait for the answers of the old group before it calls the new one."""
     give_back = Client.drain
 
-    def careless(self: Client) -> Any:
+    def careless(self: Client, **options: bool) -> Any:
         with self.lock:
             lane = self.backlog.commands
             lane.sent_requests, lane.queued_packets = lane.requeued_from(0)
-            return give_back(self)
+            return give_back(self, **options)
 
     patch.setattr(Client, "drain", careless)
 
