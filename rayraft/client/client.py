@@ -248,7 +248,7 @@ class Client(Pipeline):
             self.sender.fail(self.backlog.commands, sent, error)
 
     def _report_if_unreachable(self, now: float) -> None:
-        """A shard that was removed cannot reject calls, so failures are the only sign that its keys have moved."""
+        """Call ``on_unreachable`` while calls fail: that is the only sign that a removed shard's keys have moved."""
         is_failing = (self.backlog.calls and self.node_errors.reasons) or self._polls.are_failing
         if self.on_unreachable is not None and is_failing and now >= self._next_unreachable_report_at:
             self._next_unreachable_report_at = now + UNREACHABLE_REPORT_SECONDS

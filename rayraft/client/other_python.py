@@ -139,7 +139,10 @@ def _pickles_in_call(call: bytes) -> Iterator[tuple[str, bytes]]:
         yield from _pickles_in_call(item[-1])
     else:
         for argument in item[1:]:
-            values = argument.values() if type(argument) is dict else argument if type(argument) is list else [argument]
+            if type(argument) is dict:
+                values = list(argument.values())
+            else:
+                values = argument if type(argument) is list else [argument]
             yield from ((item[0], value.data) for value in values if type(value) is Sealed)
 
 

@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Any, Generic, NoReturn, TypeVar
 
 from msgspec import Struct, field
 
-from rayraft.client.awaiting import Awaiters
 from rayraft.client.endpoints import PendingReply
 from rayraft.client.hints import WAIT_HINT, UsageHintMeta, missing_attribute_error
 from rayraft.client.process.interrupts import wait_for
@@ -38,6 +37,7 @@ else:
 WITHDRAWN_CALL = b""  # placeholder for a call withdrawn before sending; an encoded call is never empty
 MAX_SCANNED_BYTES = 4096  # searching a larger reply for errors costs more than an `ErrorTracker`
 _allocate = object.__new__
+TIMER_SLACK_SECONDS = 0.005  # seconds that a timeout may fire late, so that coroutines can share a timer
 
 
 class Reply(Struct, eq=False):
@@ -61,6 +61,38 @@ class Reply(Struct, eq=False):
                     self.decoded = results if self.make_safe is None else [*map(self.make_safe, results)]
                     self._encoded = b""
         return self.decoded
+
+
+class Awaiters:
+    """Coroutines of one event loop whose deadlines are between ``earliest`` and ``latest`` (`time.monotonic`).
+
+    They wait for the same packet, so they share one timer and one wakeup of their loop.
+
+    1. Only the loop's thread changes it, so a coroutine joins without a lock, by adding to ``futures``.
+    2. Once ``futures`` is empty, the timer is cancelled and no coroutine may join.
+    """
+
+    __slots__ = ("_timer", "earliest", "futures", "latest", "loop")
+
+    def __init__(self, future: asyncio.Future[bool], position: int, deadline: float) -> None:
+        self.loop, self.earliest, self.latest = future.get_loop(), deadline, deadline + TIMER_SLACK_SECONDS
+        self.futures = {future: position}  # and the position of each one's call in the packet
+        self._timer = self.loop.call_later(self.latest - time.monotonic(), self.resolve, False)
+
+    def resolve(self, answered: bool, positions: Container[int] | None = None) -> None:
+        """Wake the coroutines that wait for these calls, by default all."""
+        futures = self.futures
+        self.futures = kept = {} if positions is None else {f: at for f, at in futures.items() if at not in positions}
+        for future in futures:
+            if not future.done() and future not in kept:  # a future is already done if its caller was cancelled
+                future.set_result(answered)
+        if not kept:
+            self._timer.cancel()
+
+    def discard(self, future: asyncio.Future[bool]) -> None:
+        self.futures.pop(future, None)
+        if not self.futures:
+            self._timer.cancel()
 
 
 class Packet(Struct, eq=False, weakref=True):

@@ -25,6 +25,8 @@ REMOVED_PACKAGES = {
 # function that is pickled under the old name needs `rayraft.versions.pickled_as`.
 MERGED = {
     "cli.values": "cli.data",
+    "client.awaiting": "client.results",
+    "client.coalescing": "client.requests.lane",
     "client.direct": "client.requests.pipeline",
     "client.sharded": "sharding.handle",
     "lab.bench.quiet": "lab.cpu",
@@ -44,6 +46,8 @@ MERGED = {
     "ray.startup.object_id": "ray.startup.launch",
     "ray.startup.probation": "ray.startup.launch",
     "ray.startup.start_warnings": "ray.startup.plan",
+    "storage.leftovers": "storage.guards.identity",
+    "storage.sync_thread": "storage.log.rocks_store",
 }
 
 # Old names, and the locations of their files. Each file runs under its old name, which is therefore its `__name__` and
@@ -59,7 +63,6 @@ MOVED = {
     "archive.writer": "archive.upload.writer",
     "backoff": "util.backoff",
     "buffers": "util.buffers",
-    "client.coalescing": "client.requests.coalescing",
     "client.download": "client.requests.download",
     "client.identity": "client.process.identity",
     "client.interrupts": "client.process.interrupts",
@@ -403,7 +406,6 @@ MOVED = {
     "storage.incoming": "storage.snapshot.incoming_files",
     "storage.large_rows": "storage.state.large_rows",
     "storage.lease": "storage.guards.directory_lease",
-    "storage.leftovers": "storage.guards.leftovers",
     "storage.lineage": "storage.guards.lineage",
     "storage.lineage_store": "storage.guards.lineage_store",
     "storage.locking": "storage.log.locking",
@@ -422,7 +424,6 @@ MOVED = {
     "storage.snapshot_inbox": "storage.snapshot.inbox",
     "storage.snapshots": "storage.snapshot.file_store",
     "storage.state_db": "storage.state.state_db",
-    "storage.sync_thread": "storage.log.sync_thread",
     "storage.sync_watermark": "storage.log.sync_watermark",
     "storage.tail": "storage.log.torn_tail",
 }

@@ -207,9 +207,14 @@ class Archiving:
     # --- `LogSource` --------------------------------------------------------------------------------------------------
 
     def _last_archivable_index(self) -> int:
-        """A poison command is left out until it is repaired, so that a restored group does not get stuck on it."""
+        """Return the last index that may be archived.
+
+        A poison command is left out until it is repaired, so that a restored group does not get stuck on it.
+        """
         log, stuck = self._raft.log, self._health.stuck
-        last = log.applied if self._health.halted is None else 0 if stuck is None else stuck.index - 1
+        last = log.applied
+        if self._health.halted is not None:
+            last = 0 if stuck is None else stuck.index - 1
         while (safe := log.repairs.safe_commit_index(last, last)) < last:
             last = safe
         return last
@@ -312,7 +317,10 @@ class Archiving:
 
 
 def _shard_count(shard: Shard) -> int:
-    return 0 if shard.number else _shards_in(shard.table) if shard.table else shard.initial_shard_count
+    """Return the number of shards if this is the first shard, and otherwise 0."""
+    if shard.number:
+        return 0
+    return _shards_in(shard.table) if shard.table else shard.initial_shard_count
 
 
 @lru_cache(maxsize=1)

@@ -11,14 +11,13 @@ from typing import Any
 
 import pytest
 
-from rayraft.client.awaiting import Awaiters
 from rayraft.client.client import Client, KeepAlive
 from rayraft.client.requests import sender as module
 from rayraft.client.requests.backlog import Backlog
 from rayraft.client.requests.lane import CallLane, SentRequest
 from rayraft.client.requests.sender import RequestSender
 from rayraft.client.requests.session import ClientSession
-from rayraft.client.results import Packet
+from rayraft.client.results import Awaiters, Packet
 from rayraft.errors import RayraftError
 from rayraft.machine.wire.requests import encode_request, request_commands
 from tests.client import test_client, test_handle

@@ -7,13 +7,12 @@ from math import inf
 
 import pytest
 
-from rayraft.client import awaiting
 from rayraft.client.results import Packet, Reply
 from rayraft.errors import CommandTimeout
 
 
 def test_coroutines_awaiting_one_reply_with_equal_timeouts_share_one_timer(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(awaiting, "TIMER_SLACK_SECONDS", 1000.0)
+    monkeypatch.setattr("rayraft.client.results.TIMER_SLACK_SECONDS", 1000.0)
 
     async def main() -> None:
         packet = Packet()

@@ -13,7 +13,7 @@ import pytest
 
 import rayraft
 from rayraft.client import waiting
-from rayraft.client.requests.coalescing import Coalescer
+from rayraft.client.requests.lane import Coalescer
 from rayraft.client.waiting import sync_and_async
 from rayraft.coordination import held
 from rayraft.coordination.mailbox import Mailbox, Waiter

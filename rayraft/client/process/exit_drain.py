@@ -60,7 +60,9 @@ def _describe_pending(packets: Collection[Packet]) -> str:
     count = sum(
         packet.sent_call_count for packet in packets if not packet.done and packet.deadline != ALREADY_REPORTED_DEADLINE
     )
-    return f"{count} command{'s' if count > 1 else ''}" if count else ""
+    if not count:
+        return ""
+    return "1 command" if count == 1 else f"{count} commands"
 
 
 def _missing_reply_reasons(packets: Collection[Packet]) -> str:

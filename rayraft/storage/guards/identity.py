@@ -8,6 +8,7 @@ group is sealed, all of them had an identity, so a node with an empty directory 
 from __future__ import annotations
 
 import os
+import re
 import secrets
 import time
 from collections.abc import Iterable
@@ -18,8 +19,8 @@ import msgspec
 
 from rayraft.errors import BadConfiguration, WrongDirectory
 from rayraft.raft.types import Configuration, NodeId
+from rayraft.storage.event_log import EVENTS_FILE, read_events
 from rayraft.storage.files import make_directory, write_file
-from rayraft.storage.guards.leftovers import is_leftover
 from rayraft.storage.json_records import decode_record, encode_record
 from rayraft.storage.space import disk_failed_error, translate_disk_errors
 from rayraft.versions import between_versions
@@ -33,6 +34,9 @@ _MIN_GAP_SECONDS = 2  # the time in an ID is rounded down
 _CLOCK_TOLERANCE_SECONDS = 300
 _WRONG_CLOCK_GAP_SECONDS = 3600
 _MAX_ELAPSED_SECONDS = 365 * 86400  # a backup that is dated 1970 must not use up the times that an ID can hold
+_IGNORABLE_FILE_NAMES = "applying|class|events|founding-class|last-process|lineage|lineage-recent|places|provenance"
+_IGNORABLE_FILE_PATTERN = re.compile(rf"{_IGNORABLE_FILE_NAMES}|lease-\d+|(identity|{_IGNORABLE_FILE_NAMES})\..*tmp")
+_IGNORABLE_DIRECTORIES = ("backup", "snapshots", "state")
 
 
 class FoundingClass(msgspec.Struct, frozen=True):
@@ -242,3 +246,21 @@ def check_identity(
         raise WrongDirectory(
             f"{directory} belongs to another node: {'; '.join(mismatches)}. Give each node its own directory"
         )
+
+
+def is_leftover(path: Path) -> bool:
+    """Return whether ``path`` is left by a new file system, an interrupted bootstrap or a node that lost its data.
+
+    A data directory with only such files counts as empty, because none holds votes, entries or state. A node whose
+    directory is emptied keeps writing them until it notices.
+    """
+    if path.name == "lost+found":
+        return True
+    try:
+        if path.is_dir():
+            return path.name in _IGNORABLE_DIRECTORIES and not os.listdir(path)
+        if path.name == EVENTS_FILE:  # a common name, and a node would append to a user's file
+            return not path.stat().st_size or bool(read_events(path.parent))
+    except OSError as error:
+        return isinstance(error, FileNotFoundError)
+    return _IGNORABLE_FILE_PATTERN.fullmatch(path.name) is not None

@@ -7,7 +7,7 @@ import threading
 
 import pytest
 
-from rayraft.client.requests.coalescing import COOLDOWN_ROUNDS, MAX_DELAY_SECONDS, Coalescer
+from rayraft.client.requests.lane import COOLDOWN_ROUNDS, MAX_DELAY_SECONDS, Coalescer
 from tests.client.support import Call, Scenario, results, scenario, scenario_in_session
 
 
