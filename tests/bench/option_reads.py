@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from functools import cache
 from typing import Any
 
+from rayraft.bench.peers.systems import PeerSystem
 from rayraft.bench.plan import PLAN_FIELDS_BY_OPTION, GroupUnderTest, Plan
 from rayraft.bench.sections import tls
 
@@ -66,6 +67,8 @@ def _follow(code: Any, attributes: set[str], seen: set[int]) -> None:
             elif node.attr in PLAN_MEMBERS and (is_member or "plan" in base or base == "alone"):
                 member = vars(Plan)[node.attr]
                 reached = getattr(member, "fget", member)
+            elif node.attr == "run_callers":
+                reached = PeerSystem.run_callers
             elif node.attr == "warm_up" or (node.attr == "run" and base in ("target", "group", "reader")):
                 attributes.add("warmup")  # `GroupUnderTest` applies it
             elif base.endswith("plan") or (is_member and base == "self" and node.attr != "warmup"):

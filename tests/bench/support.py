@@ -4,21 +4,23 @@ from __future__ import annotations
 
 import asyncio
 import io
-from collections.abc import Callable, Collection, Generator
+from collections.abc import Callable, Collection, Generator, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from rich.console import Console
 
+from rayraft.bench.harness.table import paired_results
 from rayraft.bench.load import baselines
 from rayraft.bench.load.loops import CallStats
 from rayraft.bench.load.open_loop import OfferedLoadResult
 from rayraft.bench.load.verifier import Verification
 from rayraft.bench.peers.activity import Activity
-from rayraft.bench.peers.systems import LoadShape
+from rayraft.bench.peers.systems import LoadShape, PeerSystem, Systems
 from rayraft.bench.plan import Plan
 from rayraft.bench.progress import ProgressDisplay
 from rayraft.bench.report.metrics import Latency, Metric, Unit, rate_metric
@@ -35,11 +37,10 @@ from rayraft.bench.sections.gateway import gateway_results
 from rayraft.bench.sections.imports import import_results
 from rayraft.bench.sections.latency import ReadModeResult, open_loop_results, read_mode_results, sequential_results
 from rayraft.bench.sections.memory import ResourceUsageSample, memory_results
-from rayraft.bench.sections.peer_comparison import SystemResult, results_by_system, scenarios
+from rayraft.bench.sections.peer_comparison import peer_results, scenarios
 from rayraft.bench.sections.processes import CombinedResult, process_results
 from rayraft.bench.sections.programs.growth import growth_results
 from rayraft.bench.sections.programs.large_calls import large_call_results
-from rayraft.bench.sections.programs.paired import paired_results
 from rayraft.bench.sections.sharding import ScalingPoint, resharding_results, scaling_results
 from rayraft.bench.sections.steady_state import SteadyRun, steady_results
 from rayraft.bench.sections.throughput import ThroughputResult, group_size_results
@@ -98,13 +99,17 @@ def example_gateway_results(speed: float = 1.0, missing: Collection[str] = ()) -
         "sequential": {"in the cluster": 0.001, "gateway": 0.002 / speed, "Ray Client": 0.02, "etcd": 0.0016},
         "batched": {"in the cluster": 0.04, "gateway": 0.05 / speed},
     }
-    measured = [
-        SystemResult.from_rounds(scenario, system, LoadShape(1), [CallStats.from_latencies([p50] * 100, 100 * p50, {})])
+    rounds = {
+        (scenario, system): [CallStats.from_latencies([p50] * 100, 100 * p50, {})]
         for scenario, systems in p50s.items()
         for system, p50 in systems.items()
         if system not in missing
-    ]
-    return gateway_results(256, measured, dict.fromkeys(missing, "install it"))
+    }
+    return gateway_results(Plan(), rounds, Systems(left_out=dict.fromkeys(missing, "install it")))
+
+
+def peer_shapes(plan: Plan) -> dict[str, Mapping[str, LoadShape]]:
+    return {scenario.key: scenario.shapes for scenario in scenarios(plan)}
 
 
 def rounds_of(*latencies: float, samples: int = 2000, errors: int = 0) -> list[CallStats]:
@@ -152,22 +157,14 @@ def everything(speed: float) -> dict[str, Results]:
         OfferedLoadResult(load, min(load, 70_000), latency(0.005 * (1 + load / 30_000)), 0, {})
         for load in (1e4, 5e4, 9e4)
     ]
-    entrants = [
-        SystemResult(
-            contest,
-            system,
-            str(shape),
-            [speed * (30_000 if system == "rayraft" else 10_000)],
-            latency(0.02),
-            0,
-            [0.02],
-            [0.04],
-        )
-        for contest, shapes in scenarios(Plan()).items()
-        for system, shape in shapes.items()
-    ]
+    rounds = {
+        (key, system): [CallStats(speed * (30_000 if system == "rayraft" else 10_000), latency(0.02), {})]
+        for key, shapes in peer_shapes(Plan()).items()
+        for system in shapes
+    }
     kinds = [ReadModeResult(name, latency(0.002), 60_000, 300_000 * speed, 0) for name in Plan().read_kinds]
     one, good, versions = latency(0.001), Verification(), {"rayraft": "this", "etcd": "3.4", "PySyncObj": "0.3"}
+    systems = [PeerSystem(name, version, [f"{name} --name m0"], Mock()) for name, version in versions.items()]
     cut = {name: factor * 0.0001 / speed for name, factor in (("p50", 1.0), ("p99", 4.0))}
     around = {
         name: SpanBreakdown(
@@ -197,7 +194,7 @@ def everything(speed: float) -> dict[str, Results]:
         "callers": throughput(9_000 * speed).results(),
         "coroutines": throughput(9_500 * speed).results(),
         "offered": open_loop_results(256, 70_000, one, steps, good),
-        "curve": curve_results(256, 2.0, [Curve(name, 3, steps) for name in ("rayraft", "etcd")], {}),
+        "curve": curve_results(256, 2.0, [Curve(name, 3, steps) for name in ("rayraft", "etcd")], Systems()),
         "processes": process_results(
             256, [CombinedResult(count, 1, 100, 1e4 * count, 9e3, one, 0) for count in (1, 4)]
         ),
@@ -221,7 +218,7 @@ def everything(speed: float) -> dict[str, Results]:
         "memory": memory_results(
             256, 10, [ResourceUsageSample(step * 100, {1: 1 << 27, 2: 1 << 27}, 1 << 20, 10) for step in range(3)]
         ),
-        "peers": results_by_system(256, entrants, versions, {"Other": "is absent"}, commands=["etcd --name m0"]),
+        "peers": peer_results(256, scenarios(Plan()), rounds, Systems(systems, {"Other": "is absent"})),
         "gateway": example_gateway_results(speed),
         "imports": import_results({"ray": [0.5, 1.0], "import": [0.05, 0.1], "help": [0.35, 0.7]}),
         "network": plain("1.p50", 0.01),

@@ -16,15 +16,14 @@ from rayraft.bench.peers import systems
 from rayraft.bench.plan import Plan
 from rayraft.bench.report.html_report import comparison_results, highlights
 from rayraft.bench.report.report import Report
-from rayraft.bench.sections.peer_comparison import scenarios
 from rayraft.errors import Overloaded
-from tests.bench.support import everything, text
+from tests.bench.support import everything, peer_shapes, text
 
 
 def test_both_systems_get_32_callers_unless_the_load_is_turned_off() -> None:
-    shapes = scenarios(Plan())["processes"]
+    shapes = peer_shapes(Plan())["processes"]
     assert {system: str(shape) for system, shape in shapes.items()} == {"rayraft": "32 x 1", "etcd": "32 x 1"}
-    assert "processes" not in scenarios(Plan.from_options(caller_processes=0))
+    assert "processes" not in peer_shapes(Plan.from_options(caller_processes=0))
 
 
 @pytest.mark.parametrize(("scenario", "flags"), [("processes", ["-connections=32"]), ("threads", [])])
@@ -36,7 +35,7 @@ def test_etcd_gets_a_connection_per_caller_only_beside_caller_processes(
     monkeypatch.setattr(subprocess, "run", run)
     monkeypatch.setattr(systems, "build_etcd_client", lambda: "etcd_load")
     monkeypatch.setattr(systems, "etcd_leader", lambda *_: "leader")
-    systems.run_etcd_load([], [], scenarios(Plan())[scenario]["etcd"], 256, 64, 1)
+    systems.run_etcd_load([], [], peer_shapes(Plan())[scenario]["etcd"], 256, 64, 1)
     assert [word for word in run.call_args.args[0] if word.startswith("-connections")] == flags
 
 

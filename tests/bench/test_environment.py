@@ -14,6 +14,7 @@ import pytest
 from rich.console import Console
 
 from rayraft.bench import plan as plan_module
+from rayraft.bench.peers.systems import Systems
 from rayraft.bench.plan import Plan
 from rayraft.bench.progress import ProgressDisplay
 from rayraft.bench.report.html_report import render_page
@@ -89,7 +90,7 @@ def test_report_warns_if_nodes_share_machines(
 
 def test_curve_label_shows_the_machine_count_if_nodes_share_machines() -> None:
     points = everything(1.0)["curve"].details["curves"][0].points
-    rows = curve_results(256, 1.0, [Curve("rayraft", nodes, points, min(nodes, 5)) for nodes in (5, 7)], {}).rows
+    rows = curve_results(256, 1.0, [Curve("rayraft", nodes, points, min(nodes, 5)) for nodes in (5, 7)], Systems()).rows
     assert [row.name for row in rows if not row.cells] == ["rayraft, 5 nodes", "rayraft, 7 nodes on 5 machines"]
 
 

@@ -10,19 +10,18 @@ from typing import Any
 import pytest
 from rich.console import Console
 
+from rayraft.bench.harness.runner import Scenario, compare_in_rounds
+from rayraft.bench.harness.table import Table, latency_figures, paired_results
 from rayraft.bench.load.bottleneck import collect_warnings, warn
 from rayraft.bench.load.loops import CallStats
 from rayraft.bench.peers import etcd_client
 from rayraft.bench.peers.processes import NotInstalled
-from rayraft.bench.peers.rounds import compare_in_rounds
-from rayraft.bench.peers.systems import LoadShape, PeerSystem, parse_etcd_stats, preload_etcd
+from rayraft.bench.peers.systems import LoadShape, PeerSystem, Systems, parse_etcd_stats, preload_etcd
 from rayraft.bench.plan import Plan
 from rayraft.bench.progress import ProgressDisplay
 from rayraft.bench.report.curve_plot import points_until_saturation
 from rayraft.bench.sections.curve import Curve, curve_results, measure_curves
-from rayraft.bench.sections.peer_comparison import SystemResult, scenarios
-from rayraft.bench.sections.programs.paired import latency_rows, paired_results
-from tests.bench.support import metrics, rounds_of
+from tests.bench.support import metrics, peer_shapes, rounds_of
 
 STAGE = ProgressDisplay(Console(quiet=True))
 ONE_SLOW_ROUND, NO_SLOW_ROUND = rounds_of(0.001, 0.1, 0.001), rounds_of(0.002, 0.002, 0.002)
@@ -44,21 +43,22 @@ def test_every_system_is_warmed_up_and_the_order_alternates() -> None:
 
 
 def test_one_slow_round_appears_in_the_ratios_of_the_tail() -> None:
-    ours, theirs = (SystemResult.from_rounds("", "", LoadShape(1), each) for each in (ONE_SLOW_ROUND, NO_SLOW_ROUND))
-    ratios: dict[str, Any] = ours.ratios_to(theirs, "put")
+    scenario = Scenario("put", "", dict.fromkeys(("rayraft", "etcd"), LoadShape(1)))
+    rows, _ = Table().scenario_rows([scenario], {("put", "rayraft"): ONE_SLOW_ROUND, ("put", "etcd"): NO_SLOW_ROUND})
+    ratios: Any = rows[-1].cells
     found = [ratios[column].value for column in ("p50", "p99", "p99.9", "max")]
     assert found == pytest.approx([0.5, 50, 50, 50], rel=1e-3)
 
 
 def test_paired_percentiles_cover_all_rounds() -> None:
     both = {"rayraft": ONE_SLOW_ROUND, "etcd": NO_SLOW_ROUND}
-    rounds = {name: [latency_rows("put", "alone", "put", calls) for calls in own] for name, own in both.items()}
+    rounds = {name: [latency_figures(calls, "put {}", "put.{}") for calls in own] for name, own in both.items()}
     values = metrics(paired_results("", rounds, [], True))
     assert (values["rayraft.put.p999"], values["of_etcd.put.p99"]) == pytest.approx((0.1, 50))
 
 
 def test_independent_clients_come_first() -> None:
-    assert next(iter(scenarios(Plan()))) == "processes"
+    assert next(iter(peer_shapes(Plan()))) == "processes"
 
 
 def test_transactions_count_once_per_put_and_a_final_stall_counts_as_empty_seconds() -> None:
@@ -102,7 +102,7 @@ def test_curve_drops_the_warnings_of_discarded_attempts_and_does_not_plot_limite
         points = measure_curves(Plan(seconds=4), STAGE, {"etcd": system}, 3)["etcd"]
     assert [*warnings] == ["etcd, 3 nodes: kept"]
     assert [round(one.achieved) for one in points_until_saturation([[*map(asdict, points)]])] == [200, 667]
-    rows = curve_results(256, 1, [Curve("etcd", 3, points)], {}).rows
+    rows = curve_results(256, 1, [Curve("etcd", 3, points)], Systems()).rows
     assert [row.name.endswith("*") for row in rows[1:]] == [False, True, False]
 
 

@@ -8,18 +8,12 @@ from typing import Any
 
 import pytest
 
+from rayraft.bench.harness.group_loads import run_on_rayraft
 from rayraft.bench.load.loops import CallStats
 from rayraft.bench.load.verifier import WriteVerifier
-from rayraft.bench.peers.systems import LoadShape
+from rayraft.bench.peers.systems import LoadShape, Systems
 from rayraft.bench.plan import Plan
-from rayraft.bench.sections.network import (
-    Layout,
-    batch_scenarios,
-    caller_scenarios,
-    etcd_endpoints,
-    network_results,
-    run_on_rayraft,
-)
+from rayraft.bench.sections.network import Layout, batch_scenarios, caller_scenarios, network_results
 from rayraft.errors import Overloaded
 from tests.bench.support import metrics, rounds_of
 
@@ -45,36 +39,31 @@ def test_latency_ratios_to_etcd_cover_all_samples_of_all_rounds() -> None:
         ("puts.4", "rayraft"): rounds_of(0.015, 0.090, 0.045),
         ("puts.4", "etcd"): rounds_of(0.020, 0.010, 0.060, errors=2),
     }
-    results = network_results(256, LAYOUT, caller_scenarios(0.01)[:2], rounds, {})
+    results = network_results(256, LAYOUT, caller_scenarios(0.01)[:2], rounds, Systems())
     values = metrics(results)
     assert values["puts.1.over_etcd.p50"] == pytest.approx(1.0)
     for tail in ("p99", "p999", "max"):
         assert values[f"puts.4.over_etcd.{tail}"] == pytest.approx(1.5)
     assert values["puts.4.rayraft.p50_over_one_caller"] == pytest.approx(2.25, rel=1e-3)  # the histogram's precision
     assert values["puts.4.etcd.p50_over_one_caller"] == pytest.approx(1.0)
-    assert [row.name for row in results.rows if "failed" in row.name] == ["  etcd, failed"]
+    assert [(row.name, str(row.cells["failed"])) for row in results.rows if "failed" in row.cells] == [("  etcd", "6")]
     assert "m4 20.0 ms" in results.notes[0]
     json.dumps(results.as_json())
 
 
 def test_percentile_ratio_is_omitted_with_too_few_samples() -> None:
     rounds = {("puts.1", "rayraft"): rounds_of(0.01, samples=30), ("puts.1", "etcd"): rounds_of(0.02, samples=30)}
-    values = metrics(network_results(256, LAYOUT, caller_scenarios(0.01)[:1], rounds, {}))
+    values = metrics(network_results(256, LAYOUT, caller_scenarios(0.01)[:1], rounds, Systems()))
     assert values["puts.1.over_etcd.p50"] == pytest.approx(0.5)
     assert "puts.1.over_etcd.p99" not in values
 
 
 def test_report_notes_that_etcd_is_not_installed_and_the_client_has_no_separate_machine() -> None:
     layout, rounds = Layout({"a": 1e-5}, "a", client_is_separate=False), {("puts.1", "rayraft"): rounds_of(0.01)}
-    results = network_results(256, layout, caller_scenarios(0.01)[:1], rounds, {"etcd": "not installed"})
+    results = network_results(256, layout, caller_scenarios(0.01)[:1], rounds, Systems([], {"etcd": "not installed"}))
     assert [row.name for row in results.rows] == ["puts, 1 caller", "  rayraft"]
     assert "etcd was not measured: not installed" in results.notes
     assert "--machines 4" in results.notes[-1]
-
-
-def test_etcd_endpoints_are_parsed_from_the_server_command_lines() -> None:
-    lines = ["nice -n 0 etcd --name m0 --advertise-client-urls http://127.0.0.1:5", "etcd_load -endpoints=x"]
-    assert etcd_endpoints(lines) == ["http://127.0.0.1:5"]
 
 
 def test_load_clients_record_each_call_in_the_history_and_count_errors_by_type() -> None:

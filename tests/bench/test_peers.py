@@ -14,20 +14,21 @@ import pytest
 import ray
 from rich.console import Console
 
+from rayraft.bench.load.loops import CallStats
 from rayraft.bench.peers.processes import PeerCluster
-from rayraft.bench.peers.systems import etcd_leader
+from rayraft.bench.peers.systems import Systems, etcd_leader, move_etcd_leader
 from rayraft.bench.plan import Plan
 from rayraft.bench.progress import ProgressDisplay
 from rayraft.bench.quick import quick_plan
 from rayraft.bench.report.metrics import Latency
-from rayraft.bench.sections.peer_comparison import SystemResult, peers, results_by_system, scenarios
+from rayraft.bench.sections.peer_comparison import peer_results, peers, scenarios
 from rayraft.ray.settings import Settings
-from tests.bench.support import text
+from tests.bench.support import peer_shapes, text
 
 
 def test_quick_benchmark_includes_every_comparison_scenario_that_has_a_target() -> None:
     many = ["batches of 120", "best batch", "1000 singly", "best singly", "callers", "threads"]
-    assert [*scenarios(quick_plan(Plan()))] == ["sequential", *many, "sequential reads"]
+    assert [*peer_shapes(quick_plan(Plan()))] == ["sequential", *many, "sequential reads"]
 
 
 class Status(BaseHTTPRequestHandler):
@@ -36,6 +37,9 @@ class Status(BaseHTTPRequestHandler):
     leads = 0
 
     def do_POST(self) -> None:
+        request = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+        if self.path == "/v3/maintenance/transfer-leadership":
+            Status.leads = int(request["targetID"])
         own = self.server.server_address[1]
         status = {"header": {"member_id": str(own)}, "leader": str(self.leads)}
         body = json.dumps(status).encode()
@@ -48,7 +52,7 @@ class Status(BaseHTTPRequestHandler):
         pass
 
 
-def test_etcd_leader_is_found_from_the_status_of_the_members() -> None:
+def test_etcd_leader_is_found_from_the_status_of_the_members_and_can_be_moved() -> None:
     with contextlib.ExitStack() as stack:
         servers = [stack.enter_context(ThreadingHTTPServer(("127.0.0.1", 0), Status)) for _ in range(3)]
         for server in servers:
@@ -58,13 +62,15 @@ def test_etcd_leader_is_found_from_the_status_of_the_members() -> None:
         endpoints = [f"http://127.0.0.1:{port}" for port in ports]
         Status.leads = ports[1]
         assert etcd_leader(endpoints) == endpoints[1]
+        move_etcd_leader(endpoints, None, "127.0.0.1")
+        assert etcd_leader(endpoints) == endpoints[0]
         Status.leads = 0
         with pytest.raises(ValueError, match="no leader"):
             etcd_leader(endpoints)
 
 
 def test_only_the_concurrent_callers_scenario_uses_coroutines_even_at_equal_concurrency() -> None:
-    shapes = {name: shapes["rayraft"] for name, shapes in scenarios(Plan(callers=1000, outstanding=1000)).items()}
+    shapes = {name: shapes["rayraft"] for name, shapes in peer_shapes(Plan(callers=1000, outstanding=1000)).items()}
     assert shapes["callers"].use_coroutines
     assert not shapes["1000 singly"].use_coroutines
     assert not shapes["best singly"].use_coroutines
@@ -74,11 +80,11 @@ def test_only_the_concurrent_callers_scenario_uses_coroutines_even_at_equal_conc
 def test_system_with_zero_throughput_is_shown_with_errors_and_no_ratio() -> None:
     """etcd refuses requests above 1.5 MiB, so its rate is 0, and the report must not divide by it."""
     never = Latency(0, 0.0, *[float("nan")] * 4)
-    entrants = [
-        SystemResult("batches of 120", "rayraft", "8 x 120", [9e4], never, 0),
-        SystemResult("batches of 120", "etcd", "8 x 120", [0.0], never, 17_160),
-    ]
-    found = results_by_system(16_384, entrants, {"rayraft": "this", "etcd": "3.4"}, {})
+    rounds = {
+        ("batches of 120", "rayraft"): [CallStats(9e4, never, {})],
+        ("batches of 120", "etcd"): [CallStats(0.0, never, {"failed": 17_160})],
+    }
+    found = peer_results(16_384, scenarios(Plan()), rounds, Systems())
     assert {"batches_of_120.etcd.rate"} <= {figure.name for figure in found.figures()}
     assert not [figure.name for figure in found.figures() if "ours" in figure.name or "best_of" in figure.name]
     assert "17,160" in text(found.table())
@@ -86,7 +92,7 @@ def test_system_with_zero_throughput_is_shown_with_errors_and_no_ratio() -> None
 
 def test_missing_comparison_system_is_reported_with_an_install_hint() -> None:
     why = "PySyncObj is not installed (pip install rayraft[peers])"
-    assert "rayraft[peers]" in text(results_by_system(256, [], {"rayraft": "this"}, {"PySyncObj": why}).table())
+    assert "rayraft[peers]" in text(peer_results(256, [], {}, Systems([], {"PySyncObj": why})).table())
 
 
 def test_comparison_always_runs_rayraft_with_three_nodes_and_fsync(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -10,6 +10,7 @@ from unittest.mock import Mock
 import pytest
 
 from rayraft.bench import sync_delay
+from rayraft.bench.harness.table import Figures, paired_results
 from rayraft.bench.load.caller_processes import Caller
 from rayraft.bench.load.definition import ClientStyle, Load
 from rayraft.bench.load.run import run_load
@@ -17,7 +18,6 @@ from rayraft.bench.load.verifier import WriteVerifier
 from rayraft.bench.load.ycsb import PUT_ONLY_WORKLOAD
 from rayraft.bench.plan import Plan
 from rayraft.bench.report.metrics import count_metric, rate_metric
-from rayraft.bench.sections.programs.paired import Round, paired_results
 from rayraft.errors import BadConfiguration
 from tests.bench.support import Store, named
 
@@ -33,7 +33,7 @@ for call in (os.fstat, os.fsync, os.fdatasync):
 """
 
 
-def rounds(*rates: float) -> list[Round]:
+def rounds(*rates: float) -> list[Figures]:
     return [{"puts": rate_metric("rate", rate), "failed": count_metric(1, "errors")} for rate in rates]
 
 

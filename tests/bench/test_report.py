@@ -30,24 +30,12 @@ from rayraft.bench.report.wording import metric_label
 from rayraft.bench.sections.breakdown import span_breakdowns
 from rayraft.bench.sections.coordination import coordination_results
 from rayraft.bench.sections.index import SECTIONS
-from rayraft.bench.sections.peer_comparison import scenarios
-from rayraft.bench.sections.sharding import (
-    CALLERS_PER_SHARD,
-    KEYS_PER_CALL,
-    keys_per_caller,
-)
+from rayraft.bench.sections.sharding import CALLERS_PER_SHARD, KEYS_PER_CALL, keys_per_caller
 from rayraft.bench.sections.workflows import workflow_results
 from rayraft.bench.sections.workloads import workload_results
 from rayraft.client.trace import SPAN_LABELS, STEPS, Trace
 from rayraft.machine.sharding.routes import initial_shard_for_key
-from tests.bench.support import (
-    SURROUNDINGS,
-    constant,
-    everything,
-    latency,
-    text,
-    throughput,
-)
+from tests.bench.support import SURROUNDINGS, constant, everything, latency, peer_shapes, text, throughput
 
 pytestmark = pytest.mark.long
 
@@ -278,7 +266,7 @@ def test_table_has_a_footnote_for_each_baseline_term_that_it_uses(report: Report
 
 
 def test_compared_systems_get_identical_load_except_in_peak_throughput_scenarios() -> None:
-    shapes = scenarios(Plan())
+    shapes = peer_shapes(Plan())
     assert set(shapes["batches of 120"].values()) == {LoadShape(8, 120)}
     assert shapes["best batch"]["rayraft"] == LoadShape(8, 2000)
     assert len(set(shapes["1000 singly"].values())) == 1

@@ -24,6 +24,19 @@ from rayraft.errors import RayraftError
 from rayraft.lab.stats import clock
 
 
+def timed_put(handle: Handle, verifier: WriteVerifier, key: int) -> float:
+    """Write a key's next value, record the outcome for verification, and return the latency."""
+    name, (version, value), begin = key_name(key), verifier.next_value(key), clock()
+    try:
+        handle.put(name, value)
+    except RayraftError as error:
+        verifier.record_failed_write(key, version, begin, error)
+        raise
+    latency = clock() - begin
+    verifier.record_write(key, version, begin)
+    return latency
+
+
 class Caller:
     """A closed-loop caller that is the only writer of ``keys``."""
 
@@ -79,17 +92,7 @@ class Caller:
 
     def _put(self) -> float:
         """Write a random key and return the latency."""
-        key = self._random.choice(self._keys)
-        version, value = self._verifier.next_value(key)
-        begin = clock()
-        try:
-            self._handle.put(key_name(key), value)
-        except RayraftError as error:
-            self._verifier.record_failed_write(key, version, begin, error)
-            raise
-        latency = clock() - begin
-        self._verifier.record_write(key, version, begin)
-        return latency
+        return timed_put(self._handle, self._verifier, self._random.choice(self._keys))
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import os
 import socket
-import subprocess
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
@@ -23,22 +22,19 @@ from rayraft.client.handle import Handle
 from rayraft.errors import RayraftError
 from rayraft.gateway.tokens import CA_FILE_VARIABLE, TOKEN_VARIABLE, new_token
 from rayraft.gateway.url import SCHEME
+from rayraft.lab.chaos.testbed.certificates import create_certificate
 from rayraft.ray.private import CLIENT_SERVER_MODULE
 
 IN_CLUSTER, GATEWAY, RAY_CLIENT = "in the cluster", "gateway", "Ray Client"
 # The server forks once per client, only to run a new program. gRPC's fork handlers sometimes abort that child.
 RAY_CLIENT_SERVER_ENV: Final = {"GRPC_ENABLE_FORK_SUPPORT": "0"}
-_OPENSSL_COMMAND: Final = (
-    "openssl req -x509 -nodes -days 30 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -pkeyopt "
-    f"ec_param_enc:named_curve -subj /CN=bench -addext subjectAltName=IP:{LOOPBACK} -keyout key.pem -out cert.pem"
-)
 
 
 def loopback_certificate(directory: Path) -> Path:
     """Return a file with a new self-signed certificate and its key."""
-    subprocess.run(_OPENSSL_COMMAND.split(), cwd=directory, check=True, capture_output=True)
+    certificate, key = create_certificate(directory, "bench", address=LOOPBACK)
     path = directory / "loopback.pem"
-    path.write_bytes((directory / "cert.pem").read_bytes() + (directory / "key.pem").read_bytes())
+    path.write_bytes(certificate.read_bytes() + key.read_bytes())
     return path
 
 

@@ -20,12 +20,14 @@ import shutil
 import ssl
 import subprocess
 import sys
-from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager
+from dataclasses import dataclass, field, replace
 from functools import partial
 from importlib.metadata import version
 from pathlib import Path
 from typing import Any, Final, NamedTuple
+from urllib.parse import urlsplit
 from urllib.request import Request, urlopen
 
 import ray
@@ -47,6 +49,7 @@ from rayraft.errors import RayraftError
 from rayraft.ray.machines.disk_survey import alive_machines
 from rayraft.ray.machines.placement import UNCONSTRAINED_PLACEMENT
 
+RAYRAFT, ETCD, PYSYNCOBJ = "rayraft", "etcd", "PySyncObj"
 LOAD_GENERATOR_DIR: Final = Path(__file__).parent / "clients"
 ETCD_COMPACTION_PERIOD: Final = "5m"  # as in Kubernetes; by default, etcd keeps every revision forever
 ETCD_QUOTA_BYTES: Final = 64 << 30  # the history of two periods exceeds the default of 2 GiB
@@ -58,7 +61,7 @@ MIN_BULK_BYTES_PER_SECOND: Final = 1 << 16  # a preload or a verification that i
 
 @dataclass(frozen=True, slots=True)
 class LoadShape:
-    """The concurrency of a load: ``clients`` calls in flight, each with ``batch`` puts or one read."""
+    """The concurrency of a load: ``clients`` calls in flight, each with ``puts_per_call`` puts or one read."""
 
     clients: int
     puts_per_call: int = 1
@@ -71,12 +74,16 @@ class LoadShape:
     fill: bool = False  # put each record once and then stop; only affects etcd
     verify: bool = False  # read all records back afterward, and raise if a write is lost; only affects etcd
 
+    @property
+    def concurrency(self) -> tuple[int, int]:
+        return self.clients, self.puts_per_call
+
     def __str__(self) -> str:
         return f"{self.clients:,} x {self.puts_per_call:,}"
 
 
 class PeerSystem(NamedTuple):
-    """A running system that rayraft is compared with, such as etcd."""
+    """A running system in a comparison, such as etcd or rayraft itself."""
 
     name: str
     version: str
@@ -84,6 +91,36 @@ class PeerSystem(NamedTuple):
     run_load: Callable[[LoadShape, int, int, float], CallStats]  # takes shape, value size, record count and seconds
     leader_cpu_seconds: Callable[[], float] = lambda: math.nan
     activity: Callable[[], dict[str, Activity]] = dict  # by member
+    move_leader: Callable[[str], None] = lambda _: None  # takes the address of a machine
+
+    def run_callers(self, plan: Plan, count: int, seconds: float, reads: bool = False) -> CallStats:
+        """Run closed-loop callers, each with its own connection."""
+        shape = LoadShape(count, reads=reads, own_connections=True)
+        return self.run_load(shape, plan.put_value_bytes, plan.record_count, seconds)
+
+
+@dataclass(frozen=True, slots=True)
+class Systems:
+    """The systems of a comparison. Iteration yields those that started."""
+
+    started: list[PeerSystem] = field(default_factory=list)
+    left_out: dict[str, str] = field(default_factory=dict)  # the reason, by name
+
+    def __iter__(self) -> Iterator[PeerSystem]:
+        return iter(self.started)
+
+    def led_by(self, ours: PeerSystem) -> Systems:
+        return replace(self, started=[ours, *self])
+
+    def notes(self, fsync: bool = True) -> list[str]:
+        """Return the notes below the table. ``fsync`` is rayraft's setting."""
+        unequal = [f"{system.name} syncs, but rayraft does not" for system in self if not fsync]
+        return unequal + [f"{name} was not measured: {why}" for name, why in self.left_out.items()]
+
+    def details(self) -> dict[str, Any]:
+        """Describe the systems for the JSON. Call it after the loads, which add their command lines."""
+        commands = [line for system in self for line in system.command_lines]
+        return {"versions": {one.name: one.version for one in self}, "commands": commands, "left_out": self.left_out}
 
 
 def parse_stats(printed: dict[str, Any], shape: LoadShape) -> CallStats:
@@ -103,31 +140,40 @@ def start_peers(
     size: int = PEER_CLUSTER_SIZE,
     sync_delay: float = 0.0,
     records: int = 0,
-) -> Iterator[tuple[list[PeerSystem], dict[str, str]]]:
+) -> Iterator[Systems]:
     """Start the systems to compare with on the same machines as rayraft's nodes. The keywords apply to etcd.
 
     etcd is preloaded with ``records``, or with the plan's. Without a ``handle``, the systems use any machines.
-    Yield the systems that started, and the reason why each of the others was skipped.
     """
     places = alive_machines(UNCONSTRAINED_PLACEMENT.label) if handle is None else node_reports(handle)
-    hosts, peers, left_out = sorted({place.host for place in places}), [], {}
-    with plan.disks.directory() as directory, contextlib.ExitStack() as stack:
-        for name in names:
-            start = (
-                partial(start_etcd, plan.etcd, size=size, sync_delay=sync_delay) if name == "etcd" else start_pysyncobj
-            )
+    hosts = sorted({place.host for place in places})
+    with plan.disks.directory() as directory:
+        known = {
+            ETCD: start_etcd(plan.etcd, directory / ETCD, hosts, size, sync_delay=sync_delay),
+            PYSYNCOBJ: start_pysyncobj(directory / PYSYNCOBJ, hosts),
+        }
+        with start_systems(plan, stage, {name: known[name] for name in names}, records or plan.record_count) as peers:
+            yield peers
+
+
+@contextlib.contextmanager
+def start_systems(
+    plan: Plan, stage: ProgressDisplay, starts: Mapping[str, AbstractContextManager[PeerSystem]], records: int
+) -> Iterator[Systems]:
+    """Start each system, or skip it if it is not installed. etcd is preloaded with ``records``."""
+    systems = Systems()
+    with contextlib.ExitStack() as stack:
+        for name, start in starts.items():
             try:
-                peer = stack.enter_context(
-                    stage.enter_with_progress(f"Starting {name}", start(directory / name, hosts))
-                )
-                if name == "etcd":
-                    with stage.phase(f"Loading {records or plan.record_count:,} records into etcd"):
-                        preload_etcd(peer, plan, records or plan.record_count)
-                peers.append(peer)
+                system = stack.enter_context(stage.enter_with_progress(f"Starting {name}", start))
+                if name == ETCD:
+                    with stage.phase(f"Loading {records:,} records into etcd"):
+                        preload_etcd(system, plan, records)
+                systems.started.append(system)
             except NotInstalled as why:
-                left_out[name] = str(why)
+                systems.left_out[name] = str(why)
                 stage.print_line(escape(f"Skipping {name}: {why}"))
-        yield peers, left_out
+        yield systems
 
 
 # --- etcd -------------------------------------------------------------------------------------------------------------
@@ -136,7 +182,7 @@ def start_peers(
 def _ask_etcd(url: str, ca_file: Path | None, body: bytes | None = None) -> str:
     context = ssl.create_default_context(cafile=ca_file) if ca_file else None
     request = Request(url, body, {"Content-Type": "application/json"})
-    with urlopen(request, timeout=5, context=context) as response:
+    with urlopen(request, timeout=10, context=context) as response:
         return str(response.read().decode())
 
 
@@ -151,6 +197,19 @@ def etcd_leader(endpoints: list[str], ca_file: Path | None = None) -> str:
         if status.get("leader") == status["header"]["member_id"]:
             return endpoint
     raise ValueError("etcd has no leader")
+
+
+def move_etcd_leader(endpoints: list[str], ca_file: Path | None, address: str) -> None:
+    """Make the member at ``address`` the leader. Do nothing if there is none, as when all members use loopback."""
+
+    def is_leader(endpoint: str) -> bool:
+        if (leader := etcd_leader(endpoints, ca_file)) != endpoint:
+            body = json.dumps({"targetID": _etcd_status(endpoint, ca_file)["header"]["member_id"]})
+            _ask_etcd(f"{leader}/v3/maintenance/transfer-leadership", ca_file, body.encode())
+        return leader == endpoint
+
+    if wanted := next((each for each in endpoints if urlsplit(each).hostname == address), None):
+        wait_until_up(f"etcd's leader on {address}", partial(is_leader, wanted))
 
 
 def _etcd_activity(endpoints: list[str], ca_file: Path | None) -> dict[str, Activity]:
@@ -261,7 +320,8 @@ def start_etcd(
             return float(ray.get(leader.cpu_seconds.remote()))
 
         title, activity = f"etcd {etcd_version(binary)}", partial(_etcd_activity, clients, certificate)
-        yield PeerSystem("etcd", title, commands, partial(run_load, commands), leader_cpu_seconds, activity)
+        move_leader = partial(move_etcd_leader, clients, certificate)
+        yield PeerSystem(ETCD, title, commands, partial(run_load, commands), leader_cpu_seconds, activity, move_leader)
 
 
 def etcd_commands(
@@ -307,7 +367,7 @@ def start_pysyncobj(directory: Path, hosts: Sequence[str]) -> Iterator[PeerSyste
         journals = [str(directory / f"pysyncobj-{number}") for number in range(PEER_CLUSTER_SIZE)]
         commands = members.start([[*program, *own, *addresses] for own in zip(journals, addresses, strict=True)])
         wait_until_up("PySyncObj", leader)
-        yield PeerSystem("PySyncObj", f"PySyncObj {version('pysyncobj')}, journal without fsync", commands, put)
+        yield PeerSystem(PYSYNCOBJ, f"PySyncObj {version('pysyncobj')}, journal without fsync", commands, put)
 
 
 # --- ZooKeeper --------------------------------------------------------------------------------------------------------

@@ -65,14 +65,14 @@ def anatomy(plan: Plan, stage: ProgressDisplay) -> Results:
     size, value, rounds = plan.put_value_bytes, bytes(plan.put_value_bytes), plan.turns
     alone = list[Trace]()
     peer_names = ["etcd"] if plan.settings.fsync else []
-    with plan.shared_group(stage) as target, start_peers(target.handle, plan, stage, *peer_names) as (peers, why):
+    with plan.shared_group(stage) as target, start_peers(target.handle, plan, stage, *peer_names) as peers:
         traced = target.handle.options(trace=alone.append)
         calls = [partial(handle.put, "anatomy", value) for handle in (traced, target.handle)]
         warmup = plan.warmup or min(MAX_WARM_UP_SECONDS, plan.seconds / rounds)
         replace(target, warmup=warmup).warm_up(target.put_only_load(ClientStyle.CLOSED, 1, operations=1))
         sides = {"rayraft": lambda: measure_interleaved(calls, plan.sequential // rounds, INTERLEAVED_BLOCKS)[1]}
-        if peers:
-            run = partial(peers[0].run_load, LoadShape(1), size, target.records)
+        if peers.started:
+            run = partial(peers.started[0].run_load, LoadShape(1), size, target.records)
             run(warmup)
             sides["etcd"] = lambda: run(plan.seconds / rounds).latency
         measured = alternate(stage, "Sequential puts", sides, rounds, lambda side, _: sides[side](), swap=True)
@@ -80,7 +80,8 @@ def anatomy(plan: Plan, stage: ProgressDisplay) -> Results:
             busy = _trace_under_load(plan, target, value)
         intact = target.verify().intact
     plain, theirs = measured["rayraft"], measured.get("etcd")
-    etcd, left_out = (Latency.pooled(theirs), "") if theirs else (None, why.get("etcd", "it always runs with fsync"))
+    why = peers.left_out.get("etcd", "it always runs with fsync")
+    etcd, left_out = (Latency.pooled(theirs), "") if theirs else (None, why)
     breakdowns = {"alone": span_breakdowns(alone), "busy": span_breakdowns(busy)}
     return breakdown_results(size, plan.callers, breakdowns, Latency.pooled(plain), etcd, left_out, intact)
 

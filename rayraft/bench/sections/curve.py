@@ -10,7 +10,7 @@ from typing import Final, TypeAlias
 from rayraft.bench.load.bottleneck import collect_warnings, warn
 from rayraft.bench.load.loops import CallStats
 from rayraft.bench.load.open_loop import OPEN_LOOP_FOOTNOTES, OfferedLoadResult, open_loop_puts
-from rayraft.bench.peers.systems import LoadShape, PeerSystem, start_peers
+from rayraft.bench.peers.systems import ETCD, LoadShape, PeerSystem, Systems, start_peers
 from rayraft.bench.plan import GroupUnderTest, Plan
 from rayraft.bench.progress import Phase, ProgressDisplay
 from rayraft.bench.report.curve_plot import describe_size, is_generator_limited
@@ -44,27 +44,25 @@ class Curve:
 
 def curve(plan: Plan, stage: ProgressDisplay) -> Results:
     """Latency against throughput for each of --nodes, beside etcd."""
-    curves, commands, intact = list[Curve](), list[str](), True
-    versions, left_out = dict[str, str](), dict[str, str]()
-    names = ["etcd"] if plan.settings.fsync else []
+    names, left_out = ([ETCD], {}) if plan.settings.fsync else ([], {ETCD: "it always runs with fsync"})
+    curves, started, intact = list[Curve](), list[PeerSystem](), True
     for nodes in plan.sizes_to_measure:
         with (
             replace(plan, nodes=nodes).preloaded_group(stage) as target,
-            start_peers(target.handle, plan, stage, *names, size=nodes) as (peers, missing),
+            start_peers(target.handle, plan, stage, *names, size=nodes) as peers,
         ):
             measured = measure_curves(plan, stage, _open_loops(plan, target, peers), nodes)
             curves += [
                 Curve(system, nodes, points, machine_count(target.handle)) for system, points in measured.items()
             ]
             intact &= target.verify().intact
-        versions |= {peer.name: peer.version for peer in peers}
-        left_out |= missing if names else {"etcd": "it always runs with fsync"}
-        commands += [line for peer in peers for line in peer.command_lines]
-    results = curve_results(plan.put_value_bytes, _seconds_per_point(plan), curves, left_out)
-    return replace(results, details={**results.details, "versions": versions, "commands": commands}, intact=intact)
+        started += peers
+        left_out |= peers.left_out
+    results = curve_results(plan.put_value_bytes, _seconds_per_point(plan), curves, Systems(started, left_out))
+    return replace(results, intact=intact)
 
 
-def _open_loops(plan: Plan, target: GroupUnderTest, peers: Sequence[PeerSystem]) -> dict[str, OpenLoop]:
+def _open_loops(plan: Plan, target: GroupUnderTest, peers: Systems) -> dict[str, OpenLoop]:
     def on_peer(peer: PeerSystem) -> OpenLoop:
         return lambda rate, seconds, _: peer.run_load(
             LoadShape(ETCD_CONNECTIONS, rate=rate), plan.put_value_bytes, target.records, seconds
@@ -115,7 +113,7 @@ def _attempt(system: OpenLoop, rate: float, seconds: float, phase: Phase) -> tup
     return CurvePoint(**values, generator_limited=bool(warnings)), warnings
 
 
-def curve_results(size: int, seconds: float, curves: Sequence[Curve], left_out: Mapping[str, str]) -> Results:
+def curve_results(size: int, seconds: float, curves: Sequence[Curve], peers: Systems) -> Results:
     rows, peaks = [], []
     for one in curves:
         rows.append(Row(f"{one.system}, {describe_size(one.nodes, one.machines)}"))
@@ -129,8 +127,8 @@ def curve_results(size: int, seconds: float, curves: Sequence[Curve], left_out: 
         *OPEN_LOOP_FOOTNOTES,
         f"each rate is offered for {seconds:g} s; saturated: the system fell behind, or over 1% of the calls failed",
         "*: the load generator was the bottleneck; the plot leaves these points out",
-        *(f"{system} was not measured: {why}" for system, why in left_out.items()),
+        *peers.notes(),
     )
-    details = {"value_size": size, "seconds": seconds, "curves": curves, "left_out": left_out}
+    details = {"value_size": size, "seconds": seconds, "curves": curves, **peers.details()}
     title = f"Latency against throughput: open-loop puts, {size}-byte values"
     return Results(title, rows, notes, "offered", peaks, details=details)

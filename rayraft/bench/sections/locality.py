@@ -6,29 +6,21 @@ rayraft moves its leader to them. etcd is measured both with its leader elsewher
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Final
 
+from rayraft.bench.harness.group_loads import run_on_rayraft
+from rayraft.bench.harness.runner import ROUND_SECONDS, Rounds, Scenario, round_details, run_scenarios
+from rayraft.bench.harness.table import LATENCY_FIELDS, Table
 from rayraft.bench.load.loops import CallStats
 from rayraft.bench.peers.processes import PEER_CLUSTER_SIZE
-from rayraft.bench.peers.rounds import compare_in_rounds, latency_ratios
-from rayraft.bench.peers.systems import LoadShape, PeerSystem, start_peers
+from rayraft.bench.peers.systems import ETCD, RAYRAFT, LoadShape, PeerSystem, Systems, start_peers
 from rayraft.bench.plan import GroupUnderTest, Plan
 from rayraft.bench.progress import ProgressDisplay
-from rayraft.bench.report.metrics import Latency, Metric, Unit, count_metric
+from rayraft.bench.report.metrics import Latency, Metric, Unit
 from rayraft.bench.report.results import Results, Row
-from rayraft.bench.sections.network import (
-    ETCD,
-    MIN_ROUND_SECONDS,
-    RAYRAFT,
-    etcd_endpoints,
-    move_etcd_leader,
-    pooled_latency,
-    round_trip_to,
-    run_on_rayraft,
-)
+from rayraft.bench.sections.network import round_trip_to
 from rayraft.bench.session import node_reports
 from rayraft.lab.stats import clock
 from rayraft.ray.machines.disk_survey import alive_machines
@@ -38,12 +30,13 @@ from rayraft.util.console import format_duration
 TITLE: Final = "Leader locality"
 MOVE_TIMEOUT_SECONDS: Final = 20.0  # about twice the time that a move needs
 PROBE_SECONDS: Final = 0.5
-LOADS: Final = {"puts": LoadShape(1), "reads": LoadShape(1, reads=True)}
-LOAD_LABELS: Final = {"puts": "sequential puts", "reads": "sequential linearizable reads"}
-ETCD_REMOTE, ETCD_MOVED = "etcd", "etcd_moved"
-SYSTEM_LABELS: Final = {RAYRAFT: "rayraft", ETCD_REMOTE: "etcd as it starts", ETCD_MOVED: "etcd moved by hand"}
-
-Rounds = Mapping[tuple[str, str], Sequence[CallStats]]  # by load and system
+ETCD_MOVED: Final = "etcd_moved"
+SYSTEMS: Final = (RAYRAFT, ETCD, ETCD_MOVED)
+SCENARIOS: Final = (
+    Scenario("puts", "sequential puts", dict.fromkeys(SYSTEMS, LoadShape(1))),
+    Scenario("reads", "sequential linearizable reads", dict.fromkeys(SYSTEMS, LoadShape(1, reads=True))),
+)
+TABLE: Final = Table(columns=[*LATENCY_FIELDS], labels={ETCD: "etcd as it starts", ETCD_MOVED: "etcd moved by hand"})
 
 
 def locality(plan: Plan, stage: ProgressDisplay) -> Results:
@@ -59,30 +52,22 @@ def locality(plan: Plan, stage: ProgressDisplay) -> Results:
     round_trip = round_trip_to(remote.address)
     with (
         plan.preloaded_group(stage, placement=[machine.name for machine in machines]) as target,
-        start_peers(target.handle, plan, stage, ETCD) as (peers, left_out),
+        start_peers(target.handle, plan, stage, ETCD) as peers,
     ):
         with stage.phase("Waiting for the leader to follow the caller"):
             before, moved_after = _put_until_leader_is_at(target, here.host)
-        systems = {RAYRAFT: partial(run_on_rayraft, target)}
-        for peer in peers:
-            systems[ETCD_REMOTE] = partial(_run_with_leader_at, peer, remote.address)
-            systems[ETCD_MOVED] = partial(_run_with_leader_at, peer, here.address)
-        loads = {
-            (load, system): partial(run, shape, plan.put_value_bytes, target.records)
-            for load, shape in LOADS.items()
-            for system, run in systems.items()
-        }
-        rounds = compare_in_rounds(plan, stage, "All loads", loads, MIN_ROUND_SECONDS)
-        intact = target.verify().intact
-    results = locality_results(plan.put_value_bytes, round_trip, before, moved_after, rounds, left_out)
-    results.details["commands"] = [line for peer in peers for line in peer.command_lines]
-    return replace(results, intact=intact)
+        systems = [PeerSystem(RAYRAFT, "this", [], partial(run_on_rayraft, target))]
+        for etcd in peers:
+            systems += [_with_leader_at(etcd, ETCD, remote.address), _with_leader_at(etcd, ETCD_MOVED, here.address)]
+        rounds = run_scenarios(plan, stage, systems, SCENARIOS, target.records, ROUND_SECONDS)
+        results = locality_results(plan.put_value_bytes, round_trip, before, moved_after, rounds, peers)
+        return replace(results, intact=target.verify().intact)
 
 
 def _put_until_leader_is_at(target: GroupUnderTest, host: str) -> tuple[Latency, float | None]:
     """Return the latency at the start, and the seconds until the leader was on ``host`` or None if it stayed away."""
     node = next(report.node_id for report in node_reports(target.handle) if report.host == host)
-    begin, probe = clock(), partial(run_on_rayraft, target, LOADS["puts"], 0, 0, PROBE_SECONDS)
+    begin, probe = clock(), partial(run_on_rayraft, target, LoadShape(1), 0, 0, PROBE_SECONDS)
     before = probe().latency
     while target.handle.cluster.leader() != node:
         if clock() - begin > MOVE_TIMEOUT_SECONDS:
@@ -91,36 +76,19 @@ def _put_until_leader_is_at(target: GroupUnderTest, host: str) -> tuple[Latency,
     return before, clock() - begin
 
 
-def _run_with_leader_at(
-    etcd: PeerSystem, address: str, shape: LoadShape, size: int, records: int, seconds: float
-) -> CallStats:
-    move_etcd_leader(etcd_endpoints(etcd.command_lines), address)
-    return etcd.run_load(shape, size, records, seconds)
+def _with_leader_at(peer: PeerSystem, name: str, address: str) -> PeerSystem:
+    def run_load(shape: LoadShape, size: int, records: int, seconds: float) -> CallStats:
+        peer.move_leader(address)
+        return peer.run_load(shape, size, records, seconds)
+
+    return peer._replace(name=name, run_load=run_load)
 
 
 def locality_results(
-    size: int,
-    round_trip: float,
-    before: Latency,
-    moved_after: float | None,
-    rounds: Rounds,
-    left_out: Mapping[str, str],
+    size: int, round_trip: float, before: Latency, moved_after: float | None, rounds: Rounds, peers: Systems
 ) -> Results:
-    rows = []
-    for load, title in LOAD_LABELS.items():
-        rows.append(Row(title))
-        if load == "puts":
-            rows.append(Row("  rayraft as it starts", before.compact_cells("puts.before")))
-        measured = {system: rounds[load, system] for system in SYSTEM_LABELS if (load, system) in rounds}
-        for system, stats in measured.items():
-            cells = pooled_latency(stats).compact_cells(f"{load}.{system}")
-            if errors := sum(each.error_count for each in stats):
-                cells["failed"] = count_metric(errors)
-            rows.append(Row(f"  {SYSTEM_LABELS[system]}", cells))
-        for system in [*measured][1:]:
-            ours, theirs = pooled_latency(measured[RAYRAFT]), pooled_latency(measured[system])
-            ratios = latency_ratios(ours, theirs, f"{load}.over_{system}.")
-            rows.append(Row(f"  rayraft / {SYSTEM_LABELS[system]}", ratios))
+    rows, _ = TABLE.scenario_rows(SCENARIOS, rounds)
+    rows.insert(1, Row("  rayraft as it starts", before.compact_cells("puts.before")))
     if moved_after is None:
         outcome, hidden = f"rayraft's leader did not move within {MOVE_TIMEOUT_SECONDS:.0f} s.", []
     else:
@@ -129,14 +97,8 @@ def locality_results(
     notes = [
         f"Both leaders start on another machine. {outcome}",
         "etcd's client connects to its leader. Latencies and their ratios cover all samples of all rounds.",
-        *(f"{system} was not measured: {why}" for system, why in left_out.items()),
+        *peers.notes(),
     ]
     title = f"{TITLE}: {size}-byte values, three members each, {format_duration(round_trip)} round trip"
-    details = {
-        "value_size": size,
-        "round_trip": round_trip,
-        "moved_after": moved_after,
-        "rounds": {f"{load}.{system}": stats for (load, system), stats in rounds.items()},
-        "left_out": left_out,
-    }
-    return Results(title, rows, notes, hidden=hidden, details=details)
+    details = {"value_size": size, "round_trip": round_trip, "moved_after": moved_after, **peers.details()}
+    return Results(title, rows, notes, hidden=hidden, details=details | {"rounds": round_details(rounds)})

@@ -8,18 +8,18 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final
 
+from rayraft.bench.harness.group_loads import preloaded_callers
+from rayraft.bench.harness.table import RATE, Figures, Table, failed_calls, latency_figures
 from rayraft.bench.load.bottleneck import collect_warnings, warn
 from rayraft.bench.load.loops import CallStats
 from rayraft.bench.peers.activity import Activity
 from rayraft.bench.peers.processes import NotInstalled
-from rayraft.bench.peers.rounds import latency_ratios
-from rayraft.bench.peers.systems import ETCD_COMPACTION_PERIOD, LoadShape, start_peers
+from rayraft.bench.peers.systems import ETCD, ETCD_COMPACTION_PERIOD, LoadShape, Systems, start_peers
 from rayraft.bench.plan import Plan
 from rayraft.bench.progress import ProgressDisplay
-from rayraft.bench.report.metrics import Metric, count_metric, rate_metric, throughput_ratio
+from rayraft.bench.report.metrics import count_metric, rate_metric
 from rayraft.bench.report.results import Results, Row
 from rayraft.bench.report.wording import counted
-from rayraft.bench.sections.programs.paired import preloaded_callers
 from rayraft.bench.session import node_reports
 from rayraft.client.handle import Handle
 from rayraft.lab.cpu import cpu_ticks
@@ -27,8 +27,10 @@ from rayraft.machine.keyvalue import KeyValue
 from rayraft.machine.keyvalue_disk import DiskKeyValue
 from rayraft.util.console import format_duration
 
-ETCD: Final = "etcd"
 SYSTEM_KEYS: Final = {"KeyValue": "memory", "DiskKeyValue": "disk", ETCD: "etcd"}  # for metric names
+TABLE: Final = Table(
+    "{system}.{figure}", "{ours}.of_{system}.{figure}", ours=("KeyValue", "DiskKeyValue"), keys=SYSTEM_KEYS
+)
 MAX_WARM_UP_SECONDS: Final = 5.0  # unless the plan sets the warm-up
 MAX_STEAL_DIFFERENCE: Final = 0.02  # between systems, as a fraction of total CPU time
 FOOTNOTES: Final = (
@@ -106,10 +108,10 @@ def _node_activity(handle: Handle) -> dict[str, Activity]:
 
 
 def _run_etcd(plan: Plan, stage: ProgressDisplay) -> SteadyRun:
-    with start_peers(None, plan, stage, ETCD, size=plan.nodes) as (started, left_out):
-        if not started:
-            raise NotInstalled(left_out[ETCD])
-        [etcd], shape = started, LoadShape(plan.caller_processes, own_connections=True)
+    with start_peers(None, plan, stage, ETCD, size=plan.nodes) as peers:
+        if peers.left_out:
+            raise NotInstalled(peers.left_out[ETCD])
+        [etcd], shape = peers, LoadShape(plan.caller_processes, own_connections=True)
         arguments = plan.put_value_bytes, plan.record_count
         _warm_up(plan, stage, partial(etcd.run_load, shape, *arguments))
         before = etcd.activity()
@@ -123,14 +125,12 @@ def _warm_up(plan: Plan, stage: ProgressDisplay, run: Callable[[float], CallStat
         run(plan.warmup or min(MAX_WARM_UP_SECONDS, plan.seconds / 4))
 
 
-def steady_results(plan: Plan, runs: Mapping[str, SteadyRun], left_out: Mapping[str, str]) -> Results:
+def steady_results(plan: Plan, runs: Mapping[str, SteadyRun], left_out: dict[str, str]) -> Results:
     """Return a column for each system and for each ratio to etcd. ``runs`` is in the order of measurement."""
-    columns = {name: _cells(key, runs[name]) for name, key in SYSTEM_KEYS.items() if name in runs}
-    for name in [name for name in columns if name != ETCD and ETCD in runs]:
-        columns[f"{name} / etcd"] = _ratios(f"{SYSTEM_KEYS[name]}.of_etcd", runs[name].calls, runs[ETCD].calls)
-    labels = dict.fromkeys(label for cells in columns.values() for label in cells)
-    rows = [Row(label, {name: cells[label] for name, cells in columns.items() if label in cells}) for label in labels]
-    notes = [*FOOTNOTES, *(f"{system} was not measured: {why}" for system, why in left_out.items())]
+    shown = {name: runs[name] for name in SYSTEM_KEYS if name in runs}
+    rows = TABLE.figure_rows({name: [_figures(run)] for name, run in shown.items()})
+    rows.append(Row("writes verified", {name: "yes" if run.intact else "LOST" for name, run in shown.items()}))
+    notes = [*FOOTNOTES, *Systems(left_out=left_out).notes()]
     if short := [name for name, run in runs.items() if not run.activity.snapshots or run.activity.revisions == 0]:
         notes.append(f"The run was too short to include the periodic work of {', '.join(short)}: increase --seconds.")
     title = (
@@ -157,30 +157,16 @@ def _uneven_steal(runs: Mapping[str, SteadyRun]) -> tuple[str, ...]:
     return (f"CPU steal was uneven ({listed}), which biases the ratios. Repeat the run on a quieter machine.",)
 
 
-def _slowest_second(calls: CallStats) -> float:
-    return min(calls.per_second, default=math.nan)
-
-
-def _cells(key: str, run: SteadyRun) -> dict[str, Metric | str]:
-    cells: dict[str, Metric | str] = {
-        "ops/s": rate_metric(f"{key}.rate", run.calls.rate),
-        "slowest second": rate_metric(f"{key}.slowest_second", _slowest_second(run.calls)),
-        **run.calls.latency.compact_cells(key),
-        "failed calls": count_metric(run.calls.error_count, f"{key}.errors"),
-        "leader changes": count_metric(run.activity.terms, f"{key}.leader_changes"),
-        "writes verified": "yes" if run.intact else "LOST",
+def _figures(run: SteadyRun) -> Figures:
+    cells = {
+        RATE: rate_metric("rate", run.calls.rate),
+        "slowest second": rate_metric("slowest_second", min(run.calls.per_second, default=math.nan)),
+        **latency_figures(run.calls),
+        **failed_calls(run.calls),
+        "leader changes": count_metric(run.activity.terms, "leader_changes"),
         "snapshots": count_metric(run.activity.snapshots),
     }
     if run.activity.compactions is not None and run.activity.revisions is not None:
         cells["history compactions"] = count_metric(run.activity.compactions)
         cells["revisions removed"] = count_metric(run.activity.revisions)
     return cells
-
-
-def _ratios(name: str, ours: CallStats, theirs: CallStats) -> dict[str, Metric | str]:
-    slowest = _slowest_second(ours) / (_slowest_second(theirs) or math.nan)
-    return {
-        "ops/s": throughput_ratio(f"{name}.rate", ours.rate / (theirs.rate or math.nan)),
-        "slowest second": throughput_ratio(f"{name}.slowest_second", slowest),
-        **latency_ratios(ours.latency, theirs.latency, f"{name}."),
-    }

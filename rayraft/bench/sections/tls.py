@@ -16,7 +16,6 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from multiprocessing.connection import Connection
-from pathlib import Path
 from statistics import median
 from typing import Final, TypeVar
 
@@ -36,8 +35,8 @@ from rayraft.bench.report.results import Results, Row
 from rayraft.bench.scratch import scratch_directory
 from rayraft.bench.session import bench_session, node_reports
 from rayraft.errors import RayraftError
+from rayraft.lab.chaos.testbed.certificates import create_certificate, tls_environment
 from rayraft.ray.admin.deadlines import poll
-from rayraft.ray.discovery.link_offers import TLS_FILE_VARIABLES
 
 T = TypeVar("T")
 TITLE: Final = "TLS links compared with plain links"
@@ -55,7 +54,8 @@ def tls(plan: Plan, stage: ProgressDisplay) -> Results:
     plan = replace(plan, shared=None).with_settings(links=True)
     rounds = max(MIN_THROUGHPUT_ROUNDS, round(plan.seconds))
     with scratch_directory() as directory, contextlib.ExitStack() as stack:
-        environments = {"plain": {"RAY_USE_TLS": "0"}, "tls": _tls_environment(directory)}
+        certificate, key = create_certificate(directory, "localhost", address=ray.util.get_node_ip_address())
+        environments = {"plain": {"RAY_USE_TLS": "0"}, "tls": tls_environment(certificate, key, certificate)}
         drivers = {
             side: stack.enter_context(stage.enter_with_progress(f"Starting Ray with {name}", _driver(plan, variables)))
             for (side, name), variables in zip(SIDES.items(), environments.values(), strict=True)
@@ -94,15 +94,6 @@ def tls_results(
     notes = ["Each side has its own Ray cluster on this machine. Ratios are the medians of the per-round ratios."]
     details = {"value_size": value_size, "p50": p50s, "rates": rates}
     return Results(f"{TITLE}, {value_size}-byte puts", [*rows, Row("TLS / plain", ratios)], notes, details=details)
-
-
-def _tls_environment(directory: Path) -> dict[str, str]:
-    """Create a self-signed certificate for this machine, and return the variables that make Ray use it."""
-    key, certificate = str(directory / "key.pem"), str(directory / "certificate.pem")
-    names = f"subjectAltName=DNS:localhost,IP:127.0.0.1,IP:{ray.util.get_node_ip_address()}"
-    request = f"openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=localhost -addext {names}".split()
-    subprocess.run([*request, "-keyout", key, "-out", certificate], check=True, capture_output=True)
-    return {"RAY_USE_TLS": "1", **dict(zip(TLS_FILE_VARIABLES, (certificate, key, certificate), strict=True))}
 
 
 @contextlib.contextmanager

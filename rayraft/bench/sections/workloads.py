@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import random
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
@@ -11,9 +12,9 @@ from statistics import fmean
 from typing import Final
 
 from rayraft.bench.load.definition import ClientStyle, Load
-from rayraft.bench.load.ycsb import ALL_WORKLOADS, PUT_ONLY_WORKLOAD, VALUE_SIZE
+from rayraft.bench.load.verifier import HISTORY_SAMPLE_INTERVAL, WriteVerifier
+from rayraft.bench.load.ycsb import ALL_WORKLOADS, PUT_ONLY_WORKLOAD, VALUE_SIZE, key_namer
 from rayraft.bench.load.ycsb_config import WorkloadConfig, configure_workloads
-from rayraft.bench.load.ycsb_records import MIN_RECORD_BYTES, record_verifier, sample_record_sizes
 from rayraft.bench.observe import record_group
 from rayraft.bench.plan import DEFAULT_PUT_VALUE_BYTES, GroupUnderTest, Plan, SharedGroup
 from rayraft.bench.progress import ProgressDisplay
@@ -26,6 +27,8 @@ from rayraft.util.console import format_size
 MAX_SCAN_BYTES_IN_FLIGHT: Final = 16 << 20
 MAX_RECORD_BYTES: Final = 16 << 20
 LARGE_STORE_BYTES: Final = 512 << 20  # warn above this size, because every node holds the records in memory
+MIN_RECORD_BYTES: Final = 16  # the verifier stores the key and version in each value
+SIZE_SAMPLES: Final = 1021  # a prime, so that every key cycles through all of them
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,6 +116,26 @@ def _prepare_run(plan: Plan, config: WorkloadConfig) -> WorkloadRun:
     plan = replace(plan, outstanding=width)  # also bounds the backlog of an open loop
     load = Load(chosen, records, style, width, seconds=seconds, operations=config.operations, seed=plan.seed)
     return WorkloadRun(config, plan, load, sizes, warnings)
+
+
+def sample_record_sizes(config: WorkloadConfig, seed: int) -> list[int]:
+    """Return record sizes, each the sum of its field lengths. The list is empty if the workload defines no fields."""
+    lengths, rng = config.field_lengths, random.Random(seed)
+    if lengths is None:
+        return []
+    samples = 1 if len(lengths.values) == 1 else SIZE_SAMPLES
+    return [sum(lengths.sample(rng, config.field_count)) for _ in range(samples)]
+
+
+def record_verifier(config: WorkloadConfig, sizes: list[int], seed: int) -> WriteVerifier:
+    """Return a verifier that uses the workload's key names, and values of the given sizes."""
+    verifier = WriteVerifier(max(sizes), seed, HISTORY_SAMPLE_INTERVAL)
+    verifier.key_name = key_namer(hashed=config.hashed_keys, zero_padding=config.zero_padding)
+    if len(sizes) > 1:
+        # The size depends only on the key and version, so the verifier can still recompute every value.
+        longest = verifier.make_value
+        verifier.make_value = lambda key, version: longest(key, version)[: sizes[(key + 31 * version) % len(sizes)]]
+    return verifier
 
 
 def _warnings(runs: Sequence[WorkloadRun]) -> list[str]:

@@ -5,27 +5,17 @@ from __future__ import annotations
 import math
 from functools import partial
 
+from rayraft.bench.harness.group_loads import preloaded_callers
+from rayraft.bench.harness.runner import compare_in_rounds
+from rayraft.bench.harness.table import Figures, failed_calls, paired_results
 from rayraft.bench.load.bottleneck import warn
 from rayraft.bench.load.caller_processes import CallerProcesses
 from rayraft.bench.load.loops import CallStats
-from rayraft.bench.peers.systems import PeerSystem
+from rayraft.bench.peers.systems import ETCD, RAYRAFT, PeerSystem, start_peers
 from rayraft.bench.plan import Plan
 from rayraft.bench.progress import ProgressDisplay
-from rayraft.bench.report.metrics import (
-    duration_metric,
-    rate_metric,
-    throughput_ratio,
-)
+from rayraft.bench.report.metrics import duration_metric, rate_metric, throughput_ratio
 from rayraft.bench.report.results import Results
-from rayraft.bench.sections.programs.paired import (
-    Round,
-    etcd_calls,
-    failed_calls,
-    paired_results,
-    preloaded_callers,
-    preloaded_etcd,
-    run_rounds,
-)
 from rayraft.bench.session import call_on_node_host
 from rayraft.client.handle import Handle
 from rayraft.lab.cpu import process_cpu_seconds
@@ -38,16 +28,16 @@ def workers(plan: Plan, stage: ProgressDisplay) -> Results:
         return Results(title, [], ["not measured: --caller-processes is 0"])
     with (
         plan.start_group(stage) as handle,
-        preloaded_etcd(handle, plan, stage) as (etcd, notes),
+        start_peers(handle, plan, stage, ETCD, size=plan.nodes) as peers,
         preloaded_callers(handle, plan, stage, plan.caller_processes) as callers,
     ):
-        systems = {"rayraft": partial(_rayraft_round, handle, callers)}
-        if etcd:
-            systems["etcd"] = partial(_etcd_round, etcd, plan)
-        return paired_results(title, run_rounds(plan, stage, systems), notes, callers.is_intact())
+        systems = {RAYRAFT: partial(_rayraft_round, handle, callers)}
+        systems |= {peer.name: partial(_peer_round, peer, plan) for peer in peers}
+        rounds = compare_in_rounds(plan, stage, "Measuring", systems)
+        return paired_results(title, rounds, peers.notes(plan.settings.fsync), callers.is_intact())
 
 
-def _rayraft_round(handle: Handle, callers: CallerProcesses, seconds: float) -> Round:
+def _rayraft_round(handle: Handle, callers: CallerProcesses, seconds: float) -> Figures:
     leader, before = handle.cluster.leader_report()
     leader_cpu = partial(call_on_node_host, leader, process_cpu_seconds, leader.pid)
     began = leader_cpu()
@@ -64,16 +54,16 @@ def _rayraft_round(handle: Handle, callers: CallerProcesses, seconds: float) -> 
     }
 
 
-def _etcd_round(etcd: PeerSystem, plan: Plan, seconds: float) -> Round:
-    run, began = partial(etcd_calls, etcd, plan, plan.caller_processes), etcd.leader_cpu_seconds()
+def _peer_round(peer: PeerSystem, plan: Plan, seconds: float) -> Figures:
+    run, began = partial(peer.run_callers, plan, plan.caller_processes), peer.leader_cpu_seconds()
     run(0)  # the load generator connects anew in each round, which must not count toward the puts
-    connected = etcd.leader_cpu_seconds()
+    connected = peer.leader_cpu_seconds()
     puts = run(seconds)
-    used = etcd.leader_cpu_seconds() - connected - (connected - began)
+    used = peer.leader_cpu_seconds() - connected - (connected - began)
     return _common_figures(puts, run(seconds, reads=True), used if used > 0 else math.nan)
 
 
-def _common_figures(puts: CallStats, gets: CallStats, leader_cpu: float) -> Round:
+def _common_figures(puts: CallStats, gets: CallStats, leader_cpu: float) -> Figures:
     return {
         "puts": rate_metric("put.rate", puts.rate),
         "gets": rate_metric("get.rate", gets.rate),
