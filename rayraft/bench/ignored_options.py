@@ -7,13 +7,7 @@ from typing import Any, Final
 
 from rayraft.bench.aliases import section_label
 from rayraft.bench.plan import Plan
-from rayraft.bench.sections.uses import (
-    FIXED_OPTIONS,
-    LOCAL_SECTIONS,
-    OPTIONS_BY_SECTION,
-    OVERRIDDEN_BY,
-    sections_using,
-)
+from rayraft.bench.sections.index import CATALOG, sections_using
 
 # A reader assumes that these describe the whole run, so every section that ignores one is named. Any other option
 # belongs to particular sections, and is reported only if none of them is selected.
@@ -30,7 +24,7 @@ def ignored_option_warnings(
 ) -> Iterator[str]:
     """Yield a warning for each option in ``given`` and each reason why sections ignore it.
 
-    ``sections`` maps the name of each selected section to its key in `OPTIONS_BY_SECTION`. ``spell`` returns an
+    ``sections`` maps the name of each selected section to its key in `CATALOG`. ``spell`` returns an
     option's name as the user writes it.
     """
     for option in given:
@@ -49,20 +43,20 @@ def _why_ignored(
     plan: Plan, given: Mapping[str, Any], section: str, option: str, spell: Callable[[str], str]
 ) -> str | None:
     """Return None if the section runs as the option says, or else an explanation, which may be empty."""
+    record = CATALOG[section]
     if option in PLACEMENT_OPTIONS:
-        return "it runs on the client's machine" if section in LOCAL_SECTIONS else None
-    if option in FIXED_OPTIONS.get(section, ()):
-        fixed = FIXED_OPTIONS[section][option]
+        return "it runs on the client's machine" if record.is_local else None
+    if option in record.fixed:
+        fixed = record.fixed[option]
         if option == "nodes":
             return None if plan.sizes_to_measure == (fixed,) else f"the group always has {fixed} nodes"
         always = "both settings are measured" if fixed is None else "the setting is always on"
         return None if given[option] == fixed else always
-    if option not in OPTIONS_BY_SECTION[section]:
+    if option not in record.options:
         users = sections_using(option)
         return f"it applies to {', '.join(map(section_label, users))}" if len(users) <= MAX_SUGGESTED_SECTIONS else ""
-    for other in OVERRIDDEN_BY.get((section, option), ()):
-        if other in given:
-            return f"{spell(other)} takes precedence"
+    if (other := record.overridden_by.get(option)) and other in given:
+        return f"{spell(other)} takes precedence"
     if (section, option) == ("nodes", "nodes") and not plan.node_counts:
         return f"give a list of sizes, or set {spell('group_sizes')}"
     if (section, option) == ("workload", "outstanding") and plan.clients and not plan.rate:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import math
-import sys
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager
 from dataclasses import Field, dataclass, field, fields, replace
@@ -12,7 +11,6 @@ from pathlib import Path
 from typing import Any, Final, TypeVar
 
 from rayraft.archive.urls import normalize_url
-from rayraft.bench.aliases import section_label
 from rayraft.bench.load.bottleneck import collect_warnings, warn
 from rayraft.bench.load.definition import ClientStyle, Load, LoadResult
 from rayraft.bench.load.run import run_load
@@ -22,7 +20,6 @@ from rayraft.bench.observe import record_group
 from rayraft.bench.peers.etcd_binary import check_etcd_path
 from rayraft.bench.progress import ProgressDisplay
 from rayraft.bench.report.wording import counted
-from rayraft.bench.sections.uses import sections_using
 from rayraft.bench.session import DataDirSettings, machine_count, temporary_group
 from rayraft.client.handle import Handle
 from rayraft.errors import BadConfiguration
@@ -34,7 +31,6 @@ Number = TypeVar("Number", bound=float)
 DEFAULT_PUT_VALUE_BYTES: Final = 256
 NO_AUTO_SNAPSHOT_SETTINGS: Final = {"snapshot_entries": 1 << 62, "snapshot_bytes": 1 << 62}
 DISK_REFERENCES: Final = ("etcd", "memory")
-SLOW_DISK_WRITERS: Final = 8
 MAX_STORED_BYTES: Final = 64 << 20  # the default number of records shrinks to fit this size
 
 
@@ -98,7 +94,7 @@ class SharedGroup:
 def option(default: Any, help: str, *, least: float | None = None, name: str = "") -> Any:
     """Declare a `Plan` field that is also a `rayraft bench` option. ``name`` overrides the field name.
 
-    `sections/uses.py` lists the sections that apply it.
+    `sections/index.py` lists the sections that apply it.
     """
     return field(default=default, metadata={"help": help, "least": least, "name": name})
 
@@ -190,7 +186,7 @@ class Plan:
     growth_records: int = option(2_000_000, "Number of records to add.", least=1)
     archive_label: str = ""  # describes `archive` if the benchmark has started its server
     node_counts: tuple[int, ...] = ()  # the group sizes if `nodes` was given as a list; `nodes` is then the first
-    group_pipes: bool = True  # whether the `nodes` section also measures the pipe baseline
+    group_pipes: bool = True  # whether the `nodes` section also measures the replicated write baseline
     read_kinds: tuple[str, ...] = ("linearizable", "lease", "follower", "stale")
     snapshots: int = 5
     # Fraction of `recovery_commands` written since the last snapshot, at each kill.
@@ -244,23 +240,6 @@ class Plan:
     def threads(self) -> int:
         """The number of closed-loop threads in the `threads` section."""
         return self.clients or self.callers
-
-    def validate(self, sections: Iterable[str]) -> None:
-        """Raise BadConfiguration if a section cannot run here, or would have more writers than records."""
-        writers = dict.fromkeys(("coroutines", "anatomy", "handles"), self.callers) | {"callers": self.threads}
-        writers |= {"workers": self.caller_processes, "steady_state": self.caller_processes}
-        writers["slow_disk"] = SLOW_DISK_WRITERS
-        writers["peers"] = max(self.callers, self.in_flight)
-        for section in sections:
-            if section in ("disk", "idle", "memory", "writes") and sys.platform != "linux":
-                raise BadConfiguration(f"section {section} needs Linux, not {sys.platform}: choose other sections")
-            needed = writers.get(section, self.in_flight if section in sections_using("in_flight") else 1)
-            available = self.peer_record_count if section == "peers" else self.record_count
-            if available < needed:
-                raise BadConfiguration(
-                    f"section {section_label(section)}: {needed} writers need at least {needed} records, not "
-                    f"{available}"
-                )
 
     def adjust(self, name: str, used: Number, reason: str) -> Number:
         """Return ``used``, a section's replacement for an option's value. Warn if the user gave another value."""

@@ -7,8 +7,7 @@ from typing import Final
 
 from rayraft.bench.aliases import section_key, section_label
 from rayraft.bench.plan import Plan
-from rayraft.bench.sections.index import SECTIONS
-from rayraft.bench.sections.uses import sections_using
+from rayraft.bench.sections.index import CATALOG, SECTIONS, sections_using
 from rayraft.bench.sections.workloads import check_workloads
 from rayraft.errors import BadConfiguration
 
@@ -30,7 +29,8 @@ def default_sections(plan: Plan, given: Collection[str]) -> list[str]:
 
 def check_plan(plan: Plan, names: Collection[str], has_user_methods: bool = False) -> None:
     """Raise BadConfiguration if the sections cannot run with this plan."""
-    plan.validate(names)
+    for name in names:
+        CATALOG[name].check(plan)
     if plan.rate and names and not has_user_methods and not {*names} & {*OPEN_LOOP_SECTIONS}:
         raise BadConfiguration(
             f"--rate applies to the sections {', '.join(map(section_label, OPEN_LOOP_SECTIONS))}, not "

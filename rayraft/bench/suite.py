@@ -14,6 +14,7 @@ from rich.markup import escape
 
 from rayraft.bench.aliases import section_label, split_size, with_size
 from rayraft.bench.emulated import measured_round_trips
+from rayraft.bench.harness.section import SectionFunction
 from rayraft.bench.load.bottleneck import collect_warnings
 from rayraft.bench.observe import collect_groups
 from rayraft.bench.peers.etcd_binary import etcd_version
@@ -24,26 +25,14 @@ from rayraft.bench.report.metrics import Unit
 from rayraft.bench.report.report import Report
 from rayraft.bench.report.results import Results
 from rayraft.bench.report.wording import counted
-from rayraft.bench.sections.index import SECTIONS, SectionFunction
+from rayraft.bench.sections.index import SECTIONS, sections_using
 from rayraft.bench.selection import OPEN_LOOP_SECTIONS, RUN_ONCE_SECTIONS, check_sections
 from rayraft.bench.session import reserve_machines
 from rayraft.lab.cpu import cpu_ticks, wait_until_idle
 from rayraft.lab.environment import describe_machines
 from rayraft.util.console import format_duration
 
-ETCD_SECTIONS: Final = (
-    "anatomy",
-    "curve",
-    "disk",
-    "gateway",
-    "handles",
-    "locality",
-    "network",
-    "peers",
-    "slow_disk",
-    "steady_state",
-    "workers",
-)
+ETCD_SECTIONS: Final = sections_using("etcd")
 
 
 def run_sections(

@@ -27,25 +27,11 @@ PLAN_MEMBERS = {name for name in vars(Plan) if not name.startswith("__")} - {
 
 
 def options_read(section: Any) -> set[str]:
-    """Return the options that the section's code can read, except for those that it replaces first."""
+    """Return the options that the section's code can read."""
     attributes: set[str] = set()
     for entry in section, RUNS_IN_ANOTHER_PROCESS.get(section, section):
         _follow(entry, attributes, set())
-    read = {option for attribute in attributes for option in OPTIONS_BY_ATTRIBUTE.get(attribute, ())}
-    return read - options_replaced(section).keys()
-
-
-def options_replaced(section: Any) -> dict[str, Any]:
-    """Return the options that the section sets to a constant, as in ``plan = replace(plan, nodes=3)``."""
-    constants = vars(sys.modules[section.__module__])
-    return {
-        keyword.arg: keyword.value.value if isinstance(keyword.value, ast.Constant) else constants[keyword.value.id]
-        for statement in _definition(section).body
-        if isinstance(statement, ast.Assign) and ast.unparse(statement.targets[0]) == "plan"
-        for keyword in ast.walk(statement.value)
-        if isinstance(keyword, ast.keyword) and keyword.arg in {*PLAN_FIELDS_BY_OPTION, "fsync", "links"}
-        if isinstance(keyword.value, ast.Constant) or getattr(keyword.value, "id", "") in constants
-    }
+    return {option for attribute in attributes for option in OPTIONS_BY_ATTRIBUTE.get(attribute, ())}
 
 
 def _follow(code: Any, attributes: set[str], seen: set[int]) -> None:

@@ -5,10 +5,12 @@ from __future__ import annotations
 import contextlib
 import json
 import pickle
+from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from rich.console import Console
@@ -21,13 +23,11 @@ from rayraft.bench.load.bottleneck import collect_warnings
 from rayraft.bench.plan import Plan, option_flag
 from rayraft.bench.report.report import Report
 from rayraft.bench.request import PLAN_OPTIONS, RUN_OPTIONS, parse_request
-from rayraft.bench.sections.index import SECTIONS
+from rayraft.bench.sections.index import CATALOG, SECTIONS, USER_METHODS
 from rayraft.bench.sections.throughput import _with_value_size
-from rayraft.bench.sections.user_methods import method_section
-from rayraft.bench.sections.uses import FIXED_OPTIONS, OPTIONS_BY_SECTION, OVERRIDDEN_BY, USER_METHODS
 from rayraft.cli import all_commands, app
 from rayraft.errors import BadConfiguration
-from tests.bench.option_reads import options_read, options_replaced
+from tests.bench.option_reads import options_read
 from tests.bench.support import plain, text, throughput
 
 # Options that a section's code mentions without applying them.
@@ -49,7 +49,7 @@ METHOD = SimpleNamespace(remote=None, _name="deposit")
 
 
 def applied_by(section: str) -> set[str]:
-    return options_read(SECTIONS.get(section, method_section)) - READ_IN_VAIN.get(section, set())
+    return options_read(CATALOG[section].measure) - {*CATALOG[section].fixed} - READ_IN_VAIN.get(section, set())
 
 
 def warnings(*what: Any, **options: Any) -> tuple[str, ...]:
@@ -58,17 +58,24 @@ def warnings(*what: Any, **options: Any) -> tuple[str, ...]:
 
 @pytest.mark.parametrize("section", [*SECTIONS, USER_METHODS])
 def test_declared_options_are_those_that_the_code_of_a_section_reads(section: str) -> None:
-    code = SECTIONS.get(section, method_section)
-    assert OPTIONS_BY_SECTION[section] == applied_by(section)
-    assert READ_IN_VAIN.get(section, set()) <= options_read(code)
-    fixed = {name: value for name, value in FIXED_OPTIONS.get(section, {}).items() if value is not None}
-    assert fixed == options_replaced(code)
+    assert CATALOG[section].options == applied_by(section)
+    assert READ_IN_VAIN.get(section, set()) <= options_read(CATALOG[section].measure)
+
+
+@pytest.mark.parametrize("section", [name for name in SECTIONS if CATALOG[name].fixed])
+def test_fixed_options_replace_those_of_the_user(section: str) -> None:
+    given: dict[str, Any] = {"nodes": 1, "fsync": False, "links": False}
+    record = replace(CATALOG[section], measure=(measure := Mock()))
+    record.run(Plan.from_options(**given), Mock())
+    plan = measure.call_args.args[0]
+    fixed = {name: value for name, value in record.fixed.items() if value is not None}
+    assert {"nodes": plan.nodes, "fsync": plan.settings.fsync, "links": plan.settings.links} == given | fixed
 
 
 @pytest.mark.parametrize("section", [*SECTIONS, USER_METHODS])
 def test_each_option_is_applied_or_reported(section: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("rayraft.bench.plan.check_etcd_path", str)
-    monkeypatch.setattr("rayraft.bench.plan.sys", SimpleNamespace(platform="linux"))
+    monkeypatch.setattr("rayraft.bench.harness.section.sys", SimpleNamespace(platform="linux"))
     what, applied = METHOD if section == USER_METHODS else section, applied_by(section)
     for option in SECTION_OPTIONS:
         value = (3, 5) if option == section == "nodes" else VALUES.get(option, 100)
@@ -113,7 +120,7 @@ def test_warnings_depend_on_the_other_options_and_sections(
 
 
 @pytest.mark.parametrize(
-    ("section", "option", "other"), [(*pair, other) for pair, others in OVERRIDDEN_BY.items() for other in others]
+    ("section", "option", "other"), [(key, *pair) for key in CATALOG for pair in CATALOG[key].overridden_by.items()]
 )
 def test_option_that_another_overrides_is_reported(section: str, option: str, other: str) -> None:
     [warning] = warnings(

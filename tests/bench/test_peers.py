@@ -21,7 +21,8 @@ from rayraft.bench.plan import Plan
 from rayraft.bench.progress import ProgressDisplay
 from rayraft.bench.quick import quick_plan
 from rayraft.bench.report.metrics import Latency
-from rayraft.bench.sections.peer_comparison import peer_results, peers, scenarios
+from rayraft.bench.sections.index import SECTIONS
+from rayraft.bench.sections.peer_comparison import peer_results, scenarios
 from rayraft.ray.settings import Settings
 from tests.bench.support import peer_shapes, text
 
@@ -104,7 +105,7 @@ def test_comparison_always_runs_rayraft_with_three_nodes_and_fsync(monkeypatch: 
 
     monkeypatch.setattr(Plan, "shared_group", shared_group)
     with pytest.raises(Seen) as seen:
-        peers(Plan(nodes=1, settings=Settings(fsync=False)), ProgressDisplay(Console(file=io.StringIO())))
+        SECTIONS["peers"](Plan(nodes=1, settings=Settings(fsync=False)), ProgressDisplay(Console(file=io.StringIO())))
     assert seen.value.args == (3, True)
 
 

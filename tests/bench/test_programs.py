@@ -18,6 +18,7 @@ from rayraft.bench.load.verifier import WriteVerifier
 from rayraft.bench.load.ycsb import PUT_ONLY_WORKLOAD
 from rayraft.bench.plan import Plan
 from rayraft.bench.report.metrics import count_metric, rate_metric
+from rayraft.bench.selection import check_plan
 from rayraft.errors import BadConfiguration
 from tests.bench.support import Store, named
 
@@ -49,7 +50,7 @@ def test_rayraft_is_reported_without_etcd_and_its_errors_add_up() -> None:
 @pytest.mark.parametrize("section", ["workers", "handles", "slow_disk"])
 def test_every_writer_needs_a_record(section: str) -> None:
     with pytest.raises(BadConfiguration, match="writers need at least"):
-        Plan(records=7, in_flight=1).validate([section])
+        check_plan(Plan(records=7, in_flight=1), [section])
 
 
 def test_each_writer_uses_its_own_handle() -> None:

@@ -28,6 +28,7 @@ from rayraft.bench.sections.index import SECTIONS
 from rayraft.bench.sections.latency import OfferedLoadResult, open_loop_results
 from rayraft.bench.sections.memory import ResourceUsageSample, memory_results
 from rayraft.bench.sections.processes import ClientProcessResult, CombinedResult
+from rayraft.bench.selection import check_plan
 from rayraft.bench.suite import run_sections
 from rayraft.errors import BadConfiguration
 from rayraft.lab.cpu import CpuTicks
@@ -159,12 +160,12 @@ def test_benchmark_runs_without_kernel_cpu_statistics(monkeypatch: pytest.Monkey
 
 
 def test_plan_validation_names_the_section_that_has_too_few_records() -> None:
-    Plan(records=64).validate(SECTIONS)
+    check_plan(Plan(records=64), SECTIONS)
     with pytest.raises(BadConfiguration, match="section threads: 64 writers need at least 64 records, not 50"):
-        Plan(records=50).validate(["packed", "callers"])
+        check_plan(Plan(records=50), ["packed", "callers"])
     with pytest.raises(BadConfiguration, match="section batched: 8 writers"):
-        Plan(records=1).validate(["packed"])
-    Plan(records=1).validate(["peers"])  # which has as many of its own as it needs
+        check_plan(Plan(records=1), ["packed"])
+    check_plan(Plan(records=1), ["peers"])  # which has as many of its own as it needs
     assert Plan(records=5).put_many_size == 1
 
 

@@ -1,5 +1,5 @@
-"""What the sections that compare systems have in common.
+"""What the sections have in common.
 
-`runner.py` runs each `Scenario` on each system, and `table.py` turns the rounds into figures and ratios.
-`group_loads.py` runs the loads on rayraft, as `peers/` does on the other systems.
+`section.py` describes a section. To compare systems, `runner.py` runs each `Scenario` on each of them, and `table.py`
+turns the rounds into figures and ratios. `group_loads.py` runs the loads on rayraft, as `peers/` does on the others.
 """

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import shutil
-from dataclasses import replace
 from typing import Final
 
 from rayraft.bench.harness.runner import Rounds, Scenario, round_summaries, run_scenarios
 from rayraft.bench.harness.table import ROUNDS_FOOTNOTE, Table
 from rayraft.bench.peers import outside
 from rayraft.bench.peers.outside import GATEWAY, IN_CLUSTER, RAY_CLIENT
-from rayraft.bench.peers.processes import PEER_CLUSTER_SIZE, NotInstalled
+from rayraft.bench.peers.processes import NotInstalled
 from rayraft.bench.peers.systems import ETCD, LoadShape, Systems, start_etcd, start_systems
 from rayraft.bench.plan import Plan
 from rayraft.bench.progress import ProgressDisplay
@@ -32,11 +31,10 @@ FOOTNOTES: Final = (
 def gateway(plan: Plan, stage: ProgressDisplay) -> Results:
     """Puts through a gateway with TLS, compared with Ray Client and etcd.
 
-    The group has three nodes and fsync, regardless of the plan. The servers and their clients run on loopback.
+    The servers and their clients run on loopback.
     """
     if not shutil.which("openssl"):
         return Results(TITLE, [], ["not measured: install openssl, which creates the certificate"])
-    plan = replace(plan, nodes=PEER_CLUSTER_SIZE).with_settings(fsync=True)
     with plan.preloaded_group(stage) as target, plan.disks.directory() as directory:
         group, certificate = target.handle.cluster.name, outside.loopback_certificate(directory)
         starts = {

@@ -1,13 +1,11 @@
-"""The sections by name. `rayraft bench --help` shows the first line of each function's docstring."""
+"""All sections, with the options that each one applies."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Final, TypeAlias
+from typing import Final
 
-from rayraft.bench.plan import Plan
-from rayraft.bench.progress import ProgressDisplay
-from rayraft.bench.report.results import Results
+from rayraft.bench.harness.section import Section, SectionFunction
+from rayraft.bench.peers.processes import PEER_CLUSTER_SIZE
 from rayraft.bench.sections.archive.section import archive
 from rayraft.bench.sections.breakdown import anatomy
 from rayraft.bench.sections.coordination import coordination
@@ -25,25 +23,101 @@ from rayraft.bench.sections.processes import processes
 from rayraft.bench.sections.programs.growth import growth
 from rayraft.bench.sections.programs.handles import handles
 from rayraft.bench.sections.programs.large_calls import large_calls
-from rayraft.bench.sections.programs.slow_disk import slow_disk
+from rayraft.bench.sections.programs.slow_disk import SLOW_DISK_WRITERS, slow_disk
 from rayraft.bench.sections.programs.workers import workers
 from rayraft.bench.sections.sharding import reshard, shards
 from rayraft.bench.sections.steady_state import steady_state
 from rayraft.bench.sections.throughput import callers, coroutines, links, nodes, packed, single, sizes
 from rayraft.bench.sections.tls import tls
+from rayraft.bench.sections.user_methods import method_section
 from rayraft.bench.sections.workflows import workflows
 from rayraft.bench.sections.workloads import workload
 
-SectionFunction: TypeAlias = Callable[[Plan, ProgressDisplay], Results]
+USER_METHODS: Final = "user methods"  # stands for the benchmark of any method of the user's object
 
-SECTIONS_BY_TOPIC: Final[dict[str, tuple[SectionFunction, ...]]] = {
-    "Latency": (sequential, reads, offered, anatomy),
-    "Throughput": (single, packed, callers, coroutines, processes, sizes, workload),
-    "Scaling": (curve, nodes, shards, reshard),
-    "Comparisons with etcd": (peers, steady_state, network, locality, gateway, disk),
-    "Loads of Ray programs": (workers, handles, slow_disk, large_calls, growth),
-    "Failures and recovery": (kills, recovery, snapshots, archive),
-    "Coordination": (coordination, workflows),
-    "Overhead": (links, tls, memory, writes, idle, imports),
+_GROUP: Final = "nodes fsync links data_dir keep"
+_STORE: Final = f"{_GROUP} records value_size seed"
+_TIMED: Final = f"{_STORE} seconds warmup"
+_LIKE_PEERS: Final = {"nodes": PEER_CLUSTER_SIZE, "fsync": True}
+
+SECTIONS_BY_TOPIC: Final[dict[str, tuple[Section, ...]]] = {
+    "Latency": (
+        Section(sequential, f"{_TIMED} commands", overridden_by={"seconds": "commands"}),
+        Section(reads, f"{_TIMED} commands outstanding batch in_flight"),
+        Section(offered, f"{_TIMED} rate offered outstanding", overridden_by={"offered": "rate"}),
+        Section(anatomy, f"{_TIMED} commands callers etcd", writers=lambda plan: plan.callers),
+    ),
+    "Throughput": (
+        Section(single, f"{_TIMED} outstanding"),
+        Section(packed, f"{_TIMED} batch in_flight"),
+        Section(
+            callers,
+            f"{_TIMED} callers clients",
+            overridden_by={"callers": "clients"},
+            writers=lambda plan: plan.threads,
+        ),
+        Section(coroutines, f"{_TIMED} callers", writers=lambda plan: plan.callers),
+        Section(processes, f"{_TIMED} processes outstanding"),
+        Section(sizes, f"{_GROUP} records seed seconds warmup value_sizes batch in_flight"),
+        Section(workload, f"{_TIMED} workload properties clients outstanding rate", overridden_by={"clients": "rate"}),
+    ),
+    "Scaling": (
+        Section(curve, f"{_TIMED} rate etcd"),
+        Section(nodes, f"{_TIMED} group_sizes batch in_flight", overridden_by={"nodes": "group_sizes"}),
+        Section(shards, f"{_TIMED} shards"),
+        Section(reshard, f"{_TIMED} shards snapshot_keys"),
+    ),
+    "Comparisons with etcd": (
+        Section(
+            peers,
+            f"{_TIMED} etcd callers caller_processes outstanding batch in_flight",
+            fixed=_LIKE_PEERS,
+            writers=lambda plan: plan.callers,
+            records=lambda plan: plan.peer_record_count,
+        ),
+        Section(
+            steady_state,
+            f"{_TIMED} etcd caller_processes",
+            fixed={"fsync": True},
+            writers=lambda plan: plan.caller_processes,
+        ),
+        Section(network, f"{_TIMED} etcd batch in_flight", fixed=_LIKE_PEERS),
+        Section(locality, f"{_TIMED} etcd", fixed=_LIKE_PEERS),
+        Section(gateway, f"{_TIMED} etcd batch in_flight", fixed=_LIKE_PEERS),
+        Section(disk, f"{_GROUP} seed seconds commands etcd disk_gb disk_references disk_minutes", needs_linux=True),
+    ),
+    "Loads of Ray programs": (
+        Section(workers, f"{_TIMED} etcd caller_processes", writers=lambda plan: plan.caller_processes),
+        Section(handles, f"{_TIMED} etcd callers", writers=lambda plan: plan.callers),
+        Section(slow_disk, f"{_TIMED} etcd sync_delay_ms", writers=lambda _: SLOW_DISK_WRITERS),
+        Section(large_calls, f"{_GROUP} seed warmup array_mb pushes"),
+        Section(growth, f"{_GROUP} warmup growth_records"),
+    ),
+    "Failures and recovery": (
+        Section(kills, f"{_STORE} kills"),
+        Section(recovery, f"{_STORE} recovery_commands batch in_flight"),
+        Section(snapshots, f"{_GROUP} value_size seed seconds snapshot_keys"),
+        Section(archive, f"{_TIMED} archive archive_gb archive_records commands batch in_flight"),
+    ),
+    "Coordination": (
+        Section(coordination, f"{_GROUP} value_size seconds commands kills"),
+        Section(workflows, f"{_GROUP} commands runs", fixed=_LIKE_PEERS),
+    ),
+    "Overhead": (
+        Section(links, f"{_TIMED} callers", fixed={"links": None}),
+        Section(tls, f"{_TIMED} commands batch in_flight", fixed={"links": True}, is_local=True),
+        Section(memory, f"{_STORE} memory_commands batch in_flight", needs_linux=True),
+        Section(writes, f"{_TIMED} outstanding batch in_flight", needs_linux=True),
+        Section(idle, f"{_GROUP} seconds shards", needs_linux=True),
+        Section(imports, "", is_local=True),
+    ),
 }
-SECTIONS: Final = {measure.__name__: measure for topic in SECTIONS_BY_TOPIC.values() for measure in topic}
+CATALOG: Final = {section.key: section for topic in SECTIONS_BY_TOPIC.values() for section in topic}
+SECTIONS: Final[dict[str, SectionFunction]] = {key: section.run for key, section in CATALOG.items()}
+# This record only declares options. `method_section` builds the function that measures each method.
+CATALOG[USER_METHODS] = Section(method_section, "seconds warmup rate callers seed", overridden_by={"callers": "rate"})
+
+
+def sections_using(option: str) -> tuple[str, ...]:
+    """Return the built-in sections that apply an option."""
+    return tuple(key for key, section in CATALOG.items() if option in section.options and key != USER_METHODS)

@@ -40,11 +40,7 @@ TABLE: Final = Table(columns=[*LATENCY_FIELDS], labels={ETCD: "etcd as it starts
 
 
 def locality(plan: Plan, stage: ProgressDisplay) -> Results:
-    """A caller beside a follower; add --machines 3 --delay-ms 5.
-
-    Each system has three members, and rayraft runs with fsync, regardless of the plan.
-    """
-    plan = replace(plan, nodes=PEER_CLUSTER_SIZE).with_settings(fsync=True)
+    """A caller beside a follower; add --machines 3 --delay-ms 5."""
     machines = sorted(alive_machines(UNCONSTRAINED_PLACEMENT.label), key=lambda each: each.host == os.uname().nodename)
     if len(machines) < PEER_CLUSTER_SIZE or machines[-1].host != os.uname().nodename:
         return Results(TITLE, [], ["not measured: use --machines 3 --delay-ms 5, or a cluster of three or more"])

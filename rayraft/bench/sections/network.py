@@ -57,11 +57,7 @@ def round_trip_to(address: str) -> float:
 
 
 def network(plan: Plan, stage: ProgressDisplay) -> Results:
-    """1 to 64 remote callers; add --machines 4 --delay-ms 5.
-
-    Each system has three members, and rayraft runs with fsync, regardless of the plan.
-    """
-    plan = replace(plan, nodes=PEER_CLUSTER_SIZE).with_settings(fsync=True)
+    """1 to 64 remote callers; add --machines 4 --delay-ms 5."""
     here, machines = os.uname().nodename, alive_machines(UNCONSTRAINED_PLACEMENT.label)
     others = [machine for machine in machines if machine.host != here][:PEER_CLUSTER_SIZE]
     is_separate = len(others) == PEER_CLUSTER_SIZE

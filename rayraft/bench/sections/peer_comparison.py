@@ -71,11 +71,7 @@ def scenarios(plan: Plan) -> list[Scenario]:
 
 
 def peers(plan: Plan, stage: ProgressDisplay) -> Results:
-    """Comparison with etcd and PySyncObj.
-
-    Each system has three members, and rayraft runs with fsync, regardless of the plan.
-    """
-    plan = replace(plan, nodes=PEER_CLUSTER_SIZE).with_settings(fsync=True)
+    """Comparison with etcd and PySyncObj."""
     with (
         plan.shared_group(stage, plan.records_for(max(plan.peer_record_count, plan.caller_processes))) as target,
         start_peers(target.handle, plan, stage, ETCD, PYSYNCOBJ, records=target.records) as others,

@@ -59,7 +59,6 @@ def steady_state(plan: Plan, stage: ProgressDisplay) -> Results:
     """One long run each on KeyValue, DiskKeyValue and etcd; add --seconds 600."""
     if not plan.caller_processes:
         return Results("Steady state", [], ["not measured: --caller-processes is 0"])
-    plan = plan.with_settings(fsync=True)
     plan.shut_down_shared_group()
     systems: dict[str, Callable[[Plan, ProgressDisplay], SteadyRun]] = {
         "KeyValue": partial(_run_rayraft, KeyValue),

@@ -51,7 +51,7 @@ def tls(plan: Plan, stage: ProgressDisplay) -> Results:
     if not shutil.which("openssl"):
         return Results(TITLE, [], ["not measured: openssl is needed to create a certificate, and is not installed"])
     plan.shut_down_shared_group()
-    plan = replace(plan, shared=None).with_settings(links=True)
+    plan = replace(plan, shared=None)
     rounds = max(MIN_THROUGHPUT_ROUNDS, round(plan.seconds))
     with scratch_directory() as directory, contextlib.ExitStack() as stack:
         certificate, key = create_certificate(directory, "localhost", address=ray.util.get_node_ip_address())

@@ -7,7 +7,6 @@ import contextlib
 import secrets
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import replace
 from functools import partial
 from itertools import pairwise
 from statistics import median
@@ -17,17 +16,10 @@ from rayraft import Coordinator, Flow, step, wait
 from rayraft.bench.load.loops import WARM_UP_CALLS
 from rayraft.bench.load.rounds import alternate, median_ratio
 from rayraft.bench.peers.dbos_peer import WorkflowEngine, start_dbos
-from rayraft.bench.peers.processes import PEER_CLUSTER_SIZE, NotInstalled
+from rayraft.bench.peers.processes import NotInstalled
 from rayraft.bench.plan import Plan
 from rayraft.bench.progress import ProgressDisplay
-from rayraft.bench.report.metrics import (
-    Latency,
-    Metric,
-    Unit,
-    latency_ratio,
-    rate_metric,
-    throughput_ratio,
-)
+from rayraft.bench.report.metrics import Latency, Metric, Unit, latency_ratio, rate_metric, throughput_ratio
 from rayraft.bench.report.results import CellsByColumn, Results, Row
 from rayraft.bench.sections.workflow_scaling import measure_scaling
 from rayraft.client.handle import Handle
@@ -81,11 +73,7 @@ def _time_bulk_runs(coord: Handle, count: int) -> tuple[float, list[int]]:
 
 
 def workflows(plan: Plan, stage: ProgressDisplay) -> Results:
-    """Workflow latency and throughput, next to DBOS on Postgres.
-
-    rayraft uses three replicas with fsync, regardless of the plan.
-    """
-    plan = replace(plan, nodes=PEER_CLUSTER_SIZE).with_settings(fsync=True)
+    """Workflow latency and throughput, next to DBOS on Postgres."""
     with (
         plan.start_group(stage, Coordinator) as coord,
         plan.disks.directory() as directory,

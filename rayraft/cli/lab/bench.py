@@ -22,8 +22,7 @@ from rayraft.bench.report.compare import compare, min_repeats
 from rayraft.bench.report.report import Report, without_options
 from rayraft.bench.request import parse_request
 from rayraft.bench.sections.archive.store import with_archive_store
-from rayraft.bench.sections.index import SECTIONS, SECTIONS_BY_TOPIC
-from rayraft.bench.sections.uses import sections_using
+from rayraft.bench.sections.index import CATALOG, SECTIONS, SECTIONS_BY_TOPIC, sections_using
 from rayraft.bench.selection import DEFAULT_SECTIONS
 from rayraft.bench.session import bench_session
 from rayraft.bench.suite import run_sections
@@ -77,7 +76,7 @@ def _section_lines(names: Iterable[str], aligned_with: Iterable[str] = SECTIONS)
     """Return an indented list of sections, each with the first line of its docstring."""
     width = max(len(section_label(name)) for name in aligned_with)
     return "\n".join(
-        f"    {section_label(name):<{width}}  {(SECTIONS[name].__doc__ or '').splitlines()[0]}" for name in names
+        f"    {section_label(name):<{width}}  {(CATALOG[name].measure.__doc__ or '').splitlines()[0]}" for name in names
     )
 
 
@@ -99,7 +98,7 @@ SHORT_HELP: Final = _help_text(
     f"`rayraft bench --help-all` lists all {len(SECTIONS)} sections and all options.",
 )
 FULL_HELP: Final = _help_text(
-    *(f"  {topic}\n{_section_lines(one.__name__ for one in each)}" for topic, each in SECTIONS_BY_TOPIC.items()),
+    *(f"  {topic}\n{_section_lines(one.key for one in each)}" for topic, each in SECTIONS_BY_TOPIC.items()),
     "Most sections also measure a baseline without rayraft, which separates rayraft's overhead from the machine's.",
 )
 

@@ -17,7 +17,7 @@ from rayraft.bench.load.bottleneck import warn
 from rayraft.bench.load.caller_processes import Caller
 from rayraft.bench.load.loops import CallStats
 from rayraft.bench.peers.systems import ETCD, RAYRAFT, start_peers
-from rayraft.bench.plan import SLOW_DISK_WRITERS, Plan
+from rayraft.bench.plan import Plan
 from rayraft.bench.progress import ProgressDisplay
 from rayraft.bench.report.metrics import latency_ratio
 from rayraft.bench.report.results import Results
@@ -25,6 +25,7 @@ from rayraft.bench.session import REMOTE_TASK_TIMEOUT_SECONDS, call_on_node_host
 from rayraft.bench.sync_delay import delay_syncs, why_unavailable
 from rayraft.ray.discovery.names import NAMESPACE, actor_name
 
+SLOW_DISK_WRITERS: Final = 8
 WRITERS: Final = f"{SLOW_DISK_WRITERS} writers"
 WRITER_MARGIN_SECONDS: Final = 0.25  # the writers start this long before the reader, and stop this long after it
 
