@@ -201,7 +201,7 @@ def everything(speed: float) -> dict[str, Results]:
         "sizes": Results(
             "Sizes",
             [Row("1 MiB", throughput(300.0).batched_put_table_cells("1048576"))],
-            [baselines.PIPE_BASELINE_FOOTNOTE],
+            [baselines.REPLICATED_WRITE_FOOTNOTE],
         ),
         "nodes": group_size_results({3: throughput(90_000), 5: throughput(60_000)}),
         "shards": scaling_results(256, grown),

@@ -146,7 +146,7 @@ def test_report_summary_shows_headline_metrics_and_ratios_to_baselines(report: R
     rows = {row.name: {name: str(cell) for name, cell in row.cells.items()} for row in comparison_results(figures).rows}
     assert rows["put throughput, batched on one handle"] == {
         "etcd": "3.00 x (3.00 x to 3.00 x)",
-        "pipe": "0.80 x (0.80 x to 0.80 x)",
+        "replicated write": "0.80 x (0.80 x to 0.80 x)",
     }
     assert rows["put latency, p50"]["relay"] == "1.20 x (1.09 x to 1.33 x)"
 
@@ -258,11 +258,17 @@ def test_table_has_a_footnote_for_each_baseline_term_that_it_uses(report: Report
         terms = {
             "baseline": baselines.BASELINE_FOOTNOTE,
             "relay": baselines.RELAY_BASELINE_FOOTNOTE,
-            "pipe": baselines.PIPE_BASELINE_FOOTNOTE,
+            "replicated write": baselines.REPLICATED_WRITE_FOOTNOTE,
             "target": TARGETS_FOOTNOTE,
         }
         for word, explanation in terms.items():
-            assert (explanation in shown) == (word in re.findall(r"\w+", shown)), shown
+            assert (explanation in shown) == bool(re.search(rf"\b{word}\b", shown)), shown
+
+
+def test_tables_show_a_rate_once_and_use_standard_terms(report: Report) -> None:
+    assert text(report.sections["packed"].table()).count(str(report.sections["packed"].rows[0].cells["ops/s"])) == 1
+    assert ["ops/s" in row.cells for row in report.sections["workload"].rows[-2:]] == [True, False]
+    assert not [name for name, results in report.sections.items() if re.search(r"\bpipe\b", text(results.table()))]
 
 
 def test_compared_systems_get_identical_load_except_in_peak_throughput_scenarios() -> None:

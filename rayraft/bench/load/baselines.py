@@ -2,9 +2,9 @@
 
 - A *call* is a round trip from the driver to an actor.
 - A *relay* goes from the driver to an actor, on to a second actor, and back. Neither actor does any work.
-- The *pipe* is a replicated write without consensus. A leader actor sends the payload to follower actors and writes it
-  concurrently. Each actor syncs it to its own RocksDB, and the leader replies once a majority has it. The pipe has no
-  ordering, terms or log, and decodes and applies nothing.
+- A *replicated write* has no consensus. A leader actor sends the payload to follower actors and writes it concurrently.
+  Each actor syncs it to its own RocksDB, and the leader replies once a majority has it. There is no ordering, term or
+  log, and nothing is decoded or applied. Its JSON key is "pipe".
 
 rayraft's links are faster than Ray remote calls, so rayraft can beat a baseline.
 """
@@ -32,8 +32,8 @@ from rayraft.storage.log.rocks_open import options
 BASELINE_FOOTNOTE = "baseline: the same I/O without rayraft, using plain Ray calls and synced writes"
 CALL_BASELINE_FOOTNOTE = "call: a Ray round trip from the driver to a no-op actor"
 RELAY_BASELINE_FOOTNOTE = "relay: a Ray round trip from the driver through one no-op actor to a second"
-PIPE_BASELINE_FOOTNOTE = (
-    "pipe: the Ray calls of a replicated write, with a synced RocksDB write on each node, but without Raft"
+REPLICATED_WRITE_FOOTNOTE = (
+    "replicated write: Ray calls to each node and a synced RocksDB write there, but without Raft"
 )
 
 
@@ -98,7 +98,7 @@ def synced_writer(directory: Path) -> Iterator[Callable[[bytes], None]]:
         db.close()
 
 
-# --- the pipe ---------------------------------------------------------------------------------------------------------
+# --- the replicated write ---------------------------------------------------------------------------------------------
 
 
 class DurableWriteActor:

@@ -53,7 +53,7 @@ COMPARISON_METRICS: Final[Mapping[str, Mapping[str, str]]] = {
     "put latency, p50": {
         "etcd": "peers.sequential.etcd.ours_p50",
         "relay": "sequential.of_relay.p50",
-        "pipe": "sequential.of_pipe.p50",
+        "replicated write": "sequential.of_pipe.p50",
     },
     "read latency, p50": {"etcd": "peers.sequential_reads.etcd.ours_p50", "call": "sequential.read_of_call.p50"},
     "put throughput, separate processes": {"etcd": "peers.processes.etcd.ours"},
@@ -63,8 +63,11 @@ COMPARISON_METRICS: Final[Mapping[str, Mapping[str, str]]] = {
         "etcd": "peers.1000_singly.etcd.ours",
         "PySyncObj": "peers.1000_singly.PySyncObj.ours",
     },
-    "put throughput, pipelined": {"pipe": "single.of_pipe"},
-    "put throughput, batched on one handle": {"etcd": "peers.best_batch.etcd.ours", "pipe": "packed.of_pipe"},
+    "put throughput, pipelined": {"replicated write": "single.of_pipe"},
+    "put throughput, batched on one handle": {
+        "etcd": "peers.best_batch.etcd.ours",
+        "replicated write": "packed.of_pipe",
+    },
     "workflow step latency, p50": {"DBOS": "workflows.of_dbos.step_p50"},
     "workflow throughput": {"DBOS": "workflows.of_dbos.rate"},
 }
@@ -150,7 +153,7 @@ def comparison_results(figures: Mapping[str, Series]) -> Results:
     floors = {
         "relay": baselines.RELAY_BASELINE_FOOTNOTE,
         "call": baselines.CALL_BASELINE_FOOTNOTE,
-        "pipe": baselines.PIPE_BASELINE_FOOTNOTE,
+        "replicated write": baselines.REPLICATED_WRITE_FOOTNOTE,
     }
     notes = [text for name, text in floors.items() if any(name in row.cells for row in rows)]
     return Results(

@@ -159,8 +159,9 @@ def _median_cell(cells: Sequence[Metric | str], column: str) -> Metric | str:
     if figures:
         last, values = figures[-1], [metric.value for metric in figures]
         samples = None if last.samples is None else sum(metric.samples or 0 for metric in figures)
-        value = sum(values) if column in TOTAL_COLUMNS else max(values) if _is_maximum(column) else median(values)
-        return replace(last, value=value, samples=samples)
+        if column in TOTAL_COLUMNS:
+            return replace(last, value=sum(values), samples=samples)
+        return replace(last, value=max(values) if _is_maximum(column) else median(values), samples=samples)
     return cells[-1] if len({*map(str, cells)}) == 1 else ""
 
 

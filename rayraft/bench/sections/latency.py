@@ -11,10 +11,7 @@ from typing import Any, Final
 
 from rayraft.bench.load import baselines
 from rayraft.bench.load.definition import ClientStyle, Load
-from rayraft.bench.load.loops import (
-    measure_interleaved,
-    pipelined_throughput,
-)
+from rayraft.bench.load.loops import measure_interleaved, pipelined_throughput
 from rayraft.bench.load.open_loop import OPEN_LOOP_FOOTNOTES, OfferedLoadResult, open_loop_puts
 from rayraft.bench.load.verifier import Verification, version_in_value
 from rayraft.bench.load.ycsb import GET_ONLY_WORKLOAD, key_name
@@ -91,13 +88,13 @@ def sequential_results(value_size: int, latencies: Sequence[Latency]) -> Results
         Row("baseline: relay, driver → actor → actor", relay.table_cells("relay")),
         Row("baseline: call, driver → actor", call.table_cells("call")),
         Row("baseline: synced RocksDB write", write.table_cells("synced_write")),
-        Row("baseline: pipe, calls and synced writes", pipe.table_cells("pipe")),
+        Row("baseline: replicated write", pipe.table_cells("pipe")),
         Row(
             "put / relay",
             {**put.ratios_to(relay, "of_relay"), "p99": latency_ratio("of_relay.p99", put.p99 / relay.p99)},
         ),
         Row("put / (relay + synced write)", {"p50": latency_ratio("of_sum.p50", put.p50 / (relay.p50 + write.p50))}),
-        Row("put / pipe", put.ratios_to(pipe, "of_pipe")),
+        Row("put / replicated write", put.ratios_to(pipe, "of_pipe")),
         Row("read / call", read.ratios_to(call, "read_of_call")),
     ]
     names = ("commit", "read", "relay", "call", "synced_write", "pipe")
@@ -106,7 +103,7 @@ def sequential_results(value_size: int, latencies: Sequence[Latency]) -> Results
         baselines.BASELINE_FOOTNOTE,
         baselines.RELAY_BASELINE_FOOTNOTE,
         baselines.CALL_BASELINE_FOOTNOTE,
-        baselines.PIPE_BASELINE_FOOTNOTE,
+        baselines.REPLICATED_WRITE_FOOTNOTE,
     )
     return Results("Sequential latency, one client", rows, notes, details=details)
 

@@ -47,7 +47,7 @@ class ThroughputResult:
     errors: dict[str, int]
     stale_reads: int
     verification: Verification
-    pipe: float | None = None  # ops/s of the pipe baseline, with calls of the same size
+    pipe: float | None = None  # ops/s of the replicated write baseline, with calls of the same size
     offered: float | None = None  # ops/s of an open loop
     late: int = 0  # open loop: operations sent behind schedule, or never
 
@@ -72,26 +72,33 @@ class ThroughputResult:
             ClientStyle.PACKED.value: f"batches of {self.batch}, {self.width} in flight",
         }[self.style]
 
+    @property
+    def put_latency(self) -> Latency:
+        return self.latency.get("update", Latency.from_samples(()))  # absent if every put failed
+
     def results(self) -> Results:
-        rows = [Row("all operations", {"ops/s": rate_metric("rate", self.rate)}), *self.operation_rows()]
+        rows = [Row("put", {"ops/s": rate_metric("rate", self.rate), **self.put_latency.table_cells("update")})]
+        rows += self._problem_rows()
         notes = [
             f"acknowledged writes lost: {self.lost_write_count}",
             f"history linearizable: {self.verification.history}",
         ]
         if self.pipe is not None:
-            rows.append(Row("baseline: pipe", {"ops/s": rate_metric("pipe", self.pipe)}))
-            rows.append(Row("puts / pipe", {"ops/s": throughput_ratio("of_pipe", self.rate / self.pipe)}))
-            notes += [baselines.BASELINE_FOOTNOTE, f"{baselines.PIPE_BASELINE_FOOTNOTE} (same call size)"]
+            rows.append(Row("baseline: replicated write", {"ops/s": rate_metric("pipe", self.pipe)}))
+            rows.append(Row("put / replicated write", {"ops/s": throughput_ratio("of_pipe", self.rate / self.pipe)}))
+            notes += [baselines.BASELINE_FOOTNOTE, f"{baselines.REPLICATED_WRITE_FOOTNOTE} (same call size)"]
         title = f"Put throughput, {self.value_size}-byte values: {self.client_description}"
         return Results(title, rows, notes, details=asdict(self), intact=self.data_intact)
 
-    def operation_rows(self, prefix: str = "", indent: str = "") -> Iterator[Row]:
-        """Yield one row per operation type, then one per error type."""
+    def operation_rows(self, prefix: str) -> Iterator[Row]:
+        """Yield the rows below a workload's total: one per operation type, then one per error type."""
         for kind, latency in self.latency.items():
-            yield Row(
-                indent + ("put" if self.workload == PUT_ONLY_WORKLOAD.name else kind),  # metric names keep "update"
-                {"ops/s": rate_metric("", latency.count / self.seconds), **latency.table_cells(prefix + kind)},
-            )
+            label = "put" if self.workload == PUT_ONLY_WORKLOAD.name else kind  # metric names keep "update"
+            share = {"ops/s": rate_metric("", latency.count / self.seconds)} if len(self.latency) > 1 else {}
+            yield Row(f"  {label}", {**share, **latency.table_cells(prefix + kind)})
+        yield from self._problem_rows("  ")
+
+    def _problem_rows(self, indent: str = "") -> Iterator[Row]:
         for error, number in self.errors.items():
             yield Row(f"{indent}failed: {error}", {"ops/s": count_metric(number)})
         if self.offered:
@@ -99,11 +106,10 @@ class ThroughputResult:
 
     def batched_put_table_cells(self, name: str) -> dict[str, Metric | str]:
         """Return the table cells for batched puts."""
-        latency = self.latency.get("update", Latency.from_samples(()))  # absent if every put failed
-        cells = {"ops/s": rate_metric(f"{name}.rate", self.rate), **latency.compact_cells(name)}
-        return (
-            {**cells, "puts / pipe": throughput_ratio(f"{name}.of_pipe", self.rate / self.pipe)} if self.pipe else cells
-        )
+        cells = {"ops/s": rate_metric(f"{name}.rate", self.rate), **self.put_latency.compact_cells(name)}
+        if self.pipe:
+            cells["/ replicated write"] = throughput_ratio(f"{name}.of_pipe", self.rate / self.pipe)
+        return cells
 
 
 def measure_throughput(plan: Plan, stage: ProgressDisplay, load: Load, title: str) -> ThroughputResult:
@@ -127,7 +133,7 @@ def _measure_load(
         if not load.seconds:
             target.warm_up(load)
         result, pipe = (
-            _run_with_pipe_baseline(plan, target, load, title, *packed) if packed else (target.run(title, load), None)
+            _run_with_baseline(plan, target, load, title, *packed) if packed else (target.run(title, load), None)
         )
         verification, recorder = target.verify(), result.recorder
     return ThroughputResult(
@@ -151,7 +157,7 @@ def _measure_load(
     )
 
 
-def _run_with_pipe_baseline(
+def _run_with_baseline(
     plan: Plan, target: GroupUnderTest, load: Load, title: str, commands: int, calls: int
 ) -> tuple[LoadResult, float]:
     """Run a load, and also return the ops/s of the baseline that replicates writes without Raft.
@@ -163,11 +169,11 @@ def _run_with_pipe_baseline(
         plan.disks.directory() as directory,
         baselines.replicated_write_baseline(directory, plan.nodes, calls, fsync=plan.settings.fsync) as pipe,
     ):
-        with stage.phase("Pipe baseline"):
+        with stage.phase("Replicated write baseline"):
             pipe.put(bytes(payload))  # wait for the actors to start
             before = pipe.throughput(payload, calls, plan.seconds / 4)
         result = target.run(title, load)
-        with stage.phase("Pipe baseline"):
+        with stage.phase("Replicated write baseline"):
             return result, commands * (before + pipe.throughput(payload, calls, plan.seconds / 4)) / 2
 
 
@@ -230,7 +236,7 @@ def sizes(plan: Plan, stage: ProgressDisplay) -> Results:
     intact = all(one.data_intact for one in measured)
     title = "Batched puts by value size"
     return Results(
-        title, rows, (baselines.PIPE_BASELINE_FOOTNOTE,), "value size", details={"rows": measured}, intact=intact
+        title, rows, (baselines.REPLICATED_WRITE_FOOTNOTE,), "value size", details={"rows": measured}, intact=intact
     )
 
 
@@ -266,7 +272,7 @@ def group_size_results(measured: dict[int, ThroughputResult]) -> Results:
             )
         rows.append(Row(f"{count}", cells))
     notes = (
-        baselines.PIPE_BASELINE_FOOTNOTE,
+        baselines.REPLICATED_WRITE_FOOTNOTE,
         f"{written}: bytes/s written by all nodes, relative to a three-node group",
     )
     intact = all(one.data_intact for one in measured.values())

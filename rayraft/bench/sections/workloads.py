@@ -179,7 +179,7 @@ def workload_results(
         config = configs.get(name)
         description = (config.workload if config else ALL_WORKLOADS[name]).description
         about = f"{name} ({description}), {one.value_size} bytes"
-        rows += [Row(about, {"ops/s": rate_metric(f"{name}.rate", one.rate)}), *one.operation_rows(f"{name}.", "  ")]
+        rows += [Row(about, {"ops/s": rate_metric(f"{name}.rate", one.rate)}), *one.operation_rows(f"{name}.")]
         if other_setups:
             notes.append(f"{name}: {setups[name]}")
     notes += [
