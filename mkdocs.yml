@@ -80,6 +80,7 @@ nav:
       - contributing/model-tests.md
       - contributing/chaos.md
       - contributing/histories.md
+      - contributing/adding-benchmarks.md
       - contributing/contributor-notes.md
 
 theme:

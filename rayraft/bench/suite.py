@@ -14,7 +14,7 @@ from rich.markup import escape
 
 from rayraft.bench.aliases import section_label, split_size, with_size
 from rayraft.bench.emulated import measured_round_trips
-from rayraft.bench.harness.section import SectionFunction
+from rayraft.bench.harness.section import Section, SectionFunction
 from rayraft.bench.load.bottleneck import collect_warnings
 from rayraft.bench.observe import collect_groups
 from rayraft.bench.peers.etcd_binary import etcd_version
@@ -25,8 +25,8 @@ from rayraft.bench.report.metrics import Unit
 from rayraft.bench.report.report import Report
 from rayraft.bench.report.results import Results
 from rayraft.bench.report.wording import counted
-from rayraft.bench.sections.index import SECTIONS, sections_using
-from rayraft.bench.selection import OPEN_LOOP_SECTIONS, RUN_ONCE_SECTIONS, check_sections
+from rayraft.bench.sections.index import CATALOG, SECTIONS, USER_METHODS, sections_using
+from rayraft.bench.selection import RUN_ONCE_SECTIONS, check_sections
 from rayraft.bench.session import reserve_machines
 from rayraft.lab.cpu import cpu_ticks, wait_until_idle
 from rayraft.lab.environment import describe_machines
@@ -63,18 +63,17 @@ def expand_sizes(plan: Plan, chosen: Mapping[str, SectionFunction]) -> dict[str,
     expanded: dict[str, SectionFunction] = {}
     for name, measure in chosen.items():
         built_in = SECTIONS.get(name) is measure
-        keep_rate = name in OPEN_LOOP_SECTIONS or not built_in
+        section = replace(CATALOG[name if built_in else USER_METHODS], measure=measure)
         for nodes in plan.node_counts if plan.node_counts and built_in and name not in RUN_ONCE_SECTIONS else [None]:
-            expanded[with_size(name, nodes)] = partial(_run_section, measure, nodes, keep_rate)
+            expanded[with_size(name, nodes)] = partial(_run_section, section, nodes)
     return expanded
 
 
-def _run_section(
-    measure: SectionFunction, nodes: int | None, keep_rate: bool, plan: Plan, stage: ProgressDisplay
-) -> Results:
+def _run_section(section: Section, nodes: int | None, plan: Plan, stage: ProgressDisplay) -> Results:
     began = time.time()
+    plan = replace(plan, nodes=nodes or plan.nodes, rate=plan.rate if "rate" in section.options else None)
     with collect_warnings() as warnings, collect_groups() as recorded:
-        results = measure(replace(plan, nodes=nodes or plan.nodes, rate=plan.rate if keep_rate else None), stage)
+        results: Results = section.measure(section.with_fixed_options(plan), stage)
     title = f"{results.title} ({counted(nodes, 'node')})" if nodes else results.title
     samples = [metric.samples for metric in results.figures() if metric.samples is not None]
     rates = [metric.value for metric in results.figures() if metric.unit is Unit.PER_SECOND]

@@ -95,7 +95,7 @@ def test_several_group_sizes_repeat_each_benchmark_section_except_curve_and_peer
     [
         ({"nodes": "3,4"}, "even number"),
         ({"nodes": "3,x"}, "x"),
-        ({"rate": 100}, "--rate applies to the sections open-loop, curve, ycsb, not failover"),
+        ({"rate": 100}, "--rate applies to the sections open-loop, ycsb, curve, not failover"),
         ({"rate": float("inf")}, "rate must be a number"),
         ({"warmup": -1}, "warmup must be a number, 0 or more"),
         ({"delay_ms": 5}, "add --machines"),

@@ -80,3 +80,12 @@ def test_results_have_the_stored_keys(file: str) -> None:
         "processes": process_results(256, [crowd, replace(crowd, clients=2000)]),
     }
     check_keys(section, stored, examples[section])
+
+
+def test_example_for_contributors_writes_the_documented_names(monkeypatch: pytest.MonkeyPatch) -> None:
+    page = (RESULTS.parents[1] / "docs" / "contributing" / "adding-benchmarks.md").read_text()
+    example: dict[str, Any] = {}
+    exec(page.split("```python")[1].split("```")[0], example)
+    FakeCluster(monkeypatch)
+    names = {metric.name for metric in example["depths"](Plan(seconds=1), quiet_stage()).figures()}
+    assert {"10.etcd.p99", "10.over_etcd.rate"} <= names

@@ -5,12 +5,10 @@ from __future__ import annotations
 import contextlib
 import json
 import pickle
-from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import Mock
 
 import pytest
 from rich.console import Console
@@ -65,9 +63,8 @@ def test_declared_options_are_those_that_the_code_of_a_section_reads(section: st
 @pytest.mark.parametrize("section", [name for name in SECTIONS if CATALOG[name].fixed])
 def test_fixed_options_replace_those_of_the_user(section: str) -> None:
     given: dict[str, Any] = {"nodes": 1, "fsync": False, "links": False}
-    record = replace(CATALOG[section], measure=(measure := Mock()))
-    record.run(Plan.from_options(**given), Mock())
-    plan = measure.call_args.args[0]
+    record = CATALOG[section]
+    plan = record.with_fixed_options(Plan.from_options(**given))
     fixed = {name: value for name, value in record.fixed.items() if value is not None}
     assert {"nodes": plan.nodes, "fsync": plan.settings.fsync, "links": plan.settings.links} == given | fixed
 
@@ -93,8 +90,8 @@ def test_each_option_is_applied_or_reported(section: str, monkeypatch: pytest.Mo
 @pytest.mark.parametrize(
     ("what", "options", "expected"),
     [
-        (["ycsb", "threads"], {"rate": 9}, ["rate is ignored by threads: it applies to open-loop, curve, ycsb."]),
-        ([METHOD, "imports"], {"rate": 9}, ["rate is ignored by imports: it applies to open-loop, curve, ycsb."]),
+        (["ycsb", "threads"], {"rate": 9}, ["rate is ignored by threads: it applies to open-loop, ycsb, curve."]),
+        ([METHOD, "imports"], {"rate": 9}, ["rate is ignored by imports: it applies to open-loop, ycsb, curve."]),
         (["peers", "reads"], {"nodes": (3, 5)}, ["nodes is ignored by peers: the group always has 3 nodes."]),
         (["peers"], {"nodes": 3, "fsync": True, "rate": None}, []),
         (["failover", "reads"], {"kills": 2}, []),

@@ -23,6 +23,7 @@ from rayraft.bench.quick import quick_plan
 from rayraft.bench.report.metrics import Latency
 from rayraft.bench.sections.index import SECTIONS
 from rayraft.bench.sections.peer_comparison import peer_results, scenarios
+from rayraft.bench.suite import expand_sizes
 from rayraft.ray.settings import Settings
 from tests.bench.support import peer_shapes, text
 
@@ -105,7 +106,9 @@ def test_comparison_always_runs_rayraft_with_three_nodes_and_fsync(monkeypatch: 
 
     monkeypatch.setattr(Plan, "shared_group", shared_group)
     with pytest.raises(Seen) as seen:
-        SECTIONS["peers"](Plan(nodes=1, settings=Settings(fsync=False)), ProgressDisplay(Console(file=io.StringIO())))
+        expand_sizes(Plan(), SECTIONS)["peers"](
+            Plan(nodes=1, settings=Settings(fsync=False)), ProgressDisplay(Console(file=io.StringIO()))
+        )
     assert seen.value.args == (3, True)
 
 

@@ -48,8 +48,7 @@ class Section:
         if (available := self.records(plan)) < needed:
             raise BadConfiguration(f"{name}: {needed} writers need at least {needed} records, not {available}")
 
-    def run(self, plan: Plan, stage: ProgressDisplay) -> Results:
+    def with_fixed_options(self, plan: Plan) -> Plan:
         settings = {name: value for name, value in self.fixed.items() if value is not None}
         nodes = settings.pop("nodes", plan.nodes)
-        measure: SectionFunction = self.measure
-        return measure(replace(plan, nodes=nodes).with_settings(**settings), stage)
+        return replace(plan, nodes=nodes).with_settings(**settings)

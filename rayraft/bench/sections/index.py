@@ -113,7 +113,7 @@ SECTIONS_BY_TOPIC: Final[dict[str, tuple[Section, ...]]] = {
     ),
 }
 CATALOG: Final = {section.key: section for topic in SECTIONS_BY_TOPIC.values() for section in topic}
-SECTIONS: Final[dict[str, SectionFunction]] = {key: section.run for key, section in CATALOG.items()}
+SECTIONS: Final[dict[str, SectionFunction]] = {key: section.measure for key, section in CATALOG.items()}
 # This record only declares options. `method_section` builds the function that measures each method.
 CATALOG[USER_METHODS] = Section(method_section, "seconds warmup rate callers seed", overridden_by={"callers": "rate"})
 

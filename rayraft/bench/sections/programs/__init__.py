@@ -1,4 +1,4 @@
 """The sections for the loads that Ray programs make: many callers, slow disks, arrays and growing objects.
 
-Start with `workers.py`. `paired.py` runs the rounds beside etcd and builds their table.
+Start with `workers.py`.
 """
