@@ -108,7 +108,7 @@ class ThroughputResult:
         """Return the table cells for batched puts."""
         cells = {"ops/s": rate_metric(f"{name}.rate", self.rate), **self.put_latency.compact_cells(name)}
         if self.pipe:
-            cells["/ replicated write"] = throughput_ratio(f"{name}.of_pipe", self.rate / self.pipe)
+            cells["puts / replicated write"] = throughput_ratio(f"{name}.of_pipe", self.rate / self.pipe)
         return cells
 
 
