@@ -12,7 +12,7 @@ import pytest
 ALLOWED_SKIPS = (
     r"Python 3\.\d+ is not installed",
     r"set (KUBERAY_CRDS|RAYRAFT_SCENARIOS|RAYRAFT_HISTORIES)",
-    r"Linux 6\.\d+|transparent_hugepage|netem is not available",
+    r"Linux 6\.\d+|netem is not available",
 )
 
 

@@ -378,7 +378,6 @@ MOVED = {
     "replica.headroom": "replica.memory.headroom",
     "replica.health": "replica.faults.health",
     "replica.heap": "replica.memory.heap",
-    "replica.hugepages": "replica.memory.hugepages",
     "replica.liveness": "replica.client_liveness",
     "replica.locality": "replica.leader_locality",
     "replica.logtime": "replica.log_time",

@@ -352,7 +352,7 @@ class DivergenceCheck:
                 if digest is not None
             }
             data = _encoder.encode(make_verdict(newest.index, voters, known))
-        elif self._is_check_due(unchecked) and self.digester.prepare():  # the leader's fork stalls every client
+        elif self._is_check_due(unchecked):
             data = b""
         else:
             return False

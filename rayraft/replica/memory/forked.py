@@ -43,7 +43,6 @@ _RESULT_PREFIX: Final = b"+"  # prefixes a result; any other byte prefixes a fai
 _FAILURE_PREFIX: Final = b"-"
 _OUT_OF_MEMORY_PREFIX: Final = b"m"
 _children: set[ForkedChild] = set()  # children that may still be running
-_fork_count = 0
 _SET_PARENT_DEATH_SIGNAL = 1  # Linux: PR_SET_PDEATHSIG
 _prctl = getattr(ctypes.CDLL(None), "prctl", None)  # resolved early, since a child must not wait for the loader lock
 
@@ -146,7 +145,6 @@ def fork(work: Callable[[], bytes], *, keep: int | None = None, background: bool
     files except the descriptor ``keep``. It exits without cleanup, and is killed when the calling thread ends. Turn off
     ``background`` if a caller is waiting for the result. Raise OSError if the fork fails.
     """
-    global _fork_count
     _raise_if_user_code_is_running()
     save_global_generators()
     node = os.getpid()
@@ -183,7 +181,6 @@ def fork(work: Callable[[], bytes], *, keep: int | None = None, background: bool
     os.close(pipe_end)
     os.set_blocking(pipe, False)
     child = ForkedChild(pid, pipe)
-    _fork_count += 1
     _children.add(child)
     has_live_child()  # drops the children that have exited
     return child
@@ -192,11 +189,6 @@ def fork(work: Callable[[], bytes], *, keep: int | None = None, background: bool
 def _raise_if_user_code_is_running() -> None:
     if is_user_code_running():
         raise OSError("the process cannot fork while another thread is running the class's code")
-
-
-def fork_count() -> int:
-    """Return how many times this process has forked."""
-    return _fork_count
 
 
 def has_live_child() -> bool:

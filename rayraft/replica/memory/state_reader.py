@@ -9,7 +9,6 @@ from contextlib import suppress
 from rayraft.machine.user_code import is_user_code_running
 from rayraft.replica.memory.forked import MAX_LOCK_WAIT_SECONDS, ChildFailed, ForkedChild, OutOfHeadroom, fork
 from rayraft.replica.memory.headroom import has_memory_to_fork, headroom, state_bytes
-from rayraft.replica.memory.hugepages import HugePageCollapser
 from rayraft.replica.memory.pausing import Pause, StateReaderThread
 
 HANG_TIMEOUT_SECONDS = 300.0  # in addition to the wait for other children on the machine
@@ -34,7 +33,6 @@ class StateReader:
     def __init__(self, timeout: float = HANG_TIMEOUT_SECONDS, extra_bytes: Callable[[], int] = lambda: 0) -> None:
         """``extra_bytes`` estimates what a child allocates besides its copy of the state."""
         self._time_limit, self._extra_bytes = MAX_LOCK_WAIT_SECONDS + timeout, extra_bytes
-        self._huge_page_collapser = HugePageCollapser()
         self.busy = False  # until `poll` reports the outcome; not a property, because every turn reads it
         self.worker: ForkedChild | StateReaderThread | None = None
         self.skips_next_fork = self._last_fork_failed = False
@@ -49,10 +47,6 @@ class StateReader:
     def has_headroom(self, copies: int, extra: int) -> bool:
         """Return whether ``copies`` more copies of the state, plus ``extra`` bytes, fit in memory."""
         return copies * state_bytes() + extra <= headroom()
-
-    def prepare(self) -> bool:
-        """Prepare the process so that `start` is fast. Call this repeatedly until it returns True."""
-        return self.would_pause() or self._huge_page_collapser.prepare()
 
     def start(self, work: Work, pause: Pause | None, *, in_thread: Work | None = None) -> None:
         """Start ``work``, or ``in_thread`` if there is no child. Without ``pause``, only a child may run it."""
@@ -129,9 +123,6 @@ class InlineReader:
         return False
 
     def has_headroom(self, copies: int, extra: int) -> bool:
-        return True
-
-    def prepare(self) -> bool:
         return True
 
     def start(self, work: Work, pause: Pause | None) -> None:

@@ -35,7 +35,7 @@ class Snapshotter(Protocol):
     def busy(self) -> bool: ...
 
     def prepare(self) -> bool:
-        """Prepare the process so that `begin` is fast. Call this repeatedly until it returns True."""
+        """Return whether a leader may `begin` now. The simulator uses this to delay a leader's snapshots."""
 
     def would_pause_long(self) -> bool:
         """Return whether a snapshot would now pause the node long enough to justify a leadership transfer."""
@@ -97,7 +97,7 @@ class ForkSnapshotter:
         return self._reader.busy
 
     def prepare(self) -> bool:
-        return self._reader.prepare()
+        return True
 
     def would_pause_long(self) -> bool:
         """Work that has failed in a child may hang in a thread, however small the state is."""

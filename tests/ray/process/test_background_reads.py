@@ -67,7 +67,6 @@ def attempts(monkeypatch: pytest.MonkeyPatch) -> Attempts:
 @pytest.fixture
 def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[NodeService]:
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))  # so children do not queue behind those of other tests
-    monkeypatch.setattr("rayraft.replica.memory.hugepages.collapse_memory", lambda: None)
     with node_on(Order(directory=str(tmp_path / "node-1"))) as node:
         node.format("c1", (1,))
         node.seal()

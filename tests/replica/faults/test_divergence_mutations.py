@@ -19,7 +19,6 @@ from rayraft.replica.replica import Replica
 from rayraft.replica.snapshots.compaction import Compaction
 from tests.replica.faults import test_digest_stagger as turns
 from tests.replica.faults import test_divergence as divergence_tests
-from tests.replica.memory.test_fork_preparation import check_the_leader_logs_no_mark
 
 pytestmark = pytest.mark.long
 
@@ -202,17 +201,6 @@ def old_marks_are_waited_at(patch: pytest.MonkeyPatch) -> None:
     patch.setattr("rayraft.replica.faults.divergence_check.FAR_BEHIND_ENTRIES", 1 << 60)
 
 
-def a_mark_does_not_wait_until_the_leader_is_prepared(patch: pytest.MonkeyPatch) -> None:
-    due = DivergenceCheck._is_check_due
-
-    def mutant(self: DivergenceCheck, unchecked: int) -> bool:
-        if due(self, unchecked):
-            self._last_proposed_digest_entry = (self._raft.term, self._raft.propose_digest())
-        return False
-
-    patch.setattr(DivergenceCheck, "_is_check_due", mutant)
-
-
 CAUGHT_BY: list[tuple[Plant, Callable[[], Any]]] = [
     (nothing_is_compared, divergence_tests.check_a_follower_is_found_and_rebuilt),
     (any_two_that_agree_are_no_majority, divergence_tests.check_a_follower_is_found_and_rebuilt),
@@ -239,7 +227,6 @@ CAUGHT_BY: list[tuple[Plant, Callable[[], Any]]] = [
     (a_leader_waits_too, turns.check_a_new_leader_does_not_wait),
     (a_turn_outlives_the_state, turns.check_a_snapshot_ends_the_turn),
     (old_marks_are_waited_at, turns.check_nobody_waits_at_old_marks),
-    (a_mark_does_not_wait_until_the_leader_is_prepared, check_the_leader_logs_no_mark),
 ]
 
 

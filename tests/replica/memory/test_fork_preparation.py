@@ -1,7 +1,4 @@
-"""Everybody waits while the leader is copied, so it prepares for that first.
-
-While a follower is copied, a majority goes on.
-"""
+"""A leader takes a snapshot only once its snapshotter is ready. A follower does not wait."""
 
 from __future__ import annotations
 
@@ -54,20 +51,6 @@ def test_leader_prepares_to_fork_before_a_requested_snapshot() -> None:
 
 def test_leader_prepares_to_fork_before_an_automatic_snapshot() -> None:
     check_the_leader_prepares(snapshot_entries=10)
-
-
-def check_the_leader_logs_no_mark() -> None:
-    group = Group(digest_entries=5)
-    prepared = unprepared(*(replica.divergence_check.digester for replica in group.replicas.values()))
-    write(group, Caller(group, group.elect()), 12)
-    group.rest()
-    assert not any(replica.divergence_check.latest_digest_index for replica in group.replicas.values())
-    prepared()
-    group.until(lambda: all(replica.status().checked for replica in group.replicas.values()))
-
-
-def test_leader_prepares_to_fork_before_proposing_a_digest() -> None:
-    check_the_leader_logs_no_mark()
 
 
 def test_diverged_node_ignores_snapshot_requests() -> None:

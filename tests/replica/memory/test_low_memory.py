@@ -92,11 +92,11 @@ def write(group: Group, count: int) -> Caller:
     return caller
 
 
-def test_digests_and_snapshots_work_without_memory_to_fork() -> None:
-    forks, group = forked.fork_count(), Cramped(Tally, digest_entries=5, snapshot_entries=10)
+def test_digests_and_snapshots_work_without_memory_to_fork(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("os.fork", lambda: pytest.fail("it forked"))
+    group = Cramped(Tally, digest_entries=5, snapshot_entries=10)
     write(group, 25)
     group.until(lambda: all(each.status().checked and each.status().snapshot for each in group.replicas.values()))
-    assert forked.fork_count() == forks
     assert not any(each.status().divergence for each in group.replicas.values())
     group.kill(1)
     group.start(1)
