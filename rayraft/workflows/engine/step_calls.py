@@ -43,7 +43,8 @@ from rayraft.workflows.outcomes import (
     spilled_files,
 )
 from rayraft.workflows.values.classes import Classes
-from rayraft.workflows.values.mutations import ArgumentMutationTracker, Patch, UnreplayableMutation
+from rayraft.workflows.values.contents import Patch
+from rayraft.workflows.values.mutations import ArgumentMutationTracker, UnreplayableMutation
 
 if TYPE_CHECKING:
     from rayraft.workflows.steps import StepFunction

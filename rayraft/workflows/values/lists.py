@@ -1,7 +1,8 @@
 """Caches what is known about the items of a list that a workflow passes to step after step, such as a conversation.
 
 Each call hashes its arguments and tracks their mutations, which would visit every item in Python. A `Block` instead
-verifies in C that its items are unchanged, so only new and modified items are visited.
+verifies in C that its items are unchanged, so only new and modified items are visited. Without it, a step of a
+conversation with 200 turns takes three times as much CPU, and one with 500 turns five times.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from enum import Enum
 from itertools import chain
 from operator import is_
 from types import MemberDescriptorType
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 from uuid import UUID
 
 from rayraft.machine.class_cache import cache_per_class
@@ -30,6 +31,7 @@ BLOCK_ITEMS = 128
 MAX_BLOCK_BYTES = 8 << 20  # also ends the traversal of a cycle
 MAX_CACHE_BYTES = 32 << 20  # per execution
 VALUE_BYTES: Final = 100  # the estimated size of a value, besides its characters
+_MAX_BLOCK_SEARCHES: Final = 1000  # beyond this, walking the blocks is faster than searching them for each object
 _MAX_REMEMBERED_IDS: Final = 1024
 _IMMUTABLE_TYPES: Final = PLAIN_TYPES | {date, timedelta, Decimal, UUID}
 _CUSTOM_STATE_METHODS: Final = frozenset(
@@ -219,6 +221,59 @@ class HashedArguments(list[Any]):
             return None
         self._encoded_bytes += sum(block.size for block in blocks)
         return [block.encode(stand_in) for block in blocks]
+
+
+class PlacedBlock(NamedTuple):
+    """Items of a list among a step's inputs."""
+
+    block: Block
+    parent: int  # the ID of the list
+    start: int
+    is_hashed: bool
+
+
+class DeferredItems:
+    """The cached items among one step's inputs. Each block is handed out for traversal once, and only if it matters."""
+
+    def __init__(self, lists: HashedArguments) -> None:
+        self.blocks: list[Block] = []
+        self.pending: list[PlacedBlock] = []  # those not handed out yet; the hashed ones come first
+        self._lists, self._searches = lists, 0
+
+    @property
+    def has_hashed_items(self) -> bool:
+        return bool(self.pending) and self.pending[0].is_hashed
+
+    def try_add(self, parent: Any, items: list[Any], is_hashed: bool) -> bool:
+        """Defer the items of a list if they are cached. Return whether they are."""
+        if type(parent) is not list or PLAIN_TYPES.issuperset(map(type, items)):
+            return False
+        start = 0
+        for block in (blocks := self._lists.blocks_of(parent) or []):
+            self.pending.append(PlacedBlock(block, id(parent), start, is_hashed))
+            start += len(block.items)
+        self.blocks += blocks
+        return bool(blocks)
+
+    def take_changed(self) -> list[PlacedBlock]:
+        return self._take(lambda each: not each.block.is_unchanged())
+
+    def take_at(self, parent: int, index: int) -> list[PlacedBlock]:
+        return self._take(lambda each: each.parent == parent and index - each.start in range(len(each.block.items)))
+
+    def take_containing(self, value: Any, *, hashed_only: bool) -> list[PlacedBlock]:
+        self._searches += 1
+        takes_all = self._searches > _MAX_BLOCK_SEARCHES
+        return self._take(
+            lambda each: (each.is_hashed or not hashed_only) and (takes_all or id(value) in each.block.contents)
+        )
+
+    def _take(self, is_needed: Callable[[PlacedBlock], bool]) -> list[PlacedBlock]:
+        taken, kept = list[PlacedBlock](), list[PlacedBlock]()
+        for each in self.pending:
+            (taken if is_needed(each) else kept).append(each)
+        self.pending = kept
+        return taken
 
 
 def _remember(ids: set[int], new: int) -> None:

@@ -4,56 +4,47 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import io
-import operator
-import sys
-import zlib
-from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from copy import deepcopy
 from datetime import date, time, timedelta, tzinfo
 from decimal import Decimal
 from enum import Enum
 from functools import partial
-from itertools import compress
 from pathlib import PurePath
-from types import BuiltinFunctionType, CellType, FunctionType, GeneratorType, MethodType, ModuleType
-from typing import Any, Final, NamedTuple, TypeAlias
+from types import BuiltinFunctionType, FunctionType, MethodType, ModuleType
+from typing import Any, Final, TypeAlias
 from uuid import UUID
 
-from rayraft.machine.hashing.digest import digest_of
 from rayraft.machine.pickling.arguments import PLAIN_TYPES
 from rayraft.workflows.engine.results import StepResult
 from rayraft.workflows.engine.runtime import workflow_runtime
-from rayraft.workflows.values.attributes import attributes_of, has_own_attributes
-from rayraft.workflows.values.call_identity import stable_content
 from rayraft.workflows.values.classes import Classes, ClassPickler
-from rayraft.workflows.values.lists import Block, HashedArguments
+from rayraft.workflows.values.contents import (
+    ATTRIBUTES,
+    CELL,
+    GENERATOR,
+    ITEMS,
+    OPAQUE,
+    PAIRS,
+    Patch,
+    apply_patch,
+    content_kinds,
+    diff_content,
+    is_equal,
+    snapshot_content,
+)
+from rayraft.workflows.values.lists import Block, DeferredItems, HashedArguments, PlacedBlock
 
 InputPath: TypeAlias = tuple[Any, ...]  # the path from the step's inputs to an object
-Patch: TypeAlias = tuple[Any, str, Any]  # the object, the kind of its content, and the change
-ITEMS, PAIRS, MEMBERS, ATTRIBUTES, CELL, GENERATOR, OPAQUE = "items", "pairs", "set", "vars", "cell", "gen", "opaque"
-EVENT = "event"
 _IMMUTABLE_TYPES: Final = (
     *(type, ModuleType, Enum, frozenset, range, complex),
     *(date, time, timedelta, tzinfo, Decimal, UUID, PurePath),
 )
 _PATCHES_SEPARATOR: Final = "changes"  # separates the result from the patches, by identity
-_MAX_BLOCK_SEARCHES: Final = 1000  # beyond this, walking the blocks is faster than searching them for each object
 
 
 class UnreplayableMutation(Exception):
     """A step's changes to its arguments cannot be replayed."""
-
-
-class _PlacedBlock(NamedTuple):
-    """Items of a list among a step's inputs."""
-
-    block: Block
-    parent: int  # the ID of the list
-    start: int
-    is_hashed: bool
 
 
 class ArgumentMutationTracker:
@@ -77,15 +68,13 @@ class ArgumentMutationTracker:
         self._children: dict[tuple[int, Any], Any] = {}
         self._snapshots_before_step: list[tuple[Any, str, Any]] = []
         self._hashed_object_ids: set[int] = set()
-        self._has_snapshots, self._block_searches = snapshots, 0
-        self._lists = covered if isinstance(covered, HashedArguments) else None
-        # A coroutine starts after its call was hashed, and a step waits for the futures among its arguments.
-        if self._lists is not None and (
-            asyncio._get_running_loop() or any(isinstance(each, StepResult) for each in covered)
-        ):
-            self._lists.expire()
-        self._blocks: list[Block] = []
-        self._unwalked: list[_PlacedBlock] = []  # the hashed ones come first
+        self._has_snapshots = snapshots
+        lists = covered if isinstance(covered, HashedArguments) else HashedArguments(None)
+        # The lists may have changed since the call was hashed: a coroutine starts later, and a step first waits for the
+        # futures among its arguments.
+        if asyncio._get_running_loop() or any(isinstance(each, StepResult) for each in covered):
+            lists.expire()
+        self._deferred = DeferredItems(lists)
         self._walk([(0, at, value) for at, value in enumerate(covered)], is_hashed=True)
         self._callback_captures += [(0, -1 - at, value) for at, value in enumerate(others)]
         while self._callback_captures:
@@ -94,10 +83,10 @@ class ArgumentMutationTracker:
 
     def object_ids(self) -> set[int]:
         """Return the IDs of all objects that the step can reach."""
-        return {*self.nodes}.union(*(block.contents for block in self._blocks))
+        return {*self.nodes}.union(*(block.contents for block in self._deferred.blocks))
 
     def reaches(self, value: Any) -> bool:
-        return id(value) in self.nodes or any(id(value) in block.contents for block in self._blocks)
+        return id(value) in self.nodes or any(id(value) in block.contents for block in self._deferred.blocks)
 
     def _walk(self, pending: list[tuple[int, Any, Any]], *, is_hashed: bool, block: Block | None = None) -> None:
         for parent, place, value in pending:  # the list grows during iteration
@@ -109,7 +98,7 @@ class ArgumentMutationTracker:
             if isinstance(value, _IMMUTABLE_TYPES) or _is_handle(value):
                 continue
             self._children[parent, place] = value
-            if not is_hashed and self._unwalked and self._unwalked[0].is_hashed:
+            if not is_hashed and self._deferred.has_hashed_items:
                 self._find_in_blocks(value, hashed_only=True)  # a path that the hash verifies takes precedence
             if id(value) in self.nodes:
                 continue
@@ -118,15 +107,15 @@ class ArgumentMutationTracker:
                 self._hashed_object_ids.add(id(value))
             if isinstance(value, tuple):
                 pending += _mutable_children(id(value), value, enumerate(value))
-            for kind in _content_kinds(value):
+            for kind in content_kinds(value):
                 content: Any = None
                 if block is not None:
                     content = block.contents[id(value)]
                 elif self._has_snapshots or kind != OPAQUE:
-                    content = _snapshot_content(value, kind)
+                    content = snapshot_content(value, kind)
                 self._snapshots_before_step.append((value, kind, content))
                 if kind == ITEMS:
-                    if block is not None or not self._defer_items(value, content, is_hashed):
+                    if block is not None or not self._deferred.try_add(value, content, is_hashed):
                         pending += _mutable_children(id(value), content, enumerate(content))
                 elif kind == PAIRS:
                     pending += _mutable_children(id(value), content.values(), enumerate(content.values()))
@@ -136,41 +125,28 @@ class ArgumentMutationTracker:
                 elif kind in (ATTRIBUTES, CELL):
                     pending += _mutable_children(id(value), content.values(), content.items())
 
-    def _defer_items(self, parent: Any, items: list[Any], is_hashed: bool) -> bool:
-        """Postpone the traversal of a list's items if they are cached. Return whether they are."""
-        if self._lists is None or type(parent) is not list or PLAIN_TYPES.issuperset(map(type, items)):
-            return False
-        start = 0
-        for block in (blocks := self._lists.blocks_of(parent) or []):
-            self._unwalked.append(_PlacedBlock(block, id(parent), start, is_hashed))
-            start += len(block.items)
-        self._blocks += blocks
-        return bool(blocks)
-
-    def _walk_blocks(self, is_needed: Callable[[_PlacedBlock], bool]) -> None:
-        needed = [*map(is_needed, self._unwalked)]
-        if any(needed):
-            chosen = [*compress(self._unwalked, needed)]
-            self._unwalked = [*compress(self._unwalked, map(operator.not_, needed))]
-            for block, parent, start, is_hashed in chosen:
-                pending = [*_mutable_children(parent, block.items, enumerate(block.items, start))]
-                self._walk(pending, is_hashed=is_hashed, block=block)
+    def _walk_blocks(self, blocks: list[PlacedBlock]) -> None:
+        for block, parent, start, is_hashed in blocks:
+            pending = [*_mutable_children(parent, block.items, enumerate(block.items, start))]
+            self._walk(pending, is_hashed=is_hashed, block=block)
 
     def _find_in_blocks(self, value: Any, *, hashed_only: bool = False) -> None:
-        """Add an object to ``nodes`` if a block has it."""
-        if self._unwalked and type(value) not in PLAIN_TYPES and id(value) not in self.nodes:
-            self._block_searches += 1
-            walks_all = self._block_searches > _MAX_BLOCK_SEARCHES
-            self._walk_blocks(
-                lambda each: (each.is_hashed or not hashed_only) and (walks_all or id(value) in each.block.contents)
-            )
+        """Add an object to ``nodes`` if it is among the deferred items."""
+        if self._deferred.pending and type(value) not in PLAIN_TYPES and id(value) not in self.nodes:
+            self._walk_blocks(self._deferred.take_containing(value, hashed_only=hashed_only))
+
+    def path_to(self, value: Any, *, hashed_only: bool) -> InputPath | None:
+        """Return where a mutable object is among the step's inputs, or None if it is not one of them."""
+        self._find_in_blocks(value)
+        is_input = id(value) in (self._hashed_object_ids if hashed_only else self.nodes)
+        return self._path(id(value)) if is_input and type(value) is not tuple else None
 
     # --- first execution ----------------------------------------------------------------------------------------------
 
     def changes(self) -> list[Patch]:
-        self._walk_blocks(lambda each: not each.block.is_unchanged())
+        self._walk_blocks(self._deferred.take_changed())
         candidates = (
-            (value, kind, _diff_content(value, kind, before, self.is_shared))
+            (value, kind, diff_content(value, kind, before, self.is_shared))
             for value, kind, before in self._snapshots_before_step
         )
         return [patch for patch in candidates if patch[2] is not None]
@@ -193,7 +169,7 @@ class ArgumentMutationTracker:
         return pickler.dumps((result, _PATCHES_SEPARATOR, patches, alias)), True
 
     def storable_patches(self, classes: Classes, patches: list[Patch]) -> list[Patch]:
-        """Drop new attributes that cannot be pickled from the patches. Raise Unreplayable if replay is unsafe."""
+        """Drop new attributes that cannot be pickled from the patches. Raise if a replay would be unsafe."""
         for value, kind, change in patches:
             name = type(value).__name__
             if kind == GENERATOR and change != inspect.GEN_CLOSED:
@@ -201,7 +177,7 @@ class ArgumentMutationTracker:
             if kind != OPAQUE and any(rival.reaches(value) for rival in self.concurrent_trackers):
                 raise UnreplayableMutation(f"a step in another thread used the same {name}")
             for key, new in [*change[1].items()] if kind in (ATTRIBUTES, CELL) else ():
-                if _content_kinds(new) in ([], [OPAQUE]) and type(new) not in PLAIN_TYPES and id(new) not in self.nodes:
+                if content_kinds(new) in ([], [OPAQUE]) and type(new) not in PLAIN_TYPES and id(new) not in self.nodes:
                     try:
                         classes.dumps(new)
                     except Exception:
@@ -218,17 +194,17 @@ class ArgumentMutationTracker:
     # --- replay -------------------------------------------------------------------------------------------------------
 
     def replay(self, classes: Classes, data: bytes, *, concurrent: bool) -> Any:
-        """Apply the patches that `dumps` recorded and return the result. May raise Unreplayable or Unreadable."""
+        """Apply the patches that `dumps` recorded and return the result. May raise UnreplayableMutation."""
         result, _, patches, alias = classes.loads(data, persistent_load=self._resolve_path)
         if isinstance(patches, str):
             raise UnreplayableMutation(patches)
         for value, kind, change in patches:
             try:
-                _apply_patch(value, kind, change, concurrent)
+                apply_patch(value, kind, change, concurrent)
             except Exception as error:
                 raise UnreplayableMutation(f"a {type(value).__name__} cannot be updated in place ({error})") from error
         with suppress(Exception):
-            if alias is not None and _is_equal(self._resolve_path(alias), result):
+            if alias is not None and is_equal(self._resolve_path(alias), result):
                 return self._resolve_path(alias)
         return result
 
@@ -240,28 +216,27 @@ class ArgumentMutationTracker:
 
     def _child(self, parent: int, place: Any) -> Any:
         if (parent, place) not in self._children:
-            self._walk_blocks(lambda each: each.parent == parent and place - each.start in range(len(each.block.items)))
+            self._walk_blocks(self._deferred.take_at(parent, place))
         return self._children[parent, place]
 
 
 class _AliasPickler(ClassPickler):
     """Pickles the objects that were passed to the step as paths into its inputs."""
 
-    def __init__(self, classes: Classes, watch: ArgumentMutationTracker) -> None:
+    def __init__(self, classes: Classes, tracker: ArgumentMutationTracker) -> None:
         super().__init__(classes, portable=False)
         self.has_aliases = False
-        self._watch = watch
-        self._aliased: Any = watch._hashed_object_ids
+        self._tracker = tracker
+        self._is_in_result = True  # the patches that follow it may also refer to inputs that the hash does not verify
 
     def persistent_id(self, obj: Any) -> InputPath | None:
         if obj is _PATCHES_SEPARATOR:
-            self._aliased = self._watch.nodes
-        if self._watch._unwalked:
-            self._watch._find_in_blocks(obj)
-        if id(obj) not in self._aliased or type(obj) is tuple:
+            self._is_in_result = False
+        if type(obj) in PLAIN_TYPES:
             return None
-        self.has_aliases = True
-        return self._watch._path(id(obj))
+        path = self._tracker.path_to(obj, hashed_only=self._is_in_result)
+        self.has_aliases |= path is not None
+        return path
 
 
 def _mutable_children(
@@ -284,140 +259,3 @@ def _captured_objects(callback: Any) -> list[Any] | None:
 
 def _is_handle(value: Any) -> bool:
     return isinstance(value, workflow_runtime.backend.reference_types) or type(value).__module__.startswith("rayraft.")
-
-
-def _content_kinds(value: Any) -> list[str]:
-    """Return the kinds of mutable content that an object has."""
-    cls = type(value)
-    if cls is list or cls is dict:
-        return [ITEMS if cls is list else PAIRS]
-    if cls is CellType or cls is GeneratorType:
-        return [CELL if cls is CellType else GENERATOR]
-    if cls is asyncio.Event:
-        return [EVENT]
-    kinds = [ATTRIBUTES] if has_own_attributes(cls) else []
-    if isinstance(value, (list, deque)):
-        return [*kinds, ITEMS]
-    if isinstance(value, (dict, set)):
-        return [*kinds, PAIRS if isinstance(value, dict) else MEMBERS]
-    if _is_array(value):
-        return [OPAQUE]
-    is_file = isinstance(value, io.IOBase) and not isinstance(value, (io.BytesIO, io.StringIO))
-    return kinds or ([] if is_file or isinstance(value, tuple) else [OPAQUE])
-
-
-def _is_array(value: Any) -> bool:
-    return "numpy" in sys.modules and isinstance(value, sys.modules["numpy"].ndarray)
-
-
-def _snapshot_content(value: Any, kind: str) -> Any:
-    """Return a shallow copy or a hash of an object's content."""
-    if kind == ITEMS:
-        return [*value]
-    if kind == PAIRS:
-        return dict(value.items())
-    if kind == MEMBERS:
-        return {*value}
-    if kind == ATTRIBUTES:
-        return attributes_of(value)
-    if kind == EVENT:
-        return value.is_set()
-    if kind == GENERATOR:
-        return inspect.getgeneratorstate(value)
-    try:
-        if kind == CELL:
-            return {"cell_contents": value.cell_contents}
-        if type(value).__name__ == "ndarray" and value.flags.c_contiguous and value.dtype.kind in "biufc":
-            return value.shape, zlib.crc32(value.data)
-        return digest_of(value, stable_content)
-    except Exception:
-        return {} if kind == CELL else None
-
-
-def _diff_content(value: Any, kind: str, before: Any, whole: bool) -> Any:
-    """Return the change that `_apply_patch` needs to turn ``before`` into the current content, or None if equal."""
-    if before is None:
-        return None
-    after = _snapshot_content(value, kind)
-    if kind == ITEMS:
-        if len(before) == len(after) and all(map(operator.is_, before, after)):
-            return None
-        same = 0 if whole else [*map(operator.is_, before, after), False].index(False)
-        return same, after[same:]
-    if kind == MEMBERS:
-        return None if before == after else (before - after, after if whole else after - before)
-    if kind == EVENT:
-        return None if after == before else after
-    if kind == GENERATOR:
-        return after if after != before or after == inspect.GEN_SUSPENDED else None
-    if kind == OPAQUE:
-        return None if after == before or after is None else _PicklesAsCopy(value)
-    if len(before) == len(after) and all(map(operator.is_, (*before, *before.values()), (*after, *after.values()))):
-        return None
-    removed = [key for key in before if key not in after]
-    if kind == PAIRS and [*after][: len(before) - len(removed)] != [key for key in before if key in after]:
-        return [*before], after  # the keys were reordered
-    return removed, {key: new for key, new in after.items() if whole or key not in before or before[key] is not new}
-
-
-class _PicklesAsCopy:
-    """A wrapper that makes a step's argument pickle by value instead of as a reference into the arguments."""
-
-    def __init__(self, value: Any) -> None:
-        self._value = value
-
-    def __reduce__(self) -> Any:
-        return operator.getitem, ([deepcopy(self._value)], 0)
-
-
-def _is_equal(one: Any, other: Any) -> bool:
-    with suppress(Exception):
-        return digest_of(one, stable_content) == digest_of(other, stable_content)
-    return False
-
-
-def _apply_patch(value: Any, kind: str, change: Any, concurrent: bool) -> None:
-    """Apply a step's recorded mutation to an object.
-
-    With ``concurrent``, other tasks may have made the same change and may hold references to its objects.
-    """
-    if kind == ITEMS:
-        same, tail = change
-        old = [value.pop() for _ in range(len(value) - same)][::-1]
-        kept = [mine if concurrent and _is_equal(mine, new) else new for mine, new in zip(old, tail, strict=False)]
-        value.extend(kept + tail[len(kept) :])
-    elif kind == MEMBERS:
-        value.difference_update(change[0])
-        value.update(change[1])
-    elif kind == EVENT:
-        value.set() if change else value.clear()
-    elif kind == GENERATOR:
-        value.close()
-    elif kind == OPAQUE:
-        _overwrite_state(value, change)
-    else:
-        current = _snapshot_content(value, kind) if concurrent or change[0] else {}
-        for key in change[0]:
-            if key in current:
-                del current[key]
-                value.__delitem__(key) if kind == PAIRS else object.__delattr__(value, key)
-        for key, new in change[1].items():
-            if not (concurrent and key in current and _is_equal(current[key], new)):
-                value.__setitem__(key, new) if kind == PAIRS else object.__setattr__(value, key, new)
-
-
-def _overwrite_state(value: Any, new: Any) -> None:
-    """Overwrite the state of a third-party object with the state of another."""
-    if (_is_array(value) and value.shape == new.shape) or type(value).__name__ == "Tensor":
-        value[...] = new
-    elif isinstance(value, bytearray):
-        value[:] = new
-    elif hasattr(value, "bit_generator"):
-        value.bit_generator.state = new.bit_generator.state
-    elif hasattr(value, "__setstate__"):
-        value.__setstate__(new.__reduce_ex__(2)[2])
-    else:
-        for name, each in attributes_of(new).items():
-            object.__setattr__(value, name, each)
-    if type(value).__name__ != "Tensor" and not _is_equal(value, new):
-        raise ValueError("its state still differs after the update")
