@@ -304,7 +304,7 @@ class Apart:
 
     def __init__(self, patch: pytest.MonkeyPatch) -> None:
         self.ahead = 0.0
-        for module in ("coordination.lease", "coordination.held", "coordination.locks", "client.polls"):
+        for module in ("coordination.lease", "coordination.held", "coordination.locks", "client.watches.polls"):
             patch.setattr(f"rayraft.{module}.uptime", self.clock)
 
     def clock(self) -> float:

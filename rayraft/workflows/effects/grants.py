@@ -51,10 +51,10 @@ class RunGrant(Holding):
         self._run, self.key, self.request = run, key, request
         self.is_foreign = not is_same_group(request.coordinator, run.coordinator)
         self.foreign: Holding | None = None
-        self.holding: weakref.ref[Holding] | None = None
+        self.holding: weakref.ref[Holding] | None = None  # the user's `Held`, `Job` or `Part`
         self.tokens: list[tuple[str, int]] = []  # for each reacquisition, the last step before it and the new token
         record = run.history.entries.get(HOLDING + key)
-        self.end = b"" if record is None else record.data
+        self.end = b"" if record is None else record.data  # how the history says that it ended; empty until it has
         self._has_ended_in_step = record is not None and record.call.endswith(IN_A_STEP)
         self.is_queued = self._is_released = self._is_withdrawn = False
         self._changed = WaitableFuture()

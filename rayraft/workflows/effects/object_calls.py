@@ -10,19 +10,20 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from rayraft.client.handle import Group, Handle
+from rayraft.client.handle import Group, Handle, Method, is_same_group, supports
 from rayraft.client.interception import ObjectCall, as_operation
 from rayraft.client.unretrieved import ErrorTracker
-from rayraft.client.waiting import SyncOrAsync, Waitable, WaitableFuture, WaitGenerator, wait, wait_async
+from rayraft.client.waiting import LazyCall, SyncOrAsync, Waitable, WaitableFuture, WaitGenerator, wait, wait_async
 from rayraft.coordination.workflow_scope import CURRENT_WORKFLOW_SCOPE, Branch
 from rayraft.errors import CommandTimeout
+from rayraft.machine.coordination.runs import DEDUPLICATED_COMMANDS
 from rayraft.workflows.effects.batches import RecordedBatch
-from rayraft.workflows.effects.deduplication import deduplicated, warn_of_changed_arguments
 from rayraft.workflows.engine.history import HistoryEntry
 from rayraft.workflows.engine.recording import EFFECT, WAIT
 from rayraft.workflows.engine.results import RecordedResult
 from rayraft.workflows.engine.step_calls import history_entry_for_outcome
 from rayraft.workflows.outcomes import Outcome, pack
+from rayraft.workflows.values.call_identity import call_hash
 
 if TYPE_CHECKING:
     from rayraft.workflows.engine.execution import HistorySlot
@@ -236,3 +237,48 @@ def _snapshot(argument: Any) -> Any:
     with suppress(Exception):  # the call itself reports an argument that cannot be sent
         return argument if isinstance(argument, Handle) else copy.deepcopy(argument)
     return argument
+
+
+# --- commands to the run's own coordinator, which apply once even if the run crashes before recording them ------------
+
+
+def deduplicated(claim: HistorySlot, call: ObjectCall, steps: WaitGenerator[Any]) -> WaitGenerator[Any]:
+    """Run a primitive's method, which sends at most one of the `DEDUPLICATED_COMMANDS`."""
+    try:
+        awaited = next(steps)
+        while True:
+            try:
+                value = yield from _wait_for(claim, call, awaited)
+            except BaseException as error:
+                awaited = steps.throw(error)
+            else:
+                awaited = steps.send(value)
+    except StopIteration as end:
+        return end.value
+
+
+def _wait_for(claim: HistorySlot, call: ObjectCall, awaited: Any) -> WaitGenerator[Any]:
+    run, method = claim.branch.run, awaited._method if isinstance(awaited, LazyCall) else None
+    if not isinstance(method, Method) or (name := method._name) not in DEDUPLICATED_COMMANDS:
+        return (yield awaited)
+    if not is_same_group(handle := Handle(*method._settings), run.coordinator):
+        return (yield awaited)
+    command = (handle if supports(handle, "call_from_run") else run.coordinator).call_from_run
+    args = claim.key, call_hash(call.name, (), {}).hash + claim.hash, name, *awaited._args
+    if not call.may_wait:
+        response = yield from run.recorder.send(command, *args)
+    elif not (response := (yield LazyCall(command, run.ticket, *args))):  # a queued request must not be sent twice
+        run.lose()
+    if not response:
+        raise run.stop_execution()
+    if len(response) > 1:
+        warn_of_changed_arguments(claim, call.name)
+    return response[0]
+
+
+def warn_of_changed_arguments(claim: HistorySlot, original: str) -> None:
+    log.warning(
+        f"the replay of the run {claim.branch.run.name!r} does not send {claim.call}: it already called {original} "
+        "at that position with different arguments, and reuses that outcome. Compute random values and times in a "
+        "step, sort sets, and guard changes to the code with rayraft.patched()"
+    )

@@ -30,6 +30,7 @@ from rayraft.coordination.workflow_scope import (
     raising,
 )
 from rayraft.errors import FlowStopped
+from rayraft.legacy.workflows_step_keys import LegacyStepKeys
 from rayraft.machine.coordination.runs import BACKOFF, CANCELLED, DISCARDED, MISMATCH
 from rayraft.machine.hashing.content import ContentTracker
 from rayraft.workflows.effects.holdings import RunHoldings
@@ -59,7 +60,6 @@ from rayraft.workflows.values.call_identity import (
     WITH_ENUM_NAMES,
     CallHash,
     ImplicitStepInputs,
-    LegacyStepKeys,
     Receiver,
     call_hash,
     format_call,

@@ -16,11 +16,11 @@ from rayraft.coordination.features import features_of
 from rayraft.coordination.mailbox import RELEASE_WORKER_SLOT, Mailbox, request, request_many
 from rayraft.coordination.workflow_scope import CURRENT_WORKFLOW_SCOPE, Branch, RunCancelled, StopExecution
 from rayraft.errors import BadCall, FlowStopped, LockLost, Unreadable
+from rayraft.legacy.workflows_step_keys import LegacyStepKeys
 from rayraft.machine.coordination.retries import MAX_ERROR
 from rayraft.machine.coordination.runs import ARGUMENTS, NO_STORED_CODE, NOTIFIED, RECORDING, RUNS
 from rayraft.util.backoff import Backoff
 from rayraft.workflows.effects.object_calls import CallRecorder
-from rayraft.workflows.engine.ending import end_as_done, end_as_failed
 from rayraft.workflows.engine.event_loop import replay_loops
 from rayraft.workflows.engine.execution import RunExecution, RunHost
 from rayraft.workflows.engine.failures import causes_of
@@ -35,7 +35,7 @@ from rayraft.workflows.outcomes import (
     spilled_files,
     traceback_of,
 )
-from rayraft.workflows.values.call_identity import LegacyStepKeys
+from rayraft.workflows.removed_jobs import warn_of_removed_jobs
 from rayraft.workflows.values.classes import Classes
 from rayraft.workflows.values.code import Call, flag_as_archived
 
@@ -294,3 +294,47 @@ def _await_children(run: RunExecution) -> None:
         if joined is not False:  # a retry may have resumed the child, and only its cleanup is awaited
             pending = cancelled_children()
             backoff.attempts += 1
+
+
+# --- reporting the end of a run, and warning of what it leaves behind -------------------------------------------------
+
+
+def end_as_done(run: RunExecution, result: bytes) -> Any:
+    """Record a run's result. Return True if the coordinator accepts it."""
+    if not run.features.holdings:
+        return take_steps(run.recorder.send(run.coordinator.end_run, True, result))
+    return _end(run, True, result, "", (), True, None, None)
+
+
+def end_as_failed(run: RunExecution, error: bytes, retry_plan: tuple[Any, ...]) -> Any:
+    """Like `end_as_done`. ``retry_plan`` holds the arguments of `Coordinator.end_run` that follow the error."""
+    if not run.features.holdings:
+        return take_steps(run.recorder.send(run.coordinator.end_run, False, error, *retry_plan))
+    if run.cancellation.reason:
+        warn_of_removed_jobs(run.name, run.holdings.removals)
+    return _end(run, False, error, *retry_plan, _observed_failures(run))
+
+
+def _observed_failures(run: RunExecution) -> list[str] | None:
+    """Return the runs whose failure the workflow has seen, or None if it has not replayed enough to tell."""
+    entries = run.history.entries
+    if any(entries[key].call.startswith("Flow.") for key in [*run.history.unreplayed_keys]):
+        return None
+    awaited = (name for key, name in run.children.awaited.items() if key in entries and not entries[key].succeeded)
+    return sorted({*awaited, *run.failures.polled_runs})
+
+
+def _end(run: RunExecution, succeeded: bool, *args: Any) -> Any:
+    response = take_steps(run.recorder.send(run.coordinator.end_run, succeeded, *args, run.count_unread_messages()))
+    if not isinstance(response, (list, tuple)):
+        return response
+    state, unread, orphans = response
+    if unread:
+        fate = "they are discarded" if succeeded else "retry() delivers them"
+        log.warning("the run %r ended with %d unread message(s): %s", run.name, unread, fate)
+    for name in orphans:
+        log.warning(
+            f"the run {run.name!r} ended before its child {name!r}, which has no worker because it was never started. "
+            f"To finish it, call start() or result() on Flow(coordinator, {name!r})"
+        )
+    return state

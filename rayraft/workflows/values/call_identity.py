@@ -8,7 +8,6 @@ import weakref
 from collections import Counter
 from collections.abc import Callable, Generator
 from contextlib import contextmanager, suppress
-from contextvars import ContextVar
 from functools import partial
 from hashlib import blake2b
 from reprlib import Repr
@@ -16,7 +15,6 @@ from types import CellType, FrameType
 from typing import Any, Final, NamedTuple
 
 from rayraft.client.handle import Handle
-from rayraft.client.waiting import current_task_or_thread
 from rayraft.machine.hashing.content import ContentTracker, content_of, content_with_enum_names
 from rayraft.machine.hashing.digest import DIGEST_HOOK, digest_of
 from rayraft.machine.hashing.enums import enum_by_name
@@ -68,7 +66,7 @@ def format_call(name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str
 def _short_repr(value: Any) -> str:
     if type(value) is int:
         return repr(value) if value.bit_length() < 128 else f"<{value.bit_length()} bits>"
-    return repr(value) if type(value) is str and len(value) < 30 else _repr.repr(_display_value(value))
+    return repr(value) if type(value) is str and len(value) < 30 else _repr.repr(display_value(value))
 
 
 def call_hash(
@@ -234,55 +232,8 @@ class ImplicitStepInputs:
             self._mutation_trackers.pop(watch, None)
 
 
-# --- histories from earlier versions ----------------------------------------------------------------------------------
-
-
-class LegacyStepKeys:
-    """Assigns step keys as earlier versions did, identifying a task or thread by the hash of its first call."""
-
-    _current: ContextVar[LegacyStepKeys] = ContextVar("rayraft_first_call_keys")
-
-    def __init__(self, path: str = "") -> None:
-        self._path, self._owner, self._count = path, current_task_or_thread(), 0
-        self._children: dict[bytes, int] = {}
-
-    @contextmanager
-    def as_root(self) -> Generator[None]:
-        before = self._current.set(self)
-        try:
-            yield
-        finally:
-            self._current.reset(before)
-
-    @classmethod
-    def adopt_current_task(cls) -> None:
-        """Let the current task continue the numbering of the thread that runs its event loop."""
-        if (keys := cls._current.get(None)) is not None:
-            keys._owner = current_task_or_thread()
-
-    @classmethod
-    def next(cls, name: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[str, bytes]:
-        """Return the key and the hash of a call."""
-        args, kwargs = tuple(map(_display_value, args)), {key: _display_value(value) for key, value in kwargs.items()}
-        try:
-            digest = digest_of((name, args, kwargs))[:HASH_BYTES]
-        except Exception:
-            digest = digest_of([name, *map(_digest_or_empty, (*args, *kwargs.items()))])[:HASH_BYTES]
-        keys = cls._current.get()
-        if keys._owner != current_task_or_thread():
-            count = keys._children[digest] = keys._children.get(digest, 0) + 1
-            cls._current.set(keys := cls(f"{keys._path}/{digest.hex()}.{count}"))
-        keys._count += 1
-        return f"{keys._path}:{keys._count}", digest
-
-
-def _digest_or_empty(argument: Any) -> bytes:
-    with suppress(Exception):
-        return digest_of(argument)
-    return b""
-
-
-def _display_value(argument: Any) -> Any:
+def display_value(argument: Any) -> Any:
+    """Replace futures and references with what identifies them in every execution. Old step keys hash the result."""
     if type(argument) in PLAIN_TYPES:
         return argument
     if isinstance(argument, StepResult):
@@ -292,7 +243,7 @@ def _display_value(argument: Any) -> Any:
         and argument
         and isinstance(argument[0], workflow_runtime.backend.reference_types)
     ):
-        return [_display_value(each) for each in argument]
+        return [display_value(each) for each in argument]
     return type(argument).__name__ if isinstance(argument, workflow_runtime.backend.reference_types) else argument
 
 
