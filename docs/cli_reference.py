@@ -8,9 +8,8 @@ from pathlib import Path
 from textwrap import fill
 from typing import Any
 
-from rayraft.cli import all_commands
+from rayraft.cli import COMMANDS_BY_PANEL, all_commands
 from rayraft.cli.common import HELP_PANEL_ESSENTIALS
-from rayraft.cli.index import COMMANDS_BY_PANEL
 
 HEAD = """# CLI reference
 

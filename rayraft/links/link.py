@@ -5,17 +5,17 @@ from __future__ import annotations
 import contextlib
 import itertools
 import logging
+import os
 import select
 import socket
 import threading
 import time
 from collections.abc import Callable
 from math import inf
-from typing import Any, TypeAlias
+from typing import Any, Final, TypeAlias
 
 from msgspec import Struct
 
-from rayraft.links.exclusive import EXCLUSIVE, ExclusiveWait
 from rayraft.links.frames import Frame, FrameWriter, Kind, new_frame_reader, new_read_buffer
 from rayraft.links.poller import READABLE, WRITABLE, PortablePoller, new_poll, new_poller
 from rayraft.links.round_trips import is_kernel_sending, min_round_trip
@@ -34,6 +34,7 @@ SMALL_REPLY_BYTES = 4096  # a read that returns only such a reply has not filled
 MAX_BUFFERED_BYTES = 64 << 20  # above this, the remote process is stalled and gets no more calls
 _REPLY = int(Kind.REPLY)
 NO_EVENTS, READ, READ_WRITE = 0, READABLE, READABLE | WRITABLE  # the events that the `LinkThread` handles for a link
+EXCLUSIVE: Final = select.EPOLLEXCLUSIVE if hasattr(select, "EPOLLEXCLUSIVE") and hasattr(os, "eventfd") else 0
 
 
 class LinkLost(ConnectionError):
@@ -415,3 +416,31 @@ class LinkThread:
 
 
 link_thread = PerProcess(LinkThread)
+
+
+class ExclusiveWait:
+    """A wait for a socket that the link thread also watches, without waking that thread. Linux only.
+
+    If several epoll instances register a socket with ``EPOLLEXCLUSIVE``, Linux wakes only the first one that has a
+    waiting thread. A kernel that chose another one, or all of them, would cost time but lose no event.
+
+    Its descriptors close with the last reference, so a thread that still uses it cannot touch a reused descriptor.
+    """
+
+    _wakeups = -1
+
+    def __init__(self, descriptor: int) -> None:
+        """Raise OSError if the process is out of descriptors."""
+        epoll = select.epoll()
+        self._wakeups = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+        epoll.register(descriptor, READABLE | EXCLUSIVE)
+        epoll.register(self._wakeups, READABLE | select.EPOLLET)  # edge-triggered, so it is never read
+        self.poll = epoll.poll
+
+    def wake(self) -> None:
+        """End the current or the next ``poll``."""
+        os.eventfd_write(self._wakeups, 1)
+
+    def __del__(self, close: Callable[[int], None] = os.close) -> None:  # globals may be gone at exit
+        if self._wakeups >= 0:
+            close(self._wakeups)

@@ -7,11 +7,13 @@ usually without pickle.
 
 from __future__ import annotations
 
+import io
 import logging
 import pickle
 import struct
 from collections import ChainMap, deque
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from functools import lru_cache
 from types import FunctionType
 from typing import Any, ClassVar, NamedTuple, cast
@@ -38,10 +40,10 @@ from rayraft.machine.pickling.arguments import (
 from rayraft.machine.pickling.buffer_streams import Part, PartList
 from rayraft.machine.pickling.by_value import reduce_with_slots
 from rayraft.machine.pickling.fidelity.fallback import without_fallback
+from rayraft.machine.pickling.portable import find_code, first_string, is_stub, load_with_stubs
 from rayraft.machine.pickling.unpickling import loads_call, loads_own_state, loads_result
 from rayraft.machine.pickling.yielding_reader import gil_yielding_stream
-from rayraft.machine.sealed import Sealed
-from rayraft.machine.wire.error_text import describe_pickled_error
+from rayraft.machine.sealed import PickleOutline, Sealed, stub_for_class
 from rayraft.util.buffers import LARGE_BYTES, join
 from rayraft.util.parameters import KEY_TTL
 
@@ -412,3 +414,29 @@ def decode_node_error(body: bytes) -> tuple[str, RayraftError | None]:
     if isinstance(kind, type) and issubclass(kind, RayraftError):
         return message, kind(message)
     return text, None
+
+
+class _StubOnlyUnpickler(pickle.Unpickler):
+    """Runs no constructor, because the local version of a class may reject the pickled arguments."""
+
+    def find_class(self, module: str, name: str) -> Any:
+        return stub_for_class(module, name)
+
+
+def describe_pickled_error(data: bytes) -> str:
+    """Recover the type name and text of an exception that this process cannot unpickle.
+
+    Return "Type: arguments", which is the exception's text unless its class defines ``__str__``.
+    """
+    for load in (load_with_stubs, lambda data: _StubOnlyUnpickler(io.BytesIO(data)).load()):
+        with suppress(Exception):
+            error = load(data)
+            if type(error) is tuple:  # the class, message and attributes of an exception group
+                error = error[0](error[1])
+            name, args = (error.of[1], error.arguments) if is_stub(error) else (type(error).__name__, error.args)
+            return f"{name}: {', '.join(map(_describe_error_argument, args))}"
+    return f"an exception was raised that cannot be unpickled here: {find_code(data) or first_string(data)}"
+
+
+def _describe_error_argument(argument: Any) -> str:
+    return f"<{argument.of[1]}>" if isinstance(argument, PickleOutline) else str(argument)

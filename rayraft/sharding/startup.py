@@ -7,9 +7,9 @@ next start finishes a creation, finishes a restore whose shards all have their d
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from rayraft.errors import (
     ArchiveUnavailable,
@@ -27,7 +27,6 @@ from rayraft.errors import (
 from rayraft.machine.sharding.commands import ASSIGN_SHARD, IDENTIFY_SHARD, ROUTING_TABLE
 from rayraft.machine.sharding.manifest import ObjectManifest, Phase
 from rayraft.machine.sharding.routing_table import Table
-from rayraft.sharding.alignment import find_stale_shards
 from rayraft.sharding.layout import ShardLayout
 from rayraft.sharding.manifest import (
     NewId,
@@ -43,6 +42,8 @@ from rayraft.sharding.manifest import (
 )
 from rayraft.sharding.operations import Plan, ShardCommand
 from rayraft.sharding.resharding import decode_stored_table
+
+MAX_ALIGNMENT_ROUNDS: Final = 10  # shards that change in every round are being resharded, which needs them to agree
 
 
 @dataclass(frozen=True, slots=True)
@@ -306,3 +307,43 @@ def _unfinished_restore_message(name: str) -> str:
         f"the restore of {name!r} has not finished, so keys may be missing. If it was interrupted, stop any remaining "
         f"nodes with `rayraft shutdown {name}`, and restore again with an empty data_dir and no archive or an empty one"
     )
+
+
+def find_stale_shards(count: int, initial_shards: int) -> Plan[list[int]]:
+    """Return the shards that may be older than the others, or [] if the first ``count`` shards line up.
+
+    Shards must agree about the moves between them, so that no key is missing or duplicated. Shards from different
+    moments may not: their disks or archives were copied during a reshard, or one was rolled back.
+
+    A running reshard can change the shards between two reads. It never returns to an earlier state, so two equal rounds
+    of reads show a state that existed at one moment.
+    """
+    previous: tuple[Table, dict[int, int], dict[int, str]] | None = None
+    for _ in range(MAX_ALIGNMENT_ROUNDS):
+        table = decode_stored_table((yield ShardCommand(0, ROUTING_TABLE, (), is_query=True)), initial_shards)
+        if previous is not None and not table.includes_move(max(previous[1].values())):
+            return [0]
+        assignments = {}
+        for number in range(min(count, len(table.joined))):
+            arguments = number, initial_shards, number >= initial_shards
+            assignments[number] = yield ShardCommand(number, ASSIGN_SHARD, arguments)
+        last_moves = {number: each["last"] for number, each in assignments.items()}
+        phases = {number: each.get("phase", "") for number, each in assignments.items()}
+        if behind := table.shards_behind(last_moves):
+            return behind
+        if len(table.joined) > count or table.is_consistent_with(last_moves, phases):
+            return []
+        if previous == (table, last_moves, phases):
+            return _suspect_shards(table, last_moves, phases)
+        previous = table, last_moves, phases
+    return []
+
+
+def _suspect_shards(table: Table, last_moves: Mapping[int, int], phases: Mapping[int, str]) -> list[int]:
+    """Return the shards that are in the middle of a finished move, or else those that may disagree about a move."""
+    unfinished = [
+        number
+        for number, last in last_moves.items()
+        if last == table.joined[number] and not table.is_consistent_with({number: last}, phases)
+    ]
+    return unfinished or (sorted(last_moves) if table.move is None else sorted((table.move.source, table.move.target)))

@@ -11,7 +11,7 @@ import pytest
 from typer.testing import CliRunner
 
 from rayraft import cli
-from rayraft.cli.index import COMMANDS_BY_PANEL, MODULE_BY_COMMAND
+from rayraft.cli import COMMANDS_BY_PANEL, MODULE_BY_COMMAND
 from tests.support import ASSERT_NO_RAY, run
 
 

@@ -9,10 +9,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from rayraft.lab.history import History, Operation, Verdict, check, zones
-from rayraft.lab.history.checker import Limits, _Search
+from rayraft.lab.history import History, Operation, Verdict, check, checker
+from rayraft.lab.history.checker import Limits, _Cluster, _Search, _zones_are_consistent, check_zones
 from rayraft.lab.history.models import Register
-from rayraft.lab.history.zones import _Cluster, _zones_are_consistent, check_zones
 from tests.history.support import OPEN, brute_force, cas, read, write
 from tests.seeded import check_examples
 from tests.soak import Seeds
@@ -99,12 +98,12 @@ def forward_zones_may_overlap(patch: pytest.MonkeyPatch) -> None:
         forward = [each for each in clusters if each.earliest_return < each.latest_invocation]
         return all(_zones_are_consistent([one, *backward]) for one in forward) if forward else True
 
-    patch.setattr(zones, "_zones_are_consistent", fit)
+    patch.setattr(checker, "_zones_are_consistent", fit)
 
 
 def backward_zones_may_lie_anywhere(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(
-        zones,
+        checker,
         "_zones_are_consistent",
         lambda clusters: _zones_are_consistent(
             [each for each in clusters if each.earliest_return < each.latest_invocation]
@@ -117,11 +116,11 @@ def a_read_may_precede_its_write(patch: pytest.MonkeyPatch) -> None:
         def __init__(self, written: float, returned: float, invoked: float) -> None:
             super().__init__(-float("inf"), returned, invoked)
 
-    patch.setattr(zones, "_Cluster", Timeless)
+    patch.setattr(checker, "_Cluster", Timeless)
 
 
 def writes_without_an_answer_have_ended(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(zones, "_return_time", lambda one: one.invoked if one.returned is None else one.returned)
+    patch.setattr(checker, "_return_time", lambda one: one.invoked if one.returned is None else one.returned)
 
 
 @pytest.mark.parametrize(

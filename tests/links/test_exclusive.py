@@ -12,9 +12,8 @@ import pytest
 
 from rayraft.client.results import Packet
 from rayraft.links import link as module
-from rayraft.links.exclusive import EXCLUSIVE
 from rayraft.links.frames import Kind
-from rayraft.links.link import Link, LinkLost
+from rayraft.links.link import EXCLUSIVE, Link, LinkLost
 from tests.support import until
 
 

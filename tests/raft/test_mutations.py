@@ -14,12 +14,11 @@ from typing import Any
 import pytest
 
 from rayraft.raft import raft as raft_module
-from rayraft.raft.configurations import Configurations
 from rayraft.raft.elections import Elections
 from rayraft.raft.failover import Failover
 from rayraft.raft.leader import LeaderRole
 from rayraft.raft.lease import NEVER
-from rayraft.raft.log import RaftLog
+from rayraft.raft.log import Configurations, RaftLog
 from rayraft.raft.membership import encode_configuration
 from rayraft.raft.progress import FollowerProgress, Inflights, ProgressState
 from rayraft.raft.quorum import VoteResult, committed_index, vote_result

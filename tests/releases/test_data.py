@@ -16,7 +16,7 @@ from rayraft.machine.code.fingerprint import code_digest
 from rayraft.machine.code.modules import uninstall_overlay
 from rayraft.machine.requests import Status, encode_request
 from rayraft.machine.sessions import SessionTableSnapshot
-from rayraft.ray.process.hosting.tombstones import has_tombstone
+from rayraft.ray.process.hosting.host import has_tombstone
 from rayraft.ray.settings import Settings
 from rayraft.ray.spec import NodeSpec
 from rayraft.ray.survey import read_locations

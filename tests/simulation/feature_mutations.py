@@ -8,11 +8,10 @@ from rayraft.lab.simulation import simulate
 from rayraft.machine.sessions import SessionTable
 from rayraft.machine.wire.requests import RequestHeader
 from rayraft.raft import leader as leader_module
-from rayraft.raft.configurations import Configurations
 from rayraft.raft.elections import Elections
 from rayraft.raft.leader import LeaderRole
 from rayraft.raft.lease import StalenessBound
-from rayraft.raft.log import RaftLog
+from rayraft.raft.log import Configurations, RaftLog
 from rayraft.raft.progress import FollowerProgress, Inflights
 from rayraft.raft.raft import Raft
 from rayraft.raft.reads import ForwardedReads, ReadState

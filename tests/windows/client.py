@@ -15,8 +15,7 @@ from typing import Any
 from typer.testing import CliRunner
 
 import rayraft
-from rayraft.cli import app
-from rayraft.cli.index import MODULE_BY_COMMAND, WINDOWS_COMMANDS
+from rayraft.cli import MODULE_BY_COMMAND, WINDOWS_COMMANDS, app
 from rayraft.gateway.connection import connection_to
 from rayraft.gateway.tokens import Credentials
 from rayraft.gateway.url import parse_url

@@ -16,8 +16,7 @@ from typer.testing import CliRunner, Result
 import rayraft
 from rayraft.cli import app
 from rayraft.cli.common import format_time
-from rayraft.cli.ui.polling import _fetch_coordinator_state
-from rayraft.cli.ui.runs import cancel_run, find_runs, run_steps
+from rayraft.cli.ui.polling import _fetch_coordinator_state, cancel_run, find_runs, run_steps
 from rayraft.cli.ui.server import CancelAction, RunsQuery, StepsQuery
 from rayraft.errors import BadConfiguration
 from rayraft.workflows.engine import runtime, worker

@@ -1,20 +1,21 @@
-"""Polls the nodes of all groups and builds the state that the web UI shows."""
+"""Polls the nodes of all groups, builds the state that the web UI shows, and serves its queries and actions."""
 
 from __future__ import annotations
 
 import contextlib
+import json
 import math
 import threading
 import time
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
-from typing import Any
+from typing import Any, Final
 
 from rayraft.cli.flows import describe_omitted_runs, recent_runs
 from rayraft.cli.jobs import format_job_id, list_failed_jobs, retry_or_drop
-from rayraft.cli.run_report import with_state_labels
-from rayraft.cli.ui.runs import cancel_run, find_runs, run_row, run_steps
+from rayraft.cli.run_report import RunReport, RunRow, with_state_labels
 from rayraft.cli.ui.server import CancelAction, JobAction, RunsQuery, StepsQuery
 from rayraft.cli.ui.shards import MAX_ITEMS_PER_LIST, with_sharded_objects
 from rayraft.client.handle import Handle, group_of, provider_of, supports_query
@@ -24,6 +25,7 @@ from rayraft.connecting import connect
 from rayraft.coordination.features import features_of
 from rayraft.coordination.payloads import read_overview
 from rayraft.errors import BadConfiguration, NoSuchGroup
+from rayraft.machine.coordination.runs import CANCELLED, DONE
 from rayraft.machine.wire.spans import FOLLOWER_SPANS, LEADER_SPANS, LeaderSteps
 from rayraft.ray.admin.actors import call_all
 from rayraft.ray.admin.cluster import Cluster
@@ -31,7 +33,8 @@ from rayraft.ray.admin.events import fetch_events
 from rayraft.ray.admin.group_status import GroupStatus, NodeTraffic
 from rayraft.ray.discovery.names import find_nodes, list_groups, resolve_group
 from rayraft.ray.spec import NodeReport
-from rayraft.workflows.flows import Flows
+from rayraft.workflows.flow import Flow
+from rayraft.workflows.flows import STATES, Flows
 
 NODE_REPORT_INTERVAL_SECONDS = 0.25  # interval between a node's reports
 MAX_REPORT_AGE_SECONDS = 1.0  # a node whose last report is older is shown as unreachable
@@ -43,6 +46,8 @@ MAX_CHART_POINTS = 300
 MAX_FAILED_JOBS = 20  # per queue
 POLLER_THREAD_NAME = "rayraft-ui"  # the name of every thread that calls Ray
 NO_TRAFFIC = NodeTraffic(0.0, 0.0, math.nan, math.nan)
+STEPS_PER_PAGE: Final = 50
+CANCELLABLE_STATES: Final = tuple(state for state in STATES if state not in (DONE, CANCELLED))
 
 
 def _start_poller(
@@ -250,3 +255,43 @@ def _latency_breakdown_rows(steps: LeaderSteps) -> list[dict[str, Any]]:
         meanwhile = [[SPAN_LABELS[name], getattr(steps.follower, name)] for name in FOLLOWER_SPANS]
         lanes.append({"who": "follower (in parallel)", "steps": meanwhile})
     return lanes
+
+
+def run_row(name: str, status: dict[str, Any]) -> dict[str, Any]:
+    return RunRow.from_summary(name, status)._asdict() | {"id": json.dumps(name)}
+
+
+def _run_name(id: str) -> str:
+    with suppress(ValueError):
+        if id.startswith('"'):
+            return str(json.loads(id))
+    raise BadConfiguration(f"the ID of a run must be its name as a JSON string, not {id!r}")
+
+
+def find_runs(handle: Handle, query: RunsQuery) -> dict[str, Any]:
+    states = CANCELLABLE_STATES if query.unfinished else None
+    runs = [*Flows(handle).list(query.prefix, state=states, limit=MAX_ITEMS_PER_LIST + 1)]
+    return {
+        "runs": [run_row(*run) for run in runs[:MAX_ITEMS_PER_LIST]],
+        "runs_omitted": "More runs match" if runs[MAX_ITEMS_PER_LIST:] else "",
+    }
+
+
+def run_steps(handle: Handle, query: StepsQuery) -> dict[str, Any]:
+    report = RunReport(handle, name := _run_name(query.id))
+    completed = report.completed_steps(-STEPS_PER_PAGE if query.start is None else query.start, STEPS_PER_PAGE)
+    return run_row(name, report.status) | {
+        "completed": completed,
+        "in_flight": report.steps_in_flight()[:STEPS_PER_PAGE],
+        "step_count": report.step_count,
+        "page_size": STEPS_PER_PAGE,
+        "doing": report.status["doing"],
+        "traceback": report.traceback,
+    }
+
+
+def cancel_run(handle: Handle, action: CancelAction) -> str:
+    run = Flow(handle, _run_name(action.id))
+    if not (run.terminate() if action.terminate else run.cancel()):
+        raise BadConfiguration(f"the run {run.name!r} has already finished, or was deleted")
+    return f"{run.name!r} {'terminated' if action.terminate else 'cancelled'}"

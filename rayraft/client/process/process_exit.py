@@ -6,6 +6,7 @@ import atexit
 import contextlib
 import logging
 import os
+import signal
 import sys
 import threading
 from collections.abc import Callable
@@ -13,7 +14,6 @@ from enum import IntEnum, auto
 from functools import cache
 from typing import Any, NoReturn
 
-from rayraft.client.process.uwsgi_host import adapt_to_uwsgi
 from rayraft.util.per_process import PerProcess, current_process
 
 log = logging.getLogger("rayraft")
@@ -129,3 +129,34 @@ def _drain_after_pool_tasks() -> None:
 
 # The application's handlers may run after the hook, and send commands.
 atexit.register(lambda: run_exit_hooks(last=ExitStage.LOG_DROPPED_ERRORS))
+
+
+def adapt_to_uwsgi() -> None:
+    """Work around uWSGI, which forks and stops its workers in C.
+
+    Do nothing unless uWSGI runs this process. Call it after registering the exit hook.
+    """
+    if (worker_id := getattr(sys.modules.get("uwsgi"), "worker_id", None)) is None:
+        return
+    import ctypes
+
+    program = ctypes.PyDLL(None)
+    if worker_id() == 0:
+        _enable_fork_hooks(program)
+    else:
+        # A graceful stop would make an exiting worker exit again, which aborts its drain. Any thread may end the
+        # worker, but `signal.signal` works only in the main one.
+        atexit.register(program.signal, signal.SIGHUP, ctypes.c_void_p(signal.SIG_IGN))
+
+
+def _enable_fork_hooks(program: Any) -> None:
+    """Make uWSGI reset the GIL in each worker, which hangs if a client thread held or awaited the GIL at the fork."""
+    uwsgi = sys.modules["uwsgi"]
+    option = "py-call-uwsgi-fork-hooks" if uwsgi.has_threads else "py-call-osafterfork"
+    if option in uwsgi.opt:
+        return
+    if not (hasattr(program, "uwsgi_manage_opt") and program.uwsgi_manage_opt(option.encode(), None)):
+        log.warning(
+            "uWSGI workers can hang if they are forked after rayraft.connect. Start uWSGI with --lazy-apps or --%s",
+            option,
+        )

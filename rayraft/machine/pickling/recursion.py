@@ -11,6 +11,7 @@ import io
 import pickle
 import sys
 import threading
+from array import array
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -23,7 +24,6 @@ from rayraft.machine.api.apply_context import APPLY_CONTEXT
 from rayraft.machine.pickling.fidelity.identity import with_added_attributes
 from rayraft.machine.pickling.fidelity.losses import Losses
 from rayraft.machine.pickling.fidelity.reducer import Reduce, code_reducer, state_reducer
-from rayraft.machine.pickling.memo import CompactMemo
 from rayraft.machine.pickling.state import added_attributes, object_state
 from rayraft.machine.wire.requests import SUBCLASS_RULES
 from rayraft.util.per_process import per_process_lock
@@ -44,6 +44,7 @@ _BUILTIN_DATA_TYPES = {bool, bytes, dict, float, int, list, set, str, tuple, typ
 _CODE_TYPES = (type, FunctionType, BuiltinFunctionType, ModuleType)
 _deep_stack_lock = per_process_lock()
 _thread_state = threading.local()
+_HASH_MULTIPLIER = 0x9E3779B97F4A7C15  # Fibonacci hashing: consecutive addresses would cluster
 
 
 def is_recursion_error(error: BaseException) -> bool:
@@ -282,3 +283,63 @@ def set_recursion_headroom() -> None:
         return
     with _deep_stack_lock():  # lowering the limit under a deep traversal in another thread can abort the process
         sys.setrecursionlimit(limit)
+
+
+class CompactMemo:
+    """A compact memo for Python's pickler: at most 21 bytes per object, where the C pickler peaks at 36 to 72.
+
+    Maps ``id(obj)`` to ``(index, obj)``, as `pickle._Pickler` uses its dict.
+
+    An open-addressing table holds only positions in the list of objects, which also keeps their ids from being reused.
+    """
+
+    __slots__ = ("_last_missed_id", "_last_missed_slot", "_objects", "_table")
+
+    def __init__(self) -> None:
+        self._objects: list[Any] = [None]  # position 0 denotes an empty slot
+        self._table = array("I", [0]) * 1024
+        self._last_missed_id = self._last_missed_slot = 0  # the last missed ID and its slot; it is usually added next
+
+    def __len__(self) -> int:
+        return len(self._objects) - 1
+
+    def get(self, key: int) -> tuple[int, Any] | None:
+        if key == self._last_missed_id:
+            return None
+        table, objects = self._table, self._objects
+        mask = len(table) - 1
+        slot = key * _HASH_MULTIPLIER >> 32 & mask
+        while position := table[slot]:
+            if id(objects[position]) == key:
+                return position - 1, objects[position]
+            slot = slot + 1 & mask
+        self._last_missed_id, self._last_missed_slot = key, slot
+        return None
+
+    def __contains__(self, key: int) -> bool:
+        return self.get(key) is not None
+
+    def __getitem__(self, key: int) -> tuple[int, Any]:
+        if (entry := self.get(key)) is None:
+            raise KeyError(key)
+        return entry
+
+    def __setitem__(self, key: int, entry: tuple[int, Any]) -> None:
+        """Add an object. The pickler numbers them in order and adds each once."""
+        if key != self._last_missed_id:
+            self.get(key)
+        objects = self._objects
+        self._table[self._last_missed_slot], self._last_missed_id = len(objects), 0
+        objects.append(entry[1])
+        if 3 * len(objects) > 2 * len(self._table):
+            self._grow()
+
+    def _grow(self) -> None:
+        objects, mask = self._objects, 2 * len(self._table) - 1
+        del self._table  # first, so that two tables never exist at once
+        table = self._table = array("I", [0]) * (mask + 1)
+        for position in range(1, len(objects)):
+            slot = id(objects[position]) * _HASH_MULTIPLIER >> 32 & mask
+            while table[slot]:
+                slot = slot + 1 & mask
+            table[slot] = position

@@ -1,6 +1,7 @@
 """Drain pending commands before Ray shuts down in this process, and before a task returns.
 
-After either event, the process may be killed at any time without Python being notified.
+After either event, the process may be killed at any time without Python being notified. A canceled actor method
+is interrupted, so that it ends too.
 """
 
 from __future__ import annotations
@@ -15,13 +16,14 @@ from collections.abc import Callable
 from typing import Any
 
 import ray
+from ray.exceptions import TaskCancelledError
 
 from rayraft.client.client import wait_for_pending_commands
 from rayraft.client.handle import Handle, provider_of
+from rayraft.client.process import interrupts
 from rayraft.client.process.process_exit import ExitStage, call_at_exit, run_with_timeout
 from rayraft.coordination.mailbox import release_all_holdings, release_holdings_at_exit
 from rayraft.ray import private
-from rayraft.ray.client.cancellation import install_cancellation_check
 from rayraft.ray.client.connection import RayClientConnection, connection_of, current_connection
 from rayraft.ray.context import record_ray_shutdown
 from rayraft.util.per_process import PerProcess, current_process
@@ -32,6 +34,8 @@ EXIT_WITHOUT_RAY_SECONDS = 3
 UNREACHABLE_SECONDS = 3.0  # how long a hook waits for a Ray Client server that does not respond
 HOOK_TIMEOUT_SECONDS = 90.0  # hooks have shorter deadlines, but a lookup on the Ray head ignores them
 _disconnect_hooks = PerProcess(dict[tuple[str, RayClientConnection | None], Callable[[], None]])
+_last_cancelled_task = threading.local()  # ``task`` is the last task interrupted on this thread; it may be cleaning up
+_ForeignThread = getattr(threading, "_DummyThread", threading.Thread)  # how Python represents the threads of Ray
 
 
 def call_before_disconnect(key: str, hook: Callable[[], None]) -> None:
@@ -154,3 +158,33 @@ def _warn_no_task_hook() -> None:
         "results inside the task",
         ray.__version__,
     )
+
+
+def raise_if_cancelled() -> bool:
+    """Raise TaskCancelledError, once, if the method running on this thread was canceled.
+
+    Return False on a thread that runs no actor method, so that hundreds of waiting workflows do not poll.
+    """
+    thread = threading.current_thread()
+    if thread is not threading.main_thread() and not isinstance(thread, _ForeignThread):
+        return False
+    context = ray.get_runtime_context()
+    try:
+        cancelled = context.is_canceled()
+    except Exception:  # an asyncio actor, which uses asyncio cancellation, or Ray was shut down
+        return False
+    task = context.get_task_id()
+    if cancelled and task != getattr(_last_cancelled_task, "task", None):
+        _last_cancelled_task.task = task
+        raise TaskCancelledError
+    return True
+
+
+def install_cancellation_check() -> None:
+    """Make blocked threads check for cancellation, if this worker runs an actor and Ray supports the check.
+
+    This interrupts a blocked actor method after `ray.cancel`. Ray itself only sets a flag.
+    """
+    context = ray.get_runtime_context()
+    if hasattr(context, "is_canceled") and context.get_actor_id() is not None:
+        interrupts.check_cancelled = raise_if_cancelled

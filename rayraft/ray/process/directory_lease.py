@@ -1,8 +1,9 @@
-"""Acquire the lease on a node's directory for this process and its Ray cluster."""
+"""Tie a node's directory to this process and its Ray cluster: acquire its lease, and locate its host watermark."""
 
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import os
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -11,8 +12,11 @@ from pathlib import Path
 from rayraft.client.process.identity import boot_id, has_exited, process_name
 from rayraft.client.process.uptime import uptime
 from rayraft.errors import DiskFailed
-from rayraft.ray.machines.storage_checks import is_local_disk, ray_cluster_of
+from rayraft.ray.machines.storage_checks import ancestor_arguments, is_local_disk, ray_cluster_of
 from rayraft.storage.guards.directory_lease import DirectoryLease, LeaseOwner
+from rayraft.storage.guards.identity import Identity
+
+_RAYLET_OPTION = "--session_dir="
 
 
 def acquire_lease(directory: str | Path) -> DirectoryLease:
@@ -63,3 +67,20 @@ def _new_directory_lease(directory: str | Path) -> DirectoryLease:
     cluster = ray_cluster_of(str(os.getpid()))
     owner = LeaseOwner(os.uname().nodename, process_name(), boot_id(), cluster.address if cluster else "")
     return DirectoryLease(directory, owner, has_exited, shared=not is_local_disk(directory), clock=uptime)
+
+
+def host_watermark_path(directory: str, identity: Identity) -> Path | None:
+    """Return the file for this disk in this directory since the last boot, or None outside a Ray worker on Linux.
+
+    It is in Ray's session directory, so a new Ray cluster starts without one.
+    """
+    key = "\n".join((boot_id(), os.path.realpath(directory), identity.cluster_id, identity.disk_id))
+    session = _session_directory()
+    return session and session / f"rayraft-{hashlib.blake2b(os.fsencode(key), digest_size=16).hexdigest()}"
+
+
+def _session_directory() -> Path | None:
+    arguments = (argument for ancestor in ancestor_arguments(str(os.getpid())) for argument in ancestor)
+    return next(
+        (Path(each.removeprefix(_RAYLET_OPTION)) for each in arguments if each.startswith(_RAYLET_OPTION)), None
+    )

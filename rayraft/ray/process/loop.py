@@ -35,10 +35,10 @@ from rayraft.machine.wire.requests import SHARDED_ONLINE_REPLY, Status, reply
 from rayraft.raft.types import NO_NODE, Configuration, NodeId
 from rayraft.ray.discovery.link_offers import Offer, listen_for_links, local_link_party, ray_credentials
 from rayraft.ray.discovery.names import is_shard
+from rayraft.ray.process.directory_lease import host_watermark_path
 from rayraft.ray.process.divergence_search import search_for_cause
 from rayraft.ray.process.failure_detector import FailureDetector
 from rayraft.ray.process.garbage import TICK_SECONDS, CycleCollector
-from rayraft.ray.process.host_watermark import host_watermark_path
 from rayraft.ray.process.leader_watch import LeaderWatchers
 from rayraft.ray.process.priority import request_short_time_slices
 from rayraft.ray.process.runtime import Runtime

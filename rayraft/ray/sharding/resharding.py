@@ -8,13 +8,23 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Any, TypeAlias
+from typing import Any, NamedTuple, TypeAlias
 
 from msgspec import structs
 
-from rayraft.errors import CommandTimeout, NoQuorum, NoSuchGroup, RayraftError, WrongVersion
+from rayraft.errors import (
+    CommandTimeout,
+    MembershipRefused,
+    NoQuorum,
+    NoSuchGroup,
+    NotEnoughMachines,
+    RayraftError,
+    WrongVersion,
+)
 from rayraft.machine.archive_state import ArchiveSettings
 from rayraft.machine.code.modules import restoring_overlay
+from rayraft.raft.types import Configuration
+from rayraft.ray.admin import membership
 from rayraft.ray.admin.actors import create_nodes, map_concurrently, result_of
 from rayraft.ray.admin.archive import archive_of_shard, attach_archive, open_chain, settings_of
 from rayraft.ray.admin.cluster import Cluster
@@ -24,10 +34,9 @@ from rayraft.ray.admin.group import GroupActors
 from rayraft.ray.discovery.names import list_groups, object_name_of, shard_number_of, shard_numbers_in
 from rayraft.ray.discovery.registry import find_record
 from rayraft.ray.machines.disk_survey import Disk
-from rayraft.ray.reports import received_reports
+from rayraft.ray.reports import received_reports, running_replicas
 from rayraft.ray.sharding.protocols import supports_manifest
 from rayraft.ray.sharding.sender import CommandSender
-from rayraft.ray.sharding.sizes import GroupSize, grow_to_first_shard, match_first_shard
 from rayraft.ray.spec import NodeSpec
 from rayraft.ray.startup.archived import set_disks_aside
 from rayraft.ray.startup.initial_class import describe_class, open_initial_class
@@ -49,6 +58,7 @@ MAX_START_ATTEMPTS = 5  # attempts to start new shards
 BOOTSTRAP_ABANDONED_AFTER_SECONDS = 30.0  # until then, another client may be bootstrapping a new shard
 FindShard: TypeAlias = Callable[[int], Cluster]  # looks up one of the object's shards by number
 HasJoined: TypeAlias = Callable[[int], bool]  # asks whether a shard is in the routing table now
+LEADER_TIMEOUT_SECONDS = 60.0
 
 
 def reshard(shard: FindShard, initial_shards: int, groups: int, on_progress: ProgressCallback) -> None:
@@ -242,3 +252,75 @@ def _needs_its_disks(options: StartOptions) -> bool:
     """Return whether the shard has an archive that lacks its drained state, and that only its disks can continue."""
     head = None if options.archive is None else open_chain(options.archive.url).head()
     return head is not None and (head.is_retired or head.base is None)
+
+
+class GroupSize(NamedTuple):
+    replicas: int  # the voters that store data
+    witnesses: int
+
+    @classmethod
+    def of(cls, configuration: Configuration) -> GroupSize:
+        witnesses = {*configuration.voters} & {*configuration.witnesses}
+        return cls(len(configuration.voters) - len(witnesses), len(witnesses))
+
+    @property
+    def voters(self) -> int:
+        return self.replicas + self.witnesses
+
+    def for_bootstrap(self) -> GroupSize:
+        """Return the largest size up to this one that a new group can have: its number of voters must be odd."""
+        if self.voters % 2:
+            return self
+        return GroupSize(self.replicas, self.witnesses - 1) if self.witnesses else GroupSize(self.replicas - 1, 0)
+
+
+def match_first_shard(first: GroupActors, shard: GroupActors) -> None:
+    """Give a shard that is about to join the size of the first, and replace its voters that are down.
+
+    Otherwise keys could move to fewer disks.
+    """
+    running = running_replicas(shard.reports())
+    for node in sorted({*_configuration(shard).voters} - running.keys()):
+        membership.remove_member(shard, node)
+    _resize(shard, GroupSize.of(_configuration(first)))
+
+
+def grow_to_first_shard(first: GroupActors, shard: GroupActors) -> None:
+    """Give a shard that has joined the size of the first, if it is smaller.
+
+    A larger one is left alone, because a concurrent `scale` may have reached it before the first.
+    """
+    size, own = GroupSize.of(_configuration(first)), GroupSize.of(_configuration(shard))
+    if own.replicas < size.replicas or own.voters < size.voters:
+        _resize(shard, size)
+
+
+def _resize(shard: GroupActors, size: GroupSize) -> None:
+    """Change one member at a time. Raises MembershipRefused, NoQuorum or NotEnoughMachines."""
+    while GroupSize.of(before := _configuration(shard)) != size:
+        try:
+            _change_one_member(shard, before, size)
+        except (MembershipRefused, NotEnoughMachines):
+            if deadline_expired() or _configuration(shard) == before:  # otherwise another reshard is doing the same
+                raise
+
+
+def _change_one_member(shard: GroupActors, configuration: Configuration, size: GroupSize) -> None:
+    """Surplus nodes go first, to free their machines. Witnesses go first and come last, to remain a minority."""
+    own = GroupSize.of(configuration)
+    if own.witnesses > size.witnesses:
+        membership.remove_member(shard, max(configuration.witnesses))
+    elif own.replicas > size.replicas:
+        membership.remove_member(shard, max({*configuration.voters} - {*configuration.witnesses}))
+    elif own.replicas == size.replicas:
+        membership.add_member(shard, membership.NewNode(), witness=True)
+    elif ready := running_replicas(shard.reports()).keys() & configuration.learners:
+        learners = [node for node in configuration.learners if node != min(ready)]
+        membership.set_members(shard, [*configuration.voters, min(ready)], learners)
+    else:
+        membership.add_member(shard, membership.NewNode(), learner=True)
+
+
+def _configuration(group: GroupActors) -> Configuration:
+    group.look_again()
+    return group.leader_report(seconds_left(LEADER_TIMEOUT_SECONDS))[1].configuration

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 import multiprocessing
 import secrets
 import time
@@ -26,7 +27,7 @@ from rayraft.errors import (
     WrongDirectory,
 )
 from rayraft.raft.quorum import VoteResult, majority, vote_result
-from rayraft.raft.types import Configuration, NodeId
+from rayraft.raft.types import INITIAL_SNAPSHOT, Configuration, NodeId
 from rayraft.ray.admin import membership
 from rayraft.ray.admin.actors import (
     NameTaken,
@@ -70,17 +71,19 @@ from rayraft.ray.reports import received_reports, running_replicas, status_with_
 from rayraft.ray.spec import NodeReport, NodeSpec, NodeState
 from rayraft.ray.startup.archived import prepare_launch
 from rayraft.ray.startup.attempt import StartAttempt
-from rayraft.ray.startup.construction import call_nodes, construct_once, should_construct_once
 from rayraft.ray.startup.facts import RESTORE_HINT, gather_facts
+from rayraft.ray.startup.initial_class import is_built_in
 from rayraft.ray.startup.options import StartOptions
 from rayraft.ray.startup.plan import StartPlan, directory_in_use_error, plan_start, survey_when_ready
-from rayraft.ray.wire import COLD_START_PROTOCOL
+from rayraft.ray.wire import COLD_START_PROTOCOL, DISPATCH_PROTOCOL
 
 MAX_NODES_PER_HOST = 64  # per host, because the host's actor name lists all its nodes
 RESTART_POLL_SECONDS = 0.2
 DAMAGE_REPORT_SECONDS = 10.0
 BLANK_STATES = (NodeState.BLANK, NodeState.FORMATTED)
 AWAITED_PEERS_TIMEOUT_SECONDS = 5.0
+log = logging.getLogger("rayraft")
+CallNodes = Callable[..., dict[NodeId, Any]]  # `call_nodes`, bound to a cluster
 
 
 @dataclass(frozen=True, slots=True)
@@ -509,3 +512,45 @@ def wait_until_disks_compared(group: GroupActors, reports: Mapping[NodeId, NodeR
         f"the nodes of {group.name!r} did not compare their disks in time, so some may be out of date: "
         f"{format_node_reasons(pending)}. Check the network between their machines, or pass a larger start_timeout_s"
     )
+
+
+def call_nodes(cluster: Cluster, nodes: Iterable[NodeId], operation: str, *arguments: Any) -> dict[NodeId, Any]:
+    """Run one step on all ``nodes``. Raises NoQuorum, or the error that a node reports."""
+    answers = gather({node: call_node(cluster.actor(node), operation, *arguments) for node in nodes})
+    if failed := errors_by_node(answers):
+        raise NoQuorum(
+            f"could not bootstrap {cluster.name!r}: {format_node_reasons(failed)}. Start it again, with a larger "
+            "start_timeout_s if __init__ is slow or creates a large state"
+        )
+    for answer in answers.values():
+        if isinstance(answer, NodeReport) and answer.error is not None:
+            raise answer.error
+    return answers
+
+
+def should_construct_once(call: CallNodes, cls: type, reports: Mapping[NodeId, NodeReport]) -> bool:
+    """Return False for nodes of an earlier version, an interrupted restore, or a class that always starts empty."""
+    if any(report.protocol < DISPATCH_PROTOCOL for report in reports.values()):
+        return False
+    if used := [node for node, report in reports.items() if report.identity is not None]:
+        return not any(call(used, "holds_restored_state").values())  # they may hold the state of another class
+    return not is_built_in(cls.__module__)
+
+
+def construct_once(call: CallNodes, cluster_id: str, configuration: Configuration) -> None:
+    """Give every node an identity and the initial state, which one node constructs and the others copy.
+
+    1. No node is sealed until every node has durably stored the state from the same attempt.
+    2. The log starts after that state, so a node that restarts or joins always loads a snapshot.
+    """
+    voters, witnesses = configuration.voters, configuration.witnesses
+    first, *others = voters
+    for nodes in [first], others:  # in this order, so that nothing is written if the constructor fails
+        call(nodes, "prepare_initial_state", cluster_id, voters, witnesses)
+    for warning in call([first], "initial_state_warnings")[first]:
+        log.warning("%s", warning)
+    receivers, offset = [node for node in others if node not in witnesses], 0
+    while receivers and (chunk := call([first], "read_initial_state", offset)[first]):
+        call(receivers, "plant", INITIAL_SNAPSHOT, offset, chunk)
+        offset += len(chunk)
+    call(voters, "install_initial_state")

@@ -13,6 +13,7 @@ import shutil
 import tempfile
 import threading
 import time
+from bisect import bisect_left, bisect_right
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -35,7 +36,6 @@ from rayraft.storage.log.rocks_open import DAMAGED_NODE_ADVICE, MIB, is_corrupti
 from rayraft.storage.snapshot.manifest import IMMUTABLE_SUFFIXES, SnapshotFile
 from rayraft.storage.space import disk_failed_error, translate_disk_errors
 from rayraft.storage.state.compaction import KeyRange, SpaceReclaimer
-from rayraft.storage.state.empty_ranges import EmptyRanges
 from rayraft.storage.state.large_rows import INDEX_END, INDEX_START, Page, index_changes, scan_around_large_rows
 from rayraft.util.per_process import reset_after_fork
 
@@ -53,6 +53,7 @@ _VERIFY_PAGE_ROWS = 10_000
 _NO_LIMIT = 1 << 30
 _END_OF_KEYS = b"\xff"  # every key starts with a table number
 _NOTES_KEY = _END_OF_KEYS + b"notes"  # see `StateDatabase._write_notes`
+MAX_EMPTY_RANGES = 1024  # beyond this, all are forgotten, and scans find the expensive ones again
 
 
 def _options() -> Options:
@@ -490,3 +491,43 @@ class _ForkedSource:
 
     def __getattr__(self, name: str) -> Any:
         raise OSError(name)
+
+
+class EmptyRanges:
+    """Half-open key ranges without rows. A RocksDB iterator would step over every tombstone until it is compacted.
+
+    1. ``_edges`` is strictly increasing, and alternates between the start and the end of a range.
+    2. No range contains a row, provided that `on_write` sees every write.
+    """
+
+    def __init__(self) -> None:
+        self._edges: list[bytes] = []
+
+    def skip(self, edge: bytes, reverse: bool) -> bytes:
+        """Return where a scan of the keys from ``edge`` on, or in reverse of those below it, can start instead."""
+        edges = self._edges
+        position = bisect_left(edges, edge) if reverse else bisect_right(edges, edge)
+        return edges[position - reverse] if position % 2 else edge
+
+    def add(self, low: bytes, high: bytes) -> None:
+        if low < high:
+            self._assign(low, high, is_empty=True)
+
+    def on_write(self, rows: Mapping[bytes, bytes | None]) -> None:
+        """Split a range at a new row, and extend one over an adjacent deletion."""
+        edges = self._edges
+        for key, row in rows.items() if edges else ():
+            first, last = bisect_left(edges, key), bisect_right(edges, successor := key + b"\0")
+            if first != last or first % 2:
+                self._assign(key, successor, is_empty=row is None)
+
+    def _assign(self, low: bytes, high: bytes, *, is_empty: bool) -> None:
+        edges = self._edges
+        first, last = bisect_left(edges, low), bisect_right(edges, high)
+        edges[first:last] = [edge for edge, position in ((low, first), (high, last)) if position % 2 != is_empty]
+        if len(edges) > 2 * MAX_EMPTY_RANGES:
+            edges.clear()
+
+    def check(self) -> None:
+        assert len(self._edges) % 2 == 0, "1: a range has no end"
+        assert self._edges == sorted(set(self._edges)), "1: ranges overlap or touch"

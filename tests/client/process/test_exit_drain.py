@@ -13,7 +13,6 @@ import pytest
 
 from rayraft.client import client as client_module
 from rayraft.client.client import Client, wait_for_pending_commands
-from rayraft.client.process import exit_drain
 from rayraft.client.process.process_exit import run_with_timeout
 from rayraft.client.results import Packet
 from rayraft.errors import ClientClosed
@@ -23,7 +22,7 @@ from tests.client.support import WAIT_TIMEOUT, Call, Scenario, Scripted, scenari
 
 @pytest.fixture
 def made(monkeypatch: pytest.MonkeyPatch) -> Iterator[Scenario]:
-    monkeypatch.setattr(exit_drain, "WARN_AFTER_SECONDS", 0.0)
+    monkeypatch.setattr(client_module, "WARN_AFTER_SECONDS", 0.0)
     with scenario_in_session(attempt_timeout=WAIT_TIMEOUT) as s:
         monkeypatch.setattr(client_module, "live_clients", weakref.WeakSet([s.client]))
         yield s
@@ -114,7 +113,7 @@ def test_exit_does_not_wait_in_a_forked_child_or_for_a_closed_client(
 def test_exit_gives_up_on_a_command_with_an_infinite_timeout(
     made: Scenario, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(exit_drain, "WAIT_WITHOUT_TIMEOUT_SECONDS", 0.01)
+    monkeypatch.setattr(client_module, "WAIT_WITHOUT_TIMEOUT_SECONDS", 0.01)
     made.client.send(encode_call("note", ("x",), {}), float("inf"))
     wait_for_pending_commands("the end")
     assert "1 command received no reply" in caplog.text

@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import pytest
 import ray
 
-from rayraft.ray.client.cancellation import raise_if_cancelled
+from rayraft.ray.client.exit_hooks import raise_if_cancelled
 
 
 def test_threads_created_with_the_threading_module_do_not_poll_for_ray_cancellation(

@@ -22,8 +22,8 @@ from rayraft.ray.discovery.names import Groups, actor_names, host_name, list_gro
 from rayraft.ray.machines.placement import Place
 from rayraft.ray.process.hosting.departures import departed_nodes
 from rayraft.ray.process.hosting.handle import HostedNode
+from rayraft.ray.process.hosting.host import has_tombstone, write_tombstone
 from rayraft.ray.process.hosting.pipe import PipeClosed, PipeEnd
-from rayraft.ray.process.hosting.tombstones import has_tombstone, write_tombstone
 from rayraft.ray.settings import Settings
 from rayraft.ray.spec import NodeReport, NodeSpec, Vitals
 from rayraft.ray.startup.launch import partition_into_hosts

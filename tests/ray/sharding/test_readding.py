@@ -22,9 +22,9 @@ from rayraft.ray.admin.archive import open_chain
 from rayraft.ray.discovery.names import list_groups
 from rayraft.ray.machines.disk_survey import DiskSurvey, _set_aside, examine
 from rayraft.ray.machines.placement import Machine, Placement
-from rayraft.ray.sharding import resharding, sizes
+from rayraft.ray.sharding import resharding
 from rayraft.ray.sharding.cluster import ShardedCluster, shut_down_empty_shards
-from rayraft.ray.sharding.sizes import GroupSize
+from rayraft.ray.sharding.resharding import GroupSize
 from rayraft.ray.startup import archived, plan
 from rayraft.ray.startup.options import StartOptions, check_arguments
 from rayraft.sharding.resharding import reshard_concurrently
@@ -115,8 +115,8 @@ class Group:
 @pytest.fixture
 def group(monkeypatch: pytest.MonkeyPatch) -> Callable[..., Any]:
     for name in ("add_member", "remove_member", "set_members"):
-        monkeypatch.setattr(sizes.membership, name, getattr(Group, name))
-    monkeypatch.setattr(sizes, "running_replicas", dict)
+        monkeypatch.setattr(resharding.membership, name, getattr(Group, name))
+    monkeypatch.setattr(resharding, "running_replicas", dict)
     return Group
 
 
@@ -126,14 +126,14 @@ def test_joining_shard_of_any_size_gets_that_of_the_first(group: Callable[..., A
     assert size.for_bootstrap().witnesses <= size.for_bootstrap().voters // 2
     for before in [*SIZES, size.for_bootstrap()]:
         shard = group(before, machines=max(before.voters, size.voters))
-        sizes.match_first_shard(group(size), shard)
+        resharding.match_first_shard(group(size), shard)
         assert (GroupSize.of(shard.configuration()), shard.learners) == (size, set())
 
 
 def test_joining_shard_replaces_a_lost_voter_and_promotes_a_live_learner(group: Callable[..., Any]) -> None:
     shard = group(GroupSize(3, 0))
     shard.learners, shard.down, shard.highest = {4, 5}, {2, 4}, 5
-    sizes.match_first_shard(group(GroupSize(3, 0)), shard)
+    resharding.match_first_shard(group(GroupSize(3, 0)), shard)
     assert shard.voters == {1, 3, 5}
 
 
@@ -143,7 +143,7 @@ def test_joining_shard_replaces_a_lost_voter_and_promotes_a_live_learner(group: 
 )
 def test_joined_shard_only_grows(group: Callable[..., Any], before: Any, first: Any, after: Any) -> None:
     shard = group(GroupSize(*before))
-    sizes.grow_to_first_shard(group(GroupSize(*first)), shard)
+    resharding.grow_to_first_shard(group(GroupSize(*first)), shard)
     assert GroupSize.of(shard.configuration()) == after
 
 
@@ -154,12 +154,12 @@ def test_resize_fails_without_machines_but_not_because_of_a_rival(
         shard.set_members(voters, learners)
         raise MembershipRefused("another change is in progress")
 
-    monkeypatch.setattr(sizes.membership, "set_members", lose_the_race)
+    monkeypatch.setattr(resharding.membership, "set_members", lose_the_race)
     first, shard = group(GroupSize(3, 0)), group(GroupSize(1, 0), machines=2)
     with pytest.raises(NotEnoughMachines):
-        sizes.match_first_shard(first, shard)
+        resharding.match_first_shard(first, shard)
     shard.machines = 3
-    sizes.match_first_shard(first, shard)
+    resharding.match_first_shard(first, shard)
     assert shard.voters == {1, 2, 3}
 
 

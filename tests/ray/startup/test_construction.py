@@ -17,8 +17,8 @@ from rayraft.raft.types import Configuration, Entry, EntryKind
 from rayraft.ray.admin.archive import open_chain
 from rayraft.ray.process.service import NodeService
 from rayraft.ray.spec import NodeSpec, NodeState
-from rayraft.ray.startup.construction import construct_once, should_construct_once
 from rayraft.ray.startup.initial_class import make_blank_machine
+from rayraft.ray.startup.launch import construct_once, should_construct_once
 from rayraft.storage import initial_state
 from rayraft.testing import Sandbox
 from tests.support import until

@@ -22,9 +22,8 @@ from rayraft.replica.faults.health import HaltReason
 from rayraft.replica.memory import forked
 from rayraft.replica.memory.pausing import StateReaderThread
 from rayraft.replica.memory.state_reader import StateReader
-from rayraft.replica.snapshots import compaction, low_memory, snapshotter
-from rayraft.replica.snapshots.low_memory import save_snapshot_in_process
-from rayraft.replica.snapshots.snapshotter import ForkSnapshotter, RetryWithoutFork
+from rayraft.replica.snapshots import compaction, snapshotter
+from rayraft.replica.snapshots.snapshotter import ForkSnapshotter, RetryWithoutFork, save_snapshot_in_process
 from rayraft.storage.snapshot.file_store import FileSnapshotStore
 from tests.replica.containers import GB, Container
 from tests.replica.support import Caller, Group, ask, no_pause, result_of
@@ -274,7 +273,7 @@ def test_snapshot_uses_the_compact_pickle_memo_only_when_memory_is_low(
 def test_snapshot_without_enough_memory_raises_and_leaves_no_file(
     container: Container, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(low_memory, "MIN_MEMORY_BUDGET_BYTES", -GB)
+    monkeypatch.setattr(snapshotter, "MIN_MEMORY_BUDGET_BYTES", -GB)
     container.leave(-1)
     store = FileSnapshotStore(tmp_path / "snapshots")
     with pytest.raises(MemoryError, match="Give the node more memory"):

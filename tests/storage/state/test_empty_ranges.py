@@ -8,9 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from rayraft.storage.state import empty_ranges, state_db
-from rayraft.storage.state.empty_ranges import EmptyRanges
-from rayraft.storage.state.state_db import StateDatabase
+from rayraft.storage.state import state_db
+from rayraft.storage.state.state_db import EmptyRanges, StateDatabase
 
 KEYS = sorted(bytes([first]) + suffix for first in range(1, 15) for suffix in (b"", b"\0", b"\0\0", b"x"))
 
@@ -39,7 +38,7 @@ def check_against_a_model(database: StateDatabase, seed: int) -> None:
 def test_scans_that_skip_deleted_key_ranges_return_the_same_rows_as_a_reference_model(
     database: StateDatabase, limit: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(empty_ranges, "MAX_EMPTY_RANGES", limit)
+    monkeypatch.setattr(state_db, "MAX_EMPTY_RANGES", limit)
     check_against_a_model(database, seed=limit)
 
 

@@ -13,6 +13,7 @@ import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import Executor
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
 
 import ray
@@ -25,10 +26,10 @@ from rayraft.ray.discovery.registry import with_group_record
 from rayraft.ray.process.hosting.guest import HEALTH_REPORT_INTERVAL_SECONDS, be_node
 from rayraft.ray.process.hosting.pipe import PipeEnd
 from rayraft.ray.process.hosting.services import RayServices
-from rayraft.ray.process.hosting.tombstones import has_tombstone, write_tombstone
 from rayraft.ray.process.priority import lower_oom_score, set_niceness
 from rayraft.ray.spec import NodeSpec, Vitals
 from rayraft.ray.wire import join
+from rayraft.storage.files import private_opener, sync_directory
 from rayraft.versions import pickled_as
 
 log = logging.getLogger("rayraft")
@@ -39,6 +40,8 @@ FORK_SERVER_LOST_EXIT_CODE = 255  # the exit code that `multiprocessing` reports
 EXIT_GRACE_SECONDS = 1.0  # time for this process to exit; Ray kills its children first, and they must not be restarted
 PROCESS_START_RETRY_SECONDS = 1.0  # delay after a process fails to start
 NODE_STOP_TIMEOUT_SECONDS = 10.0  # time allowed for a node to close its disk
+TOMBSTONES_FILE = "ended-nodes"
+LEGACY_TOMBSTONE_FILE = "left-host"  # legacy file in a node's directory, naming the last host that stopped the node
 
 
 @pickled_as("rayraft.ray.hosting.host")
@@ -174,3 +177,41 @@ class NodeProcess:
 
 
 _start_lock = threading.Lock()  # `multiprocessing` starts one process at a time
+
+
+def write_tombstone(spec: NodeSpec, host: str) -> None:
+    """Durably record that ``host`` is stopping the node. A full or lost disk does not prevent the stop."""
+    path = _tombstone_file(spec)
+    with contextlib.suppress(OSError), open(path, "ab", buffering=0, opener=private_opener) as file:
+        file.write(_tombstone_line(spec, host))
+        os.fsync(file.fileno())
+        sync_directory(path.parent)
+
+
+def has_tombstone(spec: NodeSpec, host: str) -> bool:
+    """Return whether ``host`` has stopped the node, which may now run under another actor."""
+    return (
+        _tombstone_line(spec, host) in _read_or_empty(_tombstone_file(spec))
+        or _read_or_empty(Path(spec.directory) / LEGACY_TOMBSTONE_FILE) == host.encode()
+    )
+
+
+def _tombstone_file(spec: NodeSpec) -> Path:
+    """Return the file of the nodes that hosts have stopped, which stay down when Ray restarts their host.
+
+    The file is kept next to the group directories rather than inside them: an unused directory may be deleted, and the
+    directory of a node that was never bootstrapped must stay empty. The file is append-only, so several hosts can write
+    to it at once.
+    """
+    return Path(spec.directory).parent.with_name(TOMBSTONES_FILE)
+
+
+def _tombstone_line(spec: NodeSpec, host: str) -> bytes:
+    return f"{host} {spec.group}:{spec.node_id}\n".encode()
+
+
+def _read_or_empty(path: Path) -> bytes:
+    try:
+        return path.read_bytes()
+    except OSError:
+        return b""
