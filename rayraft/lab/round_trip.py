@@ -16,7 +16,7 @@ SAMPLES: Final = 21
 TIMEOUT_SECONDS: Final = 5.0
 
 
-def measure_round_trip(address: str, port: int, samples: int = SAMPLES, timeout_s: float = TIMEOUT_SECONDS) -> float:
+def measure_round_trip(address: str, port: int, samples: int = SAMPLES) -> float:
     """Return the median time of a TCP handshake in seconds. Raise OSError if the machine is unreachable.
 
     The remote kernel accepts or refuses the connection by itself, so the port may be closed, and the result does not
@@ -26,7 +26,7 @@ def measure_round_trip(address: str, port: int, samples: int = SAMPLES, timeout_
     times = []
     for _ in range(1 + samples):
         with socket.socket(family, kind) as probe:
-            probe.settimeout(timeout_s)
+            probe.settimeout(TIMEOUT_SECONDS)
             begin = time.perf_counter()
             with contextlib.suppress(ConnectionRefusedError):
                 probe.connect(target)

@@ -6,11 +6,12 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
+from msgspec import msgpack
 
 import rayraft
 from rayraft.client.endpoints import ReplyCallback
 from rayraft.coordination import mailbox, tasks
-from rayraft.machine.api.change_feed import decode_poll, encode
+from rayraft.machine.api.change_feed import Poll, encode
 from rayraft.machine.wire.spare_polls import decode_any_poll
 from rayraft.replica.queries import watches
 from tests.coordination.support import WAIT_TIMEOUT, Solo, Thread, solo
@@ -69,7 +70,7 @@ def test_workers_still_receive_jobs_from_an_older_node_that_ignores_extra_long_p
         poll = group.poll
 
         def drop_unknown_fields(node: int, request: bytes, done: ReplyCallback) -> None:
-            poll(node, encode(decode_poll(request)), done)
+            poll(node, encode(msgpack.decode(request, type=Poll)), done)
 
         monkeypatch.setattr(group, "poll", drop_unknown_fields)
         jobs, workers = block_workers(group, monkeypatch)
@@ -103,7 +104,9 @@ def no_spare_polls(patch: pytest.MonkeyPatch) -> None:
 
 
 def spare_polls_are_answered_at_once(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(watches, "decode_any_poll", lambda request: decode_any_poll(encode(decode_poll(request))))
+    patch.setattr(
+        watches, "decode_any_poll", lambda request: decode_any_poll(encode(msgpack.decode(request, type=Poll)))
+    )
 
 
 @pytest.mark.parametrize("plant", [no_spare_polls, spare_polls_are_answered_at_once])

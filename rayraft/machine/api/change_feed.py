@@ -61,7 +61,6 @@ class PollResponse(msgspec.Struct, frozen=True, array_like=True):
 
 
 encode = msgspec.msgpack.Encoder().encode
-decode_poll = msgspec.msgpack.Decoder(Poll).decode
 decode_poll_response = msgspec.msgpack.Decoder(PollResponse).decode
 
 

@@ -42,7 +42,6 @@ MAX_RESULT_BYTES: Final = 4095  # bytes; together with `_RESULT_PREFIX`, this fi
 _RESULT_PREFIX: Final = b"+"  # prefixes a result; any other byte prefixes a failure reason
 _FAILURE_PREFIX: Final = b"-"
 _OUT_OF_MEMORY_PREFIX: Final = b"m"
-_children: set[ForkedChild] = set()  # children that may still be running
 _SET_PARENT_DEATH_SIGNAL = 1  # Linux: PR_SET_PDEATHSIG
 _prctl = getattr(ctypes.CDLL(None), "prctl", None)  # resolved early, since a child must not wait for the loader lock
 
@@ -124,7 +123,6 @@ class ForkedChild:
     def _reap(self) -> None:
         with contextlib.suppress(ChildProcessError):  # the kernel has reaped it
             self._wait(block=True)
-        _children.discard(self)
 
     def _wait(self, *, block: bool) -> bool:
         """Return whether the child has exited. Where the system allows, only ``block`` reaps it."""
@@ -180,23 +178,12 @@ def fork(work: Callable[[], bytes], *, keep: int | None = None, background: bool
             os._exit(0)
     os.close(pipe_end)
     os.set_blocking(pipe, False)
-    child = ForkedChild(pid, pipe)
-    _children.add(child)
-    has_live_child()  # drops the children that have exited
-    return child
+    return ForkedChild(pid, pipe)
 
 
 def _raise_if_user_code_is_running() -> None:
     if is_user_code_running():
         raise OSError("the process cannot fork while another thread is running the class's code")
-
-
-def has_live_child() -> bool:
-    """Return whether a forked child currently shares this process's memory."""
-    for child in list(_children):
-        if child.has_ended():
-            _children.discard(child)
-    return bool(_children)
 
 
 def _exit_with_parent(node: int) -> None:

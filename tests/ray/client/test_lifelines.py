@@ -7,9 +7,10 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from msgspec import msgpack
 
 import rayraft
-from rayraft.machine.api.change_feed import Poll, decode_poll
+from rayraft.machine.api.change_feed import Poll
 from rayraft.ray.client import lifelines
 from rayraft.ray.client.lifelines import Lifeline
 
@@ -20,7 +21,7 @@ def test_process_without_a_direct_link_sends_keepalives_by_ray_calls(monkeypatch
     monkeypatch.setattr(lifelines, "time", SimpleNamespace(monotonic=lambda: clock[0]))
 
     def remote(data: bytes) -> Any:
-        asked.append(decode_poll(data))
+        asked.append(msgpack.decode(data, type=Poll))
         return SimpleNamespace(future=Future[bytes])
 
     line = Lifeline(("g", 1), SimpleNamespace(poll=SimpleNamespace(remote=remote)), lambda: None)

@@ -29,6 +29,7 @@ class Attempts:
 
     def __init__(self, patch: pytest.MonkeyPatch) -> None:
         self.made: list[str] = []
+        self.children: list[forked.ForkedChild] = []
         self.fault = ""
         self._now = 0.0
         pause = ApplyPause.pause_for_reader
@@ -48,7 +49,8 @@ class Attempts:
         self.made.append("fork")
         if self.fault == "refused":
             raise OSError("cannot allocate memory")
-        return forked.fork((lambda: signal.pause() or b"") if self.fault else work, **options)
+        self.children.append(forked.fork((lambda: signal.pause() or b"") if self.fault else work, **options))
+        return self.children[-1]
 
     def monotonic(self) -> float:
         self._now += 1e9 if self.fault == "hang" else 0.0
@@ -164,6 +166,6 @@ def test_forked_child_that_hangs_while_reading_the_state_is_killed(
     read: Read, node: NodeService, attempts: Attempts
 ) -> None:
     assert attempts.run(read, node, "hang") == (False, ["fork"])
-    until(lambda: not forked.has_live_child())
+    until(lambda: all(child.has_ended() for child in attempts.children))
     assert attempts.run(read, node) == (True, ["pause" if read is snapshot else "fork"])
     assert attempts.run(read, node) == (True, ["fork"])

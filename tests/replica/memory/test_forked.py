@@ -159,7 +159,7 @@ def test_child_result_is_returned_when_sigchld_is_ignored() -> None:
     assert ends(copy.pid)
     assert copy.result() == b"done"
     copy.kill()
-    assert not forked.has_live_child()
+    assert copy.has_ended()
 
 
 @pytest.mark.usefixtures("unreaped", "by_handle")
@@ -169,7 +169,7 @@ def test_child_can_be_killed_when_sigchld_is_ignored() -> None:
     copy.kill()
     assert ends(copy.pid)
     join_threads("rayraft-reap")
-    assert not forked.has_live_child()
+    assert copy.has_ended()
 
 
 @pytest.mark.usefixtures("unreaped", "by_handle")
