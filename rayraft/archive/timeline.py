@@ -29,6 +29,7 @@ class BatchTimes(msgspec.Struct, array_like=True):
     wall_time: int = 0
     rules: int = 0
     execution: msgspec.Raw = msgspec.Raw()
+    reload_triggers: msgspec.Raw = msgspec.Raw()
 
 
 _decode_times = msgspec.msgpack.Decoder(BatchTimes).decode
