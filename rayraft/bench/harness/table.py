@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from itertools import chain
 from statistics import median
 from typing import Final, TypeAlias
 
@@ -42,6 +43,7 @@ class Table:
     columns: Sequence[str] = (RATE, *LATENCY_FIELDS)  # of `scenario_rows`, which adds FAILED if a call fails
     ours: Sequence[str] = (RAYRAFT,)  # the numerators of the ratios
     without_ratio: Collection[str] = ()  # other systems that are not denominators
+    interleave_ratios: bool = False  # each ratio follows its denominator's row, instead of those of all systems
     keys: Mapping[str, str] = field(default_factory=dict)  # the systems that have another name in metric names
     labels: Mapping[str, str] = field(default_factory=dict)  # the systems that have another name in the table
 
@@ -57,13 +59,16 @@ class Table:
                 for system in scenario.shapes
                 if (calls := rounds.get((scenario.key, system)))
             }
-            rows.append(Row(scenario.title))
-            for system, figures in self._figures(measured, scenario.key).items():
-                rows.append(self._row({**figures, **self._extra_cells(scenario, system, rounds)}, system))
+            by_system = {
+                system: [self._row({**figures, **self._extra_cells(scenario, system, rounds)}, system)]
+                for system, figures in self._figures(measured, scenario.key).items()
+            }
             for (ours, theirs), ratios in self._ratios(measured, scenario.key).items():
                 if scenario.shapes[ours].concurrency != scenario.shapes[theirs].concurrency:
                     incomparable += [ratios.pop(label) for label in LATENCY_FIELDS]
-                rows.append(self._row(ratios, ours, theirs))
+                above = theirs if self.interleave_ratios else [*by_system][-1]
+                by_system[above].append(self._row(ratios, ours, theirs))
+            rows += [Row(scenario.title), *chain(*by_system.values())]
         return rows, incomparable
 
     def figure_rows(self, measured: FiguresBySystem) -> list[Row]:
@@ -108,8 +113,11 @@ class Table:
         return cells
 
     def _row(self, cells: Mapping[str, Metric | str], *systems: str) -> Row:
-        shown = {column: cells[column] for column in (*self.columns, FAILED) if column in cells}
-        return Row(f"  {self._label(*systems)}", shown)
+        row = Row(f"  {self._label(*systems)}", {column: cells[column] for column in self.columns if column in cells})
+        if FAILED not in cells:
+            return row
+        exported = [row, Row(f"{row.name}, failed", {SHAPE: cells[FAILED]})] if SHAPE in self.columns else []
+        return Row(row.name, {**row.cells, FAILED: cells[FAILED]}, exported)
 
     def _label(self, *systems: str) -> str:
         return " / ".join(self.labels.get(system, system) for system in systems)

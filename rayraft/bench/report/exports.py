@@ -16,6 +16,7 @@ from rayraft.errors import BadConfiguration
 
 Repeats: TypeAlias = Sequence[Mapping[str, Results]]
 CSV_COLUMNS: Final = ("section", "repeat", "row", "column", "metric", "value", "unit", "samples")
+RELEASED_COLUMNS: Final = {"puts / replicated write": "puts / pipe"}  # by the header that tables show
 MAX_NANOSECONDS: Final = 24 * 3600 * 10**9
 SIGNIFICANT_DIGITS: Final = 3
 
@@ -35,7 +36,9 @@ def write_csv(repeats: Repeats, path: Path) -> None:
 
 def _metrics(results: Results) -> Iterator[tuple[str, str, Metric]]:
     for label, row in results.labeled_rows():
-        yield from ((label, column, cell) for column, cell in row.cells.items() if isinstance(cell, Metric))
+        for column, cell in row.cells.items():
+            if isinstance(cell, Metric):
+                yield label, RELEASED_COLUMNS.get(column, column), cell
     yield from (("", "", metric) for metric in results.hidden)
 
 

@@ -32,6 +32,11 @@ class Row(NamedTuple):
 
     name: str
     cells: CellsByColumn = {}  # noqa: RUF012 (nobody changes it)
+    # If set, these rows take its place in CSV files and histogram file names, which keep their released labels.
+    exported: Sequence[Row] = ()
+
+    def exported_as(self, name: str) -> Row:
+        return self._replace(exported=[Row(name, self.cells)])
 
     @property
     def percentiles(self) -> list[Metric]:
@@ -70,9 +75,9 @@ class Results:
                 yield cell
 
     def labeled_rows(self) -> Iterator[tuple[str, Row]]:
-        """Yield each row with a name that includes its heading, if it is indented under one."""
+        """Yield each row to export, with a name that includes its heading if it is indented under one."""
         heading = ""
-        for row in self.rows:
+        for row in (row for shown in self.rows for row in shown.exported or [shown]):
             if row.name.startswith(" "):
                 yield f"{heading}: {row.name.strip()}", row
             else:

@@ -88,13 +88,15 @@ def sequential_results(value_size: int, latencies: Sequence[Latency]) -> Results
         Row("baseline: relay, driver → actor → actor", relay.table_cells("relay")),
         Row("baseline: call, driver → actor", call.table_cells("call")),
         Row("baseline: synced RocksDB write", write.table_cells("synced_write")),
-        Row("baseline: replicated write", pipe.table_cells("pipe")),
+        Row("baseline: replicated write", pipe.table_cells("pipe")).exported_as(
+            "baseline: pipe, calls and synced writes"
+        ),
         Row(
             "put / relay",
             {**put.ratios_to(relay, "of_relay"), "p99": latency_ratio("of_relay.p99", put.p99 / relay.p99)},
         ),
         Row("put / (relay + synced write)", {"p50": latency_ratio("of_sum.p50", put.p50 / (relay.p50 + write.p50))}),
-        Row("put / replicated write", put.ratios_to(pipe, "of_pipe")),
+        Row("put / replicated write", put.ratios_to(pipe, "of_pipe")).exported_as("put / pipe"),
         Row("read / call", read.ratios_to(call, "read_of_call")),
     ]
     names = ("commit", "read", "relay", "call", "synced_write", "pipe")

@@ -28,6 +28,7 @@ TABLE: Final = Table(
     rate_ratio_name="{scenario}.{system}.ours",
     columns=(SHAPE, RATE, SPREAD, *LATENCY_FIELDS),
     without_ratio=[SEPARATE_COMMANDS],
+    interleave_ratios=True,
     labels={SEPARATE_COMMANDS: "rayraft, separate commands"},
 )
 TABLE_FOOTNOTES: Final = (

@@ -77,26 +77,33 @@ class ThroughputResult:
         return self.latency.get("update", Latency.from_samples(()))  # absent if every put failed
 
     def results(self) -> Results:
-        rows = [Row("put", {"ops/s": rate_metric("rate", self.rate), **self.put_latency.table_cells("update")})]
-        rows += self._problem_rows()
+        total = {"ops/s": rate_metric("rate", self.rate)}
+        exported = [Row("all operations", total), *self._rows_by_type()]
+        rows = [Row("put", {**total, **self.put_latency.table_cells("update")}, exported), *self._problem_rows()]
         notes = [
             f"acknowledged writes lost: {self.lost_write_count}",
             f"history linearizable: {self.verification.history}",
         ]
         if self.pipe is not None:
-            rows.append(Row("baseline: replicated write", {"ops/s": rate_metric("pipe", self.pipe)}))
-            rows.append(Row("put / replicated write", {"ops/s": throughput_ratio("of_pipe", self.rate / self.pipe)}))
+            baseline, ratio = rate_metric("pipe", self.pipe), throughput_ratio("of_pipe", self.rate / self.pipe)
+            rows.append(Row("baseline: replicated write", {"ops/s": baseline}).exported_as("baseline: pipe"))
+            rows.append(Row("put / replicated write", {"ops/s": ratio}).exported_as("puts / pipe"))
             notes += [baselines.BASELINE_FOOTNOTE, f"{baselines.REPLICATED_WRITE_FOOTNOTE} (same call size)"]
         title = f"Put throughput, {self.value_size}-byte values: {self.client_description}"
         return Results(title, rows, notes, details=asdict(self), intact=self.data_intact)
 
     def operation_rows(self, prefix: str) -> Iterator[Row]:
         """Yield the rows below a workload's total: one per operation type, then one per error type."""
+        for row in self._rows_by_type(prefix, "  "):
+            latencies = {column: cell for column, cell in row.cells.items() if column != "ops/s"}
+            yield row if len(self.latency) > 1 else Row(row.name, latencies, [row])  # a lone rate repeats the total
+        yield from self._problem_rows("  ")
+
+    def _rows_by_type(self, prefix: str = "", indent: str = "") -> Iterator[Row]:
         for kind, latency in self.latency.items():
             label = "put" if self.workload == PUT_ONLY_WORKLOAD.name else kind  # metric names keep "update"
-            share = {"ops/s": rate_metric("", latency.count / self.seconds)} if len(self.latency) > 1 else {}
-            yield Row(f"  {label}", {**share, **latency.table_cells(prefix + kind)})
-        yield from self._problem_rows("  ")
+            rate = rate_metric("", latency.count / self.seconds)
+            yield Row(indent + label, {"ops/s": rate, **latency.table_cells(prefix + kind)})
 
     def _problem_rows(self, indent: str = "") -> Iterator[Row]:
         for error, number in self.errors.items():
