@@ -17,7 +17,7 @@ from rich.table import Table
 from rayraft.bench.faults import LeaderKill, kill_leader, wait_until_caught_up
 from rayraft.bench.load.definition import WRITE_OPERATIONS, ClientStyle, Load, LoadResult
 from rayraft.bench.load.run import PROGRESS_INTERVAL_SECONDS, run_with_action
-from rayraft.bench.load.verifier import Verification
+from rayraft.bench.load.verifier import Verification, WriteVerifier
 from rayraft.bench.load.ycsb import WORKLOADS, Operation, Workload
 from rayraft.bench.plan import GroupUnderTest, Plan
 from rayraft.bench.progress import ProgressDisplay
@@ -76,7 +76,7 @@ def run_demo(plan: Plan, out: Path, console: Console) -> list[WorkloadOutcome]:
         "write is acknowledged once a majority of the nodes has it on disk. Clients send requests to the leader, "
         "whose process is killed halfway through the load.\n"
     )
-    with plan.preloaded_group(stage, plan.records, every=1) as target:
+    with plan.preloaded_group(stage, plan.records, WriteVerifier(plan.put_value_bytes, plan.seed, every=1)) as target:
         reports, leader = target.handle.cluster.status(), target.handle.cluster.leader()
         pids = {node: report.pid for node, report in reports.items() if not isinstance(report, Exception)}
         processes = ", ".join(f"node {node} is process {pid}" for node, pid in sorted(pids.items()))

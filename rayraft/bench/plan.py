@@ -302,10 +302,11 @@ class Plan:
 
     @contextlib.contextmanager
     def preloaded_group(
-        self, stage: ProgressDisplay, records: int = 0, every: int = HISTORY_SAMPLE_INTERVAL, **options: Any
+        self, stage: ProgressDisplay, records: int = 0, verifier: WriteVerifier | None = None, **options: Any
     ) -> Iterator[GroupUnderTest]:
-        """Start and preload a key-value store. One in ``every`` keys is checked for linearizability."""
-        records, verifier = records or self.record_count, WriteVerifier(self.put_value_bytes, self.seed, every)
+        """Start and preload a key-value store. ``verifier`` replaces the standard keys, values and checks."""
+        records = records or self.record_count
+        verifier = verifier or WriteVerifier(self.put_value_bytes, self.seed, HISTORY_SAMPLE_INTERVAL)
         with self.start_group(stage, **options) as handle:
             with stage.phase(f"Loading {records:,} records of {self.put_value_bytes:,} bytes", records) as phase:
                 verifier.preload_records(

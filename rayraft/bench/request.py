@@ -11,7 +11,6 @@ from typing import Any, Final
 
 from rayraft.bench.emulated import check_placement
 from rayraft.bench.harness.section import SectionFunction
-from rayraft.bench.ignored_options import ignored_option_warnings
 from rayraft.bench.plan import PLAN_FIELDS_BY_OPTION, Plan, unknown_option_error
 from rayraft.bench.quick import QUICK_SECTIONS, SIZES_PER_KEY, quick_options, quick_plan
 from rayraft.bench.report.exports import require_hdrhistogram
@@ -19,7 +18,7 @@ from rayraft.bench.report.html_report import write_report
 from rayraft.bench.report.report import Report
 from rayraft.bench.sections.index import SECTIONS, USER_METHODS
 from rayraft.bench.sections.user_methods import method_section
-from rayraft.bench.selection import check_plan, check_sections, default_sections
+from rayraft.bench.selection import check_plan, check_sections, default_sections, ignored_option_warnings
 from rayraft.errors import BadConfiguration
 from rayraft.lab.output import prepare_output_directory
 from rayraft.ray.session import is_connected

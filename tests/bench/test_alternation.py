@@ -9,8 +9,9 @@ from itertools import count
 import pytest
 from rich.console import Console
 
-from rayraft.bench.load.rounds import alternate, median_ratio
+from rayraft.bench.harness.runner import alternate
 from rayraft.bench.progress import ProgressDisplay
+from rayraft.bench.report.metrics import median_ratio
 
 
 @pytest.mark.parametrize(("swap", "first", "second"), [(False, [0, 2, 4], [1, 3, 5]), (True, [0, 3, 4], [1, 2, 5])])

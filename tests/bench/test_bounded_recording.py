@@ -12,14 +12,13 @@ from typing import Any
 import pytest
 
 from rayraft.bench.load import prepared_puts
-from rayraft.bench.load.definition import ClientStyle, Load
+from rayraft.bench.load.definition import MAX_SLOTS, ClientStyle, Load, Timeline
 from rayraft.bench.load.prepared_puts import PutGenerator
 from rayraft.bench.load.run import run_load
 from rayraft.bench.load.verifier import WriteVerifier
 from rayraft.bench.load.ycsb import ALL_WORKLOADS
 from rayraft.bench.report.histogram import Histogram
 from rayraft.bench.report.metrics import Latency
-from rayraft.bench.report.timeline import MAX_SLOTS, Timeline
 from rayraft.errors import CommandTimeout
 from rayraft.lab.history import Verdict
 from rayraft.lab.stats import clock, longest_gap, rates_per_bucket

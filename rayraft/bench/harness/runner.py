@@ -9,7 +9,6 @@ from typing import Any, Final, TypeAlias, TypeVar
 
 from rayraft.bench.load.bottleneck import collect_warnings
 from rayraft.bench.load.loops import CallStats
-from rayraft.bench.load.rounds import alternate
 from rayraft.bench.peers.systems import LoadShape, PeerSystem
 from rayraft.bench.plan import Plan
 from rayraft.bench.progress import ProgressDisplay
@@ -33,6 +32,30 @@ class Scenario:
     baseline: str = ""  # the key of the same scenario with one caller, if the table compares them
 
 
+def warm_up(stage: ProgressDisplay, seconds: float, *loads: Callable[[float], object]) -> None:
+    """Run each load for ``seconds``, and discard its results and warnings."""
+    with collect_warnings():
+        for load in stage.track("Warming up", loads):
+            load(seconds)
+
+
+def alternate(
+    stage: ProgressDisplay,
+    title: str,
+    sides: Iterable[Side],
+    rounds: int,
+    measure: Callable[[Side, int], T],
+    *,
+    swap: bool = False,
+) -> dict[Side, list[T]]:
+    """Return each side's results of ``measure(side, round)``. ``swap`` reverses the order in every other round."""
+    results: dict[Side, list[T]] = {side: [] for side in sides}
+    turns = [(side, number) for number in range(rounds) for side in [*results][:: -1 if swap and number % 2 else 1]]
+    for side, number in stage.track(f"{title}, in alternating rounds", turns):
+        results[side].append(measure(side, number))
+    return results
+
+
 def compare_in_rounds(
     plan: Plan,
     stage: ProgressDisplay,
@@ -45,9 +68,7 @@ def compare_in_rounds(
     The warm-up lasts one round unless the plan sets it. The order is reversed in every other round.
     """
     count = max(plan.turns, round(plan.seconds / round_seconds))
-    with collect_warnings():
-        for load in stage.track("Warming up", [*loads.values()]):
-            load(plan.warmup or plan.seconds / count)
+    warm_up(stage, plan.warmup or plan.seconds / count, *loads.values())
     return alternate(stage, title, loads, count, lambda side, _: loads[side](plan.seconds / count), swap=True)
 
 

@@ -11,7 +11,6 @@ from typing import Final, TypeAlias
 
 from rayraft.bench.harness.runner import Rounds, Scenario
 from rayraft.bench.load.loops import CallStats
-from rayraft.bench.load.rounds import median_ratio
 from rayraft.bench.peers.systems import RAYRAFT
 from rayraft.bench.report.metrics import (
     Latency,
@@ -20,6 +19,7 @@ from rayraft.bench.report.metrics import (
     count_metric,
     fraction_metric,
     latency_ratio,
+    median_ratio,
     rate_metric,
 )
 from rayraft.bench.report.results import Results, Row

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import math
 import sys
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from itertools import count
 from operator import methodcaller
 from typing import Any, Final, NamedTuple, TypeAlias
@@ -97,6 +98,17 @@ class TimedRun:
         if self.error is not None:
             raise self.error
         return max(ends, default=self.started_at) - self.started_at
+
+
+def in_event_loop(callers: Iterable[Awaitable[None]]) -> Callable[[Ready], None]:
+    """Return a work for `TimedRun.run_threads` that starts all callers together in a new event loop."""
+
+    async def together(ready: Ready) -> None:
+        tasks = asyncio.gather(*callers)
+        ready()
+        await tasks
+
+    return lambda ready: asyncio.run(together(ready))
 
 
 class ActorRun(NamedTuple):

@@ -15,7 +15,7 @@ from itertools import cycle
 from queue import SimpleQueue
 from typing import Any, Final, TypeAlias, TypeVar
 
-from rayraft.bench.load.barrier import Ready, TimedRun
+from rayraft.bench.load.barrier import Ready, TimedRun, in_event_loop
 from rayraft.bench.load.bottleneck import LATE_SEND_SECONDS, check_late_sends, watch_cpu
 from rayraft.bench.progress import Phase
 from rayraft.bench.report.histogram import Histogram
@@ -47,6 +47,14 @@ class CallStats:
     ) -> CallStats:
         latency = Latency.of(latencies) if isinstance(latencies, Histogram) else Latency.from_samples(latencies)
         return cls(latency.count / seconds, latency, dict(errors), late)
+
+    @classmethod
+    def pooled(cls, rounds: Sequence[CallStats]) -> CallStats:
+        """Return the statistics of several rounds as one load. The rate leaves out rounds without a reply."""
+        latency = Latency.pooled(one.latency for one in rounds)
+        seconds = sum(one.latency.count / one.rate for one in rounds if one.rate)
+        errors = sum((Counter(one.errors) for one in rounds), Counter[str]())
+        return cls(latency.count / seconds if seconds else 0.0, latency, dict(errors))
 
     @property
     def error_count(self) -> int:
@@ -123,13 +131,8 @@ def measure_in_coroutines(
             else:
                 latencies.add(clock() - begin)
 
-    async def together(ready: Ready) -> None:
-        tasks = asyncio.gather(*map(repeat, range(callers)))
-        ready()
-        await tasks
-
     with watch_cpu(counted(callers, "coroutine")):
-        elapsed = run.run_threads([lambda ready: asyncio.run(together(ready))])
+        elapsed = run.run_threads([in_event_loop(map(repeat, range(callers)))])
     return CallStats.from_latencies(latencies, elapsed, errors)
 
 

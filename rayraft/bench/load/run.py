@@ -16,7 +16,7 @@ from functools import partial
 from itertools import chain, islice
 from typing import Any, Final, TypeAlias, TypeVar
 
-from rayraft.bench.load.barrier import Ready, TimedRun
+from rayraft.bench.load.barrier import Ready, TimedRun, in_event_loop
 from rayraft.bench.load.bottleneck import LATE_SEND_SECONDS, check_cpu, check_errors, check_late_sends, warn
 from rayraft.bench.load.definition import (
     BATCHED_STYLES,
@@ -69,7 +69,7 @@ def prepare_load(
     run = LoadRun(load, verifier)
     writers = [Writer(run, index, own) for index, own in enumerate(writer_handles or [handle] * load.writer_count)]
     if load.style is ClientStyle.AWAITED:
-        return partial(run.measure, [lambda ready: asyncio.run(_run_async_writers(writers, ready))])
+        return partial(run.measure, [in_event_loop(one.run_closed_loop_async() for one in writers)])
     return partial(run.measure, [one.write for one in writers])
 
 
@@ -159,12 +159,6 @@ class LoadRun(TimedRun):
         return LoadResult(load, self.started_at, seconds, recorder, cpu_seconds)
 
 
-async def _run_async_writers(writers: list[Writer], ready: Ready) -> None:
-    tasks = asyncio.gather(*(writer.run_closed_loop_async() for writer in writers))
-    ready()
-    await tasks
-
-
 def _primed(stream: Iterator[T]) -> Iterator[T]:
     """Draw the first item now. That builds the stream's tables, which takes a second for a million records."""
     return chain([next(stream)], stream)
@@ -216,12 +210,13 @@ class Writer:
 
     # --- closed loop --------------------------------------------------------------------------------------------------
 
+    def _closed_loop_calls(self) -> CallGenerator:
+        if self._load.is_uniform_put_only:
+            return self._put_call_generator()
+        return self._mixed_call_generator(self._operations())
+
     def _run_closed_loop(self) -> None:
-        caller = (
-            self._put_call_generator()
-            if self._load.is_uniform_put_only
-            else self._mixed_call_generator(self._operations())
-        )
+        caller = self._closed_loop_calls()
         answer: Reply = None
         with contextlib.suppress(StopIteration):
             while True:
@@ -232,12 +227,7 @@ class Writer:
                     answer = None, error
 
     async def run_closed_loop_async(self) -> None:
-        caller = (
-            self._put_call_generator()
-            if self._load.is_uniform_put_only
-            else self._mixed_call_generator(self._operations())
-        )
-        await self._drive_async(caller)
+        await self._drive_async(self._closed_loop_calls())
 
     @staticmethod
     async def _drive_async(caller: CallGenerator) -> None:

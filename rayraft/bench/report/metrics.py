@@ -89,6 +89,11 @@ def throughput_ratio(name: str, times: float) -> Metric:
     return Metric(name, times, Unit.RATIO, True)
 
 
+def median_ratio(ours: Iterable[float], theirs: Iterable[float]) -> float:
+    """Return the median of the per-round ratios, or NaN if no round has a result for both sides."""
+    return median([mine / their for mine, their in zip(ours, theirs, strict=True) if mine >= 0 < their] or [math.nan])
+
+
 def fraction_metric(value: float) -> Metric:
     return Metric("", value, Unit.FRACTION, False)
 

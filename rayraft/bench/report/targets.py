@@ -34,5 +34,5 @@ def at_most(value: float, unit: Unit = Unit.RATIO) -> Bound:
     return Bound(value, unit, is_minimum=False)
 
 
-def at_least(value: float, unit: Unit = Unit.RATIO) -> Bound:
-    return Bound(value, unit, is_minimum=True)
+def at_least(ratio: float) -> Bound:
+    return Bound(ratio, Unit.RATIO, is_minimum=True)

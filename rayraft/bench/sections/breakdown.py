@@ -8,9 +8,9 @@ from functools import partial
 from statistics import fmean
 from typing import Final
 
+from rayraft.bench.harness.runner import alternate
 from rayraft.bench.load.definition import ClientStyle
 from rayraft.bench.load.loops import measure_interleaved
-from rayraft.bench.load.rounds import alternate
 from rayraft.bench.load.run import run_with_action
 from rayraft.bench.peers.systems import LoadShape, start_peers
 from rayraft.bench.plan import GroupUnderTest, Plan

@@ -12,12 +12,11 @@ import ray
 
 from rayraft.bench.faults import LeaderKill, kill_leader, restartable_actor, wait_until_caught_up
 from rayraft.bench.load.definition import ClientStyle
-from rayraft.bench.load.rounds import median_ratio
 from rayraft.bench.load.run import run_with_action
 from rayraft.bench.load.verifier import Verification
 from rayraft.bench.plan import NO_AUTO_SNAPSHOT_SETTINGS, Plan
 from rayraft.bench.progress import ProgressDisplay
-from rayraft.bench.report.metrics import duration_metric, latency_ratio, median_metric, rate_metric
+from rayraft.bench.report.metrics import duration_metric, latency_ratio, median_metric, median_ratio, rate_metric
 from rayraft.bench.report.results import Results, Row
 from rayraft.errors import NoQuorum
 from rayraft.lab.stats import clock, longest_gap

@@ -12,7 +12,6 @@ from typing import Any, Final
 
 import ray
 
-from rayraft.bench.load.rounds import median_ratio
 from rayraft.bench.progress import ProgressDisplay
 from rayraft.bench.report.metrics import (
     Latency,
@@ -20,6 +19,7 @@ from rayraft.bench.report.metrics import (
     duration_metric,
     latency_ratio,
     median_metric,
+    median_ratio,
 )
 from rayraft.bench.report.results import Row
 from rayraft.bench.session import node_reports

@@ -9,10 +9,10 @@ from collections.abc import Mapping, Sequence
 from statistics import median
 from typing import Final
 
-from rayraft.bench.load.rounds import alternate, median_ratio
+from rayraft.bench.harness.runner import alternate
 from rayraft.bench.plan import Plan
 from rayraft.bench.progress import ProgressDisplay
-from rayraft.bench.report.metrics import Metric, duration_metric, latency_ratio
+from rayraft.bench.report.metrics import Metric, duration_metric, latency_ratio, median_ratio
 from rayraft.bench.report.results import Results, Row
 
 ROUNDS: Final = 7

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import asyncio
 import time
 from collections.abc import Mapping, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from operator import methodcaller
 from typing import Any, Final
@@ -12,12 +12,13 @@ from typing import Any, Final
 import ray
 
 import rayraft
-from rayraft.bench.load.barrier import Ready, TimedRun, run_actors
+from rayraft.bench.load.barrier import TimedRun, in_event_loop, run_actors
+from rayraft.bench.load.baselines import start_baseline_actor
 from rayraft.bench.load.bottleneck import check_cpu, warn
 from rayraft.bench.load.definition import ClientStyle, Load
 from rayraft.bench.load.run import prepare_load, run_load
 from rayraft.bench.load.verifier import HISTORY_SAMPLE_INTERVAL, Verification, WriteVerifier
-from rayraft.bench.load.ycsb import PUT_ONLY_WORKLOAD, key_name
+from rayraft.bench.load.ycsb import key_name
 from rayraft.bench.plan import Plan
 from rayraft.bench.progress import ProgressDisplay
 from rayraft.bench.report.histogram import Histogram
@@ -78,12 +79,7 @@ class Clients:
                 if run.is_over():
                     return
 
-        async def write_all(ready: Ready) -> None:
-            tasks = asyncio.gather(*(write(key, handle) for key, handle in handles.items()))
-            ready()
-            await tasks
-
-        return latencies, run.run_threads([lambda ready: asyncio.run(write_all(ready))])
+        return latencies, run.run_threads([in_event_loop(write(key, handle) for key, handle in handles.items())])
 
 
 class LoadGeneratorActor:
@@ -122,43 +118,25 @@ def processes(plan: Plan, stage: ProgressDisplay) -> Results:
     """Puts from many client processes, and from 2,000 clients."""
     max_processes, crowds = max(plan.processes), []
     records = plan.records_for(16 * max_processes)
-    with plan.preloaded_group(stage, records) as target:
-        actor = ray.remote(num_cpus=0)(LoadGeneratorActor).options(scheduling_strategy="SPREAD")
-        loaders = [actor.remote(target.handle.name) for _ in range(max_processes)]
-        try:
-            with stage.phase(f"Starting {counted(max_processes, 'client process')}", max_processes):
-                hosts: list[str] = ray.get([loader.host.remote() for loader in loaders])
-            for count in plan.processes:
-                each = max(1, plan.outstanding // count)
-                plan.adjust("outstanding", each * count, "the calls are divided evenly among the client processes")
-                load = Load(
-                    PUT_ONLY_WORKLOAD,
-                    records,
-                    ClientStyle.PIPELINED,
-                    each,
-                    seconds=plan.seconds,
-                    seed=plan.seed,
-                    among=count,
-                )
-                with stage.phase(counted(count, "client process")):
-                    if plan.warmup:
-                        _run_load_in_processes(
-                            loaders[:count], replace(load, seconds=plan.warmup), plan.put_value_bytes
-                        )
-                    parts = _run_load_in_processes(loaders[:count], load, plan.put_value_bytes)
-                crowds.append(CombinedResult.from_process_results(parts, len(set(hosts[:count])), each))
-            count = min(MAX_CONCURRENT_CLIENTS, plan.outstanding)
-            parts = _run_clients(plan, stage, loaders[:count], range(records, records + count))
-            links = max(report.callers for report in node_reports(target.handle))
-            crowds.append(
-                replace(
-                    CombinedResult.from_process_results(parts, len(set(hosts[:count])), 1), clients=count, links=links
-                )
-            )
-        finally:
-            for loader in loaders:
-                ray.kill(loader)
-    return process_results(plan.put_value_bytes, crowds)
+    with plan.preloaded_group(stage, records) as target, ExitStack() as stack:
+        group = target.handle.name
+        loaders = [stack.enter_context(start_baseline_actor(LoadGeneratorActor, group)) for _ in range(max_processes)]
+        with stage.phase(f"Starting {counted(max_processes, 'client process')}", max_processes):
+            hosts: list[str] = ray.get([loader.host.remote() for loader in loaders])
+        for count in plan.processes:
+            each = max(1, plan.outstanding // count)
+            plan.adjust("outstanding", each * count, "the calls are divided evenly among the client processes")
+            load = target.put_only_load(ClientStyle.PIPELINED, each, seconds=plan.seconds, among=count)
+            with stage.phase(counted(count, "client process")):
+                if plan.warmup:
+                    _run_load_in_processes(loaders[:count], replace(load, seconds=plan.warmup), plan.put_value_bytes)
+                parts = _run_load_in_processes(loaders[:count], load, plan.put_value_bytes)
+            crowds.append(CombinedResult.from_process_results(parts, len(set(hosts[:count])), each))
+        count = min(MAX_CONCURRENT_CLIENTS, plan.outstanding)
+        parts = _run_clients(plan, stage, loaders[:count], range(records, records + count))
+        links = max(report.callers for report in node_reports(target.handle))
+        crowd = CombinedResult.from_process_results(parts, len(set(hosts[:count])), 1)
+    return process_results(plan.put_value_bytes, [*crowds, replace(crowd, clients=count, links=links)])
 
 
 def _run_load_in_processes(loaders: list[Any], load: Load, value_size: int) -> list[ClientProcessResult]:
@@ -178,13 +156,8 @@ def _run_and_verify(loaders: list[Any], work: methodcaller) -> list[ClientProces
 def _run_clients(plan: Plan, stage: ProgressDisplay, loaders: list[Any], keys: range) -> list[ClientProcessResult]:
     """Measure one client per key, divided evenly among the processes."""
     with stage.phase(f"Connecting {counted(len(keys), 'client')}"):
-        shares = [keys[number :: len(loaders)] for number in range(len(loaders))]
-        ray.get(
-            [
-                one.connect_clients.remote(own, plan.put_value_bytes, plan.seed)
-                for one, own in zip(loaders, shares, strict=True)
-            ]
-        )
+        shares = [(loader, keys[number :: len(loaders)]) for number, loader in enumerate(loaders)]
+        ray.get([loader.connect_clients.remote(own, plan.put_value_bytes, plan.seed) for loader, own in shares])
     with stage.phase(counted(len(keys), "client")):
         return _run_and_verify(loaders, methodcaller("run_clients", plan.seconds))
 

@@ -19,14 +19,7 @@ from rayraft.bench.load.ycsb import key_name
 from rayraft.bench.observe import record_group
 from rayraft.bench.plan import Plan
 from rayraft.bench.progress import ProgressDisplay
-from rayraft.bench.report.metrics import (
-    Latency,
-    Metric,
-    count_metric,
-    duration_metric,
-    rate_metric,
-    throughput_ratio,
-)
+from rayraft.bench.report.metrics import Latency, Metric, count_metric, duration_metric, rate_metric, throughput_ratio
 from rayraft.bench.report.results import Results, Row
 from rayraft.lab.stats import clock
 from rayraft.machine.sharding.routes import initial_shard_for_key
@@ -34,7 +27,7 @@ from rayraft.ray.machines.placement import MACHINE_LABEL, machines_of
 
 MACHINE_COUNTS: Final = (3, 6, 12, 24, 48, 96)
 KEYS_PER_CALL: Final = 250  # puts or keys per call
-CALLERS_PER_SHARD: Final = 4  # per shard
+CALLERS_PER_SHARD: Final = 4
 RESHARDING_WRITER_THREADS: Final = 8  # closed-loop threads during resharding
 PRELOAD_BATCH_SIZE: Final = 5_000  # keys per call while loading the store
 SHARDED_TIMEOUTS: Final[dict[str, Any]] = {"start_timeout_s": 600, "timeout_s": 120}  # for many shards on slow machines
@@ -93,10 +86,8 @@ def scaling_results(value_size: int, points: Sequence[ScalingPoint], *, is_emula
         *[EMULATION_NOTE] * is_emulated,
         f"acknowledged writes lost: {sum(point.verification.lost for point in points)}",
     )
-    details, intact = (
-        {"value_size": value_size, "steps": points, "emulated": is_emulated},
-        all(point.verification.intact for point in points),
-    )
+    details = {"value_size": value_size, "steps": points, "emulated": is_emulated}
+    intact = all(point.verification.intact for point in points)
     subject = "A sharded store on emulated machines" if is_emulated else "Scaling a sharded store"
     title = f"{subject}, {value_size}-byte values"
     return Results(title, rows, notes, "machines", details=details, intact=intact)
@@ -176,15 +167,9 @@ def resharding_results(
 ) -> Results:
     """Build the results from put throughput and latency before and during resharding."""
     rows = []
-    for name, figure, longest, per_second, latency in zip(
-        ("before", "during"), ("before", "during"), ("", "longest"), rates, waits, strict=True
-    ):
-        cells = {
-            "ops/s": rate_metric(figure, per_second),
-            **latency.compact_cells(),
-            "max": duration_metric(longest, latency.max),
-        }
-        rows.append(Row(name, cells))
+    for name, rate, latency in zip(("before", "during"), rates, waits, strict=True):
+        longest = duration_metric("longest" if name == "during" else "", latency.max)
+        rows.append(Row(name, {"ops/s": rate_metric(name, rate), **latency.compact_cells(), "max": longest}))
     rows.append(Row("resharding", {"duration": duration_metric("took", took)}))
     lost = f"acknowledged writes lost: {verification.lost}; keys missing: {missing}"
     notes = (f"ops/s: puts from {RESHARDING_WRITER_THREADS} closed-loop threads", lost)

@@ -9,8 +9,9 @@ from functools import partial
 from typing import Final
 
 from rayraft.bench.harness.group_loads import preloaded_callers
+from rayraft.bench.harness.runner import warm_up
 from rayraft.bench.harness.table import RATE, Figures, Table, failed_calls, latency_figures
-from rayraft.bench.load.bottleneck import collect_warnings, warn
+from rayraft.bench.load.bottleneck import warn
 from rayraft.bench.load.loops import CallStats
 from rayraft.bench.peers.activity import Activity
 from rayraft.bench.peers.processes import NotInstalled
@@ -86,7 +87,7 @@ def _run_rayraft(cls: type, plan: Plan, stage: ProgressDisplay) -> SteadyRun:
         plan.start_group(stage, cls) as handle,
         preloaded_callers(handle, plan, stage, plan.caller_processes) as callers,
     ):
-        _warm_up(plan, stage, callers.run)
+        warm_up(stage, _warm_up_seconds(plan), callers.run)
         before = _node_activity(handle)
         with stage.phase(f"{cls.__name__}: puts for {format_duration(plan.seconds)}"):
             calls = callers.run(plan.seconds)
@@ -112,16 +113,15 @@ def _run_etcd(plan: Plan, stage: ProgressDisplay) -> SteadyRun:
             raise NotInstalled(peers.left_out[ETCD])
         [etcd], shape = peers, LoadShape(plan.caller_processes, own_connections=True)
         arguments = plan.put_value_bytes, plan.record_count
-        _warm_up(plan, stage, partial(etcd.run_load, shape, *arguments))
+        warm_up(stage, _warm_up_seconds(plan), partial(etcd.run_load, shape, *arguments))
         before = etcd.activity()
         with stage.phase(f"etcd: puts for {format_duration(plan.seconds)}, and verification"):
             calls = etcd.run_load(replace(shape, verify=True), *arguments, plan.seconds)
         return SteadyRun(calls, Activity.between(before, etcd.activity()), True, etcd.version, etcd.command_lines)
 
 
-def _warm_up(plan: Plan, stage: ProgressDisplay, run: Callable[[float], CallStats]) -> None:
-    with stage.phase("Warming up"), collect_warnings():
-        run(plan.warmup or min(MAX_WARM_UP_SECONDS, plan.seconds / 4))
+def _warm_up_seconds(plan: Plan) -> float:
+    return plan.warmup or min(MAX_WARM_UP_SECONDS, plan.seconds / 4)
 
 
 def steady_results(plan: Plan, runs: Mapping[str, SteadyRun], left_out: dict[str, str]) -> Results:

@@ -4,20 +4,22 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import asdict, dataclass, replace
-from itertools import product
 from typing import Final
 
+from rayraft.bench.harness.group_loads import GroupLoads
+from rayraft.bench.harness.runner import Scenario, run_scenarios
 from rayraft.bench.load import baselines
 from rayraft.bench.load.definition import BATCHED_STYLES, ClientStyle, Load, LoadResult
-from rayraft.bench.load.rounds import alternate
-from rayraft.bench.load.run import check_key_coverage, run_load
+from rayraft.bench.load.loops import CallStats
+from rayraft.bench.load.run import check_key_coverage
 from rayraft.bench.load.verifier import Verification
 from rayraft.bench.load.ycsb import PUT_ONLY_WORKLOAD, key_name
+from rayraft.bench.peers.systems import LoadShape
 from rayraft.bench.plan import MAX_STORED_BYTES, GroupUnderTest, Plan
 from rayraft.bench.progress import ProgressDisplay
-from rayraft.bench.report.histogram import Histogram
 from rayraft.bench.report.metrics import Latency, Metric, count_metric, rate_metric, throughput_ratio
 from rayraft.bench.report.results import Results, Row
+from rayraft.bench.report.wording import counted
 from rayraft.machine.calls import encode_call
 from rayraft.util.console import format_rate, format_size
 
@@ -26,7 +28,7 @@ MAX_CALL_BYTES: Final = 512 << 10  # the default batch shrinks to fit this many 
 MAX_SWEEP_BYTES_IN_FLIGHT: Final = 256 << 20
 MAX_SWEEP_STORED_BYTES: Final = 1 << 30
 TRANSPORT_LABELS: Final = {"links": "links", "remote calls alone": "Ray remote calls"}  # JSON key: display name
-ROUNDS_PER_TRANSPORT: Final = 4  # alternating rounds per transport
+ROUNDS_PER_TRANSPORT: Final = 4
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,30 +121,19 @@ class ThroughputResult:
         return cells
 
 
-def measure_throughput(plan: Plan, stage: ProgressDisplay, load: Load, title: str) -> ThroughputResult:
-    """Run a load and verify every key. With `Plan.rate`, the operations arrive in an open loop, not in its style."""
-    if plan.rate:
-        load = replace(load, style=ClientStyle.PIPELINED, width=plan.outstanding, rate=plan.rate)
-    return _measure_load(plan, stage, load, title)
-
-
-def _measure_load(
-    plan: Plan, stage: ProgressDisplay, load: Load, title: str, packed: tuple[int, int] | None = None
+def measure_throughput(
+    plan: Plan, target: GroupUnderTest, load: Load, title: str, baseline: LoadShape | None = None
 ) -> ThroughputResult:
-    """Run a load against a key-value store, then verify every key.
-
-    If ``packed`` is given as (commands per call, calls in flight), also measure the same calls replicated without Raft,
-    as a baseline.
-    """
+    """Run a load, then verify every key. With ``baseline``, also replicate calls of that shape without Raft."""
     if "records" in plan.given:
         check_key_coverage(load)
-    with plan.shared_group(stage) as target:
-        if not load.seconds:
-            target.warm_up(load)
-        result, pipe = (
-            _run_with_baseline(plan, target, load, title, *packed) if packed else (target.run(title, load), None)
-        )
-        verification, recorder = target.verify(), result.recorder
+    if not load.seconds:
+        target.warm_up(load)
+    if baseline:
+        result, pipe = _run_with_baseline(plan, target, load, title, baseline)
+    else:
+        result, pipe = target.run(title, load), None
+    verification, recorder = target.verify(), result.recorder
     return ThroughputResult(
         load.workload.name,
         load.style.value,
@@ -165,12 +156,13 @@ def _measure_load(
 
 
 def _run_with_baseline(
-    plan: Plan, target: GroupUnderTest, load: Load, title: str, commands: int, calls: int
+    plan: Plan, target: GroupUnderTest, load: Load, title: str, shape: LoadShape
 ) -> tuple[LoadResult, float]:
     """Run a load, and also return the ops/s of the baseline that replicates writes without Raft.
 
     The baseline is averaged over runs before and after the load, because machine speed drifts.
     """
+    calls, commands = shape.concurrency
     payload, stage = commands * _encoded_put_size(plan), target.progress_display
     with (
         plan.disks.directory() as directory,
@@ -189,13 +181,22 @@ def _encoded_put_size(plan: Plan) -> int:
     return len(encode_call("put", (key_name(0), bytes(plan.put_value_bytes)), {}))
 
 
-def _put_only_load(plan: Plan, style: ClientStyle, width: int, batch: int = 1) -> Load:
-    return Load(PUT_ONLY_WORKLOAD, plan.record_count, style, width, batch, plan.seconds, seed=plan.seed)
+def _measure_puts(
+    plan: Plan,
+    stage: ProgressDisplay,
+    title: str,
+    style: ClientStyle,
+    shape: LoadShape,
+    baseline: LoadShape | None = None,
+) -> ThroughputResult:
+    load = Load(PUT_ONLY_WORKLOAD, plan.record_count, style, *shape.concurrency, plan.seconds, seed=plan.seed)
+    with plan.shared_group(stage) as target:
+        return measure_throughput(plan, target, load, title, baseline)
 
 
 def _measure_batched(plan: Plan, stage: ProgressDisplay, *, pipe: bool = True) -> ThroughputResult:
-    load, shape = _put_only_load(plan, ClientStyle.PACKED, plan.in_flight, plan.batch), (plan.batch, plan.in_flight)
-    return _measure_load(plan, stage, load, f"Puts in batches of {plan.batch:,}", shape if pipe else None)
+    title, shape = f"Puts in batches of {plan.batch:,}", LoadShape(plan.in_flight, plan.batch)
+    return _measure_puts(plan, stage, title, ClientStyle.PACKED, shape, shape if pipe else None)
 
 
 def packed(plan: Plan, stage: ProgressDisplay) -> Results:
@@ -207,15 +208,15 @@ def single(plan: Plan, stage: ProgressDisplay) -> Results:
     """Pipelined puts from one thread, batched by the client."""
     client, each = plan.settings.client, _encoded_put_size(plan)
     together = max(1, min(client.packet_bytes // each, client.packet_calls, plan.outstanding))
-    shape = (together, max(1, min(client.max_window, plan.outstanding // together)))
-    load, title = _put_only_load(plan, ClientStyle.PIPELINED, plan.outstanding), "Pipelined puts, batched by the client"
-    return _measure_load(plan, stage, load, title, shape).results()
+    baseline = LoadShape(max(1, min(client.max_window, plan.outstanding // together)), together)
+    title = "Pipelined puts, batched by the client"
+    return _measure_puts(plan, stage, title, ClientStyle.PIPELINED, LoadShape(plan.outstanding), baseline).results()
 
 
 def callers(plan: Plan, stage: ProgressDisplay) -> Results:
     """Closed-loop puts from many threads."""
     title = f"{plan.threads} threads, closed loop"
-    return _measure_load(plan, stage, _put_only_load(plan, ClientStyle.CLOSED, plan.threads), title).results()
+    return _measure_puts(plan, stage, title, ClientStyle.CLOSED, LoadShape(plan.threads)).results()
 
 
 def coroutines(plan: Plan, stage: ProgressDisplay) -> Results:
@@ -224,7 +225,7 @@ def coroutines(plan: Plan, stage: ProgressDisplay) -> Results:
     Waking a coroutine is much cheaper in Python than waking a thread.
     """
     title = f"{plan.callers} coroutines, closed loop"
-    return _measure_load(plan, stage, _put_only_load(plan, ClientStyle.AWAITED, plan.callers), title).results()
+    return _measure_puts(plan, stage, title, ClientStyle.AWAITED, LoadShape(plan.callers)).results()
 
 
 # --- parameter sweeps -------------------------------------------------------------------------------------------------
@@ -293,33 +294,25 @@ def links(plan: Plan, stage: ProgressDisplay) -> Results:
     Two groups are measured in alternating rounds, so drift in machine speed affects both equally.
     """
     records = plan.records_for(plan.callers)
-    sides = [*product(TRANSPORT_LABELS, (1, plan.callers))]
+    scenarios = [
+        Scenario(key, counted(count, "thread"), dict.fromkeys(TRANSPORT_LABELS, LoadShape(count, use_threads=True)))
+        for key, count in (("one", 1), ("many", plan.callers))
+    ]
     with (
         plan.with_settings(links=True).preloaded_group(stage, records) as linked,
         plan.with_settings(links=False).preloaded_group(stage, records) as unlinked,
     ):
-        targets = dict(zip(TRANSPORT_LABELS, (linked, unlinked), strict=True))
-
-        def measure(side: tuple[str, int], turn: int) -> LoadResult:
-            target, seconds = targets[side[0]], plan.seconds / ROUNDS_PER_TRANSPORT
-            load = target.put_only_load(ClientStyle.CLOSED, side[1], seconds=seconds, turn=turn)
-            if not turn:
-                target.warm_up(load)
-            return run_load(target.handle, load, target.verifier)
-
-        rounds = alternate(stage, "Puts", sides, ROUNDS_PER_TRANSPORT, measure)
+        systems = [GroupLoads(one).system(name) for name, one in zip(TRANSPORT_LABELS, (linked, unlinked), strict=True)]
+        rounds = run_scenarios(plan, stage, systems, scenarios, records, plan.seconds / ROUNDS_PER_TRANSPORT)
         intact = linked.verify().intact and unlinked.verify().intact
-    latencies = {side: Latency.of(Histogram.merged(one.latencies() for one in rounds[side])) for side in sides}
     rows, raw_rows = [], []
-    for name in TRANSPORT_LABELS:
-        one, many = latencies[name, 1], latencies[name, plan.callers]
-        seconds = sum(result.seconds for result in rounds[name, plan.callers])
-        per_second, figure = many.count / seconds, name.replace(" ", "_")
-        cells = {**one.compact_cells(f"{figure}.one", "1 thread "),
-                 f"{plan.callers} threads ops/s": rate_metric(f"{figure}.many.rate", per_second),
-                 **many.compact_cells(f"{figure}.many", f"{plan.callers} threads ")}  # fmt: skip
-        rows.append(Row(TRANSPORT_LABELS[name], cells))
-        raw_rows.append({"name": name, "one": one, "many": many, "rate": per_second})
+    for name, label in TRANSPORT_LABELS.items():
+        one, many = (CallStats.pooled(rounds[scenario.key, name]) for scenario in scenarios)
+        figure, threads = name.replace(" ", "_"), f"{plan.callers} threads "
+        cells = one.latency.compact_cells(f"{figure}.one", "1 thread ")
+        cells[f"{threads}ops/s"] = rate_metric(f"{figure}.many.rate", many.rate)
+        rows.append(Row(label, cells | many.latency.compact_cells(f"{figure}.many", threads)))
+        raw_rows.append({"name": name, "one": one.latency, "many": many.latency, "rate": many.rate})
     details = {"value_size": plan.put_value_bytes, "callers": plan.callers, "rows": raw_rows, "whole": intact}
     title = f"Links compared with Ray remote calls, {plan.put_value_bytes}-byte puts"
     return Results(title, rows, details=details, intact=intact)

@@ -22,15 +22,15 @@ from typing import Final, TypeVar
 import ray
 from rich.console import Console
 
+from rayraft.bench.harness.runner import alternate
 from rayraft.bench.load.definition import ClientStyle
 from rayraft.bench.load.loops import measure_interleaved
-from rayraft.bench.load.rounds import alternate, median_ratio
 from rayraft.bench.load.run import run_load
 from rayraft.bench.observe import describe_group, record_description
 from rayraft.bench.plan import GroupUnderTest, Plan
 from rayraft.bench.progress import ProgressDisplay
 from rayraft.bench.report.groups import GroupDescription
-from rayraft.bench.report.metrics import Latency, latency_ratio, rate_metric, throughput_ratio
+from rayraft.bench.report.metrics import Latency, latency_ratio, median_ratio, rate_metric, throughput_ratio
 from rayraft.bench.report.results import Results, Row
 from rayraft.bench.scratch import scratch_directory
 from rayraft.bench.session import bench_session, node_reports

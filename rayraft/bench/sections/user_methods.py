@@ -16,7 +16,7 @@ from rayraft.bench.load.loops import CallStats, collect_as_completed, measure_in
 from rayraft.bench.observe import describe_group, record_description
 from rayraft.bench.plan import Plan
 from rayraft.bench.progress import Phase, ProgressDisplay
-from rayraft.bench.report.metrics import Latency, count_metric, rate_metric
+from rayraft.bench.report.metrics import count_metric, rate_metric
 from rayraft.bench.report.results import Results, Row
 from rayraft.bench.report.wording import counted
 from rayraft.client.config import ClientConfig
@@ -97,11 +97,7 @@ class MethodLoads:
             calls += rounds[-1].latency.count + rounds[-1].error_count
         if elapsed < seconds:
             self._warn_about_arguments(calls)
-        latency, errors = Latency.pooled([one.latency for one in rounds]), Counter[str]()
-        for one in rounds:
-            errors.update(one.errors)
-        measured = sum(one.latency.count / one.rate for one in rounds if one.rate)
-        return CallStats(latency.count / measured if measured else 0.0, latency, dict(errors))
+        return CallStats.pooled(rounds)
 
     def open_loop(self, rate: float, seconds: float, seed: int, phase: Phase) -> CallStats:
         self._arguments.prepare(SPARE_FACTOR * rate * seconds + 30, seconds)  # Poisson arrivals vary in number

@@ -13,13 +13,21 @@ from statistics import median
 from typing import Final
 
 from rayraft import Coordinator, Flow, step, wait
+from rayraft.bench.harness.runner import alternate
 from rayraft.bench.load.loops import WARM_UP_CALLS
-from rayraft.bench.load.rounds import alternate, median_ratio
 from rayraft.bench.peers.dbos_peer import WorkflowEngine, start_dbos
 from rayraft.bench.peers.processes import NotInstalled
 from rayraft.bench.plan import Plan
 from rayraft.bench.progress import ProgressDisplay
-from rayraft.bench.report.metrics import Latency, Metric, Unit, latency_ratio, rate_metric, throughput_ratio
+from rayraft.bench.report.metrics import (
+    Latency,
+    Metric,
+    Unit,
+    latency_ratio,
+    median_ratio,
+    rate_metric,
+    throughput_ratio,
+)
 from rayraft.bench.report.results import CellsByColumn, Results, Row
 from rayraft.bench.sections.workflow_scaling import measure_scaling
 from rayraft.client.handle import Handle

@@ -15,7 +15,6 @@ from rayraft.bench.load.definition import ClientStyle, Load
 from rayraft.bench.load.verifier import HISTORY_SAMPLE_INTERVAL, WriteVerifier
 from rayraft.bench.load.ycsb import ALL_WORKLOADS, PUT_ONLY_WORKLOAD, VALUE_SIZE, key_namer
 from rayraft.bench.load.ycsb_config import WorkloadConfig, configure_workloads
-from rayraft.bench.observe import record_group
 from rayraft.bench.plan import DEFAULT_PUT_VALUE_BYTES, GroupUnderTest, Plan, SharedGroup
 from rayraft.bench.progress import ProgressDisplay
 from rayraft.bench.report.metrics import rate_metric
@@ -113,9 +112,8 @@ def _prepare_run(plan: Plan, config: WorkloadConfig) -> WorkloadRun:
         if width < plan.outstanding and "outstanding" in plan.given:
             limit = format_size(MAX_SCAN_BYTES_IN_FLIGHT)
             warnings.append(f"{name}: --outstanding is {width:,} here, which keeps the scans in flight within {limit}")
-    plan = replace(plan, outstanding=width)  # also bounds the backlog of an open loop
     load = Load(chosen, records, style, width, seconds=seconds, operations=config.operations, seed=plan.seed)
-    return WorkloadRun(config, plan, load, sizes, warnings)
+    return WorkloadRun(config, plan, replace(load, rate=plan.rate or None), sizes, warnings)
 
 
 def sample_record_sizes(config: WorkloadConfig, seed: int) -> list[int]:
@@ -142,29 +140,15 @@ def _warnings(runs: Sequence[WorkloadRun]) -> list[str]:
     return [*dict.fromkeys(warning for run in runs for warning in run.warnings)]
 
 
-class _DedicatedGroup(SharedGroup):
-    """Supplies a group that was loaded for one workload, in place of the standard shared group."""
-
-    def __init__(self, group: GroupUnderTest) -> None:
-        super().__init__()
-        self._group = group
-
-    def get_or_start(self, kind: object, new: AbstractContextManager[GroupUnderTest]) -> GroupUnderTest:
-        return self._group
-
-
 def _measure(run: WorkloadRun, plan: Plan, stage: ProgressDisplay) -> ThroughputResult:
     load = run.load
-    title = f"Workload {load.workload.name}: {load.workload.description}"
-    if not (run.config.properties or load.workload.scan):
-        return measure_throughput(plan, stage, load, title)
-    verifier = record_verifier(run.config, run.record_sizes, plan.seed)
-    with plan.start_group(stage) as handle:
-        with stage.phase(f"Loading {load.records:,} records of {plan.put_value_bytes:,} bytes", load.records) as phase:
-            verifier.preload_records(handle, load.records, phase.advance)
-        record_group(handle, load.records, plan.put_value_bytes)
-        group = _DedicatedGroup(GroupUnderTest(handle, verifier, load.records, plan.seed, stage, plan.warmup))
-        return measure_throughput(replace(plan, shared=group), stage, load, title)
+    group: AbstractContextManager[GroupUnderTest]
+    if run.config.properties or load.workload.scan:
+        group = plan.preloaded_group(stage, load.records, record_verifier(run.config, run.record_sizes, plan.seed))
+    else:
+        group = plan.shared_group(stage)
+    with group as target:
+        return measure_throughput(plan, target, load, f"Workload {load.workload.name}: {load.workload.description}")
 
 
 def workload_results(

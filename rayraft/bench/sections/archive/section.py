@@ -16,9 +16,9 @@ from typing import Final
 
 from rayraft.archive.bundles import BUNDLE_DIRECTORY
 from rayraft.archive.upload.tuning import WriterTuning
+from rayraft.bench.harness.runner import alternate
 from rayraft.bench.load.definition import ClientStyle
 from rayraft.bench.load.loops import measure_interleaved
-from rayraft.bench.load.rounds import alternate, median_ratio
 from rayraft.bench.load.run import run_load
 from rayraft.bench.plan import GroupUnderTest, Plan
 from rayraft.bench.progress import ProgressDisplay
@@ -29,6 +29,7 @@ from rayraft.bench.report.metrics import (
     count_metric,
     duration_metric,
     latency_ratio,
+    median_ratio,
     rate_metric,
     throughput_ratio,
 )

@@ -12,15 +12,11 @@ from typing import Any, Final
 
 import ray
 
+from rayraft.bench.harness.runner import alternate
 from rayraft.bench.load.baselines import BASELINE_FOOTNOTE, start_baseline_actor
-from rayraft.bench.load.rounds import alternate, median_ratio
 from rayraft.bench.plan import Plan
 from rayraft.bench.progress import ProgressDisplay
-from rayraft.bench.report.metrics import (
-    count_metric,
-    latency_ratio,
-    median_metric,
-)
+from rayraft.bench.report.metrics import count_metric, latency_ratio, median_metric, median_ratio
 from rayraft.bench.report.results import Results, Row
 from rayraft.bench.sections.programs.classes import ParameterServer
 from rayraft.lab.stats import clock
