@@ -140,7 +140,6 @@ MOVED = {
     "coordination.replay.holdings": "workflows.effects.holdings",
     "coordination.replay.identity": "workflows.values.call_identity",
     "coordination.replay.inbox": "workflows.effects.inbox",
-    "coordination.replay.lists": "workflows.values.lists",
     "coordination.replay.loop": "workflows.engine.event_loop",
     "coordination.replay.objects": "workflows.effects.object_calls",
     "coordination.replay.progress": "workflows.engine.progress",

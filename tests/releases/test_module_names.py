@@ -16,7 +16,7 @@ from tests.support import run
 
 PACKAGE = Path(rayraft.__file__).parent
 TOOLS = ("rayraft.lab.", "rayraft.cli.")  # no stored data or other version refers to their modules
-DELETED = {"rayraft.replica.hugepages"}
+DELETED = {"rayraft.coordination.replay.lists", "rayraft.replica.hugepages"}
 
 
 def has_file(module: str) -> bool:

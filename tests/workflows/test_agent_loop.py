@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import pytest
 
 from rayraft import Flow, FlowStopped, step
-from rayraft.machine.hashing import digest
 from tests.coordination.support import Processes
 from tests.workflows.support import anew, crash, do, log  # noqa: F401
 
@@ -32,23 +29,12 @@ def agent(edited_at: int = -1) -> list[dict[str, str]]:
     return messages
 
 
-def test_replay_of_a_growing_conversation_hashes_messages_in_linear_time(
-    processes: Processes, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_replay_of_a_growing_conversation_repeats_the_edits_of_its_steps(processes: Processes) -> None:
     _, coord = processes.new()
     crash(run := Flow(coord, "agent", agent), before="end")
-    hashed: list[Any] = []
-    original = digest._hash_compound
-
-    def hash_compound(hasher: Any, value: Any, walk: Any) -> None:
-        hashed.append(type(value))
-        original(hasher, value, walk)
-
-    monkeypatch.setattr(digest, "_hash_compound", hash_compound)
     contents = [message["content"] for message in run.result()]
     assert contents == ["summarized" if number == 3 else str(number) for number in range(STEPS)]
     assert log == [*range(STEPS), "end"]
-    assert hashed.count(dict) < 3 * STEPS
 
 
 def test_changing_an_earlier_message_in_a_step_argument_stops_the_workflow_replay(processes: Processes) -> None:

@@ -7,8 +7,8 @@ import hashlib
 import sys
 from collections import deque
 from collections.abc import Callable, Iterable
-from types import BuiltinFunctionType, FunctionType, SimpleNamespace
-from typing import Any, NamedTuple, TypeAlias
+from types import BuiltinFunctionType, FunctionType
+from typing import Any, NamedTuple
 
 import cloudpickle
 
@@ -17,9 +17,6 @@ from rayraft.machine.hashing.graph import DIGEST_SIZE, Graph, Vertex
 from rayraft.machine.pickling.recursion import with_deep_stack
 from rayraft.machine.pickling.state import cached_property_names
 
-# Returns a list's items as chunks from `encode_items`, or None. The walk does not count these values, so they must have
-# no cycles, and one digest may get at most ten million of them: more could exceed the limits of `Graph` unnoticed.
-ListEncoder: TypeAlias = Callable[[list[Any]], "list[bytes] | None"]
 DIGEST_HOOK = "__rayraft_digest__"  # returns what to hash in place of an object
 _COSTLY_OBJECT = 64  # values visited
 _MAX_REPEATED_COST = 10_000  # below this, building a graph is not worth its time
@@ -53,10 +50,10 @@ class _Walk(dict[int, int]):
     cost by at most `_COSTLY_OBJECT`, which is why every value that exceeds the limits of `Graph` ends the walk.
     """
 
-    __slots__ = ("cost", "costly", "encode_list", "repeated_cost", "stand_in")
+    __slots__ = ("cost", "costly", "repeated_cost", "stand_in")
 
-    def __init__(self, stand_in: Callable[[Any], Any] | None, encode_list: ListEncoder | None = None) -> None:
-        self.stand_in, self.encode_list = stand_in, encode_list
+    def __init__(self, stand_in: Callable[[Any], Any] | None) -> None:
+        self.stand_in = stand_in
         self.cost = self.repeated_cost = 0  # in values visited
         self.costly: dict[int, Any] = {}  # by ID; the reference keeps the ID from being reused
 
@@ -83,30 +80,17 @@ class _GraphWalk(_Walk):
         vertex.parts.append(position)
 
 
-def digest_of(
-    value: Any, stand_in: Callable[[Any], Any] | None = None, encode_list: ListEncoder | None = None
-) -> bytes:
+def digest_of(value: Any, stand_in: Callable[[Any], Any] | None = None) -> bytes:
     """Return 16 bytes that are equal for equal states. Dict order counts, since all replicas insert alike.
 
     ``stand_in`` is called with every object except plain values, containers, classes and functions, and returns what to
-    hash in its place. ``encode_list`` saves time and does not affect the result.
+    hash in its place.
     """
     try:
-        return with_deep_stack(lambda: _digest(value, _Walk(stand_in, encode_list)))
+        return with_deep_stack(lambda: _digest(value, _Walk(stand_in)))
     except _TooManyRepeats:
         pass
     return with_deep_stack(lambda: _GraphWalk(stand_in).graph_of(value).digest())
-
-
-def encode_items(items: list[Any], stand_in: Callable[[Any], Any]) -> bytes:
-    """Return the bytes that `digest_of` hashes for these items of a list. They must have no cycles."""
-    data = bytearray()
-    hasher = SimpleNamespace(update=data.extend)
-    for item in items:
-        walk = _Walk(stand_in)
-        walk.repeated_cost = -sys.maxsize  # there is no graph to fall back on
-        _hash_value(hasher, item, walk)
-    return bytes(data)
 
 
 def register_bytes_wrapper(cls: type) -> None:
@@ -164,10 +148,6 @@ def _hash_compound(hasher: Any, value: Any, walk: _Walk) -> None:
     elif kind is list or kind is tuple:
         hasher.update(f"{kind.__name__}{len(value)}:".encode())
         walk.cost += len(value)
-        if walk.encode_list is not None and kind is list and (chunks := walk.encode_list(value)) is not None:
-            for chunk in chunks:
-                hasher.update(chunk)
-            return
         for item in value:
             _hash_value(hasher, item, walk)
     elif kind is _StreamedList:

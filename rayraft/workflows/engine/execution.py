@@ -134,7 +134,7 @@ class RunExecution(Holding):
         self.stop_exception: StopExecution | None = None
         self.backend = backend_for(mailbox.coordinator)
         self._inbox: Inbox | None = None
-        self._has_warned_of_size = self._has_hashed_enums = False
+        self._has_warned_of_size = False
         super().__init__(mailbox, ticket, None, uptime())
         self.fence = f"{self.coordinator.name}/flow/{name}:{token}"
 
@@ -364,14 +364,13 @@ class RunExecution(Holding):
 
     def _hash_call(self, name: str, receiver: Receiver, args: tuple[Any, ...], kwargs: dict[str, Any]) -> CallHash:
         """Hash a call by content, unless an earlier version has recorded it by its pickled form."""
-        visit, lists, tracker = self.classes.register_classes_of, self.implicit_inputs.lists, ContentTracker()
-        hashed = call_hash(name + receiver.by_content, args, kwargs, visit, lists, tracker)
+        visit, tracker = self.classes.register_classes_of, ContentTracker()
+        hashed = call_hash(name + receiver.by_content, args, kwargs, visit, tracker)
         if (tracker.has_replaced or receiver.by_content != receiver.as_pickled) and self.history.loaded_hashes:
-            as_pickled = call_hash(name + receiver.as_pickled, args, kwargs, visit, lists)
+            as_pickled = call_hash(name + receiver.as_pickled, args, kwargs, visit)
             if as_pickled.hash in self.history.loaded_hashes:
                 return as_pickled
-        self._has_hashed_enums |= tracker.has_enums  # the tracker does not see the items that ``lists`` has cached
-        may_have_names = self.history.unreplayed_keys and (self._has_hashed_enums or receiver.with_enum_names)
+        may_have_names = self.history.unreplayed_keys and (tracker.has_enums or receiver.with_enum_names)
         if may_have_names and hashed.hash not in self.history.loaded_hashes:
             identities = receiver.with_enum_names or (receiver.by_content, receiver.as_pickled)
             for identity, convert in zip(identities, WITH_ENUM_NAMES, strict=True):

@@ -22,7 +22,6 @@ from rayraft.machine.pickling.arguments import PLAIN_TYPES
 from rayraft.workflows.engine.results import StepResult
 from rayraft.workflows.engine.runtime import workflow_runtime
 from rayraft.workflows.values.attributes import attributes_of, has_own_attributes
-from rayraft.workflows.values.lists import HashedArguments, ListCache
 
 Convert = Callable[[Any], Any]  # returns what to hash in place of an object
 HASH_BYTES: Final = 8
@@ -74,12 +73,11 @@ def call_hash(
     args: tuple[Any, ...],
     kwargs: dict[str, Any],
     visit: Callable[[Any], None] = lambda value: None,
-    lists: ListCache | None = None,
     convert: Convert = _unchanged,
 ) -> CallHash:
     """Return a hash that is equal for equal calls in every process. ``visit`` sees each object in the arguments.
 
-    Process-local arguments, such as connections, are ignored. With ``lists``, ``visit`` may skip objects it has seen.
+    Process-local arguments, such as connections, are ignored.
     """
     if not kwargs and PLAIN_TYPES.issuperset(map(type, args)):  # version 2 of marshal ignores which objects are shared
         return CallHash(blake2b(marshal.dumps((name, args), 2), digest_size=HASH_BYTES).digest(), [])
@@ -90,12 +88,10 @@ def call_hash(
             value.mark_awaited()
         return convert(stable_value(value))
 
-    parts, covered = list[Any](), HashedArguments(lists)
+    parts, covered = list[Any](), list[Any]()
     for value in (*args, *kwargs.values()):
         try:
-            parts.append(
-                value if type(value) in PLAIN_TYPES else digest_of(value, stand_in, partial(covered.encode, stand_in))
-            )
+            parts.append(value if type(value) in PLAIN_TYPES else digest_of(value, stand_in))
             covered.append(value)
         except Exception:
             parts.append(None)
@@ -159,7 +155,6 @@ class ImplicitStepInputs:
         self._run_arguments: dict[int, tuple[Any, str]] = {}  # the objects passed to the run, with their names
         self._self_identities: dict[int, tuple[weakref.ref[Any], Receiver]] = {}
         self.workflow_closure_cells: set[int] = set()
-        self.lists = ListCache()
         # The watches of the async steps in flight. Their objects are counted only when another step overlaps.
         self._uncounted: dict[Any, bool] = {}
         self._counted: dict[Any, set[int]] = {}
@@ -200,9 +195,9 @@ class ImplicitStepInputs:
         """Return whether an async step in flight uses any of the same objects."""
         for other in [*self._uncounted]:
             if self._uncounted.pop(other, False):
-                self._counted[other] = ids = other.object_ids()
+                self._counted[other] = ids = {*other.nodes}
                 self._in_flight.update(ids)
-        return bool(self._in_flight) and not self._in_flight.keys().isdisjoint(watch.object_ids())
+        return bool(self._in_flight) and not self._in_flight.keys().isdisjoint(watch.nodes)
 
     @contextmanager
     def track_shared_objects(self, watch: Any) -> Generator[None]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import inspect
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
@@ -16,7 +15,6 @@ from typing import Any, Final, TypeAlias
 from uuid import UUID
 
 from rayraft.machine.pickling.arguments import PLAIN_TYPES
-from rayraft.workflows.engine.results import StepResult
 from rayraft.workflows.engine.runtime import workflow_runtime
 from rayraft.workflows.values.classes import Classes, ClassPickler
 from rayraft.workflows.values.contents import (
@@ -33,7 +31,6 @@ from rayraft.workflows.values.contents import (
     is_equal,
     snapshot_content,
 )
-from rayraft.workflows.values.lists import Block, DeferredItems, HashedArguments, PlacedBlock
 
 InputPath: TypeAlias = tuple[Any, ...]  # the path from the step's inputs to an object
 _IMMUTABLE_TYPES: Final = (
@@ -51,8 +48,7 @@ class ArgumentMutationTracker:
     """The mutable objects that a step can reach through its inputs, and their content before it runs.
 
     Containers and instances of user classes are traversed. Other objects are compared as a whole, and those that cannot
-    be pickled, such as connections, are ignored. The items of a cached list are traversed only once they turn out to
-    matter, from the snapshot in their `Block`.
+    be pickled, such as connections, are ignored.
     """
 
     def __init__(self, covered: list[Any], others: list[Any], outer_cells: set[int], *, snapshots: bool) -> None:
@@ -69,26 +65,13 @@ class ArgumentMutationTracker:
         self._snapshots_before_step: list[tuple[Any, str, Any]] = []
         self._hashed_object_ids: set[int] = set()
         self._has_snapshots = snapshots
-        lists = covered if isinstance(covered, HashedArguments) else HashedArguments(None)
-        # The lists may have changed since the call was hashed: a coroutine starts later, and a step first waits for the
-        # futures among its arguments.
-        if asyncio._get_running_loop() or any(isinstance(each, StepResult) for each in covered):
-            lists.expire()
-        self._deferred = DeferredItems(lists)
         self._walk([(0, at, value) for at, value in enumerate(covered)], is_hashed=True)
         self._callback_captures += [(0, -1 - at, value) for at, value in enumerate(others)]
         while self._callback_captures:
             pending, self._callback_captures = self._callback_captures, []
             self._walk(pending, is_hashed=False)
 
-    def object_ids(self) -> set[int]:
-        """Return the IDs of all objects that the step can reach."""
-        return {*self.nodes}.union(*(block.contents for block in self._deferred.blocks))
-
-    def reaches(self, value: Any) -> bool:
-        return id(value) in self.nodes or any(id(value) in block.contents for block in self._deferred.blocks)
-
-    def _walk(self, pending: list[tuple[int, Any, Any]], *, is_hashed: bool, block: Block | None = None) -> None:
+    def _walk(self, pending: list[tuple[int, Any, Any]], *, is_hashed: bool) -> None:
         for parent, place, value in pending:  # the list grows during iteration
             if type(value) in PLAIN_TYPES or id(value) in self._workflow_closure_cells:
                 continue
@@ -98,8 +81,6 @@ class ArgumentMutationTracker:
             if isinstance(value, _IMMUTABLE_TYPES) or _is_handle(value):
                 continue
             self._children[parent, place] = value
-            if not is_hashed and self._deferred.has_hashed_items:
-                self._find_in_blocks(value, hashed_only=True)  # a path that the hash verifies takes precedence
             if id(value) in self.nodes:
                 continue
             self.nodes[id(value)] = value, parent, place
@@ -108,15 +89,10 @@ class ArgumentMutationTracker:
             if isinstance(value, tuple):
                 pending += _mutable_children(id(value), value, enumerate(value))
             for kind in content_kinds(value):
-                content: Any = None
-                if block is not None:
-                    content = block.contents[id(value)]
-                elif self._has_snapshots or kind != OPAQUE:
-                    content = snapshot_content(value, kind)
+                content: Any = snapshot_content(value, kind) if self._has_snapshots or kind != OPAQUE else None
                 self._snapshots_before_step.append((value, kind, content))
                 if kind == ITEMS:
-                    if block is not None or not self._deferred.try_add(value, content, is_hashed):
-                        pending += _mutable_children(id(value), content, enumerate(content))
+                    pending += _mutable_children(id(value), content, enumerate(content))
                 elif kind == PAIRS:
                     pending += _mutable_children(id(value), content.values(), enumerate(content.values()))
                     pending += _mutable_children(
@@ -125,26 +101,14 @@ class ArgumentMutationTracker:
                 elif kind in (ATTRIBUTES, CELL):
                     pending += _mutable_children(id(value), content.values(), content.items())
 
-    def _walk_blocks(self, blocks: list[PlacedBlock]) -> None:
-        for block, parent, start, is_hashed in blocks:
-            pending = [*_mutable_children(parent, block.items, enumerate(block.items, start))]
-            self._walk(pending, is_hashed=is_hashed, block=block)
-
-    def _find_in_blocks(self, value: Any, *, hashed_only: bool = False) -> None:
-        """Add an object to ``nodes`` if it is among the deferred items."""
-        if self._deferred.pending and type(value) not in PLAIN_TYPES and id(value) not in self.nodes:
-            self._walk_blocks(self._deferred.take_containing(value, hashed_only=hashed_only))
-
     def path_to(self, value: Any, *, hashed_only: bool) -> InputPath | None:
         """Return where a mutable object is among the step's inputs, or None if it is not one of them."""
-        self._find_in_blocks(value)
         is_input = id(value) in (self._hashed_object_ids if hashed_only else self.nodes)
         return self._path(id(value)) if is_input and type(value) is not tuple else None
 
     # --- first execution ----------------------------------------------------------------------------------------------
 
     def changes(self) -> list[Patch]:
-        self._walk_blocks(self._deferred.take_changed())
         candidates = (
             (value, kind, diff_content(value, kind, before, self.is_shared))
             for value, kind, before in self._snapshots_before_step
@@ -156,7 +120,6 @@ class ArgumentMutationTracker:
 
         Also return whether the data must be loaded with `replay`.
         """
-        self._find_in_blocks(result)
         alias = (
             self._path(id(result)) if id(result) in self.nodes and id(result) not in self._hashed_object_ids else None
         )
@@ -174,7 +137,7 @@ class ArgumentMutationTracker:
             name = type(value).__name__
             if kind == GENERATOR and change != inspect.GEN_CLOSED:
                 raise UnreplayableMutation("it consumed part of a generator")
-            if kind != OPAQUE and any(rival.reaches(value) for rival in self.concurrent_trackers):
+            if kind != OPAQUE and any(id(value) in rival.nodes for rival in self.concurrent_trackers):
                 raise UnreplayableMutation(f"a step in another thread used the same {name}")
             for key, new in [*change[1].items()] if kind in (ATTRIBUTES, CELL) else ():
                 if content_kinds(new) in ([], [OPAQUE]) and type(new) not in PLAIN_TYPES and id(new) not in self.nodes:
@@ -211,13 +174,8 @@ class ArgumentMutationTracker:
     def _resolve_path(self, path: InputPath) -> Any:
         value = None
         for place in path:
-            value = self._child(0 if value is None else id(value), place)
+            value = self._children[0 if value is None else id(value), place]
         return value
-
-    def _child(self, parent: int, place: Any) -> Any:
-        if (parent, place) not in self._children:
-            self._walk_blocks(self._deferred.take_at(parent, place))
-        return self._children[parent, place]
 
 
 class _AliasPickler(ClassPickler):
