@@ -11,7 +11,7 @@ from importlib.machinery import ModuleSpec, SourceFileLoader
 from importlib.util import spec_from_file_location
 from types import ModuleType
 
-from rayraft.legacy.module_names import MERGED, MOVED, REMOVED_PACKAGES
+from rayraft.legacy.module_names import MERGED, MOVED, REMOVED_PACKAGES, RENAMED_PACKAGES
 
 _PREFIX = "rayraft."
 _PACKAGE_DIRECTORY = os.path.dirname(os.path.dirname(__file__))
@@ -30,8 +30,8 @@ class _Finder:
         relative = name.removeprefix(_PREFIX)
         if relative in MOVED:
             return spec_from_file_location(name, _file_of(MOVED[relative]))
-        if relative in _ALIASES:
-            file = _file_of(MERGED.get(relative, relative))
+        if target_name := _target_of(relative):
+            file = _file_of(MOVED.get(target_name, target_name))
             return spec_from_file_location(name, file, loader=_AliasLoader(name, file))
         return ModuleSpec(name, None, is_package=True) if relative in REMOVED_PACKAGES else None
 
@@ -40,12 +40,19 @@ class _AliasLoader(SourceFileLoader):
     """Returns the module of another name. It knows the file only so that ``python -m`` works."""
 
     def create_module(self, spec: ModuleSpec) -> ModuleType:
-        module = import_module(_PREFIX + _ALIASES[spec.name.removeprefix(_PREFIX)])
+        module = import_module(f"{_PREFIX}{_target_of(spec.name.removeprefix(_PREFIX))}")
         self._original_spec = module.__spec__
         return module
 
     def exec_module(self, module: ModuleType) -> None:
         module.__spec__ = self._original_spec  # the import system has replaced it with that of the alias
+
+
+def _target_of(alias: str) -> str | None:
+    for old, current in RENAMED_PACKAGES.items():
+        if alias.startswith(f"{old}.") and os.path.exists(_file_of(renamed := current + alias.removeprefix(old))):
+            return renamed
+    return _ALIASES.get(alias)
 
 
 def _file_of(module: str) -> str:

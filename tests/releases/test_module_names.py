@@ -34,10 +34,14 @@ def test_each_old_name_leads_to_a_file_and_hides_none() -> None:
 @pytest.mark.long
 def test_moved_module_is_one_object_that_has_its_old_name() -> None:
     for old, current in MOVED.items():
-        if not current.startswith("bench.peers.clients."):  # scripts
-            module = import_module(f"rayraft.{current}")
-            assert module is import_module(f"rayraft.{old}")
-            assert module.__name__ == module.__spec__.name == f"rayraft.{old}"
+        module = import_module(f"rayraft.{current}")
+        assert module is import_module(f"rayraft.{old}")
+        assert module.__name__ == module.__spec__.name == f"rayraft.{old}"
+
+
+def test_old_name_in_a_renamed_package_is_an_alias() -> None:
+    assert import_module("rayraft.lab.bench.report.metrics") is import_module("rayraft.bench.report.metrics")
+    assert find_spec("rayraft.lab.bench.missing") is None
 
 
 @pytest.mark.long
