@@ -338,6 +338,5 @@ __all__ = [
     "watch",
 ]
 
-if not TYPE_CHECKING:  # or type checkers would accept any name
-    __getattr__, __dir__ = lazy.lazy_attributes(__name__, _MODULE_BY_NAME)
+lazy.add_lazy_attributes(__name__, _MODULE_BY_NAME)
 lazy.load_if_ray_is_imported()

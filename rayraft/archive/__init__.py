@@ -4,9 +4,6 @@ Start with `records.py`, which defines the format. `upload/writer.py` uploads, `
 `upload/retention.py` deletes, and `bucket.py` is the interface to the stores.
 """
 
-from typing import TYPE_CHECKING
+from rayraft.util.lazy import add_lazy_attributes
 
-from rayraft.util.lazy import lazy_attributes
-
-if not TYPE_CHECKING:
-    __getattr__, __dir__ = lazy_attributes(__name__)
+add_lazy_attributes(__name__)

@@ -9,14 +9,14 @@ import importlib
 import io
 import os
 import sys
-from typing import TYPE_CHECKING, Any, Final, NoReturn
+from typing import Any, Final, NoReturn
 
 import typer
 from typer.core import TyperCommand, TyperGroup
 
 from rayraft.cli import common
 from rayraft.cli.common import app, fail
-from rayraft.util.lazy import lazy_attributes
+from rayraft.util.lazy import add_lazy_attributes
 from rayraft.util.portability import IS_WINDOWS, unavailable_on_windows
 
 __all__ = ["all_commands", "app"]
@@ -160,5 +160,4 @@ def all_commands() -> TyperGroup:
 
 
 app.info.cls = LazyCommandGroup
-if not TYPE_CHECKING:
-    __getattr__, __dir__ = lazy_attributes(__name__)
+add_lazy_attributes(__name__)

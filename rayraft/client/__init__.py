@@ -4,9 +4,6 @@ Start with `handle.py`, the proxy that users call. `requests/pipeline.py` turns 
 delivers the replies, and `endpoints.py` is the interface to the nodes.
 """
 
-from typing import TYPE_CHECKING
+from rayraft.util.lazy import add_lazy_attributes
 
-from rayraft.util.lazy import lazy_attributes
-
-if not TYPE_CHECKING:
-    __getattr__, __dir__ = lazy_attributes(__name__)
+add_lazy_attributes(__name__)

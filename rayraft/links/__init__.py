@@ -4,9 +4,6 @@ Start with `hub.py`, the event loop over a process's connections, and `link.py`,
 `frames.py` define the wire format.
 """
 
-from typing import TYPE_CHECKING
+from rayraft.util.lazy import add_lazy_attributes
 
-from rayraft.util.lazy import lazy_attributes
-
-if not TYPE_CHECKING:
-    __getattr__, __dir__ = lazy_attributes(__name__)
+add_lazy_attributes(__name__)

@@ -5,9 +5,6 @@ object, `instance.py` holds it, and `api/decorators.py` defines `command` and `q
 variants and `coordination/` is stored with users' data, so changing their code is a class upgrade.
 """
 
-from typing import TYPE_CHECKING
+from rayraft.util.lazy import add_lazy_attributes
 
-from rayraft.util.lazy import lazy_attributes
-
-if not TYPE_CHECKING:
-    __getattr__, __dir__ = lazy_attributes(__name__)
+add_lazy_attributes(__name__)

@@ -4,9 +4,6 @@ Start with `ready.py`, the contract with the caller, then read `raft.py`. `elect
 `membership.py` implement the main parts, and `types.py` defines the messages.
 """
 
-from typing import TYPE_CHECKING
+from rayraft.util.lazy import add_lazy_attributes
 
-from rayraft.util.lazy import lazy_attributes
-
-if not TYPE_CHECKING:
-    __getattr__, __dir__ = lazy_attributes(__name__)
+add_lazy_attributes(__name__)

@@ -4,9 +4,6 @@ Start with `startup/start.py` (`rayraft.start`), `admin/cluster.py` (the admin i
 actor, whose internals are in `process/`). `private.py` holds every use of Ray's private API, each with a fallback.
 """
 
-from typing import TYPE_CHECKING
+from rayraft.util.lazy import add_lazy_attributes
 
-from rayraft.util.lazy import lazy_attributes
-
-if not TYPE_CHECKING:
-    __getattr__, __dir__ = lazy_attributes(__name__)
+add_lazy_attributes(__name__)

@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING
 
 from rayraft.replica.config import ReplicaConfig
 from rayraft.replica.status import Counters, ReplicaStatus
-from rayraft.util.lazy import lazy_attributes
+from rayraft.util.lazy import add_lazy_attributes
 
 if TYPE_CHECKING:
     from rayraft.replica.replica import Replica, Transport
-else:  # a client unpickles statuses without importing RocksDB
-    __getattr__, __dir__ = lazy_attributes(__name__, dict.fromkeys(("Replica", "Transport"), f"{__name__}.replica"))
+# a client unpickles statuses without importing RocksDB
+add_lazy_attributes(__name__, dict.fromkeys(("Replica", "Transport"), f"{__name__}.replica"))
 
 __all__ = ["Counters", "Replica", "ReplicaConfig", "ReplicaStatus", "Transport"]

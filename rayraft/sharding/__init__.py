@@ -5,9 +5,6 @@ Start with `handle.py`, which splits a call among shards, and `router.py`, which
 of an unsharded group follow it when it is sharded.
 """
 
-from typing import TYPE_CHECKING
+from rayraft.util.lazy import add_lazy_attributes
 
-from rayraft.util.lazy import lazy_attributes
-
-if not TYPE_CHECKING:
-    __getattr__, __dir__ = lazy_attributes(__name__)
+add_lazy_attributes(__name__)

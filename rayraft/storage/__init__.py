@@ -4,9 +4,6 @@ Start with `protocol.py`, the interface that a replica uses. `log/rocks_store.py
 `snapshot/file_store.py` stores snapshots, and `memory.py` has in-memory stores for tests.
 """
 
-from typing import TYPE_CHECKING
+from rayraft.util.lazy import add_lazy_attributes
 
-from rayraft.util.lazy import lazy_attributes
-
-if not TYPE_CHECKING:
-    __getattr__, __dir__ = lazy_attributes(__name__)
+add_lazy_attributes(__name__)

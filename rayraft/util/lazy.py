@@ -16,7 +16,7 @@ from __future__ import annotations
 import sys
 import threading
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from importlib import import_module
 from importlib.util import find_spec
 from typing import Any
@@ -30,10 +30,8 @@ _is_fully_loaded = False
 _ray_import_lock = PerProcess(threading.RLock)
 
 
-def lazy_attributes(
-    package: str, module_by_name: Mapping[str, str] | None = None
-) -> tuple[Callable[[str], Any], Callable[[], list[str]]]:
-    """Return a package's ``__getattr__`` and ``__dir__``, which import its submodules and these names on first use."""
+def add_lazy_attributes(package: str, module_by_name: Mapping[str, str] | None = None) -> None:
+    """Make a package import its submodules, and these names, on first use. Type checkers still reject unknown names."""
     scope, table = vars(sys.modules[package]), module_by_name or {}
 
     def get(name: str) -> Any:
@@ -53,11 +51,11 @@ def lazy_attributes(
             if submodule in sys.modules or find_spec(submodule) is not None:
                 module = import_module(submodule)
                 if hasattr(module, "__path__") and "__getattr__" not in vars(module):  # such as one with frozen source
-                    vars(module)["__getattr__"] = lazy_attributes(submodule)[0]
+                    add_lazy_attributes(submodule)
                 return module
         raise AttributeError(f"module {package!r} has no attribute {name!r}", name=name, obj=sys.modules[package])
 
-    return get, lambda: sorted({*scope, *table})
+    scope.update(__getattr__=get, __dir__=lambda: sorted({*scope, *table}))
 
 
 def import_ray() -> None:

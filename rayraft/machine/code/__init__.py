@@ -4,9 +4,7 @@ Start with `classes.py`, which serializes a class. `modules.py` stores its sourc
 `migration.py` upgrades the state.
 """
 
-from typing import TYPE_CHECKING
+from rayraft.util.lazy import add_lazy_attributes
 
-from rayraft.util.lazy import lazy_attributes
-
-if not TYPE_CHECKING:  # stored pickles look up `Code` here
-    __getattr__, __dir__ = lazy_attributes(__name__, {"Code": "rayraft.machine.code.fingerprint"})
+# stored pickles look up `Code` here
+add_lazy_attributes(__name__, {"Code": "rayraft.machine.code.fingerprint"})

@@ -4,9 +4,6 @@ Start with `group.py`, the node actors that every operation calls. `membership.p
 `upgrades.py`, `backup.py` and `poison_commands.py` implement the methods of `rayraft.Cluster`.
 """
 
-from typing import TYPE_CHECKING
+from rayraft.util.lazy import add_lazy_attributes
 
-from rayraft.util.lazy import lazy_attributes
-
-if not TYPE_CHECKING:
-    __getattr__, __dir__ = lazy_attributes(__name__)
+add_lazy_attributes(__name__)

@@ -4,9 +4,6 @@ Start with `loop.py`, the event loop. `bootstrap.py` prepares a blank disk, `lif
 and `transport.py` carries its Raft messages.
 """
 
-from typing import TYPE_CHECKING
+from rayraft.util.lazy import add_lazy_attributes
 
-from rayraft.util.lazy import lazy_attributes
-
-if not TYPE_CHECKING:
-    __getattr__, __dir__ = lazy_attributes(__name__)
+add_lazy_attributes(__name__)

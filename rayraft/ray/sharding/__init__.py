@@ -3,12 +3,9 @@
 Start with `cluster.py`. `starting.py`, `upgrading.py` and `resharding.py` execute the plans of `rayraft.sharding`.
 """
 
-from typing import TYPE_CHECKING
-
-from rayraft.util.lazy import lazy_attributes
+from rayraft.util.lazy import add_lazy_attributes
 
 # Stored pickles look up these names here (`rayraft.versions.pickled_as`).
 _PICKLED_NAMES = dict.fromkeys(("ShardedCluster", "_connect_group"), f"{__name__}.cluster")
 
-if not TYPE_CHECKING:
-    __getattr__, __dir__ = lazy_attributes(__name__, _PICKLED_NAMES)
+add_lazy_attributes(__name__, _PICKLED_NAMES)

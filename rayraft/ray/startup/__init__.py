@@ -4,9 +4,6 @@ Start with `options.py`, then read `facts.py`, `rayraft.archive.start_decision`,
 `rayraft.ray.startup.start` calls them.
 """
 
-from typing import TYPE_CHECKING
+from rayraft.util.lazy import add_lazy_attributes
 
-from rayraft.util.lazy import lazy_attributes
-
-if not TYPE_CHECKING:
-    __getattr__, __dir__ = lazy_attributes(__name__)
+add_lazy_attributes(__name__)

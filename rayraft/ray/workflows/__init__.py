@@ -3,9 +3,6 @@
 Start with `actors.py`, which names and places the actors. `dispatching.py` creates workers, and `tasks.py` runs steps.
 """
 
-from typing import TYPE_CHECKING
+from rayraft.util.lazy import add_lazy_attributes
 
-from rayraft.util.lazy import lazy_attributes
-
-if not TYPE_CHECKING:
-    __getattr__, __dir__ = lazy_attributes(__name__)
+add_lazy_attributes(__name__)

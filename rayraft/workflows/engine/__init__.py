@@ -4,9 +4,6 @@ Start with `worker.py`, which takes a run and executes it, then read `execution.
 `recording.py` commits their outcomes, and `event_loop.py` makes asyncio deterministic.
 """
 
-from typing import TYPE_CHECKING
+from rayraft.util.lazy import add_lazy_attributes
 
-from rayraft.util.lazy import lazy_attributes
-
-if not TYPE_CHECKING:
-    __getattr__, __dir__ = lazy_attributes(__name__)
+add_lazy_attributes(__name__)

@@ -4,9 +4,6 @@ Start with `roles.py`, which tells settings from per-shard state, then read `com
 the indexes and caches that `derived.py` finds.
 """
 
-from typing import TYPE_CHECKING
+from rayraft.util.lazy import add_lazy_attributes
 
-from rayraft.util.lazy import lazy_attributes
-
-if not TYPE_CHECKING:
-    __getattr__, __dir__ = lazy_attributes(__name__)
+add_lazy_attributes(__name__)

@@ -4,9 +4,6 @@ Start with `host.py`, the actor, then read `guest.py`, the process of a node. An
 1% of a core. A process without Ray, forked from a preloaded parent, uses a tenth of the memory and no CPU time.
 """
 
-from typing import TYPE_CHECKING
+from rayraft.util.lazy import add_lazy_attributes
 
-from rayraft.util.lazy import lazy_attributes
-
-if not TYPE_CHECKING:
-    __getattr__, __dir__ = lazy_attributes(__name__)
+add_lazy_attributes(__name__)
