@@ -13,7 +13,8 @@ from rayraft.util.lazy import add_lazy_attributes
 
 if TYPE_CHECKING:
     from rayraft.replica.replica import Replica, Transport
-# a client unpickles statuses without importing RocksDB
+
+# A client unpickles statuses without importing RocksDB.
 add_lazy_attributes(__name__, dict.fromkeys(("Replica", "Transport"), f"{__name__}.replica"))
 
 __all__ = ["Counters", "Replica", "ReplicaConfig", "ReplicaStatus", "Transport"]

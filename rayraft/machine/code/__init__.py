@@ -6,5 +6,5 @@ Start with `classes.py`, which serializes a class. `modules.py` stores its sourc
 
 from rayraft.util.lazy import add_lazy_attributes
 
-# stored pickles look up `Code` here
+# Stored pickles look up `Code` here.
 add_lazy_attributes(__name__, {"Code": "rayraft.machine.code.fingerprint"})
