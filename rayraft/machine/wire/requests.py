@@ -32,7 +32,8 @@ ROLLBACK_RULES = 1  # timers roll back atomic commands too, and a node stops if 
 SUBCLASS_RULES = 1  # rollbacks and upgrades keep the attributes of a `KeyValue` subclass, and its timers block moves
 RELOAD_RULES = 1  # a move reloads an object whose `__getstate__` omits attributes
 FRAGMENT_RULES = 2  # an entry may hold a `Fragment`
-LATEST_RULES = FRAGMENT_RULES
+ACTOR_RULES = 3  # commands may have guards and idempotency keys, and be coroutines; the state may hold locks
+LATEST_RULES = ACTOR_RULES
 RequestKey: TypeAlias = tuple[int, int]  # (session, number)
 
 _REQUEST_HEADER = struct.Struct("<QQQ")
