@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from rayraft.machine.typed import MarkDecorator, MarkedMethod, Parameters, Returned
 
 Method = TypeVar("Method", bound=Callable[..., Any])
+Guard = Callable[..., object]
 # Attributes of handles and batches, which would shadow user methods of the same name.
 RESERVED_METHOD_NAMES = frozenset({"batch", "close", "cluster", "name", "options", "results"})
 _DESCRIPTOR_TYPES = (staticmethod, classmethod, property)
@@ -24,21 +25,28 @@ _ASYNC_OR_GENERATOR_CHECKS = (inspect.iscoroutinefunction, inspect.isgeneratorfu
 class Mark:
     """The metadata that the decorators attach to a method.
 
-    Nodes store it with the class. Older versions have no ``route`` slot, so it is set only when there is a route.
+    Nodes store it with the class. Older versions have no ``route`` or ``when`` slot, so these are set only if used.
     """
 
-    __slots__ = ("atomic", "is_command", "route")
+    __slots__ = ("atomic", "is_command", "route", "when")
 
-    def __init__(self, is_command: bool, atomic: bool, route: Route | None = None) -> None:
+    def __init__(self, is_command: bool, atomic: bool, route: Route | None = None, when: Guard | None = None) -> None:
         self.is_command = is_command
         self.atomic = atomic
         if route is not None:
             self.route = route
+        if when is not None:
+            self.when = when
 
 
 def method_route(mark: Mark) -> Route | None:
     """Return how a method's calls are routed in a sharded object, or None if it has no route."""
     return getattr(mark, "route", None)
+
+
+def method_guard(mark: Mark) -> Guard | None:
+    """Return the condition that a method's calls wait for, or None if they never wait."""
+    return getattr(mark, "when", None)
 
 
 def any_time(method: Method) -> Method:
@@ -58,6 +66,7 @@ def command(
     keys: str | Sequence[str] | None = None,
     prefix: str | None = None,
     merge: MergeFunction | None = None,
+    when: Guard | None = None,
 ) -> MarkDecorator: ...
 def command(
     method: Any = None,
@@ -67,6 +76,7 @@ def command(
     keys: str | Sequence[str] | None = None,
     prefix: str | None = None,
     merge: MergeFunction | None = None,
+    when: Guard | None = None,
 ) -> Any:
     """Mark a method that changes the object. Each call is logged on a majority and applied once on every node.
 
@@ -77,7 +87,7 @@ def command(
     Changes made before the exception remain. ``atomic=True`` rolls them back by copying the whole object before each
     call, so use it only for small objects.
 
-    The other arguments route the calls of a sharded object, ``rayraft.start(..., shards=8)``.
+    ``key``, ``keys``, ``prefix`` and ``merge`` route the calls of a sharded object, ``rayraft.start(..., shards=8)``.
 
     Args:
         method: The method, when ``@rayraft.command`` is used without parentheses.
@@ -88,8 +98,10 @@ def command(
         prefix: The name of the argument that holds a key prefix.
         merge: A function, such as `sum`, that combines a list of per-shard results into the result for all keys. It
             also receives any call arguments that it has parameters for. Without a key, the call goes to every shard.
+        when: A guard: a read-only function of ``self`` and the call's arguments. The call waits until the guard is
+            true, and then runs in the same step. If the handle's timeout passes first, the call has no effect.
     """
-    mark = _make_decorator(True, atomic, key, keys, prefix, merge)
+    mark = _make_decorator(True, atomic, when, key, keys, prefix, merge)
     return mark if method is None else mark(method)
 
 
@@ -102,6 +114,7 @@ def query(
     keys: str | Sequence[str] | None = None,
     prefix: str | None = None,
     merge: MergeFunction | None = None,
+    when: Guard | None = None,
 ) -> MarkDecorator: ...
 def query(
     method: Any = None,
@@ -110,27 +123,46 @@ def query(
     keys: str | Sequence[str] | None = None,
     prefix: str | None = None,
     merge: MergeFunction | None = None,
+    when: Guard | None = None,
 ) -> Any:
     """Mark a read-only method. It sees the latest state, adds no log entry and must not change the object.
 
-    The routing arguments are the same as for `command`.
+    ``when`` and the routing arguments are the same as for `command`.
     """
-    mark = _make_decorator(False, False, key, keys, prefix, merge)
+    mark = _make_decorator(False, False, when, key, keys, prefix, merge)
     return mark if method is None else mark(method)
 
 
-def _make_decorator(is_command: bool, atomic: bool, *routing: Any) -> Callable[[Method], Method]:
+def _make_decorator(is_command: bool, atomic: bool, when: Guard | None, *routing: Any) -> Callable[[Method], Method]:
+    if when is not None:
+        _check_guard(when, *routing[1:])
+
     def mark(method: Method) -> Method:
         if isinstance(method, _DESCRIPTOR_TYPES):
             raise BadConfiguration(_not_plain_method_message(getattr(method, "__name__", "the decorated object")))
         setattr(
             method,
             MARK_ATTRIBUTE,
-            Mark(is_command, atomic, Route.from_decorator_arguments(method, *routing) if callable(method) else None),
+            Mark(
+                is_command, atomic, Route.from_decorator_arguments(method, *routing) if callable(method) else None, when
+            ),
         )
         return method
 
     return mark
+
+
+def _check_guard(when: object, *multi_shard_routing: object) -> None:
+    is_lazy = inspect.iscoroutinefunction(when) or inspect.isgeneratorfunction(when) or inspect.isasyncgenfunction(when)
+    if is_lazy or not inspect.isfunction(when):
+        raise BadConfiguration(
+            f"when= takes a plain function that is neither async nor a generator, not {when!r}. Write, for example, "
+            "when=lambda self: self.items"
+        )
+    if any(each is not None for each in multi_shard_routing):
+        raise BadConfiguration(
+            "when= cannot be combined with keys=, prefix= or merge=, because a guard sees only one shard. Use key="
+        )
 
 
 def marked_methods(cls: type) -> dict[str, Mark]:
