@@ -39,7 +39,7 @@ from rayraft.machine.code.classes import (
 )
 from rayraft.machine.disk.disk_dict import DiskDict, check_class_attributes
 from rayraft.machine.disk.rows import CURRENT, RowFault
-from rayraft.machine.hashing.content import content_of
+from rayraft.machine.hashing.content import state_content
 from rayraft.machine.hashing.digest import DIGEST_HOOK, digest_of
 from rayraft.machine.instance import Instance, rejection_reason
 from rayraft.machine.outcomes import TIMER_POSITION, OutcomeRecorder
@@ -393,4 +393,4 @@ class ObjectMachine:
             state = None if self.instance.is_blank else getattr(self.cls, DIGEST_HOOK, object_state)(self.instance.obj)
             used = self.services.summary()
             hashed = (*self.instance.last_upgrade, *used, state) if self.version or used else state
-            return digest_of(hashed, stand_in or (None if self.guard is None else content_of))
+            return digest_of(hashed, stand_in or (None if self.guard is None else state_content))

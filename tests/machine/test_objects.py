@@ -574,11 +574,11 @@ class Holder:
 @pytest.mark.parametrize(
     ("cls", "lock", "words"),
     [
-        (Slotted, threading.Lock(), r"the attribute 'lock' of Slotted .*\(self\.lock is a _thread\.lock\)"),
-        (Slotted, [*range(9), threading.Lock()], r"self\.lock\[9\] is a _thread\.lock"),
-        (Slotted, {"a": 1, "b": (Holder(1), Holder(threading.Lock()))}, r"self\.lock\['b'\]\[1\]\.held is a _thread"),
-        (Slotted, {threading.Lock(): 1}, r"self\.lock is a builtins\.dict"),
-        (Secretive, threading.Lock(), "the state of Secretive"),
+        (Slotted, threading.local(), r"the attribute 'lock' of Slotted .*\(self\.lock is a _thread\._local\)"),
+        (Slotted, [*range(9), threading.local()], r"self\.lock\[9\] is a _thread\._local"),
+        (Slotted, {"a": 1, "b": (Holder(1), Holder(threading.local()))}, r"self\.lock\['b'\]\[1\]\.held is a _thread"),
+        (Slotted, {threading.local(): 1}, r"self\.lock is a builtins\.dict"),
+        (Secretive, threading.local(), "the state of Secretive"),
         (Secretive, None, r"the state of Secretive .*no lock"),
     ],
 )

@@ -321,7 +321,7 @@ class Hoards:
 
     @command
     def take_lock(self) -> int:
-        self.items.append(threading.Lock())
+        self.items.append(threading.local())
         return len(self.items)
 
 
@@ -329,6 +329,6 @@ def test_unpicklable_state_fails_the_snapshot_but_commands_continue() -> None:
     log = Log(replicated(Hoards))
     session = log.open_session()
     assert value(log.send(session, 1, "take_lock")) == 1
-    with pytest.raises(TypeError, match="lock"):
+    with pytest.raises(TypeError, match="_local"):
         saved(log.machine)
     assert value(log.send(session, 2, "take_lock")) == 2

@@ -481,7 +481,7 @@ class Hoards:
 
     @command
     def hold(self, lock: bool) -> int:
-        self.held = threading.Lock() if lock else None
+        self.held = threading.local() if lock else None
         self.times += 1
         return self.times
 
@@ -513,7 +513,7 @@ def test_unpicklable_state_fails_snapshots_but_the_node_keeps_serving(caplog: py
         assert caller.run(leader, "hold", True) == times
         attempts.append(leader.status().snapshot_error)
     assert leader.status().counters.snapshots == saved
-    assert "lock" in attempts[-1]
+    assert "_local" in attempts[-1]
     assert len(set(attempts) - {""}) <= 6, "an attempt in every turn would stop all other work"
     said = [
         record.getMessage() for record in caplog.records if f"node {leader.raft.id}: the state" in record.getMessage()

@@ -54,8 +54,8 @@ class Notes:
         self.items.append(next(numbers))
 
     @rayraft.command
-    def add_lock(self) -> None:
-        self.items.append(threading.Lock())
+    def add_unpicklable(self) -> None:
+        self.items.append(threading.local())
 
     @rayraft.query
     def all(self) -> list[Any]:
@@ -146,8 +146,8 @@ def test_sandbox_divergence_error_names_the_nondeterministic_command() -> None:
 
 def test_sandbox_restart_raises_on_unpicklable_state(sandbox: Sandbox) -> None:
     notes = sandbox.start(Notes, verify=False)
-    notes.add_lock()
-    with pytest.raises(rayraft.BadConfiguration, match="lock"):
+    notes.add_unpicklable()
+    with pytest.raises(rayraft.BadConfiguration, match="_local"):
         sandbox.restart()
     assert notes.add(1) == 2
 

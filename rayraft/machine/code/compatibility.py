@@ -28,6 +28,7 @@ from rayraft.machine.disk.keys import decode_key
 from rayraft.machine.disk.tables import StoredTable
 from rayraft.machine.disk.values import decode_record, is_pickle
 from rayraft.machine.pickling.by_value import pickle_with_visitor
+from rayraft.machine.pickling.locks import reduce_lock
 from rayraft.machine.pickling.recursion import dumping_state, with_deep_stack
 from rayraft.machine.pickling.unpickling import ShippedClasses, loads
 
@@ -39,7 +40,8 @@ def visit_objects(value: Any, visit: Callable[[Any], None]) -> None:
         if obj is object:
             return None
         visit(obj)
-        return (object, ()) if isinstance(obj, (type, FunctionType)) or stored_table_of(obj) is not None else None
+        is_opaque = isinstance(obj, (type, FunctionType)) or stored_table_of(obj) is not None
+        return (object, ()) if is_opaque else reduce_lock(obj)
 
     def traverse() -> None:
         with dumping_state():

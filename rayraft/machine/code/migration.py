@@ -1,7 +1,7 @@
 """Migrate an object's state to a new class during an upgrade.
 
 The new class may have attributes that the stored state lacks. To find them, one node constructs an instance with the
-group's initial arguments and compares the two. A missing attribute with a plain value (a constant or an empty
+group's initial arguments and compares the two. A missing attribute with a plain value (a constant, a lock or an empty
 container) is included in the upgrade, so it is the same on all nodes. Any other attribute must be set by a migration
 hook in the class, which `generate_migration_hook` writes for the user to paste.
 """
@@ -14,8 +14,6 @@ import textwrap
 from collections.abc import Callable, Collection, Iterator, Mapping
 from types import FunctionType
 from typing import Any, NamedTuple
-
-import cloudpickle
 
 from rayraft.errors import UpgradeFailed
 from rayraft.machine.api.decorators import marked_methods
@@ -35,9 +33,10 @@ from rayraft.machine.disk.disk_dict import DiskDict, check_class_attributes
 from rayraft.machine.pickling.arguments import PLAIN_TYPES
 from rayraft.machine.pickling.by_value import pickle_with_visitor
 from rayraft.machine.pickling.fidelity.identity import Owner
+from rayraft.machine.pickling.locks import is_lock_class, reduce_lock, saves_locks
 from rayraft.machine.pickling.recursion import dump_object, dumping_state
 from rayraft.machine.pickling.state import added_attributes, object_from_state, object_state
-from rayraft.machine.pickling.unpickling import ShippedClasses, loads
+from rayraft.machine.pickling.unpickling import loads
 from rayraft.versions import pickled_as
 
 MIGRATE_HOOK = "__rayraft_migrate__"  # a class method that builds the new object from the old one
@@ -83,7 +82,8 @@ def new_attributes(old: Any, loaded: LoadedClass, founding: bytes) -> NewAttribu
     transient = {name for name in missing - durable if not hasattr(carried, name)}
     if same_format:  # the old class also lacks these after every restart
         transient -= before | declared_attributes(type(old))
-    if lost := sorted(transient | (missing & durable & before)):
+    locks = {name for name, value in made.items() if saves_locks(cls) and is_lock_class(type(value))}
+    if lost := sorted(transient | ((missing & durable & before) - locks)):
         raise UpgradeFailed(
             f"the new {cls.__name__} would lack {', '.join(lost)}, which it does not restore from the stored state. "
             f"Set the missing attributes in __setstate__, or convert the old object in {MIGRATE_HOOK}(cls, old)"
@@ -94,11 +94,11 @@ def new_attributes(old: Any, loaded: LoadedClass, founding: bytes) -> NewAttribu
     plain = {
         name: value
         for name, value in new.items()
-        if value is not _UNKNOWN_VALUE and _is_constant_or_empty_container(value)
+        if name in locks or (value is not _UNKNOWN_VALUE and _is_constant_or_empty_container(value))
     }
     with loaded.using_stored_modules():
         shown = {name: repr(value)[:80] for name, value in plain.items()}
-        values = cloudpickle.dumps(plain) if plain else b""
+        values = pickle_with_visitor(plain, reduce_lock) if plain else b""
     return NewAttributes(shown, values, tuple(sorted(new.keys() - plain.keys())))
 
 
@@ -160,7 +160,7 @@ def migrate(
             for name, value in loads(loaded.values, loaded.names).items() if loaded.values else ():
                 set_attribute(new, name, value)
         store_values()
-        _check_picklable(object_state(new), loaded.names)  # otherwise no snapshot could ever be saved again
+        _check_picklable(object_state(new), loaded)  # otherwise no snapshot could ever be saved again
     except (ImportError, MemoryError) as error:  # the problem may be specific to this node
         raise not_loadable_error(
             f"the state cannot be migrated to {qualified_class_name(loaded.cls)}", error
@@ -183,12 +183,15 @@ def check_state_is_readable(cls: type, state: Any, error: type[Exception]) -> No
         )
 
 
-def _check_picklable(value: Any, names: ShippedClasses) -> None:
-    """Raise the error that pickling ``value`` would raise once the classes in ``names`` are installed."""
+def _check_picklable(value: Any, loaded: LoadedClass) -> None:
+    """Raise the error that pickling ``value`` would raise once the classes of ``loaded`` are installed."""
+    names, has_locks = loaded.names, saves_locks(loaded.cls)
 
     def by_name(obj: Any) -> tuple[Any, ...] | None:
         is_own = isinstance(obj, (type, FunctionType)) and names.get((obj.__module__, obj.__qualname__)) is obj
-        return (str, (obj.__qualname__,)) if is_own else None
+        if is_own:
+            return str, (obj.__qualname__,)
+        return reduce_lock(obj) if has_locks else None
 
     with dumping_state():
         pickle_with_visitor(value, by_name)

@@ -25,9 +25,10 @@ from rayraft.machine.code.modules import MAIN_MODULE, SITE_DIRECTORIES
 from rayraft.machine.hashing.content import content_digest
 from rayraft.machine.pickling.fidelity.fallback import load_with_fallback
 from rayraft.machine.pickling.fidelity.subclasses import subclass_reducer
+from rayraft.machine.pickling.locks import reduce_lock
 from rayraft.machine.pickling.recursion import PICKLE_PROTOCOL
 from rayraft.machine.sealed import Sealed
-from rayraft.machine.wire.requests import FALLBACK_RULES
+from rayraft.machine.wire.requests import ACTOR_RULES, FALLBACK_RULES
 
 MAX_VALUE_BYTES = 64 << 20
 HASH_BYTES = 8
@@ -66,6 +67,8 @@ class _RecordPickler(cloudpickle.Pickler):  # type: ignore[misc]
             return _class_at, (self._classes.index(obj),)
         if hasattr(type(obj), "_is_disk_dict"):
             raise TypeError("it contains a DiskDict. Use one DiskDict with tuples as keys instead")
+        if not APPLY_CONTEXT.predates(ACTOR_RULES) and (lock := reduce_lock(obj)):
+            return lock
         reduce = None if APPLY_CONTEXT.predates(FALLBACK_RULES) else subclass_reducer(type(obj), lambda *_: None)
         return super().reducer_override(obj) if reduce is None else reduce(obj)
 

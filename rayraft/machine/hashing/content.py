@@ -14,13 +14,19 @@ from typing import Any
 from rayraft.machine.class_cache import cache_per_class
 from rayraft.machine.hashing.digest import DIGEST_HOOK, digest_of
 from rayraft.machine.hashing.enums import enum_by_name
+from rayraft.machine.pickling.locks import is_lock_class, lock_content
 
 _X87_MANTISSA_BITS, _X87_BYTES = 63, 10  # the rest of a long double on x86 is padding
 
 
 def content_digest(value: Any) -> bytes:
-    """Like `digest_of`, and equal to it if `content_of` replaces nothing."""
-    return digest_of(value, content_of)
+    """Like `digest_of`, and equal to it if `state_content` replaces nothing."""
+    return digest_of(value, state_content)
+
+
+def state_content(value: Any) -> Any:
+    """The `content_of` for a state, which may hold locks. The stored identities of workflow steps skip those."""
+    return lock_content(value) if is_lock_class(type(value)) else content_of(value)
 
 
 def content_of(value: Any) -> Any:

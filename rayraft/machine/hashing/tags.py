@@ -13,7 +13,7 @@ from rayraft.machine.checks.packages import InstalledPackages
 from rayraft.machine.disk.disk_dict import stored_table_of
 from rayraft.machine.disk.rows import RowStore
 from rayraft.machine.disk.values import is_package_class
-from rayraft.machine.hashing.content import content_of
+from rayraft.machine.hashing.content import state_content
 
 DIGEST_SCHEME = 3  # increment this whenever `content_digest` changes for any value
 _SCHEME_WITH_PICKLED_ENUMS = 2  # it differs from scheme 3 only where Python pickles enums by name
@@ -50,7 +50,7 @@ class UnchangedContent:
 
 
 class TaggedContent(UnchangedContent):
-    """The `content_of` for one digest with ``tag``.
+    """The `state_content` for one digest with ``tag``.
 
     A row keeps the hash from when it was written, and nodes upgrade at different entries. With `FOREIGN_ROWS`, a table
     that holds enums or objects from packages therefore counts only by its length.
@@ -63,7 +63,7 @@ class TaggedContent(UnchangedContent):
         if (table := stored_table_of(value)) is not None and table.has_version_dependent_hashes:
             self.flags = HAS_ENUMS if table.has_enums else self.flags & ~IS_PORTABLE
             return ("rows", table.length) if self._has_foreign_rows else value
-        content, kind = content_of(value), type(value)
+        content, kind = state_content(value), type(value)
         if issubclass(kind, Enum):
             self.flags = HAS_ENUMS
         elif content is not value or (is_package_class(kind) and kind.__module__ not in ("numpy", "numpy.dtypes")):

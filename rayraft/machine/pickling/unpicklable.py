@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any, TypeAlias
 
 import cloudpickle
 
 from rayraft.machine.code.functions import closure_values, underlying_functions, used_globals
+from rayraft.machine.pickling.by_value import pickle_with_visitor
+from rayraft.machine.pickling.locks import reduce_lock, replacement_for, saves_locks
 from rayraft.machine.pickling.recursion import dumping_state, is_recursion_error, nesting_depth
 from rayraft.machine.pickling.state import object_state, state_attributes
 
+_GENERAL_ADVICE = (
+    "Create it inside the method that needs it, or omit it in __getstate__ and recreate it in __setstate__"
+)
 _MAX_DEPTH = 20
 _MAX_KEY_CHARS = 40
 _NamedChildValues: TypeAlias = Sequence[tuple[Any, Any]]  # (name, value) pairs
@@ -20,9 +26,13 @@ def _type_name(value: Any) -> str:
     return f"{type(value).__module__}.{type(value).__qualname__}"
 
 
-def is_picklable(value: Any) -> bool:
+def is_picklable(value: Any, owner: type | None = None) -> bool:
+    """``owner`` is the class in whose state the value is, if any."""
     try:
-        cloudpickle.dumps(value)
+        if owner is not None and saves_locks(owner):
+            pickle_with_visitor(value, reduce_lock)
+        else:
+            cloudpickle.dumps(value)
     except Exception:
         return False
     return True
@@ -52,34 +62,34 @@ def explain_pickle_error(obj: Any, error: Exception) -> str:
     """Explain why pickling the state of ``obj`` raised ``error``, and how to fix it."""
     try:
         with dumping_state():
-            attribute = _first_unpicklable(list((state_attributes(object_state(obj)) or {}).items()))
-            cause = _locate_unpicklable(*attribute) if attribute else ""
+            attribute = _first_unpicklable(list((state_attributes(object_state(obj)) or {}).items()), type(obj))
+            cause, advice = _locate_unpicklable(*attribute, type(obj)) if attribute else ("", "")
         what = f"the attribute {attribute[0]!r}" if attribute else "the state"
     except Exception:  # `__getstate__` raised, and `error` explains why
-        what, cause = "the state", ""
+        what, cause, advice = "the state", "", ""
     if is_recursion_error(error):
         return (
             f"{what} of {type(obj).__name__} has objects nested {nesting_depth(obj):,} deep, which exceeds this node's "
             f"stack, so no snapshot can be saved ({error}). Store the objects in a dict by ID, and link them by ID"
         )
     return (
-        f"{what} of {type(obj).__name__} cannot be pickled ({cause or error}), so no snapshot can be saved. Create "
-        "it inside the method that needs it, or omit it in __getstate__ and recreate it in __setstate__"
+        f"{what} of {type(obj).__name__} cannot be pickled ({cause or error}), so no snapshot can be saved. "
+        f"{advice or _GENERAL_ADVICE}"
     )
 
 
-def _locate_unpicklable(attribute: str, value: Any) -> str:
-    """Name the innermost unpicklable part of an attribute, as in ``self.jobs[3].guard is a _thread.lock``.
+def _locate_unpicklable(attribute: str, value: Any, owner: type) -> tuple[str, str]:
+    """Name the innermost unpicklable part of an attribute, as in ``self.jobs[3].done is a threading.Event``.
 
-    This costs about two picklings of the attribute per nesting level.
+    Also return its replacement, if it has one. This costs about two picklings of the attribute per nesting level.
     """
     path = f"self.{attribute}"
     for _ in range(_MAX_DEPTH):
         parts, write = _child_values(value)
-        if (part := _first_unpicklable(parts)) is None:
+        if replacement_for(type(value)) or (part := _first_unpicklable(parts, owner)) is None:
             break
         path, value = path + write(part[0]), part[1]
-    return f"{path} is a {_type_name(value)}"
+    return f"{path} is a {_type_name(value)}", replacement_for(type(value))
 
 
 def _child_values(value: Any) -> tuple[_NamedChildValues, Callable[[Any], str]]:
@@ -88,6 +98,8 @@ def _child_values(value: Any) -> tuple[_NamedChildValues, Callable[[Any], str]]:
         return list(value.items()), _format_subscript
     if isinstance(value, (list, tuple)):
         return list(enumerate(value)), _format_subscript
+    if isinstance(value, (set, deque)):
+        return list(enumerate(value)), lambda _: "[…]"
     try:
         reduced = value.__reduce_ex__(2)
     except Exception:
@@ -101,11 +113,11 @@ def _format_subscript(key: Any) -> str:
     return f"[{text if len(text) <= _MAX_KEY_CHARS else text[:_MAX_KEY_CHARS] + '…'}]"
 
 
-def _first_unpicklable(parts: _NamedChildValues) -> tuple[Any, Any] | None:
+def _first_unpicklable(parts: _NamedChildValues, owner: type) -> tuple[Any, Any] | None:
     """Return the first unpicklable part. Bisection is far faster than pickling each part separately."""
-    if not parts or is_picklable(parts):
+    if not parts or is_picklable(parts, owner):
         return None
     while len(parts) > 1:
         half = parts[: len(parts) // 2]
-        parts = parts[len(half) :] if is_picklable(half) else half
-    return None if is_picklable(parts[0][1]) else parts[0]
+        parts = parts[len(half) :] if is_picklable(half, owner) else half
+    return None if is_picklable(parts[0][1], owner) else parts[0]

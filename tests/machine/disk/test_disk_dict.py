@@ -76,7 +76,7 @@ REFUSED = {
     "NaN": (lambda: (float("nan"), 1), ValueError, "NaN"),
     "frozenset": (lambda: (frozenset(), 1), TypeError, "not frozenset"),
     "large value": (lambda: ("a", bytes(1001)), ValueError, "1,001 bytes exceeds the limit of 1,000"),
-    "lock": (lambda: ("a", [threading.Lock()]), TypeError, "cannot be stored"),
+    "unpicklable": (lambda: ("a", [threading.local()]), TypeError, "cannot be stored"),
     "nested": (lambda: ("a", {"x": DiskDict()}), TypeError, "contains a DiskDict"),
 }
 
@@ -107,10 +107,10 @@ def test_unpicklable_in_place_change_is_reported_and_keeps_the_old_value(
             raise SystemExit
 
     with pytest.raises(TypeError, match="keeps its previous content"):
-        run(machine, "do", lambda self: self.seen["a"].append(threading.Lock()))
+        run(machine, "do", lambda self: self.seen["a"].append(threading.local()))
     with pytest.raises(SystemExit):
         run(machine, "do", lambda self: self.seen["a"].append(Exits()))
-    run(machine, "do_later", lambda self: self.seen["a"].append(threading.Lock()))
+    run(machine, "do_later", lambda self: self.seen["a"].append(threading.local()))
     machine.apply(pack_calls([machine.timer_calls.encode(1)]))
     assert "keeps its previous content" in caplog.text
     assert ask(machine, "all") == {"a": [1]}

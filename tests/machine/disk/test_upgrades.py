@@ -111,11 +111,11 @@ class Raises(Lists):
         raise ValueError("halfway")
 
 
-class StoresALock(Lists):
+class StoresUnpicklable(Lists):
     @classmethod
     def __rayraft_migrate__(cls, old: Lists) -> Any:
         new = rewrite(cls, old)
-        new.lists[5].append(threading.Lock())
+        new.lists[5].append(threading.local())
         return new
 
 
@@ -145,7 +145,7 @@ def test_migration_hook_can_convert_a_dict_to_a_disk_dict_and_rewrite_values() -
     }
 
 
-@pytest.mark.parametrize("cls", [Raises, StoresALock, WithClassAttribute])
+@pytest.mark.parametrize("cls", [Raises, StoresUnpicklable, WithClassAttribute])
 def test_failed_migration_leaves_the_rows_unchanged(cls: type) -> None:
     machine = on_engine(Lists)
     before = run(machine, "content"), machine.digest()

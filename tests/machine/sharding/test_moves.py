@@ -240,7 +240,7 @@ def test_reshard_splits_the_rows_of_one_large_shard_key_into_size_limited_comman
     assert shards.largest_command == 5_000
 
 
-@pytest.mark.parametrize("value", [threading.Lock(), Point(1, 2), Broken()], ids=["pickling", "unpickling", "hook"])
+@pytest.mark.parametrize("value", [threading.local(), Point(1, 2), Broken()], ids=["pickling", "unpickling", "hook"])
 def test_failed_reshard_loses_no_rows_and_can_be_reverted(value: Any) -> None:
     shards = filled(Mail)
     shards.machines[0]._object.rows["a"] = value

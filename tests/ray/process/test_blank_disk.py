@@ -36,7 +36,7 @@ class Counted:
 class Locked:
     def __init__(self) -> None:
         self.total = 0
-        self.lock = threading.Lock()
+        self.lock = threading.local()
 
     @rayraft.command
     def change(self) -> None: ...

@@ -23,7 +23,15 @@ class Losses:
         self._found: dict[int, tuple[Any, str]] = {}  # by ID; the reference keeps the ID from being reused
 
     def add(self, obj: Any, what: str) -> None:
-        self._found[id(obj)] = obj, what
+        self.add_warning(
+            obj,
+            f"may behave differently after a restart, because a snapshot does not preserve {what}. Store an "
+            "independent value, or omit it in __getstate__ and recreate it in __setstate__",
+        )
+
+    def add_warning(self, obj: Any, text: str) -> None:
+        """``text`` follows the name of the attribute that holds ``obj``."""
+        self._found[id(obj)] = obj, text
 
     def describe(self, owner: Any) -> list[str]:
         """Return a message for each affected attribute of ``owner``."""
@@ -36,8 +44,7 @@ class Losses:
             if (what := self._search(value, owner))
         }
         return [
-            f"{place} of {type(owner).__name__} may behave differently after a restart, because a snapshot does not "
-            f"preserve {what}. Store an independent value, or omit it in __getstate__ and recreate it in __setstate__"
+            f"{place} of {type(owner).__name__} {what}"
             for place, what in (places or {"the state": next(iter(self._found.values()))[1]}).items()
         ]
 

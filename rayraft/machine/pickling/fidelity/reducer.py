@@ -16,11 +16,16 @@ from rayraft.machine.pickling.fidelity.arrays import ArrayReducer
 from rayraft.machine.pickling.fidelity.constants import constants_of, is_sentinel
 from rayraft.machine.pickling.fidelity.identity import reduce_owner, reduce_owner_method, reduce_sentinel
 from rayraft.machine.pickling.fidelity.losses import Losses
-from rayraft.machine.pickling.fidelity.subclasses import subclass_reducer
+from rayraft.machine.pickling.fidelity.subclasses import PICKLING_HOOKS, overrides, subclass_reducer
 from rayraft.machine.pickling.fidelity.survey import Survey, Traversal, is_pandas_class, is_subclass
 from rayraft.machine.pickling.fidelity.tensors import TensorReducer, reduce_optimizer, reduce_untyped_storage
+from rayraft.machine.pickling.locks import is_held, is_lock_class, reduce_lock, replacement_for, saves_locks
 
 Reduce = Callable[[Any], Any]
+_HELD_LOCK_WARNING = (
+    "has a lock that is held between calls, but a snapshot loads it unlocked. Release it in the method that acquires "
+    "it, or use rayraft.Lock"
+)
 _DICT_VIEWS = {
     id(type(method(cls()))): method for cls in (dict, OrderedDict) for method in (cls.keys, cls.values, cls.items)
 }
@@ -55,6 +60,7 @@ def _reducer_chooser(owners: Sequence[Any], traverse: Traversal, losses: Losses)
     arrays = ArrayReducer(survey, losses.add)
     tensors = TensorReducer(survey, arrays, losses.add)
     cls: type = type(owners[0]) if owners else object
+    has_locks = bool(owners) and saves_locks(cls)
     constants = constants_of(cls)
     names = {id(value): name for name, value in reversed(constants.items())}
     owner_ids = set(map(id, owners))
@@ -73,9 +79,23 @@ def _reducer_chooser(owners: Sequence[Any], traverse: Traversal, losses: Losses)
         losses.add(view, "a memoryview")
         return NotImplemented
 
+    def reduce_as_free(lock: Any) -> Any:
+        if is_held(lock):
+            losses.add_warning(lock, _HELD_LOCK_WARNING)
+        return reduce_lock(lock)
+
+    def reduce_waitable(obj: Any) -> Any:
+        if not overrides(kind := type(obj), *PICKLING_HOOKS):
+            losses.add_warning(obj, f"holds an instance of {kind.__name__}. {replacement_for(kind)}")
+        return reduce_lock(obj) or reduce_identity(obj)
+
     def choose(kind: type) -> Reduce | None:
         if kind is FunctionType or issubclass(kind, type):
             return reduce_code
+        if has_locks and is_lock_class(kind):
+            return reduce_as_free
+        if has_locks and replacement_for(kind):
+            return reduce_waitable
         if id(kind) in kinds_with_identity:
             return reduce_identity
         if kind is MethodType:

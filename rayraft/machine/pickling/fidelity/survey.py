@@ -9,6 +9,7 @@ from itertools import pairwise
 from typing import Any, TypeAlias
 
 from rayraft.machine.pickling.fidelity.regions import Region, allocation_of, bounds_of, bytes_at, shared_regions
+from rayraft.machine.pickling.locks import is_lock_class
 
 # Pickles the state with a `reducer_override`, and returns a test of whether a bytearray was part of it.
 Traversal: TypeAlias = Callable[[Callable[[Any], Any]], Callable[[bytearray], bool]]
@@ -81,7 +82,7 @@ class Survey:
             return tuple, ([vars(obj), obj.grad if obj.is_leaf else None],)
         if is_pandas_class(kind):
             return collect_arrays(obj.__reduce_ex__(5), self._in_pandas)
-        return NotImplemented
+        return _SKIP if is_lock_class(kind) else NotImplemented
 
 
 def _find(regions: list[Region], array: Any) -> Region | None:

@@ -10,6 +10,7 @@ from typing import Any
 from rayraft.machine.code.layout import attributes_of
 from rayraft.machine.disk.rows import current_rows
 from rayraft.machine.hashing.content import content_digest
+from rayraft.machine.pickling.locks import memo_sharing_locks
 from rayraft.machine.sharding.attributes.copies import mutable_parts, user_cached_properties, value_digest
 
 
@@ -26,7 +27,9 @@ def digest_without_rows(value: Any, holders: dict[int, str]) -> bytes:
     parts = mutable_parts(value, holders)
     if not parts.keys().isdisjoint(holders) or _filled_caches(parts.values()):
         with suppress(Exception), current_rows(None):  # what cannot be copied counts as changed along with the rows
-            return value_digest(_drop_constant_caches(copy.deepcopy(value, dict(holders)), parts))
+            return value_digest(
+                _drop_constant_caches(copy.deepcopy(value, memo_sharing_locks(parts.values()) | holders), parts)
+            )
     return value_digest(value)
 
 

@@ -15,7 +15,7 @@ from rayraft.machine.class_cache import cache_per_class
 from rayraft.machine.code.layout import attributes_of, set_attribute
 from rayraft.machine.disk.disk_dict import DiskDict
 from rayraft.machine.disk.rows import current_rows
-from rayraft.machine.hashing.content import content_of
+from rayraft.machine.hashing.content import state_content
 from rayraft.machine.hashing.digest import DIGEST_HOOK, digest_of
 from rayraft.machine.pickling.recursion import dump_with_substitutes, dumps
 from rayraft.machine.pickling.state import (
@@ -113,7 +113,7 @@ def _saved_content(value: Any) -> Any:
     """Include what the digests of replicas skip, because a reshard would drop it or leave it stale."""
     cls: type = type(value)
     has_unhashed_state = user_cached_properties(cls) or is_user_defined(getattr(cls, DIGEST_HOOK, None))
-    if (content := content_of(value)) is value and has_unhashed_state:
+    if (content := state_content(value)) is value and has_unhashed_state:
         with suppress(TypeError):  # it needs a registered reducer
             return cls, [[*part] if isinstance(part, Iterator) else part for part in value.__reduce_ex__(4)[1:]]
     return content

@@ -11,10 +11,18 @@ from typing import Any
 from rayraft.machine.code.layout import set_attribute
 from rayraft.machine.disk.disk_dict import DiskDict
 from rayraft.machine.disk.rows import current_rows
+from rayraft.machine.pickling.locks import memo_sharing_locks
 from rayraft.machine.pickling.state import object_state, saves_added_attributes
 from rayraft.machine.sharding.attributes.access import ATOMS
 from rayraft.machine.sharding.attributes.aliases import digest_without_rows, row_holders
-from rayraft.machine.sharding.attributes.copies import MISSING, empty_like, other_attributes, shallow_copy, value_digest
+from rayraft.machine.sharding.attributes.copies import (
+    MISSING,
+    empty_like,
+    mutable_parts,
+    other_attributes,
+    shallow_copy,
+    value_digest,
+)
 from rayraft.machine.sharding.attributes.initial import InitialValues
 from rayraft.machine.sharding.attributes.parts import LOCK_TYPES, is_shallow_copy, saved_rows
 from rayraft.machine.sharding.moves.partitions import containers_of
@@ -59,6 +67,7 @@ def _detached_copy(obj: Any, values: dict[str, Any], with_rows: set[str]) -> Ite
             if type(own[name]) is dict and {*map(type, own[name].values())} <= {*ATOMS}:  # much faster
                 set_attribute(new, name, memo.setdefault(id(own[name]), own[name].copy()))
             elif not isinstance(own[name], DiskDict):  # a query cannot write to it
+                memo |= memo_sharing_locks(mutable_parts(own[name], memo).values())
                 set_attribute(new, name, copy.deepcopy(own[name], memo))
         yield new
 

@@ -9,8 +9,6 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
-import cloudpickle
-
 from rayraft.errors import BadCall
 from rayraft.machine.api.services import Services
 from rayraft.machine.code.former_names import ModuleAndName
@@ -18,6 +16,7 @@ from rayraft.machine.disk.disk_dict import stored_table_of
 from rayraft.machine.disk.keys import decode_key
 from rayraft.machine.disk.values import decode_record
 from rayraft.machine.pickling.recursion import with_deep_stack
+from rayraft.machine.pickling.unpicklable import is_picklable
 from rayraft.machine.sharding.moves.definitions import Definition, dumps_with_definitions
 from rayraft.machine.sharding.moves.index import SlotView
 from rayraft.machine.sharding.moves.partitions import add_metadata, containers_of, is_key_value, read_metadata
@@ -94,17 +93,15 @@ def encode_page(obj: Any, page: Page, names: Mapping[ModuleAndName, type]) -> by
         return with_deep_stack(lambda: dumps_with_definitions(page[:-1], names, obj))
     except Exception as error:
         raise BadCall(
-            f"{type(obj).__name__}.{_unpicklable_row(page)} cannot move to another shard, because it cannot be pickled "
-            f"({error}). Replace or delete it, then reshard again"
+            f"{type(obj).__name__}.{_unpicklable_row(page, type(obj))} cannot move to another shard, because it "
+            f"cannot be pickled ({error}). Replace or delete it, then reshard again"
         ) from None
 
 
-def _unpicklable_row(page: Page) -> str:
+def _unpicklable_row(page: Page, owner: type) -> str:
     for name, rows in page.in_memory.items():
         for key in rows:
-            try:
-                cloudpickle.dumps((key, rows[key]) if isinstance(rows, dict) else key)
-            except Exception:
+            if not is_picklable((key, rows[key]) if isinstance(rows, dict) else key, owner):
                 return f"{name}[{key!r:.100}]"
     return ", ".join([*page.in_memory, *page.on_disk])
 

@@ -19,8 +19,9 @@ from rayraft.machine.api.services import Services
 from rayraft.machine.disk.disk_dict import DiskDict, stored_table_of
 from rayraft.machine.disk.keys import decode_key
 from rayraft.machine.disk.rows import TABLE_PREFIX_BYTES, RowStore
-from rayraft.machine.hashing.content import content_of, content_with_enum_names
+from rayraft.machine.hashing.content import state_content
 from rayraft.machine.hashing.digest import digest_of
+from rayraft.machine.hashing.enums import enum_by_name
 from rayraft.machine.sharding.by_key import declared_attributes
 from rayraft.machine.sharding.moves.partitions import KEY_VALUE_DATA, NO_SLOT, containers_of, is_key_value, slot_for_row
 from rayraft.machine.sharding.routes import Route
@@ -209,13 +210,14 @@ def initial_row_digests(obj: Any) -> list[bytes]:
     return digests
 
 
-def row_digest(name: str, container: Any, key: Any, stand_in: Callable[[Any], Any] = content_of) -> bytes:
+def row_digest(name: str, container: Any, key: Any, stand_in: Callable[[Any], Any] = state_content) -> bytes:
     return digest_of((name, key, b"" if isinstance(container, set) else digest_of(container[key], stand_in)), stand_in)
 
 
 def is_initial_row(name: str, container: Any, key: Any, initial: set[bytes]) -> bool:
     """Return whether a row is among the `initial_row_digests`, which an earlier version may have stored."""
-    return any(row_digest(name, container, key, each) in initial for each in (content_of, content_with_enum_names))
+    stand_ins = state_content, lambda value: state_content(enum_by_name(value))
+    return any(row_digest(name, container, key, each) in initial for each in stand_ins)
 
 
 def is_resolved(stray: StrayWrite, obj: Any, routes: Mapping[str, Route]) -> bool:
