@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from rayraft.client.config import ClientConfig
 from rayraft.client.endpoints import Endpoints
+from rayraft.client.guarded.room import WaitingRoom
 from rayraft.client.hints import is_in_finalizer
 from rayraft.client.process.interrupts import try_acquire
 from rayraft.client.process.owner import CallOwner
@@ -28,6 +29,7 @@ from rayraft.client.watches.polls import ChangeFeedPolls, PollCallback
 from rayraft.errors import BadCall, ClientClosed
 from rayraft.machine.api.change_feed import Poll
 from rayraft.machine.sharding.shard import Elsewhere
+from rayraft.machine.wire.wait_polls import WaitPoll
 from rayraft.util.per_process import current_process, reset_after_fork
 
 if TYPE_CHECKING:
@@ -105,6 +107,7 @@ class Client(Pipeline):
             self.thread.wake,
             self.thread.call_unlocked,
         )
+        self.waiting_room = WaitingRoom(self)
         self._successor_clients: list[Client] = []  # clients that share these connections
         self.archived_sibling: Client | None = None  # set by `rayraft.client.durability.archived_client`
         self._keeps_links_open = False
@@ -166,7 +169,9 @@ class Client(Pipeline):
                 raise
         return result
 
-    def poll(self, poll: Poll, on_response: PollCallback, owner: CallOwner | None = None) -> Callable[[], None]:
+    def poll(
+        self, poll: Poll | WaitPoll, on_response: PollCallback, owner: CallOwner | None = None
+    ) -> Callable[[], None]:
         """Send a long poll for events. ``on_response`` receives the response, on any thread.
 
         Return a function that cancels the poll. Raise ClientClosed or Elsewhere.
@@ -176,6 +181,13 @@ class Client(Pipeline):
                 raise copy_error(error)
             self.thread.start()
             return self._polls.add(poll, on_response, owner)
+
+    def leave_waiting_lines(self) -> None:
+        """Tell the leader once that no call waits here anymore. If that is lost, it finds out after a timeout."""
+        with self.lock:
+            if (poll := self.waiting_room.last_poll()) is not None and self._close_reason is None:
+                node = self.sender.leader_tracker.target_node(time.monotonic())
+                self.endpoints.poll(node, poll.encode(), lambda _: None)
 
     def pending_commands(self) -> list[Packet]:
         """Return the batches of commands that await a reply, in order. Later calls go into new batches."""
@@ -234,6 +246,7 @@ class Client(Pipeline):
             self.backlog.recount()
             self._drained = [packet for reads, packet in drained if reads is None]
             polls = self._polls.take_all()
+            self.leave_waiting_lines()
             self.sender.end_session()
             if not stays_open:
                 self._close_reason = self.backlog.new_call_error = Elsewhere()
@@ -404,7 +417,7 @@ class Client(Pipeline):
         for lane in self.backlog.queries.values():
             lane.may_extend_held_packet = False
         self.backlog.changed.notify_all()
-        return [*failures, lambda _: self.thread.wake()]
+        return [*failures, lambda _: self.waiting_room.review_calls(), lambda _: self.thread.wake()]
 
     def end_session_and_close(self, error: BaseException | None = None) -> None:
         """Notify the group that this client's session has ended, then `close`."""
@@ -415,6 +428,7 @@ class Client(Pipeline):
             self.archived_sibling.end_session_and_close(error)
         with self.lock:
             if self._close_reason is None:
+                self.leave_waiting_lines()
                 self.sender.end_session()
         self.close(error)
 
@@ -478,6 +492,7 @@ class Client(Pipeline):
         for poll in polls:
             self.thread.call_unlocked(poll.on_response, error)
         self.thread.wake()
+        self.waiting_room.review_calls()
         if not self._keeps_links_open:
             self.thread.call_unlocked(self.endpoints.close)
 
@@ -493,7 +508,7 @@ class Client(Pipeline):
         self._close_reason = self.backlog.new_call_error = ClientClosed(
             FORKED_CALL_MESSAGE if self.gateway is not None else FORKED_MESSAGE
         )
-        for packet in self.backlog.packets() + self._drained:
+        for packet in self.backlog.packets() + self._drained + [call.outcome for call in self.waiting_room.calls()]:
             if not packet.done:
                 packet.abandon(self._close_reason)
 
@@ -501,6 +516,9 @@ class Client(Pipeline):
 def wait_for_pending_commands(event: str) -> None:
     """Call `wait_for_replies` for this process's pending commands, excluding any sent during the wait."""
     wait_for_replies([packet for client in list(live_clients) for packet in client.pending_commands()], event)
+    waiting = [call for client in list(live_clients) for call in client.waiting_room.calls() if call.reads is None]
+    # One that a thread is blocked on belongs to a daemon thread or another task.
+    wait_for_replies([call.outcome for call in waiting if not call.outcome.waiter_count], event)
 
 
 def wait_for_replies(packets: Collection[Packet], event: str) -> None:

@@ -13,6 +13,7 @@ from rayraft.client.requests.lane import CallLane, SentRequest
 from rayraft.errors import BadConfiguration, RayraftError
 from rayraft.machine.wire.archived_calls import ArchivedCall, envelop
 from rayraft.machine.wire.spans import LeaderSteps
+from rayraft.machine.wire.wait_polls import WAIT_POLL_PREFIX
 from rayraft.raft.types import NodeId
 
 QUORUM, ARCHIVE = "quorum", "archive"
@@ -67,7 +68,8 @@ class ArchivedEndpoints:
         self._inner.watch(node, term, leader, done)
 
     def poll(self, node: NodeId, poll: bytes, done: ReplyCallback) -> PendingReply | None:
-        return self._inner.poll(node, envelop(ArchivedCall.POLL, poll), done)
+        reveals_state = not poll.startswith(WAIT_POLL_PREFIX)
+        return self._inner.poll(node, envelop(ArchivedCall.POLL, poll) if reveals_state else poll, done)
 
     def close(self) -> None:
         """Leave the links open, because they belong to the parent client."""

@@ -4,15 +4,19 @@ from __future__ import annotations
 
 import logging
 import sys
+import time
 from asyncio import _get_running_loop as running_loop
 from collections.abc import Callable
+from contextlib import suppress
 from functools import cached_property
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, NoReturn, Protocol
+from typing import TYPE_CHECKING, Any, NoReturn, Protocol, cast
 
 from rayraft.client.client import WRONG_SHARD_MESSAGE, Client
 from rayraft.client.config import ClientConfig, check_timeout
 from rayraft.client.durability import ARCHIVE, QUORUM, check_durability
+from rayraft.client.guarded.call import WaitingCall, WaitingResult
+from rayraft.client.guarded.room import room_of
 from rayraft.client.hints import cannot_set_attribute_error, not_a_container_error, reject_await
 from rayraft.client.interception import caller_interceptor, current_interceptor, workflow_scope
 from rayraft.client.process.identity import this_process
@@ -24,6 +28,7 @@ from rayraft.client.results import Packet, Result
 from rayraft.client.trace import CommandTrace, Trace, TraceCallback, trace_callback
 from rayraft.errors import BadCall, BadConfiguration
 from rayraft.machine.api.decorators import marked_methods
+from rayraft.machine.api.guards import WAITING_METHODS_KEY
 from rayraft.machine.calls import encode_call, encode_fenced
 from rayraft.machine.pickling.arguments import SealedArguments
 from rayraft.machine.sharding.shard import THIS_SHARD_ONLY, Elsewhere, encode_broadcast
@@ -231,6 +236,8 @@ class Handle:
 
     def _method(self, name: str) -> Method:
         is_command = _is_command(self._group, name)
+        if is_waiting(self._group, name):
+            return WaitingMethod(self, name, is_command=is_command)
         if is_command and self._trace is not None:
             return TracedCommand(self, name, self._trace)
         return Method(self, name, is_command=is_command)
@@ -363,6 +370,11 @@ def _encode_single_shard(*call: Any) -> bytes:
 def _resolve_owned_argument(kwargs: dict[str, Any]) -> dict[str, Any]:
     """Replace an ``owned=True`` argument with this process's name, so the object knows the key's owner."""
     return {**kwargs, "owned": this_process()} if kwargs.get("owned") is True else kwargs
+
+
+def is_waiting(group: Group, name: str) -> bool:
+    """Return whether a method had a guard (``when=``) when the handle was made."""
+    return name in group.sealed.get(WAITING_METHODS_KEY, ())
 
 
 def _is_command(group: Group, name: str) -> bool:
@@ -515,6 +527,44 @@ class TracedCommand(Method):
         return send(call, timeout_s, reads, owner, waits=tracing.caller_waits, tracing=tracing)
 
 
+class WaitingMethod(Method):
+    """A command or query with a guard."""
+
+    __slots__ = ()
+
+    def remote(self, *args: Any, **kwargs: Any) -> Result:
+        if workflow_scope() is not None and (workflow := caller_interceptor()):
+            return workflow.send_method(self, self._settings.group, args, kwargs)  # type: ignore[no-any-return]
+        return start_waiting_call(self._locate, args, kwargs)
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        if running_loop() is not None:
+            reject_await(sys._getframe(1), self._name)
+        if workflow_scope() is not None and (workflow := caller_interceptor()):
+            return workflow.call_method(self, self._settings.group, args, kwargs)
+        return start_waiting_call(self._locate, args, kwargs)._block()
+
+    def _locate(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Method:
+        if not self._settings.client().has_lost_keys:
+            return self
+        if (sharded := self._settings.redirected()) is None:
+            raise BadCall(WRONG_SHARD_MESSAGE)
+        return cast(WaitingMethod, sharded._method(self._name))._locate(args, kwargs)
+
+
+def start_waiting_call(locate: Callable[..., Method], args: tuple[Any, ...], kwargs: dict[str, Any]) -> WaitingResult:
+    """Call a waiting method. ``locate(args, kwargs)`` returns it for the group that currently owns the call's key."""
+    while True:
+        method = locate(args, kwargs)
+        _, encode, name, sealed, timeout_s, reads, _ = method._send_parameters
+        encoded, deadline = encode(name, args, _resolve_owned_argument(kwargs), sealed), time.monotonic() + timeout_s
+        call = WaitingCall(name, encoded, reads, method._settings, lambda: locate(args, kwargs)._settings, deadline)
+        result = WaitingResult(call)
+        with suppress(Elsewhere):
+            room_of(call).enter(call)
+            return result
+
+
 class Batch:
     """Commands collected in a ``with`` block and sent together on exit, as one request.
 
@@ -588,6 +638,8 @@ class Batch:
             raise AttributeError(name)
         if not _is_command(self._group, name):
             raise BadCall(f"{name} is a query, but a batch takes only commands: call it on the handle after the block")
+        if is_waiting(self._group, name):
+            raise BadCall(f"{name} has a guard (when=), but a batch cannot wait: call it on the handle instead")
 
         packet, timeout_s, encode = self._packet, self._timeout_s, _call_encoder(self._fence)
         sealed, owner = self._group.sealed.get(name, {}), self._access.owner

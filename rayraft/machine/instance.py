@@ -11,6 +11,7 @@ from typing import Any
 from rayraft.errors import BadCall, ClassNotLoadable
 from rayraft.machine.api.context import APPLY_CONTEXT
 from rayraft.machine.api.decorators import marked_methods, method_route
+from rayraft.machine.api.guards import method_guards
 from rayraft.machine.api.services import Services
 from rayraft.machine.calls import (
     Call,
@@ -44,7 +45,7 @@ class Instance:
     """The object, its class, its rows and its services: the state that the parts of an `ObjectMachine` work on.
 
     1. It has an object unless it is blank. Only `construct` runs ``__init__`` for that object.
-    2. ``marks``, ``routes`` and ``class_state`` are those of the current class.
+    2. ``marks``, ``guards``, ``routes`` and ``class_state`` are those of the current class.
 
     ``on_new_class`` and ``on_new_object`` are called after each replacement, so that methods can be bound again.
     """
@@ -82,6 +83,7 @@ class Instance:
         cls = loaded.cls
         self.marks = marked_methods(cls)
         self.routes = {name: route for name, mark in self.marks.items() if (route := method_route(mark)) is not None}
+        self.guards = method_guards(cls, self.marks)
         self.is_built_in = cls.__module__.startswith("rayraft.")
         self.class_state = self._class_state_by_class.setdefault(cls, ClassState(cls, empty=self.is_built_in))
         self.cls, self.loaded_class, self.last_upgrade = cls, loaded, upgraded

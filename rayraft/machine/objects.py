@@ -16,9 +16,11 @@ from rayraft.machine.api.decorators import Mark as Mark  # stored classes find t
 from rayraft.machine.api.decorators import command as command
 from rayraft.machine.api.decorators import command_flags
 from rayraft.machine.api.decorators import query as query
+from rayraft.machine.api.guards import GUARD_SUFFIX, bind_query, with_waiting_methods
 from rayraft.machine.calls import (
     FENCED_CALL_METHOD,
     REJECTED_CALL,
+    Call,
     Raised,
     decode_call_view,
     decode_calls,
@@ -39,6 +41,7 @@ from rayraft.machine.code.classes import (
 )
 from rayraft.machine.disk.disk_dict import DiskDict, check_class_attributes
 from rayraft.machine.disk.rows import CURRENT, RowFault
+from rayraft.machine.guarded_calls import GuardedCalls
 from rayraft.machine.hashing.content import state_content
 from rayraft.machine.hashing.digest import DIGEST_HOOK, digest_of
 from rayraft.machine.instance import Instance, rejection_reason
@@ -100,6 +103,7 @@ class ObjectMachine:
         self.attributes = AttributeCommands(instance, self.mover)
         self.upgrades = Upgrades(instance, self.mover)
         self.timer_calls = TimerCalls(instance, self.mover, self._record_timer_error)
+        self.guarded_calls = GuardedCalls(instance, self.decode_packet_calls, self._run_guards)
         self.snapshots = Snapshots(instance)
         self.tracebacks: dict[int, str] = {}  # by call index in the last packet; not stored, since they may differ
         self._object: Any = None  # the one that the commands and queries are bound to
@@ -134,7 +138,7 @@ class ObjectMachine:
 
     @property
     def sealed(self) -> SealedArguments:
-        return sealed_arguments(self.cls)
+        return with_waiting_methods(sealed_arguments(self.cls), self.instance.marks)
 
     def _bind_class(self) -> None:
         instance = self.instance
@@ -155,11 +159,15 @@ class ObjectMachine:
         self._commands |= self.mover.bind(self._object, self.instance.loaded_class.names)
         for name, mark in self.instance.marks.items():
             if not mark.is_command:
-                self._queries[name] = getattr(self._object, name)
+                self._queries[name] = bind_query(self._object, name, self.instance.guards)
             elif mark.atomic:
                 self._commands[name] = partial(self._run_atomic, name)
             else:
                 self._commands[name] = self.mover.command(name, self.instance.routes.get(name))
+        for name in self.instance.guards:
+            self._queries[name + GUARD_SUFFIX] = bind_query(self._object, name + GUARD_SUFFIX, self.instance.guards)
+            if name in self._commands:
+                self._commands[name] = partial(self.guarded_calls.run_command, name, self._commands[name])
         self._queries |= {
             STALE_BROADCAST_CALL: raise_wrong_shard,
             BROADCAST_CALL: self._run_broadcast_query,
@@ -249,6 +257,20 @@ class ObjectMachine:
         finally:
             if rows.fault is not None:
                 raise rows.fault
+
+    def _run_guards(self, calls: list[Call]) -> list[Any]:
+        """Like `query_results`, for calls that are decoded once and run many times."""
+
+        def run(_: bytes) -> list[Any]:
+            return self._run(self._queries, calls, bool, [])
+
+        CURRENT.rows, QUERY_TIME.clock, QUERY_TIME.reading = self.rows, self.query_clock, 0
+        packet = msgspec.msgpack.encode([None] * len(calls))  # only its length matters
+        try:
+            return run(packet) if self.guard is None or self._fenced else self.guard.run_queries(run, packet)
+        finally:
+            QUERY_TIME.clock = None
+            self.rows.raise_fault()
 
     def _run_queries(self, budget: ResultSizeBudget | None, keep: Callable[[Any], Any], packet: bytes) -> list[Any]:
         calls = self.decode_packet_calls(packet)

@@ -9,6 +9,7 @@ from rayraft.machine.api.services import Services
 from rayraft.machine.archive_state import ArchiveState
 from rayraft.machine.checks.packages import InstalledPackages
 from rayraft.machine.checks.query_guard import QueryGuard
+from rayraft.machine.guarded_calls import GuardedCalls
 from rayraft.machine.outcomes import OutcomeRecorder
 from rayraft.machine.sessions import SessionTable
 from rayraft.machine.user_code import UserCall
@@ -41,6 +42,7 @@ class QueryTarget(Protocol):
     slow_query: UserCall | None  # the last query that ran beside the event loop; saving and hashing wait for it
     query_clock: Callable[[], int] | None  # the current log time in ms, for `rayraft.now`
     guard: QueryGuard | None  # None if the queries are known to be read-only
+    guarded_calls: GuardedCalls
 
     def query(self, packet: bytes, budget: ResultSizeBudget | None = None) -> bytes:
         """Return the encoded results."""

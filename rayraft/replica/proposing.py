@@ -19,6 +19,7 @@ from rayraft.replica.group_commit import Collector
 from rayraft.replica.histograms import ReplicaLatencies
 from rayraft.replica.log_time import LogTime
 from rayraft.replica.memory.pausing import ApplyPause
+from rayraft.replica.queries.waiters import WaiterHandler
 from rayraft.replica.snapshots.planned_snapshots import PlannedSnapshots
 
 
@@ -43,6 +44,7 @@ class Proposer:
     _archiving: Archiving
     _planned_snapshots: PlannedSnapshots
     _latencies: ReplicaLatencies
+    _waiters: WaiterHandler
     collector: Collector = field(default_factory=Collector)
     queued_requests: list[tuple[bytes, ReplyCallback]] = field(default_factory=list)  # for the next turn
     last_batch_index: int = 0  # of the newest entry that ``collector`` has released
@@ -111,6 +113,8 @@ class Proposer:
                 self.queued_requests = requests[taken:]
                 break
         if admitted:
+            if self._waiters.methods:
+                admitted = [*map(self._waiters.hold_back, admitted)]
             leading.propose(self.batch_requests(admitted))
             self.last_batch_index = self._raft.log.last
             self._latencies.in_flight_proposals.append((self.last_batch_index, self._clock(), len(admitted)))

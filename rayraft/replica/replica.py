@@ -16,6 +16,7 @@ from rayraft.machine.protocol import StateMachine
 from rayraft.machine.wire.archived_calls import ENVELOPE_PREFIX, ArchivedCall
 from rayraft.machine.wire.chunks import is_chunk_request
 from rayraft.machine.wire.requests import SESSION_ID_BYTES, Status, not_leader_reply, reply
+from rayraft.machine.wire.wait_polls import WAIT_POLL_PREFIX
 from rayraft.raft.quorum import UNBOUNDED_INDEX
 from rayraft.raft.raft import Raft
 from rayraft.raft.reads import FOREVER
@@ -58,6 +59,7 @@ from rayraft.replica.proposing import Proposer
 from rayraft.replica.queries.query_runner import QueryRunner
 from rayraft.replica.queries.read_path import ReadHandler
 from rayraft.replica.queries.stalls import STALL_REPORT_INDEX, QueryStalls
+from rayraft.replica.queries.waiters import WaiterHandler
 from rayraft.replica.queries.watches import WatchHandler
 from rayraft.replica.snapshots.compaction import Compaction
 from rayraft.replica.snapshots.exchange import SnapshotExchange
@@ -198,6 +200,7 @@ class Replica:
             raft, machine, turn_clock, health, pause, self._query_stalls, forks=fork_queries
         )
         self._read_handler = ReadHandler(raft, self.query_runner, health, pause, counters, clock)
+        self.waiters = WaiterHandler(raft, machine.queries.guarded_calls, turn_clock, pause)
         self.proposer = Proposer(
             config,
             raft,
@@ -212,6 +215,7 @@ class Replica:
             self.archiving,
             self.planned_snapshots,
             self.latencies,
+            self.waiters,
         )
         self.command_collector, self.read_collector = self.proposer.collector, self._read_handler.collector
         self.command_collector.sibling, self.read_collector.sibling = self.read_collector, self.command_collector
@@ -266,6 +270,7 @@ class Replica:
             deadline,
             self._scheduled_call_proposer.next_proposal_at,
             self._watch_handler.next_expiry,
+            self.waiters.next_due,
             self.planned_snapshots.next_deadline,
             self.command_collector.due_at,
             self.read_collector.due_at,
@@ -407,12 +412,15 @@ class Replica:
             answer(self._health.rejection_reply())
         elif self.machine.archive.fenced:
             answer(self.archiving.fenced_reply())
+        elif poll[:1] == WAIT_POLL_PREFIX:
+            self.waiters.subscribe(poll, answer, link)
         else:
             self._watch_handler.subscribe(poll, answer, link)
 
     def watch_without_waiting(self, poll: bytes, answer: ReplyCallback) -> None:
         """Like `watch`, but reply BUSY if there are no events yet and no lease is due for renewal."""
         self.watch(poll, answer, token := object())
+        self.waiters.release_polls(token)
         for watcher in self._watch_handler.drop_polls_for_link(token):
             if not self._watch_handler.renew_lease_if_due(watcher):
                 answer(reply(Status.BUSY))
@@ -420,6 +428,7 @@ class Replica:
     def drop_polls_for_link(self, link: object) -> None:
         """Drop the polls that arrived over a connection that has closed."""
         self._watch_handler.drop_polls_for_link(link)
+        self.waiters.drop_link(link)
 
     @property
     def pending_requests(self) -> int:
@@ -626,6 +635,7 @@ class Replica:
             self.archiving.on_attachment_changed()
             if self.machine.archive.fenced:
                 self._watch_handler.reject_all(self.archiving.fenced_reply())
+                self.waiters.reject_all(self.archiving.fenced_reply())
         if compares:
             check.send_digest()
         if (halt := self._health.halted) is not None:
@@ -638,6 +648,8 @@ class Replica:
             compaction.compact_if_due()
         if self.snapshot_sender.transfers_by_follower:
             self._snapshot_exchange.send_chunks(self._turn_clock.turn_start)
+        if self.waiters.clients:
+            self.waiters.advance()
         if self._watch_handler.next_expiry <= self._turn_clock.turn_start:
             self._watch_handler.expire_polls(self._turn_clock.turn_start)
         if self.clock() - self._turn_clock.turn_start > self._watchdog.slow_turn_seconds or self._watchdog.slow_turns:
@@ -668,6 +680,7 @@ class Replica:
         self._admin_handler.reject_all(data)
         self._read_handler.reject_all(data)
         self._watch_handler.reject_all(data)
+        self.waiters.reject_all(data)
         self.query_runner.reject_all(data)
         self.archiving.reject_all(data)
         self.proposer.reject_all(data)
@@ -680,6 +693,7 @@ class Replica:
         self.fragmenter.check()
         self.archiving.check()
         self.query_runner.check()
+        self.waiters.check()
         self.proposer.check()
         self.read_collector.check()
         self._replay_check.check()

@@ -23,7 +23,9 @@ from rayraft.client.handle import (
     SerializedGroup,
     client_of,
     group_of,
+    is_waiting,
     provider_of,
+    start_waiting_call,
     timeout_of,
 )
 from rayraft.client.hints import reject_await
@@ -174,7 +176,7 @@ class ShardedHandle(Handle):
         self._router.close()
 
     def _method(self, name: str) -> ShardedMethod:  # type: ignore[override]
-        return ShardedMethod(self, name)
+        return (ShardedWaitingMethod if is_waiting(self._group, name) else ShardedMethod)(self, name)
 
     def __repr__(self) -> str:
         groups = len(self._router.routing.handles)
@@ -336,8 +338,38 @@ class ShardedMethod:
             except Elsewhere:
                 self._router.wait_for_new_routing(routing, timeout_of(self._handle))
 
+    def _locate(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Method:
+        """Return the method of the shard that owns a call's only key, once that shard's client accepts calls."""
+        keys = self._route.all_keys(args, kwargs)
+        while True:
+            routing = self._router.routing
+            number = routing.shard_by_slot[slot_for_key(keys[0])] if keys else 0
+            with contextlib.suppress(Elsewhere):
+                method = self._method(routing, number)
+                if not self._router.shard_client(routing, number).has_lost_keys:
+                    return method
+            self._router.wait_for_new_routing(routing, timeout_of(self._handle))
+
     def __repr__(self) -> str:
         return f"<rayraft method {self._name}: call it, {self._name}(...), or {self._name}.remote(...)>"
+
+
+class ShardedWaitingMethod(ShardedMethod):
+    """A command or query with a guard. Its calls follow their keys while they wait."""
+
+    __slots__ = ()
+
+    def remote(self, *args: Any, **kwargs: Any) -> Any:
+        if workflow_scope() is not None and (workflow := caller_interceptor()):
+            return workflow.send_method(self, group_of(self._handle), args, kwargs)
+        return start_waiting_call(self._locate, args, kwargs)
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        if running_loop() is not None:
+            reject_await(sys._getframe(1), self._name)
+        if workflow_scope() is not None and (workflow := caller_interceptor()):
+            return workflow.call_method(self, group_of(self._handle), args, kwargs)
+        return start_waiting_call(self._locate, args, kwargs)._block()
 
 
 class MergedResult:

@@ -1,4 +1,4 @@
-"""Long polls of the change feed. Each requests events from the leader and is retried until it gets a response."""
+"""Long polls for feed events or wakeups. Each goes to the leader and is retried until it gets a response."""
 
 from __future__ import annotations
 
@@ -25,6 +25,7 @@ from rayraft.client.requests.retry import RetryState
 from rayraft.machine.api.change_feed import Poll, PollResponse, decode_poll_response, encode
 from rayraft.machine.sharding.shard import Elsewhere
 from rayraft.machine.wire.requests import SHARDED_ONLINE_REPLY, WRONG_SHARD_REPLY, Status
+from rayraft.machine.wire.wait_polls import WAIT_POLL_PREFIX, WaitPoll, decode_wakeups
 from rayraft.raft.types import NO_NODE
 
 POLL_TIMEOUT_SECONDS = 45.0  # seconds without a response before a poll is resent; a node responds within 30 s
@@ -67,14 +68,17 @@ class ChangeFeedPolls:
     _by_request: WeakValueDictionary[bytes, PendingPoll] = field(default_factory=WeakValueDictionary)
     _shut_down_since: float = inf
 
-    def add(self, poll: Poll, on_response: PollCallback, owner: CallOwner | None = None) -> Callable[[], None]:
+    def add(
+        self, poll: Poll | WaitPoll, on_response: PollCallback, owner: CallOwner | None = None
+    ) -> Callable[[], None]:
         """Send a poll and return a function that cancels it.
 
         ``on_response`` receives the response or an error, on any thread and without the lock held.
         """
-        request, subscriber = encode(msgspec.structs.replace(poll, pieces=True)), (owner, object())
+        request = encode(msgspec.structs.replace(poll, pieces=True)) if isinstance(poll, Poll) else poll.encode()
+        subscriber = owner, object()
         # A poll without a position asks for the current one, which an earlier request may not return.
-        shared = self._by_request.get(request) if poll.home else None
+        shared = self._by_request.get(request) if isinstance(poll, Poll) and poll.home else None
         opened = shared if shared is not None and shared in self._pending else PendingPoll(request, {})
         opened.callbacks[subscriber] = on_response
         if opened is not shared:
@@ -173,6 +177,8 @@ class ChangeFeedPolls:
             self._call_unlocked(poll.on_response, Elsewhere())
         elif answer[0] == Status.REFUSED:
             self._call_unlocked(poll.on_response, refusal_error(answer))
+        elif poll.request.startswith(WAIT_POLL_PREFIX):
+            self._call_unlocked(poll.on_response, decode_wakeups(answer[1:]))
         else:
             self._call_unlocked(
                 poll.on_response,

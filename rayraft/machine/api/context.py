@@ -13,6 +13,7 @@ from typing import Any
 from rayraft.errors import BadCall
 from rayraft.machine.api.apply_context import APPLY_CONTEXT as APPLY_CONTEXT
 from rayraft.machine.api.change_feed import encode_value
+from rayraft.machine.api.decorators import is_waiting_method
 from rayraft.machine.api.services import Services
 from rayraft.machine.api.timers import AtEnd, Timer
 from rayraft.machine.calls import encode_call
@@ -149,6 +150,11 @@ def new_token() -> int:
 def _method_name(method: Callable[..., Any], call: str) -> str:
     if not inspect.ismethod(method):
         raise BadCall(f"{call} takes a bound method of the object, such as self.expire, not {method!r}")
+    if is_waiting_method(type(method.__self__), method.__name__):
+        raise BadCall(
+            f"{call} cannot schedule {method.__name__}, because a timer cannot wait for a guard (when=). Schedule a "
+            "method without one that checks the condition"
+        )
     services = APPLY_CONTEXT.services
     if APPLY_CONTEXT.rules < TIMER_RULES or services is None:
         return method.__name__

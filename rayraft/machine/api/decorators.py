@@ -182,10 +182,32 @@ def marked_methods(cls: type) -> dict[str, Mark]:
             raise BadConfiguration(_not_plain_method_message(f"{cls.__name__}.{name}"))
         if any(is_other(function) for is_other in _ASYNC_OR_GENERATOR_CHECKS):
             raise BadConfiguration(f"{cls.__name__}.{name} must be a plain method, not a coroutine or generator")
+        if (guard := method_guard(mark)) is not None:
+            _check_guard_parameters(f"{cls.__name__}.{name}", function, guard)
         marks[name] = mark
     if not any(mark.is_command for mark in marks.values()):
         raise BadConfiguration(f"{cls.__name__} has no method marked with @rayraft.command")
     return marks
+
+
+def _check_guard_parameters(name: str, method: Any, guard: Guard) -> None:
+    if isinstance(method, _DESCRIPTOR_TYPES):
+        raise BadConfiguration(_not_plain_method_message(name))
+    given, taken = inspect.signature(method), inspect.signature(guard)
+    parameters = given.parameters.values()
+    if len(taken.parameters) == 1 or any(each.kind in (each.VAR_POSITIONAL, each.VAR_KEYWORD) for each in parameters):
+        return
+    keywords = {each.name: None for each in parameters if each.kind is each.KEYWORD_ONLY}
+    try:
+        taken.bind(*[None] * (len(parameters) - len(keywords)), **keywords)
+    except TypeError:
+        raise BadConfiguration(
+            f"the guard (when=) of {name} takes {taken}: give it the method's parameters, {given}, or only self"
+        ) from None
+
+
+def is_waiting_method(cls: type, name: str) -> bool:
+    return (mark := _find_inherited_mark(cls, name)) is not None and method_guard(mark) is not None
 
 
 def command_flags(marks: Mapping[str, Mark]) -> dict[str, bool]:

@@ -19,6 +19,7 @@ import cloudpickle
 import msgspec
 
 from rayraft.machine.api.decorators import marked_methods
+from rayraft.machine.api.guards import GUARD_SUFFIX, bind_query, method_guards
 from rayraft.machine.calls import Call, decode_calls, load_call
 from rayraft.machine.code.classes import LoadedClass
 from rayraft.machine.hashing.content import content_digest
@@ -118,12 +119,11 @@ class QueryGuard:
         self._caches_read_by_commands = cached_property_names(loaded.cls) - self._query_only_caches
         self._unfilled_caches: Set[str] = set()  # the shared caches that no command has filled
         self._hidden_caches: dict[str, Any] = {}  # their values, filled by queries since the last command
+        self._guards = method_guards(loaded.cls, marks := marked_methods(loaded.cls))
+        queries = [name for name, mark in marks.items() if not mark.is_command]
+        queries += [name + GUARD_SUFFIX for name in self._guards]
         # The number of remaining full checks per query.
-        self._remaining_checks = {
-            name: INITIAL_FULLY_CHECKED_CALLS
-            for name, mark in marked_methods(loaded.cls).items()
-            if not mark.is_command
-        }
+        self._remaining_checks = dict.fromkeys(queries, INITIAL_FULLY_CHECKED_CALLS)
         self._packet_count = 0
         self._recent_packets: deque[bytes] = deque(maxlen=MAX_RECENT_PACKETS)
 
@@ -155,7 +155,7 @@ class QueryGuard:
             elif self._watched_generators or name in self._sampling_queries:
                 self._methods[name] = partial(self._run_sampling, name, False)
             else:
-                self._methods[name] = getattr(self._object, name)
+                self._methods[name] = bind_query(self._object, name, self._guards)
 
     def check_upcoming_calls(self, calls: int) -> None:
         """Compare the whole state before and after each of the next ``calls`` calls of every query."""
@@ -240,7 +240,7 @@ class QueryGuard:
         try:
             for generator in generators if is_sampling else ():
                 generator.reseed()
-            return getattr(self._object, name)(*args, **kwargs)
+            return bind_query(self._object, name, self._guards)(*args, **kwargs)
         finally:
             for generator, state in zip(generators, saved, strict=True):
                 if generator.save() != state:

@@ -13,6 +13,7 @@ from types import CodeType, FunctionType
 from typing import Any
 
 from rayraft.machine.pickling import cloudpickle_private
+from rayraft.machine.user_class import MARK_ATTRIBUTE
 
 _parse_lock = threading.Lock()
 
@@ -32,12 +33,14 @@ def function_syntax_tree(function: Any) -> ast.Module:
 
 
 def underlying_functions(member: Any) -> Iterator[FunctionType]:
-    """Yield the functions behind a class attribute, including those that they wrap."""
+    """Yield the functions behind a class attribute, including their guards and those that they wrap."""
     if isinstance(member, (property, cached_property)):
         for name in ("fget", "fset", "fdel", "func"):
             yield from underlying_functions(getattr(member, name, None))
     if isinstance(member, FunctionType):
         yield member
+        if (guard := getattr(getattr(member, MARK_ATTRIBUTE, None), "when", None)) is not None:
+            yield from underlying_functions(guard)
     if (wrapped := getattr(member, "__wrapped__", None)) is not None:  # by a decorator, staticmethod or classmethod
         yield from underlying_functions(wrapped)
 

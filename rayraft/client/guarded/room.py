@@ -1,0 +1,274 @@
+"""Park a client's calls whose guards are false, outside its ordered pipeline, and resend them when they are woken."""
+
+from __future__ import annotations
+
+import heapq
+import itertools
+import queue
+import secrets
+import threading
+import time
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from rayraft.client.guarded.call import WaitingCall
+from rayraft.client.reads import LINEARIZABLE, Reads
+from rayraft.client.results import Packet, Reply, unlogged
+from rayraft.client.trace import CommandTrace
+from rayraft.errors import Overloaded
+from rayraft.machine.api.guards import is_not_ready
+from rayraft.machine.sharding.shard import Elsewhere
+from rayraft.machine.wire.requests import pack_calls
+from rayraft.machine.wire.wait_polls import Roster, WaitPoll, Wakeups
+
+if TYPE_CHECKING:
+    from rayraft.client.client import Client
+
+LINGER_SECONDS = 1.0  # how long the thread outlives the last call
+
+
+@dataclass(slots=True)
+class EqualCalls:
+    """Calls that must take effect in the order in which they were made. The dicts are ordered sets."""
+
+    trying: deque[WaitingCall] = field(default_factory=deque)  # on their first attempt
+    refused: dict[WaitingCall, None] = field(default_factory=dict)  # that attempt was not ready
+    unsent: dict[WaitingCall, None] = field(default_factory=dict)  # an attempt could overtake the others
+    size: int = 0  # includes those on the roster
+
+
+class WaitingRoom:
+    """The pending calls of one client's waiting methods. One thread and one long poll serve them all.
+
+    1. A call has at most one attempt in flight, and gets another only after "not ready" and before its deadline.
+    2. Equal commands join the roster in order, once none of them is on its first attempt. Only identical ones make
+       that attempt together. These are interchangeable, so a result goes to the oldest.
+    3. The client never takes ``_lock``, so this may call the client while holding it.
+    """
+
+    def __init__(self, client: Client) -> None:
+        self._client, self._lock = client, threading.RLock()
+        self._events: queue.SimpleQueue[Any] = queue.SimpleQueue()  # completed packets, and functions to call
+        self._thread: threading.Thread | None = None
+        self._numbers = itertools.count(1)
+        self._calls: dict[int, WaitingCall] = {}
+        self._lines: dict[object, EqualCalls] = {}
+        self._attempts: dict[Packet, list[WaitingCall]] = {}
+        self._deadlines: list[tuple[float, int]] = []  # a heap, which may include calls that have ended
+        self._moving: list[WaitingCall] = []  # on their way to the room of another shard's client
+        self._roster = Roster(secrets.randbits(63))
+        self._cancel_poll: Callable[[], None] = lambda: None
+
+    # --- called by other threads --------------------------------------------------------------------------------------
+
+    def enter(self, call: WaitingCall, *, is_new: bool = True) -> None:
+        """Take charge of a call. For a new one, raise the same as `Client.send`."""
+        with self._lock:
+            line = self._lines.get(call.line) or EqualCalls()
+            if is_new and len(self._calls) >= self._client.config.max_open_calls:
+                raise Overloaded(f"{len(self._calls)} calls are waiting: make fewer, or raise max_open_calls")
+            if self._thread is None:
+                thread = threading.Thread(target=self._run, name="rayraft-waiting", daemon=True)
+                thread.start()
+                self._thread = thread
+            if is_new and line.size == len(line.trying) and (not line.size or line.trying[0].encoded == call.encoded):
+                self._send(call, call.reads)
+                line.trying.append(call)
+            else:
+                line.unsent[call] = None
+            line.size += 1
+            call.number, call.notify = next(self._numbers), self._notify
+            call.outcome.node_errors = self._client.node_errors
+            self._calls[call.number], self._lines[call.line] = call, line
+            if len(self._deadlines) > 4 * len(self._calls):
+                self._deadlines = sorted(each for each in self._deadlines if each[1] in self._calls)
+            heapq.heappush(self._deadlines, (call.deadline, call.number))
+            if call.attempt is None:  # on this thread, so that the leader hears of it before the caller's next call
+                self._advance(line)
+                self._poll()
+            if call.attempt is None or call.settings.timeout_s < LINGER_SECONDS:
+                self._notify(call)
+
+    def _notify(self, call: WaitingCall) -> None:
+        self._events.put(partial(self._review, call))
+
+    def review_calls(self) -> None:
+        """Fail the calls of handles that were closed, and let the thread of a closed client exit."""
+        if self._thread is not None:
+            self._events.put(lambda: None)
+        for call in self.calls():
+            self._notify(call)
+
+    def calls(self) -> list[WaitingCall]:
+        return [*self._calls.copy().values(), *self._moving]
+
+    def last_poll(self) -> WaitPoll | None:
+        return self._roster.last_poll()
+
+    # --- the thread ---------------------------------------------------------------------------------------------------
+
+    def _run(self) -> None:
+        wait_s = 0.0
+        while self._client.process.is_current:
+            is_idle = not self._handle_events(wait_s) and wait_s == LINGER_SECONDS
+            while self._moving:
+                self._move(self._moving[0])
+                del self._moving[0]
+            with self._lock:
+                if (is_idle or self._client.closed) and not self._calls and self._roster.poll is None:
+                    self._thread = None
+                    return
+                left = self._deadlines[0][0] - time.monotonic() if self._deadlines else LINGER_SECONDS
+                wait_s = max(0.0, min(LINGER_SECONDS, left))
+
+    def _handle_events(self, wait_s: float) -> bool:
+        events = []
+        with suppress(queue.Empty):
+            events.append(self._events.get(timeout=wait_s))
+            events += [self._events.get_nowait() for _ in range(self._events.qsize())]
+        with self._lock:
+            for event in events:
+                if isinstance(event, Packet):
+                    for call in self._attempts.pop(event, []) if event.done else self._attempts.get(event, []):
+                        self._review(call)
+                else:
+                    event()
+            while self._deadlines and self._deadlines[0][0] <= time.monotonic():
+                if (expired := self._calls.get(heapq.heappop(self._deadlines)[1])) is not None:
+                    self._review(expired)
+            self._poll()
+        return bool(events)
+
+    def _send(self, call: WaitingCall, reads: Reads | None) -> None:
+        settings = call.settings
+        tracing = CommandTrace(call.name, settings.trace, waits=False) if settings.trace and reads is None else None
+        if tracing is not None:
+            tracing.record_encoded()
+        sent = self._client.send(call.encoded, settings.timeout_s, reads, settings.access.owner, tracing=tracing)
+        call.attempt = unlogged(sent)
+        if sent._packet not in self._attempts:
+            sent._packet.subscribe(self._events)
+        self._attempts.setdefault(sent._packet, []).append(call)
+
+    def _review(self, call: WaitingCall) -> None:
+        """Act on a call's reply, deadline or cancellation."""
+        if self._calls.get(call.number) is not call:
+            return
+        line, attempt = self._lines[call.line], call.attempt
+        if attempt is not None and attempt.done():
+            if not line.trying:
+                self._settle(call, line)
+        elif (error := call.reason_to_stop()) and (attempt is None or attempt._packet.withdraw([attempt._position])):
+            self._end(call, error if attempt is None else attempt._packet.withdrawn_error())
+        self._advance(line)
+
+    def _advance(self, line: EqualCalls) -> None:
+        while line.trying and (attempt := line.trying[0].attempt) is not None and attempt.done():
+            self._settle(line.trying.popleft(), line)
+        if not line.trying:
+            other_python = self._client.other_python
+            for call in [*line.refused, *line.unsent]:
+                packet = pack_calls([call.encoded])
+                call.parked.packet = packet if other_python is None else other_python.adapt_packet(packet)
+                self._roster.add(call.number, call.parked)
+            line.refused, line.unsent = {}, {}
+
+    def _settle(self, call: WaitingCall, line: EqualCalls) -> None:
+        attempt, call.attempt = call.attempt, None
+        assert attempt is not None
+        try:
+            if attempt.failed:
+                attempt.result()
+            result = attempt._packet.results()[attempt._position]
+        except Exception as error:
+            self._end(call, error)
+            return
+        if not is_not_ready(result):
+            served = next((older for older in line.refused if older.reason_to_stop() is None), call)
+            self._leave(served)
+            served.outcome.complete(Reply(decoded=[result]))
+            if served is call:
+                return
+        line.refused[call] = None
+        if (reason := call.reason_to_stop()) is not None:
+            self._end(call, reason)
+
+    def _leave(self, call: WaitingCall) -> None:
+        line = self._lines[call.line]
+        if call.attempt is not None and line.trying:
+            line.trying.remove(call)
+        line.refused.pop(call, None)
+        line.unsent.pop(call, None)
+        line.size -= 1
+        if not line.size:
+            del self._lines[call.line]
+        del self._calls[call.number]
+        self._roster.remove(call.number)
+
+    def _end(self, call: WaitingCall, error: BaseException) -> None:
+        self._leave(call)
+        if isinstance(error, Elsewhere):
+            self._moving.append(call)
+        else:
+            call.outcome.fail(error)
+
+    def _move(self, call: WaitingCall) -> None:
+        try:
+            if (error := call.reason_to_stop()) is not None:
+                raise error
+            call.settings = call.locate()
+            room_of(call).enter(call, is_new=False)
+        except Exception as error:
+            call.outcome.fail(error)
+
+    def _poll(self) -> None:
+        if (poll := self._roster.next_poll(self._client.session.id)) is None:
+            return
+
+        def on_response(response: Any) -> None:
+            self._events.put(partial(self._on_response, poll, response))
+
+        self._cancel_poll()
+        try:
+            self._cancel_poll = self._client.poll(poll, on_response)
+        except Exception as error:
+            on_response(error)
+
+    def _on_response(self, poll: WaitPoll, response: Wakeups | BaseException) -> None:
+        if isinstance(response, BaseException):
+            self._end_parked_calls(response)
+            return
+        for call in [self._calls[number] for number in self._roster.on_response(poll, response)]:
+            if call.attempt is not None:
+                continue
+            try:
+                if (error := call.reason_to_stop()) is not None:
+                    raise error
+                if not self._client.has_lost_keys:
+                    call.settings.client()  # raises if the handle shares its client and was closed
+                self._send(call, call.reads and LINEARIZABLE)  # another node may not have the leader's state yet
+            except Exception as error:
+                self._end(call, error)
+
+    def _end_parked_calls(self, error: BaseException) -> None:
+        self._client.leave_waiting_lines()
+        for call in [call for call in self._calls.values() if call.attempt is None]:
+            self._end(call, error)
+        self._cancel_poll()
+        self._roster = Roster(secrets.randbits(63))
+
+    def check_invariants(self) -> None:
+        with self._lock:
+            assert sum(line.size for line in self._lines.values()) == len(self._calls), "each call is in one line"
+            for line in self._lines.values():
+                assert not any(call.attempt for call in [*line.refused, *line.unsent]), "1"
+                assert len({call.encoded for call in [*line.trying, *line.refused]}) <= 1, "2: they are identical"
+                assert not line.trying or line.size == len(line.trying) + len(line.refused) + len(line.unsent), "2"
+
+
+def room_of(call: WaitingCall) -> WaitingRoom:
+    return call.settings.access.client(call.settings.timeout_s)[0].waiting_room

@@ -1,0 +1,72 @@
+"""The guard of a waiting method (``when=``), and the result of a call whose guard is false."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Any
+
+from rayraft.errors import BadCall
+from rayraft.machine.api.decorators import Guard, Mark, method_guard
+from rayraft.machine.calls import Raised
+from rayraft.machine.pickling.arguments import SealedArguments
+
+# Handles find the waiting methods under this key of the sealed arguments, which every version passes on unchanged.
+WAITING_METHODS_KEY = "__rayraft_waiting__"
+GUARD_SUFFIX = " (when=)"  # turns a method's name into that of the query that runs its guard
+# Sessions store this and clients search for it, so it must never change.
+NOT_READY_MESSAGE = (
+    "this call must wait for its method's guard (when=), but this handle cannot wait, so the call had no effect. "
+    "Connect again if the class was upgraded, and use a version of rayraft newer than 1.1.0"
+)
+NOT_READY = Raised.of(BadCall(NOT_READY_MESSAGE))
+
+
+def is_not_ready(result: object) -> bool:
+    return type(result) is Raised and NOT_READY_MESSAGE.encode() in result.pickled
+
+
+def with_waiting_methods(sealed: SealedArguments, marks: Mapping[str, Mark]) -> SealedArguments:
+    names: dict[int | str, bool] = {name: True for name, mark in marks.items() if method_guard(mark)}
+    return {**sealed, WAITING_METHODS_KEY: names} if names else sealed
+
+
+class MethodGuard:
+    """Calls a guard with its method's arguments, including the defaults. A guard of ``self`` alone gets none."""
+
+    def __init__(self, method: Callable[..., Any], guard: Guard) -> None:
+        self._signature, self._guard = inspect.signature(method), guard
+        parameters = [*inspect.signature(guard).parameters.values()]
+        self._takes_arguments = len(parameters) != 1 or parameters[0].kind is inspect.Parameter.VAR_POSITIONAL
+
+    def normalize(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[tuple[Any, ...], dict[str, Any]]:
+        """Return the same arguments for every spelling of a call. Raise TypeError if the method would."""
+        bound = self._signature.bind(None, *args, **kwargs)
+        bound.apply_defaults()
+        return bound.args[1:], bound.kwargs
+
+    def holds(self, obj: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:
+        """Evaluate the guard on normalized arguments."""
+        verdict = self._guard(obj, *args, **kwargs) if self._takes_arguments else self._guard(obj)
+        if inspect.iscoroutine(verdict):
+            verdict.close()
+            raise BadCall("a guard (when=) returned a coroutine, which is always true. Call only plain methods in it")
+        return bool(verdict)
+
+    def run_query(self, obj: Any, query: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        if not self.holds(obj, *self.normalize(args, kwargs)):
+            raise BadCall(NOT_READY_MESSAGE)
+        return query(*args, **kwargs)
+
+
+def method_guards(cls: type, marks: Mapping[str, Mark]) -> dict[str, MethodGuard]:
+    return {name: MethodGuard(getattr(cls, name), when) for name, mark in marks.items() if (when := method_guard(mark))}
+
+
+def bind_query(obj: Any, name: str, guards: Mapping[str, MethodGuard]) -> Callable[..., Any]:
+    """Return a query of the object with its guard, or for a name with `GUARD_SUFFIX`, a method's guard alone."""
+    if name.endswith(GUARD_SUFFIX):
+        return partial(guards[name.removesuffix(GUARD_SUFFIX)].holds, obj)
+    query: Callable[..., Any] = getattr(obj, name)
+    return partial(guards[name].run_query, obj, query) if name in guards else query

@@ -1,0 +1,74 @@
+"""Evaluate the guards of waiting methods: on every replica before a command, and on the leader for those who wait."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
+
+from rayraft.machine.api.context import APPLY_CONTEXT
+from rayraft.machine.api.guards import GUARD_SUFFIX, NOT_READY
+from rayraft.machine.calls import FENCED_CALL_METHOD, Call, decode_msgpack_call
+from rayraft.machine.checks.query_guard import take_shallow_snapshot
+from rayraft.machine.hashing.content import content_digest
+from rayraft.machine.instance import Instance
+from rayraft.machine.sharding.shard import BROADCAST_CALL
+
+
+class GuardedCall(NamedTuple):
+    """A decoded call of a waiting method."""
+
+    call: Call  # with normalized arguments
+    digest: bytes  # the same for equal calls
+    is_command: bool
+    idempotency_key: Any
+
+
+class GuardedCalls:
+    """The waiting methods of an `ObjectMachine`. They add nothing to the replicated state."""
+
+    def __init__(
+        self, instance: Instance, decode: Callable[[bytes], list[Any]], query: Callable[[list[Call]], list[Any]]
+    ) -> None:
+        self._instance, self._decode, self._query = instance, decode, query
+
+    @property
+    def epoch(self) -> tuple[int, int]:
+        """Changes when an upgrade or a move of keys outdates the results of `load`."""
+        return self._instance.version, self._instance.services.shard.last_move
+
+    def run_command(self, name: str, command: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """Run a command if its guard holds, and otherwise return `NOT_READY`."""
+        instance, holds = self._instance, False
+        guard, attributes = instance.guards[name], getattr(instance.obj, "__dict__", {})
+        before = take_shallow_snapshot(attributes)
+        APPLY_CONTEXT.services, instance.rows.is_writable = None, False
+        try:
+            holds = guard.holds(instance.obj, *guard.normalize(args, kwargs))
+        finally:
+            APPLY_CONTEXT.services, instance.rows.is_writable = instance.services, True
+            if before.changed_attributes(attributes):  # such as by a lookup in a defaultdict
+                before.restore(attributes)
+        return command(*args, **kwargs) if holds else NOT_READY
+
+    def load(self, packet: bytes) -> GuardedCall | None:
+        """Decode a packet of one call. Return None if it has nothing to wait for, because it would run or fail."""
+        instance, key = self._instance, None
+        try:
+            name, args, kwargs = instance.load_call(self._decode(packet)[0])
+            while name in (FENCED_CALL_METHOD, BROADCAST_CALL):
+                name, args, kwargs = instance.load_call(decode_msgpack_call(args[-1]))
+            args, kwargs = instance.guards[name].normalize(args, kwargs)
+            digest = content_digest((name, args, sorted(kwargs.items())))
+        except Exception:
+            instance.rows.raise_fault()
+            return None
+        loaded = GuardedCall(Call(name, args, kwargs), digest, instance.marks[name].is_command, key)
+        return None if self.has_outcome(key) else loaded
+
+    def has_outcome(self, idempotency_key: Any) -> bool:
+        return idempotency_key is not None
+
+    def are_ready(self, calls: Sequence[Call]) -> list[bool]:
+        """Evaluate guards as queries. One that raises counts as true, so that its caller gets the exception."""
+        queries = [Call(name + GUARD_SUFFIX, (args, kwargs), {}) for name, args, kwargs in calls]
+        return [result is not False for result in self._query(queries)]
