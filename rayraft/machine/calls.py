@@ -369,6 +369,11 @@ def encode_warnings(tracebacks: Mapping[int, str], warnings: Iterable[str]) -> b
     return pickle.dumps(dict(tracebacks), PICKLE_PROTOCOL) + pickle.dumps([*warnings], PICKLE_PROTOCOL)
 
 
+def as_pickled_results(encoded: bytes) -> bytes:
+    """Convert the output of `encode_results` to the format that `encode_warnings` may follow."""
+    return encoded if encoded[0] == _PICKLE_FIRST_BYTE else pickle.dumps(decode_calls(encoded), PICKLE_PROTOCOL)
+
+
 @lru_cache(maxsize=1024)
 def warn_once(message: str) -> None:
     """Log a warning from a node, once per process."""

@@ -35,6 +35,7 @@ from rayraft.machine.calls import (
     load_call,
     may_need_unpickling,
 )
+from rayraft.machine.checks.observer import CommandObserver
 from rayraft.machine.checks.query_guard import QueryGuard, attribute_digests
 from rayraft.machine.code.classes import (
     LoadedClass,
@@ -105,6 +106,7 @@ class ObjectMachine:
         self.timer_calls = TimerCalls(instance, self.mover, self._record_timer_error)
         self.guarded_calls = GuardedCalls(instance, self.decode_packet_calls, self._run_guards)
         self.snapshots = Snapshots(instance)
+        self.observer = CommandObserver(instance)
         self.tracebacks: dict[int, str] = {}  # by call index in the last packet; not stored, since they may differ
         self._object: Any = None  # the one that the commands and queries are bound to
         self._commands: dict[str, Callable[..., Any]] = {}
@@ -217,7 +219,10 @@ class ObjectMachine:
         CURRENT.rows = rows = self.rows
         rows.is_writable = True
         try:
-            results = self._run(self._commands, self.decode_packet_calls(packet), freeze_result, [])
+            calls: Iterable[Any] = self.decode_packet_calls(packet)
+            if self.guard is not None and self.observer.sampling_tag is not None:
+                calls = self.observer.watch(calls)
+            results = self._run(self._commands, calls, freeze_result, [])
             if self.recorder is not None:
                 self.recorder.commands += len(results)
             return encode_results(results)
@@ -235,10 +240,9 @@ class ObjectMachine:
         results = self.query_results(packet, budget, freeze_result)
         if budget is not None:
             budget.check(results)
-        if self.guard is not None and self.guard.warnings:
-            return pickle.dumps(results, PICKLE_PROTOCOL) + encode_warnings(
-                self.tracebacks, self.guard.warnings.values()
-            )
+        if self.observer.warnings or (self.guard is not None and self.guard.warnings):
+            warnings = *self.observer.warnings.values(), *(self.guard.warnings.values() if self.guard else ())
+            return pickle.dumps(results, PICKLE_PROTOCOL) + encode_warnings(self.tracebacks, warnings)
         return encode_results(results) + encode_tracebacks(self.tracebacks)
 
     def query_results(

@@ -7,6 +7,7 @@ from typing import Any, BinaryIO, NamedTuple, Protocol
 
 from rayraft.machine.api.services import Services
 from rayraft.machine.archive_state import ArchiveState
+from rayraft.machine.checks.observer import CommandObserver
 from rayraft.machine.checks.packages import InstalledPackages
 from rayraft.machine.checks.query_guard import QueryGuard
 from rayraft.machine.guarded_calls import GuardedCalls
@@ -66,6 +67,7 @@ class StateMachine(Protocol):
     archive: ArchiveState
     fragments: Reassembly
     queries: QueryTarget
+    observer: CommandObserver
     upgrade_proposed: bool  # set by `reject_unloadable_calls` when it sees a class upgrade
     # Both are None unless a node process runs a user's class.
     environment: InstalledPackages | None

@@ -12,7 +12,7 @@ import msgspec
 
 from rayraft.machine.api.context import APPLY_CONTEXT
 from rayraft.machine.archive_state import ArchiveState, Attach, decode_control
-from rayraft.machine.calls import encode_call, encode_tracebacks, view_if_large
+from rayraft.machine.calls import as_pickled_results, encode_call, encode_tracebacks, encode_warnings, view_if_large
 from rayraft.machine.checks.packages import InstalledPackages, UsedPackages
 from rayraft.machine.code.modules import DISK_KEYVALUE_MODULE, KEYVALUE_MODULE
 from rayraft.machine.hashing.tags import FOREIGN_ROWS, TaggedContent, UnchangedContent, has_foreign_rows, tag_of
@@ -73,6 +73,7 @@ class ReplicatedMachine:
         "environment",
         "fragments",
         "machine",
+        "observer",
         "queries",
         "recorder",
         "rows",
@@ -84,6 +85,7 @@ class ReplicatedMachine:
     def __init__(self, machine: ObjectMachine, sessions: SessionTable | None = None) -> None:
         self.machine, self.services, self.rows = machine, machine.services, machine.rows
         self.sessions = SessionTable() if sessions is None else sessions
+        self.observer = machine.observer
         self.archive = ArchiveState()
         self.fragments = Reassembly()
         self.queries: QueryTarget = machine
@@ -159,6 +161,8 @@ class ReplicatedMachine:
             self.recorder.record = record
             if record.versions is not None:
                 self._leader_versions, self._changes = (entry.term, record.versions), None
+        if self.machine.guard is not None:
+            self.observer.begin_entry(entry.index, entry.term)
         requests: Any = batch.requests
         if type(requests) is not list:
             requests = [] if (whole := self.fragments.add(entry.term, requests)) is None else [whole]
@@ -203,6 +207,8 @@ class ReplicatedMachine:
         except msgspec.DecodeError as error:
             answer = reply(Status.FAILED, f"malformed request: {error}".encode())
         self.sessions.cache_reply(header, answer)
+        if (warnings := self.observer.warnings) and answer[0] == Status.OK and len(answer) <= LARGE_BYTES:
+            return header[:2], _OK_REPLY + as_pickled_results(results) + encode_warnings(tracebacks, warnings.values())
         return header[:2], answer + encode_tracebacks(tracebacks) if tracebacks else answer
 
     def _control_archive(self, request: bytes) -> bytes:

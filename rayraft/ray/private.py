@@ -150,6 +150,25 @@ def _has_concurrent_tasks() -> bool:
     return bool(core.current_actor_is_asyncio() and not core.get_current_actor_should_exit())
 
 
+@_fallback(None)
+def call_before_submissions(hook: Callable[[], None]) -> None:
+    """Call ``hook`` on the submitting thread whenever this process submits a task, or creates or calls an actor."""
+
+    def wrap(submit: Callable[..., Any]) -> Callable[..., Any]:
+        @functools.wraps(submit)
+        def observed(*args: Any, **kwargs: Any) -> Any:
+            hook()
+            return submit(*args, **kwargs)
+
+        observed.hook = hook  # type: ignore[attr-defined]
+        return observed
+
+    owners: list[Any] = [ray.actor.ActorMethod, ray.actor.ActorClass, ray.remote_function.RemoteFunction]
+    for owner in owners:
+        if getattr(owner._remote, "hook", None) is not hook:
+            owner._remote = wrap(owner._remote)
+
+
 @_fallback([])
 def own_ray_processes() -> list[Any]:
     """Return the running processes of the Ray cluster that this process started, if any."""

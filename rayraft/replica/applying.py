@@ -69,6 +69,8 @@ class EntryApplier:
         replies = self.execute(entry) if self._health.halted is None else []
         if entry.kind is _DIGEST_ENTRY_KIND:
             self._divergence_check.on_digest_entry(entry)
+        elif self._machine.observer.samples:
+            self._divergence_check.early.send_samples()
         return replies
 
     def execute(self, entry: Entry) -> Replies:

@@ -323,6 +323,7 @@ class Replica:
             hold_nodes=() if hold is None else hold.nodes,
             highest_applied=self.applier.highest_applied,
             replay_refusal=self._health.replay_refusal,
+            warnings=tuple(self.machine.observer.warnings.items()),
         )
 
     @property

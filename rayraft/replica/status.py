@@ -99,3 +99,4 @@ class ReplicaStatus:
     highest_applied: int = 0  # the last entry that it has ever applied, in any process or through a snapshot
     replay_refusal: str = ""  # why it does not replay its log; it then counts as diverged
     digest_tag: str = ""  # state hashes are comparable only between nodes with the same tag
+    warnings: tuple[tuple[str, str], ...] = ()  # the subject and text of each warning that it sends to callers

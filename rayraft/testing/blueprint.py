@@ -11,7 +11,7 @@ from weakref import WeakSet
 from rayraft.errors import BadConfiguration, CommandFailed, RayraftError, StateDiverged
 from rayraft.machine.api.context import APPLY_CONTEXT
 from rayraft.machine.checks.determinism import Evidence, find_first_divergence, snapshot_of
-from rayraft.machine.checks.lint import determinism_warning
+from rayraft.machine.checks.lint import determinism_warning, warn_of_ray_work
 from rayraft.machine.code.class_state import ClassState, class_state_warning
 from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.pickling import cloudpickle_private
@@ -51,6 +51,7 @@ class Blueprint:
         """Log the warnings that `rayraft.start` would log for the class. This parses source, so it runs only once."""
         if not self.is_builtin and self.cls not in _linted_classes:
             _linted_classes.add(self.cls)
+            warn_of_ray_work(self.cls)
             for warning in filter(None, (class_state_warning(self.cls), determinism_warning(self.cls))):
                 warn_once(warning, warning)
 

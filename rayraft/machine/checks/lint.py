@@ -16,12 +16,15 @@ import random
 import sys
 from collections import ChainMap
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from types import FunctionType, ModuleType
 from typing import Any
 
 from rayraft.machine.api.decorators import marked_methods
+from rayraft.machine.calls import warn_once
 from rayraft.machine.checks.impure_calls import EXTERNAL_STATE_DIAGNOSIS, Diagnosis, diagnose_call
+from rayraft.machine.checks.observer import ray_work_warning
 from rayraft.machine.checks.set_order import SetOrderChecker, syntax_node_name
 from rayraft.machine.code.functions import (
     closure_values,
@@ -56,6 +59,14 @@ def determinism_warning(cls: type) -> str:
     return f"{cls.__name__} runs on every node, and its replicas would diverge. Fix the following:{lines}"
 
 
+def warn_of_ray_work(cls: type) -> None:
+    """Warn of each command that calls ``.remote()``. The same warning from a node is then not logged again."""
+    with suppress(Exception):  # `determinism_warning` logs it
+        list((linter := _DeterminismLinter(cls)).findings())
+        for command in linter.submitting_commands:
+            warn_once(ray_work_warning(command))
+
+
 class _DeterminismLinter:
     """Walks from a class's commands through all the user functions that they call.
 
@@ -64,6 +75,7 @@ class _DeterminismLinter:
 
     def __init__(self, cls: type) -> None:
         self._cls = cls
+        self.submitting_commands: list[str] = []  # those that `findings` has seen submit Ray work
         self._seen: set[Any] = set()  # functions, and classes that commands instantiate
         self._helpers: set[type] = set()  # those classes, and the ones that the constructor instantiates
         bases = filter(self._is_user_code, cls.__mro__)
@@ -97,6 +109,8 @@ class _DeterminismLinter:
             node: f"{method}, line {before + getattr(node, 'lineno', 1)} of {file}"
             for node in scope.non_logging_nodes()
         }
+        if method and any(map(scope.submits_ray_work, ast.walk(scope.tree))):
+            self.submitting_commands.append(method)
         self._set_order_checker.enter_function(scope.tree)
         for node, where in locations.items():
             for what, why in (*scope.findings(node), *self._set_order_checker.findings(node, scope.parent_nodes)):
@@ -196,6 +210,17 @@ class FunctionScope:
         )
         if why and not is_good:
             yield f"{ast.unparse(node.func)}()", why
+
+    def submits_ray_work(self, node: ast.AST) -> bool:
+        """Return whether ``node`` calls ``remote`` on a Ray function or class, or as in ``actor.method.remote()``."""
+        if not (isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute) and node.func.attr == "remote"):
+            return False
+        target = node.func.value
+        if isinstance(target, ast.Call):
+            return getattr(target.func, "attr", "") == "options"
+        if (value := self.resolve_value(target)) is not _UNRESOLVED_VALUE:
+            return any(base.__module__.startswith("ray.") for base in type(value).__mro__)
+        return isinstance(target, ast.Attribute) and not self.is_self(target.value)
 
     def _reads_path(self, node: ast.AST) -> bool:
         """Return whether ``node`` is ``Path(...).read_text`` or a similar read."""

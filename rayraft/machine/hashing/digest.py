@@ -5,8 +5,10 @@ from __future__ import annotations
 import ctypes
 import hashlib
 import sys
+import time
 from collections import deque
 from collections.abc import Callable, Iterable
+from functools import partial
 from types import BuiltinFunctionType, FunctionType
 from typing import Any, NamedTuple
 
@@ -22,6 +24,7 @@ _COSTLY_OBJECT = 64  # values visited
 _MAX_REPEATED_COST = 10_000  # below this, building a graph is not worth its time
 _TYPES_HASHED_BY_NAME = (type, FunctionType, BuiltinFunctionType)
 _STREAMING_THRESHOLD = 10_000  # items or bytes at which a value is hashed in place instead of from pickle's copy
+_new_hasher = partial(hashlib.blake2b, digest_size=DIGEST_SIZE)
 _NO_STATE_OR_ITEMS = b"NoneType:None;" * 3
 _bytes_wrapper_headers: dict[int, bytes] = {}  # by class ID, because a metaclass can make a class unhashable
 
@@ -43,6 +46,10 @@ class _TooManyRepeats(BaseException):
     """Ends a walk that spends most of its time on objects that it has already hashed."""
 
 
+class OverLimit(BaseException):
+    """Ends a `limited_digest`."""
+
+
 class _Walk(dict[int, int]):
     """One traversal of a value. It maps the ID of each enclosing object to its depth, to detect cycles.
 
@@ -50,10 +57,11 @@ class _Walk(dict[int, int]):
     cost by at most `_COSTLY_OBJECT`, which is why every value that exceeds the limits of `Graph` ends the walk.
     """
 
-    __slots__ = ("cost", "costly", "repeated_cost", "stand_in")
+    __slots__ = ("cost", "costly", "new_hasher", "repeated_cost", "stand_in")
 
     def __init__(self, stand_in: Callable[[Any], Any] | None) -> None:
         self.stand_in = stand_in
+        self.new_hasher: Callable[[], Any] = _new_hasher
         self.cost = self.repeated_cost = 0  # in values visited
         self.costly: dict[int, Any] = {}  # by ID; the reference keeps the ID from being reused
 
@@ -93,15 +101,48 @@ def digest_of(value: Any, stand_in: Callable[[Any], Any] | None = None) -> bytes
     return with_deep_stack(lambda: _GraphWalk(stand_in).graph_of(value).digest())
 
 
+class _LimitedHasher:
+    """A hasher that first passes the size of each update to ``charge``."""
+
+    def __init__(self, charge: Callable[[int], None]) -> None:
+        self._charge, self._hasher = charge, _new_hasher()
+        self.digest = self._hasher.digest
+
+    def update(self, data: bytes) -> None:
+        self._charge(len(data))
+        self._hasher.update(data)
+
+
+def limited_digest(value: Any, stand_in: Callable[[Any], Any], values: int, size: int, deadline: float) -> bytes:
+    """Like `digest_of`, but raise OverLimit beyond so many values or bytes, or a ``deadline`` of `time.thread_time`."""
+    walk, checked_cost = _Walk(stand_in), 0
+
+    def charge(length: int) -> None:
+        nonlocal size, checked_cost
+        size -= length
+        if size < 0 or (walk.cost != checked_cost and (walk.cost > values or time.thread_time() > deadline)):
+            raise OverLimit
+        checked_cost = walk.cost
+
+    walk.new_hasher = partial(_LimitedHasher, charge)
+    try:
+        return _digest(value, walk)
+    except (_TooManyRepeats, RecursionError):
+        raise OverLimit from None
+    finally:
+        del walk.new_hasher  # a reference cycle would keep parts of the state alive
+
+
 def register_bytes_wrapper(cls: type) -> None:
     """Speed up hashing for a class that always reduces to ``cls(self.data)``. Its digests stay the same."""
     _bytes_wrapper_headers[id(cls)] = f"o{cls.__module__}.{cls.__qualname__}:tuple1:".encode()
 
 
 def _digest(value: Any, walk: _Walk) -> bytes:
-    hasher = hashlib.blake2b(digest_size=DIGEST_SIZE)
+    hasher = walk.new_hasher()
     _hash_value(hasher, value, walk)
-    return hasher.digest()
+    digest: bytes = hasher.digest()
+    return digest
 
 
 def _hash_value(hasher: Any, value: Any, walk: _Walk) -> None:

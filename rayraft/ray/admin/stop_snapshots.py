@@ -5,11 +5,13 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Collection
+from contextlib import suppress
 from typing import Any
 
 import msgspec
 
 from rayraft.errors import NoQuorum, RayraftError
+from rayraft.machine.calls import warn_once
 from rayraft.raft.quorum import majority
 from rayraft.raft.types import NO_NODE, NodeId
 from rayraft.ray.admin.actors import error_message, format_node_reasons, gather
@@ -19,6 +21,7 @@ from rayraft.ray.dispatch import call_node
 from rayraft.ray.reports import Reports, received_reports, running_replicas
 from rayraft.ray.wire import STOP_SNAPSHOT_PROTOCOL
 from rayraft.replica import ReplicaStatus
+from rayraft.replica.faults.early_check import DIVERGENCE_SUBJECT
 from rayraft.replica.snapshots.planned_snapshots import SnapshotProgress
 
 log = logging.getLogger("rayraft")
@@ -40,6 +43,7 @@ class StopSnapshots:
         self._group, self._hold_s = group, hold_s
         self._holding: set[NodeId] = set()
         self._leader, self._goal = NO_NODE, 0
+        self._reports: Reports = {}  # the latest
 
     def take(self, timeout_s: float, nodes: Collection[NodeId] | None = None, *, upload: bool = False) -> None:
         """Record a snapshot on ``nodes``, or on all. With ``upload``, also put the leader's into the archive."""
@@ -48,12 +52,32 @@ class StopSnapshots:
                 problem = self._take(timeout_s, nodes, upload)
         except RayraftError as error:
             problem = str(error)
-        if problem:
+        statuses = self._final_statuses()
+        warnings = dict(each for status in statuses for each in status.warnings)
+        for warning in warnings.values():  # a short program may have had no reply since they were found
+            warn_once(warning)
+        known = [status.divergence.culprit for status in statuses if status.divergence and not status.divergence.over]
+        if problem and (known or DIVERGENCE_SUBJECT in warnings):
+            log.warning(
+                f"a snapshot of {self._group.name!r} was skipped ({problem}), and its replicas have diverged"
+                f"{f' ({max(known, key=len)})' if any(known) else ''}. The next start replays commands, which may "
+                "give a state that differs from what callers were told. Fix the commands, and check the data"
+            )
+        elif problem:
             log.warning(
                 f"a snapshot of {self._group.name!r} was skipped ({problem}). No data is lost, but commands remain to "
                 "be replayed. Before you upgrade packages, shut the group down while it is healthy, with a larger "
                 "timeout if the snapshot was too slow"
             )
+
+    def _final_statuses(self) -> list[ReplicaStatus]:
+        """Return the statuses, the leader's last. It is asked again, because verifying a snapshot compares states."""
+        reports = self._reports
+        if serving_leader(reports) is not None:
+            with suppress(RayraftError), independent_deadline(STALL_SECONDS):
+                newer = self._group._call_nodes("report", STALL_SECONDS, lambda some: serving_leader(some) is not None)
+                reports = {**reports, **received_reports(newer)}
+        return sorted(running_replicas(reports).values(), key=lambda status: status.serves)
 
     def end_hold(self, after_s: float = 0.0) -> None:
         """Let the group accept commands again after ``after_s`` seconds, if it is still running."""
@@ -92,7 +116,7 @@ class StopSnapshots:
     def _wait_for_leader(self) -> tuple[Reports, ReplicaStatus]:
         """Raises NoQuorum, at once if too few nodes are healthy to verify a snapshot."""
         for _ in poll(STALL_SECONDS):
-            reports = self._group._call_nodes(
+            reports = self._reports = self._group._call_nodes(
                 "report", STALL_SECONDS, lambda some: _can_verify(some) and serving_leader(some) is not None
             )
             if not _can_verify(reports):

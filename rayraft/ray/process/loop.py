@@ -28,13 +28,15 @@ from rayraft.links.round_trips import decode_round_trips, encode_round_trips
 from rayraft.links.tls import AnySocket
 from rayraft.machine.calls import encode_node_error
 from rayraft.machine.checks.determinism import Evidence
-from rayraft.machine.checks.packages import installed_environment
+from rayraft.machine.checks.observer import on_ray_submission
+from rayraft.machine.checks.packages import InstalledPackages, installed_environment
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.user_code import UserCall
 from rayraft.machine.wire.requests import SHARDED_ONLINE_REPLY, Status, reply
 from rayraft.raft.types import NO_NODE, Configuration, NodeId
 from rayraft.ray.discovery.link_offers import Offer, listen_for_links, local_link_party, ray_credentials
 from rayraft.ray.discovery.names import is_shard
+from rayraft.ray.private import call_before_submissions
 from rayraft.ray.process.directory_lease import host_watermark_path
 from rayraft.ray.process.divergence_search import search_for_cause
 from rayraft.ray.process.failure_detector import FailureDetector
@@ -87,6 +89,12 @@ class LeaderChange(NamedTuple):
 
     def __str__(self) -> str:
         return f"node {self.leader} became the leader in term {self.term}"
+
+
+def _prepare_for_user_class() -> InstalledPackages:
+    """Start to observe Ray submissions, and read the packages. Built-in classes need neither."""
+    call_before_submissions(on_ray_submission)
+    return installed_environment()
 
 
 class RaftLoop:
@@ -154,7 +162,7 @@ class RaftLoop:
             self.database = database = StateDatabase(directory / STATE_DIRECTORY)
             crash_marker = CrashMarker.open_file(directory / "log" / "applying")
             crash_marker.begin_boot(boot_id(), store.last_index())
-            machine.record_outcomes(installed_environment)
+            machine.record_outcomes(_prepare_for_user_class)
             if not is_shard(spec.group):
                 machine.sessions.wrong_shard_reply = SHARDED_ONLINE_REPLY
             self._replica = Replica(
@@ -178,6 +186,7 @@ class RaftLoop:
             )
             if os.environ.get(FORCE_BACKGROUND_ENV_VAR):
                 self._replica.sync_policy.force_background()
+            self._replica.divergence_check.early.enable(compares=spec.config.digest_entries > 0)
             self._replica.enable_latency_sampling(LATENCY_SAMPLE_INTERVAL_SECONDS)
             self._host_watermark = HostWatermark(host_watermark_path(spec.directory, identity))
             self.guard = self._guard_disk(identity, store, is_new_disk=create)

@@ -22,6 +22,7 @@ from rayraft.raft.reads import FOREVER
 from rayraft.raft.types import NO_NODE, AnyMessage, Entry, NodeId, StateDigest, total_entry_size
 from rayraft.replica.config import ReplicaConfig
 from rayraft.replica.faults.divergence import Divergence, TaggedVerdict, Verdict, comparable_part, make_verdict
+from rayraft.replica.faults.early_check import SAMPLES_TAG, EarlyCheck
 from rayraft.replica.faults.health import HaltReason, StateHealth
 from rayraft.replica.memory.forked import ChildFailed
 from rayraft.replica.memory.pausing import ApplyPause
@@ -98,6 +99,7 @@ class DivergenceCheck:
         self._send, self._halt = send, halt
         self.digester, self._digested_index = digester, 0
         self._on_divergence = on_divergence
+        self.early = EarlyCheck(raft, machine, send)
         self._interval_entries = config.digest_entries  # entries between digest points; 0 disables them
         snapshot_index = store.snapshot().index
         self._last_digest_seconds = 0.0  # duration of this node's last digest as the leader, in seconds
@@ -132,6 +134,7 @@ class DivergenceCheck:
         """Collect this node's finished state digest. On the leader, also investigate a mismatch with no majority."""
         self._poll_digester()
         divergence = self._health.divergence
+        self.early.report(divergence)
         if divergence is not None and not divergence.by_majority and not divergence.culprit and self._raft.is_leader:
             self._investigate_divergence(divergence)
 
@@ -399,7 +402,9 @@ class DivergenceCheck:
 
     def on_digest_report(self, message: StateDigest) -> None:
         progress = self._raft.progress.get(message.src)
-        if message.index == self.latest_digest_index and progress is not None and not progress.witness:
+        if message.tagged is not None and message.tagged[0] == SAMPLES_TAG:
+            self.early.on_samples(message.src, message.tagged[1])
+        elif message.index == self.latest_digest_index and progress is not None and not progress.witness:
             self._comparison.tags[message.src], digest = message.tagged or (UNTAGGED, message.digest)
             self._comparison.digests[message.src] = digest or None
 

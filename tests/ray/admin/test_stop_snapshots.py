@@ -9,6 +9,7 @@ from typing import Any, cast
 import pytest
 
 import rayraft
+from rayraft.machine.calls import warn_once
 from rayraft.raft.types import EntryKind, NodeId
 from rayraft.ray.admin import stop_snapshots
 from rayraft.ray.admin.stop_snapshots import STALL_SECONDS, StopSnapshots
@@ -24,6 +25,10 @@ class Ticking(rayraft.KeyValue):
     @rayraft.command
     def tick(self) -> None:
         rayraft.after(0.01, self.tick)
+
+    @rayraft.command
+    def locate(self) -> None:
+        self.put("address", id(self))
 
 
 class Operated(Group):
@@ -84,6 +89,17 @@ def test_no_command_or_timer_follows_the_snapshots(group: Operated, caplog: pyte
     group.rest()
     assert group.with_nothing_to_replay() == {1, 2, 3}
     assert "skipped" not in caplog.text
+
+
+def test_stop_reports_a_divergence_that_no_reply_has_carried(group: Operated, caplog: pytest.LogCaptureFixture) -> None:
+    warn_once.cache_clear()
+    for replica in group.replicas.values():
+        replica.divergence_check.early.enable(compares=True)
+    group.caller.run(group.elect(), "locate")
+    group.take()
+    assert caplog.text.count("Ticking.locate is not deterministic") == 1
+    assert "differs from what callers were told" in caplog.text
+    assert "No data is lost" not in caplog.text
 
 
 def test_new_leader_holds_commands_too(group: Operated) -> None:

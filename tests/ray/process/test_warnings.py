@@ -1,0 +1,41 @@
+"""What nodes observe about commands reaches the calling process."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+import ray
+
+import rayraft
+from tests.support import until
+
+
+class Frontier:
+    def __init__(self) -> None:
+        self.todo = {f"page-{number}" for number in range(1000)}
+
+    @rayraft.command
+    def take(self) -> list[str]:
+        return [*map(set.pop, [self.todo] * 10)]  # hidden from the lint
+
+    @rayraft.command
+    def dispatch(self) -> None:
+        submit: Any = ray.remote(num_cpus=0)(lambda: None).remote
+        submit()
+
+    @rayraft.query
+    def size(self) -> int:
+        return len(self.todo)
+
+
+def test_caller_is_warned_after_one_call_without_links(start_group: Any, caplog: pytest.LogCaptureFixture) -> None:
+    frontier = start_group(Frontier, "observed", settings=rayraft.Settings(links=False))
+    assert "Frontier.dispatch" not in caplog.text
+    frontier.dispatch()
+    assert "Frontier.dispatch submits Ray work" in caplog.text
+    frontier.take()
+    until(lambda: frontier.size() and "Frontier.take is not deterministic, and made self.todo" in caplog.text)
+    frontier.cluster.shutdown()
+    assert caplog.text.count("the replicas of Frontier have diverged") == 1
+    assert "No data is lost" not in caplog.text
