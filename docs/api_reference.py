@@ -50,7 +50,7 @@ FEATURES = {  # section: (guide, names)
     "Batches and tracing": ("../getting-started/calls.md", "Batch Trace FollowerSteps"),
     "Replicated classes": (
         "../getting-started/classes.md",
-        "now after cancel on_process_exit this_process emit new_token renamed_from Replicated",
+        "now wall_time uuid4 after cancel on_process_exit this_process emit new_token renamed_from Replicated",
     ),
     "Scans, transactions and watches": ("../guides/recipes.md", "iterate transaction watch Watch Change"),
     "Locks and queues": (

@@ -80,7 +80,17 @@ if TYPE_CHECKING:
         WrongGroup,
         WrongVersion,
     )
-    from rayraft.machine.api.context import after, after_end, cancel, emit, new_token, now, on_process_exit
+    from rayraft.machine.api.context import (
+        after,
+        after_end,
+        cancel,
+        emit,
+        new_token,
+        now,
+        on_process_exit,
+        uuid4,
+        wall_time,
+    )
     from rayraft.machine.api.decorators import command, query
     from rayraft.machine.checks.determinism import check_determinism
     from rayraft.machine.code.former_names import formerly, renamed_from
@@ -118,6 +128,8 @@ _MODULE_BY_NAME = {
     "transaction": "rayraft.client.transactions",
     "Change": "rayraft.client.watches.watch",
     "Watch": "rayraft.client.watches.watch",
+    "uuid4": "rayraft.machine.api.context",
+    "wall_time": "rayraft.machine.api.context",
     "watch": "rayraft.client.watches.watch",
     "Flow": "rayraft.workflows.flow",
     "continue_as_new": "rayraft.workflows.flow",
@@ -332,9 +344,11 @@ __all__ = [
     "this_process",
     "this_step",
     "transaction",
+    "uuid4",
     "wait",
     "wait_first",
     "wait_ready",
+    "wall_time",
     "watch",
 ]
 

@@ -30,6 +30,7 @@ class BatchTimes(msgspec.Struct, array_like=True):
     rules: int = 0
     execution: msgspec.Raw = msgspec.Raw()
     reload_triggers: msgspec.Raw = msgspec.Raw()
+    seed: msgspec.Raw = msgspec.Raw()
 
 
 _decode_times = msgspec.msgpack.Decoder(BatchTimes).decode

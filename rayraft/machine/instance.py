@@ -17,6 +17,7 @@ from rayraft.machine.calls import (
     Call,
     load_call,
 )
+from rayraft.machine.checks.background_work import background_work, background_work_warnings
 from rayraft.machine.code.class_state import ClassState
 from rayraft.machine.code.classes import (
     LoadedClass,
@@ -63,6 +64,7 @@ class Instance:
         self.services = Services(self.rows)
         self.is_blank = True
         self.obj: Any = None
+        self.constructor_warnings: list[str] = []
         self._initial_rows: list[bytes] | None = None
         self._class_state_by_class: dict[type, ClassState] = {}
         self._set_class(initial_class, NOT_UPGRADED)
@@ -117,7 +119,9 @@ class Instance:
         if not self.is_blank:
             return
         with APPLY_CONTEXT.during_init(), self.rows.writable():
+            before = background_work()
             self.obj = self.constructor()
+            self.constructor_warnings = [] if self.is_built_in else background_work_warnings(self.cls, before)
             self._move_disk_dicts_to_disk()
         self._initial_rows, self.is_blank = initial_row_digests(self.obj), False
         self._on_new_object()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pickle
+import threading
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Any, BinaryIO
@@ -215,6 +216,7 @@ class ObjectMachine:
         """
         if self.guard is not None:
             self.guard.invalidate()
+            APPLY_CONTEXT.thread = threading.get_ident()
         APPLY_CONTEXT.services = services = self.services
         CURRENT.rows = rows = self.rows
         rows.is_writable = True

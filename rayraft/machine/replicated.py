@@ -149,6 +149,8 @@ class ReplicatedMachine:
         self.sessions.advance_time(batch.time)
         APPLY_CONTEXT.time = self.sessions.time
         APPLY_CONTEXT.bootstrap_time = batch.founded
+        APPLY_CONTEXT.index, APPLY_CONTEXT.uuid_count = entry.index, 0
+        APPLY_CONTEXT.seed, APPLY_CONTEXT.wall_time = batch.seed, batch.wall_time
         APPLY_CONTEXT.leader_validated_calls = batch.opened
         APPLY_CONTEXT.rules = self.sessions.rules = batch.rules
         self.rows.limits_iteration = batch.limits_iteration

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import threading
 from contextlib import suppress
 
 from rayraft.errors import UpgradeFailed
+from rayraft.machine.api.apply_context import APPLY_CONTEXT
 from rayraft.machine.calls import (
     decode_msgpack_call,
     load_call,
@@ -48,6 +50,7 @@ class Upgrades:
         With ``recheck``, refuse if values that were stored after the dry run do not fit. If the class has a rollout,
         that may replace other versions too.
         """
+        APPLY_CONTEXT.thread = threading.get_ident()  # a built-in class does not record it, but a migration needs it
         instance = self._instance
         shard, rollout = instance.services.shard, self._rollout(packed)
         if rollout is not None:

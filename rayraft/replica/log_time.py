@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
 
 from rayraft.machine.protocol import StateMachine
@@ -9,6 +10,8 @@ from rayraft.machine.wire.requests import LATEST_RULES
 from rayraft.raft.raft import Raft
 from rayraft.raft.types import EntryKind
 from rayraft.replica.faults.health import StateHealth
+
+SEED_BYTES = 16
 
 
 class LogTime:
@@ -72,13 +75,16 @@ class LogTime:
     def batch_fields(self, now: float) -> tuple[object, ...]:
         """Return the fields that follow the requests in a `CommandBatch` for local time ``now``, without defaults."""
         # Built-in classes behave the same under all rules, which are logged only to inform the next leader.
-        rules = self._machine.sessions.rules
-        if rules != self._raft.rules or now >= self._recheck_rules_at or self._machine.queries.guard is not None:
+        rules, is_user_class = self._machine.sessions.rules, self._machine.queries.guard is not None
+        if rules != self._raft.rules or now >= self._recheck_rules_at or is_user_class:
             rules, self._recheck_rules_at = self.shared_rules(), now + self._raft.config.heartbeat_interval
         wall_time = 0
-        if is_archived := self._machine.archive.attachment is not None:
+        if (is_archived := self._machine.archive.attachment is not None) or is_user_class:
             wall_time = int((self._wall_clock() - (self._clock() - now)) * 1000)
         triggers = self._machine.reload_triggers() if self._machine.services.shard.is_resharding else None
+        if is_user_class:
+            seed = os.urandom(SEED_BYTES)
+            return self.bootstrap_time, True, not self._machine.is_in_memory, wall_time, rules, None, triggers, seed
         if triggers is not None:
             return self.bootstrap_time, True, not self._machine.is_in_memory, wall_time, rules, None, triggers
         if rules:

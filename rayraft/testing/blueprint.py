@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import logging
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from typing import Any
@@ -10,9 +11,11 @@ from weakref import WeakSet
 
 from rayraft.errors import BadConfiguration, CommandFailed, RayraftError, StateDiverged
 from rayraft.machine.api.context import APPLY_CONTEXT
+from rayraft.machine.checks.background_work import describe_constructor_error
 from rayraft.machine.checks.determinism import Evidence, find_first_divergence, snapshot_of
 from rayraft.machine.checks.lint import determinism_warning, warn_of_ray_work
 from rayraft.machine.code.class_state import ClassState, class_state_warning
+from rayraft.machine.code.initial_arguments import changed_parameters, load_arguments
 from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.pickling import cloudpickle_private
 from rayraft.machine.pickling.by_value import pickle_with_visitor
@@ -20,8 +23,10 @@ from rayraft.machine.pickling.unpickling import ShippedClasses, loads
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.raft.types import Entry
 from rayraft.ray.admin.notices import warn_once
+from rayraft.ray.constructor_arguments import argument_content, ignored_arguments_warning
 from rayraft.ray.startup.options import pickle_initial_class
 
+log = logging.getLogger("rayraft")
 DIVERGENCE_SEARCH_TIMEOUT_SECONDS = 30.0  # time limit for identifying a nondeterministic command
 _linted_classes: WeakSet[type] = WeakSet()
 
@@ -55,6 +60,13 @@ class Blueprint:
             for warning in filter(None, (class_state_warning(self.cls), determinism_warning(self.cls))):
                 warn_once(warning, warning)
 
+    def warn_about_changed_arguments(self, name: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
+        founding = self._pickled_class_and_arguments
+        with suppress(Exception):  # they are ignored, so they need not be comparable
+            stored, given = load_arguments(founding, pickle_with_visitor((args, kwargs)), self._shipped_classes)
+            if changed := changed_parameters(self.cls, self.cls, stored, given, argument_content):
+                log.warning("%s", ignored_arguments_warning(name, changed))
+
     def build(self) -> ReplicatedMachine:
         """Return the initial state machine. A user's constructor runs only once. Raises BadConfiguration."""
         self.reset_class_attributes()
@@ -76,7 +88,7 @@ class Blueprint:
             raise
         except Exception as error:
             raise BadConfiguration(
-                f"{self.cls.__name__} cannot be created from args and kwargs: {type(error).__name__}: {error}"
+                f"{self.cls.__name__} cannot be created from args and kwargs: {describe_constructor_error(error)}"
             ) from error
         machine.snapshots.check_picklable()
         return ReplicatedMachine(machine)
@@ -98,6 +110,7 @@ class Blueprint:
         cause = difference or "a command depends on something that has since changed, or a query modified the object"
         raise StateDiverged(
             f"replaying the log of {self.cls.__name__} produces a different state, so its replicas would diverge: "
-            f"{cause}. Pass times, random numbers and IDs as arguments. If the test changes something that commands "
-            "depend on, for example with mock.patch, start the object with verify=False"
+            f"{cause}. Use rayraft.wall_time() and rayraft.uuid4(), and pass other such values as arguments. If the "
+            "test changes something that commands depend on, for example with mock.patch, start the "
+            "object with verify=False"
         )

@@ -14,7 +14,7 @@ from typing import Any, cast
 from rayraft.client.endpoints import ReplyCallback
 from rayraft.client.requests.leader_discovery import View
 from rayraft.errors import BadConfiguration, RayraftError, StateDiverged
-from rayraft.machine.api.context import APPLY_CONTEXT
+from rayraft.machine.api.context import APPLY_CONTEXT, using_wall_clock
 from rayraft.machine.coordination.workflows import Workflows
 from rayraft.machine.paused_runs import workflows_of
 from rayraft.machine.replicated import ReplicatedMachine
@@ -76,7 +76,7 @@ class LocalNode:
         self._cluster_id = new_cluster_id()
         self._clock_offset_seconds = 0.0  # keeps log time from falling behind the sandbox clock
         self._inbox: SimpleQueue[Callable[[Replica], object]] = SimpleQueue()
-        with replica_execution_context():
+        with replica_execution_context(), using_wall_clock(clock.now):
             self._start_replica()
         self._thread = threading.Thread(target=self._run_event_loop, name="rayraft-sandbox-node", daemon=True)
         self._thread.start()
@@ -117,7 +117,7 @@ class LocalNode:
             except Empty:
                 work = _noop
             try:
-                with replica_execution_context():
+                with replica_execution_context(), using_wall_clock(self._clock.now):
                     if self.shutdown_error is None:
                         APPLY_CONTEXT.time = self._replica.machine.time  # a query may be answered immediately
                         work(self._replica)
@@ -131,7 +131,8 @@ class LocalNode:
 
     def _run_loop_iteration(self) -> None:
         APPLY_CONTEXT.time = self._replica.machine.time
-        self._replica.turn(self._now())
+        with using_wall_clock(self._clock.now):
+            self._replica.turn(self._now())
 
     def _log_time(self) -> int:
         return self._replica.log_time.read(self._now())

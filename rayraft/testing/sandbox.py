@@ -14,6 +14,7 @@ from rayraft.client.handle import DEFAULT_TIMEOUT_S, Handle, check_handle_class
 from rayraft.errors import BadCall, BadConfiguration, ClientClosed, GroupExists, NoSuchGroup
 from rayraft.machine.api.decorators import marked_methods
 from rayraft.machine.user_class import unwrap_user_class
+from rayraft.ray.constructor_arguments import resolve_references
 from rayraft.ray.discovery.names import check_group_name
 from rayraft.ray.startup.start import start as start_on_ray
 from rayraft.testing.blueprint import Blueprint
@@ -86,14 +87,18 @@ class Sandbox:
         check_timeout(timeout_s := to_seconds(timeout_s))
         marked_methods(cls := unwrap_user_class(machine))
         check_group_name(name := cls.__name__ if name is None else name)
+        args, kwargs = resolve_references(args, kwargs)
         if (group := self._groups.get(name)) is None:
-            blueprint = Blueprint(cls, args, kwargs or {})
+            blueprint = Blueprint(cls, args, kwargs)
             group = self._groups[name] = LocalGroup(name, blueprint, self._clock, verify=verify)
         elif group.blueprint.cls is not cls:
             raise GroupExists(
                 f"{name!r} already runs another class in this sandbox, {group.blueprint.cls.__qualname__}: use a "
                 "different name"
             )
+        elif args or kwargs:
+            with replica_execution_context():
+                group.blueprint.warn_about_changed_arguments(name, args, kwargs)
         return cast("Instance", group.connect(timeout_s, getattr(deployment.get("settings"), "client", None)))
 
     @overload

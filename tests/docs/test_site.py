@@ -58,7 +58,10 @@ def test_the_api_reference_shows_only_standard_and_documented_types() -> None:
     texts = [block.text for block in blocks(DOCS / "reference/api.md")]
     signatures = [text for text in texts if re.match(r"\w+(: |\((\n|.*\) -> |.*: ))", text)]
     code = "\n".join([*signatures, *re.findall(r"^- `\w+: (.+?)`", page, re.MULTILINE)])
-    standard = {*typing.__all__, *vars(builtins), "Event", "Path", "PathLike", "K", "P", "T"} - {"Self", "Awaitable"}
+    standard = {*typing.__all__, *vars(builtins), "Event", "Path", "PathLike", "UUID", "K", "P", "T"} - {
+        "Self",
+        "Awaitable",
+    }
     documented = {*re.findall(r"^### (\w+)$", page, re.MULTILINE), *rayraft.__all__}
     assert len(signatures) > 150
     assert {*re.findall(r"\b[A-Z_]\w*", re.sub(r"'.*?'", "", code))} <= standard | documented

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
@@ -13,10 +14,28 @@ if TYPE_CHECKING:
     from rayraft.machine.api.services import Services
 
 
+class _Constructor(threading.local):
+    is_running = False
+
+
+_CONSTRUCTOR = _Constructor()
+
+
 class ApplyContext:
     """The context of the command or query that is running. A node runs one at a time."""
 
-    __slots__ = ("bootstrap_time", "leader_validated_calls", "rules", "services", "time")
+    __slots__ = (
+        "bootstrap_time",
+        "index",
+        "leader_validated_calls",
+        "rules",
+        "seed",
+        "services",
+        "thread",
+        "time",
+        "uuid_count",
+        "wall_time",
+    )
 
     def __init__(self) -> None:
         self.time: int | None = None  # log time in ms; None outside a node
@@ -24,11 +43,19 @@ class ApplyContext:
         self.rules = 0  # those of the command's `CommandBatch`
         self.services: Services | None = None  # set only while a command runs
         self.leader_validated_calls = False  # the leader was able to unpickle the command's arguments
+        self.index = 0  # of the command's entry
+        self.seed, self.wall_time = b"", 0  # those of the command's `CommandBatch`
+        self.uuid_count = 0  # the UUIDs that the entry has used so far
+        self.thread = 0  # the one that runs a user's commands
 
     @property
     def command_purpose(self) -> Purpose:
         """How the running command treats the script classes in its arguments."""
         return Purpose.COMMAND if self.rules >= CLASS_RULES else Purpose.LEGACY_COMMAND
+
+    def is_in_command(self) -> bool:
+        """Return whether this thread is running a user's command. Only some nodes construct scratch objects in one."""
+        return self.services is not None and self.thread == threading.get_ident() and not _CONSTRUCTOR.is_running
 
     def predates(self, rules: int) -> bool:
         """Return whether a command is running that was logged before these rules."""
@@ -38,10 +65,11 @@ class ApplyContext:
     def during_init(self) -> Iterator[None]:
         """Run ``__init__`` at log time 0, so that every node constructs the same object."""
         before, self.time = self.time, 0
+        was_constructing, _CONSTRUCTOR.is_running = _CONSTRUCTOR.is_running, True
         try:
             yield
         finally:
-            self.time = before
+            self.time, _CONSTRUCTOR.is_running = before, was_constructing
 
 
 APPLY_CONTEXT = ApplyContext()

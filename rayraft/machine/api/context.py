@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import hashlib
 import inspect
 import threading
 import time
-from collections.abc import Callable
+import uuid
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
 from numbers import Real
 from types import MethodType
 from typing import Any
@@ -30,6 +34,7 @@ class QueryTime(threading.local):
 
 
 QUERY_TIME = QueryTime()
+_wall_clock: ContextVar[Callable[[], float]] = ContextVar("rayraft_wall_clock")
 _ARGUMENT_NOT_GIVEN: Any = object()
 
 
@@ -38,13 +43,51 @@ def now() -> float:
 
     Log time starts at the Unix time when the group was bootstrapped and advances with the nodes' clocks, including
     during elections. It pauses while all nodes are down, so it gradually falls behind the wall clock. To record when
-    something happened, pass `time.time()` as an argument instead. A query sees the current log time, and
+    something happened, use `wall_time` instead. A query sees the current log time, and
     ``__init__`` sees 0. Outside a group, such as in a test of the plain class, this returns `time.time()`.
     """
     if QUERY_TIME.clock is not None:
         QUERY_TIME.reading = QUERY_TIME.reading or QUERY_TIME.clock()
         return QUERY_TIME.reading / 1000
     return time.time() if APPLY_CONTEXT.time is None else APPLY_CONTEXT.time / 1000
+
+
+def wall_time() -> float:
+    """Return the Unix time in seconds, like `time.time`. In a command it is the same on every node and on every replay.
+
+    A command or timer sees the leader's clock, in whole milliseconds, from when its log entry was created. Like any
+    wall clock it can jump back, so measure durations with `now`. In a query, in ``__init__`` and outside a group, this
+    reads the local clock. Objects in a `Sandbox` see the sandbox's clock.
+    """
+    if APPLY_CONTEXT.is_in_command():
+        return (APPLY_CONTEXT.wall_time or APPLY_CONTEXT.time or 0) / 1000
+    return _wall_clock.get(time.time)()
+
+
+@contextmanager
+def using_wall_clock(clock: Callable[[], float]) -> Iterator[None]:
+    """Replace the local clock of `wall_time` in this thread."""
+    token = _wall_clock.set(clock)
+    try:
+        yield
+    finally:
+        _wall_clock.reset(token)
+
+
+def uuid4() -> uuid.UUID:
+    """Return a random UUID, like `uuid.uuid4`. In a command it is the same on every node and on every replay.
+
+    Each call returns a new one, derived from random bytes that the leader puts in the log entry. In a query, in
+    ``__init__`` and outside a group, this returns `uuid.uuid4()`, so it also works as a ``default_factory``.
+    """
+    context = APPLY_CONTEXT
+    if (services := context.services) is None or not context.is_in_command():
+        return uuid.uuid4()
+    context.uuid_count += 1
+    # Replays depend on this formula. The entry that upgrades a built-in class has no seed.
+    seed = context.seed or f"{context.bootstrap_time} {context.time} {services.shard.number}".encode()
+    data = b"%d %d %b" % (context.index, context.uuid_count, seed)
+    return uuid.UUID(bytes=hashlib.blake2b(data, digest_size=16).digest(), version=4)
 
 
 def after(seconds: Duration, method: Callable[..., Any], *args: Any, **kwargs: Any) -> int:

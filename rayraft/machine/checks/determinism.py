@@ -220,7 +220,8 @@ def check_determinism(
         raise StateDiverged(
             f"call {difference.index} of {len(planned)}, {difference.call}, is not deterministic: two processes that "
             "made the same calls have different states after it. It must depend only on the state and its arguments. "
-            "Pass times, random numbers and IDs as arguments, and iterate over sets in sorted order"
+            "Use rayraft.wall_time() and rayraft.uuid4(), pass other such values as arguments, and iterate over sets "
+            "in sorted order"
         )
     class_state, limit = ClassState(machine), sys.getrecursionlimit()
     try:
@@ -261,7 +262,8 @@ def _log_entry_for_call(number: int, command: bytes) -> Entry:
 def _apply_command(machine: ObjectMachine, number: int, command: bytes) -> bytes:
     """Apply one command the way a node would apply its log entry, and return the encoded result."""
     APPLY_CONTEXT.time, APPLY_CONTEXT.bootstrap_time, APPLY_CONTEXT.leader_validated_calls = number * 1000, 0, False
-    APPLY_CONTEXT.rules = LATEST_RULES
+    APPLY_CONTEXT.rules, APPLY_CONTEXT.index, APPLY_CONTEXT.uuid_count = LATEST_RULES, number, 0
+    APPLY_CONTEXT.seed, APPLY_CONTEXT.wall_time = b"", 0
     set_recursion_headroom()
     try:
         return machine.apply(pack_calls([command]))

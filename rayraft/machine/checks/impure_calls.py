@@ -17,10 +17,12 @@ class Diagnosis(NamedTuple):
 
 
 CLOCK_DIAGNOSIS = Diagnosis(
-    "reads the clock, which differs between nodes", "use rayraft.now(), or pass the time as an argument"
+    "reads the clock, which differs between nodes",
+    "use rayraft.wall_time() or rayraft.now(), or pass the time as an argument",
 )
 RANDOMNESS_DIAGNOSIS = Diagnosis(
-    "returns a different value on every node", "call it in the client, and pass the value as an argument"
+    "returns a different value on every node",
+    "use rayraft.uuid4() for an ID or a seed, or call it in the client, and pass the value as an argument",
 )
 EXTERNAL_STATE_DIAGNOSIS = Diagnosis(
     "reads external state, which may differ between nodes",

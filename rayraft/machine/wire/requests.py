@@ -221,7 +221,8 @@ class CommandBatch(msgspec.Struct, frozen=True, array_like=True):
     ``founded`` is the Unix time in seconds at which the leader's group was bootstrapped, restored or recovered.
     ``opened`` means that the leader unpickled every call before logging it, so a node that fails to do so is missing a
     dependency. ``limits_iteration`` means that a loop over a `DiskDict` has a step limit, which must not change how
-    older entries replay. ``wall_time`` is the leader's Unix time in milliseconds, if the group has an archive.
+    older entries replay. ``wall_time`` is the leader's Unix time in milliseconds, if the group has an archive or a
+    user's class. For the latter, ``seed`` holds random bytes for `rayraft.uuid4`.
     ``rules`` is the version of the rules that the commands run under, at most `LATEST_RULES`.
     ``execution`` is for `rayraft.replica.faults.replay_check`. ``reload_triggers`` is set during a reshard.
     Older versions ignore and omit the fields that they lack.
@@ -236,6 +237,7 @@ class CommandBatch(msgspec.Struct, frozen=True, array_like=True):
     rules: int = 0
     execution: ExecutionRecord | None = None
     reload_triggers: ReloadTriggers | None = None
+    seed: bytes = b""
 
     @property
     def whole_requests(self) -> list[bytes]:
@@ -247,7 +249,7 @@ def with_execution_record(fields: tuple[object, ...], record: ExecutionRecord) -
     return (*fields[:_RECORD_POSITION], *_BATCH_DEFAULTS[len(fields) :], record, *fields[_RECORD_POSITION + 1 :])
 
 
-_BATCH_DEFAULTS = msgspec.structs.astuple(CommandBatch(0, []))[2:-2]  # between ``requests`` and ``execution``
+_BATCH_DEFAULTS = msgspec.structs.astuple(CommandBatch(0, []))[2:-3]  # between ``requests`` and ``execution``
 _RECORD_POSITION = len(_BATCH_DEFAULTS)
 
 

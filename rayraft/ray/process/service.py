@@ -20,11 +20,14 @@ from rayraft.errors import (
 )
 from rayraft.machine.code.classes import load_class, shipped_sources
 from rayraft.machine.code.fingerprint import Code, fingerprint_class
+from rayraft.machine.code.initial_arguments import changed_parameters, load_arguments
 from rayraft.machine.code.migration import NewAttributes, new_attributes
 from rayraft.machine.disk.rows import RowStore
+from rayraft.machine.user_code import UserCall
 from rayraft.machine.wire.requests import Status, reply
 from rayraft.machine.wire.spare_polls import without_spare_flag
 from rayraft.raft.types import NodeId
+from rayraft.ray.constructor_arguments import argument_content
 from rayraft.ray.discovery.link_offers import Offer
 from rayraft.ray.discovery.registry import with_group_record
 from rayraft.ray.machines.placement import Place
@@ -255,6 +258,14 @@ class NodeService:
             return new_attributes(machine.live_object(), load_class(packed, machine.cls), self._disk.spec.machine)
 
         return self._run_when_state_is_idle(between_turns)
+
+    def changed_arguments(self, arguments: bytes) -> list[str]:
+        """Name the constructor's parameters for which a pickled (args, kwargs) differs from the stored one."""
+        instance, founding = self.lifecycle.state_machine().instance, self._disk.spec.machine
+        initial = instance.initial_class
+        stored, given = self._run_when_state_is_idle(lambda _: load_arguments(founding, arguments, initial.names))
+        with UserCall():
+            return changed_parameters(initial.cls, instance.cls, stored, given, argument_content)
 
     def left_behind(self, packed: bytes) -> Sequence[Any]:
         """Return the classes of stored objects that the code in ``packed`` does not define.

@@ -8,10 +8,20 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from rayraft.errors import GroupExists, LostDisk, NoQuorum, NoSuchGroup, StorageError, UpgradeFailed, WrongGroup
+from rayraft.errors import (
+    GroupExists,
+    LostDisk,
+    NoQuorum,
+    NoSuchGroup,
+    RayraftError,
+    StorageError,
+    UpgradeFailed,
+    WrongGroup,
+)
 from rayraft.machine.api.decorators import command_flags, marked_methods
+from rayraft.machine.pickling.by_value import pickle_with_visitor
 from rayraft.raft.types import NodeId
-from rayraft.ray.admin.actors import map_concurrently
+from rayraft.ray.admin.actors import map_concurrently, result_of
 from rayraft.ray.admin.cluster import Cluster, Found, Origin
 from rayraft.ray.admin.deadlines import deadline_expired, independent_deadline, seconds_left
 from rayraft.ray.admin.group import initial_voters, newest_class_report, serving_leader
@@ -19,7 +29,9 @@ from rayraft.ray.admin.locations import current_group_record
 from rayraft.ray.admin.poison_commands import wait_for_leader
 from rayraft.ray.admin.relocation import DiskFinder, expected_locations, relocate, stranded_nodes
 from rayraft.ray.admin.upgrades import code_differences, stored_class_differences
+from rayraft.ray.constructor_arguments import ignored_arguments_warning
 from rayraft.ray.discovery.names import find_supervisor, is_shard, object_name_of, shard_number_of
+from rayraft.ray.dispatch import call_node
 from rayraft.ray.machines.autoscaler import MachineRequest
 from rayraft.ray.machines.disk_survey import alive_machines, machine_name_in
 from rayraft.ray.machines.provisioning import MachineShortfall
@@ -27,9 +39,11 @@ from rayraft.ray.reports import Reports, node_locations, received_reports, runni
 from rayraft.ray.sharding.upgrading import finish_upgrade, upgrade_shards
 from rayraft.ray.spec import NodeReport, NodeState
 from rayraft.ray.startup.options import StartOptions
+from rayraft.ray.wire import ACTOR_PROTOCOL
 
 log = logging.getLogger("rayraft")
 MAX_CHANGED_NAMES_SHOWN = 6  # maximum number of changed class members named in a message
+ARGUMENT_COMPARISON_SECONDS = 10.0
 GROUP_EXISTS_CHECK_SECONDS = 2.0  # interval between checks that an unavailable group still exists
 
 
@@ -193,6 +207,22 @@ def reconcile_code(groups: Mapping[Cluster, Found], options: StartOptions) -> No
             first.shutdown()
         raise _shut_down_again_error(error) from None
     _log_upgrade(name, options.cls, version, edits)
+
+
+def warn_about_changed_arguments(cluster: Cluster, found: Found, options: StartOptions) -> None:
+    """Ask a node of the first shard whether the object was created from other arguments. This never fails a start."""
+    if options.arguments is None or found.origin is Origin.NEW or found.stuck:
+        return
+    with contextlib.suppress(RayraftError), independent_deadline(ARGUMENT_COMPARISON_SECONDS):
+        report = cluster.leader_report(seconds_left())[0]
+        if report.protocol < ACTOR_PROTOCOL:
+            return
+        given = pickle_with_visitor(options.arguments)
+        changed = result_of(call_node(cluster.actor(report.node_id), "changed_arguments", given))
+        if isinstance(changed, Exception):
+            log.debug("could not compare the arguments of %r: %s", cluster.name, changed)
+        elif changed:
+            log.warning("%s", ignored_arguments_warning(object_name_of(cluster.name), changed))
 
 
 def _should_compare(found: Found, options: StartOptions) -> bool:

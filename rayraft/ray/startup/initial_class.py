@@ -16,6 +16,7 @@ import cloudpickle
 
 from rayraft.errors import BadConfiguration, ClassNotLoadable, DiskFailed, RayraftError, StorageError, UpgradeFailed
 from rayraft.machine.api.decorators import marked_methods
+from rayraft.machine.checks.background_work import describe_constructor_error
 from rayraft.machine.code.classes import (
     PYTHON_VERSION,
     attach_sources,
@@ -53,7 +54,7 @@ class NodeMachine(ObjectMachine):
         except Exception as error:
             raise BadConfiguration(
                 f"{self.cls.__name__} cannot be created from the args and kwargs passed to start: "
-                f"{type(error).__name__}: {error}"
+                f"{describe_constructor_error(error)}"
             ) from error
 
     def live_object(self) -> Any:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import logging
 import multiprocessing
 import secrets
 import time
@@ -44,7 +43,7 @@ from rayraft.ray.admin.cluster import Cluster, Found, Origin, find_helpers
 from rayraft.ray.admin.deadlines import deadline_expired, deadline_extended, independent_deadline, poll, seconds_left
 from rayraft.ray.admin.group import GroupActors, initial_voters
 from rayraft.ray.admin.locations import record_members
-from rayraft.ray.admin.notices import announce
+from rayraft.ray.admin.notices import announce, warn_once
 from rayraft.ray.admin.poison_commands import wait_for_leader
 from rayraft.ray.discovery.binding import Binding, anchor_of
 from rayraft.ray.discovery.names import (
@@ -82,7 +81,6 @@ RESTART_POLL_SECONDS = 0.2
 DAMAGE_REPORT_SECONDS = 10.0
 BLANK_STATES = (NodeState.BLANK, NodeState.FORMATTED)
 AWAITED_PEERS_TIMEOUT_SECONDS = 5.0
-log = logging.getLogger("rayraft")
 CallNodes = Callable[..., dict[NodeId, Any]]  # `call_nodes`, bound to a cluster
 
 
@@ -279,7 +277,7 @@ def _bootstrap(
     voters, witnesses = options.initial_configuration.voters, options.initial_configuration.witnesses
     call = partial(call_nodes, cluster)
     if options.seed_disks is None and should_construct_once(call, options.cls, reports):
-        construct_once(call, cluster_id, options.initial_configuration)
+        construct_once(call, cluster_id, options.initial_configuration, options.spec_template.object_id)
         _run_bootstrap_phase(cluster, voters, "seal")
         return None
     formatted = _run_bootstrap_phase(
@@ -537,7 +535,7 @@ def should_construct_once(call: CallNodes, cls: type, reports: Mapping[NodeId, N
     return not is_built_in(cls.__module__)
 
 
-def construct_once(call: CallNodes, cluster_id: str, configuration: Configuration) -> None:
+def construct_once(call: CallNodes, cluster_id: str, configuration: Configuration, object_id: str = "") -> None:
     """Give every node an identity and the initial state, which one node constructs and the others copy.
 
     1. No node is sealed until every node has durably stored the state from the same attempt.
@@ -548,7 +546,7 @@ def construct_once(call: CallNodes, cluster_id: str, configuration: Configuratio
     for nodes in [first], others:  # in this order, so that nothing is written if the constructor fails
         call(nodes, "prepare_initial_state", cluster_id, voters, witnesses)
     for warning in call([first], "initial_state_warnings")[first]:
-        log.warning("%s", warning)
+        warn_once(f"{object_id or cluster_id}: {warning}", warning)  # once for all shards
     receivers, offset = [node for node in others if node not in witnesses], 0
     while receivers and (chunk := call([first], "read_initial_state", offset)[first]):
         call(receivers, "plant", INITIAL_SNAPSHOT, offset, chunk)

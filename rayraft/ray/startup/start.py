@@ -18,6 +18,7 @@ from rayraft.machine.sharding.routing_table import Table
 from rayraft.ray.admin.cluster import Cluster
 from rayraft.ray.admin.deadlines import deadline
 from rayraft.ray.admin.notices import warn_once
+from rayraft.ray.constructor_arguments import resolve_references
 from rayraft.ray.discovery.names import list_groups, shard_numbers_in
 from rayraft.ray.machines.disk_survey import DiskSurvey
 from rayraft.ray.machines.placement import PlacementLike, placement_of
@@ -79,7 +80,8 @@ def start(
         witnesses: How many of the nodes vote without storing a replica.
         data_dir: Where the nodes store their data, each in a directory ``node-i`` on its own machine. The path is the
             same on every machine, except that ``{machine}`` is replaced by the machine's name.
-        args: Positional arguments for ``__init__``, which runs when the group is bootstrapped.
+        args: Positional arguments for ``__init__``, which runs when the group is bootstrapped. An `ObjectRef` is
+            replaced by its value. An existing group ignores them, with a warning if they have changed.
         kwargs: Keyword arguments for ``__init__``.
         placement: The machines to use, as a list, ``["m1", "m2"]``, or as required labels, ``{"disk": "ssd"}``.
         allow_colocated: Whether nodes may share a machine if there are too few. This is always allowed in a local Ray
@@ -120,8 +122,10 @@ def start(
     """
     timeout_s, start_timeout_s = to_seconds(timeout_s), to_seconds(start_timeout_s)
     rules = placement_of(placement, allow_colocated=allow_colocated)
+    args, kwargs = resolve_references(args, kwargs, start_timeout_s)
     options = check_arguments(machine, name, nodes, witnesses, data_dir, args, kwargs, rules, settings, timeout_s)
     options = replace(options, supervise=supervise, start_timeout_s=start_timeout_s, upgrade=upgrade, create=create)
+    options = replace(options, arguments=(args, kwargs) if args or kwargs else None)
     return cast("Instance", start_object(replace(options.with_archive(archive), takeover=takeover), shards))
 
 

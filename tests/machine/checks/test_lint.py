@@ -185,7 +185,9 @@ def test_lint_reports_a_nondeterministic_command_with_its_line(command: str) -> 
 def test_lint_warning_gives_the_line_and_a_suggested_replacement() -> None:
     line = Reads.by_module.__code__.co_firstlineno + 2
     assert f"line {line} of test_lint.py: time.time() reads the clock" in determinism_warning(only("by_module"))
-    assert "use rayraft.now(), or pass the time as an argument" in determinism_warning(only("by_module"))
+    assert "use rayraft.wall_time() or rayraft.now(), or pass the time as an argument" in determinism_warning(
+        only("by_module")
+    )
     assert determinism_warning(Reads).count("\n") == MAX_FINDINGS + 1  # and how many more there are
 
 

@@ -68,7 +68,7 @@ class LossLog:
         self._pid = os.getpid()
 
     def warn(self, losses: Losses, owner: Any) -> None:
-        self._log(losses.describe(owner))
+        self.log_once(losses.describe(owner))
 
     def warn_about_omissions(self, owner: Any) -> None:
         """Name the attributes that ``__getstate__`` omits and nothing recreates."""
@@ -76,14 +76,14 @@ class LossLog:
         if hasattr(cls, "__setstate__") or hasattr(cls, "__getattr__"):
             return
         saved = state_attributes(object_state(owner)) or {}
-        self._log(
+        self.log_once(
             f"the attribute {name!r} of {cls.__name__} is missing on every replica, because __getstate__ omits it and "
             "replicas load a snapshot instead of running __init__. Recreate it in __setstate__"
             for name in getattr(owner, "__dict__", ())
             if name not in saved and not hasattr(cls, name)
         )
 
-    def _log(self, messages: Iterable[str]) -> None:
+    def log_once(self, messages: Iterable[str]) -> None:
         for message in messages:
             if message in self.messages:
                 continue

@@ -1,0 +1,78 @@
+"""What `start` says about a constructor's background work, and about arguments that it ignores."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from contextlib import closing
+from typing import Any
+
+import pytest
+
+import rayraft
+from rayraft.testing import Sandbox
+from tests.machine.support import Journal
+
+STOP = threading.Event()
+
+
+class Trimmed(Journal):
+    def __init__(self, joins: bool) -> None:
+        super().__init__()
+        thread = threading.Thread(target=int if joins else STOP.wait, name="trim-7", daemon=True)
+        thread.start()
+        if joins:
+            thread.join()
+
+
+class WithTask(Journal):
+    def __init__(self) -> None:
+        with closing(asyncio.sleep(0)) as work:
+            self.task = asyncio.create_task(work)
+
+
+class Configured(Journal):
+    def __init__(self, notes: Any, config: Any = None, rate: float = 0.1) -> None:
+        self.notes = notes
+
+
+def test_only_a_thread_that_is_left_running_causes_one_warning(caplog: pytest.LogCaptureFixture) -> None:
+    STOP.clear()
+    with Sandbox() as sandbox:
+        sandbox.start(Trimmed, name="joined", args=(True,))
+        sandbox.start(Trimmed, args=(False,))
+        sandbox.restart()
+    STOP.set()
+    [warning] = caplog.messages
+    assert "left a thread named 'trim' running" in warning
+    assert "rayraft.after" in warning
+
+
+def test_task_in_the_constructor_points_to_timers() -> None:
+    with Sandbox() as sandbox, pytest.raises(rayraft.BadConfiguration, match=r"event loop.*rayraft\.after"):
+        sandbox.start(WithTask)
+
+
+def test_only_changed_arguments_cause_a_warning(caplog: pytest.LogCaptureFixture) -> None:
+    numpy = pytest.importorskip("numpy")
+
+    def config(*members: int) -> Any:
+        class Config:
+            def __init__(self) -> None:
+                self.members, self.weights = set(members), numpy.array([1.0, numpy.nan])
+
+        return {member: Config() for member in members}
+
+    with Sandbox() as sandbox:
+        sandbox.start(Configured, args=([], config(0, 8))).note("changes the first argument")
+        sandbox.start(Configured)
+        sandbox.start(Configured, kwargs={"rate": 0.1, "config": config(8, 0), "notes": []})
+        assert not caplog.text
+        for args, changed in [
+            (([], config(0, 8), 0.2), "rate"),
+            (([], config(0, 9)), "config"),
+            (([1],), "notes, config"),
+            ((1, 2, 3, 4), "their number or names"),
+        ]:
+            sandbox.start(Configured, args=args)
+            assert f"(changed: {changed})" in caplog.messages[-1]
