@@ -123,9 +123,12 @@ class Bootstrap:
         return self._disk.identity is not None and initial_state.is_restored(self._disk.path, self._disk.identity)
 
     def prepare_initial_state(
-        self, cluster_id: str, voters: tuple[NodeId, ...], witnesses: tuple[NodeId, ...]
+        self, cluster_id: str, voters: tuple[NodeId, ...], witnesses: tuple[NodeId, ...], rules: int = TIMER_RULES
     ) -> NodeReport:
-        """Like `format`, but only the first voter constructs the object, and saves it for the others to `plant`."""
+        """Like `format`, but only the first voter constructs the object, and saves it for the others to `plant`.
+
+        All voters support ``rules``. The default holds for every version that bootstraps this way.
+        """
         constructs = self._disk.spec.node_id == voters[0]
         machine = self._format(cluster_id, voters, witnesses, awaiting=False, constructs=constructs)
 
@@ -136,7 +139,7 @@ class Bootstrap:
                 machine.services.initial_rows = machine.instance.initial_rows()
             if constructs or identity.node_id in identity.witnesses:
                 state = ReplicatedMachine(machine)
-                state.sessions.rules = TIMER_RULES  # every version that bootstraps this way supports them
+                state.sessions.rules = rules
                 with_deep_stack(lambda: initial_state.save(directory, state.save))
 
         return self._if_formatted(lambda: self._disk.change_unsealed(prepare))

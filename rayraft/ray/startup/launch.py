@@ -25,6 +25,7 @@ from rayraft.errors import (
     StorageError,
     WrongDirectory,
 )
+from rayraft.machine.wire.requests import ACTOR_RULES
 from rayraft.raft.quorum import VoteResult, majority, vote_result
 from rayraft.raft.types import INITIAL_SNAPSHOT, Configuration, NodeId
 from rayraft.ray.admin import membership
@@ -74,7 +75,7 @@ from rayraft.ray.startup.facts import RESTORE_HINT, gather_facts
 from rayraft.ray.startup.initial_class import is_built_in
 from rayraft.ray.startup.options import StartOptions
 from rayraft.ray.startup.plan import StartPlan, directory_in_use_error, plan_start, survey_when_ready
-from rayraft.ray.wire import COLD_START_PROTOCOL, DISPATCH_PROTOCOL
+from rayraft.ray.wire import ACTOR_PROTOCOL, COLD_START_PROTOCOL, DISPATCH_PROTOCOL
 
 MAX_NODES_PER_HOST = 64  # per host, because the host's actor name lists all its nodes
 RESTART_POLL_SECONDS = 0.2
@@ -277,7 +278,8 @@ def _bootstrap(
     voters, witnesses = options.initial_configuration.voters, options.initial_configuration.witnesses
     call = partial(call_nodes, cluster)
     if options.seed_disks is None and should_construct_once(call, options.cls, reports):
-        construct_once(call, cluster_id, options.initial_configuration, options.spec_template.object_id)
+        protocol = min(report.protocol for report in reports.values())
+        construct_once(call, cluster_id, options.initial_configuration, options.spec_template.object_id, protocol)
         _run_bootstrap_phase(cluster, voters, "seal")
         return None
     formatted = _run_bootstrap_phase(
@@ -535,16 +537,20 @@ def should_construct_once(call: CallNodes, cls: type, reports: Mapping[NodeId, N
     return not is_built_in(cls.__module__)
 
 
-def construct_once(call: CallNodes, cluster_id: str, configuration: Configuration, object_id: str = "") -> None:
+def construct_once(
+    call: CallNodes, cluster_id: str, configuration: Configuration, object_id: str = "", protocol: int = 0
+) -> None:
     """Give every node an identity and the initial state, which one node constructs and the others copy.
 
     1. No node is sealed until every node has durably stored the state from the same attempt.
     2. The log starts after that state, so a node that restarts or joins always loads a snapshot.
+    3. The state records the rules of the nodes' oldest ``protocol``, so they apply even if a node fails at once.
     """
     voters, witnesses = configuration.voters, configuration.witnesses
     first, *others = voters
+    rules = [ACTOR_RULES] if protocol >= ACTOR_PROTOCOL else []
     for nodes in [first], others:  # in this order, so that nothing is written if the constructor fails
-        call(nodes, "prepare_initial_state", cluster_id, voters, witnesses)
+        call(nodes, "prepare_initial_state", cluster_id, voters, witnesses, *rules)
     for warning in call([first], "initial_state_warnings")[first]:
         warn_once(f"{object_id or cluster_id}: {warning}", warning)  # once for all shards
     receivers, offset = [node for node in others if node not in witnesses], 0

@@ -4,24 +4,29 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import cloudpickle
 import pytest
+import ray
 
 import rayraft
 from rayraft.archive.inspection import describe_archive
 from rayraft.machine.replicated import ReplicatedMachine
+from rayraft.machine.wire.requests import ACTOR_RULES, TIMER_RULES
 from rayraft.raft.types import Configuration, Entry, EntryKind
 from rayraft.ray.admin.archive import open_chain
 from rayraft.ray.process.service import NodeService
 from rayraft.ray.spec import NodeSpec, NodeState
 from rayraft.ray.startup.initial_class import make_blank_machine
 from rayraft.ray.startup.launch import construct_once, should_construct_once
+from rayraft.ray.wire import ACTOR_PROTOCOL
 from rayraft.storage import initial_state
 from rayraft.testing import Sandbox
 from tests.support import until
+from tests.testing.test_constructors import Configured
 
 VOTERS = (1, 2, 3)
 
@@ -100,6 +105,25 @@ def test_interrupted_bootstrap_does_not_mix_the_states_of_two_attempts(nodes: No
     nodes.restart(*VOTERS)
     nodes.call(VOTERS, "seal")
     assert len(nodes.digests(*VOTERS)) == 1
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("protocol", "rules"), [(ACTOR_PROTOCOL, ACTOR_RULES), (ACTOR_PROTOCOL - 1, TIMER_RULES)])
+def test_initial_state_has_the_rules_that_all_nodes_support(nodes: Nodes, protocol: int, rules: int) -> None:
+    construct_once(nodes.call, "c", Configuration(voters=VOTERS), protocol=protocol)
+    nodes.call(VOTERS, "seal")
+    assert nodes[2].lifecycle.running_loop().run(lambda replica: replica.machine.sessions.rules) == rules
+
+
+def test_start_resolves_references_and_warns_about_changed_arguments(
+    start_group: Any, caplog: pytest.LogCaptureFixture
+) -> None:
+    start = partial(start_group, Configured, "arguments", nodes=1, supervise=False)
+    assert start(args=(ray.put(["a"]),)).note("b") == 2
+    start(kwargs={"notes": ray.put(["a"])}).cluster.shutdown()
+    assert "(changed:" not in caplog.text
+    assert start(args=(["a"],), kwargs={"rate": 1}).all() == ["a", "b"]
+    assert "(changed: rate)" in caplog.text
 
 
 @pytest.mark.long
