@@ -17,6 +17,7 @@ nav:
       - getting-started/classes.md
       - getting-started/calls.md
   - Guides:
+      - guides/waiting.md
       - guides/coordination.md
       - guides/workflows.md
       - guides/class-upgrades.md

@@ -17,10 +17,12 @@ from rayraft.lab.simulation.clients import Upgrader
 from rayraft.lab.simulation.features import SUPPORTED_PAIRS
 from rayraft.lab.simulation.plan import AdminOperation, Disaster, Fault, PartitionShape
 from rayraft.machine.wire.requests import Consistency
+from tests.simulation.pinned_seeds import WITHOUT_GUARDS
 from tests.simulation.support import Scenario
 from tests.soak import Seeds
 
 MIXED = Setting(seconds=10.0)
+PINNED = Setting(seconds=10.0, only=WITHOUT_GUARDS)
 CORE_SEEDS = 12
 MAX_RUNS = 200
 
@@ -29,7 +31,8 @@ def run(seeds: Sequence[int], setting: Setting) -> CampaignTotals:
     totals = CampaignTotals()
     for outcome in run_seeds(seeds, setting, jobs=1):
         totals.add(outcome)
-    assert not [f"{each.story}\n{setting.replay_command(each.seed)}" for each in totals.failures]
+    failures = [f"{each.story}\n{setting.replay_command(each.seed)}" for each in totals.failures]
+    assert not failures, "\n".join(failures)
     return totals
 
 
@@ -76,7 +79,7 @@ def test_invariants_hold_for_groups_of_one_to_seven_nodes(nodes: int, seeds: See
 @pytest.mark.long
 def test_a_shard_that_is_seeded_with_the_old_class_is_upgraded_again(monkeypatch: pytest.MonkeyPatch) -> None:
     seeds, upgrade = range(1652348421, 1652348422), Upgrader._upgrade
-    run(seeds, MIXED)
+    run(seeds, PINNED)
 
     def retire_after_one_upgrade(self: Upgrader) -> None:
         if not (self.stopped and self.world.invariants.model.version):
@@ -84,12 +87,12 @@ def test_a_shard_that_is_seeded_with_the_old_class_is_upgraded_again(monkeypatch
 
     monkeypatch.setattr(Upgrader, "_upgrade", retire_after_one_upgrade)
     with pytest.raises(AssertionError, match="after healing"):
-        run(seeds, MIXED)
+        run(seeds, PINNED)
 
 
 @pytest.mark.long
 def test_the_final_restore_waits_for_a_late_mount(monkeypatch: pytest.MonkeyPatch) -> None:
-    plan = MIXED.plan(1385813650)
+    plan = PINNED.plan(1385813650)
     Simulation(plan).run()
     monkeypatch.setattr(ArchivedDeployment, "_wait_for_mount", lambda _: None)
     with pytest.raises(DamagedArchive, match="is missing"):
@@ -99,10 +102,10 @@ def test_the_final_restore_waits_for_a_late_mount(monkeypatch: pytest.MonkeyPatc
 @pytest.mark.long
 def test_a_simulated_backup_does_not_span_the_first_manifest(monkeypatch: pytest.MonkeyPatch) -> None:
     seeds = range(4258863134, 4258863135)
-    run(seeds, MIXED)
+    run(seeds, PINNED)
     monkeypatch.setattr(BackupOperator, "_has_manifest", lambda _: False)
     with pytest.raises(AssertionError, match="after healing"):
-        run(seeds, MIXED)
+        run(seeds, PINNED)
 
 
 # --- runs prove nothing unless they do much work in spite of every kind of fault --------------------------------------

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from rayraft.lab.simulation.clients import Upgrader, add_client
 from rayraft.lab.simulation.images import GroupImage
 from rayraft.lab.simulation.plan import Feature, Plan
+from rayraft.lab.simulation.takers import TAKERS, Taker
 from rayraft.lab.simulation.workers import Worker, WorkerInvariants
 from rayraft.lab.simulation.world import World
 
@@ -59,6 +60,8 @@ class Deployment:
             add_client(world)
         for operator in range(plan.operators * plan.has(Feature.UPGRADES)):
             world.clients.append(Upgrader(world, operator))
+        for _ in range(TAKERS * plan.has(Feature.GUARDS)):
+            world.clients.append(Taker(world))
         for client in world.clients:
             client.stopped = self.simulation.is_healed
         if self.simulation.resharding is not None:

@@ -7,6 +7,7 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, ClassVar
 
 from rayraft.lab.simulation.effects import Crash
+from rayraft.lab.simulation.guarded_objects import WITH_GUARD
 from rayraft.lab.simulation.objects import DiskNotebook, DiskRinging, Notebook, RevisedNotebook, Ringing
 from rayraft.lab.simulation.plan import Feature, Plan, Poison, random_stream
 from rayraft.machine.coordination.coordinator import Coordinator
@@ -26,6 +27,11 @@ MODULE_CHANGE_SECONDS = 2.0  # how often a node gains or loses modules
 
 def object_classes(plan: Plan) -> tuple[type, type]:
     """Return the object's initial class, and the class that an upgrade installs."""
+    initial, upgraded = _classes_without_guards(plan)
+    return (WITH_GUARD[initial], WITH_GUARD[upgraded]) if plan.has(Feature.GUARDS) else (initial, upgraded)
+
+
+def _classes_without_guards(plan: Plan) -> tuple[type, type]:
     if plan.has(Feature.COORDINATION):
         return Coordinator, Coordinator
     has_timers = plan.has(Feature.TIMERS)

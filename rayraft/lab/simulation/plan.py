@@ -36,6 +36,7 @@ class Feature(enum.Enum):
     POISON_COMMANDS = "poison-commands"
     MISSING_MODULES = "missing-modules"  # some nodes cannot unpickle some arguments for a while
     BACKGROUND_SYNC = "background-sync"  # disks are slow, and nodes keep running during a sync
+    GUARDS = "guards"  # clients wait in a method with ``when=``
 
 
 class Poison(enum.Enum):

@@ -15,6 +15,7 @@ from rayraft.lab.simulation.objects import TIMER_COUNT_KEY, TIMER_DELAY_SECONDS
 from rayraft.lab.simulation.plan import Feature, Plan
 from rayraft.machine.api.change_feed import NumberedEvent
 from rayraft.machine.api.context import APPLY_CONTEXT
+from rayraft.machine.api.guards import NOT_READY_MESSAGE
 from rayraft.machine.archive_state import ArchiveState, Attach, decode_control
 from rayraft.machine.calls import REJECTED_CALL, Raised, decode_call, decode_results
 from rayraft.machine.objects import UPGRADE_COMMAND
@@ -201,6 +202,11 @@ class ReferenceModel:
         key, state = args[0], self._data
         if method == "increment":
             state[key] = state.get(key, 0) + args[1]
+            return state[key]
+        if method == "take":
+            if not state.get(key):
+                return NOT_READY_MESSAGE
+            state[key] -= 1
             return state[key]
         if method == "append":
             if self._has_timers:
