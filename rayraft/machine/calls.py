@@ -49,6 +49,7 @@ from rayraft.util.parameters import KEY_TTL
 
 _INLINE_TYPES = PLAIN_TYPES | {Sealed}
 FENCED_CALL_METHOD = "__rayraft_fenced__"  # user commands cannot start with an underscore
+KEYED_CALL_METHOD = "__rayraft_keyed__"
 REJECTED_CALL = "__rayraft_refused__"  # replaces a call whose arguments the leader could not unpickle
 _MAX_TRACEBACK_FRAMES = 20
 _MAX_TRACEBACK_CHARS = 4096

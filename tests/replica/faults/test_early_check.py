@@ -10,7 +10,7 @@ import pytest
 import ray
 
 import rayraft
-from rayraft.machine.calls import decode_results, encode_call, encode_fenced, warn_once
+from rayraft.machine.calls import KEYED_CALL_METHOD, decode_results, encode_call, encode_fenced, warn_once
 from rayraft.machine.checks import observer
 from rayraft.machine.checks.lint import warn_of_ray_work
 from rayraft.machine.code.classes import pack_class
@@ -270,3 +270,10 @@ def test_lint_names_the_commands_that_submit_ray_work(caplog: pytest.LogCaptureF
     warn_of_ray_work(Tracker)
     warn_once(observer.ray_work_warning("Tracker.submit"))  # as a node's reply does
     assert sorted(text.split()[0] for text in caplog.messages) == ["Tracker.launch", "Tracker.submit"]
+
+
+def test_keyed_call_is_observed_under_the_name_of_its_command() -> None:
+    watcher = Observed().elect().machine.observer
+    for _ in watcher.watch([[KEYED_CALL_METHOD, "key", b"", encode_fenced("lock", 1, call("add", count=2))]]):
+        assert not watcher.samples
+    assert [sample.command for sample in watcher.samples] == ["add"]
