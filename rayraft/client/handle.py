@@ -212,7 +212,7 @@ class Handle:
         with no caller waiting.
 
         Handles passed to this process, for example as task arguments, share a connection. Closing one of them only
-        rejects later calls through that handle.
+        rejects later calls through that handle, and those that wait for a guard.
         """
         self._access.close()
 

@@ -171,9 +171,10 @@ def test_a_closed_handle_takes_nothing(box, buffer, is_passed):
     take = other.take.remote()
     until_waiting(buffer, 1)
     other.close()
-    buffer.put(1)
     with pytest.raises(rayraft.ClientClosed):
         take.result()
+    until_waiting(buffer, 0)
+    buffer.put(1)
     assert buffer.take() == 1
 
 

@@ -19,7 +19,7 @@ from rayraft.client.guarded.call import WaitingCall
 from rayraft.client.reads import LINEARIZABLE, Reads
 from rayraft.client.results import Packet, Reply, unlogged
 from rayraft.client.trace import CommandTrace
-from rayraft.errors import Overloaded
+from rayraft.errors import ClientClosed, Overloaded
 from rayraft.machine.api.guards import is_not_ready
 from rayraft.machine.sharding.shard import Elsewhere
 from rayraft.machine.wire.requests import pack_calls
@@ -162,9 +162,19 @@ class WaitingRoom:
         if attempt is not None and attempt.done():
             if not line.trying:
                 self._settle(call, line)
-        elif (error := call.reason_to_stop()) and (attempt is None or attempt._packet.withdraw([attempt._position])):
+        elif (error := self._reason_to_stop(call)) and (
+            attempt is None or attempt._packet.withdraw([attempt._position])
+        ):
             self._end(call, error if attempt is None else attempt._packet.withdrawn_error())
         self._advance(line)
+
+    def _reason_to_stop(self, call: WaitingCall) -> BaseException | None:
+        if not (self._client.closed or self._client.has_lost_keys):  # a removed shard's handle is closed too
+            try:
+                call.settings.client()
+            except ClientClosed as error:  # other handles keep the client open
+                return error
+        return call.reason_to_stop()
 
     def _advance(self, line: EqualCalls) -> None:
         while line.trying and (attempt := line.trying[0].attempt) is not None and attempt.done():
@@ -188,13 +198,13 @@ class WaitingRoom:
             self._end(call, error)
             return
         if not is_not_ready(result):
-            served = next((older for older in line.refused if older.reason_to_stop() is None), call)
+            served = next((older for older in line.refused if self._reason_to_stop(older) is None), call)
             self._leave(served)
             served.outcome.complete(Reply(decoded=[result]))
             if served is call:
                 return
         line.refused[call] = None
-        if (reason := call.reason_to_stop()) is not None:
+        if (reason := self._reason_to_stop(call)) is not None:
             self._end(call, reason)
 
     def _leave(self, call: WaitingCall) -> None:
@@ -218,7 +228,7 @@ class WaitingRoom:
 
     def _move(self, call: WaitingCall) -> None:
         try:
-            if (error := call.reason_to_stop()) is not None:
+            if (error := self._reason_to_stop(call)) is not None:
                 raise error
             call.settings = call.locate()
             room_of(call).enter(call, is_new=False)
@@ -246,10 +256,8 @@ class WaitingRoom:
             if call.attempt is not None:
                 continue
             try:
-                if (error := call.reason_to_stop()) is not None:
+                if (error := self._reason_to_stop(call)) is not None:
                     raise error
-                if not self._client.has_lost_keys:
-                    call.settings.client()  # raises if the handle shares its client and was closed
                 self._send(call, call.reads and LINEARIZABLE)  # another node may not have the leader's state yet
             except Exception as error:
                 self._end(call, error)

@@ -123,6 +123,8 @@ class ClientProvider:
             for mailbox in mailboxes:
                 mailbox.release_all()
 
+        for client in filter(None, (held[0], held[0].archived_sibling)) if held and self._is_client_shared else ():
+            client.waiting_room.review_calls()
         if held is None or self._is_client_shared or not held[0].process.is_current:
             release_all()
         else:
