@@ -281,3 +281,34 @@ def test_an_edited_guard_changes_the_class():
     old, new = class_with(when=lambda self: self.a), class_with(when=lambda self: self.b)
     assert code_digest(old) != code_digest(new)
     assert edited_parts(*(fingerprint_class(cls, (), {}).parts for cls in (old, new))) == ["Gate.enter"]
+
+
+def exchange(buffer):
+    take, position = buffer.take_many.remote(), buffer.position.remote(3)
+    for item in (1, 2):
+        buffer.put(item)
+    taken = take.result()
+    buffer.offer(3)
+    return taken, position.result(), buffer.position(3), buffer.take()
+
+
+def take_blocking(buffer):
+    return buffer.take()
+
+
+async def take_awaiting(buffer):
+    return await buffer.take.remote()
+
+
+def test_a_workflow_continues_while_its_call_waits(box, buffer):
+    assert rayraft.Flow(box.start(rayraft.Coordinator), "run", exchange, buffer).result() == ([1, 2], 0, 0, 3)
+
+
+@pytest.mark.parametrize("function", [take_blocking, take_awaiting])
+def test_a_cancelled_workflow_takes_nothing(box, buffer, function):
+    run = rayraft.Flow(box.start(rayraft.Coordinator), "run", function, buffer.options(timeout_s=math.inf)).start()
+    until_waiting(buffer, 1)
+    run.cancel()
+    until_waiting(buffer, 0)
+    buffer.put(1)
+    assert buffer.take() == 1

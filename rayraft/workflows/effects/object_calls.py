@@ -10,7 +10,7 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from rayraft.client.handle import Group, Handle, Method, is_same_group, supports
+from rayraft.client.handle import Group, Handle, Method, is_same_group, is_waiting, supports
 from rayraft.client.interception import ObjectCall, as_operation
 from rayraft.client.unretrieved import ErrorTracker
 from rayraft.client.waiting import LazyCall, SyncOrAsync, Waitable, WaitableFuture, WaitGenerator, wait, wait_async
@@ -45,6 +45,8 @@ class CallRecorder:
         return CallResult(self._scope, call).start()
 
     def call_method(self, method: Any, group: Group, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+        if is_waiting(group, method._name):
+            return self.send_method(method, group, args, kwargs).wait_unless_cancelled()
         return CallResult(self._scope, _method_call(method, group, args, kwargs)).block()
 
     def send_method(self, method: Any, group: Group, args: tuple[Any, ...], kwargs: dict[str, Any]) -> CallResult:
@@ -58,8 +60,8 @@ class CallRecorder:
 
 
 def _method_call(method: Any, group: Group, args: tuple[Any, ...], kwargs: dict[str, Any]) -> ObjectCall:
-    name = method._name
-    return ObjectCall(f"{group.name}.{name}", as_operation(method), args, kwargs, name in group.queries)
+    name, waits = method._name, is_waiting(group, method._name)
+    return ObjectCall(f"{group.name}.{name}", as_operation(method), args, kwargs, name in group.queries, waits)
 
 
 class CallResult(RecordedResult):
@@ -92,13 +94,8 @@ class CallResult(RecordedResult):
         """Perform or replay the call, and return its result."""
         run, claim = self.run, self._claim
         if self._call.may_wait:
-            self.start()
-            position = "" if run.cancellation.is_cleanup(claim.branch) else self.key
-            try:
-                run.wait(claim.branch, self.is_recorded, position, awaits_calls=True)
-            finally:
-                self._stop_waiting()
-        elif claim.entry is None:
+            return self.start().wait_unless_cancelled()
+        if claim.entry is None:
             run.gate.block(claim)
             before = CURRENT_WORKFLOW_SCOPE.set(None)
             try:
@@ -108,20 +105,31 @@ class CallResult(RecordedResult):
             run.recorder.record(entry)
         return self.deliver(claim.branch).get()
 
+    def wait_unless_cancelled(self) -> Any:
+        """Return the result of a started call that may wait for another process."""
+        run, branch = self.run, self._claim.branch
+        try:
+            run.wait(
+                branch, self.is_recorded, "" if run.cancellation.is_cleanup(branch) else self.key, awaits_calls=True
+            )
+        finally:
+            self._stop_waiting()
+        return self.deliver(branch).get()
+
+    async def _entry_unless_abandoned(self, steps: WaitGenerator[Any]) -> HistoryEntry:
+        try:
+            return await wait_async(self._make_entry(steps, None))
+        except asyncio.CancelledError:
+            if not self._is_abandoned:
+                raise
+            return self._entry_for(Outcome(error=asyncio.CancelledError()))  # so that a replay does not wait again
+
     def start(self) -> CallResult:
         """Perform the call in the background, unless it is recorded."""
-
-        async def work() -> HistoryEntry:
-            try:
-                return await wait_async(self._make_entry(self._operation(), None))
-            except asyncio.CancelledError:
-                if not self._is_abandoned:
-                    raise
-                return self._entry_for(Outcome(error=asyncio.CancelledError()))  # so that a replay does not wait again
-
         if self._claim.entry is None:
             self._copy_arguments()
-            self.run.recorder.start(self.key, WAIT if self._call.may_wait else EFFECT, work())
+            work = self._entry_unless_abandoned(self._operation())
+            self.run.recorder.start(self.key, WAIT if self._call.may_wait else EFFECT, work)
         return self
 
     def send(self, remote: Callable[..., Waitable]) -> CallResult:
@@ -139,11 +147,15 @@ class CallResult(RecordedResult):
             reply = remote(*self._call.args, **self._call.kwargs)
         except Exception as error:
             (reply := WaitableFuture()).resolve(error)
-        branch, committed = self._claim.branch, self.run.history.commit_future(self.key)
-        previous, branch.last_sent_call = branch.last_sent_call, (answered := WaitableFuture(), committed)
 
         def receive() -> WaitGenerator[Any]:
             return (yield reply)
+
+        if self._call.may_wait:  # later calls must not wait for its entry
+            self.run.recorder.start(self.key, WAIT, self._entry_unless_abandoned(receive()))
+            return
+        branch, committed = self._claim.branch, self.run.history.commit_future(self.key)
+        previous, branch.last_sent_call = branch.last_sent_call, (answered := WaitableFuture(), committed)
 
         async def work() -> HistoryEntry:
             try:
