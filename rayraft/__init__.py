@@ -101,6 +101,7 @@ if TYPE_CHECKING:
     from rayraft.machine.sharding.by_key import by_key
     from rayraft.machine.typed import Replicated
     from rayraft.ray.admin.cluster import Cluster, forget
+    from rayraft.ray.front_actor import as_actor
     from rayraft.ray.machines.placement import Placement
     from rayraft.ray.settings import Settings
     from rayraft.ray.startup.restore import restore
@@ -117,6 +118,7 @@ if TYPE_CHECKING:
 
 _MODULE_BY_NAME = {
     "Archive": "rayraft.archive.options",
+    "as_actor": "rayraft.ray.front_actor",
     "ArchiveStatus": "rayraft.archive.upload.source",
     "ClientConfig": "rayraft.client.config",
     "Batch": "rayraft.client.handle",
@@ -317,6 +319,7 @@ __all__ = [
     "WrongVersion",
     "after",
     "after_end",
+    "as_actor",
     "as_completed",
     "benchmark",
     "by_key",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import logging
 import sys
 import time
@@ -11,6 +12,7 @@ from contextlib import suppress
 from functools import cached_property
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, NoReturn, Protocol, cast
+from uuid import UUID
 
 from rayraft.client.client import WRONG_SHARD_MESSAGE, Client
 from rayraft.client.config import ClientConfig, check_timeout
@@ -18,6 +20,7 @@ from rayraft.client.durability import ARCHIVE, QUORUM, check_durability
 from rayraft.client.guarded.call import WaitingCall, WaitingResult
 from rayraft.client.guarded.room import room_of
 from rayraft.client.hints import cannot_set_attribute_error, not_a_container_error, reject_await
+from rayraft.client.idempotency import IdempotencyKey, check_not_chunked
 from rayraft.client.interception import caller_interceptor, current_interceptor, workflow_scope
 from rayraft.client.process.identity import this_process
 from rayraft.client.process.provider import DEFAULT_TIMEOUT_S as DEFAULT_TIMEOUT_S
@@ -29,7 +32,7 @@ from rayraft.client.trace import CommandTrace, Trace, TraceCallback, trace_callb
 from rayraft.errors import BadCall, BadConfiguration
 from rayraft.machine.api.decorators import marked_methods
 from rayraft.machine.api.guards import WAITING_METHODS_KEY
-from rayraft.machine.calls import encode_call, encode_fenced
+from rayraft.machine.calls import KEY_PROBE, encode_call, encode_fenced
 from rayraft.machine.pickling.arguments import SealedArguments
 from rayraft.machine.sharding.shard import THIS_SHARD_ONLY, Elsewhere, encode_broadcast
 from rayraft.util.parameters import Duration, normalize_arguments, to_seconds
@@ -94,6 +97,7 @@ class Handle:
         fence: str = "",
         trace: TraceCallback | None = None,
         chunked: bool = False,
+        key: IdempotencyKey | None = None,
     ) -> None:
         self._access = access
         self._group = group
@@ -102,10 +106,11 @@ class Handle:
         self._fence = fence
         self._trace = trace
         self._chunked = chunked
+        self._key = key
 
     def _arguments(self) -> HandleSettings:
         return HandleSettings(
-            self._access, self._group, self._timeout_s, self._reads, self._fence, self._trace, self._chunked
+            self._access, self._group, self._timeout_s, self._reads, self._fence, self._trace, self._chunked, self._key
         )
 
     @property
@@ -129,6 +134,7 @@ class Handle:
         trace: bool | Callable[[Trace], Any] | None = None,
         durability: str | None = None,
         chunked: bool | None = None,
+        idempotency_key: str | bytes | int | UUID | IdempotencyKey | None = None,
         in_parts: bool | None = None,
         timeout: Duration | None = None,
     ) -> Self:
@@ -164,11 +170,15 @@ class Handle:
             durability: One of the levels above. ``"archive"`` requires linearizable or lease reads.
             chunked: For a sharded object, split a command whose keys are in several shards. Each shard applies its part
                 independently, so the command is not atomic. It has no effect until the object is sharded.
+            idempotency_key: Identifies one command or batch, so that it is safe to send again from any process. If the
+                group has seen the key, it returns the first outcome, or raises BadCall if that was another call. A
+                group remembers the last 100,000 keys. Queries ignore the key.
             in_parts: An older name for ``chunked``.
             timeout: Another name for ``timeout_s``.
 
         Raises:
-            BadConfiguration: A value is invalid, or ``read`` conflicts with ``max_staleness_s`` or ``durability``.
+            BadConfiguration: A value is invalid, or ``read`` conflicts with ``max_staleness_s`` or ``durability``, or
+                ``idempotency_key`` is combined with ``chunked``.
         """
         timeout_s = self._timeout_s if timeout_s is None else to_seconds(timeout_s)
         check_timeout(timeout_s)
@@ -183,7 +193,14 @@ class Handle:
             check_durability(durability, reads)
             access = access.with_durability(durability)
         chunked = self._chunked if chunked is None else chunked
-        return type(self)(access, self._group, timeout_s, reads, fence, on_trace, chunked)
+        key = self._key if idempotency_key is None else IdempotencyKey.of(idempotency_key)
+        check_not_chunked(key, chunked)
+        return type(self)(access, self._group, timeout_s, reads, fence, on_trace, chunked, key)
+
+    def _shards(self) -> list[Handle]:
+        """Return a handle for each group that stores a part of the object."""
+        sharded = self._arguments().redirected()
+        return [self] if sharded is None else sharded._shards()
 
     def _handle_for_topic(self, topic: str, *, exact: bool, again: bool = False) -> Handle:
         """Return the handle for the group that publishes changes to a key or key prefix.
@@ -261,9 +278,11 @@ class Handle:
 
     def __reduce__(self) -> tuple[Any, ...]:
         # Defaults are omitted, so that earlier releases can load the pickle.
-        optional: tuple[str, ...] = (self._fence,) if self._fence else ()
+        optional: tuple[Any, ...] = (self._fence,) if self._fence else ()
         if self._access.durability != QUORUM:
             optional = self._fence, self._access.durability
+        if self._key is not None:
+            optional = self._fence, self._access.durability, tuple(self._key)
         arguments = self._group.passed(self._access.config), self._timeout_s, self._reads, *optional
         return (_rebuild, arguments, {"_chunked": True}) if self._chunked else (_rebuild, arguments)
 
@@ -275,9 +294,15 @@ class PartHandle(Handle):
 
 
 def _rebuild(
-    group: SerializedGroup, timeout_s: float, reads: Reads, fence: str = "", durability: str = QUORUM
+    group: SerializedGroup,
+    timeout_s: float,
+    reads: Reads,
+    fence: str = "",
+    durability: str = QUORUM,
+    key: tuple[int, str] | None = None,
 ) -> Handle:
-    return Handle(group.access().with_durability(durability), group, timeout_s, reads, fence)
+    access = group.access().with_durability(durability)
+    return Handle(access, group, timeout_s, reads, fence, key=key and IdempotencyKey(*key))
 
 
 # A handle's public names belong to the user's class, so other modules inspect it with these functions.
@@ -300,6 +325,27 @@ def supports_query(handle: Handle, name: str) -> bool:
 def timeout_of(handle: Handle) -> float:
     """Return the timeout of each call, in seconds."""
     return handle._timeout_s
+
+
+def key_of(handle: Handle) -> IdempotencyKey | None:
+    return handle._key
+
+
+def keyed(handle: Handle, key: IdempotencyKey) -> Handle:
+    """Return a handle with one of rayraft's own keys, unless it has the user's or splits its commands."""
+    return handle if handle._key is not None or handle._chunked else handle.options(idempotency_key=key)
+
+
+def accepts_keys(handle: Handle) -> bool:
+    """Return whether every node supports idempotency keys. Until one has succeeded, this logs a command per shard."""
+    for shard in handle._shards():
+        if not (client := client_of(shard)).accepts_keys:
+            try:
+                client.call(KEY_PROBE, shard._timeout_s, None, shard._access.owner)
+            except (BadCall, Elsewhere):
+                return False
+            client.accepts_keys = True
+    return True
 
 
 def provider_of(handle: Handle | Method | Batch) -> ClientProvider:
@@ -355,8 +401,11 @@ def _fence_string(lock: Any) -> str:
     return fence if workflow is None else workflow.latest_fence(fence)
 
 
-def _call_encoder(fence: str) -> Callable[..., bytes]:
-    """Return the function that encodes calls: `encode_call`, wrapped with the fence if there is one."""
+def _call_encoder(fence: str, key: IdempotencyKey | None = None) -> Callable[..., bytes]:
+    """Return the function that encodes calls: `encode_call`, wrapped with the fence and the key if there are any."""
+    if key is not None:
+        encode = _call_encoder(fence)
+        return lambda *call: key.wrap(encode(*call), *call[:3])
     if not fence:
         return encode_call
     name, _, token = fence.rpartition(":")
@@ -403,7 +452,7 @@ class Method:
         self._target: tuple[Client, Method] | None = None
         send: Callable[..., Result] = handle._access.bind_client_method("send", handle._timeout_s)
         if is_command:
-            encode, reads = _call_encoder(handle._fence), None
+            encode, reads = _call_encoder(handle._fence, handle._key), None
             if handle._chunked:  # the group may be sharded while the call is in flight
                 encode = splittable(encode)
         else:
@@ -412,6 +461,12 @@ class Method:
         shared = encode, name, handle._group.sealed.get(name, {}), handle._timeout_s, reads, handle._access.owner
         self._send_parameters = send, *shared
         self._call_parameters = handle._access.bind_call(handle._timeout_s), *shared
+
+    def _with_key(self, key: IdempotencyKey) -> Method:
+        return keyed(Handle(*self._settings), key)._method(self._name)
+
+    def _accepts_keys(self) -> bool:
+        return accepts_keys(Handle(*self._settings))
 
     def _redirected(self) -> Method:
         """Return the method that takes this one's calls. Raise Elsewhere for a shard, whose router handles that."""
@@ -582,7 +637,8 @@ class Batch:
 
     def __init__(self, settings: HandleSettings) -> None:
         self._settings = settings
-        access, group, timeout_s, _, fence, _, chunked = settings
+        access, group, timeout_s, _, fence, _, chunked, self._key = settings
+        self._positions = itertools.count()  # for the keys of the commands; the parts of a sharded batch share it
         self._was_entered = False
         self._fence = fence
         self._packet = Packet()
@@ -643,6 +699,11 @@ class Batch:
 
         packet, timeout_s, encode = self._packet, self._timeout_s, _call_encoder(self._fence)
         sealed, owner = self._group.sealed.get(name, {}), self._access.owner
+        if (key := self._key) is not None:
+            fence, positions = self._fence, self._positions
+
+            def encode(*call: Any) -> bytes:
+                return _call_encoder(fence, key.in_batch(next(positions)))(*call)
 
         def add(*args: Any, **kwargs: Any) -> Result:
             if packet.sealed:

@@ -15,7 +15,7 @@ from typing import Any, Final, NoReturn
 
 from rayraft.errors import BadCall, CommandFailed, Unreadable
 from rayraft.machine.calls import (
-    FENCED_CALL_METHOD,
+    ENVELOPES,
     REJECTED_CALL,
     Pickled,
     Raised,
@@ -135,7 +135,7 @@ def _pickles_in_call(call: bytes) -> Iterator[tuple[str, bytes]]:
     item = decode_msgpack_call(call)
     if type(item) is bytes:
         yield "", item
-    elif item[0] in (FENCED_CALL_METHOD, BROADCAST_CALL):
+    elif item[0] in (*ENVELOPES, BROADCAST_CALL):
         yield from _pickles_in_call(item[-1])
     else:
         for argument in item[1:]:

@@ -14,6 +14,7 @@ from rayraft.machine.sharding.shard import Elsewhere
 if TYPE_CHECKING:
     from rayraft.client.client import Client
     from rayraft.client.handle import Group, Handle
+    from rayraft.client.idempotency import IdempotencyKey
     from rayraft.client.process.provider import ClientProvider
     from rayraft.client.reads import Reads
     from rayraft.client.results import Packet
@@ -43,6 +44,7 @@ class HandleSettings(NamedTuple):
     fence: str
     trace: TraceCallback | None
     chunked: bool
+    key: IdempotencyKey | None = None
 
     def client(self) -> Client:
         """Return the client that has the `Redirect`, if there is one. Raise ClientClosed."""

@@ -13,7 +13,7 @@ from contextlib import suppress
 from typing import TypeAlias
 
 from rayraft.client.process.process_exit import ExitStage, call_at_exit
-from rayraft.machine.calls import FENCED_CALL_METHOD, Raised, decode_msgpack_call
+from rayraft.machine.calls import ENVELOPES, Raised, decode_msgpack_call
 from rayraft.machine.pickling.portable import first_string
 from rayraft.machine.sharding.shard import BROADCAST_CALL, Elsewhere
 from rayraft.util.per_process import PerProcess, current_process
@@ -129,4 +129,4 @@ def _method_name(call: bytes) -> str:
     item = decode_msgpack_call(call)
     if type(item) is bytes:
         return first_string(item)
-    return _method_name(item[-1]) if item[0] in (FENCED_CALL_METHOD, BROADCAST_CALL) else str(item[0])
+    return _method_name(item[-1]) if item[0] in (*ENVELOPES, BROADCAST_CALL) else str(item[0])

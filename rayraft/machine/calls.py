@@ -50,6 +50,7 @@ from rayraft.util.parameters import KEY_TTL
 _INLINE_TYPES = PLAIN_TYPES | {Sealed}
 FENCED_CALL_METHOD = "__rayraft_fenced__"  # user commands cannot start with an underscore
 KEYED_CALL_METHOD = "__rayraft_keyed__"
+ENVELOPES = KEYED_CALL_METHOD, FENCED_CALL_METHOD  # outermost first; the last argument of each is an encoded call
 REJECTED_CALL = "__rayraft_refused__"  # replaces a call whose arguments the leader could not unpickle
 _MAX_TRACEBACK_FRAMES = 20
 _MAX_TRACEBACK_CHARS = 4096
@@ -59,6 +60,8 @@ PICKLE_PREFIX = b"\x80\x05\x95"  # the prefix of every pickle that is sent
 LARGE_CALL_BYTES = 1 << 20  # a larger pickled call is not copied into or out of its MessagePack value
 _BINARY_HEADER = struct.Struct(">BI")  # of MessagePack bytes, from 64 KiB on
 _BINARY_TAG = 0xC6
+_MSGPACK_SHORT_LIST_TAGS = range(0x90, 0xA0)
+_ENVELOPE_NAMES = tuple(name.encode() for name in ENVELOPES)
 _SEALED_EXT_CODE = 1  # the MessagePack extension code for `Sealed`
 
 
@@ -264,6 +267,23 @@ def encode_fenced(fence: str, token: int, call: bytes) -> bytes:
     return _encode_msgpack((FENCED_CALL_METHOD, fence, token, call))
 
 
+def encode_keyed(scope: int, key: str, fingerprint: bytes, call: bytes) -> bytes:
+    """Encode a call that runs only if the group has not seen this idempotency key."""
+    return _encode_msgpack((KEYED_CALL_METHOD, scope, key, fingerprint, call))
+
+
+KEY_PROBE = encode_keyed(0, "", b"", b"")  # does nothing, but fails unless every node supports idempotency keys
+
+
+def without_envelopes(call: bytes) -> bytes:
+    """Return an encoded call without its idempotency key and its fence."""
+    return without_envelopes(decode_msgpack_call(call)[-1]) if _is_envelope(call) else call
+
+
+def _is_envelope(call: bytes | memoryview) -> bool:
+    return bytes(call[2:32]).startswith(_ENVELOPE_NAMES) and call[0] in _MSGPACK_SHORT_LIST_TAGS
+
+
 def view_if_large(data: bytes) -> bytes:
     """Return a large request as a view, which slicing does not copy. Packet decoders accept it, but ``in`` does not."""
     return cast(bytes, memoryview(data)) if len(data) > LARGE_BYTES else data
@@ -279,7 +299,7 @@ def may_need_unpickling(call: memoryview) -> bool:
     """Return whether a node may have to unpickle something to run an encoded call."""
     if len(call) <= LARGE_CALL_BYTES:
         return PICKLE_PREFIX in bytes(call)
-    return call[0] == _BINARY_TAG or FENCED_CALL_METHOD.encode() in bytes(call[: 2 * len(FENCED_CALL_METHOD)])
+    return call[0] == _BINARY_TAG or _is_envelope(call)
 
 
 def load_call(
@@ -309,7 +329,7 @@ def decode_call(data: bytes) -> Call:
 
 def freeze_result(result: Any) -> Any:
     """Return a copy of a method's result that later commands cannot mutate. Primitives are returned as is."""
-    if type(result) in PLAIN_TYPES or type(result) is Raised:
+    if type(result) in PLAIN_TYPES or type(result) is Raised or type(result) is Pickled:
         return result
     if is_flat_container(result):
         return result.copy()

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 from rayraft.machine.api.context import APPLY_CONTEXT
 from rayraft.machine.api.guards import GUARD_SUFFIX, NOT_READY
-from rayraft.machine.calls import FENCED_CALL_METHOD, Call, decode_msgpack_call
+from rayraft.machine.calls import ENVELOPES, KEYED_CALL_METHOD, Call, decode_msgpack_call
 from rayraft.machine.checks.query_guard import take_shallow_snapshot
 from rayraft.machine.hashing.content import content_digest
 from rayraft.machine.instance import Instance
@@ -20,7 +20,7 @@ class GuardedCall(NamedTuple):
     call: Call  # with normalized arguments
     digest: bytes  # the same for equal calls
     is_command: bool
-    idempotency_key: Any
+    idempotency_key: tuple[int, str] | None  # with its scope
 
 
 class GuardedCalls:
@@ -55,7 +55,8 @@ class GuardedCalls:
         instance, key = self._instance, None
         try:
             name, args, kwargs = instance.load_call(self._decode(packet)[0])
-            while name in (FENCED_CALL_METHOD, BROADCAST_CALL):
+            while name in (*ENVELOPES, BROADCAST_CALL):
+                key = args[:2] if name == KEYED_CALL_METHOD else key
                 name, args, kwargs = instance.load_call(decode_msgpack_call(args[-1]))
             args, kwargs = instance.guards[name].normalize(args, kwargs)
             digest = content_digest((name, args, sorted(kwargs.items())))
@@ -65,8 +66,9 @@ class GuardedCalls:
         loaded = GuardedCall(Call(name, args, kwargs), digest, instance.marks[name].is_command, key)
         return None if self.has_outcome(key) else loaded
 
-    def has_outcome(self, idempotency_key: Any) -> bool:
-        return idempotency_key is not None
+    def has_outcome(self, key: tuple[int, str] | None) -> bool:
+        """Return whether a call with this idempotency key gets an earlier outcome, whatever its guard says."""
+        return key is not None and self._instance.services.idempotency_keys.find(*key) is not None
 
     def are_ready(self, calls: Sequence[Call]) -> list[bool]:
         """Evaluate guards as queries. One that raises counts as true, so that its caller gets the exception."""

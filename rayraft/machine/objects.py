@@ -17,9 +17,11 @@ from rayraft.machine.api.decorators import Mark as Mark  # stored classes find t
 from rayraft.machine.api.decorators import command as command
 from rayraft.machine.api.decorators import command_flags
 from rayraft.machine.api.decorators import query as query
-from rayraft.machine.api.guards import GUARD_SUFFIX, bind_query, with_waiting_methods
+from rayraft.machine.api.guards import GUARD_SUFFIX, bind_query, call_metadata
 from rayraft.machine.calls import (
+    ENVELOPES,
     FENCED_CALL_METHOD,
+    KEYED_CALL_METHOD,
     REJECTED_CALL,
     Call,
     Raised,
@@ -47,9 +49,10 @@ from rayraft.machine.guarded_calls import GuardedCalls
 from rayraft.machine.hashing.content import state_content
 from rayraft.machine.hashing.digest import DIGEST_HOOK, digest_of
 from rayraft.machine.instance import Instance, rejection_reason
+from rayraft.machine.keyed_calls import KeyedCalls
 from rayraft.machine.outcomes import TIMER_POSITION, OutcomeRecorder
 from rayraft.machine.paused_runs import COUNT_PAUSED_RUNS, bind_pause_commands, count_paused_runs, is_coordinator
-from rayraft.machine.pickling.arguments import PICKLE_PROTOCOL, PLAIN_TYPES, SealedArguments, sealed_arguments
+from rayraft.machine.pickling.arguments import PICKLE_PROTOCOL, PLAIN_TYPES, SealedArguments
 from rayraft.machine.pickling.state import RollbackFailed, object_state
 from rayraft.machine.pickling.unpickling import (
     ShippedClasses,
@@ -106,6 +109,7 @@ class ObjectMachine:
         self.upgrades = Upgrades(instance, self.mover)
         self.timer_calls = TimerCalls(instance, self.mover, self._record_timer_error)
         self.guarded_calls = GuardedCalls(instance, self.decode_packet_calls, self._run_guards)
+        self.keyed_calls = KeyedCalls(instance, self._admit_enclosed_call, self._run_command)
         self.snapshots = Snapshots(instance)
         self.observer = CommandObserver(instance)
         self.tracebacks: dict[int, str] = {}  # by call index in the last packet; not stored, since they may differ
@@ -141,7 +145,7 @@ class ObjectMachine:
 
     @property
     def sealed(self) -> SealedArguments:
-        return with_waiting_methods(sealed_arguments(self.cls), self.instance.marks)
+        return call_metadata(self.cls, self.instance.marks)
 
     def _bind_class(self) -> None:
         instance = self.instance
@@ -183,6 +187,7 @@ class ObjectMachine:
             UPGRADE_COMMAND: self.upgrades.apply,
             FIRE_TIMER_COMMAND: self.timer_calls.fire,
             FENCED_CALL_METHOD: self._call_fenced,
+            KEYED_CALL_METHOD: self.keyed_calls.apply,
             REJECTED_CALL: lambda why: Raised.of(BadCall(why)),
             STALE_BROADCAST_CALL: raise_wrong_shard,
             **shard_commands.bind_shard_commands(self.services, self.rows),
@@ -193,6 +198,7 @@ class ObjectMachine:
         if self.guard is not None:
             self.guard.bind(self._object)
         if self._fenced:
+            self._commands[KEYED_CALL_METHOD] = self._raise_fenced
             for name, mark in self.instance.marks.items():
                 (self._commands if mark.is_command else self._queries)[name] = self._raise_fenced
 
@@ -311,8 +317,8 @@ class ObjectMachine:
             try:
                 if may_need_unpickling(call):
                     name, args, _ = load_call(decode_call_view(call), self.instance.loaded_class.names)
-                    if name == FENCED_CALL_METHOD:
-                        load_call(decode_msgpack_call(args[2]), self.instance.loaded_class.names)
+                    while name in ENVELOPES and args[-1]:
+                        name, args, _ = load_call(decode_msgpack_call(args[-1]), self.instance.loaded_class.names)
             except BaseException as error:  # unpickling may raise anything
                 calls[number], refused = encode_call(REJECTED_CALL, (rejection_reason(error),), {}), True
         return pack_calls(calls) if refused else packet
@@ -384,11 +390,22 @@ class ObjectMachine:
 
     def _call_fenced(self, fence: str, token: int, call: bytes) -> Any:
         """Run a command unless the group has seen a newer fencing token for the lock ``fence``."""
-        name, args, kwargs = self.instance.load_call(decode_msgpack_call(call))
-        if name not in self.instance.marks or name not in self._commands:
-            raise BadCall(self._unknown_method_message(name))
-        self.services.check_fence(fence, token)
+        name, args, kwargs = self._admit_enclosed_call(call, (fence, token))
         return self._commands[name](*args, **kwargs)
+
+    def _admit_enclosed_call(self, encoded: bytes, fence: tuple[str, int] | None = None) -> Call:
+        """Return the user's command in an envelope. Raise BadCall if there is none, or StaleFence."""
+        call = self.instance.load_call(decode_msgpack_call(encoded))
+        if call.method == FENCED_CALL_METHOD and fence is None:
+            return self._admit_enclosed_call(call.args[2], call.args[:2])
+        if call.method not in self.instance.marks or call.method not in self._commands:
+            raise BadCall(self._unknown_method_message(call.method))
+        if fence is not None:
+            self.services.check_fence(*fence)
+        return call
+
+    def _run_command(self, call: Call) -> Any:
+        return self._commands[call.method](*call.args, **call.kwargs)
 
     def _record_timer_error(self, error: BaseException) -> None:
         if self.recorder is not None:

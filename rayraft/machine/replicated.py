@@ -256,6 +256,7 @@ class ReplicatedMachine:
     def backup_view(self) -> Callable[[BinaryIO], None]:
         sessions = SessionTable()
         sessions.advance_time(self.time)
+        sessions.rules = self.sessions.rules
         return ReplicatedMachine(self.machine, sessions).save
 
     def construct(self) -> None:

@@ -101,6 +101,11 @@ class LogTime:
                 rules = min(rules, logged if progress.rules is None else progress.rules)
         return rules
 
+    def are_rules_unknown(self) -> bool:
+        """Return whether `shared_rules` may rise once the silent members answer."""
+        others = (progress for node, progress in self._raft.progress.items() if node != self._raft.id)
+        return any(progress.rules is None for progress in others)
+
     def _begin_term(self, now: float) -> None:
         continued = (
             self._base_log_time + int((now - self._base_local_time) * 1000)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from rayraft.machine.calls import PICKLE_PREFIX
+from rayraft.machine.calls import KEY_PROBE, KEYED_CALL_METHOD, PICKLE_PREFIX
 from rayraft.machine.protocol import StateMachine
 from rayraft.machine.wire.requests import Fragment, Status, encode_batch, not_leader_reply, reply
 from rayraft.raft.raft import Raft
@@ -99,8 +99,9 @@ class Proposer:
         requests, self.queued_requests = self.queued_requests, []
         admitted: list[bytes] = []
         large = self._fragmenter
+        defers_keys = not self._machine.sessions.rules and self._log_time.are_rules_unknown()
         for taken, (request, answer) in enumerate(requests, 1):
-            if large.queue and not large.has_room_for(request):
+            if (large.queue and not large.has_room_for(request)) or (defers_keys and _has_idempotency_key(request)):
                 answer(reply(Status.BUSY))
                 continue
             for entering in self._admission.admit(request, answer):
@@ -170,3 +171,8 @@ class Proposer:
         self.last_batch_index = 0
         for _, answer in requests:
             answer(data)
+
+
+def _has_idempotency_key(request: bytes) -> bool:
+    """A new group would refuse such a request until it has heard from every node. A mere probe needs no delay."""
+    return KEYED_CALL_METHOD.encode() in request and not request.endswith(KEY_PROBE)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import sys
 import time
 import weakref
@@ -21,14 +22,17 @@ from rayraft.client.handle import (
     Handle,
     Method,
     SerializedGroup,
+    accepts_keys,
     client_of,
     group_of,
     is_waiting,
+    keyed,
     provider_of,
     start_waiting_call,
     timeout_of,
 )
 from rayraft.client.hints import reject_await
+from rayraft.client.idempotency import IdempotencyKey, check_not_chunked
 from rayraft.client.interception import caller_interceptor, workflow_scope
 from rayraft.client.redirect import SplittableCall
 from rayraft.client.results import Packet, Result, is_retrieved, unlogged
@@ -105,9 +109,11 @@ class ShardedHandle(Handle):
         self._router = router or spread.router(shards, None)
         self._keep_alive = self._router.hold()
         self._sharded_object = self._group = spread
-        self._in_parts = in_parts
+        self._chunked = in_parts
         self._settings = settings
-        self._timeout_s = timeout_of(self._shard_handle(self._router.routing, 0))
+        first = self._shard_handle(self._router.routing, 0)
+        self._timeout_s, self._key = first._timeout_s, first._key
+        check_not_chunked(self._key, in_parts)
 
     @cached_property
     def cluster(self) -> Any:
@@ -120,6 +126,10 @@ class ShardedHandle(Handle):
         for options in self._settings:
             handle = handle.options(**options)
         return handle
+
+    def _shards(self) -> list[Handle]:
+        routing = self._router.routing
+        return [self._shard_handle(routing, number) for number in range(len(routing.handles))]
 
     @property
     def _access(self) -> ClientProvider:  # type: ignore[override]
@@ -162,7 +172,7 @@ class ShardedHandle(Handle):
         # The settings are pickled with the handle, so they must have the form that earlier versions accept.
         durations = {"timeout_s": timeout_s, "max_staleness_s": max_staleness_s}
         options = {name: value for name, value in durations.items() if value is not None} | options
-        chunked = self._in_parts if chunked is None else chunked
+        chunked = self._chunked if chunked is None else chunked
         settings = (*self._settings, options) if options else self._settings
         return ShardedHandle((), self._sharded_object, chunked, self._router, settings)
 
@@ -185,7 +195,7 @@ class ShardedHandle(Handle):
     def __reduce__(self) -> tuple[Callable[..., Handle], tuple[Any, ...]]:
         settings = tuple({name: value for name, value in each.items() if name != "trace"} for each in self._settings)
         table = encode_table(self._router.table) if self._router.table.version else b""
-        return _rebuild, (self._router.routing.handles, self._sharded_object, self._in_parts, settings, table)
+        return _rebuild, (self._router.routing.handles, self._sharded_object, self._chunked, settings, table)
 
 
 def router_of(handle: ShardedHandle) -> Router:
@@ -235,8 +245,14 @@ class ShardedMethod:
         getattr(handle._shard_handle(self._router.routing, 0), name)  # raises AttributeError
         self._route = route = handle._sharded_object.routes[name]
         self._key_position = route.parameters.index(route.key) if route.key else sys.maxsize  # the position of the key
-        self._in_parts = handle._in_parts or name in handle._sharded_object.queries
+        self._in_parts = handle._chunked or name in handle._sharded_object.queries
         self._methods: dict[int, tuple[Routing, Method]] = {}  # by shard, with the routing it is valid for
+
+    def _with_key(self, key: IdempotencyKey) -> Any:
+        return keyed(self._handle, key)._method(self._name)
+
+    def _accepts_keys(self) -> bool:
+        return accepts_keys(self._handle)
 
     def _method(self, routing: Routing, number: int) -> Method:
         """Return the method for one shard. Raise Elsewhere if the keys are being moved."""
@@ -538,6 +554,7 @@ class ShardedBatch:
         self._batches: dict[int, Batch] = {}  # by shard
         self._unrouted: set[int] = set()  # the batches that the router must send
         self._calls: list[Result] = []
+        self._positions = itertools.count()
 
     def __enter__(self) -> ShardedBatch:
         return self
@@ -548,7 +565,7 @@ class ShardedBatch:
         """Send the commands and wait for all replies, unless the block raised an exception."""
         if error is not None:
             return
-        if len(self._batches) > 1 and not self._handle._in_parts:
+        if len(self._batches) > 1 and not self._handle._chunked:
             if self._unrouted or self._handle._router.is_outdated(self._routing):
                 self._send_as_one()
                 return
@@ -556,7 +573,7 @@ class ShardedBatch:
         for batch in self._batches.values() if len(self._batches) > 1 else ():  # before any part is sent
             client_of(batch).check_calls(batch._packet.calls)
         for number, batch in self._batches.items():
-            batch._packet.whole = not self._handle._in_parts
+            batch._packet.whole = not self._handle._chunked
             try:
                 if number in self._unrouted:
                     raise Elsewhere
@@ -605,6 +622,7 @@ class ShardedBatch:
             batch = self._batches.get(shard)
             if batch is None:
                 batch = self._batches[shard] = self._open(shard).batch().__enter__()
+                batch._positions = self._positions
             result: Result = getattr(batch, name)(*args, **kwargs)
             self._calls.append(result)
             return result

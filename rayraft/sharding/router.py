@@ -21,7 +21,15 @@ from rayraft.client.reads import Reads
 from rayraft.client.redirect import SplittableCall
 from rayraft.client.results import Packet, Reply, Result
 from rayraft.errors import BadCall, ClientClosed, CommandTimeout, NoSuchGroup, RayraftError
-from rayraft.machine.calls import FENCED_CALL_METHOD, Raised, decode_call, encode_call, encode_fenced, freeze_result
+from rayraft.machine.calls import (
+    FENCED_CALL_METHOD,
+    Raised,
+    decode_call,
+    encode_call,
+    encode_fenced,
+    freeze_result,
+    without_envelopes,
+)
 from rayraft.machine.sharding.commands import ROUTING_TABLE
 from rayraft.machine.sharding.routes import Route, slot_for_key
 from rayraft.machine.sharding.routing_table import SLOT_IN_TRANSIT, Table
@@ -486,10 +494,8 @@ class Router:
 
 
 def decode_user_call(call: bytes) -> tuple[str, tuple[Any, ...], dict[str, Any]]:
-    """Return the method and the arguments of an encoded call, without its fence."""
-    name, args, kwargs = decode_call(call)
-    if name == FENCED_CALL_METHOD:
-        name, args, kwargs = decode_call(args[2])
+    """Return the method and the arguments of an encoded call, without its envelopes."""
+    name, args, kwargs = decode_call(without_envelopes(call))
     return name, tuple(args), dict(kwargs)
 
 

@@ -14,8 +14,7 @@ from rayraft.client.config import ClientConfig
 from rayraft.client.handle import DEFAULT_TIMEOUT_S, ClientProvider, Handle
 from rayraft.errors import BadCall, ClientClosed, NoSuchGroup, RayraftError, StateDiverged
 from rayraft.machine.api.decorators import marked_methods
-from rayraft.machine.api.guards import with_waiting_methods
-from rayraft.machine.pickling.arguments import sealed_arguments
+from rayraft.machine.api.guards import call_metadata
 from rayraft.testing.blueprint import Blueprint
 from rayraft.testing.clock import SandboxClock
 from rayraft.testing.node import SESSION_LIFETIME_SECONDS, LocalNode, replica_execution_context
@@ -34,7 +33,7 @@ class LocalGroup:
         self.name, self.blueprint = name, blueprint
         self.commands = frozenset(method for method, mark in marks.items() if mark.is_command)
         self.queries = frozenset(marks) - self.commands
-        self.sealed = with_waiting_methods(sealed_arguments(blueprint.cls), marks)
+        self.sealed = call_metadata(blueprint.cls, marks)
         self.should_verify_replay = verify and not blueprint.is_builtin
         self.run_host = LocalWorkers(clock, self.connect)
         self._registry_key = secrets.token_hex(8)

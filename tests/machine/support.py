@@ -77,13 +77,13 @@ class Log:
 
     def __init__(self, machine: ReplicatedMachine) -> None:
         self.machine = machine
-        self.index = 0
+        self.index = self.rules = 0
 
     def commit(self, *requests: bytes, time: int = 0) -> list[tuple[RequestKey, bytes]]:
         """Apply one entry with these requests, and return their replies."""
         self.index += 1
         return self.machine.apply(
-            Entry(self.index, 1, EntryKind.COMMAND, encode_batch(CommandBatch(time, list(requests))))
+            Entry(self.index, 1, EntryKind.COMMAND, encode_batch(CommandBatch(time, list(requests), rules=self.rules)))
         )
 
     def open_session(self, nonce: int = 7) -> int:

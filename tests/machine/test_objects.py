@@ -185,11 +185,7 @@ def test_subclass_of_a_builtin_container_is_rejected(base: type) -> None:
     assert cls.__base__.__name__ in refusal_of(cls)
 
 
-def test_async_or_generator_command_is_rejected() -> None:
-    class Waits:
-        @command
-        async def later(self) -> None: ...
-
+def test_generator_command_is_rejected() -> None:
     class Yields:
         @command
         def items(self) -> Iterator[int]:
@@ -200,13 +196,17 @@ def test_async_or_generator_command_is_rejected() -> None:
         async def items(self) -> AsyncIterator[int]:
             yield 1
 
-    for cls in (Waits, Yields, YieldsLater):
+    for cls in (Yields, YieldsLater):
         assert "plain method" in refusal_of(cls)
 
 
 @pytest.mark.parametrize("name", [*sorted(RESERVED_METHOD_NAMES), "_private", "__call__"])
 def test_reserved_or_private_command_name_is_rejected(name: str) -> None:
-    assert "handles reserve that name" in refusal_of(type("Taken", (), {name: command(lambda self: None)}))
+    refusal = refusal_of(type("Taken", (), {name: command(lambda self: None)}))
+    assert "handles reserve that name" in refusal
+    assert marked_methods(
+        type("Renamed", (), {refusal.split("example to ")[1].split(",")[0]: command(lambda self: None)})
+    )
 
 
 def test_reserved_method_names_are_exactly_the_public_attributes_of_handle_and_batch() -> None:

@@ -160,7 +160,7 @@ def _handle_options(handle: Handle | None) -> dict[str, Any]:
     """Return the arguments of `Handle.options` that are in effect, and the non-default client settings."""
     if isinstance(handle, ShardedHandle):
         shard = handle._shard_handle(handle._router.routing, 0)
-        return _handle_options(shard.options(chunked=handle._in_parts))
+        return _handle_options(shard.options(chunked=handle._chunked))
     if handle is None:
         return {}
     settings = handle._arguments()

@@ -11,6 +11,7 @@ from rayraft.client.reads import Reads
 from rayraft.client.results import Packet, Result
 from rayraft.client.waiting import MIN_REPLY_TIMEOUT_SECONDS
 from rayraft.errors import CommandTimeout
+from rayraft.machine.calls import without_envelopes
 from rayraft.machine.wire.wait_polls import ParkedCall
 
 if TYPE_CHECKING:
@@ -33,7 +34,7 @@ class WaitingCall:
     line: object = field(init=False)  # the same for equal commands, whatever their fences and idempotency keys
 
     def __post_init__(self) -> None:
-        self.line = self.encoded if self.reads is None else object()
+        self.line = without_envelopes(self.encoded) if self.reads is None else object()
 
     def abandon(self) -> None:
         """End the wait, because the caller was cancelled or interrupted."""

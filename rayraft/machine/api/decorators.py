@@ -19,7 +19,6 @@ Guard = Callable[..., object]
 # Attributes of handles and batches, which would shadow user methods of the same name.
 RESERVED_METHOD_NAMES = frozenset({"batch", "close", "cluster", "name", "options", "results"})
 _DESCRIPTOR_TYPES = (staticmethod, classmethod, property)
-_ASYNC_OR_GENERATOR_CHECKS = (inspect.iscoroutinefunction, inspect.isgeneratorfunction, inspect.isasyncgenfunction)
 
 
 class Mark:
@@ -81,7 +80,8 @@ def command(
     """Mark a method that changes the object. Each call is logged on a majority and applied once on every node.
 
     The method must be deterministic: it may depend only on the object and its arguments, not on the clock, random
-    numbers, set order or anything external.
+    numbers, set order or anything external. It may be ``async def``, but it runs to its end in one step: an await that
+    would suspend raises BadCall.
 
     If the method raises, the caller gets the exception, with the remote traceback as a note on Python 3.11 and later.
     Changes made before the exception remain. ``atomic=True`` rolls them back by copying the whole object before each
@@ -177,11 +177,11 @@ def marked_methods(cls: type) -> dict[str, Mark]:
         if mark is None or function is None:  # a subclass removes a method by setting it to None
             continue
         if name in RESERVED_METHOD_NAMES or name.startswith("_"):
-            raise BadConfiguration(f"{cls.__name__}.{name} cannot be a command or query: handles reserve that name")
+            raise BadConfiguration(_reserved_name_message(cls.__name__, name))
         if isinstance(function, _DESCRIPTOR_TYPES if mark.is_command else property):
             raise BadConfiguration(_not_plain_method_message(f"{cls.__name__}.{name}"))
-        if any(is_other(function) for is_other in _ASYNC_OR_GENERATOR_CHECKS):
-            raise BadConfiguration(f"{cls.__name__}.{name} must be a plain method, not a coroutine or generator")
+        if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+            raise BadConfiguration(f"{cls.__name__}.{name} must be a plain method, not a generator. Return a list")
         if (guard := method_guard(mark)) is not None:
             _check_guard_parameters(f"{cls.__name__}.{name}", function, guard)
         marks[name] = mark
@@ -224,6 +224,15 @@ def _find_inherited_mark(cls: type, name: str) -> Mark | None:
         if isinstance(mark, Mark):
             return mark
     return None
+
+
+def _reserved_name_message(cls: str, name: str) -> str:
+    example = "size" if name == "__len__" else name.strip("_") if name.startswith("_") else f"{name}_{cls.lower()}"
+    return (
+        f"{cls}.{name} cannot be a command or query: handles reserve that name, as they do "
+        f"{', '.join(sorted(RESERVED_METHOD_NAMES - {name}))} and names that start with an underscore. Rename it, for "
+        f"example to {example}, or remove its decorator and call it from a decorated method"
+    )
 
 
 def _not_plain_method_message(name: str) -> str:

@@ -8,12 +8,13 @@ from functools import partial
 from typing import Any
 
 from rayraft.errors import BadCall
+from rayraft.machine.api.coroutines import is_async, synchronous
 from rayraft.machine.api.decorators import Guard, Mark, method_guard
 from rayraft.machine.calls import Raised
-from rayraft.machine.pickling.arguments import SealedArguments
+from rayraft.machine.pickling.arguments import SealedArguments, sealed_arguments
 
-# Handles find the waiting methods under this key of the sealed arguments, which every version passes on unchanged.
-WAITING_METHODS_KEY = "__rayraft_waiting__"
+# Handles find such methods under these keys of the sealed arguments, which every version passes on unchanged.
+WAITING_METHODS_KEY, ASYNC_METHODS_KEY = "__rayraft_waiting__", "__rayraft_async__"
 GUARD_SUFFIX = " (when=)"  # turns a method's name into that of the query that runs its guard
 # Sessions store this and clients search for it, so it must never change.
 NOT_READY_MESSAGE = (
@@ -27,9 +28,18 @@ def is_not_ready(result: object) -> bool:
     return type(result) is Raised and NOT_READY_MESSAGE.encode() in result.pickled
 
 
-def with_waiting_methods(sealed: SealedArguments, marks: Mapping[str, Mark]) -> SealedArguments:
-    names: dict[int | str, bool] = {name: True for name, mark in marks.items() if method_guard(mark)}
-    return {**sealed, WAITING_METHODS_KEY: names} if names else sealed
+def call_metadata(cls: type, marks: Mapping[str, Mark]) -> SealedArguments:
+    """Return what a handle must know about the methods: their sealed arguments, and which ones wait or are async."""
+    kinds: SealedArguments = {
+        WAITING_METHODS_KEY: {name: True for name, mark in marks.items() if method_guard(mark)},
+        ASYNC_METHODS_KEY: {name: True for name in marks if is_async(getattr(cls, name))},
+    }
+    return {**sealed_arguments(cls), **{kind: names for kind, names in kinds.items() if names}}
+
+
+def is_concurrent(metadata: SealedArguments) -> bool:
+    """Return whether the class has methods that would overlap in a plain Ray actor."""
+    return WAITING_METHODS_KEY in metadata or ASYNC_METHODS_KEY in metadata
 
 
 class MethodGuard:
@@ -68,5 +78,5 @@ def bind_query(obj: Any, name: str, guards: Mapping[str, MethodGuard]) -> Callab
     """Return a query of the object with its guard, or for a name with `GUARD_SUFFIX`, a method's guard alone."""
     if name.endswith(GUARD_SUFFIX):
         return partial(guards[name.removesuffix(GUARD_SUFFIX)].holds, obj)
-    query: Callable[..., Any] = getattr(obj, name)
+    query = synchronous(getattr(obj, name))
     return partial(guards[name].run_query, obj, query) if name in guards else query

@@ -11,6 +11,7 @@ from rayraft.errors import StaleFence
 from rayraft.machine.api.change_feed import ChangeFeed
 from rayraft.machine.api.timers import Timers, WithTimers
 from rayraft.machine.disk.rows import RowStore
+from rayraft.machine.idempotency import IdempotencyKeys
 from rayraft.machine.pickling.global_generators import GlobalGenerators
 from rayraft.machine.sharding.shard import Shard
 
@@ -29,13 +30,24 @@ class WithServices(NamedTuple):
 
 
 class Services:
-    """Timers, the change feed, tokens and fences. Their state is replicated along with the object.
+    """Timers, the change feed, tokens, fences and idempotency keys. Their state is replicated along with the object.
 
     1. Tokens strictly increase, both within a group and across a restore or recovery.
     2. A fenced call runs only if no earlier call had a newer token for the same fence.
     """
 
-    __slots__ = ("_last_token", "feed", "fences", "generators", "initial_rows", "owner", "rows", "shard", "timers")
+    __slots__ = (
+        "_last_token",
+        "feed",
+        "fences",
+        "generators",
+        "idempotency_keys",
+        "initial_rows",
+        "owner",
+        "rows",
+        "shard",
+        "timers",
+    )
 
     def __init__(self, rows: RowStore | None = None) -> None:
         self.rows = rows or RowStore()
@@ -46,6 +58,7 @@ class Services:
         self.shard = Shard()
         self.generators = GlobalGenerators()
         self.fences: dict[str, int] = {}  # name -> newest token, least recently used first
+        self.idempotency_keys = IdempotencyKeys()
         self.initial_rows: list[bytes] | None = None  # `initial_row_digests`, if they were stored at bootstrap
 
     @contextmanager
@@ -109,6 +122,7 @@ class Services:
             "old": self.feed.deleted_values,
             "token": self._last_token,
             "fences": self.fences,
+            "keys": self.idempotency_keys.dump(),
             "shard": self.shard.to_snapshot(),
             "generators": self.generators.saved(),
         }
@@ -126,6 +140,7 @@ class Services:
         self.feed.load(last, events, used.get("old", {}))
         self._last_token = used.get("token", 0)
         self.fences = dict(used.get("fences", {}))
+        self.idempotency_keys = IdempotencyKeys(used.get("keys", b""))
         self.generators.restore(used.get("generators", {}))
         self.initial_rows = used.get("initial_rows")
         self.shard = Shard(used.get("shard", {}))
@@ -140,9 +155,12 @@ class Services:
             summary = *summary, "services", self.feed.last_event_number, self._last_token, self.fences
         if shard := self.shard.summary():
             summary = *summary, "shard", shard
+        if keys := self.idempotency_keys.digest():
+            summary = *summary, "keys", keys
         return summary
 
     def check(self) -> None:
         self.timers.check()
         self.feed.check()
+        self.idempotency_keys.check()
         assert max(self.fences.values(), default=0) >= 0, "2: tokens are non-negative"

@@ -26,7 +26,7 @@ import msgspec
 from rayraft.errors import BadCall, ClassNotLoadable, CommandFailed, StateDiverged
 from rayraft.machine.api.context import APPLY_CONTEXT
 from rayraft.machine.api.decorators import marked_methods
-from rayraft.machine.calls import Call, decode_call, decode_results, encode_call, unwrap_result
+from rayraft.machine.calls import Call, decode_call, decode_results, encode_call, unwrap_result, without_envelopes
 from rayraft.machine.code.class_state import ClassState, class_state_message
 from rayraft.machine.code.classes import unpack_class
 from rayraft.machine.hashing.content import content_digest
@@ -172,7 +172,7 @@ def _start_replay_process(number: int) -> subprocess.Popen[bytes]:
 
 def describe_command(command: bytes) -> str:
     """Format a command as a Python call."""
-    call = decode_call(command)
+    call = decode_call(without_envelopes(command))
     if call.method == UPGRADE_COMMAND:
         return f"the upgrade to {unpack_class(call.args[1]).name}"
     arguments = [_short_repr(value) for value in call.args]

@@ -8,14 +8,13 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Any, NamedTuple
 
 from rayraft.machine.api.context import APPLY_CONTEXT
-from rayraft.machine.calls import FENCED_CALL_METHOD, KEYED_CALL_METHOD, PICKLE_PREFIX, Call, decode_call_view
+from rayraft.machine.calls import ENVELOPES, PICKLE_PREFIX, Call, decode_call_view
 from rayraft.machine.hashing.attributes import AttributeHasher
 from rayraft.machine.instance import Instance
 from rayraft.machine.timer_calls import FIRE_TIMER_COMMAND
 
 FIRST_CALLS = 4  # of each command are sampled, and then each call whose number is a power of two
 MAX_BURST_SECONDS, MAX_TIME_SHARE = 0.2, 0.01  # of sampling
-_ENVELOPES = (FENCED_CALL_METHOD, KEYED_CALL_METHOD)  # their last argument is the encoded call
 _NAME_OFFSET = len(PICKLE_PREFIX) + 10  # in a pickled call, after the frame's length, an opcode and the name's length
 
 Position = tuple[int, int]  # a log index, and the number of a call in that entry
@@ -112,7 +111,7 @@ class CommandObserver:
                 call = [call.method, *call.args]
             elif type(call) is not list:
                 call = [str(call[_NAME_OFFSET : _NAME_OFFSET + call[_NAME_OFFSET - 1]], "utf-8")]
-            if call[0] in _ENVELOPES:
+            if call[0] in ENVELOPES:
                 return self._method_of(decode_call_view(memoryview(call[-1])))
             if call[0] == FIRE_TIMER_COMMAND:
                 return self._instance.services.timers.pending_calls[call[1]].method

@@ -33,6 +33,12 @@ def foreign_reducer(cls: type, kind: ForeignClass) -> Callable[[Any], tuple[Any,
     return lambda found: (Foreign, (cls.__name__, kind.identity_key(found), cloudpickle.dumps(found, 5)))
 
 
+def foreign_identity(value: Any) -> tuple[str, bytes] | None:
+    """Return what identifies a foreign object in every process, or None for another object."""
+    kind = _foreign_classes.get(type(value).__name__)
+    return None if kind is None else (kind.description, kind.identity_key(value))
+
+
 class Foreign:
     """An opaque wrapper for a foreign object. Wrappers of the same object compare equal.
 

@@ -98,6 +98,10 @@ def class_names_in_pickle(state: bytes) -> set[ModuleAndName]:
     return asked
 
 
+def has_class_by_value(data: bytes) -> bool:
+    return _BY_VALUE_MARKER in data
+
+
 def class_ids_in_pickle(data: bytes) -> frozenset[bytes]:
     """Return the IDs of the classes that a pickle has by value, and any strings like them, without loading it."""
     return frozenset(_CLASS_ID_PATTERN.findall(data) if _BY_VALUE_MARKER in data else ())

@@ -8,8 +8,9 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import msgspec
 
 from rayraft.errors import BadCall
+from rayraft.machine.api.apply_context import APPLY_CONTEXT
 from rayraft.machine.api.change_feed import Poll
-from rayraft.machine.calls import FENCED_CALL_METHOD, decode_msgpack_call, load_call
+from rayraft.machine.calls import FENCED_CALL_METHOD, KEYED_CALL_METHOD, decode_msgpack_call, load_call
 from rayraft.machine.code.former_names import ModuleAndName
 from rayraft.machine.sharding.moves.state import MoveState
 from rayraft.machine.sharding.routes import (
@@ -20,6 +21,7 @@ from rayraft.machine.sharding.routes import (
     lookup_by_key_slot,
     slot_for_key,
 )
+from rayraft.machine.wire.requests import ACTOR_RULES
 
 if TYPE_CHECKING:
     from rayraft.legacy.machine_moves import SlotIndex
@@ -251,6 +253,8 @@ class Shard:
             call = load_call(calls[number], names, unshipped=unshipped)
             if not unshipped:  # otherwise it updates these classes, which must wait until it runs
                 calls[number] = call
+            if call.method == KEYED_CALL_METHOD and not APPLY_CONTEXT.predates(ACTOR_RULES):
+                call = load_call(decode_msgpack_call(call.args[-1]), names)
             if call.method == FENCED_CALL_METHOD:
                 call = load_call(decode_msgpack_call(call.args[2]), names)
         except BaseException:  # running the call raises this again for the caller

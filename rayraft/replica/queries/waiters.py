@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import msgspec
 
@@ -40,7 +40,7 @@ class Place(NamedTuple):
     waiter: Waiter
     method: str
     digest: bytes
-    idempotency_key: Any
+    idempotency_key: tuple[int, str] | None
 
 
 @dataclass(slots=True, eq=False)

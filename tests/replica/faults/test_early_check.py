@@ -274,6 +274,6 @@ def test_lint_names_the_commands_that_submit_ray_work(caplog: pytest.LogCaptureF
 
 def test_keyed_call_is_observed_under_the_name_of_its_command() -> None:
     watcher = Observed().elect().machine.observer
-    for _ in watcher.watch([[KEYED_CALL_METHOD, "key", b"", encode_fenced("lock", 1, call("add", count=2))]]):
+    for _ in watcher.watch([[KEYED_CALL_METHOD, 0, "key", b"", encode_fenced("lock", 1, call("add", count=2))]]):
         assert not watcher.samples
     assert [sample.command for sample in watcher.samples] == ["add"]

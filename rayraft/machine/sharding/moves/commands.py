@@ -21,6 +21,7 @@ import msgspec
 
 from rayraft.errors import BadCall, BadConfiguration, ClassNotLoadable, UpgradeFailed
 from rayraft.machine.api.context import APPLY_CONTEXT
+from rayraft.machine.api.coroutines import synchronous
 from rayraft.machine.api.services import Services
 from rayraft.machine.code.former_names import ModuleAndName
 from rayraft.machine.disk.rows import RowStore
@@ -161,7 +162,8 @@ class Mover:
 
     def command(self, name: str, route: Route | None) -> Callable[..., Any]:
         """Return a method of the object, watched for stray writes if it can make any."""
-        return getattr(self._object, name) if self._watch is None else partial(self._watch.run, name, route)
+        method = synchronous(getattr(self._object, name))
+        return method if self._watch is None else partial(self._watch.run, name, method, route)
 
     def defers_expiry(self, method: str, args: tuple[Any, ...]) -> bool:
         """Return whether a timer's call would delete a moving key, in which case it runs after the move."""

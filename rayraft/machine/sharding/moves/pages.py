@@ -10,6 +10,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from rayraft.errors import BadCall
+from rayraft.machine.api.apply_context import APPLY_CONTEXT
 from rayraft.machine.api.services import Services
 from rayraft.machine.code.former_names import ModuleAndName
 from rayraft.machine.disk.disk_dict import stored_table_of
@@ -22,6 +23,7 @@ from rayraft.machine.sharding.moves.index import SlotView
 from rayraft.machine.sharding.moves.partitions import add_metadata, containers_of, is_key_value, read_metadata
 
 MAX_PAGE_ROWS = 2_000
+_IDEMPOTENCY_KEYS = "idempotency keys"  # in the metadata, where no attribute has this name
 
 
 class Page(NamedTuple):
@@ -31,7 +33,7 @@ class Page(NamedTuple):
     end: Any  # the cursor after it; None for the last
     in_memory: dict[str, Any]  # by attribute: a dict of rows, or a list of a set's members
     on_disk: dict[str, tuple[list[type], dict[bytes, bytes]]]  # by attribute: the table's classes, and its records
-    metadata: dict[str, Any]  # by attribute
+    metadata: dict[str, Any]  # by attribute; the last page may also have `_IDEMPOTENCY_KEYS`
     fences: dict[str, int]  # in the last page
     total: tuple[int, ...]  # in the last page: the source's `Tally` of the whole move
     disk_attributes: list[str]
@@ -65,7 +67,11 @@ def read_page(obj: Any, services: Services, view: SlotView, start: Any, max_byte
         page.metadata.update(
             (name, read_metadata(obj, name, keys, services.timers, now)) for name, keys in page.row_keys()
         )
-    return page if page.end else page._replace(fences=services.fences, total=tuple(view.tally()))
+    if page.end:
+        return page
+    if keys := services.idempotency_keys.export(view.slots, now):
+        page.metadata[_IDEMPOTENCY_KEYS] = keys
+    return page._replace(fences=services.fences, total=tuple(view.tally()))
 
 
 def _rows_in_memory(view: SlotView) -> dict[str, Any]:
@@ -119,3 +125,5 @@ def store_page(obj: Any, services: Services, page: Page) -> None:
     for name, keys in page.row_keys() if is_key_value(obj) else ():
         add_metadata(obj, name, keys, page.metadata[name])
     services.merge_fences(page.fences)
+    if _IDEMPOTENCY_KEYS in page.metadata:
+        services.idempotency_keys.merge(page.metadata[_IDEMPOTENCY_KEYS], APPLY_CONTEXT.time or 0)

@@ -67,9 +67,9 @@ class StrayWatch:
         self._services, self._rows, self._object, self._calls = services, rows, obj, calls
         self._names = (KEY_VALUE_DATA,) * is_key_value(obj) + declared_attributes(type(obj))
 
-    def run(self, name: str, route: Route | None, /, *args: Any, **kwargs: Any) -> Any:
+    def run(self, name: str, method: Callable[..., Any], route: Route | None, /, *args: Any, **kwargs: Any) -> Any:
         """Call a method of the object. ``route`` is None for a timer's call."""
-        shard, method, calls = self._services.shard, getattr(self._object, name), self._calls
+        shard, calls = self._services.shard, self._calls
         keys = None
         with suppress(Exception):  # the method reports invalid arguments
             keys = None if route is None else route.all_keys(args, kwargs)

@@ -1,0 +1,58 @@
+"""Attach an idempotency key to a command. `rayraft.machine.idempotency` is the group's side."""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple
+from uuid import UUID
+
+from rayraft.errors import BadConfiguration
+from rayraft.machine.calls import encode_keyed
+from rayraft.machine.hashing.content import state_content
+from rayraft.machine.hashing.digest import digest_of
+from rayraft.machine.idempotency import USER_KEYS
+from rayraft.machine.pickling.external_objects import foreign_identity
+
+FINGERPRINT_BYTES = 8
+
+
+class IdempotencyKey(NamedTuple):
+    scope: int
+    text: str
+
+    @classmethod
+    def of(cls, given: object) -> IdempotencyKey:
+        """Return the key for the argument of `Handle.options`. Raise BadConfiguration."""
+        if isinstance(given, cls):
+            return given
+        if not isinstance(given, (str, bytes, int, UUID)) or isinstance(given, bool) or given in ("", b""):
+            raise BadConfiguration(
+                f"idempotency_key must be a non-empty string, bytes, an integer or a UUID, not {given!r:.200}. Use "
+                "something that is the same in every attempt, such as ray.get_runtime_context().get_task_id()"
+            )
+        text = str.__str__(given) if isinstance(given, str) else str(given)
+        return cls(USER_KEYS, text.encode(errors="backslashreplace").decode())
+
+    def in_batch(self, position: int) -> IdempotencyKey:
+        """Return the key of a batch's command. The first has the key itself, so a single call cannot reuse it."""
+        return self._replace(text=f"{self.text}\0{position}") if position else self
+
+    def wrap(self, call: bytes, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:
+        """Add this key to an encoded call.
+
+        The fingerprint hashes the arguments' content, because their pickles differ between processes. rayraft's own
+        keys belong to one call by construction, so they are spared that cost.
+        """
+        identity = (method, args, sorted(kwargs.items())) if self.scope == USER_KEYS else method
+        return encode_keyed(self.scope, self.text, digest_of(identity, _content)[:FINGERPRINT_BYTES], call)
+
+
+def _content(value: Any) -> Any:
+    return foreign_identity(value) or state_content(value)
+
+
+def check_not_chunked(key: IdempotencyKey | None, chunked: bool) -> None:
+    if key is not None and chunked:
+        raise BadConfiguration(
+            "idempotency_key cannot be combined with chunked=True, because a reshard changes how a command is split. "
+            "Use chunked=False, and give the keys of one command a common {tag}"
+        )

@@ -1,0 +1,194 @@
+"""Commands with an idempotency key, through real handles on a sandbox's replica."""
+
+from __future__ import annotations
+
+import math
+import os
+import pickle
+import subprocess
+import sys
+import threading
+import uuid
+
+import numpy
+import pytest
+
+import rayraft
+from rayraft.client.handle import accepts_keys, keyed
+from rayraft.client.idempotency import IdempotencyKey
+from rayraft.machine import idempotency
+from rayraft.machine.idempotency import ACTOR_KEYS
+from rayraft.testing import Sandbox
+
+
+class Ledger:
+    def __init__(self):
+        self.entries, self.rows = [], rayraft.DiskDict()
+
+    @rayraft.command
+    def add(self, entry, times=1):
+        self.entries += [entry] * times
+        return self.entries
+
+    @rayraft.command
+    def add_then_fail(self):
+        self.entries.append("failed")
+        raise ValueError(len(self.entries))
+
+    @rayraft.command(atomic=True)
+    def add_atomically(self, entry):
+        self.entries.append(entry)
+        return 1 / entry
+
+    @rayraft.command
+    def add_and_return_a_lock(self):
+        self.entries.append("lock")
+        return threading.Lock()
+
+    @rayraft.command
+    def pad(self, size):
+        self.entries.append(size)
+        return b"x" * size
+
+    @rayraft.command(when=lambda self: self.entries)
+    def take(self):
+        return self.entries.pop(0)
+
+    @rayraft.query
+    def read(self):
+        return self.entries
+
+
+@pytest.fixture
+def sandbox():
+    with Sandbox() as sandbox:
+        yield sandbox
+
+
+@pytest.fixture
+def ledger(sandbox):
+    return sandbox.start(Ledger)
+
+
+def once(handle, key="key"):
+    return handle.options(idempotency_key=key)
+
+
+@pytest.mark.parametrize("key", ["text", "\ud800", b"\xff", 7, uuid.UUID(int=7), "x" * 100_000], ids=type)
+def test_repeat_returns_the_first_result_from_any_handle_and_after_a_restart(sandbox, ledger, key):
+    assert once(ledger, key).add(("a",)) == [("a",)]
+    ledger.add("b")
+    sandbox.restart()
+    assert once(sandbox.connect("Ledger"), key).add.remote(("a",)).result() == [("a",)]
+    assert once(ledger, key).read() == [("a",), "b"]
+
+
+def test_repeat_raises_the_first_exception(ledger):
+    for _ in range(2):
+        with pytest.raises(ValueError, match=r"^1"):
+            once(ledger).add_then_fail()
+        with pytest.raises(ZeroDivisionError):
+            once(ledger, "atomic").add_atomically(0)
+        with pytest.raises(TypeError, match="pickle"):
+            once(ledger, "lock").add_and_return_a_lock()
+    assert ledger.read() == ["failed", "lock"]
+
+
+@pytest.mark.skipif(sys.version_info < (3, 11), reason="exception notes need Python 3.11")
+def test_first_exception_keeps_its_traceback(ledger):
+    with pytest.raises(ValueError, match="in add_then_fail"):
+        once(ledger).add_then_fail()
+
+
+def test_key_of_another_call_is_refused(ledger):
+    once(ledger).add(numpy.arange(3), times=1)
+    for other in (lambda: once(ledger).add(numpy.arange(4), times=1), once(ledger).add_then_fail):
+        with pytest.raises(rayraft.BadCall, match="'key' was already used for another"):
+            other()
+    assert len(once(ledger).add(numpy.arange(3), times=1)) == len(ledger.read()) == 1
+
+
+@pytest.mark.long
+def test_fingerprint_is_the_same_in_every_process():
+    program = (
+        "import dataclasses; from rayraft.client.idempotency import IdempotencyKey\n"
+        "Row = dataclasses.make_dataclass('Row', ['tags'])\n"
+        "print(IdempotencyKey.of('k').wrap(b'', 'add', (Row(set('abcdefgh')),), dict.fromkeys(set('xyz'))))"
+    )
+    runs = ({**os.environ, "PYTHONHASHSEED": seed} for seed in "12")
+    assert len({subprocess.check_output([sys.executable, "-c", program], env=env) for env in runs}) == 1
+
+
+@pytest.mark.parametrize("key", ["", b"", 1.5, True, ("a", 1)])
+def test_invalid_key_is_refused(ledger, key):
+    with pytest.raises(rayraft.BadConfiguration, match="idempotency_key must be"):
+        once(ledger, key)
+
+
+def test_key_cannot_be_combined_with_chunked(ledger):
+    with pytest.raises(rayraft.BadConfiguration, match="chunked"):
+        once(ledger).options(chunked=True)
+
+
+def test_stale_fence_does_not_use_up_a_key_and_does_not_hide_an_outcome(ledger):
+    ledger.options(fence="lock:2").add("a")
+    with pytest.raises(rayraft.StaleFence):
+        once(ledger).options(fence="lock:1").add("b")
+    assert once(ledger).options(fence="lock:3").add("b") == ["a", "b"]
+    assert once(ledger).options(fence="lock:1").add("b") == ledger.read() == ["a", "b"]
+
+
+def test_waiting_does_not_use_up_a_key_and_a_repeat_does_not_wait(ledger):
+    with pytest.raises(rayraft.CommandTimeout):
+        once(ledger).options(timeout_s=0.01).take()
+    patient = ledger.options(timeout_s=math.inf)
+    takes = [once(patient, key).take.remote() for key in ("key", "key", "second", "third")]
+    ledger.add("a")
+    assert rayraft.get(takes[:2]) == ["a", "a"]
+    assert once(patient).take() == "a"
+    ledger.add("b")
+    ledger.add("c")
+    assert rayraft.get(takes[2:]) == ["b", "c"]
+
+
+def test_batch_is_applied_once(ledger):
+    for _ in range(2):
+        with once(ledger).batch() as batch:
+            batch.add("a")
+            batch.add("a")
+        assert batch.results == [["a"], ["a", "a"]]
+    assert ledger.read() == ["a", "a"]
+
+
+def test_keys_are_bounded_by_count_in_each_scope(ledger, monkeypatch):
+    monkeypatch.setattr(idempotency, "MAX_KEYS", 2)
+    for key in "abc":
+        once(ledger, key).pad(1)
+    for key in "abc":
+        keyed(ledger, IdempotencyKey(ACTOR_KEYS, key)).pad(2)
+    for key in "cba":
+        once(ledger, key).pad(1)
+    assert ledger.read() == [1, 1, 1, 2, 2, 2, 1]
+
+
+def test_dropped_outcome_is_an_error_and_never_a_second_run(sandbox, ledger, monkeypatch):
+    monkeypatch.setattr(idempotency, "MAX_OUTCOME_BYTES", 100)
+    once(ledger, "a").pad(60)
+    once(ledger, "b").pad(200)
+    sandbox.restart()
+    with pytest.raises(rayraft.CommandFailed, match="has already run and was not repeated"):
+        once(ledger, "a").pad(60)
+    assert once(ledger, "b").pad(200) == b"x" * 200
+    assert ledger.read() == [60, 200]
+
+
+def test_pickled_handle_keeps_its_key(ledger):
+    once(ledger).add("a")
+    assert pickle.loads(pickle.dumps(once(ledger))).add("a") == ledger.read() == ["a"]
+
+
+def test_built_in_store_accepts_keys(sandbox):
+    store = sandbox.start(rayraft.KeyValue)
+    assert accepts_keys(store)
+    assert [once(store).increment("count", 5) for _ in range(2)] == [5, 5]
+    assert [once(store, "swap").compare_and_swap("row", None, ("sealed", 1)) for _ in range(2)] == [True, True]

@@ -1,0 +1,84 @@
+"""Idempotency keys follow their commands' rows between shards."""
+
+from __future__ import annotations
+
+import pytest
+
+import rayraft
+from rayraft.client.handle import accepts_keys
+from rayraft.machine import idempotency
+from rayraft.machine.calls import decode_results
+from rayraft.machine.idempotency import USER_KEYS, IdempotencyKeys
+from rayraft.machine.wire.requests import ACTOR_RULES, FRAGMENT_RULES
+from tests.sharding.support import Spread, spread
+
+PEOPLE = "abcdefghijkl"
+
+
+def use_rules(diary: Spread, rules: int) -> None:
+    for group in diary.groups:
+        group.log.rules = rules
+
+
+def reshard(diary: Spread, shards: int) -> None:
+    diary.reshard(shards)
+    use_rules(diary, ACTOR_RULES)
+
+
+@pytest.mark.long
+def test_repeats_return_the_first_outcome_after_growing_and_shrinking():
+    with spread(1, 2) as diary, diary.handle() as handle:
+        use_rules(diary, ACTOR_RULES)
+        assert accepts_keys(handle)
+
+        def send_all():
+            for who in PEOPLE:
+                assert handle.options(idempotency_key=who).note(who, 1) == 1
+                pair = {f"{{{who}}}1": 1, f"{{{who}}}2": 2}
+                assert handle.options(idempotency_key=f"pair {who}").note_all(pair) == dict.fromkeys(pair, 1)
+            with handle.options(idempotency_key="batch").batch() as batch:
+                batch.note("twice", 1)
+                batch.note("twice", 1)
+            assert batch.results == [1, 2]
+
+        send_all()
+        for shards in (3, 1):
+            reshard(diary, shards)
+            send_all()
+        assert handle.read_all([*PEOPLE, "twice"]) == {**{who: [1] for who in PEOPLE}, "twice": [1, 1]}
+
+
+def test_command_to_all_shards_is_not_repeated_after_a_reshard():
+    with spread(2, 2) as diary, diary.handle() as handle:
+        use_rules(diary, ACTOR_RULES)
+        rayraft.get([handle.note.remote(who, 1) for who in PEOPLE])
+        signing = handle.options(idempotency_key="sign")
+        assert signing.sign() == signing.sign() == len(PEOPLE)
+        reshard(diary, 3)
+        with pytest.raises(rayraft.CommandFailed, match="has already run"):
+            signing.sign()
+        assert handle.read_all([*PEOPLE]) == {who: [1, -1] for who in PEOPLE}
+
+
+def test_keys_are_refused_while_a_shard_has_older_nodes():
+    with spread(3, 2) as diary, diary.handle() as handle:
+        use_rules(diary, FRAGMENT_RULES)
+        with pytest.raises(rayraft.BadCall, match="on every node"):
+            handle.options(idempotency_key="key").note("a", 1)
+        diary.groups[0].log.rules = ACTOR_RULES
+        assert not accepts_keys(handle)
+        assert handle.count() == 0
+        with pytest.raises(rayraft.BadConfiguration, match="chunked"):
+            handle.options(chunked=True).options(idempotency_key="key")
+
+
+def test_merge_keeps_the_newest_keys_of_both_shards_whatever_their_log_times(monkeypatch):
+    monkeypatch.setattr(idempotency, "MAX_KEYS", 2)
+    source, target = IdempotencyKeys(), IdempotencyKeys()
+    for keys, key, time in (source, "old", 9_000), (source, "new", 9_900), (target, "own old", 1), (target, "own", 950):
+        keys.record(USER_KEYS, key, b"", 7, time, key)
+    target.merge(source.export({7}, now=10_000), now=1_000)
+    target.check()
+    found = [target.find(USER_KEYS, key) for key in ("old", "own old", "new", "own")]
+    assert [record and decode_results(record.outcome) for record in found] == [None, None, ["new"], ["own"]]
+    assert not source.export({8}, now=10_000)
