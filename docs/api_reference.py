@@ -36,6 +36,7 @@ CONVENTIONS = """## Conventions
 ESSENTIALS = {
     "start": "Start a group that replicates an instance of your class, and return a handle",
     "connect": "Return a handle to a running object, by name or by URL",
+    "as_actor": "Return a Ray actor that forwards its calls to a replicated object",
     "command": "Decorate a method that changes the object",
     "query": "Decorate a read-only method",
     "Handle": "Call the object's methods, and set timeouts and read consistency",

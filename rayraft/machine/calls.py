@@ -395,9 +395,13 @@ def as_pickled_results(encoded: bytes) -> bytes:
     return encoded if encoded[0] == _PICKLE_FIRST_BYTE else pickle.dumps(decode_calls(encoded), PICKLE_PROTOCOL)
 
 
+node_warnings: deque[str] = deque(maxlen=16)  # the latest ones, which the actor of `as_actor` passes on to its callers
+
+
 @lru_cache(maxsize=1024)
 def warn_once(message: str) -> None:
     """Log a warning from a node, once per process."""
+    node_warnings.append(message)
     logging.getLogger("rayraft").warning("%s", message)
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 import ray
 from ray.actor import ActorHandle
@@ -13,7 +13,7 @@ from rayraft.client.handle import DEFAULT_TIMEOUT_S, Handle, group_of, key_of, k
 from rayraft.client.idempotency import IdempotencyKey
 from rayraft.errors import BadConfiguration
 from rayraft.machine.api.guards import is_concurrent
-from rayraft.machine.calls import freeze_result, unwrap_result
+from rayraft.machine.calls import freeze_result, node_warnings, unwrap_result, warn_once
 from rayraft.machine.idempotency import ACTOR_KEYS
 from rayraft.machine.pickling.unpickling import (
     LOADS_OVERRIDE,
@@ -61,7 +61,7 @@ def as_actor(handle: Any, **ray_options: Any) -> ActorHandle:
         options["max_concurrency"] = MAX_CONCURRENT_CALLS
     methods = {name: _forwarder(name, concurrent=concurrent) for name in sorted(group.commands | group.queries)}
     cls = type(f"rayraft_{group.name}", (_Front,), methods)
-    return ray.remote(cls).options(**options | ray_options).remote(handle)  # type: ignore[no-any-return]
+    return ray.remote(cls).options(**options | ray_options).remote(handle)
 
 
 class _Front:
@@ -93,7 +93,8 @@ class _Outcome:
         return loads_with_unpickler(data, ResultUnpickler)
 
     def for_caller(self, result: Any) -> Any:
-        return _Forwarded(result) if self._has_script_class else result
+        result = _Forwarded(result) if self._has_script_class else result
+        return _WithWarnings(result, [*node_warnings]) if node_warnings else result
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         LOADS_OVERRIDE.reset(self._token)
@@ -106,6 +107,22 @@ class _Forwarded(Exception):
 
     def __reduce__(self) -> tuple[Any, ...]:
         return unwrap_result, (freeze_result(self.args[0]),)
+
+
+class _WithWarnings(NamedTuple):
+    """A result that logs the nodes' warnings in the process that receives it, as a handle's result does."""
+
+    result: Any
+    warnings: list[str]
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _warn_and_return, tuple(self)
+
+
+def _warn_and_return(result: Any, warnings: list[str]) -> Any:
+    for warning in warnings:
+        warn_once(warning)
+    return result
 
 
 def _forwarder(name: str, *, concurrent: bool) -> Callable[..., Any]:

@@ -17,7 +17,7 @@ def pid_of(actor):
     return ray.get(actor.__ray_call__.remote(lambda _: os.getpid()))
 
 
-def test_actor_forwards_calls_once_across_its_own_restart(start_shared):
+def test_actor_forwards_calls_once_across_its_own_restart(start_shared, caplog):
     @dataclasses.dataclass
     class Receipt:
         position: int
@@ -41,6 +41,10 @@ def test_actor_forwards_calls_once_across_its_own_restart(start_shared):
             return Receipt(self.items.index(item))
 
         @rayraft.query
+        def peek(self):
+            return self.items.pop()
+
+        @rayraft.query
         def read(self):
             return self.items
 
@@ -58,6 +62,9 @@ def test_actor_forwards_calls_once_across_its_own_restart(start_shared):
     assert sorted(handle.read()) == [*range(400)]
     pool = ActorPool([actor, rayraft.as_actor(handle)])
     assert sorted(pool.map(lambda each, item: each.append.remote(item), range(4))) == [401, 402, 403, 404]
+
+    assert ray.get(actor.peek.remote()) in range(4)
+    assert "the query peek of Journal changes the object" in caplog.text
 
     for wrong in (Journal, handle.options(idempotency_key="key"), handle.options(chunked=True)):
         with pytest.raises(rayraft.BadConfiguration, match="as_actor"):

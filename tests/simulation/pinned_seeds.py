@@ -18,8 +18,8 @@ from rayraft.replica.faults.disk_guard import DiskGuard
 from tests.simulation import wrong_disks
 from tests.simulation.support import Patch, Plant, edit_method
 
-WITHOUT_GUARDS = tuple(name for name in INGREDIENTS if name != "guards")
-INLINE_SYNCS = tuple(name for name in WITHOUT_GUARDS if name != "background-sync")
+PINNED_INGREDIENTS = tuple(name for name in INGREDIENTS if name not in ("guards", "keys"))
+INLINE_SYNCS = tuple(name for name in PINNED_INGREDIENTS if name != "background-sync")
 
 
 class PinnedSeed(NamedTuple):
@@ -34,7 +34,7 @@ def mixed_run(seed: int) -> None:
 
 
 def default_run(seed: int) -> None:
-    Simulation(Setting(only=WITHOUT_GUARDS).plan(seed)).run()
+    Simulation(Setting(only=PINNED_INGREDIENTS).plan(seed)).run()
 
 
 def archive_run(seed: int) -> None:

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from rayraft.lab.simulation import SimulationFailed, simulate
-from tests.simulation import archive_mutations, guard_mutations, mixed_mutations, mutations  # noqa: F401  # they register their bugs
+from tests.simulation import actor_mutations, archive_mutations, mixed_mutations, mutations  # noqa: F401  # they register their bugs
 from tests.simulation.named_tests import CORE_TESTS, NAMED_TESTS
 from tests.simulation.support import PLANTED_BUGS, Plant, PlantedBug, first_failure
 

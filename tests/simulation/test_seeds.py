@@ -17,12 +17,12 @@ from rayraft.lab.simulation.clients import Upgrader
 from rayraft.lab.simulation.features import SUPPORTED_PAIRS
 from rayraft.lab.simulation.plan import AdminOperation, Disaster, Fault, PartitionShape
 from rayraft.machine.wire.requests import Consistency
-from tests.simulation.pinned_seeds import WITHOUT_GUARDS
+from tests.simulation.pinned_seeds import PINNED_INGREDIENTS
 from tests.simulation.support import Scenario
 from tests.soak import Seeds
 
 MIXED = Setting(seconds=10.0)
-PINNED = Setting(seconds=10.0, only=WITHOUT_GUARDS)
+PINNED = Setting(seconds=10.0, only=PINNED_INGREDIENTS)
 CORE_SEEDS = 12
 MAX_RUNS = 200
 

@@ -93,6 +93,12 @@ class SessionClient(Generic[Purpose]):
     def _random_node(self) -> NodeId:
         return self._rng.choice(list(self.world.invariants.configuration.members()))
 
+    def _may_use_key(self, key: str) -> bool:
+        """Before the first reshard, no shard checks the keys of a call."""
+        model = self.world.invariants.model
+        is_unchecked = isinstance(model, ShadowMachineModel) and model.shard.owned_slots is None
+        return not is_unchecked or _first_owners()[slot_for_key(key)] == self.world.plan.shard
+
     # --- sending and retrying -----------------------------------------------------------------------------------------
 
     def _open_session(self) -> None:
@@ -266,7 +272,7 @@ class Client(SessionClient[bool]):
         if not isinstance(model, ShadowMachineModel) or not self.world.plan.has(Feature.SHARDS):
             return calls
         if model.shard.owned_slots is None:  # before the first reshard there is only one table, and no shard checks it
-            return [call for call in calls if _first_owners()[slot_for_key(call.key)] == self.world.plan.shard]
+            return [call for call in calls if self._may_use_key(call.key)]
         is_stale = self._rng.random() < 0.05
         return [call for call in calls if is_stale or model.shard.owns(slot_for_key(call.key))]
 

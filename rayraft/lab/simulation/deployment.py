@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from rayraft.lab.simulation.clients import Upgrader, add_client
 from rayraft.lab.simulation.images import GroupImage
 from rayraft.lab.simulation.plan import Feature, Plan
+from rayraft.lab.simulation.repeaters import REPEATERS, Repeater
 from rayraft.lab.simulation.takers import TAKERS, Taker
 from rayraft.lab.simulation.workers import Worker, WorkerInvariants
 from rayraft.lab.simulation.world import World
@@ -62,6 +63,8 @@ class Deployment:
             world.clients.append(Upgrader(world, operator))
         for _ in range(TAKERS * plan.has(Feature.GUARDS)):
             world.clients.append(Taker(world))
+        for _ in range(REPEATERS * plan.has(Feature.KEYS)):
+            world.clients.append(Repeater(world, self.simulation.keyed_results))
         for client in world.clients:
             client.stopped = self.simulation.is_healed
         if self.simulation.resharding is not None:

@@ -34,6 +34,7 @@ PROBABILITIES = {
     Feature.MISSING_MODULES: 0.2,
     Feature.BACKGROUND_SYNC: 0.4,
     Feature.GUARDS: 0.25,
+    Feature.KEYS: 0.25,
 }
 # A Coordinator is one group in memory with timers of its own, and timers of a user's class do not move between shards.
 UNSUPPORTED_PAIRS = [
@@ -42,6 +43,7 @@ UNSUPPORTED_PAIRS = [
     (Feature.COORDINATION, Feature.DISK),
     (Feature.COORDINATION, Feature.TIMERS),
     (Feature.COORDINATION, Feature.GUARDS),
+    (Feature.COORDINATION, Feature.KEYS),
 ]
 SUPPORTED_PAIRS: set[FeaturePair] = {*map(frozenset, combinations(Feature, 2))} - {*map(frozenset, UNSUPPORTED_PAIRS)}
 LARGE_CHUNK_BYTES = 10_000  # for snapshots that include a class, or a shard's slots

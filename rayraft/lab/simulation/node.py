@@ -221,6 +221,8 @@ class Node:
             )
             replica.set_group_commit(world.plan.group_commit)
             self._configure_fragments(replica)
+            if self.world.plan.has(Feature.KEYS):
+                replica.raft.rules = LATEST_RULES
             if self.guarded is not None:
                 self.guarded.open(replica.raft, partial(self._receive, replica))
             self.replica = replica

@@ -37,6 +37,7 @@ class Feature(enum.Enum):
     MISSING_MODULES = "missing-modules"  # some nodes cannot unpickle some arguments for a while
     BACKGROUND_SYNC = "background-sync"  # disks are slow, and nodes keep running during a sync
     GUARDS = "guards"  # clients wait in a method with ``when=``
+    KEYS = "keys"  # clients repeat commands with idempotency keys
 
 
 class Poison(enum.Enum):

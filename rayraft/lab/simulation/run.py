@@ -90,6 +90,7 @@ class Simulation:
         """Stop the object, if it is running, and start a new one from the disks of each shard."""
         for deployment in self.deployments:
             deployment.stop()
+        self.keyed_results: dict[str, int] = {}  # by idempotency key; a backup may lack some
         kind = ArchivedDeployment if self.plan.has(Feature.ARCHIVE) else Deployment
         self.deployments = [kind(self, replace(self.plan, shard=shard)) for shard in range(len(images))]
         for deployment, image in zip(self.deployments, images, strict=True):

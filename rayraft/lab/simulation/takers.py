@@ -5,15 +5,11 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from rayraft.lab.simulation.checks.model import ShadowMachineModel
 from rayraft.lab.simulation.clients import SessionClient
-from rayraft.lab.simulation.machines import INITIAL_SHARDS
 from rayraft.lab.simulation.node import RequestKind
 from rayraft.lab.simulation.plan import Feature
 from rayraft.machine.api.guards import is_not_ready
 from rayraft.machine.calls import encode_call
-from rayraft.machine.sharding.routes import slot_for_key
-from rayraft.machine.sharding.routing_table import Table
 from rayraft.machine.wire.requests import Status, pack_calls
 from rayraft.machine.wire.wait_polls import ParkedCall, Roster, WaitPoll, decode_wakeups
 
@@ -22,7 +18,6 @@ if TYPE_CHECKING:
 
 TAKERS, STOCK_KEY, MEAN_PAUSE_SECONDS = 3, "stock", 0.3
 _TAKE, _SUPPLY = encode_call("take", (STOCK_KEY,), {}), encode_call("increment", (STOCK_KEY, 1), {})
-_FIRST_OWNER = Table.first(INITIAL_SHARDS).owner_of_slots()[slot_for_key(STOCK_KEY)]
 
 
 class Taker(SessionClient[bytes]):
@@ -42,16 +37,10 @@ class Taker(SessionClient[bytes]):
     def idle(self) -> bool:
         return super().idle and not self._is_parked
 
-    def _may_use_key(self) -> bool:
-        """Before the first reshard, no shard checks the keys of a call."""
-        model = self.world.invariants.model
-        is_unchecked = isinstance(model, ShadowMachineModel) and model.shard.owned_slots is None
-        return not is_unchecked or self.world.plan.shard == _FIRST_OWNER
-
     def _act(self) -> None:
         if self.world.is_stopped:
             return
-        if self._has_session and not self._pending_requests and self._may_use_key():
+        if self._has_session and not self._pending_requests and self._may_use_key(STOCK_KEY):
             if self._is_parked and not self.world.invariants.model.data.get(STOCK_KEY):
                 self._submit([_SUPPLY], _SUPPLY)
             elif not (self._is_parked or self.stopped):

@@ -24,7 +24,8 @@ class _RefusingLoop(asyncio.AbstractEventLoop):
     def _refuse(self, *args: Any, **kwargs: Any) -> NoReturn:
         raise _WouldSuspend
 
-    create_future = create_task = call_soon = call_later = call_at = time = run_in_executor = getaddrinfo = _refuse
+    create_future = create_task = getaddrinfo = time = _refuse
+    call_soon = call_later = call_at = run_in_executor = _refuse  # type: ignore[assignment]
 
     def __reduce__(self) -> str:
         return "_LOOP"  # asyncio's primitives store the loop on which a caller has tried to wait

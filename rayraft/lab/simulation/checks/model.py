@@ -17,7 +17,7 @@ from rayraft.machine.api.change_feed import NumberedEvent
 from rayraft.machine.api.context import APPLY_CONTEXT
 from rayraft.machine.api.guards import NOT_READY_MESSAGE
 from rayraft.machine.archive_state import ArchiveState, Attach, decode_control
-from rayraft.machine.calls import REJECTED_CALL, Raised, decode_call, decode_results
+from rayraft.machine.calls import KEYED_CALL_METHOD, REJECTED_CALL, Raised, decode_call, decode_results
 from rayraft.machine.objects import UPGRADE_COMMAND
 from rayraft.machine.sharding.shard import Elsewhere
 from rayraft.machine.wire.requests import (
@@ -60,6 +60,7 @@ class ReferenceModel:
     4. A session lasts until it is ended, or until it has been unused for longer than its TTL in log time.
     5. Each timer fires once, and not before it is due. ``pending_timers`` holds the calls that have not run yet.
     6. A fenced group runs none of the object's commands.
+    7. A command with a known idempotency key changes nothing, and has the first result.
     """
 
     def __init__(self, plan: Plan) -> None:
@@ -69,6 +70,7 @@ class ReferenceModel:
         self._timers_scheduled = 0
         self._fragments = b""
         self._data: dict[str, Any] = {}
+        self._results_by_key: dict[str, Any] = {}
         self.version = 0  # the number of upgrades
         self.archive = ArchiveState()
         self.first_reply: dict[RequestKey, bytes] = {}
@@ -199,6 +201,10 @@ class ReferenceModel:
             return self.version if is_current else REFUSED_UPGRADE_RESULT
         if self.archive.fenced or method == "draw_token":
             return self.archive.fenced or None
+        if method == KEYED_CALL_METHOD:
+            if args[1] not in self._results_by_key:
+                self._results_by_key[args[1]] = self._apply_call(args[-1])
+            return self._results_by_key[args[1]]
         key, state = args[0], self._data
         if method == "increment":
             state[key] = state.get(key, 0) + args[1]
@@ -262,6 +268,7 @@ class ShadowMachineModel(ReferenceModel):
     def _apply_batch(self, index: int, batch: CommandBatch, replies: Replies) -> str:
         before = self.shard.last_move, self.shard.phase
         APPLY_CONTEXT.time, APPLY_CONTEXT.bootstrap_time = max(self.time, batch.time), batch.founded
+        APPLY_CONTEXT.rules = batch.rules
         wrong = super()._apply_batch(index, batch, replies)
         self.emitted_events += self.machine.services.feed.events_after(len(self.emitted_events))
         self.version = self.machine.version
