@@ -17,7 +17,9 @@ nav:
       - getting-started/classes.md
       - getting-started/calls.md
   - Guides:
+      - guides/porting.md
       - guides/waiting.md
+      - guides/idempotency.md
       - guides/coordination.md
       - guides/workflows.md
       - guides/class-upgrades.md
