@@ -134,7 +134,7 @@ class Handle:
         trace: bool | Callable[[Trace], Any] | None = None,
         durability: str | None = None,
         chunked: bool | None = None,
-        idempotency_key: str | bytes | int | UUID | IdempotencyKey | None = None,
+        idempotency_key: str | bytes | int | UUID | None = None,
         in_parts: bool | None = None,
         timeout: Duration | None = None,
     ) -> Self:
@@ -333,7 +333,7 @@ def key_of(handle: Handle) -> IdempotencyKey | None:
 
 def keyed(handle: Handle, key: IdempotencyKey) -> Handle:
     """Return a handle with one of rayraft's own keys, unless it has the user's or splits its commands."""
-    return handle if handle._key is not None or handle._chunked else handle.options(idempotency_key=key)
+    return handle if handle._key is not None or handle._chunked else handle.options(idempotency_key=cast(str, key))
 
 
 def accepts_keys(handle: Handle) -> bool:

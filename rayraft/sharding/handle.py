@@ -26,6 +26,7 @@ from rayraft.client.handle import (
     client_of,
     group_of,
     is_waiting,
+    key_of,
     keyed,
     provider_of,
     start_waiting_call,
@@ -112,7 +113,7 @@ class ShardedHandle(Handle):
         self._chunked = in_parts
         self._settings = settings
         first = self._shard_handle(self._router.routing, 0)
-        self._timeout_s, self._key = first._timeout_s, first._key
+        self._timeout_s, self._key = timeout_of(first), key_of(first)
         check_not_chunked(self._key, in_parts)
 
     @cached_property

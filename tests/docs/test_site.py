@@ -26,7 +26,7 @@ DOCS = ROOT / "docs"
 @pytest.mark.long
 def test_docs_site_builds_in_strict_mode(tmp_path: Path) -> None:
     pytest.importorskip("material")
-    command = [sys.executable, "-m", "mkdocs", "build", "--strict", "--quiet", "--site-dir", str(tmp_path)]
+    command = [sys.executable, "-m", "mkdocs", "build", "--strict", "--site-dir", str(tmp_path)]
     environment = {**os.environ, "NO_MKDOCS_2_WARNING": "1"}
     done = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr
@@ -58,10 +58,8 @@ def test_the_api_reference_shows_only_standard_and_documented_types() -> None:
     texts = [block.text for block in blocks(DOCS / "reference/api.md")]
     signatures = [text for text in texts if re.match(r"\w+(: |\((\n|.*\) -> |.*: ))", text)]
     code = "\n".join([*signatures, *re.findall(r"^- `\w+: (.+?)`", page, re.MULTILINE)])
-    standard = {*typing.__all__, *vars(builtins), "Event", "Path", "PathLike", "UUID", "K", "P", "T"} - {
-        "Self",
-        "Awaitable",
-    }
+    standard = {*typing.__all__, *vars(builtins), "ActorHandle", "Event", "Path", "PathLike", "UUID", "K", "P", "T"}
+    standard -= {"Self", "Awaitable"}
     documented = {*re.findall(r"^### (\w+)$", page, re.MULTILINE), *rayraft.__all__}
     assert len(signatures) > 150
     assert {*re.findall(r"\b[A-Z_]\w*", re.sub(r"'.*?'", "", code))} <= standard | documented

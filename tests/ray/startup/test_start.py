@@ -345,9 +345,10 @@ class Reserved:
     def batch(self) -> None: ...
 
 
-class Waits:
+class Yields:
     @rayraft.command
-    async def wait(self) -> None: ...
+    def items(self) -> Any:
+        yield 1
 
 
 class Mapping(dict):  # type: ignore[type-arg]
@@ -388,7 +389,7 @@ def test_supervisor_delay_settings_must_be_positive_or_none(name: str) -> None:
         (Ledger(), {}, "expected a class"),
         (NoCommand, {}, "no method marked"),
         (Reserved, {}, "batch"),
-        (Waits, {}, "plain method"),
+        (Yields, {}, "plain method"),
         (Mapping, {}, "Mapping is a subclass of dict"),
     ],
 )
