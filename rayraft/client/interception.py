@@ -7,11 +7,14 @@ import sys
 from collections.abc import Callable, Coroutine, Iterator, Mapping
 from contextvars import ContextVar
 from types import MappingProxyType
-from typing import Any, Final, NamedTuple, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol, TypeVar
 from weakref import WeakKeyDictionary
 
 from rayraft.client.hints import is_in_finalizer
 from rayraft.client.waiting import SyncAndAsyncMethod, SyncOrAsync, Waitable, WaitGenerator, sync_and_async
+
+if TYPE_CHECKING:
+    from rayraft.client.idempotency import IdempotencyKey
 
 Decorated = TypeVar("Decorated")
 
@@ -33,6 +36,22 @@ class ObjectCall(NamedTuple):
     is_query: bool = False
     may_wait: bool = False  # for another process, so a cancellation interrupts it
     on_success: Callable[[], None] = lambda: None  # updates the local object, also on replay
+    target: Any = None  # the handle or method that gets its commands, if they may have idempotency keys
+    keyed_operation: Callable[..., WaitGenerator[Any]] | None = None  # like ``operation``, but takes a `CallKey` first
+
+
+class CallKey(Protocol):
+    """The idempotency key of a workflow's call. It is the same when the run resumes after a crash."""
+
+    key: IdempotencyKey
+
+    def begin_attempt(self, note: Any) -> IdempotencyKey | None:
+        """Store a note durably, and return a key for one more command. Return None if the note cannot be stored."""
+        ...
+
+    def last_attempt(self) -> tuple[IdempotencyKey, Any] | None:
+        """Return the key and note of an earlier execution's last attempt. Call it before `begin_attempt`."""
+        ...
 
 
 class Interceptor(Protocol):
@@ -102,7 +121,9 @@ def recorded(
             args, kwargs = tuple(map(_consumed, args)), {name: _consumed(each) for name, each in kwargs.items()}
             name, bound = f"{self._place}.{method.__name__}", functools.partial(operation, self)
             update = functools.partial(on_success, self, *args, **kwargs)
-            return ObjectCall(name, bound, args, kwargs, query, may_wait(self), on_success=update)
+            # A request that waits in line ends with its process, so repeating its reply would leave the caller waiting.
+            target = None if query or may_wait(self) else self._coordinator
+            return ObjectCall(name, bound, args, kwargs, query, may_wait(self), update, target)
 
         if is_generator:
             return _RecordedDescriptor(operation, describe)

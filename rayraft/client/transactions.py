@@ -8,8 +8,9 @@ import time
 from collections.abc import Callable, Coroutine
 from typing import Any, Concatenate, Generic, ParamSpec, TypeVar, cast
 
-from rayraft.client.handle import Handle, supports, timeout_of
+from rayraft.client.handle import Handle, key_of, keyed, supports, timeout_of
 from rayraft.client.interception import (
+    CallKey,
     ObjectCall,
     as_operation,
     caller_interceptor,
@@ -62,14 +63,23 @@ class transaction(Generic[Arguments, Value]):
 
         Raises CommandTimeout if it keeps conflicting with other clients until the handle's timeout expires.
         """
-        if not isinstance(kv, Handle) or not supports(kv, "commit"):
-            raise BadCall(
-                f"a transaction takes a rayraft.KeyValue handle as its first argument, not {kv!r}. If the group was "
-                "created by an older version, call kv.cluster.upgrade(rayraft.KeyValue) and then "
-                "rayraft.connect(...) again"
-            )
+        _check_store(kv)
         if workflow := caller_interceptor():
             return cast(Value, workflow.perform(self._describe(kv, args, kwargs)).result())
+        return self._run(kv, None, *args, **kwargs)
+
+    def _run(self, kv: Handle, key: CallKey | None, /, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Value:
+        """Retry the function until it commits. With a workflow's ``key``, a commit before a crash counts too.
+
+        Calling the function again would not give that commit's result, so each attempt stores its result first.
+        """
+        _check_store(kv)
+        if key is not None and (attempt := key.last_attempt()) is not None:
+            commit_key, (written, result) = attempt
+            # No key has this version, so the reply is True only if it is that of the earlier commit. Otherwise this
+            # command uses up the idempotency key, and the earlier commit can no longer arrive late.
+            if keyed(kv, commit_key).commit({written: -1}, {}, {}, []):
+                return cast(Value, result)
         deadline, backoff = time.monotonic() + timeout_of(kv), Backoff(INITIAL_BACKOFF, MAX_BACKOFF)
         while True:
             view = TransactionView(kv)
@@ -79,7 +89,7 @@ class transaction(Generic[Arguments, Value]):
                 if isinstance(error, CommandTimeout) or view.is_valid():
                     raise
             else:
-                if view.commit():
+                if view.commit(key, result):
                     return result
             if time.monotonic() > deadline:
                 raise CommandTimeout(
@@ -100,9 +110,24 @@ class transaction(Generic[Arguments, Value]):
 
     def _describe(self, kv: Handle, args: tuple[Any, ...], kwargs: dict[str, Any]) -> ObjectCall:
         name = f"{kv.name}.{getattr(self, '__name__', 'transaction')}"
-        return ObjectCall(name, as_operation(functools.partial(self, kv)), args, kwargs)
+        call = ObjectCall(name, as_operation(functools.partial(self, kv)), args, kwargs)
+        return call._replace(target=kv, keyed_operation=as_operation(functools.partial(self._run, kv)))
 
     __name__: str
+
+
+def _check_store(kv: object) -> None:
+    if not isinstance(kv, Handle) or not supports(kv, "commit"):
+        raise BadCall(
+            f"a transaction takes a rayraft.KeyValue handle as its first argument, not {kv!r}. If the group was "
+            "created by an older version, call kv.cluster.upgrade(rayraft.KeyValue) and then "
+            "rayraft.connect(...) again"
+        )
+    if key_of(kv) is not None:
+        raise BadCall(
+            "a transaction may send several commands, but an idempotency_key identifies only one. Pass a handle "
+            "without that option. To apply a transaction once, let it check and write a key that marks it as done"
+        )
 
 
 class TransactionView:
@@ -190,8 +215,17 @@ class TransactionView:
         unchanged: bool = self._kv.unchanged(self._versions(), self._scanned_prefixes)
         return unchanged or not (self._read_cache or self._scanned_prefixes)
 
-    def commit(self) -> bool:
-        """Commit the writes. Return False and write nothing if anything that was read has changed."""
+    def commit(self, key: CallKey | None = None, result: Any = None) -> bool:
+        """Commit the writes. Return False and write nothing if anything that was read has changed.
+
+        A workflow's ``key`` first stores the function's ``result``, and one written key, which locates the shard.
+        """
+        commit_key = None
+        if key is not None and self._pending_writes:
+            commit_key = key.begin_attempt((next(iter(self._pending_writes)), result))
+        return self._commit(self._kv if commit_key is None else keyed(self._kv, commit_key))
+
+    def _commit(self, kv: Handle) -> bool:
         if not self._pending_writes:
             return self.is_valid()
         put = {key: value for key, value in self._pending_writes.items() if value is not _MISSING}
@@ -199,5 +233,5 @@ class TransactionView:
         if not self._read_cache and not self._scanned_prefixes:
             self._kv.follow()
         expiries = [self._expiries] if self._expiries else []  # a class stored by an older version lacks this parameter
-        done: bool = self._kv.commit(self._versions(), self._scanned_prefixes, put, deleted, *expiries)
+        done: bool = kv.commit(self._versions(), self._scanned_prefixes, put, deleted, *expiries)
         return done

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, ClassVar
 
-from rayraft.client.handle import Handle, provider_of, timeout_of
+from rayraft.client.handle import Handle, key_of, provider_of, timeout_of
 from rayraft.client.waiting import LazyCall, Timeouts, WaitGenerator
 from rayraft.errors import BadCall, BadConfiguration
 from rayraft.util.parameters import DELAY, LEASE_TTL, WAIT_LIMIT, Duration
@@ -18,6 +18,11 @@ class Primitive:
     def __init__(self, coordinator: Handle, name: str) -> None:
         if not isinstance(name, str) or not name:
             raise BadCall(f"the name of a {self.kind} must be a non-empty string, not {name!r}")
+        if isinstance(coordinator, Handle) and key_of(coordinator) is not None:
+            raise BadCall(
+                f"a {type(self).__name__} sends several commands, but an idempotency_key identifies only one. Pass a "
+                "handle without that option. A run's name and a job's id already make it safe to submit them again"
+            )
         self._coordinator = coordinator
         self.name = name
         self._place = f"{self.kind}/{name}"

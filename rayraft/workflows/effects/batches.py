@@ -6,8 +6,8 @@ from collections.abc import Callable
 from hashlib import blake2b
 from typing import Any
 
-from rayraft.client.handle import Handle, group_of
-from rayraft.client.interception import ObjectCall, as_operation, intercepted
+from rayraft.client.handle import Handle, group_of, keyed
+from rayraft.client.interception import CallKey, ObjectCall, as_operation, intercepted
 from rayraft.client.results import Packet, Reply, Result
 from rayraft.client.waiting import wait
 from rayraft.errors import BadCall
@@ -26,7 +26,7 @@ class RecordedBatch:
     """Takes the place of a `Batch` in a workflow. A replay collects the commands, but does not send them."""
 
     def __init__(self, handle: Handle) -> None:
-        self._group, self._batch = group_of(handle), handle.batch()
+        self._handle, self._group, self._batch = handle, group_of(handle), handle.batch()
         self._sent: list[Result] = []
         self._delivered = Packet(collecting=True)  # completes with the recorded outcomes
         self._hash = blake2b(digest_size=HASH_BYTES)
@@ -41,6 +41,7 @@ class RecordedBatch:
             return
         name = f"{self._group.name}.batch[{self._identity.hexdigest()}]"
         call = ObjectCall(name, as_operation(lambda _: self._send()), (self._hash.hexdigest(),))
+        call = call._replace(target=self._handle, keyed_operation=as_operation(lambda key, _: self._send_keyed(key)))
         self._delivered.collecting = False
         try:
             outcomes = wait(intercepted(call))
@@ -49,6 +50,15 @@ class RecordedBatch:
             self._delivered.fail(failure)
             raise
         self._delivered.complete(Reply(decoded=[value if ok else Raised.of(value) for ok, value in outcomes]))
+
+    def _send_keyed(self, key: CallKey) -> list[tuple[bool, Any]]:
+        """Add the key to the encoded commands. It depends on all of them, so it is unknown while they are collected."""
+        if keyed(self._handle, key.key) is not self._handle:
+            for number, each in enumerate(self._sent):
+                packet, plain = each._packet, each._packet.calls[each._position]
+                packet.calls[each._position] = wrapped = key.key.in_batch(number).wrap(plain, "batch", (), {})
+                packet.size += len(wrapped) - len(plain)
+        return self._send()
 
     def _send(self) -> list[tuple[bool, Any]]:
         self._batch.__exit__(None, None, None)

@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 import copy
 import logging
-from collections.abc import Callable, Generator
+from collections.abc import Generator
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from rayraft.client.handle import Group, Handle, Method, is_same_group, is_waiting, supports
-from rayraft.client.interception import ObjectCall, as_operation
+from rayraft.client.interception import CallKey, ObjectCall, as_operation
 from rayraft.client.unretrieved import ErrorTracker
 from rayraft.client.waiting import LazyCall, SyncOrAsync, Waitable, WaitableFuture, WaitGenerator, wait, wait_async
 from rayraft.coordination.workflow_scope import CURRENT_WORKFLOW_SCOPE, Branch
@@ -50,7 +50,7 @@ class CallRecorder:
         return CallResult(self._scope, _method_call(method, group, args, kwargs)).block()
 
     def send_method(self, method: Any, group: Group, args: tuple[Any, ...], kwargs: dict[str, Any]) -> CallResult:
-        return CallResult(self._scope, _method_call(method, group, args, kwargs)).send(method.remote)
+        return CallResult(self._scope, _method_call(method, group, args, kwargs)).send()
 
     def batch(self, handle: Handle) -> RecordedBatch:
         return RecordedBatch(handle)
@@ -61,7 +61,12 @@ class CallRecorder:
 
 def _method_call(method: Any, group: Group, args: tuple[Any, ...], kwargs: dict[str, Any]) -> ObjectCall:
     name, waits = method._name, is_waiting(group, method._name)
-    return ObjectCall(f"{group.name}.{name}", as_operation(method), args, kwargs, name in group.queries, waits)
+    call = ObjectCall(f"{group.name}.{name}", as_operation(method), args, kwargs, name in group.queries, waits)
+
+    def keyed_method(key: CallKey, /, *args: Any, **kwargs: Any) -> Any:
+        return method._with_key(key.key)(*args, **kwargs)
+
+    return call._replace(target=method, keyed_operation=as_operation(keyed_method))
 
 
 class CallResult(RecordedResult):
@@ -86,7 +91,29 @@ class CallResult(RecordedResult):
             warn_of_changed_arguments(self._claim, entry.call)
         if call.is_query:
             run.failures.query_keys.add(self.key)
+        self._command_key: CallKey | Exception | None = None
+        if entry is None and not call.is_query and call.target is not None:
+            self._prepare_key()
         run.cancellation.raise_before_call(self._claim)
+
+    def _prepare_key(self) -> None:
+        """Obtain the call's idempotency key. This may block, and doing so in the caller keeps its calls in order."""
+        run, call = self.run, self._call
+        is_primitive = call.keyed_operation is None
+        if is_primitive and (not isinstance(call.target, Handle) or is_same_group(call.target, run.coordinator)):
+            return  # the primitive reports an invalid coordinator, and the run's own needs no key
+        try:
+            self._command_key = run.command_keys.key_for(self._claim, call.target)
+            if self._command_key is not None and self.key not in run.gate.held:
+                wait(run.command_keys.store_nonce())
+        except Exception as error:
+            self._command_key = error
+
+    def _key_or_raise(self) -> CallKey | None:
+        """Return the call's key. If the group did not answer the probe, that error becomes the call's outcome."""
+        if isinstance(self._command_key, Exception):
+            raise self._command_key
+        return self._command_key
 
     # --- starting -----------------------------------------------------------------------------------------------------
 
@@ -132,19 +159,23 @@ class CallResult(RecordedResult):
             self.run.recorder.start(self.key, WAIT if self._call.may_wait else EFFECT, work)
         return self
 
-    def send(self, remote: Callable[..., Waitable]) -> CallResult:
-        """Like `start`, but send the call from this thread, which keeps a handle's calls in order."""
+    def send(self) -> CallResult:
+        """Like `start`, but send a method's call from this thread, which keeps a handle's calls in order."""
         if self._claim.entry is None:
             if self.key in self.run.gate.held:
                 self._copy_arguments()
-            self.run.gate.call_when_admitted(self.key, partial(self._send_now, remote))
+            self.run.gate.call_when_admitted(self.key, self._send_now)
         return self
 
-    def _send_now(self, remote: Callable[..., Waitable]) -> None:
+    def _send_now(self) -> None:
         if self.run.stop_exception is not None:
             return
         try:
-            reply = remote(*self._call.args, **self._call.kwargs)
+            method = self._call.target
+            if (key := self._key_or_raise()) is not None:
+                method = method._with_key(key.key)
+                self.run.command_keys.store_nonce_soon()
+            reply = method.remote(*self._call.args, **self._call.kwargs)
         except Exception as error:
             (reply := WaitableFuture()).resolve(error)
 
@@ -172,8 +203,12 @@ class CallResult(RecordedResult):
 
     def _operation(self) -> WaitGenerator[Any]:
         call = self._call
+        if (key := self._key_or_raise()) is not None:
+            yield from self.run.command_keys.store_nonce()  # the gate may have held the call
+            if call.keyed_operation is not None:
+                return (yield from call.keyed_operation(key, *call.args, **call.kwargs))
         steps = call.operation(*call.args, **call.kwargs)
-        return (yield from steps if call.is_query else deduplicated(self._claim, call, steps))
+        return (yield from steps if call.is_query else deduplicated(self._claim, call, steps, key))
 
     # --- recording ----------------------------------------------------------------------------------------------------
 
@@ -251,16 +286,21 @@ def _snapshot(argument: Any) -> Any:
     return argument
 
 
-# --- commands to the run's own coordinator, which apply once even if the run crashes before recording them ------------
+# --- commands of primitives, which apply once even if the run crashes before recording them ---------------------------
 
 
-def deduplicated(claim: HistorySlot, call: ObjectCall, steps: WaitGenerator[Any]) -> WaitGenerator[Any]:
-    """Run a primitive's method, which sends at most one of the `DEDUPLICATED_COMMANDS`."""
+def deduplicated(
+    claim: HistorySlot, call: ObjectCall, steps: WaitGenerator[Any], key: CallKey | None
+) -> WaitGenerator[Any]:
+    """Run a primitive's method, which sends at most one of the `DEDUPLICATED_COMMANDS`.
+
+    The run's own coordinator keeps that command's reply with the run. Another coordinator gets the ``key``.
+    """
     try:
         awaited = next(steps)
         while True:
             try:
-                value = yield from _wait_for(claim, call, awaited)
+                value = yield from _wait_for(claim, call, awaited, key)
             except BaseException as error:
                 awaited = steps.throw(error)
             else:
@@ -269,12 +309,12 @@ def deduplicated(claim: HistorySlot, call: ObjectCall, steps: WaitGenerator[Any]
         return end.value
 
 
-def _wait_for(claim: HistorySlot, call: ObjectCall, awaited: Any) -> WaitGenerator[Any]:
+def _wait_for(claim: HistorySlot, call: ObjectCall, awaited: Any, key: CallKey | None) -> WaitGenerator[Any]:
     run, method = claim.branch.run, awaited._method if isinstance(awaited, LazyCall) else None
     if not isinstance(method, Method) or (name := method._name) not in DEDUPLICATED_COMMANDS:
         return (yield awaited)
     if not is_same_group(handle := Handle(*method._settings), run.coordinator):
-        return (yield awaited)
+        return (yield awaited if key is None else LazyCall(method._with_key(key.key), *awaited._args))
     command = (handle if supports(handle, "call_from_run") else run.coordinator).call_from_run
     args = claim.key, call_hash(call.name, (), {}).hash + claim.hash, name, *awaited._args
     if not call.may_wait:

@@ -33,6 +33,7 @@ from rayraft.errors import FlowStopped
 from rayraft.legacy.workflows_step_keys import LegacyStepKeys
 from rayraft.machine.coordination.runs import BACKOFF, CANCELLED, DISCARDED, MISMATCH
 from rayraft.machine.hashing.content import ContentTracker
+from rayraft.workflows.effects.command_keys import CommandKeys
 from rayraft.workflows.effects.holdings import RunHoldings
 from rayraft.workflows.effects.inbox import Inbox
 from rayraft.workflows.effects.queries import QueryMatcher
@@ -130,7 +131,7 @@ class RunExecution(Holding):
         self.implicit_inputs = ImplicitStepInputs()
         self.host = RunHost()
         self.recorder, self.suspender, self.cancellation = Recorder(self), Suspender(self), Cancellation(self, cancel)
-        self.holdings = RunHoldings(self, mailbox)
+        self.holdings, self.command_keys = RunHoldings(self, mailbox), CommandKeys(self)
         self.stop_exception: StopExecution | None = None
         self.backend = backend_for(mailbox.coordinator)
         self._inbox: Inbox | None = None

@@ -13,20 +13,18 @@ PRIMITIVES = "lock/", "semaphore/", "queue/"
 
 
 class Bank:
-    """Reports each command that arrives. One that was in flight at a crash may arrive again, so it has an ID."""
+    """Reports each command that arrives. It does nothing to recognize a repeat."""
 
     def __init__(self) -> None:
         self.accounts: dict[str, int] = {}
-        self.replies: dict[str, int] = {}
 
     @rayraft.command
     def deposit(self, request: str, account: str, amount: int) -> int:
         world.commands[request] += 1
         if amount < 0:
             raise ValueError(f"cannot deposit {amount} on top of {self.balance(account)}")
-        if request not in self.replies:
-            self.replies[request] = self.accounts[account] = self.balance(account) + amount
-        return self.replies[request]
+        self.accounts[account] = self.balance(account) + amount
+        return self.accounts[account]
 
     @rayraft.query
     def balance(self, account: str) -> int:
@@ -34,7 +32,7 @@ class Bank:
 
     @rayraft.command
     def close_accounts(self) -> dict[str, int]:
-        accounts, self.accounts, self.replies = self.accounts, {}, {}
+        accounts, self.accounts = self.accounts, {}
         return accounts
 
 

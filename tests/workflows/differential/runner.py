@@ -111,7 +111,6 @@ class Faults:
     def __init__(self, patch: pytest.MonkeyPatch) -> None:
         self.completed: dict[str, str] = {}  # by execution: the calls that were recorded as completed when it began
         self.arrivals: dict[str, int] = {}  # by request: how often it had reached the bank when it was recorded
-        self.crashes = 0
         self.execution_began_at = time.monotonic()
         self._chance, self._random, self._calls, self._struck = 0.0, random.Random(), list[str](), set[Any]()
         write, send, init = recording.Recorder.write, recording.Recorder.send, execution.RunExecution.__init__
@@ -159,7 +158,7 @@ class Faults:
     def reset(self, seed: int, chance: float) -> None:
         self._chance, self._random, self._calls, self._struck = chance, random.Random(seed), [], set()
         self.completed, self.execution_began_at = {}, time.monotonic()
-        self.arrivals, self.crashes = {}, 0
+        self.arrivals = {}
 
     def _strikes_once(self, place: Any) -> bool:
         if strikes := place not in self._struck and self._random.random() < self._chance:
@@ -167,7 +166,6 @@ class Faults:
         return strikes
 
     def _crash(self, run: Any) -> None:
-        self.crashes += 1
         run.abandon()
 
 
@@ -187,6 +185,7 @@ def harness() -> Iterator[Harness]:
         patch.setattr(workflow_runtime.backend, "restore_workers", lambda _: None)
         patch.setattr(suspension, "SUSPEND_AFTER_SECONDS", 0.0)
         patch.setattr(suspension, "REPLAY_STEPS_PER_SECOND", 1e9)
+        bank.do(bank.replica.log_time.start)  # announces the rules that allow idempotency keys
         try:
             yield Harness(group, bank, Faults(patch))
         finally:
@@ -211,10 +210,11 @@ class Harness:
                 self._fail_if_stuck(about)
                 rival.unblock_waiters()
                 thread.join(0.02)
-            assert (found := thread.result()) == expected, f"{found} is not {expected}; {about}"
+            found = thread.result()
+            self._check_commands(about)
+            assert found == expected, f"{found} is not {expected}; {about}"
             assert not world.disagreements, about
             self._compare_effects(effects, program, about)
-            self._check_commands(about)
             self._check_backoffs(about)
 
     def _fail_if_stuck(self, about: str) -> None:
@@ -284,10 +284,10 @@ class Harness:
         return FinalState(outcome, Counter(map(pickle.loads, mail)), self._bank.close_accounts(), take_leftovers(coord))
 
     def _check_commands(self, about: str) -> None:
-        """Every command is recorded, and only a crash before that repeats it."""
+        """Every command is recorded, and applied once wherever the run crashes."""
         for request, count in world.commands.items():
             assert count == self.faults.arrivals.get(request), f"a replay sends {request} again; {about}"
-            assert count <= 1 + self.faults.crashes, f"{request} is repeated without a crash; {about}"
+            assert count == 1, f"{request} is applied {count} times; {about}"
 
     def _check_backoffs(self, about: str) -> None:
         """A step that always fails waits out each of its two backoffs once, however often the run crashes."""

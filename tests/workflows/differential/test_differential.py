@@ -13,7 +13,7 @@ import pytest
 
 from rayraft.client.waiting import wait as take_steps
 from rayraft.machine.coordination.holdings import RunTickets
-from rayraft.workflows.effects import object_calls
+from rayraft.workflows.effects import command_keys, object_calls
 from rayraft.workflows.engine import remote_steps
 from rayraft.workflows.values.mutations import ArgumentMutationTracker
 from tests.coordination.seeded import check_each
@@ -62,6 +62,11 @@ def replays_repeat_commands(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(object_calls.CallResult, "block", repeating)
 
 
+def nonces_are_not_stored(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(command_keys.CommandKeys, "store_nonce", lambda _: iter(()))
+    patch.setattr(command_keys.CommandKeys, "store_nonce_soon", lambda _: None)
+
+
 def finished_runs_keep_locks(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(RunTickets, "release_all", lambda *_: None)
     patch.setattr(RunTickets, "check", lambda _: None)
@@ -73,6 +78,7 @@ def finished_runs_keep_locks(patch: pytest.MonkeyPatch) -> None:
     [
         (changes_are_lost, 22, "the effects differ"),
         (replays_repeat_commands, 23, "a replay sends"),
+        (nonces_are_not_stored, 23, "is applied 2 times"),
         (finished_runs_keep_locks, 27, " is not "),
     ],
 )
