@@ -91,6 +91,7 @@ def no_completed_step() -> Any:
 def direct_calls() -> Any:
     with rayraft.Lock(app().coord, "lock"):
         rayraft.Queue(app().coord, "outbox").put("mail")
+        app().kv.increment("mails")  # gives the history a nonce for idempotency keys
         return app().kv.get("phase"), phase(), rayraft.receive(), phase()
 
 
