@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+import asyncio
 import math
-from collections.abc import Callable
-from typing import Any, NamedTuple
+import time
+from collections.abc import Callable, Sized
+from dataclasses import dataclass
+from typing import Any
 
 import ray
 from ray.actor import ActorHandle
 
 from rayraft.client.handle import DEFAULT_TIMEOUT_S, Handle, group_of, key_of, keyed, timeout_of
 from rayraft.client.idempotency import IdempotencyKey
-from rayraft.errors import BadConfiguration
-from rayraft.machine.api.guards import is_concurrent
+from rayraft.errors import BadConfiguration, NoQuorum, NoSuchGroup
+from rayraft.machine.api.guards import NUM_RETURNS_KEY, is_concurrent
 from rayraft.machine.calls import freeze_result, node_warnings, unwrap_result, warn_once
 from rayraft.machine.idempotency import ACTOR_KEYS
 from rayraft.machine.pickling.unpickling import (
@@ -24,6 +27,7 @@ from rayraft.machine.pickling.unpickling import (
 
 # Ray's default for an async actor, 1,000, would let that many waiting calls block the one that wakes them.
 MAX_CONCURRENT_CALLS = 20_000
+CONNECT_INTERVAL_SECONDS = 1.0
 
 
 def as_actor(handle: Any, **ray_options: Any) -> ActorHandle:
@@ -60,20 +64,30 @@ def as_actor(handle: Any, **ray_options: Any) -> ActorHandle:
     if concurrent := is_concurrent(group.sealed):
         options["max_concurrency"] = MAX_CONCURRENT_CALLS
     methods = {name: _forwarder(name, concurrent=concurrent) for name in sorted(group.commands | group.queries)}
+    for name, count in group.sealed.get(NUM_RETURNS_KEY, {}).items():
+        methods[str(name)] = ray.method(num_returns=count)(methods[str(name)])
     cls = type(f"rayraft_{group.name}", (_Front,), methods)
     return ray.remote(cls).options(**options | ray_options).remote(handle)
 
 
 class _Front:
     def __init__(self, handle: Handle) -> None:
-        self._handle = handle
+        self._handle, self._next_attempt_at = handle, 0.0
 
-    def _method(self, name: str) -> Any:
-        """Return the handle's method for the running task. Ray keeps a task's ID when it retries the task."""
-        if name in group_of(self._handle).queries:
-            return getattr(self._handle, name)
-        key = IdempotencyKey(ACTOR_KEYS, str(ray.get_runtime_context().get_task_id()))
-        return getattr(keyed(self._handle, key), name)
+    def _method(self, name: str, called_at: float) -> Any:
+        """Return the handle's method for the running task, or None while the group is stopped and the call may wait."""
+        handle, may_wait = self._handle, time.monotonic() < called_at + timeout_of(self._handle)
+        if may_wait and time.monotonic() < self._next_attempt_at:
+            return None
+        try:
+            if name not in group_of(handle).queries:  # Ray keeps a task's ID when it retries the task
+                handle = keyed(handle, IdempotencyKey(ACTOR_KEYS, str(ray.get_runtime_context().get_task_id())))
+            return getattr(handle, name)
+        except (NoSuchGroup, NoQuorum):
+            if not may_wait:
+                raise
+        self._next_attempt_at = time.monotonic() + CONNECT_INTERVAL_SECONDS
+        return None
 
 
 class _Outcome:
@@ -93,8 +107,11 @@ class _Outcome:
         return loads_with_unpickler(data, ResultUnpickler)
 
     def for_caller(self, result: Any) -> Any:
-        result = _Forwarded(result) if self._has_script_class else result
-        return _WithWarnings(result, [*node_warnings]) if node_warnings else result
+        """Return the result to give Ray, which may split a sequence into several (``num_returns``)."""
+        is_sequence = isinstance(result, Sized) and not isinstance(result, (str, bytes, dict))
+        if self._has_script_class:
+            result = tuple(map(_Forwarded, result)) if type(result) is tuple else _Forwarded(result)
+        return _WithWarnings(result, [*node_warnings]) if node_warnings and not is_sequence else result
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         LOADS_OVERRIDE.reset(self._token)
@@ -109,14 +126,15 @@ class _Forwarded(Exception):
         return unwrap_result, (freeze_result(self.args[0]),)
 
 
-class _WithWarnings(NamedTuple):
+@dataclass
+class _WithWarnings:
     """A result that logs the nodes' warnings in the process that receives it, as a handle's result does."""
 
     result: Any
     warnings: list[str]
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return _warn_and_return, tuple(self)
+        return _warn_and_return, (self.result, self.warnings)
 
 
 def _warn_and_return(result: Any, warnings: list[str]) -> Any:
@@ -127,13 +145,19 @@ def _warn_and_return(result: Any, warnings: list[str]) -> Any:
 
 def _forwarder(name: str, *, concurrent: bool) -> Callable[..., Any]:
     def call(self: _Front, /, *args: Any, **kwargs: Any) -> Any:
+        called_at = time.monotonic()
+        while (method := self._method(name, called_at)) is None:
+            time.sleep(CONNECT_INTERVAL_SECONDS)
         with _Outcome() as outcome:
-            return outcome.for_caller(self._method(name)(*args, **kwargs))
+            return outcome.for_caller(method(*args, **kwargs))
 
     async def call_concurrently(self: _Front, /, *args: Any, **kwargs: Any) -> Any:
+        called_at = time.monotonic()
+        while (method := self._method(name, called_at)) is None:
+            await asyncio.sleep(CONNECT_INTERVAL_SECONDS)
         with _Outcome() as outcome:
-            return outcome.for_caller(await self._method(name).remote(*args, **kwargs))
+            return outcome.for_caller(await method.remote(*args, **kwargs))
 
-    method = call_concurrently if concurrent else call
-    method.__name__ = method.__qualname__ = name
-    return method
+    forward = call_concurrently if concurrent else call
+    forward.__name__ = forward.__qualname__ = name
+    return forward

@@ -40,6 +40,11 @@ def test_actor_forwards_calls_once_across_its_own_restart(start_shared, caplog):
                 raise Rejected(item)
             return Receipt(self.items.index(item))
 
+        @ray.method(num_returns=2)
+        @rayraft.query
+        def ends(self):
+            return Receipt(0), len(self.items)
+
         @rayraft.query
         def peek(self):
             return self.items.pop()
@@ -65,6 +70,7 @@ def test_actor_forwards_calls_once_across_its_own_restart(start_shared, caplog):
 
     assert ray.get(actor.peek.remote()) in range(4)
     assert "the query peek of Journal changes the object" in caplog.text
+    assert ray.get([*actor.ends.remote()]) == [Receipt(0), 404]
 
     for wrong in (Journal, handle.options(idempotency_key="key"), handle.options(chunked=True)):
         with pytest.raises(rayraft.BadConfiguration, match="as_actor"):
@@ -96,3 +102,16 @@ def test_waiting_calls_block_no_other_call_and_survive_a_restart_of_the_actor(st
     ray.get(actor.put.remote([*range(10, 31)]))
     assert len(set(ray.get(takes))) == 30
     assert all(ray.get(watchers))
+
+
+def test_calls_wait_for_a_stopped_group_even_if_the_actor_has_never_reached_it(start_group):
+    def start():
+        return start_group(rayraft.KeyValue, "front-stopped", nodes=1, supervise=False)
+
+    (handle := start()).cluster.shutdown()
+    actor, impatient = rayraft.as_actor(handle), rayraft.as_actor(handle.options(timeout_s=0.5))
+    counts = [actor.increment.remote("count") for _ in range(3)]
+    with pytest.raises(rayraft.NoSuchGroup):
+        ray.get(impatient.increment.remote("count"))
+    start()
+    assert ray.get(counts) == [1, 2, 3]

@@ -15,6 +15,7 @@ from rayraft.machine.pickling.arguments import SealedArguments, sealed_arguments
 
 # Handles find such methods under these keys of the sealed arguments, which every version passes on unchanged.
 WAITING_METHODS_KEY, ASYNC_METHODS_KEY = "__rayraft_waiting__", "__rayraft_async__"
+NUM_RETURNS_KEY = "__rayraft_num_returns__"
 GUARD_SUFFIX = " (when=)"  # turns a method's name into that of the query that runs its guard
 # Sessions store this and clients search for it, so it must never change.
 NOT_READY_MESSAGE = (
@@ -29,12 +30,18 @@ def is_not_ready(result: object) -> bool:
 
 
 def call_metadata(cls: type, marks: Mapping[str, Mark]) -> SealedArguments:
-    """Return what a handle must know about the methods: their sealed arguments, and which ones wait or are async."""
-    kinds: SealedArguments = {
+    """Return what a handle must know about the methods: their sealed arguments, and how a Ray actor runs them."""
+    kinds: dict[str, dict[int | str, Any]] = {
         WAITING_METHODS_KEY: {name: True for name, mark in marks.items() if method_guard(mark)},
         ASYNC_METHODS_KEY: {name: True for name in marks if is_async(getattr(cls, name))},
+        NUM_RETURNS_KEY: {name: count for name in marks if (count := _num_returns(getattr(cls, name)))},
     }
     return {**sealed_arguments(cls), **{kind: names for kind, names in kinds.items() if names}}
+
+
+def _num_returns(method: Callable[..., Any]) -> int:
+    """Return the argument of ``@ray.method(num_returns=...)`` if it is a count, and otherwise 0."""
+    return count if type(count := getattr(method, "__ray_num_returns__", 0)) is int else 0
 
 
 def is_concurrent(metadata: SealedArguments) -> bool:

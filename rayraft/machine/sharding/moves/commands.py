@@ -201,7 +201,7 @@ class Mover:
             return self._timers_reason()
         rows = ((name, key) for name, each in containers_of(obj).items() for key in islice(each, SAMPLED_ROWS))
         misplaced = (self._misplaced_reason(name, key) for name, key in rows if slot_for_row(key) == NO_SLOT)
-        return self._stray_reason() or next(misplaced, "")
+        return next(misplaced, "") or self._stray_reason()  # a key without a slot also counts as a stray write
 
     def prepare(self, count: int, refuse_strays: bool = False) -> Readiness:
         """Index up to ``count`` more keys. With ``refuse_strays``, finish, and refuse stray writes from now on."""
