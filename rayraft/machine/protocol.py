@@ -72,6 +72,7 @@ class StateMachine(Protocol):
     # Both are None unless a node process runs a user's class.
     environment: InstalledPackages | None
     recorder: OutcomeRecorder | None
+    leader_versions: tuple[int, dict[str, str]] | None  # the term and packages of the last leader that logged them
 
     @property
     def time(self) -> int:
@@ -90,6 +91,9 @@ class StateMachine(Protocol):
 
     def changed_packages(self, term: int) -> str:
         """List the packages of the class that are known to differ from those of the leader of ``term``."""
+
+    def used_packages(self) -> set[str]:
+        """Return the packages that the class is known to use. Call this only if there is an ``environment``."""
 
     def raise_fault(self) -> None:
         """Raise the StorageError that a call has met, even if it ran on another thread."""

@@ -66,12 +66,12 @@ class ReplicatedMachine:
         "_changes",
         "_commands",
         "_has_foreign_rows",
-        "_leader_versions",
         "_read_environment",
         "_used_packages",
         "archive",
         "environment",
         "fragments",
+        "leader_versions",
         "machine",
         "observer",
         "queries",
@@ -95,7 +95,7 @@ class ReplicatedMachine:
         self._has_foreign_rows = False
         self.recorder: OutcomeRecorder | None = None
         self._read_environment: Callable[[], InstalledPackages] | None = None
-        self._leader_versions: tuple[int, dict[str, str]] | None = None  # with the leader's term
+        self.leader_versions: tuple[int, dict[str, str]] | None = None  # with the leader's term
         self._changes: dict[str, str] | None = None  # a cache of how ``environment`` differs from those
 
     @property
@@ -114,12 +114,16 @@ class ReplicatedMachine:
             self.recorder = self.machine.recorder = OutcomeRecorder()
 
     def changed_packages(self, term: int) -> str:
-        if self.environment is None or self._leader_versions is None or self._leader_versions[0] != term:
+        if self.environment is None or self.leader_versions is None or self.leader_versions[0] != term:
             return ""
         if self._changes is None:
-            self._changes = self.environment.changes_since(self._leader_versions[1])
-        used = self._used_packages.of(self.machine.instance.loaded_class, self.environment) if self._changes else ()
+            self._changes = self.environment.changes_since(self.leader_versions[1])
+        used = self.used_packages() if self._changes else ()
         return ", ".join(change for package, change in self._changes.items() if package in used)
+
+    def used_packages(self) -> set[str]:
+        assert self.environment is not None
+        return self._used_packages.of(self.machine.instance.loaded_class, self.environment)
 
     @property
     def time(self) -> int:
@@ -162,7 +166,7 @@ class ReplicatedMachine:
         if (record := batch.execution) is not None and self.recorder is not None:
             self.recorder.record = record
             if record.versions is not None:
-                self._leader_versions, self._changes = (entry.term, record.versions), None
+                self.leader_versions, self._changes = (entry.term, record.versions), None
         if self.machine.guard is not None:
             self.observer.begin_entry(entry.index, entry.term)
         requests: Any = batch.requests
@@ -248,7 +252,7 @@ class ReplicatedMachine:
         if self.fragments.received:
             stream.write(_FRAGMENTS_FOLLOW)
             self.fragments.save(stream)
-        sessions = self.sessions.dump(self.archive.dump(), self._leader_versions, self.digest_tag)
+        sessions = self.sessions.dump(self.archive.dump(), self.leader_versions, self.digest_tag)
         stream.write(_LENGTH_PREFIX.pack(len(sessions)))
         stream.write(sessions)
         self.machine.save(stream)
@@ -268,7 +272,7 @@ class ReplicatedMachine:
     def restore(self, stream: BinaryIO) -> None:
         self.fragments, sessions = _read_preamble(stream)
         saved = self.sessions.load(sessions)
-        self.archive, self._leader_versions, self._changes = ArchiveState.load(saved.archive), saved.environment, None
+        self.archive, self.leader_versions, self._changes = ArchiveState.load(saved.archive), saved.environment, None
         APPLY_CONTEXT.time = self.sessions.time
         self.machine.restore(stream)
         self._start_recording()

@@ -57,6 +57,7 @@ class EntryApplier:
         """Replace the state with that of a snapshot at ``index``."""
         self._machine.restore(state)
         self._applied_repairs.clear()
+        self._replay_check.on_restored(index)
         if self._health.halted is not None:
             self._replay_check.on_state_replaced()
         self._health.stuck, self._health.replay_refusal = None, ""

@@ -76,6 +76,7 @@ class Archiving:
         self.is_draining = False  # no more commands are accepted, because the group is shutting down
         self._drain_until = 0.0
         self._planned_snapshots, self._wanted_snapshot_index = planned_snapshots, 0
+        planned_snapshots.on_goal_reached = lambda: self.wake_writer()  # it is replaced later
         self._release_callbacks: list[ReplyCallback] = []
         self._held_replies: deque[tuple[int, ReplyCallback, bytes]] = deque()
         self._progress = UploadProgress("", 0, 0, 0.0, (), is_released=False)
@@ -231,6 +232,7 @@ class Archiving:
             self._caught_up_at = self._clock()
         snapshot, clock, now = self._store.snapshot(), self._clock(), self._wall_clock()
         log_time = self._log_time.read(clock)
+        snapshot_goal = self._planned_snapshots.archive_goal(self._progress.snapshot_term)
         return LogPosition(
             attachment=state.attachment,
             term=raft.term,
@@ -253,7 +255,7 @@ class Archiving:
             last_token=self._machine.services.last_token,
             is_awaited=bool(self._held_replies),
             is_final=self.is_draining and last == raft.log.last,
-            wanted_snapshot_index=self._wanted_snapshot_index,
+            wanted_snapshot_index=max(self._wanted_snapshot_index, snapshot_goal),
         )
 
     def entries(self, low: int, high: int, max_bytes: int) -> list[Entry]:

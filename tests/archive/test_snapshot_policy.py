@@ -136,3 +136,15 @@ def test_small_snapshot_is_uploaded_only_on_request_and_then_at_once() -> None:
     leader.request_snapshot()
     leader.run(100.0)
     assert snapshot_count(leader) == before + 1
+
+
+def test_new_leader_replaces_a_wanted_snapshot_that_predates_its_claim() -> None:
+    leader = ScriptedLeader()
+    assert leader.commit_durably()
+    leader.request_snapshot()
+    assert leader.commit_durably()
+    leader.restart()
+    leader.wanted_snapshot_index = leader.snapshot.index
+    leader.run(2.0)
+    assert leader.progress.snapshot_index >= leader.wanted_snapshot_index
+    assert leader.progress.snapshot_term == leader.term

@@ -5,13 +5,17 @@ from __future__ import annotations
 import os
 import shutil
 from pathlib import Path
+from typing import Any
 
 import pytest
 import ray
 
 import rayraft
+from rayraft.archive.chain import Chain
+from rayraft.archive.urls import open_bucket
 from rayraft.ray import settings
 from tests.ray.local_machines import alone
+from tests.support import until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.usefixtures("light_ray")]
 
@@ -31,10 +35,14 @@ def crash_and_upgrade(root: Path) -> None:
         def total(self) -> int:
             return sum(self.areas)
 
-    def start(height: int) -> rayraft.Handle:
+    def start(height: int, **more: Any) -> rayraft.Handle:
         (packages / "curves.py").write_text(f"HEIGHT = {height}\n")
         options = {"nodes": 1, "data_dir": root / "data", "archive": root / "archive", "supervise": False}
-        return rayraft.start(Readings, name="readings", takeover=True, **options)
+        return rayraft.start(Readings, name="readings", takeover=True, **options, **more)
+
+    def archived_snapshot_term() -> int:
+        head = Chain(open_bucket(str(root / "archive"))).head()
+        return head.base.term if head and head.base else 0
 
     (packages := root / "site-packages").mkdir()
     os.environ["PYTHONPATH"] = os.pathsep.join([str(packages), os.environ.get("PYTHONPATH", "")])
@@ -53,7 +61,18 @@ def crash_and_upgrade(root: Path) -> None:
         assert start(1).total() == 7
         rayraft.connect("readings").cluster.shutdown()
         shutil.rmtree(root / "data")
-        assert start(100).total() == 7
+        readings = start(100)
+        assert readings.total() == 7
+
+        readings.add(1)
+        readings.cluster._terminate()
+        readings = start(100_000, settings=rayraft.Settings(replay_check="outcomes"))
+        readings.add(0)
+        last = readings.cluster.leader_report()[1]
+        until(lambda: archived_snapshot_term() == last.term)
+        readings.cluster._terminate()
+        shutil.rmtree(root / "data")
+        assert start(100_000).total() == 100_007
     finally:
         ray.shutdown()
 

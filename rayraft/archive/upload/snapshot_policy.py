@@ -100,7 +100,7 @@ class SnapshotPolicy:
         return head.last_index < max(position.first_index - 1, self._required_index)
 
     def is_awaited(self, head: RecordHeader, position: LogPosition) -> bool:
-        """Return whether an operator waits for the upload of the node's snapshot, however little replay it saves."""
+        """Return whether the archive needs the node's snapshot or a later one, however little replay it saves."""
         return head.base is not None and head.base.index < position.wanted_snapshot_index <= position.snapshot.index
 
     def can_append(self, entries: Sequence[Entry], base: ArchivedSnapshot) -> bool:
@@ -120,7 +120,8 @@ class SnapshotPolicy:
             is_overdue, is_usable = True, index >= self._required_index
         elif head.first_segment and head.base is not None and index <= head.last_index:
             is_overdue, is_worthwhile = self._assess(head, head.base, position)
-            is_worthwhile = is_worthwhile or self.is_awaited(head, position)
+            if self.is_awaited(head, position):
+                is_overdue = is_worthwhile = True
             is_usable = is_worthwhile and index > head.base.index and index >= self._first_usable_index
         else:
             return None

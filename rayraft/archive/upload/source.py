@@ -34,7 +34,7 @@ class LogPosition(NamedTuple):
     snapshot_has_files: bool = False
     shard_count: int = 0  # see `RecordHeader`
     is_halted: bool = False  # then it does not know the log time, and ``clock_offset`` is an estimate
-    wanted_snapshot_index: int = 0  # an operator waits for the archive to have a snapshot at this index or later
+    wanted_snapshot_index: int = 0  # for a planned stop or changed packages, the least index of the archive's snapshot
 
 
 class UploadProgress(NamedTuple):
@@ -47,6 +47,7 @@ class UploadProgress(NamedTuple):
     verified_index: int = 0  # the store is known to hold everything that a restore to this entry needs
     error: str = ""  # a problem that does not stop the records
     snapshot_index: int = 0  # of the snapshot that a restore starts from
+    snapshot_term: int = 0
 
 
 @between_versions

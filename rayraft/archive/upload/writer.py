@@ -411,6 +411,7 @@ class WriterSession:
             auditor.verified_index,
             error,
             0 if head.base is None else head.base.index,
+            0 if head.base is None else head.base.term,
         )
 
     def _report(self, head: RecordHeader, wait: float) -> float:

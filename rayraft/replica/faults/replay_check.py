@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 import traceback
+from collections.abc import Iterator
 
 from rayraft.machine.outcomes import (
     NO_ERRORS,
@@ -17,11 +18,19 @@ from rayraft.machine.outcomes import (
     first_error_position,
 )
 from rayraft.machine.protocol import StateMachine
-from rayraft.machine.wire.requests import decode_batch, request_commands, request_packet, with_execution_record
+from rayraft.machine.wire.requests import (
+    ARCHIVE_SESSION,
+    CommandBatch,
+    decode_batch,
+    request_commands,
+    request_header,
+    request_packet,
+    with_execution_record,
+)
 from rayraft.raft.quorum import UNBOUNDED_INDEX
 from rayraft.raft.raft import Raft
 from rayraft.raft.reads import FOREVER
-from rayraft.raft.types import Entry
+from rayraft.raft.types import Entry, EntryKind
 from rayraft.replica.config import ReplayCheckLevel
 from rayraft.replica.faults.call_by_call import format_call
 from rayraft.storage.crash_marker import CrashMarker
@@ -44,6 +53,8 @@ class ReplayCheck:
        differences are left to the `DivergenceCheck`, in which the majority may overrule the leader.
     3. ``_unconfirmed`` has the entries with errors after ``_confirmed``, up to ``_executed``.
     4. No snapshot is taken before the log that this process started with has been checked.
+    5. A snapshot at ``snapshot_goal`` leaves only commands of one set of versions to replay, and none whose difference
+       was tolerated. `PlannedSnapshots` takes it, and `Archiving` has it uploaded.
     """
 
     def __init__(self, level: ReplayCheckLevel, raft: Raft, machine: StateMachine, marker: CrashMarker) -> None:
@@ -56,11 +67,31 @@ class ReplayCheck:
         self._reported = (0, 0)  # the term and the last index of the latest record that this node proposed
         self._has_warned = False
         self.report_due_at = FOREVER
+        self.snapshot_goal = 0
+        self._restored = (0, 0)  # the index of the snapshot that was loaded last, and the term of its versions
+        self._leader_versions: dict[str, str] | None = None  # the latest in the applied log
+        self._command_versions: dict[str, str] | None = None  # those of the last command since that snapshot
         if raft.log.term(marker.record.outcomes_last) != marker.record.outcomes_term:  # they describe another log
             marker.forget_outcomes()
 
     def on_leader_contact(self, term: int, commit: int) -> None:
         self._first_contact = self._first_contact or (term, commit)
+
+    def on_restored(self, index: int) -> None:
+        """Continue from the snapshot at ``index`` that the machine has loaded."""
+        self._command_versions = None
+        term, self._leader_versions = self._machine.leader_versions or (0, None)
+        self._restored = index, term
+        if self._has_other_versions_than_log():
+            self.report_due_at = self._raft.now
+
+    def archive_goal(self, base_term: int) -> int:
+        """Return the ``snapshot_goal`` for an archive whose snapshot is from ``base_term``.
+
+        A loaded snapshot does not tell whether the versions changed before it, so any change of leader counts.
+        """
+        index, term = self._restored
+        return max(self.snapshot_goal, index if base_term < term else 0)
 
     def on_state_replaced(self) -> None:
         """Forget the stored outcomes, because they may come from an incorrect state."""
@@ -88,9 +119,25 @@ class ReplayCheck:
         return with_execution_record(fields, ExecutionRecord(after, self._executed, outcomes, versions))
 
     def take_due_report(self) -> bool:
-        """Return whether the leader must propose an entry only for its record."""
+        """Return whether the leader must propose an entry only for its record.
+
+        It logs new versions at once, so that the snapshot for them can precede its first command.
+        """
         self.report_due_at = FOREVER
-        return self.last_command_index > self._confirmed
+        has_new_versions = self._reported[0] != self._raft.term and self._has_other_versions_than_log()
+        return has_new_versions or self.last_command_index > self._confirmed
+
+    def _has_other_versions_than_log(self) -> bool:
+        environment = self._machine.environment
+        return environment is not None and self._leader_versions not in (None, environment.versions)
+
+    def _on_leader_versions(self, versions: dict[str, str]) -> None:
+        """Count every package, because the class may turn out to use one that it has not used so far."""
+        if self._leader_versions not in (None, versions):
+            self.snapshot_goal = max(self.snapshot_goal, self.last_command_index, self._restored[0])
+        self._leader_versions = versions
+        if self._has_other_versions_than_log():
+            self.report_due_at = min(self.report_due_at, self._raft.now + REPORT_DELAY_SECONDS)
 
     # --- checking -----------------------------------------------------------------------------------------------------
 
@@ -108,6 +155,8 @@ class ReplayCheck:
             self._unconfirmed[index] = outcome, text.strip()[:MAX_ERROR_CHARS]
             recorder.errors.clear()
         recorder.record, recorder.commands = None, 0
+        if record is not None and record.versions is not None:
+            self._on_leader_versions(record.versions)
         if commands:
             self.last_command_index, self.report_due_at = index, self._raft.now + REPORT_DELAY_SECONDS
         refusal = None if record is None else self._compare_with_log(record, entry.term)
@@ -115,6 +164,7 @@ class ReplayCheck:
             refusal = refusal or self._compare_with_disk(entry, outcome)
             if commands and record is not None:
                 refusal = refusal or self._compare_packages(entry)
+                self._command_versions = self._leader_versions
         if not refusal:
             self._marker.record_outcome(index, entry.term, outcome)
         return refusal
@@ -156,19 +206,50 @@ class ReplayCheck:
         is_unchanged = environment is None or stored.environment == environment.id
         if is_unchanged and stored.environment_since <= entry.index <= self._stored_index:
             return None
-        if self._has_warned and self._level != "strict":
-            return None
         if not (changed := self._machine.changed_packages(entry.term)):
+            return None
+        if self._has_warned and self._level != "strict":
+            self.snapshot_goal = entry.index
             return None
         problem = f"{self._command_at(entry.index, 0)} first ran with other packages: {changed}"
         if self._level != "strict":
-            self._warn_once(problem)
+            self._tolerate(problem)
             return None
+        if self._has_mixed_versions(entry):
+            return (
+                f"the log cannot be replayed safely, because {problem}. Other commands in it ran with other versions "
+                "than this one, and no snapshot separates them yet, so no version can replay them all. The data is "
+                "intact. If the versions compute the same results, pass Settings(replay_check='outcomes') once, which "
+                "then takes that snapshot"
+            )
         return (
             f"the log cannot be replayed safely, because {problem}. The data is intact. Start the group with the old "
             "versions, shut it down so that it takes a snapshot, and then upgrade. If the new versions compute the "
             "same results, start it once with Settings(replay_check='outcomes') instead"
         )
+
+    def _has_mixed_versions(self, entry: Entry) -> bool:
+        """Return whether the versions that first ran ``entry`` would be refused at another command of the replay."""
+        needed, used = self._leader_versions or {}, self._machine.used_packages()
+        others = [self._command_versions or needed, *self._versions_of_later_terms(entry)]
+        return any(other.get(package) != needed.get(package) for other in others for package in used)
+
+    def _versions_of_later_terms(self, entry: Entry) -> Iterator[dict[str, str]]:
+        """Yield the versions of each leader after that of ``entry`` that has logged a command."""
+        raft_log, index = self._raft.log, entry.index + 1
+        finished_term, versions = entry.term, dict[int, dict[str, str]]()
+        if raft_log.term(raft_log.last) == entry.term:
+            return
+        while entries := raft_log.entries(index, self._raft.config.max_apply_bytes):
+            index += len(entries)
+            for later in entries:
+                if later.term > finished_term and later.kind is EntryKind.COMMAND and later.data:
+                    batch = decode_batch(later.data)
+                    if batch.execution is not None and batch.execution.versions is not None:
+                        versions[later.term] = batch.execution.versions
+                    if later.term in versions and _has_commands(batch):
+                        finished_term = later.term
+                        yield versions[later.term]
 
     def _refuse_outcome(self, index: int, term: int, recorded: int) -> str | None:
         """Explain how an entry's outcome differs from the ``recorded`` one. Return None if that is tolerated."""
@@ -184,7 +265,7 @@ class ReplayCheck:
         else:
             problem = f"{command} and the commands after it in that entry now raise other exceptions"
         if self._level == "off":
-            self._warn_once(problem)
+            self._tolerate(problem)
             return None
         changed = self._machine.changed_packages(term)
         return (
@@ -193,7 +274,8 @@ class ReplayCheck:
             "the different state, which can lose acknowledged writes, start it once with Settings(replay_check='off')"
         )
 
-    def _warn_once(self, problem: str) -> None:
+    def _tolerate(self, problem: str) -> None:
+        self.snapshot_goal = self._executed
         if not self._has_warned:
             self._has_warned = True
             log.warning("node %d continues because replay_check=%r: %s", self._raft.id, self._level, problem)
@@ -205,3 +287,9 @@ class ReplayCheck:
             calls = [call for request in requests if request_packet(request) for call in request_commands(request)]
             command = format_call(calls[position]) if position < len(calls) else command
         return f"{command} (entry {index})"
+
+
+def _has_commands(batch: CommandBatch) -> bool:
+    return not isinstance(batch.requests, list) or any(
+        request_packet(request) and request_header(request).session != ARCHIVE_SESSION for request in batch.requests
+    )

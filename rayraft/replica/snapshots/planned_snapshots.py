@@ -1,6 +1,8 @@
-"""Snapshots that leave nothing to replay: before a planned stop, and when a small object goes idle."""
+"""Snapshots that spare a replay: before a planned stop, after a change of packages, and when a small object is idle."""
 
 from __future__ import annotations
+
+from collections.abc import Callable
 
 import msgspec
 
@@ -18,6 +20,7 @@ TICK_SECONDS = 0.25  # idleness is sampled, so that it costs a command nothing
 MAX_IDLE_SNAPSHOT_BYTES = 32 << 20
 IDLE_SNAPSHOT_INTERVAL_SECONDS = 60.0  # each one needs a comparison, whose entries an archive has to upload
 LEADER_LAG_SECONDS = 1.0  # the leader goes last, so that the comparison for its snapshot verifies all of them
+RETRY_SECONDS = 30.0  # after a snapshot for changed packages has failed
 HALTED_MESSAGE = "the node is halted"
 
 
@@ -39,6 +42,7 @@ class PlannedSnapshots:
     1. While ``holds_commands``, a leader proposes no request or timer, but still compares states.
     2. A hold expires, so the group outlives an operator that dies during a stop.
     3. Only a command of a user's class makes an idle snapshot due, and at most one.
+    4. A healthy node requests snapshots, whatever their size, until it has one at `ReplayCheck.snapshot_goal`.
     """
 
     def __init__(
@@ -59,16 +63,21 @@ class PlannedSnapshots:
         self._idle_delay = config.idle_snapshot_delay
         self._seen_command_index = 0
         self._idle_at, self._last_idle_at = FOREVER, -FOREVER
+        self._seen_goal = self._reached_goal = 0
+        self._retry_at, self._verify_at = 0.0, FOREVER
+        self.on_goal_reached: Callable[[], None] = lambda: None
         self.next_tick = 0.0  # `tick` is called in the first turn after this
         self.next_deadline = FOREVER  # when it needs such a turn
 
     def tick(self) -> None:
         now = self._raft.now
-        self.next_tick = now + TICK_SECONDS
+        self.next_tick, self.next_deadline = now + TICK_SECONDS, FOREVER
         if self.holds_commands and now >= self._hold_until:
             self.hold_commands(0.0)
         if self._idle_delay is not None:
             self._snapshot_if_idle(now, self._idle_delay)
+        if self._replay_check.snapshot_goal > self._reached_goal or self._verify_at < FOREVER:
+            self._snapshot_for_replay_check(now)
 
     # --- before a stop ------------------------------------------------------------------------------------------------
 
@@ -119,6 +128,33 @@ class PlannedSnapshots:
     def _has_failed_verification(self) -> bool:
         check, index = self._divergence_check, self._compaction.unverified_snapshot_index
         return check.verified_index < index <= check.last_decided_index and not check.digester.busy
+
+    # --- after a change of packages -----------------------------------------------------------------------------------
+
+    def archive_goal(self, base_term: int) -> int:
+        """Return the index that an archive's snapshot, which is now from ``base_term``, must reach."""
+        return self._replay_check.archive_goal(base_term)
+
+    def _snapshot_for_replay_check(self, now: float) -> None:
+        """The leader does not go last, because the archive needs its snapshot. It compares again for the others."""
+        raft, compaction, goal = self._raft, self._compaction, self._replay_check.snapshot_goal
+        if self._health.halted is not None or not raft.leader:
+            return
+        if goal != self._seen_goal:
+            self._seen_goal, self._retry_at = goal, now
+        if now >= self._verify_at:
+            self._verify_at = FOREVER
+            if raft.is_leader and len(raft.progress) > 1:
+                self.index_to_verify, self._divergence_check.has_work = raft.log.applied, True
+        if self._reached_goal < goal <= self._store.snapshot().index:
+            self._reached_goal = goal
+            self.on_goal_reached()
+        is_needed = goal > max(self._reached_goal, compaction.unverified_snapshot_index)
+        if is_needed and now >= self._retry_at and not compaction.is_saving_snapshot:
+            self._retry_at, self._verify_at = now + RETRY_SECONDS, now + LEADER_LAG_SECONDS
+            compaction.request_snapshot()
+        if now < self._retry_at:
+            self.next_deadline = self.next_tick
 
     # --- when idle ----------------------------------------------------------------------------------------------------
 

@@ -14,6 +14,7 @@ from rayraft.machine.checks.packages import InstalledPackages
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.raft.types import NodeId
 from rayraft.replica.faults.replay_check import ReplayCheck
+from rayraft.replica.snapshots.compaction import Compaction
 from rayraft.storage.crash_marker import CrashMarker, CrashRecord
 from tests.planted import caught_by
 from tests.replica.support import Caller, Group, ask, healthy, result_of
@@ -213,14 +214,106 @@ def test_machines_with_different_versions_restart_while_none_of_them_changes() -
 def test_lower_levels_accept_changed_packages_and_then_changed_outcomes() -> None:
     site = Site(voters=(1,), replay_check="outcomes")
     site.add(1)
-    site.restart(NEW)
-    assert site.total() == 10
     site.broken = {1}
-    site.restart()
+    site.restart(NEW)
     assert "Changed packages: curves (was 1.0, now 2.0)" in site.refusal()
     site.settings["replay_check"] = "off"
     site.restart()
     assert site.total() == 0
+    site.settings["replay_check"] = "strict"
+    site.restart()
+    assert site.total() == 0
+
+
+@pytest.mark.parametrize("voters", [(1,), (1, 2, 3)])
+def test_tolerated_replay_is_not_needed_again(voters: tuple[NodeId, ...]) -> None:
+    site = Site(voters=voters, replay_check="outcomes")
+    site.add(1, 2)
+    site.restart(NEW)
+    site.add(5)
+    site.settings["replay_check"] = "strict"
+    site.restart()
+    assert site.total() == 30
+    assert not any(replica.counters.rebuilt for replica in site.replicas.values())
+
+
+def lead_with_new_versions(site: Site) -> NodeId:
+    """Replace a follower's packages, and make it the leader."""
+    node = site.followers()[0].raft.id
+    site.restart(NEW, node)
+    site.add(1)
+    site.elect().raft.transfer_leadership(node)
+    return site.elect(node).raft.id
+
+
+def test_new_leader_with_other_versions_makes_every_node_take_one_snapshot() -> None:
+    site = Site()
+    leader = site[lead_with_new_versions(site)]
+    command = leader.planned_snapshots._replay_check.last_command_index
+    site.rest(3)
+    assert all(log.snapshot().index >= command for log in site.logs.values())
+    assert leader.planned_snapshots.archive_goal(leader.raft.term - 1) == command
+    site.add(2)
+    site.rest(40)
+    assert [replica.counters.snapshots for replica in site.replicas.values()] == [1, 1, 1]
+    site.markers.clear()
+    site.restart(NEW)
+    assert site.total() == 20
+
+
+def test_restarted_node_still_knows_that_the_archive_may_need_its_snapshot() -> None:
+    site = Site()
+    term = site[lead_with_new_versions(site)].raft.term
+    site.rest(3)
+    site.restart(NEW)
+    for node, log in site.logs.items():
+        assert site[node].planned_snapshots.archive_goal(term - 1) == log.snapshot().index > 0
+
+
+def test_new_leader_with_the_same_versions_and_an_upgrade_after_a_snapshot_need_none() -> None:
+    site = Site()
+    site.add(1)
+    site.restart()
+    site.add(2)
+    site.rest(3)
+    assert not any(log.snapshot().index for log in site.logs.values())
+    site.snapshot()
+    site.restart(NEW)
+    site.add(5)
+    site.rest(3)
+    assert not any(replica.counters.snapshots for replica in site.replicas.values())
+
+
+@pytest.mark.parametrize("versions", [OLD, NEW])
+def test_loss_before_that_snapshot_names_the_only_remedy(
+    versions: dict[str, str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    site = Site()
+    with monkeypatch.context() as patch:
+        patch.setattr(Compaction, "request_snapshot", lambda _: None)
+        lead_with_new_versions(site)
+        site.add(2)
+        site.rest(1)
+    site.markers.clear()
+    site.restart(versions)
+    assert "no version can replay them all" in site.refusal()
+    site.settings["replay_check"] = "outcomes"
+    site.restart()
+    site.settings["replay_check"] = "strict"
+    site.restart()
+    assert site.total() == 20
+
+
+def test_old_versions_suffice_if_the_new_leader_has_run_no_command(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Compaction, "request_snapshot", lambda _: None)
+    site = Site()
+    lead_with_new_versions(site)
+    site.rest(1)
+    site.markers.clear()
+    site.restart(NEW)
+    assert "old versions" in site.refusal()
+    site.restart(OLD)
+    assert site.total() == 10
 
 
 def test_halted_group_stays_quiet() -> None:
