@@ -15,6 +15,8 @@ from collections import ChainMap, deque
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from functools import lru_cache
+from itertools import islice
+from operator import length_hint
 from types import FunctionType
 from typing import Any, ClassVar, NamedTuple, cast
 
@@ -55,6 +57,8 @@ REJECTED_CALL = "__rayraft_refused__"  # replaces a call whose arguments the lea
 _MAX_TRACEBACK_FRAMES = 20
 _MAX_TRACEBACK_CHARS = 4096
 _SUMMARY_SEPARATOR = "\n\n"  # between the frames of a traceback and the exception's type and text
+MAX_MSGPACK_BYTES, MAX_MSGPACK_ITEMS = 64 << 20, 1_000_000  # of a command's result; either takes about 0.1 s
+_SAMPLED_ITEMS = 100
 _PICKLE_FIRST_BYTE = 0x80
 PICKLE_PREFIX = b"\x80\x05\x95"  # the prefix of every pickle that is sent
 LARGE_CALL_BYTES = 1 << 20  # a larger pickled call is not copied into or out of its MessagePack value
@@ -335,6 +339,21 @@ def freeze_result(result: Any) -> Any:
         return result.copy()
     if type(result) is Sealed:
         return Pickled(result.data)
+    return pickle_result(result)
+
+
+def is_too_large_for_msgpack(result: Any) -> bool:
+    """Return whether encoding ``result`` would hold the GIL for too long. The pickler lets other threads run."""
+    if (kind := type(result)) is not list and kind is not dict:
+        return kind is bytes and len(result) > MAX_MSGPACK_BYTES
+    if len(result) > MAX_MSGPACK_ITEMS:
+        return True
+    sample = [*islice(result.values() if kind is dict else result, _SAMPLED_ITEMS)]
+    is_flat = PLAIN_TYPES.issuperset(map(type, sample))
+    return is_flat and sum(map(length_hint, sample)) * len(result) > MAX_MSGPACK_BYTES * len(sample)
+
+
+def pickle_result(result: Any) -> Pickled:
     parts = PartList()
     try:
         pickler = ResultPickler(parts, PICKLE_PROTOCOL)

@@ -9,7 +9,7 @@ from typing import Any
 from rayraft.errors import BadCall, ClassNotLoadable
 from rayraft.machine.api.context import APPLY_CONTEXT
 from rayraft.machine.api.guards import NOT_READY
-from rayraft.machine.calls import Call, Raised, freeze_result
+from rayraft.machine.calls import Call, Raised
 from rayraft.machine.disk.rows import RowFault
 from rayraft.machine.idempotency import ALL_SLOTS, UNROUTED, repeated_outcome
 from rayraft.machine.instance import Instance
@@ -26,8 +26,14 @@ OLD_NODES_MESSAGE = (
 class KeyedCalls:
     """Applies `KEYED_CALL_METHOD`. ``admit`` decodes the inner call and checks its fence, and ``run`` runs it."""
 
-    def __init__(self, instance: Instance, admit: Callable[[bytes], Call], run: Callable[[Call], Any]) -> None:
-        self._instance, self._admit, self._run = instance, admit, run
+    def __init__(
+        self,
+        instance: Instance,
+        admit: Callable[[bytes], Call],
+        run: Callable[[Call], Any],
+        freeze: Callable[[Any], Any],
+    ) -> None:
+        self._instance, self._admit, self._run, self._freeze = instance, admit, run, freeze
 
     def apply(self, scope: int, key: str, fingerprint: bytes, encoded: bytes) -> Any:
         """Return the command's first outcome. A call that never reaches its method does not use up the key.
@@ -47,7 +53,7 @@ class KeyedCalls:
             if (outcome := self._run(call)) is NOT_READY:
                 return outcome
             self._instance.rows.store_open_values()
-            outcome = freeze_result(outcome)
+            outcome = self._freeze(outcome)
         except (ClassNotLoadable, RowFault, RollbackFailed):  # these stop the node
             raise
         except BaseException as error:

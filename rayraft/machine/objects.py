@@ -22,8 +22,10 @@ from rayraft.machine.calls import (
     ENVELOPES,
     FENCED_CALL_METHOD,
     KEYED_CALL_METHOD,
+    MAX_MSGPACK_BYTES,
     REJECTED_CALL,
     Call,
+    Pickled,
     Raised,
     decode_call_view,
     decode_calls,
@@ -35,8 +37,10 @@ from rayraft.machine.calls import (
     format_summary,
     format_traceback,
     freeze_result,
+    is_too_large_for_msgpack,
     load_call,
     may_need_unpickling,
+    pickle_result,
 )
 from rayraft.machine.checks.observer import CommandObserver
 from rayraft.machine.checks.query_guard import QueryGuard, attribute_digests
@@ -109,7 +113,9 @@ class ObjectMachine:
         self.upgrades = Upgrades(instance, self.mover)
         self.timer_calls = TimerCalls(instance, self.mover, self._record_timer_error)
         self.guarded_calls = GuardedCalls(instance, self.decode_packet_calls, self._run_guards)
-        self.keyed_calls = KeyedCalls(instance, self._admit_enclosed_call, self._run_command)
+        self.keyed_calls = KeyedCalls(
+            instance, self._admit_enclosed_call, self._run_command, self._freeze_command_result
+        )
         self.snapshots = Snapshots(instance)
         self.observer = CommandObserver(instance)
         self.tracebacks: dict[int, str] = {}  # by call index in the last packet; not stored, since they may differ
@@ -120,6 +126,7 @@ class ObjectMachine:
         self.recorder: OutcomeRecorder | None = None
         self.query_clock: Callable[[], int] | None = None
         self.slow_query: UserCall | None = None
+        self.on_result: Callable[[bool], None] = lambda is_large: None  # see `StateMachine.watch_results`
         self._fenced = ""  # why the object's own methods must not run
         self._bind_class()
         if not blank:
@@ -230,9 +237,11 @@ class ObjectMachine:
             calls: Iterable[Any] = self.decode_packet_calls(packet)
             if self.guard is not None and self.observer.sampling_tag is not None:
                 calls = self.observer.watch(calls)
-            results = self._run(self._commands, calls, freeze_result, [])
+            results = self._run(self._commands, calls, self._freeze_command_result, [])
             if self.recorder is not None:
                 self.recorder.commands += len(results)
+            if results and type(last := results[-1]) is bytes and len(last) > MAX_MSGPACK_BYTES:
+                results[-1] = self._freeze_command_result(last)
             return encode_results(results)
         finally:
             APPLY_CONTEXT.services, rows.is_writable = None, False
@@ -242,6 +251,13 @@ class ObjectMachine:
                 raise rows.fault
             if services.feed.events:
                 services.feed.trim()
+
+    def _freeze_command_result(self, result: Any) -> Any:
+        """Like `freeze_result`, but let another thread send heartbeats meanwhile."""
+        if result is None or type(result) is Pickled:
+            return result
+        self.on_result(is_large := is_too_large_for_msgpack(result))
+        return pickle_result(result) if is_large else freeze_result(result)
 
     def query(self, packet: bytes, budget: ResultSizeBudget | None = None) -> bytes:
         """Run a packet of queries and return the encoded results. Raise ResultsTooLarge beyond the ``budget``."""

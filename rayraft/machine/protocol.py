@@ -89,6 +89,9 @@ class StateMachine(Protocol):
     def is_in_memory(self) -> bool:
         """Whether all of the state is in memory. Otherwise a forked child can save and hash it, but not query it."""
 
+    def watch_results(self, on_result: Callable[[bool], None]) -> None:
+        """Call ``on_result`` in `apply` before copying a result that may be large, with whether it is known to be."""
+
     def changed_packages(self, term: int) -> str:
         """List the packages of the class that are known to differ from those of the leader of ``term``."""
 

@@ -102,6 +102,9 @@ class ReplicatedMachine:
     def has_bulk_commands(self) -> bool:
         return self.machine.has_bulk_commands
 
+    def watch_results(self, on_result: Callable[[bool], None]) -> None:
+        self.machine.on_result = on_result
+
     def record_outcomes(self, read_environment: Callable[[], InstalledPackages]) -> None:
         """Set ``environment`` and ``recorder`` as soon as the class is a user's. rayraft's own use no packages."""
         self._read_environment = read_environment
@@ -205,7 +208,11 @@ class ReplicatedMachine:
         tracebacks: dict[int, str] = {}
         try:
             results = self._commands.apply(request_packet(request))
-            answer = _OK_REPLY + results if len(results) <= LARGE_BYTES else join((_OK_REPLY, results))
+            if len(results) <= LARGE_BYTES:
+                answer = _OK_REPLY + results
+            else:
+                self.machine.on_result(True)
+                answer = join((_OK_REPLY, results))
             tracebacks = self._commands.tracebacks
         except Elsewhere:
             return header[:2], self.sessions.reject_wrong_shard(header.session)

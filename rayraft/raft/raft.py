@@ -192,6 +192,12 @@ class Raft:
         if self.leading is not None:
             self.leading.quorum_checked_at = self.now
 
+    def report_leader_sending(self, now: float) -> None:
+        """Record that a message from the leader is still arriving, which postpones elections as a heartbeat does."""
+        if self.role is Role.FOLLOWER and self.leader != NO_NODE:
+            self.now = max(self.now, now)
+            self._on_leader_contact(self.leader)
+
     @property
     def quiesced(self) -> bool:
         """Return whether the group is idle and its leader sends heartbeats at the longer interval."""

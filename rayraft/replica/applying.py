@@ -48,6 +48,7 @@ class EntryApplier:
         keepalive: Keepalive,
     ) -> None:
         self._keepalive = keepalive
+        machine.watch_results(keepalive.watch_result)
         self._log, self._machine, self._health = log, machine, health
         self._divergence_check, self._halt = state_check, halt
         self._crash_marker, self._replay_check = crash_marker, replay_check
@@ -88,6 +89,9 @@ class EntryApplier:
         except Exception:  # the process survived, so this does not count as a crash
             self._crash_marker.record_handled_error()
             raise
+        finally:
+            if self._keepalive.is_watching_result:
+                self._keepalive.end_result()
         if isinstance(outcome, HaltReason):
             self._crash_marker.record_handled_error()
             self._halt(outcome, index)

@@ -13,10 +13,11 @@ from rayraft.machine.wire.requests import FRAGMENT_RULES, Fragment, count_calls,
 from rayraft.raft.raft import Raft
 from rayraft.replica.keepalive import Keepalive
 from rayraft.replica.log_time import LogTime
+from rayraft.util.piece_window import MAX_PIECES_IN_FLIGHT, MIN_PIECE_BYTES, PieceWindow
 
-MAX_WHOLE_BYTES = 2 << 20  # a request up to this size is not split
-FRAGMENT_BYTES = 512 << 10
-MAX_FRAGMENTS_IN_FLIGHT = 8  # a small command waits behind at most this many
+MAX_WHOLE_BYTES = 2 << 20  # a larger request is split, however fast the network is
+FRAGMENT_BYTES = 512 << 10  # on a fast network
+MAX_FRAGMENTS_IN_FLIGHT = MAX_PIECES_IN_FLIGHT
 MAX_QUEUED_BYTES = 1 << 30  # beyond this, callers of large requests are told to retry
 
 
@@ -27,26 +28,35 @@ class Fragmenter:
     2. No class upgrade is logged between the validation of a request and its last fragment.
     3. A request's fragments are logged in order and in one term, and only if every member can reassemble them.
     4. At most `MAX_FRAGMENTS_IN_FLIGHT` fragments are proposed but not applied.
+    5. Fragments shrink when they are slow to commit, and a request that would not fit in their window is split too.
     """
 
     def __init__(self, raft: Raft, machine: StateMachine, log_time: LogTime, keepalive: Keepalive) -> None:
         self._raft, self._machine, self._log_time, self._keepalive = raft, machine, log_time, keepalive
-        self.max_whole_bytes, self.fragment_bytes = MAX_WHOLE_BYTES, FRAGMENT_BYTES
-        self.max_fragments = MAX_QUEUED_BYTES // FRAGMENT_BYTES  # of one request; a larger one gets larger fragments
+        self.max_whole_bytes, self.fragment_bytes = MAX_WHOLE_BYTES, FRAGMENT_BYTES  # upper limits
+        self.max_fragments = MAX_QUEUED_BYTES // MIN_PIECE_BYTES  # of one request; a larger one gets larger fragments
+        self.window = PieceWindow()
+        self.window_bytes = self.window.piece_bytes * MAX_FRAGMENTS_IN_FLIGHT
+        self.holds_next_request = False  # set while a leadership transfer waits for the end of the current request
         self.queue: deque[bytes] = deque()
         self._offset = 0  # how much of the first request has been proposed
         self._term = 0  # in which that was
         self._is_upgrade = False
         self._recent_indexes: deque[int] = deque(maxlen=MAX_FRAGMENTS_IN_FLIGHT)
 
+    def _is_large(self, request: bytes) -> bool:
+        return len(request) > self.max_whole_bytes or (
+            len(request) > self.window_bytes and self._log_time.shared_rules() >= FRAGMENT_RULES
+        )
+
     def has_room_for(self, request: bytes) -> bool:
-        return len(request) <= self.max_whole_bytes or sum(map(len, self.queue)) < MAX_QUEUED_BYTES
+        return not self._is_large(request) or sum(map(len, self.queue)) < MAX_QUEUED_BYTES
 
     def take(self, request: bytes) -> bool:
         """Queue an admitted request unless it can be proposed at once. Return whether it was queued."""
         session = request_header(request).session
         must_wait = (
-            len(request) > self.max_whole_bytes
+            self._is_large(request)
             or UPGRADE_COMMAND.encode() in request
             or any(request_header(earlier).session == session for earlier in self.queue)
         )
@@ -57,8 +67,20 @@ class Fragmenter:
     @property
     def is_ready(self) -> bool:
         """Whether flow control allows `next_requests`."""
+        if not self.queue or (self.holds_next_request and not self._offset):
+            return False
         recent = self._recent_indexes
-        return bool(self.queue) and (len(recent) < MAX_FRAGMENTS_IN_FLIGHT or recent[0] <= self._raft.log.applied)
+        return len(recent) < MAX_FRAGMENTS_IN_FLIGHT or recent[0] <= self._raft.log.applied
+
+    @property
+    def is_within_request(self) -> bool:
+        """Whether some of a request's fragments have been proposed, but not all."""
+        return self._offset > 0
+
+    def measure(self) -> None:
+        """Resize the next fragments by how long the newly committed ones took."""
+        self.window.on_acknowledged(self._raft.log.commit, self._raft.now)
+        self.window_bytes = self.window.piece_bytes * MAX_FRAGMENTS_IN_FLIGHT
 
     def next_requests(self) -> list[bytes] | Fragment:
         """Return the `CommandBatch.requests` of an entry that the caller must propose now."""
@@ -67,12 +89,13 @@ class Fragmenter:
         if not self._offset or self._term != self._raft.term:
             self._offset, self._term = 0, self._raft.term
             self.queue[0] = self._keepalive.run(self._validate, self.queue[0])
-            if len(self.queue[0]) <= self.max_whole_bytes or self._log_time.shared_rules() < FRAGMENT_RULES:
+            if not self._is_large(self.queue[0]) or self._log_time.shared_rules() < FRAGMENT_RULES:
                 return [self.queue.popleft()]
             self._is_upgrade, machine.upgrade_proposed = machine.upgrade_proposed, False
         request, start = self.queue[0], self._offset
-        self._offset += max(self.fragment_bytes, -(-len(request) // self.max_fragments))
+        self._offset += max(min(self.fragment_bytes, self.window.piece_bytes), -(-len(request) // self.max_fragments))
         data = cast(bytes, memoryview(request)[start : self._offset])  # encoded like bytes
+        self.window.on_sent(self._recent_indexes[-1], len(data), self._raft.now)
         if self._offset < len(request):
             return Fragment(start, len(request), data)
         self._offset, machine.upgrade_proposed = 0, self._is_upgrade
@@ -85,7 +108,8 @@ class Fragmenter:
         """Abandon all requests, whose callers have been told to retry."""
         self.queue.clear()
         self._recent_indexes.clear()
-        self._offset = 0
+        self.window.in_flight.clear()
+        self._offset, self.holds_next_request = 0, False
 
     def check(self) -> None:
         assert not self.queue or self._raft.is_leader, "3: only a leader has requests to split"

@@ -1,4 +1,4 @@
-"""Keeping the leader in place while a node unpickles or runs a large command, which cannot be split into turns."""
+"""Keeping the leader in place during work that cannot be split into turns: a large command, result or message."""
 
 from __future__ import annotations
 
@@ -33,6 +33,8 @@ class Keepalive:
         self._raft, self._clock, self._send = raft, clock, send
         self._standby = Standby(raft.config.heartbeat_interval) if has_thread else None
         self.has_run = False  # in this turn
+        self.is_watching_result = False
+        self._next_response_at = 0.0
 
     def run(self, work: Callable[..., Value], *args: Any) -> Value:
         self.has_run = True
@@ -41,6 +43,25 @@ class Keepalive:
     def watch(self, work: Callable[..., Value], *args: Any) -> Value:
         """Like `run`, for work that is usually short: invariant 3 applies only if it turns out to be long."""
         return work(*args) if self._standby is None else self._standby.run(self._send_until_done, work, *args)
+
+    def watch_result(self, is_large: bool) -> None:
+        """Like `watch`, or `run` if the result is known to be large, from now until `end_result`."""
+        self.has_run |= is_large
+        if self._standby is not None:
+            self.is_watching_result = True
+            self._standby.begin(self._send_until_done)
+
+    def end_result(self) -> None:
+        assert self._standby is not None
+        self.is_watching_result = False
+        self._standby.end()
+
+    def on_leader_sending(self) -> None:
+        """Count part of a message as a heartbeat, and respond, so that neither side takes a slow link for silence."""
+        if (now := self._clock()) >= self._next_response_at:
+            self._next_response_at = now + self._raft.config.heartbeat_interval
+            self._raft.report_leader_sending(now)
+            self._send(self._messages())
 
     def _send_until_done(self, call: UserCall) -> None:
         config, self.has_run = self._raft.config, True

@@ -105,7 +105,8 @@ class Proposer:
                 answer(reply(Status.BUSY))
                 continue
             for entering in self._admission.admit(request, answer):
-                if (large.queue or len(entering) > large.max_whole_bytes) and large.take(entering):
+                size = len(entering)
+                if (large.queue or size > large.max_whole_bytes or size > large.window_bytes) and large.take(entering):
                     continue
                 admitted.append(
                     self._machine.reject_unloadable_calls(entering) if PICKLE_PREFIX in entering else entering
@@ -124,6 +125,7 @@ class Proposer:
 
     def propose_fragments(self) -> None:
         """Propose as much of the large requests as flow control allows."""
+        self._fragmenter.measure()
         while self._fragmenter.is_ready and self.may_propose:
             requests = self._fragmenter.next_requests()
             index = self._raft.propose(self.batch_requests(requests))

@@ -28,6 +28,7 @@ from rayraft.raft.types import (
     Extension,
     InstallSnapshot,
     InstallSnapshotResponse,
+    NodeId,
     SnapshotMeta,
     SnapshotRequest,
     StateDigest,
@@ -462,6 +463,11 @@ class Replica:
         """Process a message from another node. Most messages go to the Raft core."""
         self._message_handlers.get(type(message), self.raft.step)(message)
 
+    def on_partial_message(self, node: NodeId) -> None:
+        """Record that part of a message has arrived from ``node``. Its heartbeats are queued behind the rest."""
+        if node == self.raft.leader:
+            self._keepalive.on_leader_sending()
+
     def _on_first_append(self, message: AppendEntries) -> None:
         if message.term >= self.raft.term:
             self._replay_check.on_leader_contact(message.term, message.commit)
@@ -499,7 +505,7 @@ class Replica:
             due_calls.propose()
         if self._replay_check.report_due_at <= now and proposer.may_propose and self._replay_check.take_due_report():
             raft.propose(proposer.batch_requests([]))
-        if self.fragmenter.queue:
+        if self.fragmenter.queue or self.fragmenter.window.in_flight:
             proposer.propose_fragments()
         self._process_pending_work()
         self._housekeeping()
@@ -544,6 +550,7 @@ class Replica:
                     self._send(ready.messages_after)
                 if seconds > SLOW_SYNC_SECONDS or self.sync_policy.score:
                     self.sync_policy.record(seconds)
+                    self._stall_monitor.record_sync_wait(seconds)
 
             store.sync(synced)
             self.counters.syncs += 1

@@ -9,14 +9,16 @@ from typing import Any
 import msgspec
 import pytest
 
-from rayraft import BadCall, KeyValue
+from rayraft import BadCall, KeyValue, command
 from rayraft.errors import StorageError
+from rayraft.machine import calls, objects
 from rayraft.machine.objects import UPGRADE_COMMAND
 from rayraft.machine.wire.fragments import Reassembly
 from rayraft.machine.wire.requests import Fragment, Status, encode_batch
 from rayraft.raft.types import AnyMessage, AppendEntries, Heartbeat, HeartbeatResponse
 from rayraft.replica import Replica, fragmenting
 from rayraft.replica.keepalive import Keepalive
+from rayraft.replica.queries.standby_thread import Standby
 from tests.machine.support import replicated, saved
 from tests.replica.support import Caller, Group, ask, result_of, status_of
 
@@ -105,8 +107,8 @@ def test_node_restarts_from_a_snapshot_between_two_fragments() -> None:
 def test_full_queue_refuses_only_large_requests(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(fragmenting, "MAX_QUEUED_BYTES", len(LARGE))
     group, leader, _ = started()
-    calls = [(Caller(group, leader), value) for value in (LARGE, LARGE, 1)]
-    answers = [caller.submit(leader, "put", "k", value) for caller, value in calls]
+    puts = [(Caller(group, leader), value) for value in (LARGE, LARGE, 1)]
+    answers = [caller.submit(leader, "put", "k", value) for caller, value in puts]
     group.until(lambda: all(answers))
     assert [*map(status_of, answers)] == [Status.OK, Status.BUSY, Status.OK]
 
@@ -199,3 +201,93 @@ def test_commands_that_outlast_the_election_timeout_keep_the_leader(monkeypatch:
         caller.run(leader, "put", "k", LARGE)
     group.rest()
     assert group.elect().raft.term == term
+
+
+def test_part_of_a_message_from_the_leader_counts_as_contact_in_both_directions() -> None:
+    group, leader, _ = started()
+    term, lease = leader.raft.term, leader.raft.leading and leader.raft.leading.lease_start()
+    group.lose = lambda message: message.src == leader.raft.id
+    for _ in range(100):
+        for follower in group.followers():
+            follower.on_partial_message(leader.raft.id)
+        group.step(0.05)
+    assert {(each.raft.term, each.raft.leader) for each in group.replicas.values()} == {(term, leader.raft.id)}
+    assert leader.raft.leading is not None
+    assert leader.raft.leading.lease_start() == lease
+
+
+def test_slow_network_gets_small_fragments_and_splits_smaller_requests() -> None:
+    group, leader, caller = started()
+    leader.fragmenter.max_whole_bytes, leader.fragmenter.fragment_bytes = 2 << 20, 512 << 10
+    sizes: list[int] = []
+
+    def transmit(message: AnyMessage) -> bool:
+        if type(message) is AppendEntries:
+            sizes.extend(entry.size for entry in message.entries)
+            group.now += sum(entry.size for entry in message.entries) / 3e6
+        return False
+
+    group.lose = transmit
+    caller.run(leader, "put", "k", bytes(3 << 20))
+    sizes.clear()
+    caller.run(leader, "put", "k", bytes(1 << 20))
+    assert max(sizes) < 100_000
+
+
+@pytest.mark.parametrize("seconds", [0.4, 0.8])
+def test_slow_syncs_move_the_leadership_between_two_large_requests(seconds: float) -> None:
+    group, leader, _ = started()
+    callers, store = [Caller(group, leader) for _ in range(4)], group.logs[leader.raft.id]
+    sync, log = store.sync, leader.raft.log
+
+    def slow_sync(then: Any = None) -> None:
+        group.now += seconds
+        sync(then)
+
+    vars(store)["sync"] = slow_sync
+    for caller in callers:
+        caller.submit(leader, "put", "k", LARGE)
+    group.until(lambda: leader.counters.handed_over, 200)
+    assert group.elect() is not leader
+    group.until(group.all_equal)
+    assert values(group) == [LARGE] * 3
+    assert log.last < 2 * len(LARGE) / fragmenting.FRAGMENT_BYTES, "only the first request was begun"
+
+
+class SlowToPickle:
+    heartbeat_sent = threading.Event()
+
+    def __reduce__(self) -> Any:
+        return bool, (self.heartbeat_sent.wait(60),)
+
+
+class Source:
+    @command
+    def slow(self) -> SlowToPickle:
+        return SlowToPickle()
+
+    @command
+    def echo(self, value: Any) -> Any:
+        return value
+
+
+def test_heartbeats_continue_while_the_result_of_a_command_is_pickled() -> None:
+    _, leader, caller = started(machine=Source, voters=(1,))
+    leader._keepalive._standby = Standby(0.001)
+    leader._keepalive._send = lambda _: SlowToPickle.heartbeat_sent.set()
+    assert caller.run(leader, "slow") is True
+    assert not leader._keepalive.is_watching_result
+
+
+@pytest.mark.parametrize("value", [bytes(101), [bytes(60)] * 2, {"a": "x" * 101}, [0] * 11], ids=lambda v: len(v))
+def test_large_plain_result_is_pickled_because_that_releases_the_gil(
+    value: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for module in (calls, objects):
+        monkeypatch.setattr(module, "MAX_MSGPACK_BYTES", 100)
+    monkeypatch.setattr(calls, "MAX_MSGPACK_ITEMS", 10)
+    group, leader, caller = started(machine=Source, voters=(1,))
+    answers = caller.submit(leader, "echo", value)
+    group.until(lambda: answers)
+    assert answers[0][1:].startswith(calls.PICKLE_PREFIX)
+    assert result_of(answers) == value

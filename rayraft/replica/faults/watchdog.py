@@ -64,7 +64,11 @@ class SlowLeaderWatchdog:
 
 @dataclass(slots=True, eq=False)
 class StallMonitor:
-    """Reports to the watchdog only the stalls that another leader would avoid, and acts on its verdict."""
+    """Reports to the watchdog only the stalls that another leader would avoid, and acts on its verdict.
+
+    1. A large request or result excuses a slow turn, because it slows every node. It never excuses a slow sync.
+    2. Leadership moves between two large requests, because the next leader would start an incomplete one over.
+    """
 
     _watchdog: SlowLeaderWatchdog
     _election_timeout: float
@@ -78,15 +82,22 @@ class StallMonitor:
     _disk: DiskState | None
     _counters: Counters
     _slow_turn_index: int = 0  # the applied index when a slow turn last postponed the quorum check
+    _sync_wait: tuple[float, float] = (0.0, 0.0)  # the start of a turn, and its longest wait for a sync
+
+    def record_sync_wait(self, seconds: float) -> None:
+        """Record that this turn has waited for the disk."""
+        self._sync_wait = max(self._sync_wait, (self._turn_clock.turn_start, seconds))
 
     def poll_background_sync(self) -> None:
         """Finish the background sync if it is done, and count it as a stall if it is slow."""
         assert self._background_sync is not None
         stalled, slow = self._background_sync.poll(), self._watchdog.slow_turn_seconds
-        if (
-            stalled > slow >= self._turn_clock.read() - self._turn_clock.turn_start
-        ):  # a long wait counts as a slow turn instead
-            self._record_stall(self._turn_clock.read(), stalled)
+        if stalled > slow:
+            now = self._turn_clock.read()
+            if now - self._turn_clock.turn_start > slow:  # `end_turn` counts it, so that it counts only once
+                self.record_sync_wait(stalled)
+            else:
+                self._record_stall(now, stalled)
 
     def end_turn(self, *, was_leader: bool) -> None:
         """Transfer leadership if this leader's disk or machine is too slow."""
@@ -97,20 +108,28 @@ class StallMonitor:
             # A slow command, such as one that resizes a large dict, also silences the followers.
             leading.quorum_checked_at = now + min(took, self._election_timeout)
             self._slow_turn_index = applied
-        self._record_stall(now, took)
+        fragmenter, (turn_start, sync_wait) = self._fragmenter, self._sync_wait
+        if not (fragmenter.queue or self._keepalive.has_run or self._machine.fragments.received):
+            self._record_stall(now, took)
+        elif turn_start == self._turn_clock.turn_start:
+            self._record_stall(now, sync_wait)
+        self._sync_wait, fragmenter.holds_next_request = (0.0, 0.0), False
         if self._background_sync is not None and took > self._watchdog.slow_turn_seconds:
             self._background_sync.restart_timer()
         if self._snapshot_sender.transfers_by_follower and not self._machine.is_in_memory:
             return  # the next leader has other files and would start over, so a long transfer might never finish
-        if was_leader and self._watchdog.is_unfit_to_lead(now) and self._raft.transfer_to_best_follower():
+        if not (was_leader and self._watchdog.is_unfit_to_lead(now)):
+            return
+        if fragmenter.is_within_request:
+            fragmenter.holds_next_request = True
+        elif self._raft.transfer_to_best_follower():
             self._watchdog.on_leadership_transfer(now)
             self._counters.handed_over += 1
 
     def _record_stall(self, now: float, took: float) -> None:
-        if self._fragmenter.queue or self._keepalive.has_run or self._machine.fragments.received:
-            return  # a large request slows every node, and the next leader would start it over
         # All nodes flush and compact the same rows, so another leader would be just as slow.
         if took > self._watchdog.slow_turn_seconds and not (
             self._disk and self._disk.database.has_worked_in_background()
         ):
             self._watchdog.record_turn(now, took)
+            self._fragmenter.window.in_flight.clear()  # their delay says nothing about the network

@@ -46,10 +46,22 @@ class Standby:
             return work(*args)
         finally:
             self._watched = None  # first, so that a takeover starting now is either seen below or canceled
-            if (overdue := self._overdue) is not None:
-                overdue.finish()
-                with self._lock:
-                    pass
+            if self._overdue is not None:
+                self.end()
+
+    def begin(self, take_over: TakeOver) -> None:
+        """Treat the caller's work until `end` as a call of `run`, unless it is within one already."""
+        if self._watched is None:
+            self._watched = take_over, time.monotonic() + self.time_limit
+            if not self._is_awake:
+                self._wake()
+
+    def end(self) -> None:
+        self._watched = None
+        if (overdue := self._overdue) is not None:
+            overdue.finish()
+            with self._lock:
+                pass
 
     def _wake(self) -> None:
         if self._wakeups is None:
