@@ -40,7 +40,7 @@ COMMANDS_BY_PANEL: Final = {
     common.HELP_PANEL_OPERATIONS: {
         "restart": ("operations", "Perform a rolling restart of all nodes."),
         "upgrade": ("operations", "Upgrade the object's class without downtime."),
-        "reshard": ("operations", "Change the number of shards without downtime."),
+        "reshard": ("reshard", "Change the number of shards without downtime."),
         "snapshot": ("operations", "Take a snapshot and compact the log on every node."),
         "gateway": ("gateway", "Serve the groups of a Ray cluster to clients outside it."),
         "forget": ("operations", "Forget a stopped group's data location, so that it can start empty."),

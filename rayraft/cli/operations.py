@@ -1,4 +1,4 @@
-"""Admin commands for a group: `scale`, `reshard`, `restart`, `upgrade`, `snapshot`, `shutdown` and `forget`."""
+"""Admin commands for a group: `scale`, `restart`, `upgrade`, `snapshot`, `shutdown` and `forget`."""
 
 from __future__ import annotations
 
@@ -26,14 +26,11 @@ from rayraft.cli.common import (
     stdout_console,
 )
 from rayraft.errors import BadConfiguration
-from rayraft.machine.sharding.routes import HASH_SLOT_COUNT
-from rayraft.machine.sharding.routing_table import Table
 from rayraft.raft.types import Configuration
 from rayraft.ray.admin.cluster import forget as forget_object
 from rayraft.ray.admin.environments import checked_runtime_env
 from rayraft.ray.admin.scale_and_restart import Progress
 from rayraft.ray.session import ray_session
-from rayraft.ray.sharding.cluster import ShardedCluster
 from rayraft.ray.sharding.object_cluster import find_groups, find_object, shut_down_object
 
 
@@ -76,30 +73,6 @@ def scale(
     for group, configuration in scaled.items():
         voters = configuration.voters
         typer.echo(f"{group} has {plural(len(voters), 'voter')}: {', '.join(map(str, voters))}")
-
-
-@command(HELP_PANEL_OPERATIONS)
-def reshard(
-    name: Annotated[str, typer.Argument(metavar="NAME", help="Name of the object, with or without shards.")],
-    shards: Annotated[int, typer.Argument(metavar="N", help="New number of shards.", min=1)],
-    timeout: TimeoutOption = 3600.0,
-    address: RayAddressOption = None,
-) -> None:
-    """Change the number of shards without downtime.
-
-    Starts new shards or retires surplus ones. Keys move between shards in batches, and clients follow them
-    automatically. If the command is interrupted, run it again to resume.
-    """
-    whole, _, part = name.partition("#")
-    if part:
-        raise typer.BadParameter(f"{name!r} is a single shard of a sharded object: use {whole!r} instead")
-    with ray_session(address, local=False), _progress_line() as progress:
-
-        def print_progress(table: Table) -> None:
-            progress(f"{table.to_move()} of {HASH_SLOT_COUNT} key slots left to move")
-
-        ShardedCluster(name).reshard(shards, timeout_s=timeout, on_progress=print_progress)
-    typer.echo(f"{name} now has {plural(shards, 'shard')}")
 
 
 @command(HELP_PANEL_OPERATIONS)

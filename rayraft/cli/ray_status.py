@@ -8,8 +8,10 @@ import typer
 
 from rayraft.cli.common import HELP_PANEL_ESSENTIALS, JsonFlag, RayAddressOption, command, print_json, print_table
 from rayraft.errors import BadConfiguration
-from rayraft.ray.admin.cluster import find_cluster
+from rayraft.ray.admin.actors import map_concurrently
+from rayraft.ray.admin.cluster import Cluster, find_cluster
 from rayraft.ray.admin.group_status import GroupStatus, ObjectStatus
+from rayraft.ray.control.policy import Supervision
 from rayraft.ray.discovery.names import display_name, is_shard, list_groups
 from rayraft.ray.machines.disk_survey import alive_machines
 from rayraft.ray.machines.placement import MACHINE_LABEL, majority_zone, zones_of
@@ -36,8 +38,13 @@ def fetch_status(name: str, address: str | None) -> ObjectStatus:
         groups = groups_of(name)
         if len(groups) > 1:
             shards = ShardedCluster(name).table().groups
-            statuses = {group: GroupStatus(find_cluster(group).status()) for group in groups}
-            return ObjectStatus(name, statuses, shards, None, _zone_failure_warnings(statuses))
+            clusters = {group: find_cluster(group) for group in groups}
+            statuses = {group: GroupStatus(cluster.status()) for group, cluster in clusters.items()}
+            answers = map_concurrently(Cluster.supervision, clusters.values())
+            by_shard = {
+                group: each for group, each in zip(groups, answers, strict=True) if isinstance(each, Supervision)
+            }
+            return ObjectStatus(name, statuses, shards, answers[0], _zone_failure_warnings(statuses), by_shard)
         cluster = find_cluster(groups[0])
         statuses = {name: GroupStatus(cluster.status())}
         warnings = _zone_failure_warnings(statuses)

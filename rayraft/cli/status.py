@@ -20,6 +20,7 @@ from rayraft.cli.common import (
 from rayraft.cli.connection import CaFileOption, NameOrUrlArgument, TokenFileOption, connected, uses_gateway
 from rayraft.client.handle import Handle
 from rayraft.gateway.url import parse_url
+from rayraft.machine.sharding.reshard_request import RUNNING
 from rayraft.ray.admin.group_status import (
     LOG_COLUMNS,
     MEMBER_COLUMNS,
@@ -48,8 +49,9 @@ def status(
 ) -> None:
     """Show the state of each node in a group, and any problems.
 
-    Prints tables for membership, the log and the processes, then the state of the archive, if any, and one line per
-    problem. Lines that start with "supervisor" come from the actor that replaces lost nodes, and show what it is doing.
+    Prints tables for membership, the log and the processes, then the state of the archive and of an unfinished reshard,
+    and one line per problem. Lines that start with "supervisor" come from the actor that replaces lost nodes, and show
+    what it is doing. For a sharded object, it prints one row per shard instead, with its number of keys.
 
       state   running; no answer (unreachable); stuck (see `rayraft skip`);
               diverged (being rebuilt); failed (see the error below the tables)
@@ -69,7 +71,7 @@ def status(
         found, locate = fetch_status(name, address), str
     if len(found.groups) > 1:
         warnings = [warning for part, group in found.groups.items() for warning in group.memory_warnings(f"{part}: ")]
-        _show_sharded_object(found.name, found.groups, found.shards, found.warnings + warnings, as_json, locate)
+        _show_sharded_object(found._replace(warnings=found.warnings + warnings), as_json, locate)
     else:
         [group] = found.groups.values()
         _show_group(found.name, group, found.supervision, found.warnings + group.memory_warnings(), as_json)
@@ -87,55 +89,63 @@ def _show_group(
     name: str, group: GroupStatus, supervision: Supervision | Exception | str | None, warnings: list[str], as_json: bool
 ) -> None:
     if as_json:
-        is_unknown = isinstance(supervision, (Exception, str))
-        supervisor = {"error": _supervisor_activity_lines(supervision, ())[0]} if is_unknown else supervision
         print_json(
             {
                 "group": name,
                 "nodes": [*group.rows_by_node.values()],
                 "archive": group.archive,
-                "supervisor": msgspec.to_builtins(supervisor),
+                "keys": group.keys,
+                "reshard": group.reshard,
+                "supervisor": _supervisor_json(supervision),
                 "warnings": warnings,
             }
         )
         return
     for title, columns in ((f"group {name}", MEMBER_COLUMNS), ("log", LOG_COLUMNS), ("processes", PROCESS_COLUMNS)):
         make_console().print(group.node_table(title, columns))
-    for line in (*group.disk_state_lines(), *group.archive_lines(), *group.problem_lines()):
+    for line in (*group.disk_state_lines(), *group.archive_lines(), *group.reshard_lines(), *group.problem_lines()):
         stdout_console.print(line)
     _print_warnings(warnings)
     for line in _supervisor_activity_lines(supervision, group.running_nodes):
         typer.echo(f"supervisor: {line}")
 
 
-def _show_sharded_object(
-    name: str,
-    groups: Mapping[str, GroupStatus],
-    shards: int,
-    warnings: list[str],
-    as_json: bool,
-    locate: Callable[[str], str],
-) -> None:
-    """Show one line per shard of a sharded object.
+def _supervisor_json(supervision: Supervision | Exception | str | None) -> Any:
+    is_unknown = isinstance(supervision, (Exception, str))
+    return {"error": _supervisor_activity_lines(supervision, ())[0]} if is_unknown else msgspec.to_builtins(supervision)
 
-    ``shards`` is the target number of shards, and ``locate`` turns a shard's name into an argument of this command.
-    """
+
+def _show_sharded_object(found: ObjectStatus, as_json: bool, locate: Callable[[str], str]) -> None:
+    """Show one line per shard of a sharded object. ``locate`` turns a shard's name into an argument of this command."""
+    name, groups, shards, supervision, warnings, by_shard = found
+    first = next(iter(groups.values()))
+    shards = max(shards, reshard["shards"]) if (reshard := first.reshard) and reshard["state"] == RUNNING else shards
     if as_json:
         print_json(
             {
                 "object": name,
                 "groups": {part: [*group.rows_by_node.values()] for part, group in groups.items()},
                 "archives": {part: group.archive for part, group in groups.items()},
+                "keys": {part: group.keys for part, group in groups.items()},
+                "reshard": reshard,
+                "supervisor": msgspec.to_builtins(dict(by_shard)) or _supervisor_json(supervision),
                 "warnings": warnings,
             }
         )
         return
     make_console().print(shard_table(name, groups, shards))
+    for text in first.reshard_lines():
+        stdout_console.print(text)
     for part, group in groups.items():
         prefix = f"{part}: "
         for line in (*group.disk_state_lines(prefix), *group.archive_lines(prefix), *group.problem_lines(prefix)):
             stdout_console.print(line)
     _print_warnings(warnings)
+    if not isinstance(supervision, Supervision):
+        typer.echo(f"supervisor: {_supervisor_activity_lines(supervision, ())[0]}")
+    for part, each in by_shard.items():
+        for activity in _supervisor_activity_lines(each, groups[part].running_nodes):
+            typer.echo(f"supervisor: {part}: {activity}")
     for part in groups:
         if int(part.rpartition("#")[2]) >= shards:
             typer.echo(f"{part} will shut down once it has no keys and no connected clients")

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, TypeAlias
 
 from rayraft.errors import WrongDirectory
+from rayraft.machine.sharding.reshard_request import ReshardRequest, decode_request
 from rayraft.raft.types import NodeId
 from rayraft.ray.machines.placement import Place
 from rayraft.ray.spec import NodeReport
@@ -29,6 +30,16 @@ def running_replicas(reports: Reports) -> dict[NodeId, ReplicaStatus]:
 def status_with_newest_log(reports: Reports) -> ReplicaStatus | None:
     """Return the status of the node with the most recent log, which has the latest membership."""
     return max(running_replicas(reports).values(), key=lambda status: (status.term, status.last_index), default=None)
+
+
+def reshard_request(reports: Iterable[NodeReport | Exception]) -> ReshardRequest | None:
+    """Return the request that the most up-to-date node of a first shard has, if any."""
+    stored = [
+        (each.replica.applied, each.replica.reshard, each.identity.cluster_id)
+        for each in reports
+        if isinstance(each, NodeReport) and each.identity and each.replica and each.replica.reshard
+    ]
+    return decode_request(*max(stored)[1:]) if stored else None
 
 
 def node_locations(reports: Iterable[NodeReport], record: GroupRecord | None = None) -> dict[NodeId, Place]:

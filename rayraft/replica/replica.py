@@ -13,6 +13,7 @@ from typing import Any, Protocol
 from rayraft.machine.checks.determinism import Evidence
 from rayraft.machine.disk.rows import MAX_BUFFER_BYTES
 from rayraft.machine.protocol import StateMachine
+from rayraft.machine.sharding.moves.partitions import count_keys
 from rayraft.machine.wire.archived_calls import ENVELOPE_PREFIX, ArchivedCall
 from rayraft.machine.wire.chunks import is_chunk_request
 from rayraft.machine.wire.requests import SESSION_ID_BYTES, Status, not_leader_reply, reply
@@ -325,6 +326,8 @@ class Replica:
             highest_applied=self.applier.highest_applied,
             replay_refusal=self._health.replay_refusal,
             warnings=tuple(self.machine.observer.warnings.items()),
+            reshard=self.machine.services.shard.request,
+            keys=count_keys(self.machine.services.owner),
         )
 
     @property

@@ -100,3 +100,5 @@ class ReplicaStatus:
     replay_refusal: str = ""  # why it does not replay its log; it then counts as diverged
     digest_tag: str = ""  # state hashes are comparable only between nodes with the same tag
     warnings: tuple[tuple[str, str], ...] = ()  # the subject and text of each warning that it sends to callers
+    reshard: bytes = b""  # on a first shard, its encoded `ReshardRequest`
+    keys: int | None = None  # the number of rows in the attributes that are partitioned by key, if it has any

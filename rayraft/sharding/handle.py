@@ -442,7 +442,8 @@ class AllShardsResult(MergedResult):
 
     No key may be missing from the results or appear twice. The call therefore specifies the latest move that each shard
     must have seen, and is retried if any shard's latest move differs. A command is retried only within a blocking
-    call: otherwise it could run after its caller's later commands, or once for each waiter.
+    call: otherwise it could run after its caller's later commands, or once for each waiter. It is sent under a hold
+    (`rayraft.sharding.broadcast_fence`), so no shard refuses it unless it outlasts its timeout.
     """
 
     __slots__ = ("_args", "_encoded", "_kwargs", "_may_retry", "_method", "_retries_end")
@@ -453,13 +454,14 @@ class AllShardsResult(MergedResult):
     ) -> None:
         self._method, self._args, self._kwargs, self._encoded = method, args, kwargs, encoded
         self._retries_end: float | None = None
-        is_ordered = (is_command := self._is_command) and not method._route.any_time
-        self._may_retry = waits or not is_ordered
-        if is_ordered:
-            method._router.probe_for_first_reshard(timeout_of(method._handle))
-        if is_command and method._router.table.version:
-            self._wait_for_moves(timeout_of(method._handle))
-        super().__init__(self._send(), self._merge_results)
+        self._may_retry = waits or not self._needs_hold
+        timeout_s = timeout_of(method._handle)
+        may_have_moves = self._needs_hold or (self._is_command and method._router.table.version)
+        super().__init__(self._send_between_moves(timeout_s) if may_have_moves else self._send(), self._merge_results)
+
+    @property
+    def _needs_hold(self) -> bool:
+        return self._is_command and not self._method._route.any_time
 
     @property
     def _is_command(self) -> bool:
@@ -518,16 +520,22 @@ class AllShardsResult(MergedResult):
                 "holds which keys. If no reshard is running, check whether a shard was started on older disks",
                 outcome_known=not is_command,
             )
-        self._wait_for_moves(timeout_s if wait_s is None else wait_s)
-        self._results = self._send()
+        self._method._router.broadcast_fence.stop_sharing()
+        self._results = self._send_between_moves(timeout_s if wait_s is None else wait_s)
 
-    def _wait_for_moves(self, timeout_s: float) -> None:
+    def _send_between_moves(self, timeout_s: float) -> list[Result]:
         router = self._method._router
+        if self._needs_hold:
+            with router.broadcast_fence.holding(router.hold_table, timeout_s) as hold:
+                router.wait_for_resends(timeout_s, hold.table.version)
+                hold.results += (results := self._send())
+            return results
         if self._is_command:  # with older routing, only some of the clients might accept it
             router.wait_for_resends(timeout_s, router.wait_for_table(lambda table: table.settled, timeout_s).version)
         else:
             router.wait_for_table(lambda table: table.move is None, timeout_s)
             router.wait_for_resends(timeout_s)
+        return self._send()
 
     def result(self, timeout_s: Duration | None = None, *, timeout: Duration | None = None) -> Any:
         """Wait for all shards and return their merged results, or raise the first shard's error."""

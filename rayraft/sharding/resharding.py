@@ -1,7 +1,7 @@
 """The plan for changing the number of shards while an object keeps serving.
 
 The plan yields actions as data (`rayraft.sharding.operations`). All progress is stored in the shards themselves, so the
-plan can be restarted at any time, even while another process executes it.
+plan can be restarted at any time, even while a driver that has lost its lease still executes a step of it.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import Any, Final, TypeAlias
 
 from rayraft.errors import BadCall, BadConfiguration, RayraftError
 from rayraft.machine.sharding.attributes.commands import MERGE_ATTRIBUTES
-from rayraft.machine.sharding.commands import ASSIGN_SHARD, FINISH_MOVES, ROUTING_TABLE
+from rayraft.machine.sharding.commands import ASSIGN_SHARD, FINISH_MOVES, HOLD_TABLE, ROUTING_TABLE
 from rayraft.machine.sharding.moves.commands import PREPARE_RESHARD, Readiness, decode_readiness
 from rayraft.machine.sharding.routes import HASH_SLOT_COUNT
 from rayraft.machine.sharding.routing_table import Table, decode_table, encode_table
@@ -39,7 +39,8 @@ SMALL_MOVE_BYTES, SMALL_MOVE_ROWS = 512 << 10, 1_000
 MIN_SHARE_OF_COMPARED_ROWS: Final = 1 / 64  # each move compares a whole dict with its index, so their number is bounded
 MAX_MOVE_BYTES: Final = 8 << 20  # a single slot may exceed it
 RELOADING_GROWTH, MAX_RELOADING_MOVE_BYTES = 32, 128 << 20  # a reload costs the same for a move of any size
-DRAIN_ROUND_TRIPS: Final = 4
+MOVING_PHASE: Final = "moving keys"
+HOLD_POLL_SECONDS: Final = 0.05
 MAX_MOVE_ATTEMPTS: Final = 5  # in a row, if rows keep changing during the copy
 MAX_SURVEYS: Final = 3  # settings differ between shards while a command to all of them is under way
 
@@ -88,8 +89,8 @@ def reshard_concurrently(
     on_progress: ProgressCallback = lambda table: None,
     first_slots: int = FIRST_MOVE_HASH_SLOTS,
     new_id: NewId = random_id,
-    drain_seconds: float = 0.0,
     before_first_move_to: Callable[[int], None] = lambda shard: None,
+    on_phase: Callable[[str], None] = lambda phase: None,
 ) -> Plan[Table]:
     """Distribute the keys evenly over ``groups`` shards and return the final routing table.
 
@@ -98,7 +99,7 @@ def reshard_concurrently(
     requests a different number meanwhile, and BadCall if rows or attributes cannot move. Every row is then served by
     one shard.
 
-    Commands to all shards that are already in flight get ``drain_seconds`` and a few round trips to complete.
+    New shards are started before anything is changed, so a lack of machines leaves the object as it was.
     ``before_first_move_to`` is called once for each shard that receives keys, while no keys are in transit.
     """
     timer = CommandTimer(clock)
@@ -106,21 +107,27 @@ def reshard_concurrently(
     is_unsharded = (identity := (yield from read_identity(0))) is not None and not identity.initial_shards
     if is_unsharded and groups == 1:
         return table
+    on_phase("checking the class")
     obstacle = yield from _check_class(table, groups)
+    if len(table.joined) < groups and not obstacle:
+        on_phase("starting new shards")
+        yield StartShards(range(len(table.joined), groups))
     if is_unsharded:
         if obstacle:
             raise BadCall(obstacle)
         yield ShardCommand(0, ASSIGN_SHARD, (0, 1))
     yield from ensure_manifest(initial_shards, new_id)
+    on_phase("indexing keys")
     readiness = {} if obstacle else (yield from _prepare(range(len(table.joined)), timer.latency[0]))
     if (obstacle := obstacle or _obstacle(readiness, groups)) and not (table.settled and table.groups == groups):
         table = yield from abort_move(initial_shards)
         yield _finish_moves(table)
         raise BadCall(obstacle)
-    if table.groups != groups:  # before starting shards: an empty shard that the table does not need is stopped
+    if table.groups != groups:
         table = yield from _swap_table(table, table.resized(groups), initial_shards)
-        if drain_seconds:  # clients now hold back new commands to all shards, which a move could split
-            yield Pause(drain_seconds + DRAIN_ROUND_TRIPS * timer.latency[0])
+    if not table.settled:
+        yield from _await_broadcasts(on_phase)
+    on_phase(MOVING_PHASE)
     # A stray row stays with its command only if its whole shard moves at once.
     has_strays = any(each.stray for each in readiness.values())
     slots, failures, inherited, targets = first_slots, 0, table.move, set[int]()
@@ -163,6 +170,26 @@ def reshard_concurrently(
     # Retries the merges whose hook raised after it had passed its dry run.
     yield Concurrently([ShardCommand(number, MERGE_ATTRIBUTES, ()) for number in range(groups)])
     return table
+
+
+def _await_broadcasts(on_phase: Callable[[str], None]) -> Steps[None]:
+    """Wait for the commands to all shards that are in flight. While the table is not settled, no more can begin."""
+    count_holds = ShardCommand(0, HOLD_TABLE, (), is_query=True)
+    if (yield count_holds):
+        on_phase("waiting for commands to all shards")
+        while (yield count_holds):
+            yield Pause(HOLD_POLL_SECONDS)
+
+
+def undo_reshard(initial_shards: int, previous: int) -> Steps[bool]:
+    """End the move in progress, and go back to ``previous`` shards if that moves no key. Return whether it did."""
+    table = yield from abort_move(initial_shards)
+    if previous > len(table.joined) or table.resized(previous).to_move():
+        return False
+    if not table.settled:
+        yield _finish_moves(table)
+        table = yield from _swap_table(table, table.resized(previous).without_the_empty(), initial_shards)
+    return table.settled
 
 
 def abort_move(initial_shards: int) -> Steps[Table]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import logging
+import secrets
 import threading
 import time
 import weakref
@@ -20,7 +21,7 @@ from rayraft.client.process.interrupts import SafeCondition, wait_for
 from rayraft.client.reads import Reads
 from rayraft.client.redirect import SplittableCall
 from rayraft.client.results import Packet, Reply, Result
-from rayraft.errors import BadCall, ClientClosed, CommandTimeout, NoSuchGroup, RayraftError
+from rayraft.errors import BadCall, ClientClosed, CommandTimeout, NoSuchGroup, RayraftError, SessionExpired
 from rayraft.machine.calls import (
     FENCED_CALL_METHOD,
     Raised,
@@ -30,10 +31,11 @@ from rayraft.machine.calls import (
     freeze_result,
     without_envelopes,
 )
-from rayraft.machine.sharding.commands import ROUTING_TABLE
+from rayraft.machine.sharding.commands import HOLD_TABLE, ROUTING_TABLE
 from rayraft.machine.sharding.routes import Route, slot_for_key
 from rayraft.machine.sharding.routing_table import SLOT_IN_TRANSIT, Table
 from rayraft.machine.sharding.shard import BROADCAST_CALL, Elsewhere
+from rayraft.sharding.broadcast_fence import BroadcastFence, Release
 from rayraft.sharding.resharding import decode_stored_table
 from rayraft.util.backoff import Backoff
 from rayraft.util.per_process import PerProcess, current_process, reset_after_fork
@@ -41,8 +43,8 @@ from rayraft.util.per_process import PerProcess, current_process, reset_after_fo
 log = logging.getLogger("rayraft")
 INITIAL_BACKOFF, MAX_BACKOFF = 0.002, 0.2  # seconds between polls while keys are moving
 MAX_CONCURRENT_CONNECTS = 8  # new shards that a client connects to concurrently
+RELEASE_TIMEOUT_SECONDS = 1.0  # closing a handle waits for this
 TABLE_TIMEOUT_SECONDS = 5.0  # timeout for fetching the routing table from the first shard
-PROBE_INTERVAL_SECONDS, PROBE_TIMEOUT_SECONDS = 0.1, 2.0  # see `Router.probe_for_first_reshard`
 BROADCAST_IN_BATCH_MESSAGE = (
     "once an object has been resharded, a batch cannot include a command without a key, so this batch had no effect. "
     "Call that command outside the batch"
@@ -116,7 +118,6 @@ class Router:
         if len(self.table.joined) > len(handles):  # pickled before its router had connected to the new shards
             owners = [owner if owner < len(handles) else SLOT_IN_TRANSIT for owner in owners]
         self.routing, self._routing_version = Routing(owners, tuple(handles)), self.table.version
-        self._next_probe_at = 0.0
         self._is_closed = False
         self._keep_alive: Callable[[], KeepAlive | None] = lambda: None  # a weak reference; see `hold`
         self._routes, self._connect = routes, connect
@@ -134,6 +135,7 @@ class Router:
     def _reset(self) -> None:
         """Start without a thread or calls. A forked child must not resend its parent's calls."""
         self._table_client: tuple[Client, KeepAlive] | None = None
+        self._broadcast_fence = BroadcastFence()
         # Only the router thread uses these.
         self._calls_awaiting_move: list[RejectedCalls] = []  # calls whose keys are moving
         self._packet_sequence = itertools.count(1)
@@ -155,6 +157,7 @@ class Router:
     def close(self) -> None:
         """Close the clients of all shards. The router thread then fails the calls that wait here, and stops."""
         self._is_closed = True
+        self.broadcast_fence.close()
         for handle in self.routing.handles:
             handle.close()
         if self._table_client is not None and self._table_client[0].process.is_current:
@@ -260,33 +263,53 @@ class Router:
 
     def fetch_table(self, timeout_s: float = TABLE_TIMEOUT_SECONDS) -> Table:
         """Fetch the routing table from the first shard."""
+        call = encode_call(ROUTING_TABLE, (), {})
+        return self._adopt_table(self._first_shard(timeout_s).query(call, timeout_s, waits=True).result())
+
+    def _first_shard(self, timeout_s: float) -> Client:
+        """Return a client of the first shard that a rejected call never halts."""
         asker = self._table_client
         if asker is None or asker[0].closed or not asker[0].process.is_current:
             client = client_of(self.routing.handles[0], timeout_s).successor(keeps_links=True)
             asker = self._table_client = client, client.hold()
-        data = asker[0].query(encode_call(ROUTING_TABLE, (), {}), timeout_s, waits=True).result()
+        return asker[0]
+
+    def _adopt_table(self, data: bytes) -> Table:
         table = decode_stored_table(data, len(self.routing.handles))
         with self._routing_changed:
             if table.version >= self.table.version:
                 self.table = table
         return table
 
-    def probe_for_first_reshard(self, timeout_s: float) -> None:
-        """Update a table that has never changed, without slowing down a burst of calls or waiting out an outage.
+    @property
+    def broadcast_fence(self) -> BroadcastFence:
+        current_process()  # may replace the attribute
+        return self._broadcast_fence
 
-        A command to all shards needs this beforehand, because a shard that refuses it applies the commands behind it.
-        """
-        if self.table.version or time.monotonic() < self._next_probe_at:
-            return
-        try:
-            self.fetch_table(min(timeout_s, PROBE_TIMEOUT_SECONDS))
-            self._next_probe_at = time.monotonic() + PROBE_INTERVAL_SECONDS
-        except RayraftError:  # the command reports it
-            self._next_probe_at = time.monotonic() + TABLE_TIMEOUT_SECONDS
+    def hold_table(self, seconds: float, timeout_s: float) -> tuple[Table, Release]:
+        """Wait until the routing table is settled and has a hold of this duration. Raise CommandTimeout."""
+        deadline, id = time.monotonic() + timeout_s, secrets.token_hex(8)
+        hold, release = (encode_call(HOLD_TABLE, (id, duration), {}) for duration in (round(seconds * 1000), 0))
+        while True:
+            client = self._first_shard(left := max(0.001, deadline - time.monotonic()))
+            try:
+                if (table := self._adopt_table(client.call(hold, left, None))).settled:
+                    return table, partial(_call_while_held, client, client.hold(), release)
+            except BadCall:  # the first shard has older nodes, on which this version starts no reshard
+                return self.wait_for_table(lambda table: table.settled, left), lambda: None
+            except SessionExpired:  # the next attempt opens a new session
+                pass
+            except CommandTimeout as error:
+                raise CommandTimeout(
+                    f"a command to all shards was not sent because shard 0 did not reply within {timeout_s} s. Check "
+                    "`rayraft status`",
+                    outcome_known=True,
+                ) from error
+            self.wait_for_table(lambda table: table.settled, timeout_s, deadline)
 
-    def wait_for_table(self, condition: Callable[[Table], bool], timeout_s: float) -> Table:
+    def wait_for_table(self, condition: Callable[[Table], bool], timeout_s: float, deadline: float = 0.0) -> Table:
         """Poll the routing table until it satisfies ``condition``, and return it. Raise CommandTimeout."""
-        deadline, backoff = time.monotonic() + timeout_s, Backoff(INITIAL_BACKOFF, MAX_BACKOFF)
+        deadline, backoff = deadline or time.monotonic() + timeout_s, Backoff(INITIAL_BACKOFF, MAX_BACKOFF)
         while True:
             try:
                 if condition(table := self.fetch_table()):
@@ -491,6 +514,10 @@ class Router:
             return None if keys is None else frozenset(map(slot_for_key, keys))
         except (BadCall, TypeError):  # let the shard report the error
             return frozenset()
+
+
+def _call_while_held(client: Client, _: KeepAlive, call: bytes) -> None:
+    client.call(call, RELEASE_TIMEOUT_SECONDS, None)
 
 
 def decode_user_call(call: bytes) -> tuple[str, tuple[Any, ...], dict[str, Any]]:

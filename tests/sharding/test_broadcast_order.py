@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import math
 import threading
 from collections.abc import Iterator
 from typing import Any
@@ -13,12 +12,12 @@ import pytest
 from rayraft.client.durability import QUORUM
 from rayraft.errors import CommandTimeout
 from rayraft.machine.calls import encode_call
+from rayraft.machine.sharding.commands import HOLD_TABLE
 from rayraft.machine.sharding.moves.commands import BEGIN_SENDING, DECIDE_MOVE
 from rayraft.machine.sharding.routes import slot_for_key
-from rayraft.sharding import router
+from rayraft.machine.wire.requests import FRAGMENT_RULES
 from rayraft.sharding.handle import ShardedHandle
-from rayraft.sharding.operations import Concurrently, Pause, ShardCommand, run_plan
-from rayraft.sharding.resharding import reshard_concurrently
+from rayraft.sharding.operations import ShardCommand
 from tests.client.support import WAIT_TIMEOUT
 from tests.sharding.support import Spread, side_by_side, spread
 from tests.sharding.test_resharding import PEOPLE
@@ -89,8 +88,7 @@ def test_call_follows_a_command_after_its_move(method: str, is_held: bool, monke
 
 
 @pytest.fixture
-def diary(monkeypatch: pytest.MonkeyPatch) -> Iterator[Spread]:
-    monkeypatch.setattr(router, "PROBE_TIMEOUT_SECONDS", WAIT_TIMEOUT)  # the network loses requests
+def diary() -> Iterator[Spread]:
     with spread(0, 2) as diary:
         diary.handle().options(chunked=True).note_all(dict.fromkeys(PEOPLE, 0))
         yield diary
@@ -115,27 +113,49 @@ def test_command_of_a_stale_handle_waits_for_an_interrupted_reshard(diary: Sprea
     assert notes(diary) == {(0, -1)}
 
 
-def test_command_in_flight_can_complete_after_a_reshard_has_recorded_its_target(diary: Spread, stale: Any) -> None:
-    signed: list[int] = []
+def test_reshard_waits_for_a_command_that_has_reached_only_some_shards(diary: Spread) -> None:
+    late, arrives = diary.groups[1], threading.Event()
+    kv, submit, order = diary.handle().options(timeout_s=HANG_TIMEOUT), late.submit, diary.order
 
-    def execute(step: Any) -> Any:
-        if isinstance(step, Pause) and not signed:
-            table = diary.handle()._router.fetch_table()
-            assert (step.seconds, table.groups, table.last, table.move) == (7, 1, 0, None)
-            signed.append(stale.sign())
-        if isinstance(step, Concurrently):
-            return [*map(diary.order, step.commands)]
-        return diary.order(step) if isinstance(step, ShardCommand) else None
+    def lose_signing(node: int, request: bytes, done: Any) -> Any:
+        return submit(node, request, done) if arrives.is_set() or b"sign" not in request else done(ConnectionError())
 
-    run_plan(reshard_concurrently(2, 1, float, drain_seconds=7), execute)
-    assert (signed, notes(diary)) == ([len(PEOPLE)], {(0, -1)})
+    def deliver_once_the_reshard_waits(step: ShardCommand) -> Any:
+        result = order(step)
+        if step.method == HOLD_TABLE and not arrives.is_set():
+            assert (result, diary.shard(0).last_move, kv._router.fetch_table().groups) == (1, 0, 3)
+            arrives.set()
+        return result
+
+    late.submit, diary.order = lose_signing, deliver_once_the_reshard_waits
+    signed = kv.sign.remote()
+    diary.reshard(3)
+    assert (signed.result(), notes(diary)) == (len(PEOPLE), {(0, -1)})
+
+
+def test_hold_of_a_dead_client_expires_and_an_unsettled_table_grants_none(diary: Spread) -> None:
+    def holds() -> int:
+        return diary.order(ShardCommand(0, HOLD_TABLE, (), is_query=True))
+
+    diary.handle()._router.hold_table(5.0, WAIT_TIMEOUT)
+    reshard_until(diary, 3, HOLD_TABLE)
+    diary.order(ShardCommand(0, HOLD_TABLE, ("late", 60_000)))
+    assert holds() == 1
+    diary.groups[0].log.commit(time=5_001)
+    assert holds() == 0
+
+
+def test_command_to_shards_with_older_nodes_needs_no_hold(diary: Spread) -> None:
+    diary.groups[0].log.rules = FRAGMENT_RULES
+    assert (diary.handle().sign(), notes(diary)) == (len(PEOPLE), {(0, -1)})
 
 
 @pytest.fixture
 def stale(diary: Spread) -> Any:
-    """Return a handle whose commands lose the race with a reshard."""
-    kv = diary.handle()
-    kv._router._next_probe_at = math.inf
+    """Return a handle whose first command has outlasted its hold, and so loses the race with a reshard."""
+    router = (kv := diary.handle())._router
+    expired, hold_table = [(router.table, lambda: None)], router.hold_table
+    router.hold_table = lambda *limits: expired.pop() if expired else hold_table(*limits)
     return kv
 
 

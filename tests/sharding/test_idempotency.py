@@ -10,25 +10,14 @@ from rayraft.machine import idempotency
 from rayraft.machine.calls import decode_results
 from rayraft.machine.idempotency import USER_KEYS, IdempotencyKeys
 from rayraft.machine.wire.requests import ACTOR_RULES, FRAGMENT_RULES
-from tests.sharding.support import Spread, spread
+from tests.sharding.support import spread
 
 PEOPLE = "abcdefghijkl"
-
-
-def use_rules(diary: Spread, rules: int) -> None:
-    for group in diary.groups:
-        group.log.rules = rules
-
-
-def reshard(diary: Spread, shards: int) -> None:
-    diary.reshard(shards)
-    use_rules(diary, ACTOR_RULES)
 
 
 @pytest.mark.long
 def test_repeats_return_the_first_outcome_after_growing_and_shrinking():
     with spread(1, 2) as diary, diary.handle() as handle:
-        use_rules(diary, ACTOR_RULES)
         assert accepts_keys(handle)
 
         def send_all():
@@ -43,18 +32,17 @@ def test_repeats_return_the_first_outcome_after_growing_and_shrinking():
 
         send_all()
         for shards in (3, 1):
-            reshard(diary, shards)
+            diary.reshard(shards)
             send_all()
         assert handle.read_all([*PEOPLE, "twice"]) == {**{who: [1] for who in PEOPLE}, "twice": [1, 1]}
 
 
 def test_command_to_all_shards_is_not_repeated_after_a_reshard():
     with spread(2, 2) as diary, diary.handle() as handle:
-        use_rules(diary, ACTOR_RULES)
         rayraft.get([handle.note.remote(who, 1) for who in PEOPLE])
         signing = handle.options(idempotency_key="sign")
         assert signing.sign() == signing.sign() == len(PEOPLE)
-        reshard(diary, 3)
+        diary.reshard(3)
         with pytest.raises(rayraft.CommandFailed, match="has already run"):
             signing.sign()
         assert handle.read_all([*PEOPLE]) == {who: [1, -1] for who in PEOPLE}
@@ -62,7 +50,8 @@ def test_command_to_all_shards_is_not_repeated_after_a_reshard():
 
 def test_keys_are_refused_while_a_shard_has_older_nodes():
     with spread(3, 2) as diary, diary.handle() as handle:
-        use_rules(diary, FRAGMENT_RULES)
+        for group in diary.groups:
+            group.log.rules = FRAGMENT_RULES
         with pytest.raises(rayraft.BadCall, match="on every node"):
             handle.options(idempotency_key="key").note("a", 1)
         diary.groups[0].log.rules = ACTOR_RULES

@@ -9,7 +9,14 @@ import pytest
 from msgspec.msgpack import encode
 
 from rayraft.machine.sharding.attributes.commands import READ_SEED, SURVEY_ATTRIBUTES, AttributeSurvey
-from rayraft.machine.sharding.commands import ASSIGN_SHARD, DESCRIBE_SHARD, FINISH_MOVES, MANIFEST, ROUTING_TABLE
+from rayraft.machine.sharding.commands import (
+    ASSIGN_SHARD,
+    DESCRIBE_SHARD,
+    FINISH_MOVES,
+    HOLD_TABLE,
+    MANIFEST,
+    ROUTING_TABLE,
+)
 from rayraft.machine.sharding.moves.commands import (
     BEGIN_SENDING,
     PREPARE_RESHARD,
@@ -57,7 +64,7 @@ class Shards:
         if command.method == ROUTING_TABLE:
             self.table = self.table if command.is_query else command.args[1] or self.table
             return self.table
-        if command.method in (MANIFEST, READ_SEED):
+        if command.method in (MANIFEST, READ_SEED, HOLD_TABLE):
             return b""
         if command.method == DESCRIBE_SHARD:
             return [command.group, 4]

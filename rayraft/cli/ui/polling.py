@@ -216,6 +216,8 @@ class GroupPoller:
             "steps": _latency_breakdown_rows(now.latency_breakdown) if now.latency_breakdown else [],
             "troubles": [{"nodes": nodes, "text": text} for nodes, text in now.problems()],
             "archive": [{"text": text, "level": level} for text, level in now.archive_summary()],
+            "reshard": [{"text": text, "level": level} for text, level in now.reshard_summary()],
+            "keys": now.keys,
             "fenced": bool((now.archive or {}).get("fenced")),
             "points": list(self._chart_points.copy()),
             "events": self._events,

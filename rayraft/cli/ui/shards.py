@@ -44,6 +44,7 @@ def _aggregate_shards(name: str, parts: Sequence[dict[str, Any]]) -> dict[str, A
         "archive": [
             line | {"text": f"{part['name']}: {line['text']}"} for part in parts for line in part.get("archive", ())
         ],
+        "reshard": parts[0].get("reshard", []),
         "fenced": any(part.get("fenced") for part in parts),
         "points": [_combine_chart_points(points) for points in zip_longest(*(part["points"][::-1] for part in parts))][
             ::-1
@@ -63,6 +64,7 @@ def _shard_row(part: dict[str, Any]) -> dict[str, Any]:
         "well": all(node["well"] for node in nodes),
         "role": "no leader" if leader is None else f"node {leader['node']}",
         "lag": max((node["lag"] or 0 for node in running), default=0),
+        "keys": part.get("keys"),
         "memory": sum(node["memory"] or 0 for node in nodes),
         "disk": sum(node["disk"] or 0 for node in nodes),
         "machine": leader["machine"] if leader is not None else None,

@@ -1,4 +1,4 @@
-"""The internal commands that set up shards and hold the routing table and the manifest. All are idempotent."""
+"""The internal commands that set up shards, and those of the first shard that direct a reshard. All are idempotent."""
 
 from __future__ import annotations
 
@@ -6,12 +6,16 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
+from rayraft.errors import BadCall, BadConfiguration
+from rayraft.machine.api.apply_context import APPLY_CONTEXT
 from rayraft.machine.api.services import Services
 from rayraft.machine.disk.rows import RowStore
 from rayraft.machine.sharding.manifest import decode_manifest, encode_manifest
+from rayraft.machine.sharding.reshard_request import decode_request
 from rayraft.machine.sharding.rollout import check_table_change
 from rayraft.machine.sharding.routing_table import decode_table
 from rayraft.machine.sharding.shard import Shard
+from rayraft.machine.wire.requests import ACTOR_RULES
 
 ASSIGN_SHARD: Final = "__rayraft_shard__"  # assigns a shard number to a group
 ROUTING_TABLE: Final = "__rayraft_table__"  # as a command, replaces the routing table; as a query, returns it
@@ -19,6 +23,10 @@ MANIFEST: Final = "__rayraft_manifest__"  # as a command, replaces the manifest;
 IDENTIFY_SHARD: Final = "__rayraft_identify_shard__"  # sets a shard's object ID and shard ID
 DESCRIBE_SHARD: Final = "__rayraft_describe_shard__"  # a query for a shard's assignment and IDs
 FINISH_MOVES: Final = "__rayraft_forget__"  # discards a shard's data for completed moves
+RESHARD_REQUEST: Final = "__rayraft_reshard__"  # as a command, submits a `ReshardRequest`; as a query, returns it
+REPORT_RESHARD: Final = "__rayraft_report_reshard__"  # takes or renews the lease of its driver
+# As a command, sets or releases a hold (`rayraft.sharding.broadcast_fence`); as a query, counts the holds.
+HOLD_TABLE: Final = "__rayraft_hold__"
 
 
 def bind_shard_commands(services: Services, rows: RowStore) -> dict[str, Callable[..., Any]]:
@@ -28,12 +36,17 @@ def bind_shard_commands(services: Services, rows: RowStore) -> dict[str, Callabl
         MANIFEST: partial(compare_and_swap_manifest, services),
         IDENTIFY_SHARD: partial(set_shard_ids, services),
         FINISH_MOVES: partial(discard_finished_move_data, services, rows),
+        RESHARD_REQUEST: partial(submit_request, services),
+        REPORT_RESHARD: partial(report_on_request, services),
+        HOLD_TABLE: partial(hold_table, services),
     }
 
 
 def bind_shard_queries(services: Services) -> dict[str, Callable[..., Any]]:
     return {
         ROUTING_TABLE: lambda: services.shard.table,
+        RESHARD_REQUEST: lambda: services.shard.request,
+        HOLD_TABLE: lambda: len(_live_holds(services.shard)),
         MANIFEST: lambda: services.shard.manifest,
         DESCRIBE_SHARD: lambda: [services.shard.number, services.shard.initial_shard_count, *services.shard.ids],
     }
@@ -47,14 +60,58 @@ def assign_shard(services: Services, number: int, of: int, empty: bool = False) 
     return {**assignment, "phase": shard.phase} if shard.phase else assignment
 
 
-def compare_and_swap_routing_table(services: Services, version: int, table: bytes) -> bytes:
-    """Compare and swap the routing table by ``version`` (0 if none is stored). Return the stored table."""
+def compare_and_swap_routing_table(services: Services, version: int, table: bytes, driver: str = "") -> bytes:
+    """Compare and swap the routing table by ``version`` (0 if none is stored). Return the stored table.
+
+    Raise BadConfiguration if a ``driver`` is given that does not have the lease of a running request.
+    """
     shard = services.shard
+    if driver and not ((request := decode_request(shard.request)) and request.is_running and request.driver == driver):
+        raise BadConfiguration("another process has taken over this reshard, or changed its target")
     if version == (decode_table(shard.table).version if shard.table else 0):
         check_table_change(shard)
         shard.table = table
         _list_shards_of_table(shard)
     return shard.table
+
+
+def submit_request(services: Services, encoded: bytes) -> bytes:
+    """Store a request unless it repeats the running one. Return the stored request."""
+    _require_current_nodes()
+    shard, new = services.shard, decode_request(encoded)
+    stored = decode_request(shard.request)
+    shard.request = encoded if stored is None or new is None else stored.after_submission(new).encode()
+    return shard.request
+
+
+def report_on_request(services: Services, id: str, driver: str, takes_over: bool, changes: dict[str, Any]) -> bytes:
+    """Apply `ReshardRequest.after_report`, and return the stored request."""
+    _require_current_nodes()
+    shard = services.shard
+    if (stored := decode_request(shard.request)) is not None:
+        shard.request = stored.after_report(id, driver, takes_over, changes, APPLY_CONTEXT.time or 0).encode()
+    return shard.request
+
+
+def hold_table(services: Services, id: str, duration_ms: int) -> bytes:
+    """Set a hold if the routing table is settled, or release it if the duration is 0. Return the table."""
+    _require_current_nodes()
+    shard = services.shard
+    shard.holds = _live_holds(shard)
+    if not duration_ms:
+        shard.holds.pop(id, None)
+    elif not shard.table or decode_table(shard.table).settled:
+        shard.holds[id] = (APPLY_CONTEXT.time or 0) + duration_ms
+    return shard.table
+
+
+def _live_holds(shard: Shard) -> dict[str, int]:
+    return {id: until for id, until in shard.holds.items() if until > (APPLY_CONTEXT.time or 0)}
+
+
+def _require_current_nodes() -> None:
+    if APPLY_CONTEXT.predates(ACTOR_RULES):  # older nodes raise this type for an unknown command
+        raise BadCall("this command needs a version of rayraft newer than 1.1.0 on every node")
 
 
 def compare_and_swap_manifest(services: Services, revision: int, manifest: bytes) -> bytes:

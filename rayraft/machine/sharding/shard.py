@@ -65,6 +65,7 @@ class Shard:
 
     __slots__ = (
         "fragments",
+        "holds",
         "ids",
         "index",
         "initial_shard_count",
@@ -75,6 +76,7 @@ class Shard:
         "move",
         "number",
         "owned_slots",
+        "request",
         "row_index",
         "stray_write",
         "table",
@@ -97,6 +99,8 @@ class Shard:
         # The routing table (`rayraft.machine.sharding.routing_table`); first shard only.
         self.table: bytes = stored.get("table", b"")
         self.manifest: bytes = stored.get("manifest", b"")  # an encoded `ObjectManifest`; first shard only
+        self.request: bytes = stored.get("request", b"")  # an encoded `ReshardRequest`; first shard only
+        self.holds: dict[str, int] = stored.get("holds", {})  # the log time at which each expires; first shard only
         self.ids: tuple[str, ...] = tuple(stored.get("ids", ()))  # the object's and this shard's, or neither
         # The table version at which it was seeded or drained; 0 once it serves keys.
         self.vacant_since: int = stored.get("vacant", 0)
@@ -112,7 +116,8 @@ class Shard:
             state["left"] = tuple(self.last_export)
         if self.move is not None:
             state["move"] = msgspec.structs.asdict(self.move)
-        optional = {"table": self.table, "fragments": self.fragments, "stray": self.stray_write}
+        optional: dict[str, Any] = {"table": self.table, "fragments": self.fragments, "stray": self.stray_write}
+        optional |= {"request": self.request, "holds": self.holds}
         return state | {name: value for name, value in optional.items() if value}
 
     def summary(self) -> dict[str, Any]:

@@ -22,7 +22,7 @@ from rayraft.ray.client.connection import run_until_deadline
 from rayraft.ray.client.endpoints import RayEndpoints
 from rayraft.ray.discovery.binding import Binding
 from rayraft.ray.discovery.names import find_nodes, find_supervisor, is_shard
-from rayraft.ray.reports import Reports, received_reports, running_replicas
+from rayraft.ray.reports import Reports, received_reports, reshard_request, running_replicas
 from rayraft.ray.spec import NodeReport
 from rayraft.ray.wire import check_version
 from rayraft.replica import ReplicaStatus
@@ -48,6 +48,7 @@ class GroupActors:
     1. Every actor that is looked up by name passes the `Binding`, so no operation reaches another group.
     """
 
+    _is_resharding = False  # whether a node reports a running `ReshardRequest`
     _shard_count = 1  # see `NodeReport.shard_count`; according to the latest reports
     _alias = ""  # ``kv#0`` if the group ``kv`` is addressed as a shard, and not as the whole object
 
@@ -126,6 +127,7 @@ class GroupActors:
         if (leader := serving_leader(answers)) is not None:
             self._had_archive = leader.archive is not None
         self._note_shard_count(answers)
+        self._is_resharding = (request := reshard_request(answers.values())) is not None and request.is_running
         return answers
 
     def _note_shard_count(self, answers: Reports) -> None:

@@ -6,6 +6,7 @@ import time
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from math import ceil, nan
+from types import MappingProxyType
 from typing import Any, NamedTuple, TypeAlias
 
 from rich.markup import escape
@@ -15,11 +16,12 @@ from rich.text import Text
 from rayraft.archive.inspection import gaps_after
 from rayraft.archive.restoring import format_time
 from rayraft.errors import StateDiverged
+from rayraft.machine.sharding.reshard_request import DONE, ENDINGS, LEASE_MS
 from rayraft.machine.wire.spans import LeaderSteps
 from rayraft.raft.types import Configuration
 from rayraft.ray.control.policy import Supervision
 from rayraft.ray.machines.placement import UNKNOWN_LOCATION, Place
-from rayraft.ray.reports import node_locations, status_with_newest_log
+from rayraft.ray.reports import node_locations, reshard_request, status_with_newest_log
 from rayraft.ray.spec import NodeReport, NodeState, explain_no_reply
 from rayraft.replica.histograms import quantile
 from rayraft.replica.status import ReplicaStatus
@@ -31,6 +33,7 @@ ReportsByNode: TypeAlias = Mapping[int, NodeReport | Exception]
 MEMBER_COLUMNS = ("node", "state", "member", "role", "term", "lag", "machine")
 LOG_COLUMNS = ("node", "first", "last", "commit", "applied", "snapshot")
 PROCESS_COLUMNS = ("node", "host", "pid", "nice", "memory", "disk", "directory")
+STYLE_BY_LEVEL = {"": "", "warn": "yellow", "bad": "red"}
 # Column headers for the fields whose JSON key is not self-explanatory.
 COLUMN_HEADER_OVERRIDES = {
     "lag": "lag (entries)",
@@ -129,6 +132,47 @@ class GroupStatus:
             ),
         ]
 
+    @property
+    def keys(self) -> int | None:
+        """The number of keys on the leader, or None if that is unknown."""
+        return None if self.leader is None else self._replica_reports[self.leader].keys
+
+    @property
+    def reshard(self) -> dict[str, Any] | None:
+        """The fields of the object's latest reshard by JSON key, if this is its first shard and it has had one."""
+        if (request := reshard_request(self._reports.values())) is None:
+            return None
+        return {
+            "shards": request.shards,
+            "previous_shards": request.previous,
+            "state": request.state,
+            "phase": request.phase or None,
+            "slots_left": request.slots_left,
+            "slots_total": request.slots_total,
+            "driver": request.driver.rpartition(" #")[0] or None,
+            "reported_at": request.reported_at or None,
+            "error": request.error or None,
+        }
+
+    def reshard_summary(self) -> list[tuple[str, str]]:
+        """Like `archive_summary`, for a reshard that is running or did not finish."""
+        if (request := reshard_request(self._reports.values())) is None or request.state == DONE:
+            return []
+        parts = [request.phase or "waiting for its driver"] if request.is_running else []
+        if request.slots_left:
+            parts.append(f"{request.slots_left} of {request.slots_total} slots left to move")
+        if request.is_running and request.driver:
+            parts.append(f"driven by {request.driver.rpartition(' #')[0]}")
+            if (silence := time.time() - request.reported_at) > LEASE_MS / 1000:
+                parts.append(f"last heard from {format_duration(silence)} ago")
+        heading = f"{request.title} {'is running' if request.is_running else ENDINGS[request.state]}"
+        lines = [(heading + (f": {', '.join(parts)}" if parts else ""), "" if request.is_running else "warn")]
+        if request.error:
+            lines.append((f"the reshard's last error: {request.error}", "warn"))
+        if not request.is_running and request.slots_left:
+            lines.append((f"reshard to {request.shards} to resume it, or to {request.previous} to roll it back", ""))
+        return lines
+
     def total_size(self, field: str) -> str:
         """Return the formatted sum of ``memory`` or ``disk`` over all nodes."""
         return format_size(sum(row[field] or 0 for row in self.rows_by_node.values()))
@@ -189,9 +233,12 @@ class GroupStatus:
         return table
 
     def notes(self) -> list[str]:
-        """Return the state of the archive, the problems and the warnings as plain text."""
+        """Return the state of the archive and of a reshard, the problems and the warnings as plain text."""
         problems = [Text.from_markup(line, emoji=False) for line in self.problem_lines()]
-        return [*(line.plain for line in (*self.archive_lines(), *problems)), *self.memory_warnings()]
+        return [
+            *(line.plain for line in (*self.archive_lines(), *self.reshard_lines(), *problems)),
+            *self.memory_warnings(),
+        ]
 
     def problem_lines(self, prefix: str = "") -> list[str]:
         """Return one line of Rich markup per problem."""
@@ -209,8 +256,10 @@ class GroupStatus:
         return [Text(f"{prefix}state on disk: {span} per node")]
 
     def archive_lines(self, prefix: str = "") -> list[Text]:
-        styles = {"": "", "warn": "yellow", "bad": "red"}
-        return [Text(f"{prefix}{text}", styles[level]) for text, level in self.archive_summary()]
+        return [Text(f"{prefix}{text}", STYLE_BY_LEVEL[level]) for text, level in self.archive_summary()]
+
+    def reshard_lines(self) -> list[Text]:
+        return [Text(text, STYLE_BY_LEVEL[level]) for text, level in self.reshard_summary()]
 
     def add_summary_row(self, table: Table, group: str, *cells: object) -> None:
         """Add a row for this group, colored by health: name, running nodes, leader, then ``cells``."""
@@ -231,16 +280,17 @@ class ObjectStatus(NamedTuple):
     shards: int  # the target number of shards
     supervision: Supervision | Exception | str | None  # a string says why it was not asked; None if it is not running
     warnings: list[str]
+    shard_supervision: Mapping[str, Supervision] = MappingProxyType({})  # for each shard that the supervisor reports on
 
 
 def shard_table(name: str, groups: Mapping[str, GroupStatus], shards: int) -> Table:
     """Return a table with one row per shard. ``shards`` is the target number of shards."""
-    table = make_table(
-        f"{escape(name)} ({shards} shards)", "shard", "nodes up", "leader", "machine", "applied index", "disk"
-    )
+    title = f"{escape(name)} ({shards} shard{'s' * (shards != 1)})"
+    table = make_table(title, "shard", "nodes up", "leader", "machine", "applied index", "keys", "disk")
     for part, group in groups.items():
         leader = {"machine": "-", "applied": "-"} if group.leader is None else group.rows_by_node[group.leader]
-        group.add_summary_row(table, part, leader["machine"], leader["applied"], group.total_size("disk"))
+        keys = "-" if group.keys is None else group.keys
+        group.add_summary_row(table, part, leader["machine"], leader["applied"], keys, group.total_size("disk"))
     return table
 
 

@@ -97,7 +97,7 @@ class GroupSupervisor:
         self._operations: deque[str] = deque(maxlen=OPERATION_HISTORY_SIZE)
         self._stopped = threading.Event()
         self.group_missing_since = float("inf")
-        self.shard_count = 1  # see `NodeReport.shard_count`
+        self.needs_balancer = is_shard(group)  # whether its object has shards, or is about to
         self._thread = threading.Thread(target=self._main, name="rayraft-supervisor", daemon=True)
         self._thread.start()
 
@@ -128,7 +128,7 @@ class GroupSupervisor:
                 self._binding.bind_to_running()
                 cluster = Cluster(self._group, self._binding.check(self._group, nodes), self._binding)
                 inspection = ReconcilePass(cluster, self._cache)
-                self.shard_count = cluster._shard_count
+                self.needs_balancer = is_shard(self._group) or cluster._shard_count > 1 or cluster._is_resharding
                 if not self._stopped.is_set():
                     self._workers.reconcile(groups)
                 self._decision = decide(inspection.view, self._rules, time.monotonic())
@@ -170,16 +170,25 @@ class GroupSupervisor:
 class OnDemandBalancer:
     """Runs a `Balancer` only while the object has shards, so that the nodes of an unsharded group never move."""
 
-    def __init__(self, name: str, rules: Rules) -> None:
-        self._name, self._rules = name, rules
+    def __init__(self, name: str, rules: Rules, lock: threading.Lock, stopped: threading.Event) -> None:
+        """``lock`` and ``stopped`` are the supervisor's, which holds the lock when it calls `update`."""
+        self._name, self._rules, self._lock, self._stopped = name, rules, lock, stopped
         self._running: Balancer | None = None
 
     def update(self, supervised: Mapping[str, GroupSupervisor]) -> None:
-        if any(is_shard(group) or each.shard_count > 1 for group, each in supervised.items()):
+        if any(each.needs_balancer for each in supervised.values()):
             self._running = self._running or Balancer(self._name, self._rules)
-        elif self._running is not None:
+        elif self._running is not None and not (supervised and self._running.is_busy):
             self._running.stop()
             self._running = None
+
+    def wake(self) -> bool:
+        """Look for a request to reshard the object now, and return True. `wake_supervisor` calls this by name."""
+        with self._lock:
+            if not self._stopped.is_set():
+                self._running = self._running or Balancer(self._name, self._rules)
+                self._running.wake()
+        return True
 
 
 class Supervisor:
@@ -196,7 +205,7 @@ class Supervisor:
         self._released: set[str] = set()
         self._lock = threading.Lock()
         self._stopped = threading.Event()
-        self._balancer = OnDemandBalancer(self._layout.name, rules)
+        self._balancer = OnDemandBalancer(self._layout.name, rules, self._lock, self._stopped)
         if self._layout.is_root:
             self.follow(name)
         self._thread = threading.Thread(target=self._main, name="rayraft-groups", daemon=True)

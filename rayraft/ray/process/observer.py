@@ -6,12 +6,15 @@ import contextlib
 import math
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+
+from msgspec.structs import replace
 
 from rayraft.archive.inspection import gaps_after
 from rayraft.archive.restoring import format_time
 from rayraft.archive.upload.source import ArchiveStatus
 from rayraft.errors import RayraftError
+from rayraft.machine.sharding.reshard_request import ENDINGS, RUNNING, ReshardRequest, decode_request
 from rayraft.ray.process.loop import RaftLoop
 from rayraft.ray.spec import Vitals
 from rayraft.replica import Replica, ReplicaStatus
@@ -124,7 +127,19 @@ def describe_changes(old: ReplicaStatus, old_version: int, new: ReplicaStatus, v
         events.append(((new.replay_refusal or f"has diverged: {new.divergence}") if new.diverged else recovered, False))
     if new.stuck is not None and old.stuck is None:
         events.append((str(new.stuck), False))
+    if new.reshard != old.reshard and (request := decode_request(new.reshard)) is not None:
+        events += [(what, True) for what in describe_reshard_changes(decode_request(old.reshard), request)]
     return events + describe_archive_changes(old.archive, new.archive)
+
+
+def describe_reshard_changes(old: ReshardRequest | None, new: ReshardRequest) -> Iterator[str]:
+    if old is None or old.id != new.id:
+        yield f"{new.title} was requested"
+        old = replace(new, state=RUNNING, error="")
+    if new.state != old.state:
+        yield f"{new.title} {ENDINGS[new.state]}" + (f": {new.error}" if new.error else "")
+    elif new.error not in ("", old.error):
+        yield f"{new.title} will be retried after an error: {new.error}"
 
 
 def describe_archive_changes(old: ArchiveStatus | None, new: ArchiveStatus | None) -> list[tuple[str, bool]]:

@@ -6,32 +6,39 @@ import contextlib
 import math
 import threading
 import time
+from collections.abc import Callable
 
 from rayraft.errors import UpgradeFailed
+from rayraft.machine.sharding.reshard_request import REFUSED, ReshardRequest
 from rayraft.machine.sharding.routing_table import Table
 from rayraft.ray.admin.deadlines import deadline
 from rayraft.ray.control.policy import Rules
 from rayraft.ray.machines.placement import Place
+from rayraft.ray.reports import reshard_request
 from rayraft.ray.sharding.cluster import ShardedCluster, shut_down_empty_shards
+from rayraft.ray.sharding.requests import ReshardClient
 from rayraft.ray.sharding.upgrading import finish_upgrade, has_unfinished_upgrade
 
 POLL_SECONDS, IDLE_POLL_SECONDS = 5.0, 20.0  # between passes; the second applies after a pass with nothing to do
-RESHARDING_ABANDONED_AFTER_SECONDS = 15.0  # resharding counts as abandoned after this long without a move
+# A reshard without a request, from an older version or a restore, is resumed after this long without a move.
+RESHARDING_ABANDONED_AFTER_SECONDS = 15.0
+RESHARD_TIMEOUT_SECONDS = 3600.0  # for one attempt
 UPGRADE_ABANDONED_AFTER_SECONDS, UPGRADE_TIMEOUT_SECONDS = 15.0, 600.0
 REBALANCE_DELAY_SECONDS = 60.0  # how long new machines must stay up before nodes move to them
 
 
 class Balancer:
-    """Finishes interrupted resharding and upgrades, shuts down empty shards, and moves nodes to new machines.
+    """Drives reshards, finishes interrupted upgrades, shuts down empty shards, and moves nodes to new machines.
 
-    1. It does one of these at a time. Each is idempotent and safe to run concurrently with an operator.
+    1. It does one of these at a time, so it never shuts down a shard that its reshard has just started.
     2. Nodes move only after machines are added, because an operator may have chosen the current placement.
     """
 
     def __init__(self, name: str, rules: Rules) -> None:
         """``name`` is the name of the sharded object."""
         self._cluster, self._rules = ShardedCluster(name), rules
-        self._stopped = threading.Event()
+        self._is_stopped, self._woken = False, threading.Event()
+        self._is_busy = True  # until a pass has found no reshard to drive
         self._routing_version_first_seen = (-1, 0.0)  # the routing table's version, and when it was first seen
         self._balanced_machines: frozenset[Place] = frozenset()  # the machines that the current placement accounts for
         self._machines_seen: tuple[frozenset[Place], float] = frozenset(), 0.0
@@ -40,12 +47,25 @@ class Balancer:
 
     def stop(self) -> None:
         """Start no further work."""
-        self._stopped.set()
+        self._is_stopped = True
+        self._woken.set()
+
+    def wake(self) -> None:
+        """Begin the next pass now."""
+        self._woken.set()
+
+    @property
+    def is_busy(self) -> bool:
+        return self._is_busy or self._woken.is_set()
 
     def _main(self) -> None:
         pause = POLL_SECONDS
-        while not self._stopped.wait(pause):
-            pause = POLL_SECONDS
+        while True:
+            self._woken.wait(pause)
+            if self._is_stopped:
+                return
+            pause, self._is_busy = POLL_SECONDS, True
+            self._woken.clear()
             with contextlib.suppress(Exception):  # a shard or the Ray head is unavailable; retry
                 if self.reconcile(time.monotonic()):
                     pause = IDLE_POLL_SECONDS
@@ -54,10 +74,15 @@ class Balancer:
         """Run one pass. Return True if nothing is left to do, so the next pass can wait."""
         cluster = self._cluster
         cluster.refresh()
-        table = cluster.table()
-        if not table.settled:
-            if self._is_resharding_abandoned(table, now):
-                cluster.reshard(table.groups)
+        request = reshard_request(cluster._shard(0).reports().values())
+        if request is not None and request.is_running:
+            self._drive(lambda client: request)
+            return False
+        self._is_busy = False
+        if not (table := cluster.table()).settled:
+            is_refused = request is not None and request.state == REFUSED
+            if not is_refused and self._is_resharding_abandoned(table, now):
+                self._drive(lambda client: client.submit(table.groups))
             return False
         shut_down_empty_shards(cluster)
         if len(table.joined) > 1 and self._awaits_upgrade(now):
@@ -71,6 +96,10 @@ class Balancer:
             cluster.rebalance()
             self._balanced_machines = machines
         return machines == self._balanced_machines and len(table.joined) == table.groups
+
+    def _drive(self, get_request: Callable[[ReshardClient], ReshardRequest]) -> None:
+        with contextlib.closing(ReshardClient(self._cluster)) as client, deadline(RESHARD_TIMEOUT_SECONDS):
+            client.drive(get_request(client))
 
     def _awaits_upgrade(self, now: float) -> bool:
         """Finish an abandoned upgrade. Return True while its operator may still be at work."""

@@ -53,11 +53,11 @@ from rayraft.ray.machines.placement import (
     rebalancing_moves,
 )
 from rayraft.ray.machines.survey_tasks import survey
-from rayraft.ray.reports import Reports, node_locations, received_reports, running_replicas
+from rayraft.ray.reports import Reports, node_locations, received_reports, reshard_request, running_replicas
 from rayraft.ray.session import is_connected
 from rayraft.ray.sharding.backups import replacing_backup
-from rayraft.ray.sharding.resharding import reshard
-from rayraft.ray.sharding.upgrading import finish_upgrade, upgrade_shards
+from rayraft.ray.sharding.requests import ReshardClient, UpdateCallback
+from rayraft.ray.sharding.upgrading import upgrade_shards
 from rayraft.ray.spec import NodeReport, NodeSpec
 from rayraft.sharding.handle import ShardedHandle, ShardedObject
 from rayraft.sharding.resharding import ProgressCallback, decode_stored_table
@@ -368,33 +368,55 @@ class ShardedCluster:
     ) -> None:
         """Change the number of shards without downtime. New shards are started, and empty ones are shut down.
 
-        Keys move in batches. Calls for the keys in a batch wait for tens of milliseconds, and clients keep working. If
-        resharding fails or is interrupted, call this again to resume it, or with the old number to go back.
+        This stores the target, and waits while the supervisor moves the keys in batches. Calls for the keys in a batch
+        wait for tens of milliseconds, and clients keep working. The reshard continues after a timeout or Ctrl-C. The
+        latest target always wins, so call this with the old number to go back. If the object has no supervisor, this
+        process moves the keys, and an interrupted reshard stops until you call this again.
+
+        ``on_progress`` is called with the routing table from time to time, as keys move.
 
         Raises BadConfiguration if the class does not declare which attributes are partitioned by key
-        (`rayraft.by_key`), BadCall if rows cannot move, NoQuorum, NotEnoughMachines, or WrongVersion if nodes still run
-        an older version of rayraft.
+        (`rayraft.by_key`) or another process sets another target, BadCall if rows cannot move, NoQuorum,
+        NotEnoughMachines, or WrongVersion if nodes still run an older version of rayraft. A reshard that fails before
+        any key has moved changes nothing.
         """
+        self._reshard(shards, to_seconds(timeout_s), on_progress, lambda request: None)
+
+    def _reshard(self, shards: int, timeout_s: float, on_progress: ProgressCallback, on_update: UpdateCallback) -> None:
         check_shard_count(shards)
         self.refresh()
-        with deadline(to_seconds(timeout_s)):
+        with deadline(timeout_s):
             first = self._shard(0)
-            is_root = not is_shard(first.name)
-            if is_root and shards > 1:  # `start` checks this only if it is given ``shards``
-                report = newest_class_report(first.quick_reports())
-                _check_all_routed(report.machine, report.methods, self.routes())
-            elif is_root and first.leader_report(seconds_left())[0].shard_count == 1:
-                return shut_down_empty_shards(self)
-            finish_upgrade(list(self))
-            reshard(self._shard, self._parts[1], shards, on_progress)
-            self.refresh()
-            refresh_routers(self.name)
-            self._supervise_shards()
-            if is_root and shards == 1:
-                first.prefer_leader(timeout_s=seconds_left())  # a single group's leader follows its workload
-            else:
-                self._distribute_leaders()
-        return shut_down_empty_shards(self)
+            if shards == 1 and not is_shard(first.name):
+                report = first.leader_report(seconds_left())[0]
+                if report.shard_count == 1 and not ((request := reshard_request([report])) and request.is_running):
+                    return shut_down_empty_shards(self)
+            try:
+                with contextlib.closing(ReshardClient(self)) as client:
+                    return client.reshard(shards, on_progress, on_update)
+            finally:
+                self.refresh()
+                refresh_routers(self.name)
+
+    def _check_shardable(self, shards: int) -> None:
+        """Raise BadConfiguration if a method has no route. `start` checks this only if it is given ``shards``."""
+        if shards > 1 and not is_shard((first := self._shard(0)).name):
+            report = newest_class_report(first.quick_reports())
+            _check_all_routed(report.machine, report.methods, self.routes())
+
+    def _finish_reshard(self, shards: int) -> None:
+        self.refresh()
+        self._supervise_shards()
+        if shards == 1 and not is_shard((first := self._shard(0)).name):
+            first.prefer_leader(
+                timeout_s=seconds_left(DEFAULT_TIMEOUT_S)
+            )  # a single group's leader follows its workload
+        else:
+            self._distribute_leaders()
+        self._shut_down_empty_shards()
+
+    def _shut_down_empty_shards(self) -> None:
+        shut_down_empty_shards(self)
 
     def _supervise_shards(self) -> None:
         """A supervisor discovers new shards by itself, but not those that were shut down earlier."""
@@ -506,7 +528,7 @@ class ShardedCluster:
         missing.
         """
         before = self._newest_table()
-        if not before.settled:
+        if before.move is not None:
             raise BadConfiguration(
                 f"keys of {self.name!r} are moving between shards. Take the backup after resharding finishes. If it "
                 "was interrupted, call reshard again"

@@ -1,4 +1,4 @@
-"""Change the number of shards of a running object."""
+"""Execute a reshard on Ray: send the commands of its plan, and start and size new shards."""
 
 from __future__ import annotations
 
@@ -8,12 +8,11 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Any, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 from msgspec import structs
 
 from rayraft.errors import (
-    CommandTimeout,
     MembershipRefused,
     NoQuorum,
     NoSuchGroup,
@@ -23,6 +22,7 @@ from rayraft.errors import (
 )
 from rayraft.machine.archive_state import ArchiveSettings
 from rayraft.machine.code.modules import restoring_overlay
+from rayraft.machine.sharding.routing_table import Table
 from rayraft.raft.types import Configuration
 from rayraft.ray.admin import membership
 from rayraft.ray.admin.actors import create_nodes, map_concurrently, result_of
@@ -37,87 +37,128 @@ from rayraft.ray.machines.disk_survey import Disk
 from rayraft.ray.reports import received_reports, running_replicas
 from rayraft.ray.sharding.protocols import supports_manifest
 from rayraft.ray.sharding.sender import CommandSender
+from rayraft.ray.sharding.upgrading import finish_upgrade
 from rayraft.ray.spec import NodeSpec
 from rayraft.ray.startup.archived import set_disks_aside
 from rayraft.ray.startup.initial_class import describe_class, open_initial_class
 from rayraft.ray.startup.launch import abort_launches, finish_launch, launch
 from rayraft.ray.startup.options import StartOptions
 from rayraft.ray.startup.plan import survey_disks
-from rayraft.ray.wire import MANIFEST_PROTOCOL, MOVE_PROTOCOL
+from rayraft.ray.wire import ACTOR_PROTOCOL, MOVE_PROTOCOL
+from rayraft.sharding.driver import ReshardDriver
 from rayraft.sharding.layout import ShardLayout
 from rayraft.sharding.manifest import SupportsManifest, read_manifest, read_shard_count
 from rayraft.sharding.operations import Operation, Pause, StartShards, run_plan
-from rayraft.sharding.resharding import ProgressCallback, abort_move, reshard_concurrently
+from rayraft.sharding.resharding import MOVING_PHASE, ProgressCallback, abort_move, reshard_concurrently, undo_reshard
 from rayraft.storage.guards.identity import successor_cluster_id
+
+if TYPE_CHECKING:
+    from rayraft.ray.sharding.cluster import ShardedCluster
 
 log = logging.getLogger("rayraft")
 REQUEST_TIMEOUT_SECONDS = 60.0  # timeout for one admin request, so that a shard without a quorum is reported
-DRAIN_SECONDS = 1.0  # well above the router's `PROBE_INTERVAL_SECONDS`
 ABORT_TIMEOUT_SECONDS = 10.0  # for ending the move in progress after a timeout or Ctrl-C
 MAX_START_ATTEMPTS = 5  # attempts to start new shards
 BOOTSTRAP_ABANDONED_AFTER_SECONDS = 30.0  # until then, another client may be bootstrapping a new shard
 FindShard: TypeAlias = Callable[[int], Cluster]  # looks up one of the object's shards by number
 HasJoined: TypeAlias = Callable[[int], bool]  # asks whether a shard is in the routing table now
+Warn: TypeAlias = Callable[[str], None]
 LEADER_TIMEOUT_SECONDS = 60.0
 
 
-def reshard(shard: FindShard, initial_shards: int, groups: int, on_progress: ProgressCallback) -> None:
-    """Send the resharding requests (`rayraft.sharding.resharding`) to an object's shards, and start new shards.
+class ReshardExecutor:
+    """Executes the plan of `rayraft.sharding.resharding` on an object's shards, for the driver that has the lease."""
 
-    ``initial_shards`` is the number of shards at bootstrap. Several clients may reshard the same object concurrently,
-    and any of them may be interrupted. Raises BadConfiguration, NoQuorum, or any error from `rayraft.start`.
-    """
-    archive = _archive_of_object(shard(0))
-    # Each shard has its own archive. They restore to a consistent state if no step precedes the last one's upload.
-    sender = CommandSender(shard, must_archive=lambda _: archive is not None)
+    def __init__(self, cluster: ShardedCluster, driver: ReshardDriver, on_progress: ProgressCallback) -> None:
+        self._cluster, self._driver, self._on_progress = cluster, driver, on_progress
+        self._archive: ArchiveSettings | None = None
+        # Each shard has its own archive. They restore to a consistent state if no step precedes the last one's upload.
+        self._sender = CommandSender(cluster._shard, must_archive=lambda _: self._archive is not None)
 
-    def execute(operation: Operation | SupportsManifest) -> Any:
+    def close(self) -> None:
+        self._sender.close()
+
+    def run(self) -> None:
+        """Raises BadCall, BadConfiguration, NoQuorum, or any error from `rayraft.start`."""
+        cluster, driver, shards = self._cluster, self._driver, self._driver.request.shards
+        cluster.refresh()
+        cluster._check_shardable(shards)
+        finish_upgrade(list(cluster))
+        self._archive = _archive_of_object(cluster._shard(0))
+        numbers = range(run_plan(read_shard_count(self._initial_shards), self._execute))
+        _check_versions(map(cluster._shard, numbers), ACTOR_PROTOCOL)
+        if run_plan(read_manifest(), self._execute) is None and not self._execute(SupportsManifest(numbers)):
+            raise NoQuorum(
+                f"a node of {cluster.name!r} is not responding, and may run an older version of rayraft. Wait for it "
+                "or replace it, then reshard again"
+            )
+        plan = reshard_concurrently(
+            self._initial_shards,
+            shards,
+            time.monotonic,
+            self._after_move,
+            before_first_move_to=self._grow,
+            on_phase=self._begin_phase,
+        )
+        run_plan(plan, self._execute)
+        self.close()  # a session would keep a drained shard running
+        driver.begin_phase("placing leaders")
+        cluster._finish_reshard(shards)
+
+    def undo(self) -> bool:
+        """See `ReshardDriver.run`. Without this, the keys in transit stay unavailable until the next attempt."""
+        request = self._driver.request
+        with independent_deadline(ABORT_TIMEOUT_SECONDS):
+            self.close()
+            is_undone = run_plan(undo_reshard(self._initial_shards, request.previous), self._execute)
+            self.close()
+        if is_undone:
+            with contextlib.suppress(RayraftError), independent_deadline(REQUEST_TIMEOUT_SECONDS):
+                self._cluster._shut_down_empty_shards()
+        return is_undone and request.previous != request.shards
+
+    @property
+    def _initial_shards(self) -> int:
+        return self._cluster._parts[1]
+
+    def _execute(self, operation: Operation | SupportsManifest) -> Any:
+        shard = self._cluster._shard
         if isinstance(operation, Pause):
             return time.sleep(operation.seconds)
         if isinstance(operation, StartShards):
-            return _start_shards(shard, operation.groups, archive, has_joined)
+            return _start_shards(shard, operation.groups, self._archive, self._has_joined, self._driver.warn)
         if isinstance(operation, SupportsManifest):
             return supports_manifest([*map(shard, operation.groups)])
-        return sender.execute(operation, seconds_left(REQUEST_TIMEOUT_SECONDS))
+        return self._sender.execute(self._driver.fenced(operation), seconds_left(REQUEST_TIMEOUT_SECONDS))
 
-    def has_joined(number: int) -> bool:
-        return number < run_plan(read_shard_count(initial_shards), execute)
+    def _has_joined(self, number: int) -> bool:
+        return number < run_plan(read_shard_count(self._initial_shards), self._execute)
 
-    def grow(number: int) -> None:
+    def _grow(self, number: int) -> None:
         if number:
-            grow_to_first_shard(shard(0), shard(number))
+            grow_to_first_shard(self._cluster._shard(0), self._cluster._shard(number))
 
-    try:
-        numbers = range(run_plan(read_shard_count(initial_shards), execute))
+    def _begin_phase(self, phase: str) -> None:
+        if phase == MOVING_PHASE:
+            self._driver.count_slots(self._cluster._newest_table())
+        self._driver.begin_phase(phase)
+
+    def _after_move(self, table: Table) -> None:
+        self._driver.count_slots(table)
+        self._on_progress(table)
+
+
+def check_versions(shard: FindShard, initial_shards: int) -> None:
+    """Raise WrongVersion if a node cannot take part in a reshard, after ending any move in progress."""
+    with contextlib.closing(CommandSender(shard)) as sender:
+        execute = partial(sender.execute, timeout_s=seconds_left(REQUEST_TIMEOUT_SECONDS))
+        groups = [*map(shard, range(run_plan(read_shard_count(initial_shards), execute)))]
         try:
-            _check_versions(map(shard, numbers), MANIFEST_PROTOCOL)
+            _check_versions(groups, ACTOR_PROTOCOL)
         except WrongVersion:
-            _check_versions(map(shard, numbers), MOVE_PROTOCOL)
+            _check_versions(groups, MOVE_PROTOCOL)
             run_plan(abort_move(initial_shards), execute)  # so that no keys wait for the rolling restart
             raise
-        if run_plan(read_manifest(), execute) is None and not execute(SupportsManifest(numbers)):
-            raise NoQuorum(
-                f"a node of {object_name_of(shard(0).name)!r} is not responding, and may run an older version of "
-                "rayraft. Wait for it or replace it, then reshard again"
-            )
-        try:
-            plan = reshard_concurrently(
-                initial_shards,
-                groups,
-                time.monotonic,
-                on_progress,
-                drain_seconds=DRAIN_SECONDS,
-                before_first_move_to=grow,
-            )
-            run_plan(plan, execute)
-        except (NoQuorum, CommandTimeout, KeyboardInterrupt):
-            # Otherwise the keys in transit stay unavailable until another process resumes the move.
-            with contextlib.suppress(RayraftError), independent_deadline(ABORT_TIMEOUT_SECONDS):
-                sender.close()
-                run_plan(abort_move(initial_shards), execute)
-            raise
-    finally:
-        sender.close()
 
 
 def _check_versions(groups: Iterable[GroupActors], protocol: int) -> None:
@@ -140,7 +181,7 @@ def _archive_of_object(first: GroupActors) -> ArchiveSettings | None:
 
 
 def _start_shards(
-    shard: FindShard, numbers: Sequence[int], archive: ArchiveSettings | None, has_joined: HasJoined
+    shard: FindShard, numbers: Sequence[int], archive: ArchiveSettings | None, has_joined: HasJoined, warn: Warn
 ) -> None:
     """Bring up shards that are modeled on the first shard, and have its size. Retry if a node fails meanwhile.
 
@@ -152,13 +193,18 @@ def _start_shards(
             first, running = shard(0), list_groups()
             if missing := sorted({*numbers} - {*shard_numbers_in(running, object_name_of(first.name))}):
                 with restoring_overlay():  # otherwise a later upgrade from this process would ship the stored modules
-                    _start_shards_like_first_shard(first, missing, archive, has_joined)
-            _check_versions(map(shard, numbers), MANIFEST_PROTOCOL)  # a removed shard may still be running
+                    _start_shards_like_first_shard(first, missing, archive, has_joined, warn)
+            _check_versions(map(shard, numbers), ACTOR_PROTOCOL)  # a removed shard may still be running
             if archive is not None:
                 map_concurrently(partial(_attach_shard, shard, archive), numbers)
             joining = [shard(number) for number in numbers if not has_joined(number)]
             map_concurrently(lambda group: match_first_shard(shard(0), group), joining)
             return
+        except NotEnoughMachines as error:  # its remedies are arguments of `start`
+            raise NotEnoughMachines(
+                f"{str(error).partition('. ')[0]}. A new shard has as many nodes as the first. Add machines with `ray "
+                f"start`, or use fewer nodes with `rayraft scale {object_name_of(shard(0).name)} N`. Then reshard again"
+            ) from error
         except NoQuorum:
             if attempt == MAX_START_ATTEMPTS or deadline_expired():
                 raise
@@ -184,7 +230,7 @@ def _attach_shard(shard: FindShard, archive: ArchiveSettings, number: int) -> No
 
 
 def _start_shards_like_first_shard(
-    first: GroupActors, numbers: Iterable[int], archive: ArchiveSettings | None, has_joined: HasJoined
+    first: GroupActors, numbers: Iterable[int], archive: ArchiveSettings | None, has_joined: HasJoined, warn: Warn
 ) -> None:
     """Start shards with the object's initial class. The plan then seeds them with the current one."""
     layout = ShardLayout.of_first_shard(first.name)
@@ -198,7 +244,7 @@ def _start_shards_like_first_shard(
     whole = whole.with_template(group=layout.name, data_dir=layout.base(spec.data_dir))
 
     def start_anew(part: StartOptions) -> StartOptions:
-        earlier = set_removed_shard_aside(part, partial(has_joined, shard_number_of(part.name)))
+        earlier = set_removed_shard_aside(part, partial(has_joined, shard_number_of(part.name)), warn)
         if report.identity is not None:  # after a restore, the first shard's fencing tokens may be ahead of the clock
             earlier.add(report.identity.cluster_id)
         return replace(part, cluster_id=successor_cluster_id(earlier, 0)) if earlier else part
@@ -214,7 +260,9 @@ def _start_shards_like_first_shard(
         abort_launches(launches.values())
 
 
-def set_removed_shard_aside(options: StartOptions, has_joined: Callable[[], bool]) -> set[str]:
+def set_removed_shard_aside(
+    options: StartOptions, has_joined: Callable[[], bool], warn: Warn = log.warning
+) -> set[str]:
     """Move the disks of a shard's predecessors aside, and return the known cluster IDs of those groups.
 
     Nothing maintains the disks of a removed shard: they miss every `scale`, and their machines may be gone. So they are
@@ -233,7 +281,7 @@ def set_removed_shard_aside(options: StartOptions, has_joined: Callable[[], bool
             break
         if not (moved := set_disks_aside(disks)):
             break
-        log.warning(
+        warn(
             f"{options.name!r} was removed earlier, after its keys had gone to other shards. Its old directories were "
             f"moved to {', '.join(moved)}. You can delete them, unless rayraft 1.0 or earlier removed the shard"
         )

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from rayraft.machine.sharding.reshard_request import REFUSED, ReshardRequest
 from rayraft.machine.sharding.routing_table import Table
 from rayraft.ray.control.policy import Rules
 from rayraft.ray.machines.placement import Place
@@ -21,6 +22,7 @@ class Whole:
         self.now = Table.first(2)
         self.homes = ["m1", "m2"]
         self.done: list[str] = []
+        self.request: ReshardRequest | None = None
 
     def __iter__(self) -> Iterator[object]:
         return iter(())
@@ -34,8 +36,20 @@ class Whole:
     def machines(self) -> list[Place]:
         return [Place("label", home) for home in self.homes]
 
-    def reshard(self, shards: int) -> None:
-        self.done.append(f"reshard {shards}")
+    def _shard(self, number: int) -> Whole:
+        return self
+
+    def reports(self) -> dict[int, Any]:
+        return {}
+
+    def submit(self, shards: int) -> ReshardRequest:
+        return ReshardRequest(id="new", cluster_id="", shards=shards, previous=2)
+
+    def drive(self, request: ReshardRequest) -> None:
+        self.done.append(f"reshard {request.shards}")
+
+    def close(self) -> None:
+        pass
 
     def rebalance(self) -> None:
         self.done.append("rebalance")
@@ -45,6 +59,8 @@ class Whole:
 def whole(monkeypatch: pytest.MonkeyPatch) -> Whole:
     made = Whole()
     monkeypatch.setattr(balancer, "ShardedCluster", lambda name: made)
+    monkeypatch.setattr(balancer, "ReshardClient", lambda cluster: made)
+    monkeypatch.setattr(balancer, "reshard_request", lambda reports: made.request)
     monkeypatch.setattr(balancer, "shut_down_empty_shards", lambda cluster: None)
     monkeypatch.setattr(balancer, "has_unfinished_upgrade", lambda groups: False)
     monkeypatch.setattr(balancer, "POLL_SECONDS", 1e6)  # the test looks
@@ -71,6 +87,19 @@ def test_balancer_finishes_a_stalled_reshard(whole: Whole, request: pytest.Fixtu
     keeper.reconcile(RESHARDING_ABANDONED_AFTER_SECONDS)
     assert whole.done == []
     keeper.reconcile(2 * RESHARDING_ABANDONED_AFTER_SECONDS)
+    assert whole.done == ["reshard 3"]
+
+
+def test_balancer_drives_a_request_at_once_and_never_resumes_a_refused_one(whole: Whole) -> None:
+    keeper = Balancer("kv", Rules())
+    keeper.stop()
+    whole.request = whole.submit(3)
+    keeper.reconcile(0.0)
+    assert whole.done == ["reshard 3"]
+    whole.now = whole.now.resized(3)
+    whole.request = ReshardRequest(id="new", cluster_id="", shards=3, previous=2, state=REFUSED)
+    keeper.reconcile(0.0)
+    keeper.reconcile(10 * RESHARDING_ABANDONED_AFTER_SECONDS)
     assert whole.done == ["reshard 3"]
 
 

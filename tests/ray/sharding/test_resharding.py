@@ -9,7 +9,7 @@ import pytest
 import ray
 
 import rayraft
-from rayraft import BadCall, BadConfiguration, DiskKeyValue
+from rayraft import BadCall, DiskKeyValue
 from rayraft.machine.code.modules import Overlay, uninstall_overlay
 from rayraft.machine.sharding.routing_table import Table
 from rayraft.ray.control.policy import Rules
@@ -36,7 +36,7 @@ def test_interrupted_reshards_and_restores_are_finished(options: dict[str, Any],
         refuse_nodes_of_an_older_version(kv)
         die_while_bootstrapping_the_new_shard(kv)
         stop_after_the_first_move_despite_a_failed_bootstrap(kv)
-        interrupt_a_move(kv, tmp_path / "backup")
+        interrupt_a_move(kv, tmp_path / "halfway")
         let_the_balancer_finish()
         with pytest.raises(BadCall, match="has 2 shards"):
             changes.next(HANG_TIMEOUT)
@@ -55,6 +55,10 @@ def test_interrupted_reshards_and_restores_are_finished(options: dict[str, Any],
     rayraft.start(DiskKeyValue, **options)
     assert shard_numbers_in(list_groups(), "spread") == [0]
     assert dict(rayraft.iterate(rayraft.connect("spread"))) == expected
+
+    rayraft.connect("spread").cluster.shutdown()
+    halfway: Any = rayraft.restore(tmp_path / "halfway", **options | {"data_dir": tmp_path / "from-halfway"})
+    assert all(DATA[key] <= halfway.get(key) <= expected[key] for key in DATA)
 
 
 def test_one_supervisor_repairs_all_shards(options: dict[str, Any]) -> None:
@@ -81,7 +85,7 @@ def test_one_supervisor_repairs_all_shards(options: dict[str, Any]) -> None:
 
 def refuse_nodes_of_an_older_version(kv: Any) -> None:
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(resharding, "MANIFEST_PROTOCOL", 99)
+        patch.setattr(resharding, "ACTOR_PROTOCOL", 99)
         with pytest.raises(rayraft.WrongVersion, match=r"nodes \[1\] of 'spread#0' run an older version"):
             kv.cluster.reshard(2)
 
@@ -103,6 +107,7 @@ def die_while_bootstrapping_the_new_shard(kv: Any) -> None:
     with pytest.MonkeyPatch.context() as patch:
         fail_the_next_seal(patch, SystemExit())
         patch.setattr(launch.Cluster, "_terminate", lambda _: None)  # a killed process does not clean up
+        patch.setattr(ShardedCluster, "_shut_down_empty_shards", lambda _: None)
         with pytest.raises(SystemExit):
             kv.cluster.reshard(2)
     assert shard_numbers_in(list_groups(), "spread") == [0, 1]
@@ -129,8 +134,8 @@ def interrupt_a_move(kv: Any, backup: Path) -> None:
         with pytest.raises(KeyboardInterrupt):
             kv.cluster.reshard(2)
     assert kv.count() == len(kv.get_many(list(DATA))) == len(DATA)
-    with pytest.raises(BadConfiguration, match="are moving between shards"):
-        kv.cluster.backup(backup)
+    assert "was interrupted" in repr(kv.cluster.status())
+    kv.cluster.backup(backup)  # no key is in transit
 
 
 def let_the_balancer_finish() -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
+from contextlib import suppress
 from typing import Any
 
 from rayraft.errors import BadCall
@@ -43,6 +44,13 @@ def containers_of(obj: Any) -> dict[str, Any]:
     """Return the dicts, sets and DiskDicts that are partitioned by key, by attribute name. Raises BadCall."""
     names = (KEY_VALUE_DATA,) * is_key_value(obj) + partitioned_attributes(obj)
     return {name: getattr(obj, name) for name in names}
+
+
+def count_keys(obj: Any) -> int | None:
+    """Return the number of rows that are partitioned by key, or None if the object has no such attributes."""
+    with suppress(Exception):  # `reshard` reports invalid attributes, and a state that is being loaded has none yet
+        return sum(map(len, containers_of(obj).values())) if has_partitions(type(obj)) else None
+    return None
 
 
 def read_metadata(obj: Any, name: str, keys: Collection[Any], timers: Timers, now: int) -> Any:
