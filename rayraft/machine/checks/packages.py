@@ -5,30 +5,27 @@ A package is named by its top-level module, such as ``sklearn``, because that is
 
 from __future__ import annotations
 
-import dis
 import hashlib
 import os
 import re
 import sys
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, field
-from functools import cache, cached_property, partial
+from dataclasses import dataclass
+from functools import cache, cached_property
 from pathlib import Path
-from types import FunctionType, MethodType, ModuleType
-from typing import Any
+from types import FrameType
 
+from rayraft.machine.checks.references import References, package_of
 from rayraft.machine.code.classes import LoadedClass
-from rayraft.machine.code.functions import closure_values, nested_code_objects, underlying_functions, used_globals
-from rayraft.machine.code.modules import SITE_DIRECTORIES, modules_imported_by
-from rayraft.machine.pickling.unpickling import unpickled_modules
+from rayraft.machine.code.modules import SITE_DIRECTORIES
+from rayraft.machine.pickling.unpickling import unpickled_globals
 
 PYTHON = "Python"
 # A node itself runs on these, so upgrading rayraft or Ray would otherwise count as a change for every class.
 _NODE_PACKAGES = frozenset({"rayraft", "ray", "cloudpickle", "msgspec", "rocksdict", "obstore", "google_crc32c"})
 _METADATA_DIRECTORY = re.compile(r"([^-]+)-([^-]+)(?:-.*)?\.(?:dist|egg)-info")
 _RECORDED_MODULE = re.compile(r"^(\w+)(?:/|\.py,|[.\w-]*\.so,)", re.MULTILINE)
-_REQUIREMENT = re.compile(r"^Requires-Dist: *([\w.-]+)(?!.*\bextra *==)", re.MULTILINE)
 
 
 @dataclass(frozen=True)
@@ -36,8 +33,6 @@ class InstalledPackages:
     """What is installed. A package without metadata has a hash of its source in place of a version."""
 
     versions: Mapping[str, str]
-    # The metadata directory and the packages of each distribution.
-    distributions: Mapping[str, tuple[Path, Collection[str]]] = field(default_factory=dict)
 
     @cached_property
     def id(self) -> int:
@@ -51,15 +46,6 @@ class InstalledPackages:
             if earlier.get(name) != self.versions.get(name)
         }
 
-    def with_dependencies(self, packages: set[str]) -> set[str]:
-        names = [name for name, (_, provided) in self.distributions.items() if not packages.isdisjoint(provided)]
-        for name in names:  # grows during iteration
-            directory, provided = self.distributions[name]
-            if _NODE_PACKAGES.isdisjoint(provided):
-                required = set(map(_normalize, _REQUIREMENT.findall(_read(directory / "METADATA"))))
-                names += required.intersection(self.distributions).difference(names)
-        return packages.union(*(self.distributions[name][1] for name in names))
-
 
 @cache
 def installed_environment() -> InstalledPackages:
@@ -70,7 +56,6 @@ def installed_environment() -> InstalledPackages:
 def read_environment(paths: Iterable[str]) -> InstalledPackages:
     """Read the metadata directly, because `importlib.metadata` needs a second to map packages to distributions."""
     versions = {PYTHON: f"{sys.version_info.major}.{sys.version_info.minor}"}
-    distributions: dict[str, tuple[Path, Collection[str]]] = {}
     for path in map(Path, dict.fromkeys(paths)):
         try:
             names = sorted(os.listdir(path))
@@ -81,7 +66,6 @@ def read_environment(paths: Iterable[str]) -> InstalledPackages:
             directory, name = path / match[0], _normalize(match[1])
             listed = _read(directory / "top_level.txt").split() or _RECORDED_MODULE.findall(_read(directory / "RECORD"))
             packages = {package for package in set(listed or [name]) if not package.startswith("__")}
-            distributions.setdefault(name, (directory, packages))
             for package in packages:  # distributions may share a namespace package
                 found[package] = f"{found[package]}, {match[2]}" if package in found else match[2]
         for name in names if path.name in SITE_DIRECTORIES else ():
@@ -90,7 +74,7 @@ def read_environment(paths: Iterable[str]) -> InstalledPackages:
                 if files:
                     found[package] = f"source {_hash(_read(file).encode() for file in files).hex()}"
         versions = found | versions
-    return InstalledPackages({name: versions[name] for name in sorted(versions.keys() - _NODE_PACKAGES)}, distributions)
+    return InstalledPackages({name: versions[name] for name in sorted(versions.keys() - _NODE_PACKAGES)})
 
 
 def _normalize(distribution: str) -> str:
@@ -113,59 +97,54 @@ def _hash(parts: Iterable[bytes]) -> bytes:
 # --- the packages that a class uses -----------------------------------------------------------------------------------
 
 
-class UsedPackages:
-    """Finds the packages that a class's code names, that its state and arguments contain, or that it has imported.
+class _ImportObserver:
+    """A finder for `sys.meta_path` that finds nothing. It notes which module's function asks for each new module."""
 
-    Imports alone do not tell, because Ray loads NumPy and others into every worker.
+    def __init__(self) -> None:
+        self.imports: set[tuple[str, str]] = set()
+
+    def find_spec(self, name: str, path: object = None, target: object = None) -> None:
+        frame: FrameType | None = sys._getframe(1)
+        while frame is not None and package_of(_module_of(frame)) in sys.stdlib_module_names:
+            frame = frame.f_back
+        if frame is not None and frame.f_code.co_name != "<module>":
+            self.imports.add((_module_of(frame), name))
+
+
+def _module_of(frame: FrameType) -> str:
+    return str(frame.f_globals.get("__name__"))
+
+
+_import_observer = _ImportObserver()
+
+
+class UsedPackages:
+    """Finds the packages that a class's code refers to or has imported, or that its state and arguments contain.
+
+    `sys.modules` does not tell, because it also has what Ray, the rest of the user's modules and the packages import.
     """
 
     def __init__(self) -> None:
-        self._preloaded = set(map(_package_of, list(sys.modules)))
+        if _import_observer not in sys.meta_path:
+            sys.meta_path.insert(0, _import_observer)
+        _import_observer.imports.clear()  # a process runs one object
         self._key: object = None
         self._packages: set[str] = set()
 
     def of(self, loaded: LoadedClass, environment: InstalledPackages) -> set[str]:
-        """Return Python, the packages and their dependencies, except those that are stored with the class."""
-        if self._key != (key := (loaded.cls, len(sys.modules), len(unpickled_modules))):
+        """Return Python and the packages, except those that are stored with the class."""
+        imports = _import_observer.imports
+        if self._key != (key := (loaded.cls, len(sys.modules), len(imports), len(unpickled_globals))):
             sources = {} if loaded.names.overlay is None else loaded.names.overlay.sources
-            modules = [*unpickled_modules, *_modules_in_code([loaded.cls, *loaded.names.values()], environment)]
-            for name, source in sources.items():
-                if _package_of(name) not in _NODE_PACKAGES:
-                    modules += modules_imported_by(source.text or "", name, package=source.package)
-            imported = set(map(_package_of, list(sys.modules))) - self._preloaded
-            used = {PYTHON, *imported, *map(_package_of, modules)}.difference(map(_package_of, sources))
-            self._key, self._packages = key, environment.with_dependencies(used)
+            stored = set(map(package_of, sources)) - _NODE_PACKAGES
+            references = References(
+                sources, {*environment.versions, *sys.stdlib_module_names, *_NODE_PACKAGES} - stored
+            )
+            references.add_values([loaded.cls, *loaded.names.values()])
+            for module, name in list(unpickled_globals):
+                references.add_global(module, name) if name else references.add_module(module)
+            for importer, module in list(imports):
+                if references.is_user_code(importer):
+                    references.add_module(module)
+            self._key, self._packages = key, {PYTHON, *map(package_of, references.modules())} - stored
         return self._packages
-
-
-def _package_of(module: str) -> str:
-    return module.partition(".")[0]
-
-
-def _modules_in_code(values: list[Any], environment: InstalledPackages) -> Iterator[str]:
-    """Yield the modules that the user's classes and functions refer to, directly or through each other."""
-    libraries, seen = {*environment.versions, *sys.stdlib_module_names, *_NODE_PACKAGES}, set[int]()
-    for value in values:  # grows during iteration, and keeps the IDs in use
-        if id(value) in seen:
-            continue
-        seen.add(id(value))
-        if isinstance(value, ModuleType):
-            yield value.__name__
-        elif isinstance(value, (type, FunctionType)):
-            yield (module := str(value.__module__))
-            if _package_of(module) in libraries:
-                continue
-            if isinstance(value, type):
-                values += [*value.__bases__, *vars(value).values()]
-                continue
-            values += [used_globals(value), closure_values(value), value.__defaults__, value.__kwdefaults__]
-            for code in nested_code_objects(value.__code__):
-                yield from (each.argval for each in dis.get_instructions(code) if each.opname == "IMPORT_NAME")
-        elif type(value) in (dict, list, tuple):
-            values += value.values() if type(value) is dict else value
-        elif isinstance(value, (partial, MethodType)):
-            values.append(value.func if isinstance(value, partial) else value.__self__)
-        else:
-            values.append(type(value))
-            with suppress(Exception):  # an object's own ``__getattr__`` may raise anything
-                values += underlying_functions(value)

@@ -51,7 +51,8 @@ _MAX_LOCAL_CLASSES = 1000
 _EMPTY_STREAM = io.BytesIO()
 # Overrides `loads_result` in workflows and steps, which are shipped by value with their own copies of user classes.
 LOADS_OVERRIDE: ContextVar[Callable[[bytes], Any] | None] = ContextVar("rayraft_own_loads", default=None)
-unpickled_modules: set[str] = set()  # those that states and calls have referred to in this process
+# What states and calls have referred to in this process. The name is "" for a whole module.
+unpickled_globals: set[ModuleAndName] = set()
 
 
 class ShippedClasses(dict[ModuleAndName, type]):
@@ -201,6 +202,12 @@ def _open_result(data: bytes | list[Part]) -> BinaryIO:
     return cast(BinaryIO, PartStream(data)) if isinstance(data, list) else io.BytesIO(data)
 
 
+def _import_for_code(module: str) -> Any:
+    """Import a module that a by-value function or class refers to."""
+    unpickled_globals.add((module, ""))
+    return cloudpickle_private.subimport(module)
+
+
 class Skeleton(NamedTuple):
     """A pickle's request for an empty class or enum."""
 
@@ -247,7 +254,9 @@ class ClassMappingUnpickler(pickle.Unpickler):
                     return self._set_class_state
                 case "_builtin_type":
                     return legacy_builtin_type
-        unpickled_modules.add(module)
+                case "subimport" if isinstance(self, _StateUnpickler):
+                    return _import_for_code
+        unpickled_globals.add((module, name))
         known = self._lookup_class((module, name))
         return super().find_class(module, name) if known is None else known
 
