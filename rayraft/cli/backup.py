@@ -154,7 +154,7 @@ def restore(
     restore_at = None if at is None else parse_restore_time(at)
     new_archive = _new_archive(archive, retention_days)
     add_cwd_to_path()
-    with ray_session(address, local=False):
+    with ray_session(address, local=False, starts_actors=True):
         cls = None if machine is None else find_class(machine)
         handle = restore_group(
             file,

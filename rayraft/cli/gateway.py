@@ -65,7 +65,7 @@ def gateway(
     from rayraft.ray.private import is_ray_client
     from rayraft.ray.session import ray_session
 
-    with ray_session(address, local=False):
+    with ray_session(address, local=False, starts_actors=detach):
         if is_ray_client():
             raise BadConfiguration(
                 "a gateway cannot use Ray Client (ray://). Run it on a machine of the cluster, with --address HOST:PORT"

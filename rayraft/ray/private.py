@@ -44,6 +44,21 @@ def _fallback(
     return decorate
 
 
+# --- connecting -------------------------------------------------------------------------------------------------------
+
+
+@_fallback(False)
+def set_uv_run_hook(is_enabled: bool) -> bool:
+    """Set whether `ray.init` under ``uv run`` uploads the current directory. Return the previous setting.
+
+    Ray reads RAY_ENABLE_UV_RUN_RUNTIME_ENV only when it is imported.
+    """
+    constants = ray._private.ray_constants
+    was_enabled = bool(constants.RAY_ENABLE_UV_RUN_RUNTIME_ENV)
+    constants.RAY_ENABLE_UV_RUN_RUNTIME_ENV = is_enabled
+    return was_enabled
+
+
 # --- the Ray head -----------------------------------------------------------------------------------------------------
 
 

@@ -21,6 +21,7 @@ from rayraft.ray.client.connection import (
 from rayraft.ray.context import check_not_forked, check_reachable, was_connected
 from rayraft.ray.embedding import connect_lock, init_ray, preserve_env_vars
 from rayraft.ray.machines.storage_checks import RAY_SESSION_NAME_PATTERN
+from rayraft.ray.private import set_uv_run_hook
 
 OBJECT_STORE_BYTES = 256 << 20  # rayraft stores nothing there
 _parent_ray_address = ""
@@ -32,12 +33,19 @@ class NoRayCluster(RayraftError):
 
 @contextlib.contextmanager
 def ray_session(
-    address: str | None = None, *, local: bool = True, runtime_env: dict[str, Any] | None = None
+    address: str | None = None,
+    *,
+    local: bool = True,
+    runtime_env: dict[str, Any] | None = None,
+    starts_actors: bool = False,
 ) -> Iterator[None]:
     """Connect to Ray for the duration of the block, unless this process is already connected.
 
     Use the cluster at ``address``, or else at RAY_ADDRESS. If neither is set, start a new cluster if ``local`` is True,
     or else use the one running on this machine. Raises NoRayCluster.
+
+    Under ``uv run``, Ray uploads the current directory as the job's environment. An operator's command skips that,
+    unless it ``starts_actors`` that inherit the environment, or has a ``runtime_env`` for the nodes.
     """
     if is_connected():
         yield
@@ -46,11 +54,21 @@ def ray_session(
         _refuse_fallback()
     address = address or os.environ.get("RAY_ADDRESS") or ("local" if local else "auto")
     with preserve_env_vars([*FAIL_FAST_ENV, "RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO", "RAY_USAGE_STATS_ENABLED"]):
-        _begin_session(address, local, runtime_env)
+        with contextlib.nullcontext() if local or starts_actors or runtime_env is not None else _without_uv_run_hook():
+            _begin_session(address, local, runtime_env)
         try:
             yield
         finally:
             ray.shutdown()
+
+
+@contextlib.contextmanager
+def _without_uv_run_hook() -> Iterator[None]:
+    was_enabled = set_uv_run_hook(False)
+    try:
+        yield
+    finally:
+        set_uv_run_hook(was_enabled)
 
 
 def _begin_session(address: str, local: bool, runtime_env: dict[str, Any] | None) -> None:
@@ -62,7 +80,10 @@ def _begin_session(address: str, local: bool, runtime_env: dict[str, Any] | None
         os.environ.setdefault("RAY_USAGE_STATS_ENABLED", "0")
         options |= {"include_dashboard": False, "object_store_memory": OBJECT_STORE_BYTES}
     try:
-        check_reachable(address)
+        try:
+            check_reachable(address)
+        except OSError as error:
+            raise ConnectionError(str(error)) from error
         # Suppress Ray's messages about dead workers, which are killed on purpose.
         init_ray(address=address, log_to_driver=False, **options)
     except (OSError, ValueError, RuntimeError) as error:  # OSError covers ConnectionError
@@ -70,10 +91,23 @@ def _begin_session(address: str, local: bool, runtime_env: dict[str, Any] | None
             raise NoRayCluster(f"the Ray cluster rejected this client: {error}") from error
         if isinstance(error, UnicodeEncodeError):  # Ray sends the command line to its head
             raise BadCall(f"an argument is not UTF-8: {error.object[-100:]!r}. Pass binary values on stdin") from error
+        if not isinstance(error, ConnectionError):
+            raise NoRayCluster(_init_failure(error)) from error
         where = "is running on this machine" if address == "auto" else f"is reachable at {address!r} ({error})"
         raise NoRayCluster(
             f"no Ray cluster {where}. Start one with `ray start --head`, or specify one with --address HOST:PORT"
         ) from error
+
+
+def _init_failure(error: Exception) -> str:
+    """Describe an error of `ray.init` that does not mean that the cluster is missing."""
+    message = f"ray.init failed: {' '.join(str(error).split()).rstrip('.')}"
+    if "UV_RUN_RECURSION_DEPTH" in os.environ:  # `uv run` sets it
+        message += (
+            ". Under `uv run`, Ray uploads the current directory. Run this in the project's root, or set "
+            "RAY_ENABLE_UV_RUN_RUNTIME_ENV=0 to use the packages that the cluster has"
+        )
+    return message
 
 
 def connect_to_ray(group: str) -> None:
@@ -112,6 +146,8 @@ def _connect_to_running(group: str) -> None:
             ) from None
         init_ray(address=_parent_ray_address or _ray_client_address() or "auto", log_to_driver=True)
     except (OSError, ValueError, RuntimeError) as error:  # OSError covers ConnectionError
+        if not isinstance(error, ConnectionError):
+            raise NoSuchGroup(f"this process cannot look for the group {group!r}: {_init_failure(error)}") from None
         reason, *_ = " ".join(str(error).split()).split(". ")
         raise NoSuchGroup(
             f"this process is not connected to a Ray cluster, so it cannot find the group {group!r} ({reason}). If a "
