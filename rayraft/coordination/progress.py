@@ -41,6 +41,10 @@ class Part(Task):
         super().__init__(source, ticket, requested_at, attempt)
         self.key: Any = key
 
+    @property
+    def _identity(self) -> object:
+        return self.key
+
     def __repr__(self) -> str:
         return f"<rayraft Part {self.key!r}, attempt {self.attempt}>"
 
