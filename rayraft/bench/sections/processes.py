@@ -53,14 +53,16 @@ class ClientProcessResult:
 class Clients:
     """The clients in one process. Each writes one key in a closed loop."""
 
-    def __init__(self, group: str, keys: Sequence[int], verifier: WriteVerifier) -> None:
+    def __init__(self, group: str, verifier: WriteVerifier) -> None:
         raise_open_files_limit()  # each client has a link to every node
-        self.verifier = verifier
+        self._group, self.verifier = group, verifier
         self._handles: dict[int, rayraft.Handle] = {}
-        for first in range(0, len(keys), CONNECTING_AT_ONCE):
-            handles = {key: rayraft.connect(group, config=UNPOOLED) for key in keys[first : first + CONNECTING_AT_ONCE]}
-            self._write(handles, 0.0)  # the first call opens the session and the links
-            self._handles |= handles
+
+    def connect(self, keys: Sequence[int]) -> None:
+        """Add one client per key."""
+        handles = {key: rayraft.connect(self._group, config=UNPOOLED) for key in keys}
+        self._write(handles, 0.0)  # the first call opens the session and the links
+        self._handles |= handles
 
     def run(self, seconds: float) -> tuple[Histogram, float]:
         """Run every client for ``seconds``, and for at least one put. Return the latencies and the elapsed time."""
@@ -102,9 +104,13 @@ class LoadGeneratorActor:
         result = self._run_load()
         return result.latencies(), result.seconds, result.cpu_seconds, result.recorder.errors.total()
 
-    def connect_clients(self, keys: Sequence[int], value_size: int, seed: int) -> None:
+    def prepare_clients(self, value_size: int, seed: int) -> None:
         self._verifier = WriteVerifier(value_size, seed, HISTORY_SAMPLE_INTERVAL)
-        self._clients = Clients(self._handle.name, keys, self._verifier)
+        self._clients = Clients(self._handle.name, self._verifier)
+
+    def connect_clients(self, keys: Sequence[int]) -> int:
+        self._clients.connect(keys)
+        return len(keys)
 
     def run_clients(self, seconds: float) -> tuple[Histogram, float, float, int]:
         used = time.process_time()
@@ -155,9 +161,21 @@ def _run_and_verify(loaders: list[Any], work: methodcaller) -> list[ClientProces
 
 def _run_clients(plan: Plan, stage: ProgressDisplay, loaders: list[Any], keys: range) -> list[ClientProcessResult]:
     """Measure one client per key, divided evenly among the processes."""
-    with stage.phase(f"Connecting {counted(len(keys), 'client')}"):
+    with stage.phase(f"Connecting {counted(len(keys), 'client')}", len(keys)) as phase:
+        ray.get([loader.prepare_clients.remote(plan.put_value_bytes, plan.seed) for loader in loaders])
         shares = [(loader, keys[number :: len(loaders)]) for number, loader in enumerate(loaders)]
-        ray.get([loader.connect_clients.remote(own, plan.put_value_bytes, plan.seed) for loader, own in shares])
+        connected, pending = (
+            0,
+            [
+                loader.connect_clients.remote(own[first : first + CONNECTING_AT_ONCE])
+                for loader, own in shares
+                for first in range(0, len(own), CONNECTING_AT_ONCE)
+            ],
+        )
+        while pending:
+            [finished], pending = ray.wait(pending)
+            connected += ray.get(finished)
+            phase.advance(connected, operations=0)
     with stage.phase(counted(len(keys), "client")):
         return _run_and_verify(loaders, methodcaller("run_clients", plan.seconds))
 
