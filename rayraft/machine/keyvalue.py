@@ -87,7 +87,7 @@ class KeyValue(HandleMembers):
         """Set ``key`` to ``value``.
 
         The key expires after ``ttl`` seconds, or when the calling process exits if ``owned`` is True. Setting the key
-        again replaces its expiry.
+        again replaces its expiry. A TTL pauses while the whole group is down, so the key then expires that much later.
         """
         if ttl is not None:
             _check_ttl(self, ttl)
