@@ -22,6 +22,7 @@ from rayraft.client.client import Client, live_clients
 from rayraft.machine.code.canonical import _canonical_classes
 from rayraft.machine.code.former_names import classes_by_former_name
 from rayraft.machine.code.modules import restoring_overlay
+from rayraft.machine.pickling.unpickling import unpickled_globals
 from tests.support import HANG_TIMEOUT
 
 REGISTRIES: tuple[MutableMapping[Any, type], ...] = (classes_by_former_name, _canonical_classes)
@@ -129,6 +130,7 @@ def _isolate_module() -> Iterator[None]:
 
 @pytest.fixture(autouse=True)
 def _isolate_test(request: pytest.FixtureRequest) -> Iterator[None]:
+    unpickled_globals.clear()  # the replay check would follow those of all earlier tests
     with _isolated("function") as before:
         yield
         markers = {marker.name for marker in request.node.iter_markers()}

@@ -12,7 +12,6 @@ import cloudpickle
 import numpy as np
 import pytest
 
-from rayraft.machine.checks import packages
 from rayraft.machine.checks.packages import UsedPackages, installed_environment, read_environment
 from rayraft.machine.code.classes import LoadedClass
 from rayraft.machine.code.modules import Overlay, Source
@@ -59,12 +58,6 @@ class ThroughAHelper:
 
 class ThroughAnAttribute:
     total = np.add
-
-
-@pytest.fixture(autouse=True)
-def _nothing_unpickled(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(packages, "unpickled_globals", names := set[tuple[str, str]]())
-    monkeypatch.setattr(unpickling, "unpickled_globals", names)
 
 
 @pytest.mark.parametrize("cls", [ThroughAHelper, ThroughAnAttribute])
