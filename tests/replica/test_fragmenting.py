@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import os
 import threading
 from typing import Any
 
@@ -94,6 +95,25 @@ def test_new_leader_abandons_the_fragments_and_splits_the_retry_while_a_member_i
     assert largest_entry(leader) <= 200
 
 
+def test_reelected_leader_does_not_wait_for_its_truncated_fragments() -> None:
+    group, leader, caller = started()
+    leader.fragmenter.max_whole_bytes = leader.fragmenter.fragment_bytes = 100
+    caller.run(leader, "put", "k", LARGE)
+    group.cut = {leader.raft.id}
+    for other in range(20):  # the next leader's log stays shorter than this
+        caller.submit(leader, "put", "other", other)
+        group.step()
+    caller.submit(leader, "put", "k", LARGE)
+    group.until(lambda: any(replica.raft.serves for replica in group.replicas.values() if replica is not leader))
+    group.cut = set()
+    group.rest(2)
+    group.elect().raft.transfer_leadership(leader.raft.id)
+    group.until(lambda: leader.raft.is_leader and leader.raft.serves)
+    answers = Caller(group, leader).submit(leader, "put", "k", LARGE[::-1])
+    group.until(lambda: answers)
+    assert values(group) == [LARGE[::-1]] * 3
+
+
 def test_node_restarts_from_a_snapshot_between_two_fragments() -> None:
     group, leader, caller = started(snapshot_entries=10, snapshot_trailing=0)
     answers = stop_halfway(group, leader, caller)
@@ -152,6 +172,23 @@ def test_query_with_a_large_argument_is_served() -> None:
 def test_gap_between_fragments_stops_the_node() -> None:
     with pytest.raises(StorageError, match="at byte 1 of 2"):
         Reassembly().add(1, Fragment(1, 2, b"b"))
+
+
+def test_forked_snapshot_does_not_see_the_next_request() -> None:
+    fragments, (overwritten, announce) = Reassembly(), os.pipe()
+    fragments.add(1, Fragment(0, 6, b"old"))
+    if not (child := os.fork()):
+        try:
+            os.read(overwritten, 1)
+            fragments.save(stream := io.BytesIO())
+            os._exit(0 if stream.getvalue().endswith(b"old") else 1)
+        finally:
+            os._exit(2)
+    fragments.add(1, Fragment(0, 6, b"new"))
+    os.write(announce, b"!")
+    os.close(announce)
+    os.close(overwritten)
+    assert os.waitpid(child, 0)[1] == 0
 
 
 def test_older_versions_cannot_decode_a_fragment() -> None:

@@ -15,7 +15,9 @@ from rayraft.raft.types import (
     EntryKind,
     InstallSnapshot,
     NodeId,
+    RequestVote,
     SnapshotMeta,
+    VoteResponse,
 )
 from rayraft.replica import Replica
 from rayraft.replica.faults.disk_guard import DiskGuard
@@ -122,6 +124,16 @@ def test_sync_of_replaced_entries_counts_for_nothing(is_restored: bool) -> None:
     assert (ready := raft.ready()) is not None
     assert not ready.may_defer_sync
     assert [message.term for message in ready.messages_after] == [raft.term]
+
+
+def test_new_term_waits_for_the_running_sync_and_is_answered_at_once() -> None:
+    group = SyncingGroup()
+    follower, candidate = group.followers()
+    group.put(follower, candidate)
+    raft = follower.raft
+    follower.receive(RequestVote(raft.term + 1, candidate.raft.id, raft.id, raft.log.last, raft.term, transfer=True))
+    follower.turn(group.now)
+    assert (group.disks[raft.id].was_awaited, group.count(VoteResponse)) == (True, 1)
 
 
 def test_snapshot_that_is_not_installed_yet_releases_no_acknowledgment() -> None:

@@ -14,12 +14,15 @@ from tests.raft import test_members as members
 from tests.raft import test_paper as paper
 from tests.raft import test_progress as progress
 from tests.raft import test_transfer as transfer
+from tests.ray.process import test_background_sync as background_sync
+from tests.replica import test_fragmenting as fragmenting
 from tests.replica import test_log_sync as log_sync
 from tests.replica import test_log_time as logtime
 from tests.simulation import feature_mutations as features
 from tests.simulation import mutations
 from tests.simulation import sync_mutations as syncs
 from tests.simulation import test_scenarios as scenarios
+from tests.simulation import write_path_mutations as writes
 from tests.simulation.support import Plant
 
 NamedTest = Callable[[], Any]
@@ -40,6 +43,15 @@ NAMED_TESTS: dict[Plant, NamedTest] = {
         log_sync.test_sync_of_replaced_entries_counts_for_nothing, True
     ),
     syncs.an_unsynced_position_is_announced: log_sync.test_disk_position_excludes_entries_that_are_being_synced,
+    syncs.a_vote_does_not_wait_for_the_sync: log_sync.test_new_term_waits_for_the_running_sync_and_is_answered_at_once,
+    syncs.the_sync_thread_wakes_nobody: background_sync.test_sync_thread_wakes_the_event_loop,
+    syncs.the_event_loop_does_not_ask_to_be_woken: background_sync.test_sync_thread_wakes_the_event_loop,
+    writes.flow_control_remembers_truncated_fragments: (
+        fragmenting.test_reelected_leader_does_not_wait_for_its_truncated_fragments
+    ),
+    writes.a_forked_snapshot_shares_the_reassembly_buffer: (
+        fragmenting.test_forked_snapshot_does_not_see_the_next_request
+    ),
     features.a_late_answer_serves_a_newer_read: (
         follower_reads.test_duplicate_read_index_response_confirms_no_newer_read
     ),

@@ -18,7 +18,8 @@ from rayraft.replica.faults.disk_guard import DiskGuard
 from tests.simulation import wrong_disks
 from tests.simulation.support import Patch, Plant, edit_method
 
-PINNED_INGREDIENTS = tuple(name for name in INGREDIENTS if name not in ("guards", "keys"))
+_LEFT_OUT = ("guards", "keys", "fragments", "group-commit", "bandwidth", "replay-check", "planned-snapshots")
+PINNED_INGREDIENTS = tuple(name for name in INGREDIENTS if name not in _LEFT_OUT)
 INLINE_SYNCS = tuple(name for name in PINNED_INGREDIENTS if name != "background-sync")
 
 

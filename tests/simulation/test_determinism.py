@@ -14,6 +14,7 @@ FEATURE_SETS = [
     {Feature.SHARDS, Feature.DISK, Feature.UPGRADES, Feature.TWO_OPERATORS, Feature.BACKUPS},
     {Feature.ARCHIVE, Feature.COORDINATION, Feature.WRONG_DISKS},
     {Feature.POISON_COMMANDS, Feature.MISSING_MODULES, Feature.BACKUPS},
+    {Feature.FRAGMENTS, Feature.GROUP_COMMIT, Feature.BANDWIDTH, Feature.REPLAY_CHECK, Feature.PLANNED_SNAPSHOTS},
     set(),
 ]
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Sequence
+from dataclasses import replace
 
 import pytest
 
@@ -79,7 +80,8 @@ def test_invariants_hold_for_groups_of_one_to_seven_nodes(nodes: int, seeds: See
 @pytest.mark.long
 def test_a_shard_that_is_seeded_with_the_old_class_is_upgraded_again(monkeypatch: pytest.MonkeyPatch) -> None:
     seeds, upgrade = range(1652348421, 1652348422), Upgrader._upgrade
-    run(seeds, PINNED)
+    setting = replace(PINNED, only=(*PINNED_INGREDIENTS, "group-commit"))
+    run(seeds, setting)
 
     def retire_after_one_upgrade(self: Upgrader) -> None:
         if not (self.stopped and self.world.invariants.model.version):
@@ -87,7 +89,7 @@ def test_a_shard_that_is_seeded_with_the_old_class_is_upgraded_again(monkeypatch
 
     monkeypatch.setattr(Upgrader, "_upgrade", retire_after_one_upgrade)
     with pytest.raises(AssertionError, match="after healing"):
-        run(seeds, PINNED)
+        run(seeds, setting)
 
 
 @pytest.mark.long
@@ -124,6 +126,7 @@ def test_mixed_seeds_exercise_every_feature_fault_and_operation() -> None:
         *(f"partition: {cut.value}" for cut in PartitionShape),
         *(f"operator: {what.value}" for what in AdminOperation),
         *("wrong disk: refused", "backups", "backups restored", "class upgrades", "missing module"),
+        *("replay tolerated", "packages put back", "planned stops"),
         *("CommitRepair: ok", "TryAgain: ok"),
     ]
     assert_reached(expected, runs_of(MIXED), [17, 47, 54, 116, 199, 483, 501, 529, 534, 972, 1018, 1043, 1303])

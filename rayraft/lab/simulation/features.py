@@ -35,6 +35,11 @@ PROBABILITIES = {
     Feature.BACKGROUND_SYNC: 0.4,
     Feature.GUARDS: 0.25,
     Feature.KEYS: 0.25,
+    Feature.FRAGMENTS: 0.25,
+    Feature.GROUP_COMMIT: 0.35,
+    Feature.BANDWIDTH: 0.25,
+    Feature.REPLAY_CHECK: 0.25,
+    Feature.PLANNED_SNAPSHOTS: 0.25,
 }
 # A Coordinator is one group in memory with timers of its own, and timers of a user's class do not move between shards.
 UNSUPPORTED_PAIRS = [
@@ -44,6 +49,7 @@ UNSUPPORTED_PAIRS = [
     (Feature.COORDINATION, Feature.TIMERS),
     (Feature.COORDINATION, Feature.GUARDS),
     (Feature.COORDINATION, Feature.KEYS),
+    (Feature.COORDINATION, Feature.REPLAY_CHECK),  # it uses no packages
 ]
 SUPPORTED_PAIRS: set[FeaturePair] = {*map(frozenset, combinations(Feature, 2))} - {*map(frozenset, UNSUPPORTED_PAIRS)}
 LARGE_CHUNK_BYTES = 10_000  # for snapshots that include a class, or a shard's slots
@@ -137,6 +143,18 @@ def _with_slow_disks(plan: Plan) -> Plan:
     return replace(plan, sync_latency=random_stream(plan.seed, "syncs").choice((0.0014, 0.004, 0.01, 0.02)))
 
 
+def _with_fragments(plan: Plan) -> Plan:
+    return replace(plan, fragment_bytes=random_stream(plan.seed, "fragments").choice((20, 30, 40)))
+
+
+def _with_bandwidth(plan: Plan) -> Plan:
+    return replace(plan, link_bytes_per_second=random_stream(plan.seed, "bandwidth").choice((4_000, 20_000, 100_000)))
+
+
+def _with_idle_snapshots(plan: Plan) -> Plan:
+    return replace(plan, idle_snapshot_delay=random_stream(plan.seed, "idle snapshots").choice((0.1, 0.3, 1.0)))
+
+
 def _with_poison_commands(plan: Plan) -> Plan:
     rng = random_stream(plan.seed, "poison")
     plan = replace(plan, poison_share=rng.choice((0.005, 0.02, 0.1)))
@@ -177,4 +195,7 @@ _ADJUSTMENTS = {
     Feature.WRONG_DISKS: _with_wrong_disks,
     Feature.MISSING_MODULES: _with_missing_modules,
     Feature.BACKGROUND_SYNC: _with_slow_disks,
+    Feature.FRAGMENTS: _with_fragments,
+    Feature.BANDWIDTH: _with_bandwidth,
+    Feature.PLANNED_SNAPSHOTS: _with_idle_snapshots,
 }

@@ -93,7 +93,7 @@ class Hazards:
             return False
         if self._plan.poison is Poison.SOME:
             return self._rng.random() < 2 / 3
-        record = self._node.poison_command_record
+        record = self._node.crash_record
         is_retry = record.suspect == record.applying and not record.crashes
         return not (is_retry and self._rng.random() < 0.7)
 

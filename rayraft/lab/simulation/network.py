@@ -10,6 +10,8 @@ from heapq import heappop, heappush
 from math import exp
 from typing import Any, TypeAlias
 
+import msgspec
+
 from rayraft.lab.simulation.plan import Plan
 from rayraft.raft.types import NodeId
 
@@ -17,6 +19,8 @@ ScheduledCallback: TypeAlias = Callable[[], None]
 Link: TypeAlias = tuple[NodeId, NodeId]
 MAX_MESSAGE_DELAY_SECONDS = 8.0
 MESSAGE_DELAY_SAMPLE_COUNT = 512  # the number of delays drawn per run; each message picks one
+MAX_QUEUE_SECONDS = 2.0  # a link with limited bandwidth drops a message that would wait longer
+HEALED_BYTES_PER_SECOND = 100_000  # enough for the load of any run
 
 
 class Scheduler:
@@ -88,6 +92,9 @@ class Network:
         self._rng = rng
         self._blocked_links: Counter[Link] = Counter()  # the number of partitions that block each link
         self._delayed_until: dict[Link, float] = {}
+        self._bytes_per_second = plan.link_bytes_per_second
+        self._busy_until: dict[Link, float] = {}  # when each link has transmitted its queue
+        self.on_queued: Callable[[], None] = lambda: None  # called when a message waits for an earlier one
 
     def send(self, link: Link, at: float, deliver: Callable[[Any], None], item: Any) -> None:
         """Send ``item`` at time ``at``. ``deliver(item)`` is called after a random delay, unless the message is lost.
@@ -98,6 +105,11 @@ class Network:
         if link in self._blocked_links or (self.loss_probability and rng.random() < self.loss_probability):
             self.lost_message_count += 1
             return
+        if self._bytes_per_second:
+            if self._busy_until.get(link, at) - at > MAX_QUEUE_SECONDS:
+                self.lost_message_count += 1
+                return
+            at = self._transmit(link, at, item)
         clogged = self._delayed_until.get(link)
         earliest = at if clogged is None or clogged < at else clogged
         action = partial(deliver, item)
@@ -108,6 +120,14 @@ class Network:
                 rng.uniform(0.0, self._max_duplicate_delay) if self._max_duplicate_delay and rng.random() < 0.5 else 0.0
             )
             self._scheduler.at(earliest + late + self._delays[int(rng.random() * MESSAGE_DELAY_SAMPLE_COUNT)], action)
+
+    def _transmit(self, link: Link, at: float, item: Any) -> float:
+        """Queue ``item`` on ``link``, and return when its last byte has left."""
+        if (start := max(at, self._busy_until.get(link, at))) > at:
+            self.on_queued()
+        size = len(msgspec.msgpack.encode(item, enc_hook=lambda callback: None))
+        self._busy_until[link] = start + size / self._bytes_per_second
+        return self._busy_until[link]
 
     def cut(self, links: Iterable[Link]) -> ScheduledCallback:
         """Block ``links``, and return a function that restores them."""
@@ -124,8 +144,10 @@ class Network:
         self._delayed_until[link] = until
 
     def heal(self) -> None:
-        """Deliver every message from now on, promptly and exactly once."""
+        """Deliver every message from now on, promptly and exactly once. A limit on the bandwidth is only raised."""
         self._delayed_until.clear()
+        self._busy_until.clear()
+        self._bytes_per_second = self._bytes_per_second and max(self._bytes_per_second, HEALED_BYTES_PER_SECOND)
         self._blocked_links.clear()
         self.loss_probability = self.duplicate_probability = self._max_duplicate_delay = 0.0
         self._delays = draw_delays(self._rng, min(self._median_delay, 0.01), 0.2)

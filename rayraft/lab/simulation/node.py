@@ -7,9 +7,9 @@ import math
 import random
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, BinaryIO
+from typing import TYPE_CHECKING, Any, BinaryIO, cast
 
 from rayraft.errors import ClassNotLoadable, DiskFailed, LostDisk, StorageError
 from rayraft.lab.simulation.checks.invariants import InvariantViolated
@@ -26,15 +26,16 @@ from rayraft.lab.simulation.effects import (
 from rayraft.lab.simulation.images import WALL_CLOCK_START, DiskImage, Replies
 from rayraft.lab.simulation.machines import MAX_RETAINED_WATCH_EVENTS, Hazards, comparable_state, initial_machine
 from rayraft.lab.simulation.network import Clock
+from rayraft.lab.simulation.packages import Installation
 from rayraft.lab.simulation.plan import Fault, Feature, random_stream
 from rayraft.lab.simulation.wrong_disks import Batch, GuardedDisk
+from rayraft.machine.checks.packages import InstalledPackages
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.wire.archived_calls import ENVELOPE_PREFIX
-from rayraft.machine.wire.requests import LATEST_RULES, Status, reply
+from rayraft.machine.wire.requests import ARCHIVE_SESSION, LATEST_RULES, Status, reply, request_header
 from rayraft.raft.raft import Raft
-from rayraft.raft.types import AnyMessage, Configuration, Entry, Heartbeat, NodeId
+from rayraft.raft.types import AnyMessage, AppendEntries, Configuration, Entry, Heartbeat, NodeId
 from rayraft.replica import Replica
-from rayraft.replica.fragmenting import MAX_WHOLE_BYTES
 from rayraft.storage.crash_marker import CrashMarker, CrashRecord
 from rayraft.storage.guards.identity import Identity, check_identity
 
@@ -68,12 +69,17 @@ class CheckedMachine(ReplicatedMachine):
 
     __slots__ = ("_node",)
 
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: Node, packages: InstalledPackages) -> None:
         machine = initial_machine(node.world.plan, node.hazards)
         if node.world.plan.has(Feature.COORDINATION):
             machine.services.feed.max_events = MAX_RETAINED_WATCH_EVENTS
         super().__init__(machine)
         self._node = node
+        if node.world.plan.records_outcomes:
+            # Only a user's class, which is one with a guard, is recorded. The simulator's classes count as built in.
+            guard, machine.guard = machine.guard, cast(Any, object())
+            self.record_outcomes(lambda: packages)
+            machine.guard = guard
 
     def apply(self, entry: Entry) -> Replies:
         node = self._node
@@ -81,10 +87,16 @@ class CheckedMachine(ReplicatedMachine):
         node.world.invariants.before_apply(node.id, entry)
         replies = super().apply(entry)
         node.world.invariants.after_apply(node.id, entry, replies)
+        if self.recorder is not None and self.recorder.commands:
+            node.installation.after_commands(entry)
+        if self.fragments.received:
+            node.world.trace.coverage.on_use(Feature.FRAGMENTS)
         node.effects.fault_point(APPLY_ENTRY)
         return replies
 
     def save(self, stream: BinaryIO) -> None:
+        if self.recorder is not None and self._node.replica is not None and not self._node.witness:
+            self._node.installation.before_snapshot(self._node.replica)
         super().save(stream)
         self._node.world.invariants.after_snapshot_save(self._node.id, self)
 
@@ -110,6 +122,7 @@ class Node:
     drive: Drive
     store: SimulatedLog
     hazards: Hazards
+    installation: Installation
     guarded: GuardedDisk | None
 
     def __init__(self, world: World, node: NodeId, disk: DiskImage) -> None:
@@ -135,11 +148,11 @@ class Node:
         self.effects = SideEffectTracker()
         self.rng = random_stream(plan.seed, f"node {node}")
         self.drive = Drive(world.scheduler, self.effects, self.rng, plan.sync_latency)
-        self.drive.on_synced = partial(self.deliver, None)
+        self.drive.on_synced = self.wake
         self.clock = Clock(self.rng.uniform(0, 1000), plan.draw_clock_rate(self.rng))
         self.wall_clock_skew = self.rng.uniform(-0.5, 0.5)
         self._create_empty_disk(initial_configuration)
-        self.hazards = Hazards(self)
+        self.hazards, self.installation = Hazards(self), Installation(self)
         self.guarded = GuardedDisk(self, disk.lineage) if plan.has(Feature.WRONG_DISKS) else None
         self.replica: Replica | None = None
         self.machine: CheckedMachine | None = None
@@ -156,7 +169,7 @@ class Node:
     def _create_empty_disk(self, initial_configuration: Configuration) -> None:
         self.store = SimulatedLog(self.id, initial_configuration, self.drive, self.world.invariants)
         self.snapshots = SimulatedSnapshots(self.drive, self.world.plan.snapshot_chunk_bytes)
-        self.poison_command_record = CrashRecord()
+        self.crash_record = CrashRecord()
 
     def image(self) -> DiskImage:
         """Return a copy of the disk, including its unsynced writes."""
@@ -201,11 +214,11 @@ class Node:
         self._inbox.clear()
         self.effects.iteration_seconds = 0.0
         snapshotter = DelayedSnapshotter(self.snapshots, world.plan.snapshot_delay, world.scheduler)
-        self.machine = CheckedMachine(self)
+        self.machine = CheckedMachine(self, self.installation.on_start())
         try:
             self._open_disk()
             replica = Replica(
-                world.plan.replica_config(self.id),
+                replace(world.plan.replica_config(self.id), replay_check=self.installation.level),
                 self.store,
                 self.snapshots,
                 snapshotter,
@@ -215,12 +228,13 @@ class Node:
                 now=self.clock_now(),
                 wall_clock=lambda: WALL_CLOCK_START + world.now + self.wall_clock_skew,
                 clock=lambda: self.clock.read(world.scheduler.now + self.effects.iteration_seconds),
-                deaths=CrashMarker(self.poison_command_record) if world.plan.poison_share else None,
+                deaths=self._crash_marker(),
                 cluster_id=world.cluster_id,
                 background_store=self.store if world.plan.has(Feature.BACKGROUND_SYNC) else None,
             )
-            replica.set_group_commit(world.plan.group_commit)
-            self._configure_fragments(replica)
+            replica.set_group_commit(world.plan.has(Feature.GROUP_COMMIT))
+            if world.plan.has(Feature.FRAGMENTS):
+                self._split_tiny_requests(replica)
             if self.world.plan.has(Feature.KEYS):
                 replica.raft.rules = LATEST_RULES
             if self.guarded is not None:
@@ -243,6 +257,13 @@ class Node:
         self._busy_until, self._wake_at = 0.0, math.inf
         world.trace.log("node {} starts: {}", self.id, self.store.hard_state())
         self._schedule_wake()
+
+    def _crash_marker(self) -> CrashMarker | None:
+        if not self.world.plan.poison_share:  # no operator repairs an entry at which crashes happen to coincide
+            if not self.world.plan.records_outcomes:
+                return None
+            self.crash_record.applying = self.crash_record.applied
+        return CrashMarker(self.crash_record)
 
     def _open_disk(self) -> None:
         """Run the real startup checks on the disk. Raise StorageError if the disk must not be used."""
@@ -320,21 +341,19 @@ class Node:
         self._busy_until = max(self._busy_until, self.world.now + seconds)
         self._schedule_wake()
 
-    def _configure_fragments(self, replica: Replica) -> None:
-        """Split even tiny requests. This can overload a group, so it counts as a fault and ends with the others."""
+    def _split_tiny_requests(self, replica: Replica) -> None:
         plan, fragmenter = self.world.plan, replica.fragmenter
-        if size := plan.fragment_bytes:
-            replica.raft.rules, fragmenter.fragment_bytes = LATEST_RULES, size
-            fragmenter.max_whole_bytes = MAX_WHOLE_BYTES if self.world.faults_healed else 2 * size
-            # Resharding throttles itself if its commands are slow, and the archive's own requests pile up.
-            fragmenter.max_fragments = 2 if plan.has(Feature.SHARDS) or plan.has(Feature.ARCHIVE) else 12
+        replica.raft.rules = LATEST_RULES
+        fragmenter.fragment_bytes, fragmenter.max_whole_bytes = plan.fragment_bytes, 2 * plan.fragment_bytes
+        fragmenter.max_fragments = 2 if plan.has(Feature.SHARDS) else 12  # resharding throttles slow commands
+        # The archive logs its progress after a few entries, so the fragments of one such request would cause the next.
+        take = fragmenter.take
+        vars(fragmenter)["take"] = lambda request: request_header(request).session != ARCHIVE_SESSION and take(request)
 
     def heal(self) -> None:
         """Clear all faults, including a pause and any deferred `kill`, and start the process if it is down."""
         self.effects.cancel_scheduled_faults()
         self.drive.heal()
-        if self.replica is not None:
-            self._configure_fragments(self.replica)
         self.clock.set_rate(self.world.now, 1.0)
         self.restart_after, self.wrong_disk_identity = 0.0, None
         if self.usable:
@@ -367,6 +386,9 @@ class Node:
         return liveness.death_count - before
 
     # --- event loop ---------------------------------------------------------------------------------------------------
+
+    def wake(self) -> None:
+        self.deliver(None)
 
     def deliver(self, item: AnyMessage | Batch | ClientCall | None) -> None:
         """Receive a message, a request, or None as a wake-up. It is dropped if the process is down."""
@@ -474,6 +496,8 @@ class Node:
                 replica.order(item.data, self._reply_callback(item))
 
     def _receive(self, replica: Replica, message: AnyMessage) -> None:
+        if type(message) is AppendEntries:
+            self.installation.on_append(replica, message)
         replica.receive(message)
         if type(message) is Heartbeat:
             self.world.invariants.log_time_checker.on_heartbeat(self, message)
@@ -485,6 +509,10 @@ class Node:
         if world.invariants.after_turn(raft, completed=completed):
             text = "node {} becomes leader in term {}; last index {}, commit index {}"
             world.trace.log(text, self.id, raft.term, log.last_index(), world.invariants.highest_commit_index)
+        if replica.machine.recorder is not None:
+            self.installation.after_turn(replica, completed=completed)
+        if replica.command_collector.shared_until > raft.now:
+            world.trace.coverage.on_use(Feature.GROUP_COMMIT)
         world.trace.hash_node_state(self.id, raft.term, log.commit, log.last_index(), raft.is_leader)
         if self.store.truncated_entry_count:
             text = "node {} overwrites {} uncommitted entries; last index {}"

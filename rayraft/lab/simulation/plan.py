@@ -38,6 +38,11 @@ class Feature(enum.Enum):
     BACKGROUND_SYNC = "background-sync"  # disks are slow, and nodes keep running during a sync
     GUARDS = "guards"  # clients wait in a method with ``when=``
     KEYS = "keys"  # clients repeat commands with idempotency keys
+    FRAGMENTS = "fragments"  # even tiny requests are split
+    GROUP_COMMIT = "group-commit"
+    BANDWIDTH = "bandwidth"  # a link carries few bytes per second, so messages queue up
+    REPLAY_CHECK = "replay-check"  # nodes restart with other package versions
+    PLANNED_SNAPSHOTS = "planned-snapshots"  # when the object is idle, and before a stop
 
 
 class Poison(enum.Enum):
@@ -133,7 +138,6 @@ class AdminOperation(enum.Enum):
     PREFER = "prefer a leader"
 
 
-FIRST_SEED_WITH_FRAGMENTS = 20_000  # tests pin the runs of lower seeds
 DISK_LOSS_FAULTS = {Fault.DAMAGE, Fault.LOST_DISK}
 WRONG_DISK_FAULTS = (Fault.ROLLED_BACK_DISK, Fault.CLONED_DISK, Fault.FOREIGN_DISK)
 HARMLESS_DISASTERS = (Disaster.FOREIGN_DISKS, Disaster.THROTTLING, Disaster.SLOW_PARTS, Disaster.CLOCK_JUMP)
@@ -202,7 +206,8 @@ class Plan:
     poison_share: float = 0.0  # of the commands
     missing_module_share: float = 0.0  # of the time
     fragment_bytes: int = 0  # requests of more than twice this size are split; 0 splits none
-    group_commit: bool = False
+    link_bytes_per_second: int = 0  # 0 means no limit
+    idle_snapshot_delay: float | None = None
     shard: int = 0  # this group's shard number
 
     def has(self, feature: Feature) -> bool:
@@ -212,6 +217,12 @@ class Plan:
     def operators(self) -> int:
         """The number of concurrent operators of each kind."""
         return 1 + self.has(Feature.TWO_OPERATORS)
+
+    @property
+    def records_outcomes(self) -> bool:
+        """Whether nodes record outcomes and packages, as they do for a user's class. Idle snapshots need that too."""
+        has_use = self.has(Feature.REPLAY_CHECK) or self.has(Feature.PLANNED_SNAPSHOTS)
+        return has_use and not self.has(Feature.COORDINATION)
 
     def describe(self) -> str:
         """Return a human-readable summary of the plan."""
@@ -258,6 +269,7 @@ class Plan:
             digest_entries=self.digest_entries,
             max_entry_bytes=300,
             silence=HEARTBEAT_TIMEOUT,
+            idle_snapshot_delay=self.idle_snapshot_delay,
         )
 
     def draw_clock_rate(self, rng: random.Random) -> float:
@@ -317,9 +329,6 @@ def random_plan(seed: int, nodes: int | None, seconds: float) -> Plan:
         idle_after=random_stream(seed, "idle").choice((None, 0.0, timeout / 2)),
     )
     plan = _with_optional_raft_features(plan, random_stream(seed, "features"))
-    if seed >= FIRST_SEED_WITH_FRAGMENTS and seed % 4 == 0:
-        plan = replace(plan, fragment_bytes=random_stream(seed, "fragments").choice((20, 30, 40)))
-    plan = replace(plan, group_commit=seed >= FIRST_SEED_WITH_FRAGMENTS and seed % 3 == 0)
     theme = rng.random()
     if theme < 0.25:
         plan = _with_stale_leaders(plan, rng) if theme < 0.15 else _with_stale_leases(plan, rng)

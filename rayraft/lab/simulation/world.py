@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from rayraft.lab.simulation.checks.invariants import Invariants, InvariantViolated, is_former_member
@@ -11,7 +12,9 @@ from rayraft.lab.simulation.images import DiskImage, GroupImage
 from rayraft.lab.simulation.network import Network
 from rayraft.lab.simulation.node import ClientCall, Node, RequestKind
 from rayraft.lab.simulation.operators import Operators, RepairOperator
+from rayraft.lab.simulation.packages import PackageOperator
 from rayraft.lab.simulation.plan import Feature, Plan, random_stream
+from rayraft.lab.simulation.stops import StopOperator
 from rayraft.raft.raft import Raft
 from rayraft.raft.types import Configuration, NodeId
 
@@ -33,6 +36,7 @@ class World:
         label = f"shard {plan.shard}, " * plan.has(Feature.SHARDS) + f"launch {len(simulation.worlds)}: "
         self.trace = simulation.trace.labeled(label if image.cluster_id or plan.has(Feature.SHARDS) else "")
         self.network = Network(self.scheduler, random_stream(plan.seed, "network"), plan)
+        self.network.on_queued = partial(self.trace.coverage.on_use, Feature.BANDWIDTH)
         self.nodes: dict[NodeId, Node] = {}
         self.clients: list[SessionClient[Any]] = []
         self.worker_invariants: WorkerInvariants | None = None
@@ -40,10 +44,13 @@ class World:
         self.is_stopped = self.is_superseded = False
         simulation.worlds.append(self)
         self.invariants = self.invariants_type(self, image)
+        self.packages = PackageOperator(self)
         for node in [*map(self._create_node, image.disks)]:
             node.start()
         if plan.faults:
             FaultInjector(self).schedule_next_fault()
+        if plan.has(Feature.PLANNED_SNAPSHOTS):
+            StopOperator(self)
         for number in range(plan.operators):
             if plan.admin_operations:
                 Operators(self, number).schedule_next_request()
@@ -126,6 +133,7 @@ class World:
         self.invariants.log_time_checker.update_elapsed_time()
         for node in self.nodes.values():
             node.heal()
+        self.packages.heal()
         self.trace.log("all faults healed")
 
     def converged(self) -> bool:

@@ -1,25 +1,38 @@
-"""Real event loops commit with their syncs on a thread."""
+"""The end of a background sync wakes the event loop, which would otherwise sleep until its next timer."""
 
 from __future__ import annotations
 
+import threading
+from contextlib import closing
 from pathlib import Path
+from queue import SimpleQueue
+from tempfile import TemporaryDirectory
 
 import pytest
 
+from rayraft.links.hub import Hub
 from rayraft.replica.log_sync import FORCE_BACKGROUND_ENV_VAR
-from tests.ray.loops import Caller, Loops
+from rayraft.storage.log.rocks_store import SyncThread
+from tests.ray.loops import WAIT_TIMEOUT, Loops
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("nodes", [1, 3])
-def test_commands_commit_with_background_syncs(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, nodes: int) -> None:
-    monkeypatch.setenv(FORCE_BACKGROUND_ENV_VAR, "1")
-    loops = Loops(tmp_path, monkeypatch, nodes=nodes)
-    try:
-        leader = loops.put("key", "value")
-        caller = Caller(leader)
-        for number in range(100):
-            caller.command("put", "key", number)
-        assert leader.run(lambda node: node.raft.has_deferred_syncs and node.raft.log.applied > 100)
-    finally:
-        loops.close()
+def test_sync_thread_wakes_the_event_loop() -> None:
+    wakers: set[threading.Thread] = set()
+    sync_threads: SimpleQueue[threading.Thread] = SimpleQueue()
+    wake, run = Hub.wake, SyncThread._run
+
+    def record_waker(hub: Hub) -> None:
+        wakers.add(threading.current_thread())
+        wake(hub)
+
+    def record_sync(thread: SyncThread) -> None:
+        run(thread)
+        sync_threads.put(threading.current_thread())
+
+    with pytest.MonkeyPatch.context() as patch, TemporaryDirectory() as directory:
+        patch.setenv(FORCE_BACKGROUND_ENV_VAR, "1")
+        patch.setattr(Hub, "wake", record_waker)
+        patch.setattr(SyncThread, "_run", record_sync)
+        with closing(Loops(Path(directory), patch)) as loops:
+            loops.put("k", "v")
+            assert sync_threads.get(timeout=WAIT_TIMEOUT) in wakers

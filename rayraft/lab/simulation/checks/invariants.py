@@ -33,6 +33,8 @@ Numbers in parentheses refer to the invariants in the design.
   Sessions expire only by log time.
 - repairs: a command is skipped only if no node has applied it, and then all nodes skip it.
 - snapshot: a snapshot is taken at a committed index, and its state and sessions match the model at that index.
+- replay (15): a node refuses to replay a command with other packages, and only then (`packages.py`).
+- planned stop: no command follows the snapshot for a stop (`stops.py`).
 - damage: checksums detect every flipped bit and torn record, and no process starts from a corrupt disk.
 - lost disk: a node runs and sends messages only from its original disk.
 - wrong disk: an old copy of a disk takes no part once its machine or a peer has shown that it is old.
