@@ -32,7 +32,7 @@ from rayraft.lab.simulation.resharding import ShardSession
 from rayraft.replica.archiving import Archiving
 from rayraft.replica.proposing import Proposer
 from tests.simulation import archive_scenarios as scenarios
-from tests.simulation.support import detected
+from tests.simulation.support import detected, edit_method
 
 
 @detected(scenarios.RANDOM_DISASTERS, RETENTION)
@@ -105,3 +105,9 @@ def every_snapshot_is_uploaded(patch: pytest.MonkeyPatch) -> None:
 @detected(scenarios.TAKEOVERS, GROWING_TOKENS)
 def a_restored_group_trusts_its_clock(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(scenario, "bootstrap_time_after", lambda head, now, *_: int(now))
+
+
+def reattaching_resets_the_lag(patch: pytest.MonkeyPatch) -> None:
+    """Attaching the same archive during an outage hides its lag."""
+    reset = 'self._error, self._caught_up_at = "", self._clock()'
+    edit_method(patch, Archiving, "on_attachment_changed", 'self._error = ""', reset)

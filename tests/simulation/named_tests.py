@@ -18,8 +18,8 @@ from tests.ray.process import test_background_sync as background_sync
 from tests.replica import test_fragmenting as fragmenting
 from tests.replica import test_log_sync as log_sync
 from tests.replica import test_log_time as logtime
+from tests.simulation import archive_mutations, mutations, test_archive
 from tests.simulation import feature_mutations as features
-from tests.simulation import mutations
 from tests.simulation import sync_mutations as syncs
 from tests.simulation import test_scenarios as scenarios
 from tests.simulation import write_path_mutations as writes
@@ -51,6 +51,9 @@ NAMED_TESTS: dict[Plant, NamedTest] = {
     ),
     writes.a_forked_snapshot_shares_the_reassembly_buffer: (
         fragmenting.test_forked_snapshot_does_not_see_the_next_request
+    ),
+    archive_mutations.reattaching_resets_the_lag: (
+        test_archive.test_attaching_the_same_archive_during_an_outage_keeps_its_lag
     ),
     features.a_late_answer_serves_a_newer_read: (
         follower_reads.test_duplicate_read_index_response_confirms_no_newer_read

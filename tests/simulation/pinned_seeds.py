@@ -6,14 +6,11 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from rayraft.lab.simulation import Simulation, simulate
-from rayraft.lab.simulation.archiving.damage import Damage
 from rayraft.lab.simulation.archiving.scenario import ArchivedDeployment
 from rayraft.lab.simulation.campaign import Setting
-from rayraft.lab.simulation.checks.invariants import Invariants
 from rayraft.lab.simulation.features import INGREDIENTS
 from rayraft.lab.simulation.world import World
 from rayraft.raft.raft import Raft
-from rayraft.replica.archiving import Archiving
 from rayraft.replica.faults.disk_guard import DiskGuard
 from tests.simulation import wrong_disks
 from tests.simulation.support import Patch, Plant, edit_method
@@ -38,14 +35,6 @@ def default_run(seed: int) -> None:
     Simulation(Setting(only=PINNED_INGREDIENTS).plan(seed)).run()
 
 
-def archive_run(seed: int) -> None:
-    Simulation(Setting(presets=("archive",)).plan(seed)).run()
-
-
-def run_with_a_store_rollback(seed: int) -> None:
-    assert Simulation(Setting(seconds=10.0, only=INLINE_SYNCS).plan(seed)).run().faults[Damage.ROLLBACK.value]
-
-
 def run_with_lost_disks(seed: int) -> None:
     report = simulate(seed)
     assert report.faults["lost disk"] >= 2
@@ -67,25 +56,9 @@ def a_new_witness_serves_reads(patch: Patch) -> None:
     patch.setattr(Raft, "stores_data", property(lambda self: not self.is_witness))
 
 
-def reattaching_resets_the_lag(patch: Patch) -> None:
-    """Attaching the same archive during an outage hides its lag."""
-    reset = 'self._error, self._caught_up_at = "", self._clock()'
-    edit_method(patch, Archiving, "on_attachment_changed", 'self._error = ""', reset)
-
-
-def the_loss_window_is_checked_during_a_repair(patch: Patch) -> None:
-    """The simulator raises a false alarm while commands wait for the snapshot that repairs the archive."""
-    edit_method(patch, ArchivedDeployment, "check_durability", "self._wait_for_repair()", "pass")
-
-
 def the_loss_window_is_checked_during_a_gap(patch: Patch) -> None:
     """The simulator raises a false alarm while the snapshot that replaces an overflowed backlog is in flight."""
     edit_method(patch, ArchivedDeployment, "_check_loss_window", "leader.store.first_index()", "0")
-
-
-def a_linearizable_read_counts_as_too_stale(patch: Patch) -> None:
-    """The simulator raises a false alarm when a stale read falls back to ReadIndex and the node then stalls."""
-    edit_method(patch, Invariants, "on_read_reply", "min(committed, ", "(")
 
 
 def an_unreachable_removed_node_is_awaited(patch: Patch) -> None:
@@ -106,10 +79,7 @@ def an_excluded_clone_reports_a_split(patch: Patch) -> None:
 
 PINNED_SEEDS = [
     PinnedSeed(1770, mixed_run, a_new_witness_serves_reads, "violates linearizable reads"),
-    PinnedSeed(2469, mixed_run, reattaching_resets_the_lag, "violates .*lag="),
-    PinnedSeed(1003039, run_with_a_store_rollback, the_loss_window_is_checked_during_a_repair, "violates slow store"),
     PinnedSeed(3571, default_run, the_loss_window_is_checked_during_a_gap, "violates slow store"),
-    PinnedSeed(20, archive_run, a_linearizable_read_counts_as_too_stale, "violates stale reads"),
     PinnedSeed(14481, run_with_lost_disks, an_unreachable_removed_node_is_awaited, "violates liveness"),
     PinnedSeed(1284, run_with_a_refused_disk, a_delayed_report_ends_probation, "^stale disk"),
     PinnedSeed(1695, run_with_a_refused_disk, a_delayed_report_ends_probation, "^stale disk"),

@@ -28,7 +28,7 @@ def a_sync_covers_later_entries(patch: Patch) -> None:
     edit_method(patch, Raft, "on_synced", "= log.write_issued_index", "= log.last")
 
 
-@detected(slow_disks, "no unexpected error")
+@detected(slow_disks, "no unexpected error", first_seed=1)
 def entries_are_applied_during_their_sync(patch: Patch) -> None:
     """A follower applies committed entries that a crash can still take from its own disk."""
     edit_method(patch, Raft, "defer_sync", "ready.committed[-1].index > self.log.durable_index", "False")

@@ -55,6 +55,19 @@ def test_archive_status_reports_lag_when_the_leaders_clock_is_behind() -> None:
     assert status.lag > 1.0
 
 
+def test_attaching_the_same_archive_during_an_outage_keeps_its_lag() -> None:
+    deployment, group = calm_deployment(0)
+    leader = group.serving_leader
+    assert leader is not None
+    assert leader.replica is not None
+    deployment.store.down_until = 30.0
+    deployment.scheduler.run_until(13.0)
+    leader.replica.archiving.on_attachment_changed()
+    status = leader.replica.archiving.status()
+    assert status is not None
+    assert status.lag > 1.0
+
+
 def test_simulate_command_prints_the_trace_of_an_archive_run() -> None:
     ended = invoke("--archive", "--seed", "1", "--seconds", "2", "--trace")
     assert ended.exit_code == 0, ended.output

@@ -8,13 +8,17 @@ from dataclasses import replace
 import pytest
 
 from rayraft.lab.simulation import Feature, Simulation
+from rayraft.lab.simulation.archiving.scenario import ArchivedDeployment
 from rayraft.lab.simulation.checks.invariants import Invariants, InvariantViolated
+from rayraft.lab.simulation.clients import add_client
 from rayraft.lab.simulation.effects import Crash
 from rayraft.lab.simulation.node import Node
 from rayraft.lab.simulation.world import World
-from rayraft.machine.wire.requests import NEW_SESSION, encode_request
+from rayraft.machine.calls import encode_call
+from rayraft.machine.wire.requests import NEW_SESSION, Consistency, encode_queries, encode_request, pack_calls
 from rayraft.raft.types import Configuration
 from rayraft.replica import Replica
+from tests.simulation.archive_scenarios import calm_deployment
 from tests.simulation.support import edit_method, plans_with
 
 REQUEST = encode_request(NEW_SESSION, 1, 0, [])
@@ -75,6 +79,40 @@ def test_leader_may_commit_and_be_reelected_within_one_iteration() -> None:
     assert world.invariants.highest_commit_index > committed
 
 
+def test_stale_read_may_be_answered_late_if_it_is_linearizable() -> None:
+    world, leader, _ = idle_group()
+    follower = next(node for node in world.members if node is not leader)
+    committed = world.invariants.highest_commit_index
+    follower.pause(10.0)
+    add_client(world)
+    world.scheduler.run_until(world.now + 5.0)
+    read = encode_queries(pack_calls([encode_call("keys", (), {})]), Consistency.STALE, 0.1)
+    world.invariants.on_read_reply(follower.id, committed, read, b"")
+
+
+@pytest.mark.long
+def test_archive_may_lag_while_it_repairs_a_loss() -> None:
+    deployment, group = calm_deployment(1)
+
+    def lose_every_object(_: object) -> None:
+        deployment.store.part_delay = 2.0
+        deployment.rules.damage.roll_back({})
+        add_client(group).archived_share = 0.0
+
+    deployment.heal()
+    vars(deployment).update(_check_outage=lose_every_object, _shut_down=lambda _: group.stop())
+    deployment.check_durability()
+
+
+@pytest.mark.long
+def test_store_may_be_mounted_after_all_other_faults_have_healed() -> None:
+    deployment, _ = calm_deployment(0)
+    deployment.rules.damage.unmount(25.0)
+    deployment.heal()
+    deployment.settle()
+    assert deployment.rules.damage.is_mounted
+
+
 # For each test, the class and method to edit, the code to replace, and its replacement.
 PLANTS = {
     test_removed_node_may_crash_while_rejecting_requests: (
@@ -96,6 +134,19 @@ PLANTS = {
         "memory.current_leader_term",
         "raft.term",
     ),
+    test_stale_read_may_be_answered_late_if_it_is_linearizable: (Invariants, "on_read_reply", "min(committed, ", "("),
+    test_archive_may_lag_while_it_repairs_a_loss: (
+        ArchivedDeployment,
+        "check_durability",
+        "self._wait_for_repair()",
+        "pass",
+    ),
+    test_store_may_be_mounted_after_all_other_faults_have_healed: (
+        ArchivedDeployment,
+        "settle",
+        "self._wait_for_mount()",
+        "pass",
+    ),
 }
 
 
@@ -103,5 +154,5 @@ PLANTS = {
 @pytest.mark.parametrize("test", PLANTS)
 def test_planted_false_alarm_fails_its_test(test: Callable[[], None], monkeypatch: pytest.MonkeyPatch) -> None:
     edit_method(monkeypatch, *PLANTS[test])
-    with pytest.raises((InvariantViolated, Crash)):
+    with pytest.raises((AssertionError, Crash)):
         test()

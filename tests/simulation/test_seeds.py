@@ -8,10 +8,8 @@ from dataclasses import replace
 
 import pytest
 
-from rayraft.errors import DamagedArchive
 from rayraft.lab.simulation import Feature, Report, Simulation, simulate
 from rayraft.lab.simulation.archiving.damage import Damage
-from rayraft.lab.simulation.archiving.scenario import ArchivedDeployment
 from rayraft.lab.simulation.backups import BackupOperator
 from rayraft.lab.simulation.campaign import PRESETS, CampaignTotals, Setting, run_seeds
 from rayraft.lab.simulation.clients import Upgrader
@@ -90,15 +88,6 @@ def test_a_shard_that_is_seeded_with_the_old_class_is_upgraded_again(monkeypatch
     monkeypatch.setattr(Upgrader, "_upgrade", retire_after_one_upgrade)
     with pytest.raises(AssertionError, match="after healing"):
         run(seeds, setting)
-
-
-@pytest.mark.long
-def test_the_final_restore_waits_for_a_late_mount(monkeypatch: pytest.MonkeyPatch) -> None:
-    plan = PINNED.plan(1385813650)
-    Simulation(plan).run()
-    monkeypatch.setattr(ArchivedDeployment, "_wait_for_mount", lambda _: None)
-    with pytest.raises(DamagedArchive, match="is missing"):
-        Simulation(plan).run()
 
 
 @pytest.mark.long

@@ -297,17 +297,10 @@ class DelayedSnapshotter:
     delay: float
     scheduler: Scheduler
     _pending_save: tuple[float, SnapshotMeta, bytes] | None = None
-    _prepared_at: float | None = None
 
     @property
     def busy(self) -> bool:
         return self._pending_save is not None
-
-    def prepare(self) -> bool:
-        """Simulate the setup before a snapshot, which takes ``delay`` seconds. Return whether it has finished."""
-        if self._prepared_at is None:
-            self._prepared_at = self.scheduler.now + self.delay
-        return self.scheduler.now >= self._prepared_at
 
     def would_pause_long(self) -> bool:
         return False
@@ -315,7 +308,6 @@ class DelayedSnapshotter:
     def begin(self, meta: SnapshotMeta, save: Callable[[BinaryIO], None], pause: object) -> None:
         stream = io.BytesIO()
         save(stream)
-        self._prepared_at = None
         self._pending_save = (self.scheduler.now + self.delay, meta, stream.getvalue())
 
     def poll(self) -> SnapshotMeta | None:

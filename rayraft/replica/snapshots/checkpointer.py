@@ -55,9 +55,6 @@ class Checkpointer:
     def busy(self) -> bool:
         return self._staging is not None or self._memory.busy
 
-    def prepare(self) -> bool:
-        return self._memory.prepare()
-
     def would_pause_long(self) -> bool:
         """RocksDB's buffers make the process look like a large state, but they are not saved during the pause."""
         return not (self._has_little_in_memory and self._database.has_files) and self._memory.would_pause_long()

@@ -190,9 +190,7 @@ class Compaction:
     def _may_start_snapshot(self) -> bool:
         """Return whether a snapshot can start. A leader first hands over if the snapshot would pause it for long."""
         free = not self._snapshotter.busy and self._raft.apply_limit == UNBOUNDED_INDEX
-        return free and (
-            not self._raft.is_leader or (not self._transfer_leadership_before_pause() and self._snapshotter.prepare())
-        )
+        return free and not (self._raft.is_leader and self._transfer_leadership_before_pause())
 
     def _transfer_leadership_before_pause(self) -> bool:
         """Transfer leadership before a long pause, once per snapshot. Return whether a transfer is in progress.

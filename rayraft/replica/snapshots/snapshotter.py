@@ -51,9 +51,6 @@ class Snapshotter(Protocol):
     @property
     def busy(self) -> bool: ...
 
-    def prepare(self) -> bool:
-        """Return whether a leader may `begin` now. The simulator uses this to delay a leader's snapshots."""
-
     def would_pause_long(self) -> bool:
         """Return whether a snapshot would now pause the node long enough to justify a leadership transfer."""
 
@@ -76,9 +73,6 @@ class InlineSnapshotter:
     @property
     def busy(self) -> bool:
         return self._finished_snapshot is not None
-
-    def prepare(self) -> bool:
-        return True
 
     def would_pause_long(self) -> bool:
         return False
@@ -112,9 +106,6 @@ class ForkSnapshotter:
     @property
     def busy(self) -> bool:
         return self._reader.busy
-
-    def prepare(self) -> bool:
-        return True
 
     def would_pause_long(self) -> bool:
         """Work that has failed in a child may hang in a thread, however small the state is."""

@@ -74,7 +74,11 @@ def test_halted_node_takes_no_snapshot() -> None:
     group = Idling()
     group.snapshots_after("add", 1)
     halted, group.lose = group.followers()[0], no_snapshots
+    halted.compaction.request_snapshot()
     halted.halt(HaltReason.DIVERGED, halted.raft.log.applied)
+    assert not halted.status().saving
+    halted.compaction.request_snapshot()
+    assert not halted.status().saving
     group.snapshots_after(None, 6)
     assert halted.recorded_snapshot.index == halted.compaction.unverified_snapshot_index == 0
 
