@@ -19,7 +19,7 @@ from rayraft.links.tls import AnySocket
 
 NEXT_ADDRESS_SECONDS = 0.25  # the head start of each address over the next, as in Happy Eyeballs (RFC 8305)
 SAME_ADDRESS_SECONDS = 1.0  # between attempts at an address that fails while another one hangs
-Dialed = tuple[AnySocket, tuple[int, int]]
+Dialed = tuple[AnySocket, handshake.Welcome]
 
 
 class HandshakeTimeout(GatewayError):
@@ -27,7 +27,7 @@ class HandshakeTimeout(GatewayError):
 
 
 def dial(address: GatewayAddress, credentials: Credentials) -> Dialed:
-    """Return an authenticated, non-blocking connection and the gateway's Python version.
+    """Return an authenticated, non-blocking connection and the gateway's `Welcome`.
 
     Raise GatewayError, WrongVersion, or BadConfiguration for the token file or the CA file.
     """

@@ -21,7 +21,7 @@ import ssl
 import sys
 import time
 from collections.abc import Callable, Collection
-from typing import Final
+from typing import Final, NamedTuple
 
 from rayraft.errors import AccessDenied, GatewayError, WrongVersion
 from rayraft.gateway.certificates import client_context, describe_tls_error, fingerprint_of
@@ -42,7 +42,8 @@ from rayraft.links.tls import HANDSHAKE_RECORD, AnySocket, TlsSocket
 
 # The oldest and newest gateway protocol. Raise the oldest together with `rayraft.ray.wire.OLDEST_PROTOCOL` if that
 # changes what clients send.
-PARTY: Final = LinkParty(1, 1)
+PARTY: Final = LinkParty(1, 2)
+PIECES_VERSION: Final = 2  # the first that reads large frames in pieces
 HANDSHAKE_TIMEOUT_SECONDS = 10.0
 MAX_TLS_HANDSHAKE_BYTES: Final = 16 << 10  # from a client, which sends no certificate
 TLS_REQUIRED: Final = b"rayraft: this gateway requires TLS\n".ljust(HELLO_BYTES)
@@ -55,6 +56,13 @@ class Untrusted(GatewayError):
     """The other side is not the expected gateway, so retrying does not help."""
 
 
+class Welcome(NamedTuple):
+    """What a client learns from the handshake."""
+
+    python: tuple[int, int]  # the gateway's version
+    protocol: int
+
+
 def is_loopback(ip: str) -> bool:
     address = ipaddress.ip_address(ip.partition("%")[0])
     return (getattr(address, "ipv4_mapped", None) or address).is_loopback
@@ -63,10 +71,8 @@ def is_loopback(ip: str) -> bool:
 # --- the client -------------------------------------------------------------------------------------------------------
 
 
-def authenticate(
-    raw: socket.socket, address: GatewayAddress, ca_file: str, key: bytes
-) -> tuple[AnySocket, tuple[int, int]]:
-    """Authenticate a new connection. Return it, non-blocking, with the gateway's Python version.
+def authenticate(raw: socket.socket, address: GatewayAddress, ca_file: str, key: bytes) -> tuple[AnySocket, Welcome]:
+    """Authenticate a new connection. Return it, non-blocking, with the gateway's `Welcome`.
 
     Raise an OSError such as GatewayError, WrongVersion, or BadConfiguration for the CA file.
     """
@@ -74,9 +80,9 @@ def authenticate(
     deadline = time.monotonic() + HANDSHAKE_TIMEOUT_SECONDS
     is_plain = not (ca_file or address.fingerprint or address.server_name) and is_loopback(raw.getpeername()[0])
     sock = raw if is_plain else _verify_gateway(raw, address, ca_file, deadline)
-    python = _log_in(sock, address, key, deadline)
+    welcome = _log_in(sock, address, key, deadline)
     raw.setblocking(False)
-    return sock, python
+    return sock, welcome
 
 
 def _verify_gateway(raw: socket.socket, address: GatewayAddress, ca_file: str, deadline: float) -> TlsSocket:
@@ -108,7 +114,7 @@ def _verify_gateway(raw: socket.socket, address: GatewayAddress, ca_file: str, d
     return sock
 
 
-def _log_in(sock: AnySocket, address: GatewayAddress, key: bytes, deadline: float) -> tuple[int, int]:
+def _log_in(sock: AnySocket, address: GatewayAddress, key: bytes, deadline: float) -> Welcome:
     hello = new_hello(PARTY)
     sock.sendall(hello)
     other = _receive(sock, HELLO_BYTES, deadline)
@@ -124,10 +130,10 @@ def _log_in(sock: AnySocket, address: GatewayAddress, key: bytes, deadline: floa
     if not hmac.compare_digest(welcome[:PROOF_BYTES], key_proof(key, b"gateway", hello, other)):
         raise AccessDenied(f"the gateway at {address} does not accept this token. Use one from its --token-file")
     try:
-        negotiate_version(PARTY, other)
+        _, version = negotiate_version(PARTY, other)
     except LinkRefused as error:
         raise WrongVersion(f"cannot use the gateway at {address}: {error}. Install the gateway's version") from None
-    return welcome[-2], welcome[-1]
+    return Welcome((welcome[-2], welcome[-1]), version)
 
 
 # --- the gateway ------------------------------------------------------------------------------------------------------
@@ -139,8 +145,8 @@ def admit(
     keys: Callable[[], Collection[bytes]],
     *,
     requires_tls: bool,
-) -> tuple[AnySocket, bytes]:
-    """Authenticate an accepted connection. Return it, non-blocking, with the client's key.
+) -> tuple[AnySocket, bytes, int]:
+    """Authenticate an accepted connection. Return it, non-blocking, with the client's key and the protocol.
 
     Raise AccessDenied for a wrong token, and another OSError for anything else.
     """
@@ -164,9 +170,9 @@ def admit(
         sock.sendall(DENIED)
         raise AccessDenied("a wrong token")
     sock.sendall(key_proof(matches[0], b"gateway", hello, mine) + bytes(sys.version_info[:2]))
-    negotiate_version(PARTY, hello)
+    _, version = negotiate_version(PARTY, hello)
     raw.setblocking(False)
-    return sock, matches[0]
+    return sock, matches[0], version
 
 
 def _receive(sock: AnySocket, size: int, deadline: float) -> bytes:

@@ -6,12 +6,14 @@ import enum
 import io
 import mmap
 import struct
+import sys
 from collections import deque
 from collections.abc import Iterable
 from functools import partial
 from itertools import islice
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
+from rayraft.links.pieces import ANNOUNCEMENT, AnnouncedFrame, IncomingPieces, OutgoingPieces
 from rayraft.links.tls import AnySocket, TlsSocket
 from rayraft.util.buffers import allocate
 
@@ -39,6 +41,13 @@ class Kind(enum.IntEnum):
     HEARTBEAT = 11  # gateway to client; its number is that of the last call received
     ROUND_TRIPS_REQUEST = 12  # leader to client or follower; its number is 0, which older clients ignore
     ROUND_TRIPS = 13  # the answer (`rayraft.links.round_trips`)
+    # `FrameReader` consumes these (`rayraft.links.pieces`).
+    LARGE = 14  # its number is that of the frame that it announces
+    PIECE = 15  # its number is a lane
+    PIECES_RECEIVED = 16  # its number is their count
+
+
+_LARGE, _PIECE, _PIECES_RECEIVED = map(int, (Kind.LARGE, Kind.PIECE, Kind.PIECES_RECEIVED))
 
 
 class Frame(NamedTuple):
@@ -65,20 +74,38 @@ class FrameReader:
     """Splits a socket's byte stream into frames.
 
     1. Between reads it holds less than one frame: the start of a small frame, or a large one in its own buffer.
+       Frames that arrive in pieces are held besides, and each piece is read straight into its frame's buffer.
+    2. While ``has_piece_counts`` is set, the owner must pass the reader to `FrameWriter.exchange_piece_counts`.
     """
 
-    __slots__ = ("_large_body", "_large_frame", "_partial_frame")
+    __slots__ = (
+        "_large_body",
+        "_large_bytes_read",
+        "_large_end",
+        "_large_frame",
+        "_partial_frame",
+        "delivered_pieces",
+        "has_piece_counts",
+        "pieces",
+    )
 
     def __init__(self) -> None:
         self._partial_frame = b""
         self._large_frame: tuple[int, int] | None = None  # kind and number of the frame in ``_large_body``
         self._large_body = io.BytesIO()  # positioned after the bytes received so far
+        self._large_end = 0  # the position at which that frame ends
+        self._large_bytes_read = 0
+        self.pieces = IncomingPieces()
+        self.delivered_pieces = 0  # how many of this side's pieces the other side has received
+        self.has_piece_counts = False
 
     def read_burst(self, sock: AnySocket, scratch: memoryview) -> list[Frame]:
         """Continue a partially received large frame, if any, for about `MAX_BURST_BYTES`. Raise like `read`."""
         frames: list[Frame] = []
-        stop = self._large_body.tell() + MAX_BURST_BYTES
-        while not frames and self._large_frame is not None and self._large_body.tell() < stop:
+        stop = self._large_bytes_read + MAX_BURST_BYTES
+        while not frames and (self._large_frame is not None or self.pieces.lanes) and self._large_bytes_read < stop:
+            if self._large_frame is None:
+                stop -= READ_BUFFER_BYTES
             frames = self.read(sock, scratch)
         return frames
 
@@ -87,8 +114,8 @@ class FrameReader:
         return self._large_frame is not None
 
     def is_receiving(self, kind: int, number: int) -> bool:
-        """Return whether the partially received large frame is this one."""
-        return self._large_frame == (kind, number)
+        """Return whether this large frame has begun to arrive."""
+        return self._large_frame == (kind, number) or self.pieces.has_frame(kind, number)
 
     def read(self, sock: AnySocket, scratch: memoryview) -> list[Frame]:
         """Read from the socket once and return the frames that are now complete.
@@ -103,7 +130,7 @@ class FrameReader:
         received = sock.recv_into(scratch[buffered:] if buffered else scratch)
         if received >= _HEADER_BYTES and not buffered:  # usually exactly one frame
             size, kind, number = _HEADER.unpack_from(scratch)
-            if size + _HEADER_BYTES == received:
+            if size + _HEADER_BYTES == received and kind < _LARGE:
                 return [_new_tuple(Frame, (kind, number, scratch[_HEADER_BYTES:received].tobytes()))]
         if not received:
             raise EOFError
@@ -121,26 +148,56 @@ class FrameReader:
                     self._begin_large_frame(kind, number, size, scratch[start + header : end])
                     start = end
                 break
-            frames.append(_new_tuple(Frame, (kind, number, bytes(scratch[start + header : stop]))))
+            if kind < _LARGE or kind > _PIECES_RECEIVED:
+                frames.append(_new_tuple(Frame, (kind, number, bytes(scratch[start + header : stop]))))
+            else:
+                frames += self._consume(kind, number, scratch[start + header : stop])
             start = stop
         self._partial_frame = bytes(scratch[start:end])
         return frames
 
+    def _consume(self, kind: int, number: int, body: memoryview) -> list[Frame]:
+        """Process a frame of `rayraft.links.pieces`, and return the frame that it completes, if any."""
+        if kind == _PIECE:
+            self._body_for_piece(number, len(body)).write(body)
+            return self._end_piece(number)
+        if kind == _PIECES_RECEIVED:
+            self.delivered_pieces, self.has_piece_counts = number, True
+            return []
+        kind, size = ANNOUNCEMENT.unpack(body) if len(body) == ANNOUNCEMENT.size else (0, 0)
+        if not (0 < size <= MAX_BODY_BYTES and self.pieces.announce(AnnouncedFrame(kind, number, size))):
+            raise BrokenFrame(
+                f"the remote process announced too many frames, or one of {size} bytes, where at most {MAX_BODY_BYTES} "
+                "are allowed"
+            )
+        return []
+
+    def _body_for_piece(self, lane: int, size: int) -> io.BytesIO:
+        if (body := self.pieces.body_for_piece(lane, size)) is None:
+            raise BrokenFrame(f"the remote process sent a piece of {size} bytes that fits no announced frame")
+        return body
+
+    def _end_piece(self, lane: int) -> list[Frame]:
+        self.has_piece_counts = True
+        return [] if (whole := self.pieces.end_piece(lane)) is None else [Frame(*whole)]
+
     def _begin_large_frame(self, kind: int, number: int, size: int, begun: memoryview) -> None:
-        self._large_frame, self._large_body = (kind, number), allocate(size)
-        self._large_body.write(begun)
+        body = self._body_for_piece(number, size) if kind == _PIECE else allocate(size)
+        self._large_frame, self._large_body, self._large_end = (kind, number), body, body.tell() + size
+        body.write(begun)
 
     def _read_large_frame(self, sock: AnySocket, large: tuple[int, int]) -> list[Frame]:
-        filled = self._large_body.tell()
-        with self._large_body.getbuffer() as whole, whole[filled : filled + MAX_BURST_BYTES] as unfilled:
-            size, received = len(whole), sock.recv_into(unfilled)
+        body, end = self._large_body, self._large_end
+        filled = body.tell()
+        with body.getbuffer() as whole, whole[filled : min(end, filled + MAX_BURST_BYTES)] as unfilled:
+            received = sock.recv_into(unfilled)
         if not received:
             raise EOFError
-        if self._large_body.seek(filled + received) < size:
+        self._large_bytes_read += received
+        if body.seek(filled + received) < end:
             return []
-        body = self._large_body.getvalue()
         self._large_frame, self._large_body = None, io.BytesIO()
-        return [Frame(*large, body)]
+        return self._end_piece(large[1]) if large[0] == _PIECE else [Frame(*large, body.getvalue())]
 
 
 class TlsFrameReader(FrameReader):
@@ -174,17 +231,46 @@ class FrameWriter:
     """Sends frames without blocking, and buffers whatever the socket does not accept.
 
     1. Frames are sent whole and in order: no frame overtakes buffered bytes.
+    2. After `enable_pieces`, a large frame is sent in pieces instead, and later frames may complete before it. A piece
+       is never buffered behind other bytes, so a small frame waits for at most one besides those in the network.
     """
 
-    __slots__ = ("_buffers", "_send", "buffered_bytes")
+    __slots__ = ("_buffers", "_max_whole_bytes", "_reported_pieces", "_send", "buffered_bytes", "pieces")
 
     def __init__(self, sock: AnySocket) -> None:
         self._send = getattr(sock, "sendmsg", None) or partial(_send_joined, sock)
         self._buffers: deque[memoryview] = deque()
-        self.buffered_bytes = 0  # buffered and not yet sent
+        self.buffered_bytes = 0  # buffered and not yet sent, without the frames that wait in ``pieces``
+        self.pieces = OutgoingPieces()
+        self._max_whole_bytes = sys.maxsize
+        self._reported_pieces = 0
+
+    def enable_pieces(self) -> None:
+        """Call this only if the other side can read pieces, and does not depend on the order of the frames."""
+        self._max_whole_bytes = self.pieces.window.piece_bytes
+
+    def exchange_piece_counts(self, reader: FrameReader) -> None:
+        """Report the pieces that ``reader`` has received, and send as many as have been delivered. Raise OSError."""
+        reader.has_piece_counts = False
+        if self._reported_pieces < reader.pieces.received_count:
+            self._reported_pieces = reader.pieces.received_count
+            self.put(_PIECES_RECEIVED, self._reported_pieces, b"")
+        if self.pieces.window.in_flight:
+            self.pieces.on_received(reader.delivered_pieces)
+            self._max_whole_bytes = self.pieces.window.piece_bytes
+            self._send_pieces()
+
+    def _send_pieces(self) -> None:
+        while not self._buffers and (piece := self.pieces.take()) is not None:
+            self.put(_PIECE, piece[0], cast(bytes, piece[1]))
 
     def put(self, kind: int, number: int, body: bytes) -> None:
         """Send a frame, or as much of it as the socket accepts now. Raise OSError."""
+        if len(body) > self._max_whole_bytes and kind != _PIECE:
+            self.put(_LARGE, number, ANNOUNCEMENT.pack(kind, len(body)))
+            self.pieces.add(number, body)
+            self._send_pieces()
+            return
         header = _HEADER.pack(len(body), kind, number)
         if self._buffers:
             self._buffer(header, 0)
@@ -224,4 +310,5 @@ class FrameWriter:
                     break
                 sent -= len(first)
                 buffers.popleft()
+        self._send_pieces()
         return not buffers

@@ -75,6 +75,15 @@ class Connection:
         if self.writer.buffered_bytes:
             self._hub.flush_when_writable(self)
 
+    def exchange_piece_counts(self) -> None:
+        try:
+            self.writer.exchange_piece_counts(self.reader)
+        except OSError:
+            self.drop()
+            return
+        if self.writer.buffered_bytes:
+            self._hub.flush_when_writable(self)
+
     def round_trip(self) -> float | None:
         return min_round_trip(self.sock)
 
@@ -104,7 +113,10 @@ class Hub:
         on_frames: Callable[[Connection, list[Frame]], None],
         on_end: Callable[[Connection], None],
         on_open: Callable[[Connection], None] = lambda _: None,
+        on_partial_frame: Callable[[Connection], None] = lambda _: None,
     ) -> None:
+        """``on_partial_frame`` is called when bytes have arrived that complete no frame."""
+        self._on_partial_frame = on_partial_frame
         self._on_open, self._on_frames, self._on_close = on_open, on_frames, on_end
         self._poller = new_poller()
         self._handlers: dict[int, Connection | Callable[[], None]] = {}  # by file descriptor
@@ -214,22 +226,26 @@ class Hub:
     def _handle_events(self, connection: Connection, events: int) -> None:
         if connection.closed:
             return
+        reader, sock = connection.reader, connection.sock
+        frames: list[Frame] = []
         try:
             if events & WRITABLE and connection.writer.flush():
                 self._poller.modify(connection.sock.fileno(), READABLE)
-            frames: list[Frame] = []
             if events & ~WRITABLE:
-                reader, sock = connection.reader, connection.sock
                 frames = reader.read(sock, self._read_buffer) or reader.read_burst(sock, self._read_buffer)
         except BlockingIOError:
-            return
+            pass
         except (EOFError, OSError) as error:
             if isinstance(error, BrokenFrame):
                 log.warning("closing a connection that sent invalid data: %s", error)
             self._close_connection(connection)
             return
+        if reader.has_piece_counts:
+            connection.exchange_piece_counts()
         if frames:
             self._on_frames(connection, frames)
+        elif events & ~WRITABLE:
+            self._on_partial_frame(connection)
 
     def flush_when_writable(self, connection: Connection) -> None:
         """Send a connection's buffered bytes as soon as its socket is writable."""

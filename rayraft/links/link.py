@@ -53,6 +53,7 @@ class Link:
        link.
     5. The `LinkThread` is not told about bytes that wake a caller's `ExclusiveWait`. A caller that may have left some
        unread registers the socket again.
+    6. With ``sends_pieces``, a small call overtakes a large one. The leader puts a session's requests back in order.
     """
 
     def __init__(
@@ -62,11 +63,14 @@ class Link:
         explain: Callable[[LinkLost], BaseException] = lambda error: error,
         on_frame: Callable[[Link, Frame], None] = lambda link, frame: None,
         ping: bytes | None = None,
+        *,
+        sends_pieces: bool = False,
     ) -> None:
         """``explain`` returns the exception for the calls in flight when the connection closes.
 
         ``on_frame`` receives the frames that are not replies, and must not raise. ``ping`` is a control request that
         the remote process answers at once. The owner of such a link must close it when it falls silent.
+        ``sends_pieces`` requires a remote process that can read them (`rayraft.links.pieces`).
         """
         self._sock, self._on_close, self._make_close_error = sock, on_end, explain
         self._on_frame = on_frame
@@ -77,6 +81,8 @@ class Link:
         self._write_error: LinkLost | None = None
         self.fd = sock.fileno()
         self._reader, self._writer = new_frame_reader(sock), FrameWriter(sock)
+        if sends_pieces:
+            self._writer.enable_pieces()
         self._read_buffer = new_read_buffer()
         self._write_lock = threading.Lock()
         self._read_lock: Any = threading.RLock()  # never reentered, but it knows its owner after Ctrl-C
@@ -103,19 +109,25 @@ class Link:
         with self._write_lock:
             if self.lost or self._write_error is not None or self._writer.buffered_bytes > MAX_BUFFERED_BYTES:
                 return None
+            if self._writer.pieces.lanes and not self._writer.pieces.has_room(len(data), MAX_BUFFERED_BYTES):
+                return None
             try:
                 self._calls[call.number] = done
                 self._writer.put(kind, call.number, data)
                 if self._writer.buffered_bytes:
                     self._thread.watch(self, READ_WRITE)
             except BaseException as error:
-                self._write_error = LinkLost(f"a call could not be sent: {error!r}")
-                with contextlib.suppress(OSError):
-                    self._sock.shutdown(socket.SHUT_RDWR)
-                self._thread.watch(self, READ_WRITE)
-                if not isinstance(error, OSError):
-                    raise
+                self._fail_writes(error)
         return call
+
+    def _fail_writes(self, error: BaseException) -> None:
+        """Have the `LinkThread` close the link, and raise ``error`` unless it is an OSError. Hold the write lock."""
+        self._write_error = LinkLost(f"a call could not be sent: {error!r}")
+        with contextlib.suppress(OSError):
+            self._sock.shutdown(socket.SHUT_RDWR)
+        self._thread.watch(self, READ_WRITE)
+        if not isinstance(error, OSError):
+            raise error
 
     def send(self, kind: Kind, number: int, body: bytes) -> None:
         """Send a frame that expects no reply, or drop it if the connection has closed."""
@@ -131,6 +143,11 @@ class Link:
     @property
     def buffered_bytes(self) -> int:
         return self._writer.buffered_bytes
+
+    @property
+    def unsent_bytes(self) -> int:
+        """The buffered bytes, and those of the large frames that wait for their turn."""
+        return self._writer.buffered_bytes + self._writer.pieces.unsent_bytes
 
     def flush(self) -> None:
         """Send more of the buffered bytes."""
@@ -154,6 +171,12 @@ class Link:
         if call.number not in self._calls:
             return False
         is_arriving, now = self._reader.is_receiving(_REPLY, call.number), time.monotonic()
+        with self._write_lock:
+            if self._writer.pieces.may_be_forwarding(call.number, now):
+                return True
+            is_leaving = self._writer.pieces.has_frame_up_to(call.number)  # a command waits for its predecessors
+        if is_leaving and (self._ping is not None or now - self._progress_at < timeout_s):
+            return True
         if self._ping is not None:
             return is_arriving or self._is_ping_pending(call, self._ping, now - timeout_s)
         if is_kernel_sending(self._sock, timeout_s):
@@ -166,8 +189,8 @@ class Link:
     def _is_ping_pending(self, call: LinkCall, ping: bytes, timed_out_before: float) -> bool:
         """Probe with two pings, because tunnels and proxies hide what they have buffered.
 
-        Frames stay in order. So the first ping returns once the request has arrived, which starts the node's timeout.
-        The second is sent after that timeout, and returns after any reply that was sent in time.
+        No ping overtakes a whole frame. So the first returns once the request has arrived, which starts the node's
+        timeout. The second is sent after that timeout, and returns after any reply that was begun in time.
         """
         if len(call.pongs_at) == 2:
             return False
@@ -273,6 +296,8 @@ class Link:
             frames = self._reader.read(self._sock, self._read_buffer)
             if not frames or frames[0].kind == _REPLY:
                 self._progress_at = time.monotonic()
+            if has_piece_counts := self._reader.has_piece_counts:
+                self._exchange_piece_counts()
             for frame in frames:
                 if frame.kind != _REPLY:
                     self._on_frame(self, frame)
@@ -283,7 +308,7 @@ class Link:
                     _deliver(done, frame.body)
                 done = None
             is_small = len(frames) == 1 and len(frames[0].body) <= SMALL_REPLY_BYTES
-            return is_small and not self._reader.has_partial_large_frame
+            return is_small and not (has_piece_counts or self._reader.has_partial_large_frame)
         except BlockingIOError:
             pass
         except EOFError:
@@ -296,6 +321,18 @@ class Link:
             self.close(LinkLost("interrupted while reading a reply"))
             raise
         return False
+
+    def _exchange_piece_counts(self) -> None:
+        self._progress_at = time.monotonic()
+        with self._write_lock:
+            if self.lost or self._write_error is not None:
+                return
+            try:
+                self._writer.exchange_piece_counts(self._reader)
+            except BaseException as error:
+                self._fail_writes(error)
+            if self._writer.buffered_bytes:
+                self._thread.watch(self, READ_WRITE)
 
     def close(self, error: LinkLost) -> None:
         """Close the connection and fail the calls in flight with ``error``.

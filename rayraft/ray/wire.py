@@ -7,7 +7,7 @@
 | 12 | Verified moves between shards, holds on poison commands, and classes packed with successors |
 | 13 | `call_node`, the `Extension` message, snapshots before a stop, and bootstrap from one node's initial state |
 | 14 | The manifest of a sharded object, and shard IDs |
-| 15 | Async and waiting methods, idempotency keys, and locks in the state |
+| 15 | Async and waiting methods, idempotency keys, locks in the state, and large frames in pieces |
 
 To extend the protocol, raise `PROTOCOL_VERSION`, add a threshold below, and use one of these:
 

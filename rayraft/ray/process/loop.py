@@ -46,7 +46,7 @@ from rayraft.ray.process.priority import request_short_time_slices
 from rayraft.ray.process.runtime import Runtime
 from rayraft.ray.process.transport import FOREVER, RayTransport
 from rayraft.ray.spec import NodeSpec
-from rayraft.ray.wire import decode_messages
+from rayraft.ray.wire import ACTOR_PROTOCOL, decode_messages
 from rayraft.replica import Replica
 from rayraft.replica.disk_state import DiskState
 from rayraft.replica.faults.disk_guard import ColdStart, DiskGuard, HostMemory
@@ -136,7 +136,7 @@ class RaftLoop:
         self.stopped = threading.Event()
         self._stopping = False  # mirrors ``stopped``, for the node thread
         self._closed = threading.Event()
-        self._hub = Hub(self._on_frames, self._on_link_closed, self._on_link)
+        self._hub = Hub(self._on_frames, self._on_link_closed, self._on_link, self._on_partial_frame)
         self.offer = self._listen(spec, identity.cluster_id)
         self._transport = RayTransport(spec.group, spec.node_id, self.offer, runtime, self)
         self._watched_leader: NodeId = NO_NODE  # the leader with a pending presence call
@@ -474,12 +474,23 @@ class RaftLoop:
                 link.drop()
                 return
 
+    def _on_partial_frame(self, link: Connection) -> None:
+        """A peer whose message is still arriving is not silent."""
+        if link.peer is not None:
+            link.peer.unanswered_since = FOREVER
+            if self._fence is not None:
+                self._fence()
+            if self.guard.error is None:
+                self._replica.on_partial_message(link.node)
+
     def _on_link(self, link: Connection) -> None:
         if link.node:
             if link.node == self._replica.raft.leader:
                 self._leader_loss_reason = ""  # still the leader
             self._transport.add_link(link)
             self._replica.raft.report_reachable(link.node)
+        elif link.version >= ACTOR_PROTOCOL:  # not to a peer, because Raft resends what arrives out of order
+            link.writer.enable_pieces()
 
     def _on_link_closed(self, link: Connection) -> None:
         """Handle a closed link: the remote process has exited or is unreachable."""
