@@ -20,6 +20,7 @@ from rayraft.cli.common import (
     JsonFlag,
     NodeCountOption,
     RayAddressOption,
+    ReplayCheckOption,
     add_cwd_to_path,
     command,
     find_class,
@@ -31,6 +32,7 @@ from rayraft.cli.common import (
 from rayraft.ray.admin.backup import local_backup
 from rayraft.ray.admin.cluster import Found
 from rayraft.ray.session import ray_session
+from rayraft.ray.settings import Settings
 from rayraft.ray.sharding.backups import backup_files, verify_complete
 from rayraft.ray.sharding.object_cluster import find_object
 from rayraft.ray.startup.restore import restore as restore_group
@@ -142,6 +144,7 @@ def restore(
     retention_days: Annotated[
         float | None, typer.Option(metavar="DAYS", help="How much history the new archive keeps. Default: 7.")
     ] = None,
+    replay_check: ReplayCheckOption = None,
 ) -> None:
     """Start a new group from a backup or an archive.
 
@@ -166,6 +169,7 @@ def restore(
             allow_colocated=allow_colocated,
             at=restore_at,
             archive=new_archive,
+            settings=None if replay_check is None else Settings(replay_check=replay_check.level),
         )
         groups = len(handle.cluster.numbers) if isinstance(handle, ShardedHandle) else 1
         found = handle.cluster.found

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import enum
 import functools
 import importlib
 import inspect
@@ -14,7 +15,7 @@ import sys
 import textwrap
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from typing import Annotated, Any, Final, NoReturn, TypeVar, cast
+from typing import Annotated, Any, Final, Literal, NoReturn, TypeVar, cast
 
 import typer
 from rich.console import Console
@@ -141,6 +142,25 @@ NodeCountOption = Annotated[
 ]
 TimeoutOption = Annotated[
     float, typer.Option(metavar="SECONDS", help="Timeout for the whole operation. Increase it for gigabytes of data.")
+]
+
+
+class ReplayCheckChoice(str, enum.Enum):
+    STRICT = "strict"
+    OUTCOMES = "outcomes"
+    OFF = "off"
+
+    @property
+    def level(self) -> Literal["strict", "outcomes", "off"]:
+        return self.value
+
+
+ReplayCheckOption = Annotated[
+    ReplayCheckChoice | None,
+    typer.Option(
+        help="What a replay of the log may accept, as in Settings(replay_check=...): outcomes accepts changed "
+        "packages, and off also changed outcomes, which can lose acknowledged writes."
+    ),
 ]
 JsonFlag = Annotated[bool, flag("--json", help="Print the output as JSON.")]
 SkipConfirmationFlag = Annotated[bool, flag("--yes", help="Do not ask for confirmation.")]

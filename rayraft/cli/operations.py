@@ -15,6 +15,7 @@ from rayraft.cli.common import (
     HELP_PANEL_ESSENTIALS,
     HELP_PANEL_OPERATIONS,
     GroupNameArgument,
+    JsonFlag,
     RayAddressOption,
     TimeoutOption,
     check_node_count,
@@ -22,6 +23,7 @@ from rayraft.cli.common import (
     find_class,
     flag,
     plural,
+    print_json,
     stderr_console,
     stdout_console,
 )
@@ -180,23 +182,38 @@ def snapshot(name: GroupNameArgument, address: RayAddressOption = None) -> None:
     exit_codes="0 on success, 1 on failure or if the archive may be incomplete, 2 on a usage error.",
 )
 def shutdown(
+    context: typer.Context,
     name: GroupNameArgument,
     address: RayAddressOption = None,
     timeout: Annotated[
         float,
-        typer.Option(metavar="SECONDS", help="How long to wait for the last upload, and then for the nodes.", min=1.0),
+        typer.Option(
+            metavar="SECONDS",
+            help="How long to wait for each step: the snapshot, the last upload and the nodes. Without this option, "
+            "the snapshot has no limit while it makes progress.",
+            min=1.0,
+        ),
     ] = 30.0,
+    as_json: JsonFlag = False,
 ) -> None:
     """Stop a group and keep its data on disk.
 
     To start the group again with all its data, call rayraft.start with the same name and data_dir.
 
+    The nodes first take a snapshot, so that the next start replays nothing and may use other packages. If they cannot,
+    the group still stops, with a warning, and "snapshot" is false in the output of --json.
+
     A group with an archive first uploads its last commands. If that fails, the group still stops, and the command
     reports the error. Keep the data directories in that case, because only they contain those commands.
     """
+    source = context.get_parameter_source("timeout")
+    is_default = source is None or source.name == "DEFAULT"
     with ray_session(address, local=False):
-        shut_down_object(name, timeout)
-    typer.echo(f"{name} is shut down; its data directories are kept")
+        has_snapshot = shut_down_object(name, None if is_default else timeout)
+    if as_json:
+        print_json({"name": name, "snapshot": has_snapshot})
+    else:
+        typer.echo(f"{name} is shut down{'' if has_snapshot else ' without a snapshot'}; its data directories are kept")
 
 
 @command(HELP_PANEL_OPERATIONS)

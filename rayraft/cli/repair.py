@@ -12,6 +12,7 @@ from rayraft.cli.common import (
     HELP_PANEL_REPAIR,
     GroupNameArgument,
     RayAddressOption,
+    ReplayCheckOption,
     SkipConfirmationFlag,
     command,
     flag,
@@ -19,6 +20,7 @@ from rayraft.cli.common import (
 )
 from rayraft.errors import BadConfiguration
 from rayraft.ray.admin.poison_commands import retry_command, skip_command, stuck_command
+from rayraft.ray.admin.refused_replay import retry_replay
 from rayraft.ray.discovery.names import is_shard
 from rayraft.ray.process.directory_lease import holding_leases
 from rayraft.ray.session import ray_session
@@ -30,13 +32,19 @@ from rayraft.storage.recovery import recover as run_recovery
 
 
 @command(HELP_PANEL_REPAIR)
-def retry(name: GroupNameArgument, address: RayAddressOption = None) -> None:
-    """Retry the command that a group is stuck on.
+def retry(name: GroupNameArgument, address: RayAddressOption = None, replay_check: ReplayCheckOption = None) -> None:
+    """Retry the command that a group is stuck on, or a replay that it refuses.
 
     A group is stuck when a poison command has crashed every node; `rayraft status` shows the command. Use this after
     fixing the cause of the crash, such as a library or a machine. To fix your class, use `rayraft upgrade`.
+
+    If all running nodes refuse to replay their log, this restarts them. Use it after installing the old packages again,
+    or with --replay-check, which then applies until the group is shut down.
     """
     with ray_session(address, local=False):
+        if retry_replay(name, None if replay_check is None else replay_check.level):
+            typer.echo(f"{name} replayed its log and is available again")
+            return
         stuck = retry_command(find_only_group(name))
     typer.echo(f"{name} applied {stuck.command} and is available again")
 

@@ -11,6 +11,7 @@ import inspect
 import io
 import os
 import pickle
+import signal
 import subprocess
 import sys
 import threading
@@ -150,8 +151,11 @@ def _replay_twice(work: ReplayWork, timeout_s: float) -> list[tuple[ReplayedStat
         for process in processes:
             states.append(pickle.load(process.stdout))  # type: ignore[arg-type]
     except (OSError, EOFError, pickle.UnpicklingError) as error:
-        text = f"the commands could not be replayed: the process exited with status {process.poll()}"
-        raise CommandFailed(text) from error
+        with suppress(subprocess.TimeoutExpired):  # its pipes close before it has a status
+            process.wait(1.0)
+        was_stopped = process.returncode in (None, -signal.SIGKILL, -signal.SIGTERM)  # as when its node shuts down
+        end = "was stopped" if was_stopped else f"exited with status {process.returncode}"
+        raise CommandFailed(f"the commands could not be replayed: the process {end}") from error
     finally:
         timer.cancel()
         kill()

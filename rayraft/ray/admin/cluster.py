@@ -40,9 +40,11 @@ from rayraft.ray.admin import archive, membership, poison_commands, scale_and_re
 from rayraft.ray.admin.actors import gather, result_of, terminate_actor
 from rayraft.ray.admin.backup import take_backup
 from rayraft.ray.admin.deadlines import (
-    check_not_negative,
+    DEFAULT_SHUTDOWN_TIMEOUT,
+    FOREVER,
     deadline,
     deadline_from_timeout_argument,
+    given_timeout,
     independent_deadline,
     poll,
 )
@@ -88,7 +90,6 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("rayraft")
 SHUTDOWN_CATCH_UP_SECONDS = 5.0  # time for lagging nodes to catch up before shutdown
-SHUTDOWN_SNAPSHOT_SECONDS = 10.0  # or a third of the timeout, if that is longer
 SHUTDOWN_HOLD_SECONDS = 45.0  # commands wait this long after the snapshot, which covers the release of the archive
 NODE_STOP_TIMEOUT_SECONDS = 10.0  # time allowed for a node to close its disk
 # A pickled handle stores its cluster ID in ``sealed``, under a key that no method has. Older versions would drop a new
@@ -116,6 +117,7 @@ class Found:
     data_dir: str = ""
     stuck: str = ""  # the poison command that the group is stuck on, if any
     restored_until: float | None = None  # the Unix time up to which a restored group has all commands
+    is_from_backup: bool = False  # its origin is then `Origin.NEW`
 
     def __str__(self) -> str:
         machines = set(self.places.values())
@@ -124,6 +126,8 @@ class Found:
             where = f"its {len(self.places)} nodes share the machine {machines.pop()}"
         data = f" in {self.data_dir}" if self.data_dir else ""
         origin = "already running" if self.origin is Origin.RUNNING else self.origin.value  # the values are public
+        if self.is_from_backup:
+            origin = "restored from a backup"
         if self.restored_until is not None:
             origin += f" as of {format_time(self.restored_until)}"
         text = f"{origin}{data}; {where}"
@@ -447,11 +451,12 @@ class Cluster(GroupActors):
         scale_and_restart.restart_supervisor(self, environment)
 
     @normalize_arguments
-    def shutdown(self, timeout_s: Duration = 30.0, *, timeout: Duration = 30.0) -> None:
+    def shutdown(self, timeout_s: Duration = DEFAULT_SHUTDOWN_TIMEOUT, *, timeout: Duration = 30.0) -> bool:
         """Shut down the group. Its data is kept, and `rayraft.start` resumes from it.
 
-        The nodes and the archive get a snapshot, so that the next start replays nothing. It is skipped with a warning
-        if the group is unhealthy, or after 10 seconds or a third of ``timeout_s``, whichever is longer.
+        The nodes and the archive get a snapshot, so that the next start replays nothing. This call waits for as long as
+        the snapshot makes progress, or for ``timeout_s`` seconds if you pass a timeout. Return whether every node and
+        the archive got it. If not, the group still shuts down, and a warning says why.
 
         Lagging nodes get a few seconds to catch up first. Raises GroupExists if any of the group's actors remain after
         ``timeout_s`` seconds, and WrongGroup if another group has taken its name.
@@ -459,13 +464,19 @@ class Cluster(GroupActors):
         A group with an archive first uploads its last commands. If that fails for ``timeout_s`` seconds, the group
         still shuts down, and this raises ArchiveUnavailable.
         """
-        check_not_negative(timeout_s := to_seconds(timeout_s))
-        failure = self._terminate(timeout_s, release=True)
+        limit = given_timeout(timeout_s)
+        return self._shut_down(limit)
+
+    def _shut_down(self, limit: float | None) -> bool:
+        """Implement `shutdown` for the timeout that its caller has passed, if any."""
+        timeout_s, snapshot_s = (DEFAULT_SHUTDOWN_TIMEOUT, FOREVER) if limit is None else (limit, limit)
+        has_snapshot, failure = self._terminate(timeout_s, snapshot_s=snapshot_s)
         if failure is not None:
             raise ArchiveUnavailable(
                 f"{self._name!r} has shut down, but its archive may be incomplete ({failure}). Keep its disks, and "
                 "start it again to upload the rest"
             )
+        return has_snapshot
 
     def _release_archive(self, timeout_s: float) -> RayraftError | None:
         """Return the reason if the archive could not be completed."""
@@ -485,11 +496,16 @@ class Cluster(GroupActors):
         return None
 
     @independent_deadline()  # also cleans up after a start that has timed out
-    def _terminate(self, timeout_s: float = 30.0, *, release: bool = False) -> RayraftError | None:
-        """Stop the group's actors. With ``release``, return the result of `_release_archive`."""
+    def _terminate(
+        self, timeout_s: float = 30.0, *, snapshot_s: float | None = None
+    ) -> tuple[bool, RayraftError | None]:
+        """Stop the group's actors. With ``snapshot_s``, first take a snapshot in that time and release the archive.
+
+        Return whether the snapshot was taken, and the result of `_release_archive`.
+        """
         self._close_clients()
         stop_supervisor(self._display_name, self._binding)  # first, or it would restart the nodes
-        failure = self._stop_nodes(timeout_s, release=release)
+        result = self._stop_nodes(timeout_s, snapshot_s)
         for _ in itertools.chain([None], poll(timeout_s)):  # however slow the first round is, a second one checks it
             try:
                 remaining = _kill_actors(self)  # also those that another client has just started
@@ -498,7 +514,7 @@ class Cluster(GroupActors):
             except NoQuorum:
                 remaining = ["nodes that do not respond"]
             if not remaining:
-                return failure
+                return result
         raise GroupExists(
             f"{self._name!r} did not shut down. Still running or restarted: {' and '.join(remaining)}. Make sure "
             "that no other client is starting or reconfiguring the group, then try again"
@@ -510,18 +526,18 @@ class Cluster(GroupActors):
         for name in {self._name, self._display_name}:
             close_shared_clients(name, self._cluster_id)
 
-    def _stop_nodes(self, timeout_s: float, *, release: bool) -> RayraftError | None:
+    def _stop_nodes(self, timeout_s: float, snapshot_s: float | None) -> tuple[bool, RayraftError | None]:
         """Let the nodes catch up and close their disks. Return the same as `_terminate`."""
         try:
             self._handles = self._find_nodes()
         except WrongGroup:
             raise
         except NoSuchGroup:
-            return None
-        snapshots, failure = StopSnapshots(self, hold_s=SHUTDOWN_HOLD_SECONDS), None
+            return False, None
+        snapshots, has_snapshot, failure = StopSnapshots(self, hold_s=SHUTDOWN_HOLD_SECONDS), False, None
         try:
-            if release:
-                snapshots.take(min(timeout_s, max(SHUTDOWN_SNAPSHOT_SECONDS, timeout_s / 3)), upload=True)
+            if snapshot_s is not None:
+                has_snapshot = snapshots.take(snapshot_s, upload=True)
                 failure = self._release_archive(timeout_s)
             # An incompatible group must be stoppable, to restart it on this version.
             with contextlib.suppress(WrongVersion):
@@ -534,7 +550,7 @@ class Cluster(GroupActors):
             {node: handle.stop.remote() for node, handle in self._handles.items()},
             min(timeout_s, NODE_STOP_TIMEOUT_SECONDS),
         )
-        return failure
+        return has_snapshot, failure
 
     def _new_handle_client(self, config: ClientConfig) -> Client:
         check_not_forked()
@@ -629,8 +645,8 @@ def bound_cluster(name: str, binding: Binding) -> Cluster:
     return cluster
 
 
-def shut_down(name: str, timeout_s: float = 30.0) -> None:
-    """Shut down a group, even if only its supervisor is left. Raises NoSuchGroup."""
+def shut_down(name: str, timeout_s: float | None = None) -> bool:
+    """Call `Cluster.shutdown` on a group, even if only its supervisor is left. Raises NoSuchGroup."""
     check_group_name(name, of_shard=True)
     connect_to_ray(name)
     try:
@@ -639,7 +655,7 @@ def shut_down(name: str, timeout_s: float = 30.0) -> None:
         if find_supervisor(name) is None:
             raise
         cluster = Cluster(name, {})
-    cluster.shutdown(timeout_s)
+    return cluster._shut_down(timeout_s)
 
 
 def forget(name: str) -> bool:

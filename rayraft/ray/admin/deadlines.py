@@ -14,7 +14,7 @@ from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
 from typing import ParamSpec, TypeVar
 
-from rayraft.util.parameters import NOT_NEGATIVE
+from rayraft.util.parameters import NOT_NEGATIVE, Duration, to_seconds
 
 Arguments = ParamSpec("Arguments")
 Value = TypeVar("Value")
@@ -23,6 +23,21 @@ FOREVER = float("inf")
 MIN_WAIT_SECONDS = 0.5  # minimum wait for a call made after the deadline; most nodes respond sooner
 POLL_SECONDS = 0.05
 _deadline: ContextVar[float] = ContextVar("end", default=FOREVER)  # on the monotonic clock
+
+
+class _DefaultTimeout(float):
+    """A number of seconds that can be told from an equal one that a caller has passed."""
+
+
+DEFAULT_SHUTDOWN_TIMEOUT: float = _DefaultTimeout(30.0)
+
+
+def given_timeout(timeout_s: Duration) -> float | None:
+    """Return the validated timeout of a shutdown in seconds, or None if the caller passed none."""
+    if timeout_s is DEFAULT_SHUTDOWN_TIMEOUT:
+        return None
+    check_not_negative(seconds := to_seconds(timeout_s))
+    return seconds
 
 
 def check_not_negative(timeout_s: float) -> None:

@@ -61,7 +61,7 @@ def wait_for_leader(cluster: GroupActors, timeout_s: float = FOREVER) -> Stuck |
             if timed_out or len(running_replicas(reports)) == len(reports):
                 if is_stuck(reports):
                     return stuck_command(reports)
-                if refusal := _replay_refusal(reports):
+                if refusal := replay_refusal(reports):
                     raise ReplayRefused(f"{cluster.name!r} cannot serve: {refusal}") from None
             errors = [each.error for each in received_reports(reports).values()]
             refused = [error for error in errors if isinstance(error, (LostDisk, DamagedLog))]
@@ -71,7 +71,7 @@ def wait_for_leader(cluster: GroupActors, timeout_s: float = FOREVER) -> Stuck |
                 raise
 
 
-def _replay_refusal(reports: Reports) -> str:
+def replay_refusal(reports: Reports) -> str:
     """Return why the log is not replayed, if all running nodes other than witnesses refuse it."""
     replicas = running_replicas(reports).items()
     refusals = [each.replay_refusal for node, each in replicas if node not in each.configuration.witnesses]

@@ -192,7 +192,7 @@ def restart_nodes(
             node = _next_to_restart(todo, leader, reports)
             host = getattr(cluster.actor(node), "host", None)
             if host is None or host not in restarted_hosts:
-                cohosted = list(_cohosted_nodes(cluster, node))
+                cohosted = list(cohosted_nodes(cluster, node))
                 if not allow_downtime:  # checked again below, because the snapshot takes time
                     _wait_until_safe_to_restart(cluster, cluster.configuration(), node)
                 _snapshot_before_restart(cohosted, allow_downtime)
@@ -295,7 +295,7 @@ def _wait_until_safe_to_restart(cluster: GroupActors, configuration: Configurati
     )
 
 
-def _cohosted_nodes(cluster: GroupActors, node: NodeId) -> Iterator[tuple[GroupActors, NodeId]]:
+def cohosted_nodes(cluster: GroupActors, node: NodeId) -> Iterator[tuple[GroupActors, NodeId]]:
     """Yield (group, node) for each node that restarts with ``node``: the node itself and the others on its host."""
     yield cluster, node
     if isinstance(cluster.actor(node), HostedNode):
@@ -326,7 +326,7 @@ def _restart(cluster: GroupActors, node: NodeId, before: NodeReport | Exception 
 
 def _recreate(cluster: GroupActors, node: NodeId, environment: NewEnvironment) -> None:
     """Replace a node's actor with one in ``environment``. Roll back if the node fails there."""
-    sharing = list(_cohosted_nodes(cluster, node))
+    sharing = list(cohosted_nodes(cluster, node))
     specs = sorted((membership.spec_of(*each) for each in sharing), key=lambda spec: shard_number_of(spec.group))
     gather(
         {number: group.actor(each).stop.remote() for number, (group, each) in enumerate(sharing)},

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 from contextlib import suppress
 from typing import Any
 
@@ -15,8 +15,9 @@ from rayraft.machine.calls import warn_once
 from rayraft.raft.quorum import majority
 from rayraft.raft.types import NO_NODE, NodeId
 from rayraft.ray.admin.actors import error_message, format_node_reasons, gather
-from rayraft.ray.admin.deadlines import deadline, independent_deadline, poll
+from rayraft.ray.admin.deadlines import FOREVER, deadline, independent_deadline, poll
 from rayraft.ray.admin.group import GroupActors, serving_leader
+from rayraft.ray.admin.notices import announce
 from rayraft.ray.dispatch import call_node
 from rayraft.ray.reports import Reports, received_reports, running_replicas
 from rayraft.ray.wire import STOP_SNAPSHOT_PROTOCOL
@@ -28,6 +29,11 @@ log = logging.getLogger("rayraft")
 STALL_SECONDS = 2.0  # the wait for a report, for an election, and for a node that receives no entries
 MIXED_VERSIONS_SECONDS = 5.0  # their digests may not be comparable, which older nodes do not report
 POLL_SECONDS = 0.02
+# The limits of a wait without a timeout.
+IDLE_SECONDS = 20.0  # for a call, and for the comparison while no node works
+UPLOAD_IDLE_SECONDS = 60.0  # for one request to the archive's store
+MAX_LEADERS = 4  # each needs new snapshots, whose pauses may cause the next election
+HOLD_RENEWAL_SECONDS = 5.0
 TOO_SLOW_MESSAGE = "it did not finish in time"
 
 
@@ -37,6 +43,7 @@ class StopSnapshots:
     1. A snapshot that fails causes a warning, and never prevents the stop.
     2. With ``hold_s``, the snapshots cover the leader's whole log as of a moment at which it already held commands.
        They stay held for ``hold_s`` seconds after `take`, within which the caller stops the nodes.
+    3. Without a timeout, the wait ends once nothing makes progress. The hold is renewed, so it still expires soon.
     """
 
     def __init__(self, group: GroupActors, *, hold_s: float = 0.0) -> None:
@@ -44,12 +51,19 @@ class StopSnapshots:
         self._holding: set[NodeId] = set()
         self._leader, self._goal = NO_NODE, 0
         self._reports: Reports = {}  # the latest
+        self._is_unlimited, self._held_at = False, 0.0
 
-    def take(self, timeout_s: float, nodes: Collection[NodeId] | None = None, *, upload: bool = False) -> None:
-        """Record a snapshot on ``nodes``, or on all. With ``upload``, also put the leader's into the archive."""
+    def take(
+        self, timeout_s: float = FOREVER, nodes: Collection[NodeId] | None = None, *, upload: bool = False
+    ) -> bool:
+        """Record a snapshot on ``nodes``, or on all. With ``upload``, also put the leader's into the archive.
+
+        Return whether all of that succeeded.
+        """
+        self._is_unlimited = timeout_s == FOREVER
         try:
             with deadline(timeout_s):
-                problem = self._take(timeout_s, nodes, upload)
+                problem = self._take(IDLE_SECONDS if self._is_unlimited else timeout_s, nodes, upload)
         except RayraftError as error:
             problem = str(error)
         statuses = self._final_statuses()
@@ -63,12 +77,18 @@ class StopSnapshots:
                 f"{f' ({max(known, key=len)})' if any(known) else ''}. The next start replays commands, which may "
                 "give a state that differs from what callers were told. Fix the commands, and check the data"
             )
+        elif problem and any(status.replay_refusal for status in statuses):
+            log.warning(
+                f"a snapshot of {self._group.name!r} was skipped ({problem}), because nodes refuse to replay its log. "
+                "No data is lost. Start it with the old packages, or with a lower replay_check"
+            )
         elif problem:
             log.warning(
                 f"a snapshot of {self._group.name!r} was skipped ({problem}). No data is lost, but commands remain to "
-                "be replayed. Before you upgrade packages, shut the group down while it is healthy, with a larger "
-                "timeout if the snapshot was too slow"
+                "be replayed. Before you upgrade packages, shut the group down while it is healthy, and without "
+                "a timeout"
             )
+        return not problem
 
     def _final_statuses(self) -> list[ReplicaStatus]:
         """Return the statuses, the leader's last. It is asked again, because verifying a snapshot compares states."""
@@ -84,9 +104,27 @@ class StopSnapshots:
         with independent_deadline(STALL_SECONDS):
             self._call(self._holding, "hold_commands", after_s)
 
+    def _hold(self, seconds: float) -> None:
+        """Hold commands for the next ``seconds`` of the wait, and for the stop after it."""
+        self._call(self._holding, "hold_commands", seconds + self._hold_s)
+        self._held_at = time.monotonic()
+
+    def _poll(self) -> Iterator[None]:
+        """Drive a wait. If it has no timeout, keep the hold in force and tell the user."""
+        announce_at = time.monotonic() + IDLE_SECONDS
+        for _ in poll(pause=POLL_SECONDS):
+            if self._is_unlimited and time.monotonic() - self._held_at > HOLD_RENEWAL_SECONDS:
+                with deadline(STALL_SECONDS):  # a node may have failed
+                    self._hold(IDLE_SECONDS)
+                if self._held_at > announce_at:
+                    announce_at = FOREVER
+                    announce(f"{self._group.name!r}: still waiting for its snapshot. A timeout would limit this wait")
+            yield
+
     def _call(self, nodes: Collection[NodeId], operation: str, *arguments: Any) -> dict[NodeId, Any]:
         actors = {node: self._group.actor(node) for node in self._group.nodes if node in nodes}
-        return gather({node: call_node(actor, operation, *arguments) for node, actor in actors.items()})
+        with deadline(IDLE_SECONDS if self._is_unlimited else FOREVER):
+            return gather({node: call_node(actor, operation, *arguments) for node, actor in actors.items()})
 
     def _take(self, timeout_s: float, nodes: Collection[NodeId] | None, upload: bool) -> str:
         reports, leader = self._wait_for_leader()
@@ -101,7 +139,7 @@ class StopSnapshots:
         current = {node for node, each in received_reports(reports).items() if each.protocol >= STOP_SNAPSHOT_PROTOCOL}
         if self._hold_s:
             self._holding = involved & current  # any of them may become the leader
-            self._call(self._holding, "hold_commands", timeout_s + self._hold_s)
+            self._hold(timeout_s)
         if involved <= current:
             failed |= self._record(targets, healthy & current)
         else:
@@ -130,16 +168,20 @@ class StopSnapshots:
         failed: dict[NodeId, str] = {}
         progressed: dict[NodeId, tuple[int, float]] = {}  # the applied index, and since when the node waits there
         waiting, term, to_verify, led_at = set(targets), 0, 0, time.monotonic()
-        for _ in poll(pause=POLL_SECONDS):
+        leaders, active_at = 0, led_at
+        for _ in self._poll():
             goals = {node: self._goal if node in waiting else 0 for node in nodes - failed.keys() | {self._leader}}
             answers = self._advance(goals, to_verify)
             now = time.monotonic()
             for node, answer in answers.items():
                 if reason := error_message(answer) if isinstance(answer, Exception) else answer.error:
+                    active_at = active_at if node in failed else now  # the others have waited for its answer
                     failed.setdefault(node, reason)
             progress = {node: each for node, each in answers.items() if isinstance(each, SnapshotProgress)}
             for node, each in progress.items():
                 applied, since = progressed.get(node, (-1, now))
+                if each.is_working or applied < each.applied <= self._goal:
+                    active_at = now
                 if applied != each.applied or not each.is_waiting_for_log:
                     progressed[node] = each.applied, now
                 elif now - since > STALL_SECONDS:
@@ -150,8 +192,12 @@ class StopSnapshots:
                 led_at = now if each.leader_term else led_at
                 if each.leader_term > term:  # its log may differ from its predecessor's
                     self._leader, self._goal, term, waiting = node, each.last_index, each.leader_term, set(targets)
+                    leaders, active_at = leaders + 1, now
             if waiting <= failed.keys():
                 break
+            if self._is_unlimited and (now - active_at > IDLE_SECONDS or leaders > MAX_LEADERS):
+                reason = "its leader keeps changing" if leaders > MAX_LEADERS else "it makes no progress"
+                return {node: failed.get(node, reason) for node in waiting}
             if now - led_at > STALL_SECONDS:
                 raise NoQuorum("it has lost its leader")
             to_verify = max((progress[node].unverified_index for node in waiting if node in progress), default=0)
@@ -159,7 +205,9 @@ class StopSnapshots:
 
     def _advance(self, goals: dict[NodeId, int], to_verify: int) -> dict[NodeId, SnapshotProgress | Exception]:
         actors = {node: self._group.actor(node) for node in self._group.nodes if node in goals}
-        answers = gather({node: call_node(actors[node], "advance_snapshot", goals[node], to_verify) for node in actors})
+        calls = {node: call_node(actors[node], "advance_snapshot", goals[node], to_verify) for node in actors}
+        with deadline(IDLE_SECONDS if self._is_unlimited else FOREVER):
+            answers = gather(calls)
         return {
             node: each if isinstance(each, Exception) else msgspec.convert(each, SnapshotProgress)
             for node, each in answers.items()
@@ -178,11 +226,23 @@ class StopSnapshots:
         """Return the reason if the archive does not get the leader's snapshot."""
         if self._leader not in recorded:
             return "the leader has no snapshot, or the group runs an older version of rayraft"
-        for _ in poll(pause=POLL_SECONDS):
+        requests, check_at = -1, time.monotonic()
+        for _ in self._poll():
             answer = self._call([self._leader], "archive_snapshot", self._goal)[self._leader]
             if answer is not None:
                 return error_message(answer) if isinstance(answer, Exception) else str(answer)
+            if self._is_unlimited and time.monotonic() >= check_at:
+                before, requests = requests, self._archive_requests()
+                if requests == before:
+                    return "the upload makes no progress"
+                check_at = time.monotonic() + UPLOAD_IDLE_SECONDS
         return TOO_SLOW_MESSAGE
+
+    def _archive_requests(self) -> int:
+        """Return how many requests the leader has sent to the store. A snapshot takes one for each of its parts."""
+        reports = self._group._call_nodes("report", IDLE_SECONDS, lambda some: self._leader in running_replicas(some))
+        status = running_replicas(reports).get(self._leader)
+        return status.archive.requests if status is not None and status.archive is not None else 0
 
 
 def _healthy_nodes(reports: Reports) -> set[NodeId]:

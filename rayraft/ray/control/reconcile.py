@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import threading
 import time
 from dataclasses import dataclass, field, replace
 
@@ -13,9 +14,10 @@ from rayraft.ray.admin.actors import NameTaken, create_actor, gather, restart_pr
 from rayraft.ray.admin.cluster import Cluster
 from rayraft.ray.admin.deadlines import deadline
 from rayraft.ray.admin.environments import in_group_environment
-from rayraft.ray.admin.group import cluster_id_in, serving_leader
+from rayraft.ray.admin.group import GroupActors, cluster_id_in, serving_leader
 from rayraft.ray.admin.locations import current_group_record, publish_locations
 from rayraft.ray.admin.relocation import DiskFinder, expected_locations, relocate, stranded_nodes
+from rayraft.ray.admin.stop_snapshots import StopSnapshots
 from rayraft.ray.control.policy import (
     Action,
     GroupView,
@@ -38,6 +40,7 @@ from rayraft.ray.spec import NodeSpec, NodeState
 
 REPLY_TIMEOUT_SECONDS = 5.0  # a node that takes longer to report counts as down
 OPERATION_TIMEOUT_SECONDS = 120.0
+DRAIN_SNAPSHOT_SECONDS = 600.0
 REPLACEMENT_TIMEOUT_SECONDS = 600.0  # a snapshot may have to be sent first
 # How long to wait for a worker machine before a node of a serving group moves to the head.
 MOVE_TO_HEAD_DELAY_SECONDS = 60.0
@@ -60,6 +63,7 @@ class SupervisorCache:
     disk_finder: DiskFinder = field(default_factory=DiskFinder)
     disks_to_retire: dict[NodeId, Disk] = field(default_factory=dict)  # disks of removed nodes
     unresponsive_periods: dict[NodeId, UnresponsivePeriod] = field(default_factory=dict)
+    snapshotted_for_drain: set[NodeId] = field(default_factory=set)
 
     def condition_since(self, node: NodeId, condition: str, now: float) -> float:
         """Return the time since which ``node`` has been in ``condition``."""
@@ -302,6 +306,21 @@ class ReconcilePass:
         return bool(free_machines(machines, self._spec_template.placement, others.values()))
 
     # --- operations ---------------------------------------------------------------------------------------------------
+
+    def snapshot_draining_nodes(self) -> None:
+        """Start one snapshot on each node whose machine is draining, because it may return with other packages.
+
+        A thread waits for it, so that it delays neither the transfer of leadership nor a replacement.
+        """
+        draining = {member.node for member in self.view.members if member.health is Health.DRAINING}
+        done = self._cache.snapshotted_for_drain
+        done &= draining
+        if self.view.has_leader and (nodes := draining - done):
+            done |= nodes
+            cluster = self._cluster
+            group = GroupActors(cluster.name, {node: cluster.actor(node) for node in cluster.nodes}, cluster._binding)
+            take, arguments = StopSnapshots(group).take, (DRAIN_SNAPSHOT_SECONDS, nodes)
+            threading.Thread(target=take, args=arguments, name="rayraft-drain", daemon=True).start()
 
     def execute(self, operation: RepairOperation) -> None:
         """Execute the operation. After a failure, the next pass decides again."""

@@ -133,6 +133,7 @@ class GroupSupervisor:
                     self._workers.reconcile(groups)
                 self._decision = decide(inspection.view, self._rules, time.monotonic())
                 inspection.request_machines(self._group_list_cache.machine_request, self._rules)
+                inspection.snapshot_draining_nodes()
                 for operation in () if self._stopped.is_set() else operations_of(inspection.view, self._decision):
                     self._operations.append(f"{time.strftime('%H:%M:%S')} {operation}")
                     inspection.execute(operation)

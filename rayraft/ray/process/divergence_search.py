@@ -28,7 +28,7 @@ def search_for_cause(spec: NodeSpec, divergence: str, evidence: Evidence, on_res
             difference = find_first_divergence(spec.machine, evidence)
             cause = str(difference) if difference is not None else DIVERGENCE_NOT_REPRODUCED_MESSAGE
         except Exception as error:  # the divergence is still reported, without the command
-            cause = f"the search for the command failed: {error}"
+            cause = f"the search for the command did not finish: {error}"
         report(cause)
         on_result(cause)
 

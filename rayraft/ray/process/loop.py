@@ -169,14 +169,14 @@ class RaftLoop:
                 spec.config,
                 store,
                 snapshots,
-                Checkpointer(snapshots, database),
+                Checkpointer(snapshots, database, is_urgent=self._is_snapshot_awaited),
                 machine,
                 self._transport,
                 rng=random.Random(),
                 now=raft_time(),
                 wall_clock=time.time,
                 clock=raft_time,
-                digester=StateReader(),
+                digester=StateReader(is_urgent=self._is_snapshot_awaited),
                 on_divergence=self._find_divergence_cause,
                 deaths=crash_marker,
                 cluster_id=identity.cluster_id,
@@ -217,6 +217,9 @@ class RaftLoop:
         self._leader_loss_reason = ""  # why the last leader was lost, if known
         self._stored_commit = self._replica.raft.log.commit
         self._thread = threading.Thread(target=self._main, name="rayraft-node", daemon=True)
+
+    def _is_snapshot_awaited(self) -> bool:
+        return self._replica.planned_snapshots.is_awaited
 
     def _guard_disk(self, identity: Identity, store: RocksLogStore, *, is_new_disk: bool) -> DiskGuard:
         """Put the guard between the replica and the transport. Raises LostDisk if the disk is out of date."""

@@ -25,7 +25,13 @@ from rayraft.machine.user_class import unwrap_user_class
 from rayraft.raft.types import NodeId
 from rayraft.ray.admin.actors import gather, map_concurrently
 from rayraft.ray.admin.cluster import Cluster, Found, Passed, bound_cluster, connect, stop_supervisor
-from rayraft.ray.admin.deadlines import check_not_negative, deadline, deadline_from_timeout_argument, seconds_left
+from rayraft.ray.admin.deadlines import (
+    DEFAULT_SHUTDOWN_TIMEOUT,
+    deadline,
+    deadline_from_timeout_argument,
+    given_timeout,
+    seconds_left,
+)
 from rayraft.ray.admin.environments import NewEnvironment
 from rayraft.ray.admin.group import GroupActors, new_client, newest_class_report, serving_leader
 from rayraft.ray.admin.membership import DISK_SURVEY_TIMEOUT_SECONDS
@@ -557,27 +563,32 @@ class ShardedCluster:
         return _fetch_routing_table(self._shard(0), self._parts[1], DEFAULT_TIMEOUT_S)
 
     @normalize_arguments
-    def shutdown(self, timeout_s: Duration = 30.0, *, timeout: Duration = 30.0) -> None:
+    def shutdown(self, timeout_s: Duration = DEFAULT_SHUTDOWN_TIMEOUT, *, timeout: Duration = 30.0) -> bool:
         """Shut down all shards. Their data is kept, and `rayraft.start` resumes from it.
+
+        Return whether every shard got its snapshot; see `Cluster.shutdown`.
 
         Raises ArchiveUnavailable, after all shards have stopped, if any shard's archive may be incomplete.
         """
-        check_not_negative(to_seconds(timeout_s))
+        limit = given_timeout(timeout_s)
+        return self._shut_down(limit)
+
+    def _shut_down(self, limit: float | None) -> bool:
         shards = self._stop_supervising()
 
-        def stop_shard(shard: Cluster) -> str:
+        def stop_shard(shard: Cluster) -> bool | ArchiveUnavailable:
             try:
-                shard.shutdown(timeout_s)
+                return shard._shut_down(limit)
             except ArchiveUnavailable as error:  # raising would cancel the shards that are still queued
-                return str(error)
-            return ""
+                return error
 
-        results = zip(shards, map_concurrently(stop_shard, shards), strict=True)
-        errors = {shard.name: error for shard, error in results if error}
+        results = {shard.name: each for shard, each in zip(shards, map_concurrently(stop_shard, shards), strict=True)}
+        errors = {name: each for name, each in results.items() if isinstance(each, ArchiveUnavailable)}
         if errors:
             first, *others = errors
             also = f". The same applies to {', '.join(map(repr, others))}" if others else ""
             raise ArchiveUnavailable(f"{errors[first]}{also}")
+        return bool(results) and all(results.values())
 
     def _terminate(self) -> None:
         """Stop all shards without a snapshot or an upload."""

@@ -129,13 +129,12 @@ class ObjectCluster(Cluster):
         """Change the number of shards without downtime. See `ShardedCluster.reshard`."""
         self._all_shards().reshard(shards, **options)
 
-    def shutdown(self, *args: Any, **kwargs: Any) -> None:
+    def shutdown(self, *args: Any, **kwargs: Any) -> bool:
         """Shut down the object, including shards that no longer hold keys. See `Cluster.shutdown`."""
         if not _has_numbered_shards(self._name):
-            self._first.shutdown(*args, **kwargs)
-            return
+            return self._first.shutdown(*args, **kwargs)
         try:
-            self._all_shards().shutdown(*args, **kwargs)
+            return self._all_shards().shutdown(*args, **kwargs)
         finally:
             self._close_clients()
 
@@ -173,9 +172,8 @@ def find_only_group(name: str) -> Cluster:
     return first
 
 
-def shut_down_object(name: str, timeout_s: float) -> None:
-    """Shut down whatever is running under ``name``. Raises NoSuchGroup."""
+def shut_down_object(name: str, timeout_s: float | None) -> bool:
+    """Shut down whatever is running under ``name``, and return whether it got a snapshot. Raises NoSuchGroup."""
     if _has_numbered_shards(name):
-        ShardedCluster(name).shutdown(timeout_s)
-    else:
-        shut_down(name, timeout_s)
+        return ShardedCluster(name)._shut_down(timeout_s)
+    return shut_down(name, timeout_s)

@@ -10,7 +10,7 @@ from typing import Any
 import cloudpickle
 
 from rayraft.client.handle import Handle
-from rayraft.errors import LostDisk, NoQuorum, RayraftError, WrongArchive
+from rayraft.errors import ClassNotLoadable, LostDisk, NoQuorum, RayraftError, ReplayRefused, WrongArchive
 from rayraft.machine.sharding.commands import IDENTIFY_SHARD, MANIFEST
 from rayraft.machine.sharding.routes import Route
 from rayraft.machine.sharding.routing_table import Table
@@ -77,9 +77,11 @@ class ObjectStarter:
                     self._object().shutdown()
             self._stop_launched_shards()
             raise _misaligned_error(self._options, error.shards) from None
-        except BaseException:
+        except BaseException as error:
             if self._stops_on_error:
                 self._stop_launched_shards()
+                if self._options.is_restore and isinstance(error, (ReplayRefused, ClassNotLoadable, NoQuorum)):
+                    error.args = (f"{error}. {_repeat_restore_advice(self._options)}",)
             raise
         return self._make_handle(table)
 
@@ -218,6 +220,12 @@ def table_on_nodes(group: Cluster) -> Table:
         raise NoQuorum(f"no node of {group.name!r} is responding. Check `rayraft status`, and start it again")
     tables = [decode_stored_table(part.get("table", b""), part["of"]) for part in parts if part]
     return max(tables, key=lambda table: table.version, default=Table.first(1))
+
+
+def _repeat_restore_advice(options: StartOptions) -> str:
+    """A restore never overwrites a group's data, and its own directories look like that once their nodes have run."""
+    archive = "" if options.archive is None else " and an unused archive"
+    return f"Another restore needs an empty data_dir{archive}, and this one may have left data in {options.data_dir}"
 
 
 def _misaligned_error(options: StartOptions, shard: str) -> RayraftError:

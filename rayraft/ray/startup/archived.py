@@ -35,7 +35,7 @@ from rayraft.ray.admin.cluster import Cluster
 from rayraft.ray.admin.deadlines import deadline_extended, independent_deadline, poll, seconds_left
 from rayraft.ray.admin.notices import announce
 from rayraft.ray.discovery.names import SHARD_DIRECTORY_PREFIX, is_shard, list_groups, shard_number_of
-from rayraft.ray.machines.disk_survey import Disk, DiskSurvey
+from rayraft.ray.machines.disk_survey import Disk, DiskKind, DiskSurvey
 from rayraft.ray.machines.survey_tasks import set_disk_aside_remotely
 from rayraft.ray.spec import ArchiveSeed
 from rayraft.ray.startup.attempt import ArchiveClaimLost
@@ -78,6 +78,9 @@ def prepare_launch(group: StoppedGroup, action: StartAction) -> tuple[StartOptio
         if not disks.preferred_disks:  # before a group is bootstrapped for an unusable archive
             check_new_archive(options.archive.url, options.name)
         open_chain(options.archive.url).probe()
+    if options.is_restore and (unused := disks.disks_of_kind(DiskKind.FOUNDING)):  # left by a restore that failed
+        set_disks_aside(unused)
+        disks = survey_disks(options)
     if options.restore_from is not None:
         return _plan_clone(options, options.restore_from), disks
     if options.archive is None or head is None:
@@ -203,7 +206,7 @@ def _restore_nodes(options: StartOptions, seed: ArchiveSeed, cluster: Cluster) -
     with deadline_extended(), independent_deadline(MAX_RESTORE_SECONDS):
         reports = gather({node: cluster.actor(node).planted.remote(meta, seed) for node in cluster.nodes})
     if failed := errors_by_node(reports):
-        raise NoQuorum(f"{cluster.name!r} could not be restored ({format_node_reasons(failed)}). Start it again")
+        raise NoQuorum(f"{cluster.name!r} could not be restored ({format_node_reasons(failed)}). Try again")
     for node, report in reports.items():
         if report.error is not None:
             raise type(report.error)(f"node {node} on {report.home} cannot restore {cluster.name!r}: {report.error}")

@@ -9,11 +9,13 @@ from dataclasses import replace
 from pathlib import Path
 
 from rayraft.errors import (
+    DamagedLog,
     GroupExists,
     LostDisk,
     NoQuorum,
     NoSuchGroup,
     RayraftError,
+    ReplayRefused,
     StorageError,
     UpgradeFailed,
     WrongGroup,
@@ -26,10 +28,11 @@ from rayraft.ray.admin.cluster import Cluster, Found, Origin
 from rayraft.ray.admin.deadlines import deadline_expired, independent_deadline, seconds_left
 from rayraft.ray.admin.group import initial_voters, newest_class_report, serving_leader
 from rayraft.ray.admin.locations import current_group_record
-from rayraft.ray.admin.poison_commands import wait_for_leader
+from rayraft.ray.admin.poison_commands import replay_refusal, wait_for_leader
 from rayraft.ray.admin.relocation import DiskFinder, expected_locations, relocate, stranded_nodes
 from rayraft.ray.admin.upgrades import code_differences, stored_class_differences
 from rayraft.ray.constructor_arguments import ignored_arguments_warning
+from rayraft.ray.control.policy import Supervision
 from rayraft.ray.discovery.names import find_supervisor, is_shard, object_name_of, shard_number_of
 from rayraft.ray.dispatch import call_node
 from rayraft.ray.machines.autoscaler import MachineRequest
@@ -50,8 +53,9 @@ GROUP_EXISTS_CHECK_SECONDS = 2.0  # interval between checks that an unavailable 
 def attach(options: StartOptions) -> Cluster | None:
     """Wait until the running group with this name is available and return it. Return None if there is no such group.
 
-    A group that shuts down during the wait also yields None. Raises GroupExists if the running group does not match
-    ``options``, and NoQuorum if it does not become available in time.
+    A group that shuts down during the wait also yields None. So does one whose nodes all refuse their log: it is
+    stopped, because only new processes have the caller's packages and settings. Raises GroupExists if the running group
+    does not match ``options``, and NoQuorum if it does not become available in time.
     """
     with MachineRequest() as request:
         return _attach(options, StrandedNodeRelocator(request))
@@ -63,14 +67,27 @@ def _attach(options: StartOptions, rescue: StrandedNodeRelocator) -> Cluster | N
             cluster = Cluster(options.name)
         except NoSuchGroup:
             return None
-        if options.seed_disks is not None or options.restore_from is not None:
+        if options.is_restore:
             raise GroupExists(
-                f"{options.name!r} is already running: a backup is restored as a new group, so choose an unused name"
+                f"{options.name!r} is already running: a backup is restored as a new group, so choose an unused name "
+                "and an empty data_dir"
             )
         try:
             stuck = wait_for_leader(cluster, GROUP_EXISTS_CHECK_SECONDS)
         except WrongGroup:  # another client's bootstrap failed, and a new one has begun
             continue
+        except ReplayRefused:
+            with independent_deadline():
+                reports = cluster.reports()
+            if replay_refusal(reports):  # otherwise another client has relaunched it meanwhile
+                _check_same_group(cluster, received_reports(reports), options)
+                log.warning(f"the nodes of {options.name!r} refuse to replay their log, so they are started again")
+                cluster._terminate()
+                return None
+            continue
+        except DamagedLog as error:
+            advice = advice_for_unavailable_group(options.name, cluster.reports(GROUP_EXISTS_CHECK_SECONDS))
+            raise type(error)(f"{error}\nA group with this name is running but unavailable. {advice}") from None
         except (NoQuorum, LostDisk) as error:  # the missing disks may be on other machines
             if not deadline_expired():
                 with contextlib.suppress(WrongGroup):
@@ -96,7 +113,7 @@ def advice_for_unavailable_group(group: str, reports: Reports) -> str:
         if report.state is NodeState.BLANK or (report.replica is None and isinstance(report.error, StorageError))
     ]
     if not lost:
-        return f"If its startup was interrupted, {restart}, which resumes it from its disks"
+        return f"Fix any cause named above. If it stays unavailable, {restart}, which resumes it from its disks"
     return (
         f"The directories of nodes {lost} are missing, empty or unusable. Bring back any that held data, then "
         f"{restart}. If they are lost, only an archive, a backup or `rayraft recover` on the other disks can restore it"
@@ -104,8 +121,9 @@ def advice_for_unavailable_group(group: str, reports: Reports) -> str:
 
 
 class StrandedNodeRelocator:
-    """Relocates the nodes of a group whose machines were replaced, because the group may have no supervisor to
-    do so.
+    """Relocates the nodes of a group whose machines were replaced, unless a supervisor is there to do so.
+
+    Two processes that relocate at once could put two voters on one machine.
     """
 
     def __init__(self, request: MachineRequest) -> None:
@@ -126,6 +144,8 @@ class StrandedNodeRelocator:
             for node in stranded_nodes(record.places, received_reports(reports), cluster.nodes, up)
             if node not in serving
         ]
+        if not stranded or isinstance(cluster.supervision(), Supervision):
+            return False
         moves = self._disk_finder.find_moves(record, stranded, up)
         for spec in moves.values():
             relocate(cluster, record, spec, expected_locations(stored, moves))
@@ -146,23 +166,24 @@ def _check_same_group(cluster: Cluster, reports: Mapping[NodeId, NodeReport], op
     for report in reports.values():
         if report.node_id in voters and machine_name_in(options.data_dir, Path(report.directory).parent) is None:
             raise GroupExists(
-                f"group {cluster.name!r} is already running in another data directory: {report.directory}"
+                f"group {cluster.name!r} is already running in another data directory: {report.directory}. Pass its "
+                "data_dir to connect to it, or choose another name for a new group"
             )
+    whole = object_name_of(cluster.name)  # changing only one shard is never the fix
     is_first = not is_shard(cluster.name) or shard_number_of(cluster.name) == 0  # the others may have any size
     if is_first and options.nodes not in (count := len(cluster.nodes), len(voters)):
-        whole = object_name_of(cluster.name)  # resizing only one shard is never the fix
+        resize = f" resize it with rayraft.connect({whole!r}).cluster.scale({options.nodes}),"
         raise GroupExists(
-            f"group {whole!r} is already running with {count} nodes, not {options.nodes}: pass nodes={count}, resize "
-            f"it with rayraft.connect({whole!r}).cluster.scale({options.nodes}), or choose another name for a new group"
+            f"group {whole!r} is already running with {count} nodes, not {options.nodes}: pass nodes={count},"
+            f"{resize if options.nodes % 2 else ''} or choose another name and data_dir for a new group"
         )
     name = options.class_description.name
     methods = command_flags(marked_methods(options.cls))
     if newest.machine != name and newest.methods != methods and not options.upgrade:
         raise GroupExists(
             f"group {cluster.name!r} is already running with the class {newest.machine} (methods: "
-            f"{', '.join(sorted(newest.methods))}), not {name}: choose another name, shut the group down with "
-            f"rayraft.connect({cluster.name!r}).cluster.shutdown(), or upgrade it to a new version of its class with "
-            f"rayraft.connect({cluster.name!r}).cluster.upgrade({name})"
+            f"{', '.join(sorted(newest.methods))}), not {name}: choose another name and data_dir for a new group, "
+            f"or upgrade it with rayraft.connect({whole!r}).cluster.upgrade({name})"
         )
 
 

@@ -62,7 +62,7 @@ def gather_facts(options: StartOptions, survey: DiskSurvey, attempt: StartAttemp
         is_listed=options.is_listed,
         head=head,
         lacks_shard_archive=bool(missing),
-        is_import=options.seed_disks is not None or options.restore_from is not None,
+        is_import=options.is_restore,
         create=options.create,
         takeover=options.takeover,
     )
@@ -118,9 +118,12 @@ def _refusal_error(refusal: Refusal, group: StoppedGroup) -> RayraftError:
     no_data = f"no machine has data for {name!r} in {data_dir} (checked: {checked})"
     match refusal:
         case Refusal.ARCHIVE_NOT_EMPTY:
-            return WrongArchive(f"a restore creates a new group, which needs an empty archive, but {url} is in use")
+            return WrongArchive(
+                f"a restore creates a new group, which needs an empty archive, but {url} is in use: "
+                "pass another archive=, or none"
+            )
         case Refusal.DIRECTORY_NOT_EMPTY:
-            return directory_in_use_error(data_dir)
+            return directory_in_use_error(options.object_data_dir)
         case Refusal.MISSING_SHARD if url:
             return DamagedArchive(f"{no_data}, and its archive {url} is missing. Recover either of them")
         case Refusal.MISSING_SHARD:

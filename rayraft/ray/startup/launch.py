@@ -243,7 +243,8 @@ def finish_launch(launched: Launch) -> Cluster:
     if restored:
         origin = Origin.RESTORED
     unfinished, until = plan.unfinished_join_directories, restored.time if restored else None
-    cluster.found = Found(origin, places, lost, unfinished, options.data_dir, str(stuck or ""), until)
+    is_backup = is_new and not restored and options.seed_disks is not None
+    cluster.found = Found(origin, places, lost, unfinished, options.data_dir, str(stuck or ""), until, is_backup)
     if not lost:  # otherwise a warning reports the same details
         announce(f"{options.name!r}: {cluster.found}")
     return cluster
@@ -430,6 +431,7 @@ def _raise_fatal_node_errors(group: str, reports: Collection[NodeReport]) -> Non
             raise error
     if failed and len(reports) - len(failed) < majority(len(reports)):
         if isinstance(failed[0], DirectoryInUse):
+            group = object_name_of(group)
             raise DirectoryInUse(
                 f"{group!r} appears to be running already, perhaps in another Ray cluster on this machine: connect "
                 f'to it with ray.init(address="auto") and rayraft.connect({group!r}), or shut it down there first '

@@ -26,7 +26,7 @@ from rayraft.machine.user_class import unwrap_user_class
 from rayraft.raft.types import Configuration
 from rayraft.ray.admin.archive import archive_of_shard
 from rayraft.ray.admin.cluster import Cluster
-from rayraft.ray.discovery.names import SHARD_DIRECTORY_PREFIX, check_group_name, shard_name
+from rayraft.ray.discovery.names import SHARD_DIRECTORY_PREFIX, check_group_name, is_shard, shard_name
 from rayraft.ray.machines.placement import Placement
 from rayraft.ray.settings import MAX_NODES, Settings, invalid_group_size_error
 from rayraft.ray.spec import NodeSpec
@@ -70,6 +70,16 @@ class StartOptions:
     @property
     def data_dir(self) -> str:
         return self.spec_template.data_dir
+
+    @property
+    def object_data_dir(self) -> str:
+        """The ``data_dir`` that the caller has passed, which holds all shards."""
+        return str(Path(self.data_dir).parent) if is_shard(self.name) else self.data_dir
+
+    @property
+    def is_restore(self) -> bool:
+        """Whether this is a call of `restore`. An archive that `start` takes over also gets ``seed_disks``, later."""
+        return self.seed_disks is not None or self.restore_from is not None
 
     @property
     def initial_configuration(self) -> Configuration:

@@ -111,7 +111,7 @@ def survey_disks(options: StartOptions) -> DiskSurvey:
         held = [(disk.directory, disk.holder.address) for disk in own if disk.holder and disk.holder.session != session]
         if not session or not held:
             return disk_survey
-    directory, address = held[0]
+    (directory, address), name = held[0], object_name_of(name)
     raise DirectoryInUse(
         f"{name!r} is already running in another Ray cluster at {address}, which uses {directory}: connect to it "
         f'with ray.init(address="{address}") and rayraft.connect({name!r}), or stop it '

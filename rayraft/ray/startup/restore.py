@@ -56,7 +56,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("rayraft")
 OptionsFor = Callable[[Any, Sequence[Any], Mapping[str, Any] | None], StartOptions]
-_RETRY_ADVICE = "empty the new group's directories on every machine, and restore the backup again"
+_RETRY_ADVICE = "restore the backup again"
 
 
 @normalize_arguments

@@ -41,6 +41,13 @@ MAX_UNCONFIRMED_OUTCOMES = 10_000  # a leader of an older version logs none
 MAX_ERROR_CHARS = 300
 
 
+def _override_advice(level: ReplayCheckLevel) -> str:
+    return (
+        f"Settings(replay_check={level!r}). On the command line, pass `--replay-check {level}` to `rayraft restore`, "
+        "or to `rayraft retry` while the nodes are running"
+    )
+
+
 class ReplayCheck:
     """Decides after each entry whether the state is still the one that was acknowledged.
 
@@ -223,9 +230,9 @@ class ReplayCheck:
                 "then takes that snapshot"
             )
         return (
-            f"the log cannot be replayed safely, because {problem}. The data is intact. Start the group with the old "
-            "versions, shut it down so that it takes a snapshot, and then upgrade. If the new versions compute the "
-            "same results, start it once with Settings(replay_check='outcomes') instead"
+            f"the log cannot be replayed safely, because {problem}. The data is intact. Start or restore the group "
+            "with the old versions, shut it down so that it takes a snapshot, and then upgrade. If the new versions "
+            f"compute the same results, start or restore it once with {_override_advice('outcomes')}"
         )
 
     def _has_mixed_versions(self, entry: Entry) -> bool:
@@ -270,8 +277,9 @@ class ReplayCheck:
         changed = self._machine.changed_packages(term)
         return (
             f"the replay of the log differs: {problem}. Changed packages: {changed or 'none'}. The data is intact. "
-            "Restore the packages, files and variables that the command used, and start the group again. To accept "
-            "the different state, which can lose acknowledged writes, start it once with Settings(replay_check='off')"
+            "Restore the packages, files and variables that the command used, and start or restore the group again. "
+            "To accept the different state, which can lose acknowledged writes, do that once with "
+            f"{_override_advice('off')}"
         )
 
     def _tolerate(self, problem: str) -> None:

@@ -13,6 +13,7 @@ from rayraft.replica.memory.pausing import Pause, StateReaderThread
 
 HANG_TIMEOUT_SECONDS = 300.0  # in addition to the wait for other children on the machine
 BYTES_PER_TIMEOUT = 512 << 20  # work that reports no progress gets one more timeout for this much state
+URGENT_COPIES = 4  # of the state that must fit in memory for a child not to wait, because its neighbors fork too
 
 Work = Callable[[], bytes]
 
@@ -28,10 +29,17 @@ class StateReader:
        while the node pauses (`rayraft.replica.memory.pausing`).
     2. After a child has run out of memory, the next work does not fork.
     3. Work that hangs fails. A child is killed. A thread cannot be, so the pause lasts until it returns.
+    4. Urgent work does not wait for the other children on the machine, unless memory is tight.
     """
 
-    def __init__(self, timeout: float = HANG_TIMEOUT_SECONDS, extra_bytes: Callable[[], int] = lambda: 0) -> None:
+    def __init__(
+        self,
+        timeout: float = HANG_TIMEOUT_SECONDS,
+        extra_bytes: Callable[[], int] = lambda: 0,
+        is_urgent: Callable[[], bool] = lambda: False,
+    ) -> None:
         """``extra_bytes`` estimates what a child allocates besides its copy of the state."""
+        self._is_urgent = is_urgent
         self._time_limit, self._extra_bytes = MAX_LOCK_WAIT_SECONDS + timeout, extra_bytes
         self.busy = False  # until `poll` reports the outcome; not a property, because every turn reads it
         self.worker: ForkedChild | StateReaderThread | None = None
@@ -50,7 +58,8 @@ class StateReader:
 
     def start(self, work: Work, pause: Pause | None, *, in_thread: Work | None = None) -> None:
         """Start ``work``, or ``in_thread`` if there is no child. Without ``pause``, only a child may run it."""
-        if not self.try_fork(work) and pause is not None:
+        goes_first = self._is_urgent() and self.has_headroom(URGENT_COPIES, URGENT_COPIES * self._extra_bytes())
+        if not self.try_fork(work, background=not goes_first) and pause is not None:
             self.start_thread(in_thread or work, pause)
 
     def try_fork(self, work: Work, *, keep: int | None = None, background: bool = True) -> bool:

@@ -40,8 +40,9 @@ class Checkpointer:
         timeout: float = HANG_TIMEOUT_SECONDS,
         *,
         is_backup: bool = False,
+        is_urgent: Callable[[], bool] = lambda: False,
     ) -> None:
-        self._memory = ForkSnapshotter(store, timeout=timeout)
+        self._memory = ForkSnapshotter(store, timeout=timeout, is_urgent=is_urgent)
         self._store, self._database, self._is_backup = store, database, is_backup
         self._staging: Path | None = None
         self._staging_store = store

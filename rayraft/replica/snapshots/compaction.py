@@ -146,6 +146,10 @@ class Compaction:
     # --- deciding when to take a snapshot -----------------------------------------------------------------------------
 
     @property
+    def is_writing_snapshot(self) -> bool:
+        return self._snapshotter.busy
+
+    @property
     def is_saving_snapshot(self) -> bool:
         return self._snapshotter.busy or self._snapshot_requested
 

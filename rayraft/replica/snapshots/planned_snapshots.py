@@ -21,6 +21,7 @@ MAX_IDLE_SNAPSHOT_BYTES = 32 << 20
 IDLE_SNAPSHOT_INTERVAL_SECONDS = 60.0  # each one needs a comparison, whose entries an archive has to upload
 LEADER_LAG_SECONDS = 1.0  # the leader goes last, so that the comparison for its snapshot verifies all of them
 RETRY_SECONDS = 30.0  # after a snapshot for changed packages has failed
+AWAITED_SECONDS = 5.0  # after a call of `advance`, for which its caller counts as waiting
 HALTED_MESSAGE = "the node is halted"
 
 
@@ -34,6 +35,7 @@ class SnapshotProgress(msgspec.Struct, frozen=True):
     unverified_index: int = 0
     is_recorded: bool = False
     error: str = ""  # why waiting longer would not help
+    is_working: bool = False  # on a snapshot or a digest, which the node itself abandons if it hangs
 
 
 class PlannedSnapshots:
@@ -59,7 +61,7 @@ class PlannedSnapshots:
         self._divergence_check, self._replay_check = divergence_check, replay_check
         self.holds_commands, self._hold_until = False, 0.0
         self.index_to_verify = 0  # of another node's snapshot
-        self._requested_goal = 0
+        self._requested_goal, self._awaited_until = 0, -FOREVER
         self._idle_delay = config.idle_snapshot_delay
         self._seen_command_index = 0
         self._idle_at, self._last_idle_at = FOREVER, -FOREVER
@@ -86,12 +88,18 @@ class PlannedSnapshots:
         self.holds_commands, self._hold_until = until > self._raft.now, until
         self._divergence_check.staggers = not self.holds_commands  # no command needs a free majority
 
+    @property
+    def is_awaited(self) -> bool:
+        """Whether an operator is waiting for a snapshot of the group, and so for this node's digest too."""
+        return self._raft.now < self._awaited_until
+
     def advance(self, goal: int, index_to_verify: int) -> SnapshotProgress:
         """Work toward a recorded snapshot at ``goal`` or later, if it is not 0. Call this until it succeeds or fails.
 
         A leader also starts a comparison that covers ``index_to_verify``.
         """
         raft = self._raft
+        self._awaited_until = raft.now + AWAITED_SECONDS
         if raft.leading is not None:
             raft.leading.heartbeat_due = raft.now  # followers learn the commit index from it
             self.index_to_verify = min(index_to_verify, raft.log.applied)
@@ -103,6 +111,7 @@ class PlannedSnapshots:
             is_waiting_for_log=raft.log.applied < goal and raft.apply_limit == UNBOUNDED_INDEX,
             unverified_index=self._compaction.unverified_snapshot_index,
             is_recorded=self._store.snapshot().index >= goal,
+            is_working=self._compaction.is_writing_snapshot or self._divergence_check.digester.busy,
         )
         if self._health.halted is not None:
             return msgspec.structs.replace(progress, error=HALTED_MESSAGE)

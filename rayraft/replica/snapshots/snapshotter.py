@@ -98,9 +98,15 @@ class ForkSnapshotter:
     After a hang, the next snapshot does not fork: some states hang in every child, and the log must not grow forever.
     """
 
-    def __init__(self, store: FileSnapshotStore, *, timeout: float = HANG_TIMEOUT_SECONDS) -> None:
+    def __init__(
+        self,
+        store: FileSnapshotStore,
+        *,
+        timeout: float = HANG_TIMEOUT_SECONDS,
+        is_urgent: Callable[[], bool] = lambda: False,
+    ) -> None:
         self._default_store = self._store = store
-        self._reader = StateReader(timeout, estimate_pickle_memo_bytes)
+        self._reader = StateReader(timeout, estimate_pickle_memo_bytes, is_urgent)
         self._meta, self._cancelled = SnapshotMeta(), threading.Event()
 
     @property

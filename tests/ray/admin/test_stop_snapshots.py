@@ -12,7 +12,8 @@ import rayraft
 from rayraft.machine.calls import warn_once
 from rayraft.raft.types import EntryKind, NodeId
 from rayraft.ray.admin import stop_snapshots
-from rayraft.ray.admin.stop_snapshots import STALL_SECONDS, StopSnapshots
+from rayraft.ray.admin.deadlines import FOREVER
+from rayraft.ray.admin.stop_snapshots import IDLE_SECONDS, STALL_SECONDS, StopSnapshots
 from rayraft.ray.process.service import NodeService
 from rayraft.ray.spec import NodeReport, NodeState
 from rayraft.replica.faults.health import HaltReason
@@ -39,6 +40,7 @@ class Operated(Group):
     def __init__(self) -> None:
         super().__init__(Ticking, digest_entries=1000)
         self.caller = Caller(self, self.elect())
+        self.limit = LIMIT
         self.meanwhile: Callable[[], object] = lambda: None
         write(self, self.caller, 2)
 
@@ -52,8 +54,8 @@ class Operated(Group):
             for node, replica in self.replicas.items()
         }
 
-    def poll(self, timeout_s: float = LIMIT, pause: float = 0.05) -> Iterator[None]:
-        end = self.now + timeout_s
+    def poll(self, timeout_s: float = FOREVER, pause: float = 0.05) -> Iterator[None]:
+        end = self.now + min(timeout_s, self.limit)
         while self.now < end:
             yield
             self.meanwhile()
@@ -62,7 +64,7 @@ class Operated(Group):
     def take(self, nodes: list[NodeId] | None = None, hold_s: float = 1.0) -> float:
         """Return the simulated duration."""
         began = self.now
-        StopSnapshots(cast("Any", self), hold_s=hold_s).take(LIMIT, nodes)
+        self.is_taken = StopSnapshots(cast("Any", self), hold_s=hold_s).take(self.limit, nodes)
         return self.now - began
 
     def with_nothing_to_replay(self) -> set[NodeId]:
@@ -89,6 +91,28 @@ def test_no_command_or_timer_follows_the_snapshots(group: Operated, caplog: pyte
     group.rest()
     assert group.with_nothing_to_replay() == {1, 2, 3}
     assert "skipped" not in caplog.text
+
+
+@pytest.mark.parametrize("limit", [LIMIT, FOREVER])
+def test_slow_snapshot_is_awaited_unless_there_is_a_timeout(group: Operated, limit: float) -> None:
+    group.caller.run(group.elect(), "tick")
+    group.limit, done_at = limit, group.now + 2 * IDLE_SECONDS
+    snapshotter = group.followers()[0].compaction._snapshotter
+    finish = snapshotter.poll
+    snapshotter.poll = lambda: finish() if group.now > done_at else None  # type: ignore[method-assign]
+    group.take()
+    assert group.is_taken == (limit == FOREVER)
+    if group.is_taken:  # the hold has lasted too
+        assert group.with_nothing_to_replay() == {1, 2, 3}
+        assert all(replica.planned_snapshots.is_awaited for replica in group.replicas.values())
+        write(group, group.caller, 1)
+
+
+def test_wait_without_a_timeout_ends_if_nothing_happens(group: Operated, caplog: pytest.LogCaptureFixture) -> None:
+    group.limit, group.followers()[0].compaction.request_snapshot = FOREVER, lambda: None  # type: ignore[method-assign]
+    assert group.take() < IDLE_SECONDS + 1
+    assert not group.is_taken
+    assert "it makes no progress" in caplog.text
 
 
 def test_stop_reports_a_divergence_that_no_reply_has_carried(group: Operated, caplog: pytest.LogCaptureFixture) -> None:

@@ -68,7 +68,9 @@ def lose_and_drain_machines(path: Path) -> None:
             ledger.cluster.scale(5)
 
         ledger.cluster.transfer_leadership(2)
+        applied = ledger.cluster.status()[2].replica.applied
         cluster.drain("m2")
+        until(lambda: ledger.cluster.status()[2].replica.snapshot >= applied, "the draining node's snapshot")
         until(lambda: "no machine is free" in str(ledger.cluster.supervision()), "the supervisor's note")
         away.rename(path / "m3")
         cluster.add("m3")  # replaces m2; its own old node learns that it was removed

@@ -217,3 +217,17 @@ def test_child_waiting_for_the_lock_exits_with_its_parent(tmp_path: Path, monkey
         assert select.select([alive], [], [], 30)[0], "the child waits for its turn although nobody wants it"
         assert os.read(alive, 1) == b""
     os.close(alive)
+
+
+@pytest.mark.parametrize(
+    ("is_urgent", "free", "waits"), [(True, 1 << 60, False), (True, -1, True), (False, 1 << 60, True)]
+)
+def test_urgent_work_skips_the_lock_of_the_machine_unless_memory_is_tight(
+    is_urgent: bool, free: int, waits: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    forks: list[bool] = []
+    monkeypatch.setattr(state_reader, "headroom", lambda: free)
+    monkeypatch.setattr(state_reader, "has_memory_to_fork", lambda _: True)
+    monkeypatch.setattr(state_reader, "fork", lambda *_, keep, background: forks.append(background))
+    StateReader(is_urgent=lambda: is_urgent).start(bytes, no_pause)
+    assert forks == [waits]
