@@ -158,7 +158,7 @@ class ReplayCheckChoice(str, enum.Enum):
 ReplayCheckOption = Annotated[
     ReplayCheckChoice | None,
     typer.Option(
-        help="What a replay of the log may accept, as in Settings(replay_check=...): outcomes accepts changed "
+        help="What a replay of the log may accept, as in the setting replay_check: outcomes accepts changed "
         "packages, and off also changed outcomes, which can lose acknowledged writes."
     ),
 ]
