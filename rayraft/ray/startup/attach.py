@@ -78,9 +78,9 @@ def _attach(options: StartOptions, rescue: StrandedNodeRelocator) -> Cluster | N
             continue
         except ReplayRefused:
             with independent_deadline():
-                reports = cluster.reports()
+                reports = received_reports(cluster.reports())
             if replay_refusal(reports):  # otherwise another client has relaunched it meanwhile
-                _check_same_group(cluster, received_reports(reports), options)
+                _check_same_group(cluster, reports, options)
                 log.warning(f"the nodes of {options.name!r} refuse to replay their log, so they are started again")
                 cluster._terminate()
                 return None
