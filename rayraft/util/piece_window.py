@@ -6,7 +6,7 @@ from collections import deque
 from typing import NamedTuple
 
 MAX_PIECES_IN_FLIGHT = 8  # a small message waits behind at most this many
-MIN_PIECE_BYTES, INITIAL_PIECE_BYTES, MAX_PIECE_BYTES = 4 << 10, 64 << 10, 1 << 20
+MIN_PIECE_BYTES, INITIAL_PIECE_BYTES, MAX_PIECE_BYTES = 4 << 10, 64 << 10, 4 << 20
 MAX_GROWTH = 4  # factor per round trip
 MAX_QUEUE_SECONDS = 0.2
 
