@@ -89,7 +89,7 @@ def test_connecting_to_an_older_release_works_or_raises_wrong_version(
     assert told["connect"].startswith(connects), told
     assert told["start"].startswith("WrongVersion machine "), told
     assert str(package) in told["start"]
-    assert told["shutdown"] == "False", told
+    assert told["shutdown"] == str(connects != "WrongVersion"), told  # whether it took a snapshot
 
 
 class Upgrade(NamedTuple):
