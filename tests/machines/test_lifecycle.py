@@ -6,6 +6,7 @@ import json
 import signal
 import subprocess
 import sys
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -43,7 +44,7 @@ def test_store_grows_to_five_nodes_and_three_shards_and_back(monkeypatch: pytest
     if reason := disks.why_not():
         pytest.skip(reason)
     use_light_ray(monkeypatch)
-    with Machines(MACHINES, ray=RAY, loop_disks=[POWERED_OFF]) as machines:
+    with Machines(MACHINES, ray=replace(RAY, minimal=False), loop_disks=[POWERED_OFF]) as machines:
         group = Group(machines, sorted(machines.machines), PLAN.settings, by_label=True)
         group.nodes = 1
 
