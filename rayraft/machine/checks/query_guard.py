@@ -22,6 +22,7 @@ from rayraft.machine.api.decorators import marked_methods
 from rayraft.machine.api.guards import GUARD_SUFFIX, bind_query, method_guards
 from rayraft.machine.calls import Call, decode_calls, load_call
 from rayraft.machine.code.classes import LoadedClass
+from rayraft.machine.code.layout import slots_of
 from rayraft.machine.hashing.content import content_digest
 from rayraft.machine.pickling.arguments import PLAIN_TYPES
 from rayraft.machine.pickling.random_generators import RandomGenerator, find_generators
@@ -253,12 +254,8 @@ class QueryGuard:
         """Run a query and undo its changes."""
         self._hide_caches()
         before = take_shallow_snapshot(self._attributes)
-        copy = self._pickle_state(
-            before,
-            SMALL_STATE_BYTES
-            if name not in self.mutating_queries
-            else MUTATING_QUERY_SIZE_MULTIPLIER * SMALL_STATE_BYTES,
-        )
+        limit = SMALL_STATE_BYTES * (MUTATING_QUERY_SIZE_MULTIPLIER if name in self.mutating_queries else 1)
+        copy = None if self._can_skip_getstate(before) else self._pickle_state(before, limit)
         try:
             result = self._run_sampling(name, self._remaining_checks[name] > 0, *args, **kwargs)
             if copy is None and type(result) not in PLAIN_TYPES and self._changed_state_attributes(before):
@@ -272,6 +269,12 @@ class QueryGuard:
                 self.warnings[name] = self._mutation_warning(name)
             if self._remaining_checks[name]:
                 self._schedule_full_checks({**self._remaining_checks, name: self._remaining_checks[name] - 1})
+
+    def _can_skip_getstate(self, before: ShallowSnapshot) -> bool:
+        """Return whether ``before`` is a full copy of an object whose own ``__getstate__`` could delay the query."""
+        cls = type(self._object)
+        has_only_a_dict = cls.__new__ is object.__new__ and not slots_of(cls)
+        return has_custom_state(cls) and has_only_a_dict and {*map(type, before.attributes.values())} <= PLAIN_TYPES
 
     def _pickle_state(self, before: ShallowSnapshot, limit: int) -> bytes | None:
         """Return the pickled state, or None if it exceeds ``limit`` bytes."""

@@ -226,8 +226,8 @@ class ReplayCheck:
             return (
                 f"the log cannot be replayed safely, because {problem}. Other commands in it ran with other versions "
                 "than this one, and no snapshot separates them yet, so no version can replay them all. The data is "
-                "intact. If the versions compute the same results, pass Settings(replay_check='outcomes') once, which "
-                "then takes that snapshot"
+                "intact. If the versions compute the same results, take that snapshot by starting or restoring the "
+                f"group once with {_override_advice('outcomes')}"
             )
         return (
             f"the log cannot be replayed safely, because {problem}. The data is intact. Start or restore the group "

@@ -324,3 +324,30 @@ def test_malformed_query_does_not_leak_a_cached_property_into_the_state() -> Non
     with pytest.raises(msgspec.DecodeError):
         machine.query(b"\xc1")
     assert "lent" not in vars(machine._object)
+
+
+def test_query_of_plain_attributes_is_checked_without_saving_the_object() -> None:
+    class Total:
+        saves = 0
+
+        def __init__(self) -> None:
+            self.total = 7
+
+        def __getstate__(self) -> dict[str, int]:
+            type(self).saves += 1
+            return {"total": self.total}
+
+        @command
+        def add(self) -> None:
+            self.total += 1
+
+        @query
+        def read(self, increase: bool = False) -> int:
+            if increase:
+                self.total += 1
+            return self.total
+
+    machine = ObjectMachine(Total)
+    saves = type(machine._object).saves
+    assert (ask(machine, "read"), type(machine._object).saves) == (7, saves)
+    assert (ask(machine, "read", True), ask(machine, "read")) == (8, 7)
