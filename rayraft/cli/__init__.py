@@ -66,7 +66,7 @@ COMMANDS_BY_PANEL: Final = {
         "archive": ("archive", "Inspect, verify and flush a continuous archive."),
     },
     common.HELP_PANEL_REPAIR: {
-        "retry": ("repair", "Retry the command that a group is stuck on."),
+        "retry": ("repair", "Retry the command that a group is stuck on, or a replay that it refuses."),
         "skip": ("repair", "Skip the command that a group is stuck on."),
         "recover": ("repair", "Recover a group that has permanently lost a majority of its disks."),
     },

@@ -165,6 +165,8 @@ def test_garbage_collecting_an_unsent_batch_logs_a_warning(handle: Handle, caplo
 def test_reading_a_result_raises_bad_call_if_an_exception_aborted_its_batch(
     handle: Handle, caplog: pytest.LogCaptureFixture
 ) -> None:
+    gc.collect()  # the results that earlier tests left behind log their errors when they are collected
+    caplog.clear()
     with suppress(KeyError), handle.batch() as batch:
         result = batch.put("k", 1)
         raise KeyError
