@@ -18,13 +18,14 @@ from rayraft.cli.common import (
     flag,
     stdout_console,
 )
-from rayraft.errors import BadConfiguration
+from rayraft.errors import BadConfiguration, NoSuchGroup, RayraftError
+from rayraft.ray.admin.cluster import Cluster
 from rayraft.ray.admin.poison_commands import retry_command, skip_command, stuck_command
 from rayraft.ray.admin.refused_replay import retry_replay
 from rayraft.ray.discovery.names import is_shard
 from rayraft.ray.process.directory_lease import holding_leases
 from rayraft.ray.session import ray_session
-from rayraft.ray.sharding.object_cluster import find_only_group
+from rayraft.ray.sharding.object_cluster import find_groups, find_only_group
 from rayraft.sharding.layout import SHARD_DIRECTORY_PREFIX
 from rayraft.storage.guards.identity import IDENTITY_FILE
 from rayraft.storage.recovery import plan_recovery
@@ -45,8 +46,18 @@ def retry(name: GroupNameArgument, address: RayAddressOption = None, replay_chec
         if retry_replay(name, None if replay_check is None else replay_check.level):
             typer.echo(f"{name} replayed its log and is available again")
             return
-        stuck = retry_command(find_only_group(name))
+        stuck = retry_command(_stuck_group(name))
     typer.echo(f"{name} applied {stuck.command} and is available again")
+
+
+def _stuck_group(name: str) -> Cluster:
+    """Return the only group of ``name``. Among several shards, the user names the one that is stuck."""
+    try:
+        return find_only_group(name)
+    except NoSuchGroup:
+        if any(stuck_command(group.reports()) for group in find_groups(name)):
+            raise
+    raise RayraftError(f"no shard of {name!r} is stuck on a command or refuses a replay: see `rayraft status {name}`")
 
 
 @command(HELP_PANEL_REPAIR)

@@ -232,6 +232,13 @@ def _check_class(table: Table, groups: int) -> Steps[str]:
         surveys = yield from survey_shards(range(len(table.joined)))
         if not (obstacle := surveys[0].obstacle or attribute_obstacle(surveys, groups)):
             break
+    if table.settled and table.groups != groups:  # a rollback goes as far as it can
+        for number in range(groups if groups < len(surveys) else 0, len(surveys)):
+            if surveys[number].has_timers:
+                return (
+                    f"shard {number} of this {surveys[number].class_name} has pending rayraft.after timers, which "
+                    "cannot move with its keys. Cancel them or wait until they have fired, then reshard again"
+                )
     return obstacle
 
 

@@ -264,19 +264,21 @@ def test_call_for_a_moving_key_retries_a_failed_routing_table_fetch(
         assert kv.note("ann", 0) == 1
 
 
-def test_reshard_blocked_by_a_pending_timer_leaves_all_keys_served() -> None:
-    with spread(8, 1) as diary:
+@pytest.mark.parametrize(("before", "after"), [(1, 2), (2, 3), (2, 1)])
+def test_reshard_blocked_by_a_pending_timer_changes_nothing(before: int, after: int) -> None:
+    with spread(8, before) as diary:
         kv: Any = diary.handle()
         for who in PEOPLE:
             kv.note(who, 0)
-        machine: Any = diary.groups[0].log.machine.machine
+        machine: Any = diary.groups[-1].log.machine.machine
         machine.services.timers.add(Timer(10**9, "later", b""))
-        with pytest.raises(BadCall, match=r"a Diary has ordered calls with rayraft.after"):
-            diary.reshard(2)
+        with pytest.raises(BadCall, match=rf"shard {before - 1} of this Diary has pending rayraft.after timers"):
+            diary.reshard(after)
+        assert (len(diary.groups), diary.shard(0).table) == (before, b"")
         assert kv.note(PEOPLE[0], 1) == 2
         assert kv.count() == len(PEOPLE)
         machine.services.timers.pop(1)
-        diary.reshard(2)
+        diary.reshard(after)
         assert kv.note(PEOPLE[0], 2) == 3
         check_groups(diary)
 

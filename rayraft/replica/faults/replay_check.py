@@ -294,7 +294,7 @@ class ReplayCheck:
             requests = decode_batch(self._raft.log.entries(index, 0, index + 1)[0].data).whole_requests
             calls = [call for request in requests if request_packet(request) for call in request_commands(request)]
             command = format_call(calls[position]) if position < len(calls) else command
-        return f"{command} (entry {index})"
+        return f"{'an internal command' if command.startswith('__rayraft_') else command} (entry {index})"
 
 
 def _has_commands(batch: CommandBatch) -> bool:

@@ -49,6 +49,7 @@ class AttributeSurvey(msgspec.Struct):
     per_shard: list[str] = []  # the attributes that would be lost with this shard
     unknown: list[str] = []  # the attributes that a new shard has no value for
     given: list[str] = []  # by the split hook
+    has_timers: bool = False  # that cannot move with keys
 
 
 class _DryRunOver(Exception):
@@ -85,7 +86,7 @@ class AttributeCommands:
         cls, has_keys = instance.cls, self._has_keys()
         survey = AttributeSurvey(cls.__name__, self._class_digest(), {}, hasattr(cls, MERGE_HOOK), has_keys)
         if has_keys:
-            survey.obstacle = self._mover.obstacle_to_sharding()
+            survey.obstacle, survey.has_timers = self._mover.obstacle_to_sharding(), self._mover.has_unmovable_timers()
         with self._naming_errors("read"):
             if has_keys or (shard.last_move and not shard.vacant_since):
                 roles = self._roles()

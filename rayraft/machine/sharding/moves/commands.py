@@ -197,8 +197,6 @@ class Mover:
         _check_hooks(type(obj))
         if self._shard.initial_shard_count:
             return ""
-        if self._has_unmovable_timers():
-            return self._timers_reason()
         rows = ((name, key) for name, each in containers_of(obj).items() for key in islice(each, SAMPLED_ROWS))
         misplaced = (self._misplaced_reason(name, key) for name, key in rows if slot_for_row(key) == NO_SLOT)
         return next(misplaced, "") or self._stray_reason()  # a key without a slot also counts as a stray write
@@ -329,9 +327,9 @@ class Mover:
 
     def _timers_block_move(self) -> bool:
         is_exempt = is_key_value(self._object) and APPLY_CONTEXT.predates(SUBCLASS_RULES)
-        return not is_exempt and self._has_unmovable_timers()
+        return not is_exempt and self.has_unmovable_timers()
 
-    def _has_unmovable_timers(self) -> bool:
+    def has_unmovable_timers(self) -> bool:
         timers = self._services.timers
         if not is_key_value(self._object):
             return bool(timers.pending_calls)
