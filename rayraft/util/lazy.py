@@ -25,7 +25,12 @@ from rayraft.util.per_process import PerProcess
 
 IMPORT_TIME = time.time()  # when this process first imported rayraft
 
-_MODULES_THAT_IMPORT_RAY = "rayraft.ray.admin.cluster", "rayraft.ray.startup.restore", "rayraft.ray.startup.start"
+_MODULES_THAT_IMPORT_RAY = (
+    "rayraft.ray.admin.cluster",
+    "rayraft.ray.front_actor",
+    "rayraft.ray.startup.restore",
+    "rayraft.ray.startup.start",
+)
 _is_fully_loaded = False
 _ray_import_lock = PerProcess(threading.RLock)
 

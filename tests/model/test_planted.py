@@ -146,7 +146,7 @@ def the_dry_run_ignores_values_on_disk(patch: Patch) -> None:
     patch.setattr(CompatibilityCheck, "_check_table", lambda *args: None)
 
 
-@found_as("1: .* is (None|'an instance of another class'|'another member'|.[01], )", first_seed=8)
+@found_as("1: .* is (None|'an instance of another class'|'another member'|.[01], )", first_seed=66)
 def values_keep_their_old_class_if_the_main_class_is_unchanged(patch: Patch) -> None:
     patch.setattr(classes, "class_copier", lambda: lambda obj: None)
 

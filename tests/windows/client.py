@@ -88,6 +88,7 @@ def without_nodes() -> None:
     for call in (
         partial(rayraft.start, rayraft.KeyValue),
         partial(rayraft.restore, "backup"),
+        partial(rayraft.as_actor, None),
         partial(rayraft.forget, "kv"),
         partial(rayraft.connect, "kv"),
         partial(import_module, "rayraft.testing"),

@@ -272,7 +272,7 @@ class QueryGuard:
 
     def _can_skip_getstate(self, before: ShallowSnapshot) -> bool:
         """Return whether ``before`` is a full copy of an object whose own ``__getstate__`` could delay the query."""
-        cls = type(self._object)
+        cls: Any = type(self._object)
         has_only_a_dict = cls.__new__ is object.__new__ and not slots_of(cls)
         return has_custom_state(cls) and has_only_a_dict and {*map(type, before.attributes.values())} <= PLAIN_TYPES
 
