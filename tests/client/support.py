@@ -269,6 +269,9 @@ class FlakyGroup:
     def watch(self, node: NodeId, term: int, leader: NodeId, done: ReplyCallback) -> None:
         self._soon(lambda: self._on_watch(term, leader, done))
 
+    def poll(self, node: NodeId, poll: bytes, done: ReplyCallback) -> None:
+        """Never answer: there are no events, but a gateway sends keepalives during a slow test."""
+
     def notes(self) -> list[Any]:
         found: list[Any] = ask(self.log.machine.machine, "all")
         return found
