@@ -18,8 +18,7 @@ from rayraft.lab.chaos.testbed.machines import Machines
 from tests.light_ray import use_light_ray
 from tests.machines.shared import PLAN, RAY
 from tests.machines.support import CLIENTS
-
-MACHINES, POWERED_OFF = 5, 4
+from tests.soak import Seeds
 
 
 def operate(*words: str, interrupt_at: str = "") -> tuple[int, str]:
@@ -40,11 +39,12 @@ def operate(*words: str, interrupt_at: str = "") -> tuple[int, str]:
 
 
 @pytest.mark.cluster
-def test_store_grows_to_five_nodes_and_three_shards_and_back(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_store_gains_nodes_and_shards_and_loses_them_again(monkeypatch: pytest.MonkeyPatch, seeds: Seeds) -> None:
+    nodes, shards = (3, 2) if seeds.first is None else (5, 3)  # fifteen replicas starve a second Ray on two cores
     if reason := disks.why_not():
         pytest.skip(reason)
     use_light_ray(monkeypatch)
-    with Machines(MACHINES, ray=replace(RAY, minimal=False), loop_disks=[POWERED_OFF]) as machines:
+    with Machines(nodes, ray=replace(RAY, minimal=False), loop_disks=[nodes]) as machines:
         group = Group(machines, sorted(machines.machines), PLAN.settings, by_label=True)
         group.nodes = 1
 
@@ -58,22 +58,22 @@ def test_store_grows_to_five_nodes_and_three_shards_and_back(monkeypatch: pytest
         with group.one_driver():
             group.start()
             group.start_stations(CLIENTS)
-            rayraft("scale", "5")
-            output = rayraft("reshard", "3", code=130, interrupt_at="moving keys")
+            rayraft("scale", str(nodes))
+            output = rayraft("reshard", str(shards), code=130, interrupt_at="moving keys")
             assert "a watch of a prefix" in output
             assert f"continues in the background. To follow it, run `rayraft status {OBJECT_NAME}`" in output
             assert f"To roll it back, run `rayraft reshard {OBJECT_NAME} 1`" in output
 
-            machines.lose_power(POWERED_OFF)
+            machines.lose_power(nodes)
             group.wait_for_commands(30)
-            machines.start_machine(POWERED_OFF)
+            machines.start_machine(nodes)
             group.wait_until(lambda: rayraft("status", "--json")["reshard"]["state"] == "done", "it does not finish")
             status = rayraft("status", "--json")
-            assert [len(nodes) for nodes in status["groups"].values()] == [5, 5, 5]
+            assert [*map(len, status["groups"].values())] == [nodes] * shards
             assert sum(keys or 0 for keys in status["keys"].values())
 
             assert "now has 1 shard" in rayraft("reshard", "1")
-            assert "the reshard to 3 shards finished" in rayraft("events")
+            assert f"the reshard to {shards} shards finished" in rayraft("events")
             assert "has 1 voter" in rayraft("scale", "1")
             group.stop_stations()
             verdict = group.verdict()
