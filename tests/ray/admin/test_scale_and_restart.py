@@ -100,7 +100,7 @@ def test_group_is_scaled_upgraded_and_restarted_under_load(
     assert (old > 0, new >= 20, old + new) == (True, True, len(marker.acknowledged))
 
     unsafe_changes_are_refused_until_the_dead_node_is_gone(handle)
-    with pytest.raises(rayraft.GroupExists, match="upgrade it to a new version"):
+    with pytest.raises(rayraft.GroupExists, match=r"upgrade it with .*cluster.upgrade\(Ledger\)"):
         start_group(Ledger, NAME, nodes=1)
     handle.cluster.shutdown()
     again = start_group(Ledger, NAME, nodes=1, timeout_s=60)
