@@ -6,12 +6,12 @@ plan can be restarted at any time, even while a driver that has lost its lease s
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Sequence
 from functools import partial
 from typing import Any, Final, TypeAlias
 
 from rayraft.errors import BadCall, BadConfiguration, RayraftError
-from rayraft.machine.sharding.attributes.commands import MERGE_ATTRIBUTES
+from rayraft.machine.sharding.attributes.commands import MERGE_ATTRIBUTES, AttributeSurvey
 from rayraft.machine.sharding.commands import ASSIGN_SHARD, FINISH_MOVES, HOLD_TABLE, ROUTING_TABLE
 from rayraft.machine.sharding.moves.commands import PREPARE_RESHARD, Readiness, decode_readiness
 from rayraft.machine.sharding.routes import HASH_SLOT_COUNT
@@ -232,14 +232,19 @@ def _check_class(table: Table, groups: int) -> Steps[str]:
         surveys = yield from survey_shards(range(len(table.joined)))
         if not (obstacle := surveys[0].obstacle or attribute_obstacle(surveys, groups)):
             break
-    if table.settled and table.groups != groups:  # a rollback goes as far as it can
-        for number in range(groups if groups < len(surveys) else 0, len(surveys)):
-            if surveys[number].has_timers:
-                return (
-                    f"shard {number} of this {surveys[number].class_name} has pending rayraft.after timers, which "
-                    "cannot move with its keys. Cancel them or wait until they have fired, then reshard again"
-                )
-    return obstacle
+    is_new = table.settled and table.groups != groups  # otherwise it resumes or rolls back as far as it can
+    return obstacle or (_timer_obstacle(surveys, groups) if is_new else "")
+
+
+def _timer_obstacle(surveys: Sequence[AttributeSurvey], groups: int) -> str:
+    """Return why a shard that must give up keys cannot."""
+    for number in range(groups if groups < len(surveys) else 0, len(surveys)):
+        if surveys[number].has_timers:
+            return (
+                f"shard {number} of this {surveys[number].class_name} has pending rayraft.after timers, which cannot "
+                "move with its keys. Cancel them or wait until they have fired, then reshard again"
+            )
+    return ""
 
 
 def _prepare(shards: range, latency: float) -> Steps[dict[int, Readiness]]:

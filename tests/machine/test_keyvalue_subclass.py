@@ -15,6 +15,7 @@ from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
 from rayraft.machine.pickling.fidelity import identity
 from rayraft.machine.sharding.moves.commands import DECIDE_MOVE
 from rayraft.machine.sharding.routes import slot_for_key
+from rayraft.sharding import resharding
 from rayraft.testing import Sandbox
 from tests.machine.support import ask, restored, run, saved
 from tests.sharding.test_attributes import KEYS, Object
@@ -97,6 +98,9 @@ def test_own_timers_block_a_reshard_but_ttls_do_not(store: type, monkeypatch: py
     run(shards.machines[0], "put", "a", 1, ttl=100)
     shards.reshard(3)
     shards.order_all()
+    with pytest.raises(rayraft.BadCall, match=r"rayraft\.after"):
+        shards.reshard(1)
+    monkeypatch.setattr(resharding, "_timer_obstacle", lambda *args: "")  # earlier releases go straight to the move
     with pytest.raises(rayraft.BadCall, match=r"rayraft\.after"):
         shards.reshard(1)
     assert shards.call("get", "a") == 1
