@@ -132,7 +132,7 @@ def check_commands_cover_all_shards() -> None:
         assert "spread#1" in output
     assert "spread#1" not in run("status", "spread#0")
     assert "spread#1 has 1 voter" in run("scale", "spread", 1)
-    assert "applies to a single shard" in run("retry", "spread", exit_code=1)
+    assert "no shard of 'spread' is stuck" in run("retry", "spread", exit_code=1)
 
 
 def check_first_shard_does_not_pass_for_the_object(kv: Any, file: Path) -> None:
