@@ -6,16 +6,15 @@ import enum
 import io
 import mmap
 import struct
-import sys
 from collections import deque
 from collections.abc import Iterable
 from functools import partial
 from itertools import islice
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple
 
 from rayraft.links.pieces import ANNOUNCEMENT, AnnouncedFrame, IncomingPieces, OutgoingPieces
 from rayraft.links.tls import AnySocket, TlsSocket
-from rayraft.util.buffers import allocate
+from rayraft.util.buffers import Unjoined, allocate
 
 _HEADER = struct.Struct("<IBQ")  # body size in bytes, kind, call number
 _HEADER_BYTES = _HEADER.size
@@ -233,21 +232,30 @@ class FrameWriter:
     1. Frames are sent whole and in order: no frame overtakes buffered bytes.
     2. After `enable_pieces`, a large frame is sent in pieces instead, and later frames may complete before it. A piece
        is never buffered behind other bytes, so a small frame waits for at most one besides those in the network.
+    3. ``_max_whole_bytes`` is at most `rayraft.util.buffers.LARGE_BYTES`, so a larger body may be `Unjoined`.
     """
 
-    __slots__ = ("_buffers", "_max_whole_bytes", "_reported_pieces", "_send", "buffered_bytes", "pieces")
+    __slots__ = (
+        "_buffers",
+        "_max_whole_bytes",
+        "_reported_pieces",
+        "_send",
+        "_sends_pieces",
+        "buffered_bytes",
+        "pieces",
+    )
 
     def __init__(self, sock: AnySocket) -> None:
         self._send = getattr(sock, "sendmsg", None) or partial(_send_joined, sock)
         self._buffers: deque[memoryview] = deque()
         self.buffered_bytes = 0  # buffered and not yet sent, without the frames that wait in ``pieces``
         self.pieces = OutgoingPieces()
-        self._max_whole_bytes = sys.maxsize
+        self._max_whole_bytes, self._sends_pieces = MAX_BURST_BYTES, False
         self._reported_pieces = 0
 
     def enable_pieces(self) -> None:
         """Call this only if the other side can read pieces, and does not depend on the order of the frames."""
-        self._max_whole_bytes = self.pieces.window.piece_bytes
+        self._max_whole_bytes, self._sends_pieces = self.pieces.window.piece_bytes, True
 
     def exchange_piece_counts(self, reader: FrameReader) -> None:
         """Report the pieces that ``reader`` has received, and send as many as have been delivered. Raise OSError."""
@@ -262,14 +270,12 @@ class FrameWriter:
 
     def _send_pieces(self) -> None:
         while not self._buffers and (piece := self.pieces.take()) is not None:
-            self.put(_PIECE, piece[0], cast(bytes, piece[1]))
+            self._put_parts(_PIECE, *piece)
 
     def put(self, kind: int, number: int, body: bytes) -> None:
         """Send a frame, or as much of it as the socket accepts now. Raise OSError."""
-        if len(body) > self._max_whole_bytes and kind != _PIECE:
-            self.put(_LARGE, number, ANNOUNCEMENT.pack(kind, len(body)))
-            self.pieces.add(number, body)
-            self._send_pieces()
+        if len(body) > self._max_whole_bytes:
+            self._put_large(kind, number, body)
             return
         header = _HEADER.pack(len(body), kind, number)
         if self._buffers:
@@ -277,23 +283,44 @@ class FrameWriter:
             self._buffer(body, 0)
             return
         try:
-            sent = self._send((header, body if len(body) <= MAX_BURST_BYTES else memoryview(body)[:MAX_BURST_BYTES]))
+            sent = self._send((header, body))
         except BlockingIOError:
             sent = 0
         if sent < len(header) + len(body):
             self._buffer(header, sent)
             self._buffer(body, max(0, sent - len(header)))
 
-    def _buffer(self, data: bytes, sent: int) -> None:
+    def _put_large(self, kind: int, number: int, body: bytes | Unjoined) -> None:
+        parts = body if isinstance(body, Unjoined) else Unjoined([body])
+        if self._sends_pieces:
+            self.put(_LARGE, number, ANNOUNCEMENT.pack(kind, len(parts)))
+            self.pieces.add(number, parts)
+            self._send_pieces()
+        else:
+            self._put_parts(kind, number, parts)
+
+    def _put_parts(self, kind: int, number: int, body: Unjoined) -> None:
+        was_empty = not self._buffers
+        for part in (_HEADER.pack(len(body), kind, number), *body.parts):
+            self._buffer(part, 0)
+        if was_empty:
+            self._send_buffered(_HEADER_BYTES + MAX_BURST_BYTES)
+
+    def _buffer(self, data: bytes | memoryview, sent: int) -> None:
         if sent < len(data):
             self._buffers.append(memoryview(data)[sent:])
             self.buffered_bytes += len(data) - sent
 
     def flush(self) -> bool:
         """Send more buffered bytes and return whether the buffer is now empty. Raise OSError."""
-        buffers, stop = self._buffers, self.buffered_bytes - MAX_BURST_BYTES
+        self._send_buffered(MAX_BURST_BYTES)
+        self._send_pieces()
+        return not self._buffers
+
+    def _send_buffered(self, burst_bytes: int) -> None:
+        buffers, stop = self._buffers, self.buffered_bytes - burst_bytes
         while buffers and self.buffered_bytes > stop:
-            parts, room = [], MAX_BURST_BYTES
+            parts, room = [], burst_bytes
             for buffer in islice(buffers, MAX_SEND_BUFFERS):
                 parts.append(buffer[:room])
                 if (room := room - len(buffer)) <= 0:
@@ -301,7 +328,7 @@ class FrameWriter:
             try:
                 sent = self._send(parts)
             except BlockingIOError:
-                return False
+                return
             self.buffered_bytes -= sent
             while sent:
                 first = buffers[0]
@@ -310,5 +337,3 @@ class FrameWriter:
                     break
                 sent -= len(first)
                 buffers.popleft()
-        self._send_pieces()
-        return not buffers

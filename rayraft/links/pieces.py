@@ -16,7 +16,7 @@ from collections import deque
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from rayraft.util.buffers import allocate
+from rayraft.util.buffers import Unjoined, allocate
 from rayraft.util.piece_window import MAX_PIECES_IN_FLIGHT, PieceWindow
 
 ANNOUNCEMENT = struct.Struct("<BI")  # the kind of the large frame, and the size of its body
@@ -33,7 +33,7 @@ def lane_of(size: int) -> int:
 @dataclass(slots=True)
 class OutgoingFrame:
     number: int
-    unsent: memoryview
+    unsent: Unjoined
     started_at: float = 0.0
 
 
@@ -52,8 +52,8 @@ class OutgoingPieces:
         self._last_pieces: deque[tuple[int, OutgoingFrame]] = deque()  # those in flight, by count
         self._forwarded_until: dict[int, float] = {}  # by the number of a frame that has arrived
 
-    def add(self, number: int, body: bytes) -> None:
-        self.lanes.setdefault(lane_of(len(body)), deque()).append(OutgoingFrame(number, memoryview(body)))
+    def add(self, number: int, body: Unjoined) -> None:
+        self.lanes.setdefault(lane_of(len(body)), deque()).append(OutgoingFrame(number, body))
         self.unsent_bytes += len(body)
 
     def has_room(self, size: int, limit: int) -> bool:
@@ -62,13 +62,13 @@ class OutgoingPieces:
             self.unsent_bytes <= limit or sum(len(each.unsent) for each in self.lanes.get(lane_of(size), ())) <= limit
         )
 
-    def take(self) -> tuple[int, memoryview] | None:
+    def take(self) -> tuple[int, Unjoined] | None:
         """Return a lane and its next piece, which the caller must send now, or None if none may be sent."""
         if not self.lanes or len(self.window.in_flight) >= MAX_PIECES_IN_FLIGHT:
             return None
         frames = self.lanes.pop(lane := next(iter(self.lanes)))
-        frame, size = frames[0], self.window.piece_bytes
-        piece, frame.unsent = frame.unsent[:size], frame.unsent[size:]
+        frame = frames[0]
+        piece = frame.unsent.take(self.window.piece_bytes)
         self.unsent_bytes -= len(piece)
         self._sent_count += 1
         self.window.on_sent(self._sent_count, len(piece), now := time.monotonic())

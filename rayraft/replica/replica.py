@@ -377,9 +377,12 @@ class Replica:
         self.command_collector.size += len(request)
 
     def query(self, queries: bytes, answer: ReplyCallback, link: Hashable = None) -> None:
-        """Accept encoded queries, which specify their consistency. The reply may come before this returns."""
+        """Accept encoded queries, which specify their consistency. The reply may come before this returns.
+
+        With a ``link``, a large chunk of a reply is `rayraft.util.buffers.Unjoined`.
+        """
         if is_chunk_request(queries):
-            self.query_runner.fetch(queries, answer)
+            self.query_runner.fetch(queries, answer, is_over_link=link is not None)
         elif self._read_handler.can_serve_now(queries, max(self._turn_clock.turn_start, self.clock())):
             self._read_handler.run(queries, answer)
         elif queries[:1] == ENVELOPE_PREFIX:

@@ -8,7 +8,8 @@ from __future__ import annotations
 import ctypes
 import io
 import mmap
-from collections.abc import Sequence
+from collections import deque
+from collections.abc import Iterable, Sequence
 from functools import cache
 from typing import Any
 
@@ -51,3 +52,28 @@ def join(parts: Sequence[bytes | memoryview]) -> bytes:
         for start in range(0, len(part), LARGE_BYTES):
             stream.write(memoryview(part)[start : start + LARGE_BYTES])
     return stream.getvalue()
+
+
+class Unjoined:
+    """A byte string in immutable parts, which a link sends without copying them. Sending consumes it."""
+
+    __slots__ = ("_size", "parts")
+
+    def __init__(self, parts: Iterable[bytes | memoryview]) -> None:
+        self.parts = deque(map(memoryview, parts))
+        self._size = sum(map(len, self.parts))
+
+    def __len__(self) -> int:
+        return self._size
+
+    def take(self, size: int) -> Unjoined:
+        """Remove and return the first ``size`` bytes, or all if there are fewer."""
+        taken = []
+        while self.parts and size:
+            part = self.parts.popleft()
+            if len(part) > size:
+                self.parts.appendleft(part[size:])
+            taken.append(part[:size])
+            size -= len(taken[-1])
+            self._size -= len(taken[-1])
+        return Unjoined(taken)

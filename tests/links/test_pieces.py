@@ -17,6 +17,7 @@ from rayraft.links.handshake import connect
 from rayraft.links.hub import Connection
 from rayraft.links.link import Link, LinkLost
 from rayraft.links.pieces import ANNOUNCEMENT, OutgoingPieces, lane_of
+from rayraft.util.buffers import Unjoined
 from rayraft.util.piece_window import INITIAL_PIECE_BYTES, MAX_PIECES_IN_FLIGHT
 from tests.client.support import WAIT_TIMEOUT
 from tests.links.support import ME, Called, echo
@@ -66,6 +67,19 @@ def test_smaller_frames_overtake_and_similar_ones_keep_their_order(ends: tuple[E
     assert near.frames == [(Kind.REPLY, 9, LARGE)]
 
 
+@pytest.mark.parametrize("sends_pieces", [False, True])
+def test_unjoined_body_arrives_joined(ends: tuple[End, End], sends_pieces: bool) -> None:
+    near, far = ends
+    near.writer = near.writer if sends_pieces else FrameWriter(near.sock)
+    parts = [b"", *(LARGE[start : start + 7] for start in range(2_000)), LARGE, b"", b"end"]
+    body: Any = Unjoined(parts)
+    near.writer.put(Kind.REPLY, 1, body)
+    while not far.frames:
+        near.step()
+        far.step()
+    assert far.frames == [(Kind.REPLY, 1, b"".join(parts))]
+
+
 def test_buffers_on_the_way_get_only_one_window(ends: tuple[End, End]) -> None:
     near, far = ends
     near.writer.put(Kind.REPLY, 1, LARGE)
@@ -88,7 +102,7 @@ def test_command_is_in_transit_while_an_earlier_one_is_leaving(ends: tuple[End, 
 def test_retry_waits_in_proportion_to_the_upload(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("rayraft.links.pieces.time", clock := Clock())
     pieces, clock.now = OutgoingPieces(), 1.0
-    pieces.add(7, b"a")
+    pieces.add(7, Unjoined([b"a"]))
     pieces.take()
     clock.now = 2.0
     pieces.on_received(1)

@@ -13,7 +13,7 @@ from typing import NamedTuple
 from rayraft.machine.wire.requests import Status
 
 _FETCH_PREFIX = b"\xff"  # starts a fetch, which is sent like a query; real queries start with their `Consistency`
-REPLY_CHUNK_BYTES = 4 << 20
+REPLY_CHUNK_BYTES = 4 << 20  # in the first chunk, and in all of them on a slow network
 FETCH_LONG_POLL_SECONDS = 1.0  # how long a node holds a fetch while the query is running
 
 _FETCH_REQUEST_FORMAT = struct.Struct("<cQQ")
@@ -30,8 +30,9 @@ class ReplyChunk(NamedTuple):
     data: memoryview
 
 
-def encode_reply_chunk(ticket: int, total: int = 0, offset: int = 0, *data: bytes | memoryview) -> bytes:
-    return b"".join((_CHUNK_HEADER.pack(Status.PIECE, ticket, total, offset), *data))
+def encode_reply_chunk(ticket: int, total: int = 0, offset: int = 0) -> bytes:
+    """Return an empty chunk, to which its data may be appended."""
+    return _CHUNK_HEADER.pack(Status.PIECE, ticket, total, offset)
 
 
 def chunk_has_data(piece: bytes) -> bool:

@@ -14,7 +14,7 @@ from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
 from math import inf
-from typing import Any, BinaryIO, NamedTuple, TypeAlias
+from typing import Any, BinaryIO, NamedTuple, TypeAlias, cast
 
 import msgspec
 
@@ -32,6 +32,7 @@ from rayraft.machine.wire.chunks import (
     renewal_ticket,
 )
 from rayraft.machine.wire.large_results import (
+    MAX_INLINE_RESULT_BYTES,
     PAGINATION_ADVICE,
     RESULTS_END,
     RESULTS_START,
@@ -51,7 +52,7 @@ from rayraft.replica.memory.pausing import MAX_QUERY_PAUSE_SECONDS, ApplyPause, 
 from rayraft.replica.queries.spool import MemorySpool, Spool
 from rayraft.replica.queries.stalls import QueryStalls
 from rayraft.replica.queries.standby_thread import Standby, TakeOver
-from rayraft.util.buffers import LARGE_BYTES, join
+from rayraft.util.buffers import LARGE_BYTES, Unjoined, join
 
 INLINE_QUERY_TIME_FRACTION = 0.2  # fraction of the election timeout per packet; below the watchdog's threshold
 MAX_ACTIVE_DEFERRED_QUERIES = 4  # deferred queries that may be running or being fetched at once
@@ -60,6 +61,7 @@ UNCHUNKED_REPLY_TIMEOUT_SECONDS = 60.0  # the same limit for a client that does 
 MAX_FOLLOWER_STALL_SECONDS = 60.0  # replaces `MAX_QUERY_PAUSE_SECONDS` on a follower, while the client is waiting
 TRUST_FAST_METHOD_SECONDS = 10.0  # how long a method that was fast in a forked child is not suspected again
 POLL_SECONDS = 0.005
+CHUNK_SECONDS = 0.1  # a chunk grows only if it would cross the network in this time
 FORK_UNSAFE_MODULES = ("polars", "torch", "duckdb", "jax", "tensorflow")  # their thread pools hang after a fork
 _OK_REPLY = reply(Status.OK)
 _LENGTH_PREFIX = struct.Struct(">I")
@@ -107,6 +109,9 @@ class DeferredQuery:
     reply_callback: ReplyCallback | None  # callback of the call or fetch that is being held
     last_request_at: float = 0.0  # when that call or fetch arrived
     fetch_offset: int = 0  # the offset that it asks for
+    is_over_link: bool = False  # whether that fetch came over a link, so its callback accepts `Unjoined`
+    fetch_rate: float = 0.0  # the bytes per second at which the previous chunk was fetched
+    chunk_sent_at: float = -inf
     ticket: int = 0  # 0 until the query is deferred
     has_oversized_reply: bool = False
     fork_failed: bool = False
@@ -389,7 +394,7 @@ class QueryRunner:
 
     # --- deferred queries ---------------------------------------------------------------------------------------------
 
-    def fetch(self, request: bytes, answer: ReplyCallback) -> None:
+    def fetch(self, request: bytes, answer: ReplyCallback, *, is_over_link: bool) -> None:
         """Send the client the next chunk of a deferred query's reply, once that chunk is ready."""
         ticket, offset = decode_chunk_request(request)
         job = self.deferred_queries.get(ticket)
@@ -401,7 +406,10 @@ class QueryRunner:
             answer(encode_reply_chunk(ticket))
         else:
             self._reply_to_waiting_call(job, encode_reply_chunk(ticket))
-            job.reply_callback, job.last_request_at, job.fetch_offset = answer, self._clock.read(), offset
+            now = self._clock.read()
+            job.fetch_rate = (offset - job.fetch_offset) / max(now - job.chunk_sent_at, 1e-6)
+            job.reply_callback, job.last_request_at, job.fetch_offset = answer, now, offset
+            job.is_over_link = is_over_link
             self._deliver_reply(job)
 
     def advance(self) -> None:
@@ -479,9 +487,14 @@ class QueryRunner:
             job.earlier_calls, job.earlier_bytes, job.segment = job.earlier_calls + segment.calls, end, None
             self._close_spool(job)
             return
-        data = spool.read(offset - job.earlier_bytes, REPLY_CHUNK_BYTES)
-        piece = encode_reply_chunk(job.ticket, end if segment.is_last else 0, offset, *data)
-        if segment.is_last and offset + REPLY_CHUNK_BYTES >= end:
+        size = REPLY_CHUNK_BYTES
+        if job.is_over_link and isinstance(spool, MemorySpool):  # nothing is copied, so no size makes a turn long
+            size = max(size, min(int(job.fetch_rate * CHUNK_SECONDS), MAX_INLINE_RESULT_BYTES))
+        header = encode_reply_chunk(job.ticket, end if segment.is_last else 0, offset)
+        body = Unjoined([header, *spool.read(offset - job.earlier_bytes, size)])
+        piece = cast(bytes, body) if job.is_over_link and len(body) > LARGE_BYTES else b"".join(body.parts)
+        job.chunk_sent_at = self._clock.read()
+        if segment.is_last and offset + size >= end:
             self._drop_deferred_query(job, piece)
         else:
             self._reply_to_waiting_call(job, piece)

@@ -30,6 +30,7 @@ from rayraft.raft.types import NodeId
 from rayraft.replica import Replica
 from rayraft.replica.queries import query_runner
 from rayraft.replica.queries.spool import Spool
+from rayraft.util.buffers import Unjoined
 from tests.coordination.support import WAIT_TIMEOUT, Solo, solo
 from tests.replica.support import Caller, Group, ask, result_of, status_of
 from tests.support import until
@@ -358,6 +359,27 @@ def test_chunked_reply_can_be_fetched_after_the_leader_steps_down() -> None:
     group.until(lambda: not leader.raft.is_leader)
     assert chunk_has_data(fetch(group, leader, ticket)[0])
     assert status_of(fetch(group, leader, ticket ^ 1)) is Status.BUSY
+
+
+@pytest.mark.parametrize("small_limits", ["memory"], indirect=True)
+@pytest.mark.parametrize(
+    ("link", "seconds", "size"), [("link", 0.001, 9_000), ("link", 0.2, 3_000), (None, 0.001, 3_000)]
+)
+def test_chunks_grow_only_on_a_fast_link(
+    link: str | None, seconds: float, size: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(query_runner, "MAX_INLINE_RESULT_BYTES", 9_000)
+    monkeypatch.setattr(query_runner, "LARGE_BYTES", 4_000)
+    group, leader = filled()
+    ticket = scan_in_pieces(group, leader)
+    answers: list[Any] = []
+    for offset in (0, 3_000, 3_000):  # the last is a retry
+        leader.query(encode_chunk_request(ticket, offset), answers.append, link)
+        group.step(seconds)
+    assert [type(each) is Unjoined for each in answers] == [False, size > 4_000, False]
+    chunks = [decode_reply_chunk(each if type(each) is bytes else b"".join(each.parts)).data for each in answers]
+    assert [*map(len, chunks)] == [3_000, size, 3_000]
+    assert chunks[1][:3_000] == chunks[2]
 
 
 def test_renewals_keep_a_chunked_reply_while_a_chunk_is_in_transit() -> None:
