@@ -16,8 +16,9 @@ from rayraft.replica.log_time import LogTime
 from rayraft.util.piece_window import MAX_PIECES_IN_FLIGHT, MIN_PIECE_BYTES, PieceWindow
 
 MAX_WHOLE_BYTES = 2 << 20  # a larger request is split, however fast the network is
-FRAGMENT_BYTES = 512 << 10  # on a fast network
+FRAGMENT_BYTES = 2 << 20  # on a fast network; each costs every node a turn and a sync
 MAX_FRAGMENTS_IN_FLIGHT = MAX_PIECES_IN_FLIGHT
+MAX_BYTES_IN_FLIGHT = 4 << 20  # a small request waits behind these
 MAX_QUEUED_BYTES = 1 << 30  # beyond this, callers of large requests are told to retry
 
 
@@ -27,7 +28,8 @@ class Fragmenter:
     1. A session's requests take effect in the order in which they were admitted.
     2. No class upgrade is logged between the validation of a request and its last fragment.
     3. A request's fragments are logged in order and in one term, and only if every member can reassemble them.
-    4. At most `MAX_FRAGMENTS_IN_FLIGHT` fragments are proposed but not applied.
+    4. At most `MAX_FRAGMENTS_IN_FLIGHT` fragments are proposed but not applied, and none is added to
+       `MAX_BYTES_IN_FLIGHT`.
     5. Fragments shrink when they are slow to commit, and a request that would not fit in their window is split too.
     """
 
@@ -42,7 +44,7 @@ class Fragmenter:
         self._offset = 0  # how much of the first request has been proposed
         self._term = 0  # in which that was
         self._is_upgrade = False
-        self._recent_indexes: deque[int] = deque(maxlen=MAX_FRAGMENTS_IN_FLIGHT)
+        self._recent_entries: deque[tuple[int, int]] = deque(maxlen=MAX_FRAGMENTS_IN_FLIGHT)  # index and size
 
     def _is_large(self, request: bytes) -> bool:
         return len(request) > self.max_whole_bytes or (
@@ -69,8 +71,8 @@ class Fragmenter:
         """Whether flow control allows `next_requests`."""
         if not self.queue or (self.holds_next_request and not self._offset):
             return False
-        recent = self._recent_indexes
-        return len(recent) < MAX_FRAGMENTS_IN_FLIGHT or recent[0] <= self._raft.log.applied
+        in_flight = [size for index, size in self._recent_entries if index > self._raft.log.applied]
+        return len(in_flight) < MAX_FRAGMENTS_IN_FLIGHT and sum(in_flight) < MAX_BYTES_IN_FLIGHT
 
     @property
     def is_within_request(self) -> bool:
@@ -84,18 +86,19 @@ class Fragmenter:
 
     def next_requests(self) -> list[bytes] | Fragment:
         """Return the `CommandBatch.requests` of an entry that the caller must propose now."""
-        machine = self._machine
-        self._recent_indexes.append(self._raft.log.last + 1)
+        machine, index = self._machine, self._raft.log.last + 1
         if not self._offset or self._term != self._raft.term:
             self._offset, self._term = 0, self._raft.term
             self.queue[0] = self._keepalive.run(self._validate, self.queue[0])
             if not self._is_large(self.queue[0]) or self._log_time.shared_rules() < FRAGMENT_RULES:
+                self._recent_entries.append((index, len(self.queue[0])))
                 return [self.queue.popleft()]
             self._is_upgrade, machine.upgrade_proposed = machine.upgrade_proposed, False
         request, start = self.queue[0], self._offset
         self._offset += max(min(self.fragment_bytes, self.window.piece_bytes), -(-len(request) // self.max_fragments))
         data = cast(bytes, memoryview(request)[start : self._offset])  # encoded like bytes
-        self.window.on_sent(self._recent_indexes[-1], len(data), self._raft.now)
+        self._recent_entries.append((index, len(data)))
+        self.window.on_sent(index, len(data), self._raft.now)
         if self._offset < len(request):
             return Fragment(start, len(request), data)
         self._offset, machine.upgrade_proposed = 0, self._is_upgrade
@@ -107,7 +110,7 @@ class Fragmenter:
     def clear(self) -> None:
         """Abandon all requests, whose callers have been told to retry."""
         self.queue.clear()
-        self._recent_indexes.clear()
+        self._recent_entries.clear()
         self.window.in_flight.clear()
         self._offset, self.holds_next_request = 0, False
 

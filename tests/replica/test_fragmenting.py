@@ -253,9 +253,21 @@ def test_part_of_a_message_from_the_leader_counts_as_contact_in_both_directions(
     assert leader.raft.leading.lease_start() == lease
 
 
+def test_large_fragments_are_limited_by_their_bytes_in_flight(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(fragmenting, "MAX_BYTES_IN_FLIGHT", 2 * fragmenting.FRAGMENT_BYTES)
+    group, leader, caller = started()
+    group.lose = lambda message: type(message) is AppendEntries
+    caller.submit(leader, "put", "k", LARGE)
+    group.rest()
+    assert leader.raft.log.last - leader.raft.log.applied == 2
+    group.lose = lambda message: False
+    group.until(lambda: not leader.pending_requests)
+    assert values(group) == [LARGE] * 3
+
+
 def test_slow_network_gets_small_fragments_and_splits_smaller_requests() -> None:
     group, leader, caller = started()
-    leader.fragmenter.max_whole_bytes, leader.fragmenter.fragment_bytes = 2 << 20, 512 << 10
+    leader.fragmenter.max_whole_bytes, leader.fragmenter.fragment_bytes = 2 << 20, 2 << 20
     sizes: list[int] = []
 
     def transmit(message: AnyMessage) -> bool:

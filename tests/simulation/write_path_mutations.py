@@ -31,7 +31,7 @@ def a_digest_entry_drops_the_fragments(patch: Patch) -> None:
 
 def flow_control_remembers_truncated_fragments(patch: Patch) -> None:
     """A reelected leader waits for indexes that its log no longer has, so large calls stall."""
-    edit_method(patch, Fragmenter, "clear", "self._recent_indexes.clear()", "pass")
+    edit_method(patch, Fragmenter, "clear", "self._recent_entries.clear()", "pass")
 
 
 def a_forked_snapshot_shares_the_reassembly_buffer(patch: Patch) -> None:
