@@ -15,7 +15,9 @@ from rayraft.replica.leader_locality import RoundTrips, quorum_round_trip
 # Collecting lasts half as long as a batch, within these bounds. Each caller that joins extends it by less than a batch
 # of its own would cost, so callers that pause between their calls cannot prolong it.
 MIN_COLLECT_SECONDS, MAX_COLLECT_SECONDS, SECONDS_PER_CALLER = 0.001, 0.003, 0.0003
-MIN_GAINED_CALLERS, MAX_COLLECTED_CALLERS = 3, 32  # fewer do not repay a wait, and more save nothing further
+MIN_GAINED_CALLERS = 3  # fewer do not repay a wait
+# A batch of this size has spread its cost. Waiting for more would leave all callers idle while it commits.
+MAX_COLLECTED_CALLERS = 20
 RAY_CALL_TIME_SCALE = 12  # without links, everything takes about this much longer
 MAX_HOLD_SECONDS = 0.03
 MAX_HELD_BYTES = 128 << 10  # a larger batch gains more from pipelining than from growing

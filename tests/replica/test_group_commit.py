@@ -11,7 +11,7 @@ from rayraft.machine.wire.requests import Consistency, Status, encode_queries, p
 from rayraft.raft.reads import FOREVER
 from rayraft.replica import Replica
 from rayraft.replica.fragmenting import MAX_WHOLE_BYTES, Fragmenter
-from rayraft.replica.group_commit import MAX_HELD_BYTES, MAX_HOLD_SECONDS, is_quorum_near
+from rayraft.replica.group_commit import MAX_COLLECTED_CALLERS, MAX_HELD_BYTES, MAX_HOLD_SECONDS, is_quorum_near
 from tests.replica.support import Caller, Group, ask, result_of, status_of
 
 LONGEST_COLLECTION = 0.007  # for the callers of a `Load`
@@ -81,6 +81,16 @@ def test_batch_starts_when_the_last_caller_returns(load: Load, send: Send) -> No
         assert not any(early)
         assert {*map(status_of, [*early, *load.arrive(send, [11])])} == {Status.OK}
     assert load.leader.counters.syncs - syncs == (5 if send == load.put else 0)
+
+
+@pytest.mark.parametrize("kind", ["put", "get"])
+def test_full_batch_starts_while_other_callers_are_still_on_their_way(kind: str) -> None:
+    load = Load(callers=32)
+    send = getattr(load, kind)
+    load.overlap(send)
+    early = load.arrive(send, range(MAX_COLLECTED_CALLERS - 1))
+    assert not any(early)
+    assert all([*early, *load.arrive(send, [MAX_COLLECTED_CALLERS - 1])])
 
 
 def test_callers_that_alternate_commands_and_reads_do_not_wait_for_each_other(load: Load) -> None:
