@@ -12,6 +12,10 @@ steady-state:
   table: "Ten minutes per system with a million keys"
   command: rayraft bench --only steady-state --records 1000000 --seconds 600
 
+steady-disk:
+  table: "README: ten minutes each for DiskKeyValue and etcd"
+  command: rayraft bench --only steady-state --records 1000000 --seconds 600 --disk-references etcd
+
 network-5ms:
   table: "Network delay"
   command: rayraft bench --only network --machines 4 --delay-ms 5 --repeats 3
@@ -85,6 +89,10 @@ workers:
   table: "README and Loads of Ray programs: 32 processes"
   command: rayraft bench --only workers --seconds 5 --repeats 3
 
+workers-disk:
+  table: "Loads of Ray programs: DiskKeyValue relative to KeyValue"
+  command: rayraft bench --only workers --seconds 8 --records 200000 --repeats 3
+
 workers-no-links:
   table: "Loads of Ray programs: 32 processes without links"
   command: rayraft bench --only workers --seconds 5 --no-links --repeats 3
@@ -118,7 +126,7 @@ tls:
   command: rayraft bench --only tls --repeats 3
 
 imports:
-  table: "Overheads: imports"
+  table: "Overheads: imports, and starting a group"
   command: rayraft bench --only imports --repeats 3
 
 footprint:

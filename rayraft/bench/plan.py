@@ -175,7 +175,8 @@ class Plan:
     disk_gb: tuple[float, ...] = option((2.0, 10.0), "Sizes of the state, in gigabytes.")
     disk_references: tuple[str, ...] = option(
         DISK_REFERENCES,
-        "Systems to compare with at the smallest size, in order: etcd, memory (a KeyValue), or none.",
+        "Systems to compare DiskKeyValue with: etcd, memory (a KeyValue), or none. The disk section runs them in this "
+        "order, at its smallest size.",
     )
     disk_minutes: float = option(
         60, "Cut the comparisons short once the section has run this long. They run last.", least=0

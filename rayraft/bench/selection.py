@@ -100,6 +100,7 @@ def _why_ignored(
         return f"give a list of sizes, or set {spell('group_sizes')}"
     if (section, option) == ("workload", "outstanding") and plan.clients and not plan.rate:
         return f"{spell('clients')} takes precedence"
-    if section == "disk" and option in ("etcd", "seconds") and "etcd" not in plan.disk_references:
+    is_for_etcd = (section, option) in (("disk", "etcd"), ("disk", "seconds"), ("steady_state", "etcd"))
+    if is_for_etcd and "etcd" not in plan.disk_references:
         return f"it applies to etcd, which {spell('disk_references')} omits"
     return None

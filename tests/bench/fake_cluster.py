@@ -18,6 +18,7 @@ from rayraft.bench.load.loops import CallStats
 from rayraft.bench.load.verifier import Verification
 from rayraft.bench.load.ycsb import Operation
 from rayraft.bench.peers.activity import Activity
+from rayraft.bench.peers.stores import PeerStore
 from rayraft.bench.peers.systems import PeerSystem
 from rayraft.bench.plan import GroupUnderTest, Plan
 from rayraft.bench.report.histogram import Histogram
@@ -39,6 +40,8 @@ class FakeCluster:
         nodes = [Mock(host=host, node_id=at, pid=at, replica=self._replica()) for at, host in enumerate(HOSTS, 1)]
         callers = Mock(run=lambda seconds, reads=False: self._run("callers", seconds, reads))
         callers.cpu_seconds, callers.is_intact = lambda: 1.0, lambda: True
+        callers.first, callers.for_store = lambda: callers, lambda *_: callers
+        store = PeerStore(Mock(), "a store", self._cpu_seconds)
         reader = Mock(run=lambda *load: (self._latencies("reader", *load), Counter()), verify=Verification)
         placed = [*nodes]
 
@@ -65,6 +68,8 @@ class FakeCluster:
             "in_cluster": lambda _: self._peer("in the cluster"),
             "start_etcd": Mock(return_value=nullcontext(self._peer("etcd"))),
             "start_pysyncobj": lambda *_: nullcontext(self._peer("PySyncObj")),
+            "start_valkey": lambda *_: nullcontext(store),
+            "start_plain_actor": lambda *_: nullcontext(store),
             "start_gateway": lambda *_: nullcontext(self._peer("gateway")),
             "start_ray_client": lambda *_: nullcontext(self._peer("Ray Client")),
         }

@@ -82,6 +82,12 @@ def test_results_have_the_stored_keys(file: str) -> None:
     check_keys(section, stored, examples[section])
 
 
+def test_imports_reports_the_time_to_start_a_group(monkeypatch: pytest.MonkeyPatch) -> None:
+    FakeCluster(monkeypatch)
+    monkeypatch.setattr(imports, "_time_program", lambda *_: 0.1)
+    assert "start.seconds" in {metric.name for metric in imports.imports(Plan(), quiet_stage()).figures()}
+
+
 def test_example_for_contributors_writes_the_documented_names(monkeypatch: pytest.MonkeyPatch) -> None:
     page = (RESULTS.parents[1] / "docs" / "contributing" / "adding-benchmarks.md").read_text()
     example: dict[str, Any] = {}

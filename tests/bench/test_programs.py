@@ -16,11 +16,15 @@ from rayraft.bench.load.definition import ClientStyle, Load
 from rayraft.bench.load.run import run_load
 from rayraft.bench.load.verifier import WriteVerifier
 from rayraft.bench.load.ycsb import PUT_ONLY_WORKLOAD
+from rayraft.bench.peers import stores
+from rayraft.bench.peers.stores import ValkeyClient, start_valkey
 from rayraft.bench.plan import Plan
 from rayraft.bench.report.metrics import count_metric, rate_metric
+from rayraft.bench.sections.programs.workers import workers
 from rayraft.bench.selection import check_plan
 from rayraft.errors import BadConfiguration
-from tests.bench.support import Store, named
+from tests.bench.fake_cluster import FakeCluster
+from tests.bench.support import Store, named, quiet_stage
 
 # A sync of a file in memory never blocks by itself.
 COUNT_BLOCKED_CALLS = """
@@ -51,6 +55,36 @@ def test_rayraft_is_reported_without_etcd_and_its_errors_add_up() -> None:
 def test_every_writer_needs_a_record(section: str) -> None:
     with pytest.raises(BadConfiguration, match="writers need at least"):
         check_plan(Plan(records=7, in_flight=1), [section])
+
+
+def test_workers_compares_with_every_peer_and_with_state_on_disk(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = FakeCluster(monkeypatch)
+    results = workers(Plan(seconds=6), quiet_stage())
+    figures = "put.rate", "get.rate", "put_alone.p50", "get_alone.p50"
+    ratios = {f"of_{peer}.{figure}" for peer in ("etcd", "valkey", "actor") for figure in figures}
+    assert ratios | {"disk.of_memory.put.rate"} <= named(results).keys()
+    assert cluster.loads[-8:] == [("callers", 6, False)] * 8  # a warm-up and three long rounds for each class
+    assert {load[1].as_workers for load in cluster.loads if load[0] == "etcd" and not load[1].fill} == {True}
+
+
+@pytest.mark.parametrize(("server", "reason"), [(None, "not on the PATH"), ("valkey-server", "rayraft[peers]")])
+def test_workers_skips_valkey_without_its_server_or_client(
+    server: str | None, reason: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    FakeCluster(monkeypatch)
+    monkeypatch.setattr(stores, "start_valkey", start_valkey)
+    monkeypatch.setattr(stores, "shutil", Mock(which=lambda _: server))
+    monkeypatch.setitem(sys.modules, "hiredis", None)
+    results = workers(Plan(seconds=1), quiet_stage())
+    [note] = [note for note in results.notes if note.startswith("Valkey was not measured")]
+    assert reason in note
+    assert {"of_actor.put.rate", "of_valkey.put.rate"} & named(results).keys() == {"of_actor.put.rate"}
+
+
+def test_valkey_write_waits_for_its_replicas(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(ValkeyClient, "send", send := Mock())
+    ValkeyClient("", "", replicas=2).put("key", b"value")
+    send.assert_called_once_with(("SET", "key", b"value"), ("WAIT", 2, 0))
 
 
 def test_each_writer_uses_its_own_handle() -> None:

@@ -23,6 +23,11 @@ def test_each_system_goes_first_once_in_three_repeats() -> None:
     assert all({*order} == {*orders[0]} for order in orders)
 
 
+def test_references_select_the_systems_beside_the_disk_store() -> None:
+    assert [system_order(repeat, ["etcd"]) for repeat in (0, 1)] == [["DiskKeyValue", "etcd"], ["etcd", "DiskKeyValue"]]
+    assert system_order(1, []) == ["DiskKeyValue"]
+
+
 def test_results_show_stalls_lost_writes_and_a_run_without_a_compaction() -> None:
     runs = {
         "etcd": run(0.002, (4, 8), Activity(0, 3, 1, 0)),

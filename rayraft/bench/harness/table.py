@@ -167,5 +167,7 @@ def paired_results(title: str, rounds: FiguresBySystem, notes: Sequence[str], in
         f"latencies and their ratios cover all samples of {len(rounds[RAYRAFT])} rounds; counts are totals; other "
         "figures and ratios are medians over the rounds"
     )
-    rows = Table("{system}.{figure}", "of_{system}.{figure}").figure_rows(rounds)
+    rows = Table("{system}.{figure}", "of_{system}.{figure}", keys={name: name.lower() for name in rounds}).figure_rows(
+        rounds
+    )
     return Results(title, rows, [method, *notes], details={"rounds": values}, intact=intact)

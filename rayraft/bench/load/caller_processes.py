@@ -38,9 +38,9 @@ def timed_put(handle: Handle, verifier: WriteVerifier, key: int) -> float:
 
 
 class Caller:
-    """A closed-loop caller that is the only writer of ``keys``."""
+    """A closed-loop caller that is the only writer of ``keys``. ``handle`` may also be the client of a peer store."""
 
-    def __init__(self, handle: Handle, keys: range, value_size: int, seed: int) -> None:
+    def __init__(self, handle: Any, keys: range, value_size: int, seed: int) -> None:
         self._handle, self._keys, self._random = handle, keys, random.Random(seed + keys.start)
         self._verifier = WriteVerifier(value_size, seed, HISTORY_SAMPLE_INTERVAL)
         self._cpu_seconds, self._stale_reads = 0.0, 0
@@ -95,30 +95,63 @@ class Caller:
         return timed_put(self._handle, self._verifier, self._random.choice(self._keys))
 
 
+class CallerProcess:
+    """An actor with a `Caller` for each store. They all use the same keys, and run one at a time."""
+
+    def __init__(self, keys: range, value_size: int, seed: int) -> None:
+        self._arguments = keys, value_size, seed
+        self._callers: dict[str, Caller] = {}
+
+    def add(self, store: str, handle: Any) -> None:
+        self._callers[store] = Caller(handle, *self._arguments)
+
+    def call(self, store: str, method: str, *arguments: Any) -> Any:
+        return getattr(self._callers[store], method)(*arguments)
+
+
 @dataclass(frozen=True, slots=True)
 class CallerProcesses:
-    """`Caller` actors, which are connected and idle between rounds."""
+    """The callers of one store, which are connected and idle between rounds."""
 
     actors: Sequence[Any]
+    store: str = ""
+
+    def connect(self, handle: Any) -> None:
+        # A process that is still starting takes CPU from the others, whose first calls could then time out.
+        ray.get([actor.add.remote(self.store, handle) for actor in self.actors])
+        self._call_all("warm_up")
 
     def preload(self) -> None:
         """Write every key, so that reads find values."""
-        ray.get([actor.preload.remote() for actor in self.actors])
+        self._call_all("preload")
+
+    def for_store(self, name: str, handle: Any) -> CallerProcesses:
+        """Return callers of another store in the same processes, once they have preloaded it."""
+        callers = CallerProcesses(self.actors, name)
+        callers.connect(handle)
+        callers.preload()
+        return callers
+
+    def first(self) -> CallerProcesses:
+        return replace(self, actors=self.actors[:1])
 
     def cpu_seconds(self) -> float:
         """Return the total CPU time of the callers in the last round."""
-        return float(sum(ray.get([actor.cpu_seconds.remote() for actor in self.actors])))
+        return float(sum(self._call_all("cpu_seconds")))
 
     def run(self, seconds: float, reads: bool = False) -> CallStats:
         """Run one round, timed from the first call to the last reply. The callers start together, as etcd's do."""
-        runs = run_actors(self.actors, methodcaller("run_by_second", seconds, reads))
+        runs = run_actors(self.actors, methodcaller("call", self.store, "run_by_second", seconds, reads))
         latencies, errors, replies = zip(*(run.result for run in runs), strict=True)
         stats = CallStats.from_latencies(Histogram.merged(latencies), elapsed(runs), sum(errors, Counter[str]()))
         return replace(stats, per_second=tuple(sum(own[at] for own in replies) for at in range(int(seconds))))
 
     def is_intact(self) -> bool:
         """Read back every caller's keys, and return whether all acknowledged writes are there."""
-        return all(each.intact for each in ray.get([actor.verify.remote() for actor in self.actors]))
+        return all(each.intact for each in self._call_all("verify"))
+
+    def _call_all(self, method: str) -> Any:
+        return ray.get([actor.call.remote(self.store, method) for actor in self.actors])
 
 
 @contextlib.contextmanager
@@ -128,13 +161,12 @@ def start_callers(handle: Handle, count: int, keys: range, value_size: int, seed
     They run on this machine, like the load generator for etcd.
     """
     here = NodeAffinitySchedulingStrategy(ray.get_runtime_context().get_node_id(), soft=True)
-    caller = ray.remote(num_cpus=0)(Caller).options(scheduling_strategy=here)
-    actors = [caller.remote(handle, keys[number::count], value_size, seed) for number in range(count)]
+    caller = ray.remote(num_cpus=0)(CallerProcess).options(scheduling_strategy=here)
+    actors = [caller.remote(keys[number::count], value_size, seed) for number in range(count)]
     try:
-        # A process that is still starting takes CPU from the others, whose first calls could then time out.
-        ray.get([actor.__ray_ready__.remote() for actor in actors])
-        ray.get([actor.warm_up.remote() for actor in actors])
-        yield CallerProcesses(actors)
+        callers = CallerProcesses(actors)
+        callers.connect(handle)
+        yield callers
     finally:
         for actor in actors:
             ray.kill(actor)

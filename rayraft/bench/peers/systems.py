@@ -4,8 +4,8 @@ Each runs with its own ports and directory, on the same machines and at the same
 settings are the defaults, except for etcd's compaction and quota. A peer that is not installed is skipped, and the
 report says why.
 
-The load generators are in `clients/`. etcd uses a compiled Go client, which runs at this process's niceness like
-rayraft's client. PySyncObj generates load inside its leader process, which is its fastest mode.
+The load generators are in `clients/`. etcd uses a compiled Go client, which runs at the niceness of
+rayraft's callers. PySyncObj generates load inside its leader process, which is its fastest mode.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ import importlib.util
 import json
 import logging
 import math
+import os
 import shlex
 import shutil
 import ssl
@@ -46,6 +47,7 @@ from rayraft.bench.report.metrics import Latency
 from rayraft.bench.session import node_reports
 from rayraft.client.handle import Handle
 from rayraft.errors import RayraftError
+from rayraft.lab.environment import RAY_DEFAULT_NICENESS, WORKER_NICENESS_ENV_VAR
 from rayraft.ray.machines.disk_survey import alive_machines
 from rayraft.ray.machines.placement import UNCONSTRAINED_PLACEMENT
 
@@ -71,6 +73,7 @@ class LoadShape:
     rate: float = 0.0  # puts per second in an open loop over ``clients`` connections; 0 means a closed loop
     use_threads: bool = False  # use one thread per client; only affects rayraft
     own_connections: bool = False  # each client has its own connection and, for rayraft, its own process
+    as_workers: bool = False  # run at the niceness of Ray's workers instead of this process's; only affects etcd
     fill: bool = False  # put each record once and then stop; only affects etcd
     verify: bool = False  # read all records back afterward, and raise if a write is lost; only affects etcd
 
@@ -93,9 +96,11 @@ class PeerSystem(NamedTuple):
     activity: Callable[[], dict[str, Activity]] = dict  # by member
     move_leader: Callable[[str], None] = lambda _: None  # takes the address of a machine
 
-    def run_callers(self, plan: Plan, count: int, seconds: float, reads: bool = False) -> CallStats:
+    def run_callers(
+        self, plan: Plan, count: int, seconds: float, reads: bool = False, as_workers: bool = False
+    ) -> CallStats:
         """Run closed-loop callers, each with its own connection."""
-        shape = LoadShape(count, reads=reads, own_connections=True)
+        shape = LoadShape(count, reads=reads, own_connections=True, as_workers=as_workers)
         return self.run_load(shape, plan.put_value_bytes, plan.record_count, seconds)
 
 
@@ -271,6 +276,7 @@ def run_etcd_load(
     if shape.rate:
         options |= {"rate": shape.rate, "late": LATE_SEND_SECONDS}
     command = [
+        *(["nice", "-n", os.environ.get(WORKER_NICENESS_ENV_VAR, str(RAY_DEFAULT_NICENESS))] * shape.as_workers),
         str(build_etcd_client()),
         *(f"-{name}={value}" for name, value in options.items()),
         *["-reads"] * shape.reads,

@@ -1,4 +1,4 @@
-"""The `imports` section: how long a new process takes to load rayraft."""
+"""The `imports` section: how long a new process takes to load rayraft, and a new group to start."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from statistics import median
 from typing import Final
 
@@ -14,6 +15,7 @@ from rayraft.bench.plan import Plan
 from rayraft.bench.progress import ProgressDisplay
 from rayraft.bench.report.metrics import Metric, duration_metric, latency_ratio, median_ratio
 from rayraft.bench.report.results import Results, Row
+from rayraft.bench.report.wording import counted
 
 ROUNDS: Final = 7
 BASELINE: Final = "ray"
@@ -27,12 +29,25 @@ PROGRAMS: Final = {
 
 
 def imports(plan: Plan, stage: ProgressDisplay) -> Results:
-    """Startup time compared with `import ray`.
+    """Import time compared with `import ray`, and the time to start a group.
 
     The programs run in alternating rounds, after one round that warms the caches.
     """
     durations = alternate(stage, "Starting programs", PROGRAMS, 1 + ROUNDS, _time_program)
-    return import_results({name: seconds[1:] for name, seconds in durations.items()})
+    results = import_results({name: seconds[1:] for name, seconds in durations.items()})
+    starts = [_time_start(plan, stage) for _ in range(plan.turns)]
+    row = Row(
+        f"rayraft.start, {counted(plan.nodes, 'node')}", {"time": duration_metric("start.seconds", median(starts))}
+    )
+    note = "rayraft.start: a new, empty KeyValue on a running Ray cluster, until the call returns"
+    return replace(results, rows=[*results.rows, row], notes=[*results.notes, note], details={"starts": starts})
+
+
+def _time_start(plan: Plan, stage: ProgressDisplay) -> float:
+    plan.shut_down_shared_group()
+    began = time.perf_counter()
+    with plan.start_group(stage):
+        return time.perf_counter() - began
 
 
 def _time_program(name: str, _: int) -> float:

@@ -77,7 +77,7 @@ SECTIONS_BY_TOPIC: Final[dict[str, tuple[Section, ...]]] = {
         ),
         Section(
             steady_state,
-            f"{_TIMED} etcd caller_processes",
+            f"{_TIMED} etcd caller_processes disk_references",
             fixed={"fsync": True},
             writers=lambda plan: plan.caller_processes,
         ),
@@ -109,7 +109,7 @@ SECTIONS_BY_TOPIC: Final[dict[str, tuple[Section, ...]]] = {
         Section(memory, f"{_STORE} memory_commands batch in_flight", needs_linux=True),
         Section(writes, f"{_TIMED} outstanding batch in_flight", needs_linux=True),
         Section(idle, f"{_GROUP} seconds shards", needs_linux=True),
-        Section(imports, "", is_local=True),
+        Section(imports, _GROUP),
     ),
 }
 CATALOG: Final = {section.key: section for topic in SECTIONS_BY_TOPIC.values() for section in topic}

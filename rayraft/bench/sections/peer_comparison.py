@@ -47,7 +47,7 @@ TABLE_FOOTNOTES: Final = (
 def scenarios(plan: Plan) -> list[Scenario]:
     """Return the loads, with independent clients first. An etcd transaction is compared with one `put_many` command."""
     both, everyone, batches = (RAYRAFT, ETCD), (RAYRAFT, ETCD, PYSYNCOBJ), f"batches of {plan.peer_batch}"
-    processes = dict.fromkeys(both, LoadShape(plan.caller_processes, own_connections=True))
+    processes = dict.fromkeys(both, LoadShape(plan.caller_processes, own_connections=True, as_workers=True))
     same_batch = dict.fromkeys((RAYRAFT, SEPARATE_COMMANDS, ETCD), LoadShape(plan.in_flight, plan.peer_batch))
     best_batch = {
         RAYRAFT: LoadShape(plan.in_flight, plan.put_many_size),

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final
@@ -16,7 +16,7 @@ from rayraft.bench.load.loops import CallStats
 from rayraft.bench.peers.activity import Activity
 from rayraft.bench.peers.processes import NotInstalled
 from rayraft.bench.peers.systems import ETCD, ETCD_COMPACTION_PERIOD, LoadShape, Systems, start_peers
-from rayraft.bench.plan import Plan
+from rayraft.bench.plan import DISK_REFERENCES, Plan
 from rayraft.bench.progress import ProgressDisplay
 from rayraft.bench.report.metrics import count_metric, rate_metric
 from rayraft.bench.report.results import Results, Row
@@ -67,7 +67,7 @@ def steady_state(plan: Plan, stage: ProgressDisplay) -> Results:
         ETCD: _run_etcd,
     }
     runs, left_out = {}, {}
-    for name in system_order(plan.repeat):
+    for name in system_order(plan.repeat, plan.disk_references):
         ticks = cpu_ticks()
         try:
             runs[name] = replace(systems[name](plan, stage), steal=cpu_ticks().fractions_since(ticks)[1])
@@ -76,9 +76,10 @@ def steady_state(plan: Plan, stage: ProgressDisplay) -> Results:
     return steady_results(plan, runs, left_out)
 
 
-def system_order(repeat: int) -> list[str]:
-    """Return the systems in an order that rotates with each repeat, so that they take turns to go first."""
-    names, first = [*SYSTEM_KEYS], repeat % len(SYSTEM_KEYS)
+def system_order(repeat: int, references: Collection[str] = DISK_REFERENCES) -> list[str]:
+    """Return DiskKeyValue and its ``references`` in an order that rotates, so that they take turns to go first."""
+    names = [name for name, key in SYSTEM_KEYS.items() if key == "disk" or key in references]
+    first = repeat % len(names)
     return names[first:] + names[:first]
 
 
@@ -111,7 +112,7 @@ def _run_etcd(plan: Plan, stage: ProgressDisplay) -> SteadyRun:
     with start_peers(None, plan, stage, ETCD, size=plan.nodes) as peers:
         if peers.left_out:
             raise NotInstalled(peers.left_out[ETCD])
-        [etcd], shape = peers, LoadShape(plan.caller_processes, own_connections=True)
+        [etcd], shape = peers, LoadShape(plan.caller_processes, own_connections=True, as_workers=True)
         arguments = plan.put_value_bytes, plan.record_count
         warm_up(stage, _warm_up_seconds(plan), partial(etcd.run_load, shape, *arguments))
         before = etcd.activity()

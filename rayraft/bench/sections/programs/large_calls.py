@@ -20,6 +20,7 @@ from rayraft.bench.report.metrics import count_metric, latency_ratio, median_met
 from rayraft.bench.report.results import Results, Row
 from rayraft.bench.sections.programs.classes import ParameterServer
 from rayraft.lab.stats import clock
+from rayraft.ray.process.priority import NICENESS, set_niceness
 
 CALL_TIMEOUT_SECONDS: Final = 300.0
 ENCODING_ALLOWANCE_BYTES: Final = 4096  # what a call adds to its array
@@ -42,6 +43,7 @@ def large_calls(plan: Plan, stage: ProgressDisplay) -> Results:
         plan.disks.directory() as directory,
         start_baseline_actor(ParameterServer) as actor,
     ):
+        ray.get(actor.__ray_call__.remote(lambda _: set_niceness(NICENESS)))
         ray.get(actor.push.remote(update))
         calls: dict[str, Callable[[], Any]] = {
             "push": partial(server.push, update),
@@ -92,6 +94,6 @@ def large_call_results(plan: Plan, times: Mapping[str, Sequence[float]], new_ter
     notes = [
         BASELINE_FOOTNOTE,
         f"push baseline: writing{' and syncing' * plan.settings.fsync} the array once per node, on this machine",
-        "pull baseline: fetching it from a plain Ray actor and copying it",
+        "pull baseline: fetching it from a plain Ray actor at a node's priority, and copying it",
     ]
     return Results(f"Large calls: an array of {plan.array_mb:g} MB", rows, notes, details={"rounds": times})

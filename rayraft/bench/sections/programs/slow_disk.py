@@ -47,13 +47,13 @@ def slow_disk(plan: Plan, stage: ProgressDisplay) -> Results:
             start_peers(handle, plan, stage, ETCD, size=plan.nodes, sync_delay=delay) as peers,
             preloaded_callers(handle, plan, stage, SLOW_DISK_WRITERS) as writers,
         ):
-            # The reader is in this process, so it has the CPU priority of etcd's load generator.
+            # The reader is in this process, so it has a higher CPU priority than the writers, as etcd's does.
             reader = Caller(handle, range(plan.record_count, plan.record_count + 1), plan.put_value_bytes, plan.seed)
             reader.warm_up()
             systems = {RAYRAFT: partial(_round, partial(_run_caller, reader), writers.run)}
             for peer in peers:
                 run = partial(peer.run_callers, plan)
-                systems[peer.name] = partial(_round, partial(run, 1), partial(run, SLOW_DISK_WRITERS))
+                systems[peer.name] = partial(_round, partial(run, 1), partial(run, SLOW_DISK_WRITERS, as_workers=True))
             measured = compare_in_rounds(plan, stage, "Measuring", systems)
             rounds = {system: _with_slowdown(own) for system, own in measured.items()}
             if {node.pid for node in node_reports(handle)} != {node.pid for node in nodes}:

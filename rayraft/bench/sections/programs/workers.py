@@ -1,40 +1,65 @@
-"""The `workers` section: blocking calls from many processes, and what each put costs."""
+"""The `workers` section: blocking calls from many processes and from one, and what each put costs."""
 
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
+from statistics import median
+from typing import Final
 
 from rayraft.bench.harness.group_loads import preloaded_callers
-from rayraft.bench.harness.runner import compare_in_rounds
-from rayraft.bench.harness.table import Figures, failed_calls, paired_results
+from rayraft.bench.harness.runner import SEQUENTIAL_ROUND_SECONDS, compare_in_rounds
+from rayraft.bench.harness.table import Figures, failed_calls, latency_figures, paired_results
 from rayraft.bench.load.bottleneck import warn
 from rayraft.bench.load.caller_processes import CallerProcesses
 from rayraft.bench.load.loops import CallStats
+from rayraft.bench.peers.stores import PeerStore, start_stores
 from rayraft.bench.peers.systems import ETCD, RAYRAFT, PeerSystem, start_peers
 from rayraft.bench.plan import Plan
 from rayraft.bench.progress import ProgressDisplay
-from rayraft.bench.report.metrics import duration_metric, rate_metric, throughput_ratio
-from rayraft.bench.report.results import Results
+from rayraft.bench.report.metrics import count_metric, duration_metric, median_ratio, rate_metric, throughput_ratio
+from rayraft.bench.report.results import Results, Row
 from rayraft.bench.session import call_on_node_host
 from rayraft.client.handle import Handle
 from rayraft.lab.cpu import process_cpu_seconds
+from rayraft.machine.keyvalue_disk import DiskKeyValue
+
+MEMORY, DISK = "KeyValue", "DiskKeyValue"
+FOOTNOTES: Final = (
+    "callers: the same Python processes for every system but etcd, which has a goroutine and a connection per caller",
+    "all servers run at a node's niceness, and all callers at a Ray worker's",
+)
 
 
 def workers(plan: Plan, stage: ProgressDisplay) -> Results:
-    """Blocking calls from 32 processes, beside etcd."""
+    """Blocking calls from 32 processes, beside etcd, Valkey and a plain actor."""
     title = f"{plan.caller_processes} caller processes, {plan.put_value_bytes}-byte values"
     if not plan.caller_processes:
         return Results(title, [], ["not measured: --caller-processes is 0"])
+    with plan.start_group(stage) as handle, preloaded_callers(handle, plan, stage, plan.caller_processes) as callers:
+        results = _compare_with_peers(title, plan, stage, handle, callers)
+        with plan.start_group(stage, DiskKeyValue) as disk:
+            return _add_disk_comparison(results, plan, stage, callers, disk)
+
+
+def _compare_with_peers(
+    title: str, plan: Plan, stage: ProgressDisplay, handle: Handle, callers: CallerProcesses
+) -> Results:
     with (
-        plan.start_group(stage) as handle,
         start_peers(handle, plan, stage, ETCD, size=plan.nodes) as peers,
-        preloaded_callers(handle, plan, stage, plan.caller_processes) as callers,
+        start_stores(handle, plan, stage) as (stores, left_out),
     ):
+        with stage.phase(f"Loading {plan.record_count:,} records into {' and '.join(stores)}"):
+            others = {name: callers.for_store(name, store.client) for name, store in stores.items()}
         systems = {RAYRAFT: partial(_rayraft_round, handle, callers)}
         systems |= {peer.name: partial(_peer_round, peer, plan) for peer in peers}
+        systems |= {name: partial(_store_round, store, others[name]) for name, store in stores.items()}
         rounds = compare_in_rounds(plan, stage, "Measuring", systems)
-        return paired_results(title, rounds, peers.notes(plan.settings.fsync), callers.is_intact())
+        notes = [*FOOTNOTES, *(store.note for store in stores.values())]
+        notes += replace(peers, left_out=peers.left_out | left_out).notes(plan.settings.fsync)
+        return paired_results(title, rounds, notes, all(each.is_intact() for each in (callers, *others.values())))
 
 
 def _rayraft_round(handle: Handle, callers: CallerProcesses, seconds: float) -> Figures:
@@ -42,34 +67,80 @@ def _rayraft_round(handle: Handle, callers: CallerProcesses, seconds: float) -> 
     leader_cpu = partial(call_on_node_host, leader, process_cpu_seconds, leader.pid)
     began = leader_cpu()
     puts = callers.run(seconds)
-    used, (_, after), caller_cpu = leader_cpu() - began, handle.cluster.leader_report(), callers.cpu_seconds()
+    used, (_, after) = leader_cpu() - began, handle.cluster.leader_report()
     per_sync = _per(after.counters.requests - before.counters.requests, after.counters.syncs - before.counters.syncs)
     if after.term != before.term:
         warn("election", "The leader's figures leave out the rounds with an election.")
         used = per_sync = math.nan
-    return {
-        **_common_figures(puts, callers.run(seconds, reads=True), used),
-        "caller CPU per put": duration_metric("caller_cpu", _per(caller_cpu, puts.latency.count)),
-        "requests per sync": throughput_ratio("requests_per_sync", per_sync),
-    }
+    figures = _finish_python_round(callers, seconds, puts, used)
+    return {**figures, "requests per sync": throughput_ratio("requests_per_sync", per_sync)}
+
+
+def _store_round(store: PeerStore, callers: CallerProcesses, seconds: float) -> Figures:
+    began = store.leader_cpu_seconds()
+    puts = callers.run(seconds)
+    return _finish_python_round(callers, seconds, puts, store.leader_cpu_seconds() - began)
+
+
+def _finish_python_round(callers: CallerProcesses, seconds: float, puts: CallStats, leader_cpu: float) -> Figures:
+    caller_cpu = duration_metric("caller_cpu", _per(callers.cpu_seconds(), puts.latency.count))
+    figures = _finish_round(callers.run, callers.first().run, seconds, puts, leader_cpu)
+    return {**figures, "caller CPU per put": caller_cpu}
 
 
 def _peer_round(peer: PeerSystem, plan: Plan, seconds: float) -> Figures:
-    run, began = partial(peer.run_callers, plan, plan.caller_processes), peer.leader_cpu_seconds()
+    run, alone = (partial(peer.run_callers, plan, count, as_workers=True) for count in (plan.caller_processes, 1))
+    began = peer.leader_cpu_seconds()
     run(0)  # the load generator connects anew in each round, which must not count toward the puts
     connected = peer.leader_cpu_seconds()
     puts = run(seconds)
     used = peer.leader_cpu_seconds() - connected - (connected - began)
-    return _common_figures(puts, run(seconds, reads=True), used if used > 0 else math.nan)
+    return _finish_round(run, alone, seconds, puts, used if used > 0 else math.nan)
 
 
-def _common_figures(puts: CallStats, gets: CallStats, leader_cpu: float) -> Figures:
+def _finish_round(
+    run: Callable[..., CallStats], alone: Callable[..., CallStats], seconds: float, puts: CallStats, leader_cpu: float
+) -> Figures:
+    """Run the loads that follow a round's ``puts``: the gets of all callers, then the puts and gets of one."""
+    gets = run(seconds, reads=True)
+    lone_puts, lone_gets = (alone(min(seconds, SEQUENTIAL_ROUND_SECONDS), reads=reads) for reads in (False, True))
+    lone = latency_figures(lone_puts, "put {}, one caller", "put_alone.{}")
+    lone |= latency_figures(lone_gets, "get {}, one caller", "get_alone.{}")
     return {
         "puts": rate_metric("put.rate", puts.rate),
         "gets": rate_metric("get.rate", gets.rate),
-        **failed_calls(puts, gets),
+        **{label: metric for label, metric in lone.items() if metric.name.endswith((".p50", ".p99"))},
+        **failed_calls(puts, gets, lone_puts, lone_gets),
         "leader CPU per put": duration_metric("leader_cpu", _per(leader_cpu, puts.latency.count)),
     }
+
+
+def _add_disk_comparison(
+    results: Results, plan: Plan, stage: ProgressDisplay, callers: CallerProcesses, disk: Handle
+) -> Results:
+    """Alternate puts to both classes. The rounds are long, because a median of short ones would omit the snapshots."""
+    with stage.phase(f"Loading {plan.record_count:,} records into {DISK}"):
+        on_disk = callers.for_store(DISK, disk)
+    longer, loads = replace(plan, seconds=plan.turns * plan.seconds), {MEMORY: callers.run, DISK: on_disk.run}
+    rounds = compare_in_rounds(longer, stage, f"{MEMORY} and {DISK}", loads, plan.seconds)
+    rates = {name: [one.rate for one in own] for name, own in rounds.items()}
+    figures = {
+        MEMORY: rate_metric("memory.put.rate", median(rates[MEMORY])),
+        DISK: rate_metric("disk.put.rate", median(rates[DISK])),
+        "disk / memory": throughput_ratio("disk.of_memory.put.rate", median_ratio(rates[DISK], rates[MEMORY])),
+        "failed calls": count_metric(sum(one.error_count for own in rounds.values() for one in own), "disk.errors"),
+    }
+    rows = [Row(f"  {label}", {RAYRAFT: metric}) for label, metric in figures.items()]
+    return replace(
+        results,
+        rows=[*results.rows, Row("puts in long rounds"), *rows],
+        notes=[
+            *results.notes,
+            f"long rounds: {plan.seconds:g} s each, alternating after the other systems have stopped",
+        ],
+        details={**results.details, "disk_rounds": rates},
+        intact=results.intact and callers.is_intact() and on_disk.is_intact(),
+    )
 
 
 def _per(total: float, count: int) -> float:
