@@ -55,15 +55,14 @@ class ReplicaLatencies:
         # Proposals that are not applied yet, as (last index, time proposed, request count).
         self.in_flight_proposals: deque[tuple[int, float, int]] = deque()
 
-    def on_applied(self, index: int, begin: float) -> float:
-        """Record that the entries up to ``index`` have been applied since time ``begin``, and return the duration."""
+    def on_applied(self, index: int, begin: float) -> None:
+        """Record that the entries up to ``index`` have been applied since time ``begin``."""
         now = self._clock()
         self.apply.add(now - begin)
         waiting = self.in_flight_proposals
         while waiting and waiting[0][0] <= index:
             _, since, requests = waiting.popleft()
             self.commit.add(now - since, requests)
-        return now - begin
 
     def drop_in_flight(self) -> None:
         """Discard the in-flight requests."""

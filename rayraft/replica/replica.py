@@ -66,6 +66,7 @@ from rayraft.replica.queries.watches import WatchHandler
 from rayraft.replica.snapshots.compaction import Compaction
 from rayraft.replica.snapshots.exchange import SnapshotExchange
 from rayraft.replica.snapshots.planned_snapshots import PlannedSnapshots
+from rayraft.replica.snapshots.replay_time import apply_and_time
 from rayraft.replica.snapshots.snapshotter import Snapshotter
 from rayraft.replica.snapshots.transfer import SnapshotSender
 from rayraft.replica.status import Counters, ReplicaStatus, Stuck
@@ -580,9 +581,13 @@ class Replica:
 
     def _apply(self, entries: list[Entry]) -> None:
         """Apply committed entries and reply to their callers."""
-        begin = self.clock()
+        begin, replay_seconds = self.clock(), 0.0
         for entry in entries:
-            replies = self.applier.apply(entry)
+            if self.disk is not None and self.disk.rows.next_table:  # `RowStore.in_use`, without a call
+                replies, seconds = apply_and_time(self.applier.apply, entry)
+                replay_seconds += seconds
+            else:
+                replies = self.applier.apply(entry)
             if self.admission.reply_callbacks:
                 for key, data in replies:
                     self.admission.deliver_reply(key, data)
@@ -590,7 +595,8 @@ class Replica:
         self.counters.entries += len(entries)
         if self._watch_handler.waiting_polls:
             self._watch_handler.publish()
-        self.compaction.on_applied(entries, self.latencies.on_applied(entries[-1].index, begin))
+        self.latencies.on_applied(entries[-1].index, begin)
+        self.compaction.on_applied(entries, replay_seconds)
         self._throttle(entries[-1].index)
 
     # --- slow paths ---------------------------------------------------------------------------------------------------

@@ -83,8 +83,8 @@ class Compaction:
 
     # --- notifications from the replica -------------------------------------------------------------------------------
 
-    def on_applied(self, entries: Sequence[Entry], seconds: float) -> None:
-        """Count newly applied entries, which took ``seconds``, toward the next snapshot."""
+    def on_applied(self, entries: Sequence[Entry], replay_seconds: float) -> None:
+        """Count newly applied entries toward the next snapshot. ``replay_seconds`` is 0 for a state in memory."""
         interval = self._interval
         for entry in entries:
             size = len(entry.data) + ENTRY_OVERHEAD_BYTES
@@ -93,8 +93,8 @@ class Compaction:
         applied = entries[-1].index - interval.start_index  # `is_snapshot_due`, inlined because every put comes here
         if applied >= interval.max_entries or interval.log_bytes >= self._config.snapshot_bytes:
             self.has_work = True
-        if self._disk is not None and self._disk.rows.next_table:
-            interval.replay_seconds += seconds
+        if replay_seconds:
+            interval.replay_seconds += replay_seconds
             self.has_work = self.has_work or self._is_replay_too_long()
 
     def on_state_replaced(self, index: int) -> None:

@@ -6,7 +6,6 @@ from collections.abc import Callable
 
 import pytest
 
-from rayraft.replica.histograms import ReplicaLatencies
 from tests.replica.disk.support import DiskGroup, with_an_empty_follower
 
 NewGroup = Callable[..., DiskGroup]
@@ -15,7 +14,7 @@ APPLY_SECONDS = 10.0  # far more than a snapshot takes on the simulated clock
 
 @pytest.fixture(autouse=True)
 def slow_commands(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(ReplicaLatencies, "on_applied", lambda self, index, begin: APPLY_SECONDS)
+    monkeypatch.setattr("rayraft.replica.replica.apply_and_time", lambda apply, entry: (apply(entry), APPLY_SECONDS))
 
 
 def write_and_settle(group: DiskGroup, commands: int) -> None:
