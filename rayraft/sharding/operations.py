@@ -57,22 +57,26 @@ def run_plan(plan: Plan[Value], execute: Callable[[Any], Any]) -> Value:
 
 
 class CommandTimer:
-    """Separates the time that shards spend on commands from the latency of the network and the log.
+    """Separates the shards' work on one move from the latency of the network, the log and other callers' commands.
 
-    Smaller moves do not reduce that latency, so counting it would shrink them to the minimum on a slow network.
+    Smaller moves do not reduce that latency, so counting it would shrink them to the minimum on a slow network or under
+    load. Both shards get a command that handles no rows in every move, so the fastest one shows their current latency.
     """
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
+        self._durations: list[tuple[int, float]] = []  # each with its shard
         self.latency: dict[int, float] = {}  # the duration of the fastest command, by shard
-        self.work_seconds = 0.0
+
+    @property
+    def work_seconds(self) -> float:
+        return sum(max(0.0, took - self.latency[shard]) for shard, took in self._durations)
 
     def run(self, command: ShardCommand) -> Steps[Any]:
         begun = self._clock()
         result = yield command
         took = self._clock() - begun
-        latency = min(took, self.latency.get(command.group, took))
+        self._durations.append((command.group, took))
         if not command.is_query:  # a query does not wait for the log
-            self.latency[command.group] = latency
-        self.work_seconds += took - latency
+            self.latency[command.group] = min(took, self.latency.get(command.group, took))
         return result

@@ -31,7 +31,10 @@ from rayraft.sharding.transfer import INDEX_BATCH_KEYS, Transfer, stage_fragment
 
 FIRST_MOVE_HASH_SLOTS: Final = 8
 # The target for the shards' work on one move, unless a command's latency is longer: callers wait that long anyway.
-TARGET_MOVE_SECONDS: Final = 0.03
+TARGET_MOVE_SECONDS: Final = 0.05
+# Queries to all shards run only between moves, so a pause follows each. It is a share of a quick move's duration, and
+# nearly all of a slow one's: calls have piled up behind its work, or need slow round trips of their own.
+MIN_PAUSE_SHARE, QUICK_MOVE_SECONDS = 0.25, 0.1
 INDEX_BATCH_SECONDS: Final = 0.002  # a batch of keys grows by `INDEX_BATCH_KEYS` for each such span of latency
 MAX_INDEX_BATCHES: Final = 25
 # Moves below both of these take a shard a few milliseconds, and smaller ones are no faster.
@@ -102,8 +105,9 @@ def reshard_concurrently(
     New shards are started before anything is changed, so a lack of machines leaves the object as it was.
     ``before_first_move_to`` is called once for each shard that receives keys, while no keys are in transit.
     """
-    timer = CommandTimer(clock)
-    table = decode_stored_table((yield from timer.run(_read_table_command(0))), initial_shards)
+    begun = clock()
+    table = yield from _read_table(initial_shards)
+    latency = clock() - begun
     is_unsharded = (identity := (yield from read_identity(0))) is not None and not identity.initial_shards
     if is_unsharded and groups == 1:
         return table
@@ -118,7 +122,7 @@ def reshard_concurrently(
         yield ShardCommand(0, ASSIGN_SHARD, (0, 1))
     yield from ensure_manifest(initial_shards, new_id)
     on_phase("indexing keys")
-    readiness = {} if obstacle else (yield from _prepare(range(len(table.joined)), timer.latency[0]))
+    readiness = {} if obstacle else (yield from _prepare(range(len(table.joined)), latency))
     if (obstacle := obstacle or _obstacle(readiness, groups)) and not (table.settled and table.groups == groups):
         table = yield from abort_move(initial_shards)
         yield _finish_moves(table)
@@ -148,10 +152,8 @@ def reshard_concurrently(
         if table.move is None and move.target not in targets:
             before_first_move_to(move.target)
             targets.add(move.target)
-        readiness |= yield from _prepare(range(len(readiness), len(table.joined)), timer.latency[0])
-        for shard in sorted({move.source, move.target} - timer.latency.keys()):
-            yield from timer.run(_read_table_command(shard))
-        begun, timer.work_seconds = clock(), 0.0
+        readiness |= yield from _prepare(range(len(readiness), len(table.joined)), latency)
+        begun, timer = clock(), CommandTimer(clock)
         if table.move is None:
             table = yield from _swap_table(table, table.begun(move), initial_shards)
             if table.move != move:
@@ -166,7 +168,7 @@ def reshard_concurrently(
         took = clock() - begun
         slots = max(1, min(HASH_SLOT_COUNT, int(slots * _growth(transfer, timer))))
         on_progress(table)
-        yield Pause(took)  # includes the latency, because calls that waited for the move need round trips too
+        yield Pause(max(MIN_PAUSE_SHARE * took, took - QUICK_MOVE_SECONDS))
     # Retries the merges whose hook raised after it had passed its dry run.
     yield Concurrently([ShardCommand(number, MERGE_ATTRIBUTES, ()) for number in range(groups)])
     return table
@@ -219,7 +221,7 @@ def _growth(transfer: Transfer, timer: CommandTimer) -> float:
     size, rows = max(1, transfer.size), max(1, transfer.rows)
     if transfer.reloads:
         return min(RELOADING_GROWTH, MAX_RELOADING_MOVE_BYTES / size)
-    by_time = max(TARGET_MOVE_SECONDS, min(timer.latency.values())) / max(timer.work_seconds, 1e-6)
+    by_time = max(TARGET_MOVE_SECONDS, min(timer.latency.values(), default=0.0)) / max(timer.work_seconds, 1e-6)
     at_least = max(
         min(SMALL_MOVE_BYTES / size, SMALL_MOVE_ROWS / rows), MIN_SHARE_OF_COMPARED_ROWS * transfer.compared_rows / rows
     )
@@ -319,12 +321,8 @@ def _seed_joining_shard(number: int, last_move: int, table: Table) -> Steps[bool
     return (yield from seed_shard(0, number, table, last_move, stage))
 
 
-def _read_table_command(shard: int) -> ShardCommand:
-    return ShardCommand(shard, ROUTING_TABLE, (-1, b""))  # no table has this version, so nothing is stored
-
-
 def _read_table(initial_shards: int) -> Steps[Table]:
-    data: bytes = yield _read_table_command(0)
+    data: bytes = yield ShardCommand(0, ROUTING_TABLE, (-1, b""))  # no table has this version, so nothing is stored
     return decode_stored_table(data, initial_shards)
 
 

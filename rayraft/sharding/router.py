@@ -12,6 +12,7 @@ import weakref
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import lru_cache, partial
+from operator import ne
 from typing import Any, NamedTuple, TypeAlias
 
 from rayraft.client.client import CLOSED_MESSAGE, DROPPED_MESSAGE, Client, KeepAlive
@@ -33,15 +34,14 @@ from rayraft.machine.calls import (
 )
 from rayraft.machine.sharding.commands import HOLD_TABLE, ROUTING_TABLE
 from rayraft.machine.sharding.routes import Route, slot_for_key
-from rayraft.machine.sharding.routing_table import SLOT_IN_TRANSIT, Table
+from rayraft.machine.sharding.routing_table import SLOT_IN_TRANSIT, Move, Table
 from rayraft.machine.sharding.shard import BROADCAST_CALL, Elsewhere
 from rayraft.sharding.broadcast_fence import BroadcastFence, Release
-from rayraft.sharding.resharding import decode_stored_table
-from rayraft.util.backoff import Backoff
+from rayraft.sharding.resharding import MIN_PAUSE_SHARE, decode_stored_table
 from rayraft.util.per_process import PerProcess, current_process, reset_after_fork
 
 log = logging.getLogger("rayraft")
-INITIAL_BACKOFF, MAX_BACKOFF = 0.002, 0.2  # seconds between polls while keys are moving
+MIN_POLL_SECONDS, MAX_POLL_SECONDS = 0.002, 0.2  # between polls while keys are moving
 MAX_CONCURRENT_CONNECTS = 8  # new shards that a client connects to concurrently
 RELEASE_TIMEOUT_SECONDS = 1.0  # closing a handle waits for this
 TABLE_TIMEOUT_SECONDS = 5.0  # timeout for fetching the routing table from the first shard
@@ -309,7 +309,8 @@ class Router:
 
     def wait_for_table(self, condition: Callable[[Table], bool], timeout_s: float, deadline: float = 0.0) -> Table:
         """Poll the routing table until it satisfies ``condition``, and return it. Raise CommandTimeout."""
-        deadline, backoff = deadline or time.monotonic() + timeout_s, Backoff(INITIAL_BACKOFF, MAX_BACKOFF)
+        begun = time.monotonic()
+        deadline = deadline or begun + timeout_s
         while True:
             try:
                 if condition(table := self.fetch_table()):
@@ -319,12 +320,12 @@ class Router:
                 reason = f"shard 0 did not reply with the routing table within {timeout_s} s. Check `rayraft status`"
             if time.monotonic() > deadline:
                 raise CommandTimeout(f"a call to all shards was not sent because {reason}", outcome_known=True)
-            time.sleep(backoff.next_delay())
+            time.sleep(_poll_delay(time.monotonic() - begun))
 
     # --- the router thread --------------------------------------------------------------------------------------------
 
     def _run(self) -> None:
-        settled, seen, backoff = False, 0, Backoff(INITIAL_BACKOFF, MAX_BACKOFF)
+        settled, seen, changed_at = False, 0, time.monotonic()
         while True:
             with self._routing_changed:
                 if self._thread is not threading.current_thread():  # Ctrl-C interrupted `wake`
@@ -349,9 +350,10 @@ class Router:
                 for client in [*self._halted_clients]:  # their calls wait for this thread too
                     client.close(ClientClosed(reason))
                 settled, seen = True, wakeups  # clients that cannot reach their shards keep waking this thread
+            if settled or self.table.version != version:
+                changed_at = time.monotonic()
             if not settled:
-                backoff.attempts = backoff.attempts + 1 if self.table.version == version else 0
-                time.sleep(backoff.delay)
+                time.sleep(_poll_delay(time.monotonic() - changed_at))
 
     def _reason_to_stop(self) -> str | None:
         """Return the message for the remaining calls if no caller can use their replies (rule 5), and else None."""
@@ -371,9 +373,8 @@ class Router:
     def _apply_table(self, table: Table) -> bool:
         """Collect the rejected calls and resend them according to ``table``. Return False if this must be repeated."""
         routing, owners, groups = self.routing, table.owner_of_slots(), len(table.joined)
-        lost = {
-            was for was, now in zip(routing.shard_by_slot, owners, strict=True) if was not in (now, SLOT_IN_TRANSIT)
-        }
+        known = routing.shard_by_slot
+        lost = set() if owners == known else set(itertools.compress(known, map(ne, known, owners)))
         losers = [
             number
             for number, handle in enumerate(routing.handles)
@@ -393,9 +394,9 @@ class Router:
         for number in losers:
             if number < groups:  # the other shards have stopped or will stop
                 handles[number] = with_new_client(handles[number])
-        self._calls_awaiting_move = self._resend(self._calls_awaiting_move, owners, handles)
+        self._calls_awaiting_move = self._resend(self._calls_awaiting_move, owners, table.move, handles)
         with self._routing_changed:
-            if owners != routing.shard_by_slot or losers or len(handles) != len(routing.handles):
+            if owners != known or losers or len(handles) != len(routing.handles):
                 self.routing = Routing(owners, tuple(handles[:groups]))
             self._routing_version, self._wakeups_handled = table.version, served
             self._routing_changed.notify_all()
@@ -431,7 +432,7 @@ class Router:
             packet.fail(error)
 
     def _resend(
-        self, rejected: list[RejectedCalls], owners: list[int], handles: Sequence[Handle]
+        self, rejected: list[RejectedCalls], owners: list[int], move: Move | None, handles: Sequence[Handle]
     ) -> list[RejectedCalls]:
         """Send calls to the shards that own their keys, and return the calls that must wait.
 
@@ -441,7 +442,7 @@ class Router:
         rejected.sort(key=lambda one: one.packet.sort_key)
         held: list[RejectedCalls] = []
         ready: list[tuple[RejectedCalls, set[int]]] = []
-        blocked = {slot for slot, owner in enumerate(owners) if owner == SLOT_IN_TRANSIT}
+        blocked = set(move.slots if move else ())
         for one in rejected:
             slots = one.slots or frozenset()
             if not blocked.isdisjoint(slots):
@@ -514,6 +515,11 @@ class Router:
             return None if keys is None else frozenset(map(slot_for_key, keys))
         except (BadCall, TypeError):  # let the shard report the error
             return frozenset()
+
+
+def _poll_delay(waited: float) -> float:
+    """Return a delay that is too short to miss the pause after a move that has lasted for ``waited`` seconds."""
+    return max(MIN_POLL_SECONDS, min(MAX_POLL_SECONDS, MIN_PAUSE_SHARE * waited))
 
 
 def _call_while_held(client: Client, _: KeepAlive, call: bytes) -> None:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections import Counter
+from itertools import pairwise
+from random import Random
 from typing import Any
 
 import pytest
@@ -28,16 +30,35 @@ from rayraft.machine.sharding.moves.commands import (
 from rayraft.machine.sharding.moves.state import MOVED, RECEIVED, SENDING
 from rayraft.machine.sharding.routing_table import decode_table
 from rayraft.sharding.operations import CommandTimer, Concurrently, Pause, ShardCommand
-from rayraft.sharding.resharding import MAX_MOVE_BYTES, TARGET_MOVE_SECONDS, reshard_concurrently
+from rayraft.sharding.resharding import (
+    MAX_MOVE_BYTES,
+    QUICK_MOVE_SECONDS,
+    SMALL_MOVE_BYTES,
+    TARGET_MOVE_SECONDS,
+    reshard_concurrently,
+)
+from rayraft.sharding.router import _poll_delay
 from tests.planted import caught_by
 
 KEYS_PER_SHARD, BYTES_PER_SLOT, EXPORT_SECONDS_PER_SLOT = 200_000, 10_000, 0.0005
 
 
 class Shards:
-    """Reshards from four shards to eight, where every command has the same latency."""
+    """Reshards from four shards to eight, where every command has the same latency.
 
-    def __init__(self, latency: float, bytes_per_slot: int = BYTES_PER_SLOT) -> None:
+    Once keys move, most commands also wait for about ``queueing`` seconds behind those of other callers.
+    """
+
+    def __init__(
+        self,
+        latency: float,
+        bytes_per_slot: int = BYTES_PER_SLOT,
+        *,
+        queueing: float = 0.0,
+        seconds_per_slot: float = EXPORT_SECONDS_PER_SLOT,
+    ) -> None:
+        self.seconds_per_slot, rng = seconds_per_slot, Random(0)
+        self.pauses: list[tuple[float, float]] = []  # the start of each, and its duration
         self.bytes_per_slot, self.slots, self.largest_move = bytes_per_slot, 0, 0
         self.now, self.longest_export, self.table = 0.0, 0.0, b""
         self.round_trips: Counter[str] = Counter()
@@ -51,10 +72,12 @@ class Shards:
                 break
             result = None
             if isinstance(operation, Pause):
+                self.pauses.append((self.now, operation.seconds))
                 self.now += operation.seconds
             elif isinstance(operation, (ShardCommand, Concurrently)):
                 commands = operation.commands if isinstance(operation, Concurrently) else [operation]
-                self.now += latency
+                is_queued = self.slots and rng.random() < 0.95
+                self.now += latency + (queueing * rng.uniform(0.7, 1.3) if is_queued else 0.0)
                 self.round_trips[commands[0].method] += 1
                 results: Any = [self.apply(command) for command in commands]
                 result = results if isinstance(operation, Concurrently) else results[0]
@@ -76,7 +99,7 @@ class Shards:
         if command.method == BEGIN_SENDING:
             self.slots = len(command.args[1])
         if command.method == READ_PAGE:
-            seconds = self.slots * EXPORT_SECONDS_PER_SLOT
+            seconds = self.slots * self.seconds_per_slot
             self.now, self.longest_export = self.now + seconds, max(self.longest_export, seconds)
             self.largest_move = max(self.largest_move, self.slots * self.bytes_per_slot)
             return {"data": bytes(self.slots * self.bytes_per_slot), "rows": self.slots, "compared": 0}
@@ -84,12 +107,33 @@ class Shards:
             return {"last": 0}
         return encode(MoveStatus({BEGIN_SENDING: SENDING, STORE_PAGE: RECEIVED}.get(command.method, MOVED)))
 
+    def moves_and_pauses(self) -> list[tuple[float, float]]:
+        """Return the duration of each move but the first, with that of the pause after it."""
+        return [(start - sum(previous), seconds) for previous, (start, seconds) in pairwise(self.pauses)]
+
 
 def test_high_latency_does_not_shrink_reshard_batches() -> None:
-    near, far = Shards(0.001), Shards(0.1)
+    near, far = Shards(0.001), Shards(0.2)
     assert far.round_trips[READ_PAGE] < near.round_trips[READ_PAGE] / 2
     assert near.longest_export <= 1.01 * TARGET_MOVE_SECONDS
-    assert far.longest_export <= 1.01 * 0.1
+    assert far.longest_export <= 1.01 * 0.2
+
+
+def test_queueing_behind_other_callers_does_not_shrink_reshard_batches() -> None:
+    idle, busy = Shards(0.001), Shards(0.001, queueing=0.012)
+    assert busy.round_trips[READ_PAGE] < 1.5 * idle.round_trips[READ_PAGE]
+    assert busy.longest_export < 1.5 * TARGET_MOVE_SECONDS
+
+
+def test_slow_class_gets_small_batches_and_long_pauses() -> None:
+    slow = Shards(0.001, queueing=0.012, seconds_per_slot=0.01)
+    assert slow.largest_move <= SMALL_MOVE_BYTES
+    assert all(pause >= 0.99 * (move - QUICK_MOVE_SECONDS) for move, pause in slow.moves_and_pauses())
+
+
+def test_pauses_after_quick_moves_are_short_but_no_waiting_query_misses_one() -> None:
+    moves = Shards(0.001).moves_and_pauses()
+    assert all(0.99 * _poll_delay(move) <= pause < move / 2 for move, pause in moves)
 
 
 def test_reshard_batches_are_limited_by_bytes() -> None:
@@ -105,12 +149,6 @@ def test_reshard_sends_its_control_commands_to_all_shards_in_parallel() -> None:
 def test_planted_bug_that_counts_network_latency_as_reshard_processing_time_is_caught(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    run = CommandTimer.run
-
-    def count_everything(self: Any, command: ShardCommand) -> Any:
-        result = yield from run(self, command)
-        self.work_seconds += self.latency[command.group] / 2.5
-        return result
-
-    monkeypatch.setattr(CommandTimer, "run", count_everything)
+    work = CommandTimer.work_seconds.fget
+    monkeypatch.setattr(CommandTimer, "work_seconds", property(lambda self: work(self) + sum(self.latency.values())))
     caught_by(test_high_latency_does_not_shrink_reshard_batches)
