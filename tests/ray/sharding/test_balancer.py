@@ -3,20 +3,26 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from rayraft.machine.sharding.reshard_request import REFUSED, ReshardRequest
 from rayraft.machine.sharding.routing_table import Table
 from rayraft.ray.control.policy import Rules
+from rayraft.ray.discovery.names import Groups, NodeKey
 from rayraft.ray.machines.placement import Place
 from rayraft.ray.sharding import balancer
 from rayraft.ray.sharding.balancer import REBALANCE_DELAY_SECONDS, RESHARDING_ABANDONED_AFTER_SECONDS, Balancer
+from rayraft.ray.spec import Vitals
 
 
 class Whole:
     """Stands for the object, and notes what is done to it."""
+
+    name = "kv"
 
     def __init__(self) -> None:
         self.now = Table.first(2)
@@ -76,6 +82,29 @@ def test_balancer_finishes_an_abandoned_upgrade(whole: Whole, monkeypatch: pytes
     assert whole.done == []
     keeper.reconcile(balancer.UPGRADE_ABANDONED_AFTER_SECONDS)
     assert whole.done == ["upgrade"]
+
+
+def test_balancer_asks_idle_shards_for_their_classes_only_rarely(whole: Whole, monkeypatch: pytest.MonkeyPatch) -> None:
+    leader, check = SimpleNamespace(applied=7), Mock(return_value=False)
+    vitals: dict[NodeKey, Any] = {(f"kv#{shard}", 1): (None, Vitals(1, 1, (1,), well=True)) for shard in (0, 1)}
+    monkeypatch.setattr(balancer, "serving_leader", lambda reports: leader)
+    monkeypatch.setattr(balancer, "list_groups", lambda: Groups((), vitals))
+    monkeypatch.setattr(balancer, "has_unfinished_upgrade", check)
+    keeper = Balancer("kv", Rules())
+    keeper.stop()
+
+    def asks(now: float) -> bool:
+        check.reset_mock()
+        keeper.reconcile(now)
+        return check.called
+
+    assert [asks(0.0), asks(1.0)] == [True, False]
+    leader.applied += 1
+    assert [asks(2.0), asks(3.0)] == [True, False]
+    healthy, vitals["kv#1", 1] = vitals["kv#1", 1], (None, None)
+    assert [asks(4.0), asks(5.0)] == [True, True]
+    vitals["kv#1", 1] = healthy
+    assert [asks(6.0), asks(7.0), asks(6.0 + balancer.UPGRADE_RECHECK_SECONDS)] == [True, False, True]
 
 
 def test_balancer_finishes_a_stalled_reshard(whole: Whole, request: pytest.FixtureRequest) -> None:
