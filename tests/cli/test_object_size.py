@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -11,7 +12,7 @@ import pytest
 from rayraft.cli.top import render_group, render_shards
 from rayraft.ray.admin.group_status import GroupStatus
 from rayraft.ray.process import oom
-from rayraft.ray.process.oom import MemoryPressureMonitor, object_bytes_on_machine
+from rayraft.ray.process.oom import MemoryPressureMonitor, ObjectSizeMonitor, object_bytes_on_machine, record_low_memory
 from rayraft.ray.spec import NodeReport, NodeState
 from rayraft.storage.event_log import EventLog
 from rayraft.util.console import make_console
@@ -35,25 +36,26 @@ def reports(*sizes: int) -> dict[int, NodeReport]:
 @pytest.mark.usefixtures("container")
 def test_large_object_warning_is_logged_once_until_the_object_shrinks(tmp_path: Path) -> None:
     size = 0
-    monitor = MemoryPressureMonitor(EventLog(tmp_path), lambda: size)
+    monitor = ObjectSizeMonitor(EventLog(tmp_path), lambda: size)
     for percent, warns, recorded in ((39, False, 0), (41, True, 1), (36, True, 1), (34, False, 1), (50, True, 2)):
         size = 16 * GB * percent // 100
         monitor.check()
-        assert (bool(monitor.object_warning), len(events(tmp_path))) == (warns, recorded)
-    assert events(tmp_path)[-1] == monitor.object_warning
-    assert "about 8,590 MB of this machine's 17,180 MB" in monitor.object_warning
-    assert "rayraft.DiskDict or rayraft.DiskKeyValue" in monitor.object_warning
+        assert (bool(monitor.warning), len(events(tmp_path))) == (warns, recorded)
+    assert events(tmp_path)[-1] == monitor.warning
+    assert "about 8,590 MB of this machine's 17,180 MB" in monitor.warning
+    assert "rayraft.DiskDict or rayraft.DiskKeyValue" in monitor.warning
 
 
 def test_low_memory_event_has_no_object_size_warning_if_the_object_is_small(
     container: Container, tmp_path: Path
 ) -> None:
     container.leave(0)
-    monitor = MemoryPressureMonitor(EventLog(tmp_path), lambda: GB)
+    MemoryPressureMonitor(partial(record_low_memory, EventLog(tmp_path))).check()
+    monitor = ObjectSizeMonitor(EventLog(tmp_path), lambda: GB)
     monitor.check()
     [event] = events(tmp_path)
     assert event.startswith("is low on memory")
-    assert not monitor.object_warning
+    assert not monitor.warning
 
 
 @pytest.mark.parametrize(

@@ -84,9 +84,9 @@ def test_hung_digest_times_out_with_storage_error(node: NodeService, monkeypatch
 def test_a_node_with_too_large_an_object_warns_and_stays_healthy(
     node: NodeService, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    assert node.lifecycle.memory_monitor is not None
+    assert node.lifecycle.size_monitor is not None
     monkeypatch.setattr("rayraft.ray.process.oom.state_bytes", lambda: 1 << 50)
-    node.lifecycle.memory_monitor.check()
+    node.lifecycle.size_monitor.check()
     report = node.report()
     assert "DiskDict" in report.memory_warning
     assert (report.state, report.error) == (NodeState.RUNNING, None)

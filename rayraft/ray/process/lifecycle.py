@@ -9,6 +9,7 @@ import threading
 import time
 import traceback
 from collections.abc import Iterator
+from functools import partial
 
 from rayraft.client.process.identity import has_exited
 from rayraft.errors import (
@@ -32,7 +33,13 @@ from rayraft.ray.process.loop import EXIT_AFTER_FAILURE_SECONDS, RaftLoop
 from rayraft.ray.process.metrics import DiskOutageMetrics, Metrics
 from rayraft.ray.process.node_disk import NodeDisk
 from rayraft.ray.process.observer import Observer
-from rayraft.ray.process.oom import MemoryPressureMonitor, object_bytes_on_machine, record_clean_exit, record_oom_kill
+from rayraft.ray.process.oom import (
+    ObjectSizeMonitor,
+    object_bytes_on_machine,
+    record_clean_exit,
+    record_low_memory,
+    record_oom_kill,
+)
 from rayraft.ray.process.priority import limit_malloc_arenas, lower_oom_score, set_niceness
 from rayraft.ray.process.runtime import Runtime
 from rayraft.ray.spec import NodeSpec, NodeState
@@ -73,7 +80,7 @@ class NodeLifecycle:
     def __init__(self, spec: NodeSpec, runtime: Runtime) -> None:
         self.disk = NodeDisk(spec)
         self._runtime = runtime
-        self.memory_monitor: MemoryPressureMonitor | None = None
+        self.size_monitor: ObjectSizeMonitor | None = None
         self.machine: NodeMachine | None = None
         self.state = NodeState.BLANK
         self.error: RayraftError | None = None
@@ -176,12 +183,12 @@ class NodeLifecycle:
         Metrics(spec, loop, self._runtime).start()
         self._event_log = EventLog(spec.directory)
         self._event_log.record(f"started on {os.uname().nodename} as process {os.getpid()}")
-        self.memory_monitor = MemoryPressureMonitor(
+        self.size_monitor = ObjectSizeMonitor(
             self._event_log,
             lambda: object_bytes_on_machine(self.replicas_on_machine(), has_disk_state=loop.database.has_files),
         )
-        self.memory_monitor.start(loop.stopped)
-        Observer(loop, self._event_log, self.warning, self._runtime.report_vitals).start()
+        self._runtime.watch_memory(partial(record_low_memory, self._event_log), loop.stopped)
+        Observer(loop, self._event_log, self.warning, self._runtime.report_vitals, self.size_monitor.check).start()
 
     @contextlib.contextmanager
     def _holding_lease(self) -> Iterator[None]:

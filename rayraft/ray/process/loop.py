@@ -66,6 +66,7 @@ from rayraft.storage.log.rocks_store import RocksLogStore
 from rayraft.storage.log.scrub import Scrubber
 from rayraft.storage.snapshot.file_store import FileSnapshotStore
 from rayraft.storage.state.state_db import STATE_DIRECTORY, StateDatabase
+from rayraft.util.ticks import seconds_to_next_tick
 
 REPLY_TIMEOUT_SECONDS = 60.0  # a waiting call returns without a reply after this long, whatever its outcome
 EXIT_AFTER_FAILURE_SECONDS = 3.0  # how long a failed node reports its error before it exits and Ray restarts it
@@ -366,11 +367,13 @@ class RaftLoop:
         return self.view
 
     def wait(self, seconds: float) -> bool:
-        """Sleep between periodic checks, `QUIESCED_INTERVAL_MULTIPLIER` times longer while the group is quiesced.
+        """Sleep between periodic checks, up to `QUIESCED_INTERVAL_MULTIPLIER` times longer while quiesced.
 
         Return whether the node has stopped.
         """
-        return self.stopped.wait(seconds * (QUIESCED_INTERVAL_MULTIPLIER if self._replica.raft.quiesced else 1))
+        if self._replica.raft.quiesced:
+            seconds = seconds_to_next_tick(seconds * QUIESCED_INTERVAL_MULTIPLIER)
+        return self.stopped.wait(seconds)
 
     @property
     def idle_state(self) -> tuple[int, ...] | None:
@@ -405,7 +408,7 @@ class RaftLoop:
             while not self._stopping:
                 if query is not None and query.has_ended():
                     return
-                due = min(replica.next_deadline, transport.next_reconnect, guard.next_tick)
+                due = min(replica.next_deadline, transport.next_reconnect, guard.next_deadline)
                 if self._failure_detector.suspects:
                     due = min(due, self._failure_detector.next_probe)
                 if raft.syncing or raft.now < commands.shared_until or raft.now < reads.shared_until:

@@ -35,10 +35,11 @@ class Observer:
         loop: RaftLoop,
         event_log: EventLog,
         warning: Callable[[], Exception | None],
-        report: Callable[[Vitals], None] = lambda vitals: None,
+        report: Callable[[Vitals], None],
+        check_size: Callable[[], None],
     ) -> None:
-        """``report`` is called with the node's vitals after each poll."""
-        self._report_vitals = report
+        """``report`` is called with the node's vitals after each poll, and ``check_size`` unless the node is idle."""
+        self._report_vitals, self._check_size = report, check_size
         self._loop = loop
         self._event_log = event_log
         self._warning = warning  # returns the current disk warning
@@ -75,6 +76,7 @@ class Observer:
             self._report_vitals(self._vitals)
             return
         self._idle_state, self._status_read_at = idle_state, time.monotonic()
+        self._check_size()
         now, pauses = self._loop.run(lambda replica: (_read_status(replica), replica.apply_pause.pause_count))
         if pauses and not self._low_memory_pause_recorded:
             self._low_memory_pause_recorded = True

@@ -84,16 +84,14 @@ def object_bytes_on_machine(replicas: int, *, has_disk_state: bool) -> int:
 
 
 class MemoryPressureMonitor:
-    """Records one event when memory usage nears Ray's threshold, and one when the object is too large for the machine.
+    """Calls ``on_low`` when memory usage nears Ray's threshold, and rearms after usage drops.
 
-    Each rearms after usage drops. The second depends only on ``object_bytes`` and the limit, so the object is never
-    blamed for what other processes use.
+    The nodes of a host share one, because they have the same limits.
     """
 
-    def __init__(self, event_log: EventLog, object_bytes: Callable[[], int] = lambda: 0) -> None:
-        self._event_log, self._object_bytes = event_log, object_bytes
+    def __init__(self, on_low: Callable[[MemoryUsage], None]) -> None:
+        self._on_low = on_low
         self._warned = False
-        self.object_warning = ""
 
     def start(self, stopped: threading.Event) -> None:
         def watch() -> None:
@@ -107,19 +105,31 @@ class MemoryPressureMonitor:
         shortest, longest = MEMORY_CHECK_INTERVAL_RANGE
         if (memory := usage()) is None:
             return longest
-        self._check_object_size(memory.limit)
         free = memory.ray_kill_threshold - memory.used
         if free < WARN_BELOW_FREE_FRACTION * memory.limit and not self._warned:
-            self._event_log.record(_describe_pressure(memory))
+            self._on_low(memory)
         self._warned = free < (REARM_ABOVE_FREE_FRACTION if self._warned else WARN_BELOW_FREE_FRACTION) * memory.limit
         return longest if self._warned else min(max(free / ASSUMED_ALLOCATION_BYTES_PER_SECOND, shortest), longest)
 
-    def _check_object_size(self, limit: int) -> None:
-        size, had_warning = self._object_bytes(), bool(self.object_warning)
-        is_large = size >= (REARM_BELOW_OBJECT_FRACTION if had_warning else LARGE_OBJECT_FRACTION) * limit
-        self.object_warning = _describe_large_object(size, limit) if is_large else ""
+
+class ObjectSizeMonitor:
+    """Records one event when the object is too large for the machine, and rearms after it shrinks.
+
+    That depends only on ``object_bytes`` and the limit, so the object is never blamed for what other processes use.
+    """
+
+    def __init__(self, event_log: EventLog, object_bytes: Callable[[], int]) -> None:
+        self._event_log, self._object_bytes = event_log, object_bytes
+        self.warning = ""
+
+    def check(self) -> None:
+        size, had_warning = self._object_bytes(), bool(self.warning)
+        if not (size or had_warning) or (memory := usage()) is None:
+            return
+        is_large = size >= (REARM_BELOW_OBJECT_FRACTION if had_warning else LARGE_OBJECT_FRACTION) * memory.limit
+        self.warning = _describe_large_object(size, memory.limit) if is_large else ""
         if is_large and not had_warning:
-            self._event_log.record(self.object_warning)
+            self._event_log.record(self.warning)
 
 
 def _describe_large_object(size: int, limit: int) -> str:
@@ -130,8 +140,8 @@ def _describe_large_object(size: int, limit: int) -> str:
     )
 
 
-def _describe_pressure(memory: MemoryUsage) -> str:
-    return (
+def record_low_memory(event_log: EventLog, memory: MemoryUsage) -> None:
+    event_log.record(
         f"is low on memory: {format_megabytes(memory.used)} of {format_megabytes(memory.limit)} are in use, "
         f"{format_megabytes(heap_bytes())} by this node, and OOM kills begin at "
         f"{format_megabytes(memory.ray_kill_threshold)}. {OOM_ADVICE}"

@@ -53,7 +53,7 @@ def node_report(node: NodeLifecycle) -> NodeReport:
         recovery=node.loop.recovery_seconds if node.loop is not None else None,
         niceness=os.getpriority(os.PRIO_PROCESS, 0),
         callers=node.loop.link_count if node.loop is not None else 0,
-        memory_warning=node.memory_monitor.object_warning if running and node.memory_monitor is not None else "",
+        memory_warning=node.size_monitor.warning if running and node.size_monitor is not None else "",
         launch=node.disk.spec.launch,
         is_held=held_points is not None,
         branch_points=held_points or (),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, Protocol
 
@@ -14,8 +15,10 @@ from rayraft.ray.discovery.link_offers import Offer
 from rayraft.ray.discovery.names import node_handle, prefetch_address
 from rayraft.ray.machines.process_exits import query_process_exits
 from rayraft.ray.pending import OnReply, PendingCall
+from rayraft.ray.process.oom import MemoryPressureMonitor
 from rayraft.ray.process.shard_liveness import timed_out_on_all_shards
 from rayraft.ray.spec import Vitals
+from rayraft.replica.memory.headroom import MemoryUsage
 
 PEER_HANDSHAKE_TIMEOUT_SECONDS = 10.0  # timeout for a greeting; the peer may still be starting
 Instrument = Callable[[str, str, tuple[str, ...]], Any]  # creates a metric from a name, description and tag keys
@@ -59,6 +62,10 @@ class Runtime(Protocol):
         """Publish the node's health summary. Called periodically, and with None if the node is not running."""
         ...
 
+    def watch_memory(self, on_low: Callable[[MemoryUsage], None], stopped: threading.Event) -> None:
+        """Call ``on_low`` whenever the machine runs low on memory, until ``stopped`` is set."""
+        ...
+
 
 class RayRuntime:
     """The runtime of a node that runs in a Ray worker process."""
@@ -93,3 +100,6 @@ class RayRuntime:
 
     def report_vitals(self, vitals: Vitals | None) -> None:
         """Do nothing, because callers query this node directly."""
+
+    def watch_memory(self, on_low: Callable[[MemoryUsage], None], stopped: threading.Event) -> None:
+        MemoryPressureMonitor(on_low).start(stopped)

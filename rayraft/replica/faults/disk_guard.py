@@ -124,7 +124,8 @@ class DiskGuard:
         self._incarnation, self._revision = rng.getrandbits(62) + 1, 0
         self.is_active = False
         self.error: LostDisk | None = None  # why this node must not serve clients
-        self.next_tick = raft.now
+        self.next_tick = raft.now  # `tick` is due in the first turn after this
+        self.next_deadline = raft.now  # when it needs such a turn
         self._next_gossip, self._grace_ends = -math.inf, math.inf
         self._announced = Position()
         self._stamps: dict[NodeId, StateDigest] = {}  # for the peers that were sent the current revision
@@ -377,7 +378,7 @@ class DiskGuard:
     # --- timers -------------------------------------------------------------------------------------------------------
 
     def tick(self, now: float) -> None:
-        """End probation, gossip and save, as due. Call this at `next_tick`, right after a turn of the replica."""
+        """End probation, gossip and save, as due. Call this after each turn of the replica from `next_tick` on."""
         raft = self._raft
         peers = [node for node in raft.configuration.members() if node != raft.id]
         # A new member's log may not list anyone yet, so it also asks the nodes that contact it.
@@ -402,6 +403,8 @@ class DiskGuard:
             if now >= self._next_gossip:
                 self._gossip(peers, now)
             self.next_tick = self._next_gossip
+        # An idle group has no new positions, and its heartbeats bring a turn anyway.
+        self.next_deadline = math.inf if self._takes_part and raft.quiesced else self.next_tick
         due, self._reports_due = self._reports_due, {}
         for node, wants_answer in due.items():
             self._stamps.pop(node, None)

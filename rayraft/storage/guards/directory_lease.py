@@ -26,6 +26,7 @@ from rayraft.errors import DirectoryInUse, LostDisk, StorageError
 from rayraft.storage.files import private_opener, sync_directory
 from rayraft.storage.log.locking import DirectoryLock
 from rayraft.storage.space import translate_disk_errors
+from rayraft.util.ticks import seconds_to_next_tick
 
 HEARTBEAT_SECONDS = 2.0
 REVOKE_AFTER_SECONDS = 5.0  # time without a heartbeat before a lease is revoked
@@ -248,14 +249,16 @@ class DirectoryLease:
         """Renew the lease in a background thread until it is released or lost."""
 
         def run() -> None:
-            while not self._released.wait(HEARTBEAT_SECONDS):
+            seconds = HEARTBEAT_SECONDS
+            while not self._released.wait(seconds):
                 try:
                     self.renew()
                 except (DirectoryInUse, LostDisk) as error:
                     on_lost(error)
                     return
                 except StorageError:  # `ensure_valid` raises the error if it persists
-                    continue
+                    pass
+                seconds = seconds_to_next_tick(HEARTBEAT_SECONDS)
 
         threading.Thread(target=run, name="rayraft-lease", daemon=True).start()
 

@@ -8,11 +8,21 @@ import subprocess
 import sys
 import tempfile
 import threading
+from functools import partial
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
-from rayraft.ray.process.oom import LAST_PROCESS_FILE, MemoryPressureMonitor, record_clean_exit, record_oom_kill
+from rayraft.ray.process.hosting.guest import HostedRuntime
+from rayraft.ray.process.oom import (
+    LAST_PROCESS_FILE,
+    MemoryPressureMonitor,
+    record_clean_exit,
+    record_low_memory,
+    record_oom_kill,
+)
+from rayraft.replica.memory.headroom import MemoryUsage
 from rayraft.storage.event_log import EventLog
 from tests.ray.process.support import container, events
 from tests.replica.containers import GB, Container
@@ -30,12 +40,24 @@ print(score.read_text())
 
 
 def test_memory_pressure_is_logged_once_per_episode(container: Container, tmp_path: Path) -> None:
-    watch = MemoryPressureMonitor(EventLog(tmp_path))
+    watch = MemoryPressureMonitor(partial(record_low_memory, EventLog(tmp_path)))
     for used, noted in ((8, 0), (14, 1), (15, 1), (13, 1), (14, 1), (8, 1), (15, 2)):
         container.write("cgroup/memory.current", used * GB)
         watch.check()
         assert len(events(tmp_path)) == noted
     assert "is low on memory: 15,032 MB of 17,180 MB" in events(tmp_path)[0]
+
+
+def test_hosted_node_gets_memory_warnings_from_its_start_until_it_stops(container: Container) -> None:
+    runtime, stopped, warnings = HostedRuntime(Mock(), ""), threading.Event(), list[MemoryUsage]()
+    from_host = MemoryUsage(14 * GB, 16 * GB)
+    runtime.on_low_memory(from_host)
+    container.write("cgroup/memory.current", 15 * GB)
+    runtime.watch_memory(warnings.append, stopped)
+    runtime.on_low_memory(from_host)
+    stopped.set()
+    runtime.on_low_memory(from_host)
+    assert [each.used for each in warnings] == [15 * GB, 14 * GB]
 
 
 @pytest.mark.parametrize(("kills", "stopped", "noted"), [(5, False, True), (4, False, False), (5, True, False)])

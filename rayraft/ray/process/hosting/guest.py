@@ -19,10 +19,12 @@ from rayraft.ray.discovery.link_offers import Offer
 from rayraft.ray.node import Node
 from rayraft.ray.pending import OnReply
 from rayraft.ray.process.hosting.pipe import PipeEnd
+from rayraft.ray.process.oom import MemoryPressureMonitor
 from rayraft.ray.process.runtime import PEER_HANDSHAKE_TIMEOUT_SECONDS
 from rayraft.ray.process.runtime import Instrument as Make
 from rayraft.ray.process.service import NodeService, concurrency_groups
 from rayraft.ray.spec import NodeSpec, Vitals
+from rayraft.replica.memory.headroom import MemoryUsage
 from rayraft.replica.memory.heap import start_freezing
 
 _SET_PARENT_DEATH_SIGNAL = 1
@@ -50,6 +52,7 @@ class HostedRuntime:
         self._host, self._address = host, address
         self._pending_metric_samples: list[Any] = []
         self._last_vitals: tuple[Vitals | None, float] = None, 0.0
+        self._memory_watcher: tuple[Callable[[MemoryUsage], None], threading.Event] | None = None
         self.gauge: Make = partial(ForwardedMetric, "gauge", self._pending_metric_samples)
         self.counter: Make = partial(ForwardedMetric, "counter", self._pending_metric_samples)
 
@@ -86,6 +89,17 @@ class HostedRuntime:
             self._last_vitals = vitals, time.monotonic()
             self._host.notify("vitals", vitals)
 
+    def watch_memory(self, on_low: Callable[[MemoryUsage], None], stopped: threading.Event) -> None:
+        self._memory_watcher = on_low, stopped
+        MemoryPressureMonitor(on_low).check()  # the host does not repeat a warning for a node that starts later
+
+    def on_low_memory(self, memory: MemoryUsage) -> None:
+        """Pass on a warning from the host."""
+        if self._memory_watcher is not None:
+            on_low, stopped = self._memory_watcher
+            if not stopped.is_set():
+                on_low(memory)
+
 
 def be_node(pipe: Connection, spec: NodeSpec, address: str) -> None:
     """Run the node for ``spec`` until the host kills this process or exits. Ray restarts an exited host."""
@@ -99,12 +113,15 @@ def be_node(pipe: Connection, spec: NodeSpec, address: str) -> None:
     }
 
     def serve(method: str) -> tuple[Executor, Callable[..., Any]]:
+        if method == "low_memory":
+            return pools[""], runtime.on_low_memory
         kind = getattr(getattr(Node, method, None), "threads", "")
         return pools[kind], lambda *arguments: getattr(node.result(), method)(*arguments)
 
     host = PipeEnd(pipe, serve)
+    runtime = HostedRuntime(host, address)
     threading.Thread(target=_serve_until_closed, args=(host,), name="rayraft-host", daemon=True).start()
-    node.set_result(NodeService(spec, HostedRuntime(host, address)))
+    node.set_result(NodeService(spec, runtime))
     threading.Event().wait()
 
 

@@ -10,9 +10,10 @@ import os
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Executor
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -26,9 +27,11 @@ from rayraft.ray.discovery.registry import with_group_record
 from rayraft.ray.process.hosting.guest import HEALTH_REPORT_INTERVAL_SECONDS, be_node
 from rayraft.ray.process.hosting.pipe import PipeEnd
 from rayraft.ray.process.hosting.services import RayServices
+from rayraft.ray.process.oom import MemoryPressureMonitor
 from rayraft.ray.process.priority import lower_oom_score, set_niceness
 from rayraft.ray.spec import NodeSpec, Vitals
 from rayraft.ray.wire import join
+from rayraft.replica.memory.headroom import MemoryUsage
 from rayraft.storage.files import private_opener, sync_directory
 from rayraft.versions import pickled_as
 
@@ -69,6 +72,7 @@ class Host:
         specs = [spec for spec in specs if not self._has_left(spec)]
         address, services = ray.util.get_node_ip_address(), RayServices()
         self._nodes = {(spec.group, spec.node_id): NodeProcess(spec, address, services) for spec in specs}
+        MemoryPressureMonitor(partial(_warn_of_low_memory, self._nodes)).start(threading.Event())
         threading.Thread(target=_exit_with_main_thread, name="rayraft-end", daemon=True).start()
 
     def _has_left(self, spec: NodeSpec) -> bool:
@@ -100,6 +104,11 @@ class Host:
             await asyncio.to_thread(write_tombstone, process.spec, self._name)  # first, in case this process dies
             await asyncio.to_thread(process.stop)
         return len(self._nodes)
+
+
+def _warn_of_low_memory(nodes: Mapping[NodeKey, NodeProcess], memory: MemoryUsage) -> None:
+    for process in list(nodes.values()):
+        process.pipe.notify("low_memory", memory)
 
 
 def _exit_with_main_thread() -> None:
