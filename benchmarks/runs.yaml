@@ -87,11 +87,7 @@ locality:
 
 workers:
   table: "README and Loads of Ray programs: 32 processes"
-  command: rayraft bench --only workers --seconds 5 --repeats 3
-
-workers-disk:
-  table: "Loads of Ray programs: DiskKeyValue relative to KeyValue"
-  command: rayraft bench --only workers --seconds 8 --records 200000 --repeats 3
+  command: rayraft bench --only workers --seconds 4 --records 200000 --repeats 3
 
 workers-no-links:
   table: "Loads of Ray programs: 32 processes without links"

@@ -301,7 +301,8 @@ class FrameWriter:
 
     def _put_parts(self, kind: int, number: int, body: Unjoined) -> None:
         was_empty = not self._buffers
-        for part in (_HEADER.pack(len(body), kind, number), *body.parts):
+        self._buffer(_HEADER.pack(len(body), kind, number), 0)
+        for part in body.parts:
             self._buffer(part, 0)
         if was_empty:
             self._send_buffered(_HEADER_BYTES + MAX_BURST_BYTES)

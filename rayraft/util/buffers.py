@@ -60,7 +60,7 @@ class Unjoined:
     __slots__ = ("_size", "parts")
 
     def __init__(self, parts: Iterable[bytes | memoryview]) -> None:
-        self.parts = deque(map(memoryview, parts))
+        self.parts = deque(memoryview(part) for part in parts)
         self._size = sum(map(len, self.parts))
 
     def __len__(self) -> int:
