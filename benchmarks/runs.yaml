@@ -5,7 +5,7 @@ curve:
   command: rayraft bench --only curve --nodes 3,5,7 --seconds 4 --repeats 3
 
 peers:
-  table: "README and Comparison with etcd"
+  table: "Tail latency and batching, compared with etcd"
   command: rayraft bench --only peers --seconds 3 --repeats 3
 
 steady-state:
@@ -86,7 +86,7 @@ locality:
   command: rayraft bench --only locality --machines 3 --delay-ms 5 --seconds 5 --repeats 3
 
 workers:
-  table: "README and Loads of Ray programs: 32 processes"
+  table: "README and Comparison with a plain actor, Valkey and etcd"
   command: rayraft bench --only workers --seconds 4 --records 200000 --repeats 3
 
 workers-no-links:

@@ -23,8 +23,8 @@ from tests.bench.support import GAPS, column_of, everything, example_archive_res
 
 RESULTS = Path(__file__).parents[2] / "benchmarks" / "results"
 # By file name. The first run whole on a fake cluster, and the others build their results from example measurements.
-COMPARISONS = "gateway handles links locality network-5ms peers slow-disk steady-state workers workers-no-links"
-OTHERS = "archive breakdown clients coordination disk growth imports kills large-calls reshard tls workflows"
+COMPARISONS = "gateway handles imports links locality network-5ms peers slow-disk steady-state workers workers-no-links"
+OTHERS = "archive breakdown clients coordination disk growth kills large-calls reshard tls workflows"
 
 
 def load(file: str) -> tuple[str, Any]:
@@ -56,6 +56,7 @@ def test_comparison_writes_the_stored_keys(file: str, monkeypatch: pytest.Monkey
     if section == "gateway" and not shutil.which("openssl"):
         pytest.skip("openssl is not installed")
     FakeCluster(monkeypatch)
+    monkeypatch.setattr(imports, "_time_program", lambda *_: 0.1)
     check_keys(section, stored, SECTIONS[section](Plan(seconds=1), quiet_stage()))
 
 
@@ -75,17 +76,10 @@ def test_results_have_the_stored_keys(file: str) -> None:
     examples = everything(1.0) | {
         "archive": example_archive_results(size=250_000_000),
         "disk": disk_results([column_of("2gb", **load("disk")[1]["repeats"][0]["disk"]["columns"]["2gb"])]),
-        "imports": imports.import_results({name: [0.1] for name in imports.PROGRAMS}),
         "kills": replace(GAPS, actor_back=[1.0] * 3).results(Verification()),
         "processes": process_results(256, [crowd, replace(crowd, clients=2000)]),
     }
     check_keys(section, stored, examples[section])
-
-
-def test_imports_reports_the_time_to_start_a_group(monkeypatch: pytest.MonkeyPatch) -> None:
-    FakeCluster(monkeypatch)
-    monkeypatch.setattr(imports, "_time_program", lambda *_: 0.1)
-    assert "start.seconds" in {metric.name for metric in imports.imports(Plan(), quiet_stage()).figures()}
 
 
 def test_example_for_contributors_writes_the_documented_names(monkeypatch: pytest.MonkeyPatch) -> None:
