@@ -22,6 +22,11 @@ class DiskState:
         self.rows, self.database, self._snapshots = rows, database, snapshots
         rows.engine = database
 
+    @property
+    def has_rows(self) -> bool:
+        """Whether the object has used a DiskDict."""
+        return self.rows.in_use
+
     def load(self, snapshot: SnapshotMeta) -> None:
         """Switch to a snapshot's files. Call this before restoring its memory. Raises a StorageError."""
         if is_suspect := self.database.is_suspect:

@@ -583,7 +583,7 @@ class Replica:
         """Apply committed entries and reply to their callers."""
         begin, replay_seconds = self.clock(), 0.0
         for entry in entries:
-            if self.disk is not None and self.disk.rows.next_table:  # `RowStore.in_use`, without a call
+            if self.disk is not None and self.disk.has_rows:
                 replies, seconds = apply_and_time(self.applier.apply, entry)
                 replay_seconds += seconds
             else:

@@ -108,7 +108,7 @@ def _sections_help(option: str) -> str:
     users = sections_using(option)
     others = [name for name in SECTIONS if name not in users]
     if len(others) < len(users):
-        return f"Ignored by: {', '.join(map(section_label, others))}."
+        return f"Ignored by: {', '.join(map(section_label, others))}." if others else ""
     return f"Used by: {', '.join(map(section_label, users))}." if users else ""
 
 
