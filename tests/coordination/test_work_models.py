@@ -124,7 +124,7 @@ class Model(RuleBasedStateMachine):
         item, limit = self.has.pop(ticket)
         item.failures += 1
         if limit and item.failures >= limit:
-            item.state = ASIDE
+            item.state, item.turn = ASIDE, self.new_place()
         elif rest := RESTS[item.failures - 1]:
             item.state, item.until, item.turn = RESTING, self.now + rest, self.new_place()
         else:
@@ -186,6 +186,7 @@ class Model(RuleBasedStateMachine):
     @rule(data=st.data(), everything=st.booleans())
     def retry(self, data: st.DataObject, everything: bool) -> None:
         failed = [item for item in self.there if item.state == ASIDE or (item.state == RESTING and item.failures)]
+        failed.sort(key=lambda item: (item.state != ASIDE, item.turn))  # each kind returns in the order of its failures
         if not everything:
             failed = [data.draw(st.sampled_from(failed))] if failed else []
         if failed:

@@ -20,6 +20,7 @@ from rayraft.machine.wire.requests import Consistency, Status
 from rayraft.raft.types import AnyMessage, StateDigest
 from rayraft.replica import Replica
 from rayraft.replica.faults.divergence import Verdict
+from rayraft.replica.faults.divergence_check import DIGEST_WAIT_ELECTION_TIMEOUTS
 from tests.replica.dice import Dice
 from tests.replica.support import (
     Caller,
@@ -92,10 +93,20 @@ def check_simulated(seed: int) -> None:
     plan = dataclasses.replace(random_plan(seed, None, 10.0), digest_entries=3)
     simulation = Simulation(plan)
     simulation.run()  # a divergence breaks an invariant
-    compared = [
-        node.replica.divergence_check.verified_index for node in simulation.world.nodes.values() if node.replica
-    ]
-    assert any(compared) or simulation.world.invariants.highest_commit_index < 10
+
+    def has_compared() -> bool:
+        return any(
+            node.replica.divergence_check.verified_index for node in simulation.world.nodes.values() if node.replica
+        )
+
+    if not has_compared():  # the run may have ended while the leader was waiting for a digest
+        scheduler = simulation.scheduler
+        scheduler.run_until(scheduler.now + DIGEST_WAIT_ELECTION_TIMEOUTS * plan.election_timeout)
+    assert has_compared() or simulation.world.invariants.highest_commit_index < 10
+
+
+def test_comparison_that_is_pending_when_a_simulated_run_ends_is_completed() -> None:
+    check_simulated(1799042241)
 
 
 def test_lost_digest_reports_are_resent() -> None:
