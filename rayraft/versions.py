@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
-__version__ = "1.1.0"
+__version__ = "1.2.0"
 Record = TypeVar("Record", bound=type)
 Named = TypeVar("Named")
 
