@@ -41,6 +41,7 @@ QUERIES: dict[str, list[tuple[str, tuple[Any, ...]]]] = {
     "Pictures": [("everything", ())],
     "Offers": [("everything", ())],
     "Weights": [("everything", ())],
+    "Desk": [("everything", ())],
     "Board": [("everything", ()), ("scan", ())],
     "Coordinator": [("overview", ()), ("scan", ()), ("answers", (["m/1/a#1", "m/2/b#1", "m/2/b#2"],))],
 }
@@ -640,6 +641,23 @@ def weights() -> None:
         group.keep(f"views and identities in {snapshot}; a log with rules, tagged verdicts and commands that raise")
 
 
+def desk() -> None:
+    from desk import Desk
+
+    group = Group("desk", Desk, settings=rayraft.Settings(snapshot_trailing=0))
+    for turn in ("snapshot", "log"):
+        keyed = group.handle.options(idempotency_key=turn)
+        group("open", "taken")
+        group("take")
+        for _ in range(2):
+            group.outcomes.append(shown(keyed.open(turn)))
+        group("open", "in fragments", bytes(5 << 20))
+        if turn == "snapshot":
+            group.snapshot()
+    group.backup("backup-desk", "a ported actor, with idempotency keys")
+    group.keep("locks, a guard, UUIDs, wall times and idempotency keys, in a snapshot and in a log with fragments")
+
+
 def told(group: Group) -> list[Any]:
     return [report for report in group.handle.cluster.reports().values() if not isinstance(report, Exception)]
 
@@ -671,6 +689,7 @@ GROUPS = (
     paused,
     expiring,
     weights,
+    desk,
 )
 
 
@@ -682,7 +701,7 @@ def main(wanted: Iterable[str]) -> None:
     modules = WORK / "modules"
     modules.mkdir(parents=True)
     OUT.mkdir(exist_ok=True)
-    for program in ("ledger", "pictures", "offers", "board", "orders", "families", "crawl", "weights"):
+    for program in ("ledger", "pictures", "offers", "board", "orders", "families", "crawl", "weights", "desk"):
         shutil.copy(PROGRAMS / program / f"{program}.py", modules)
     os.environ["PYTHONPATH"] = str(modules)  # of Ray's workers
     sys.path.insert(0, str(modules))

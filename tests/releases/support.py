@@ -102,6 +102,7 @@ def users_code(sample: Sample, patch: pytest.MonkeyPatch) -> Founding:
         "Offers": ("offers", "offers"),
         "Board": ("board", "board"),
         "Weights": ("weights", "weights"),
+        "Desk": ("desk", "desk"),
     }[name]
     patch.syspath_prepend(str(PROGRAMS / folder))
     patch.delitem(sys.modules, module, raising=False)
@@ -109,7 +110,7 @@ def users_code(sample: Sample, patch: pytest.MonkeyPatch) -> Founding:
     patch.setitem(sys.modules, module, sys.modules.pop(module))  # so that it is removed after the test
     if name == "Shop":
         return code.Shop, ("ann",), {}
-    if name in ("Pictures", "Offers", "Board", "Weights"):
+    if name in ("Pictures", "Offers", "Board", "Weights", "Desk"):
         return getattr(code, name), (), {}
     if sample.found["group"] == "ledger":
         return code.Ledger, ("First",), {"open_to": (code.Rank.PLAIN, code.Rank.GOLD)}

@@ -140,6 +140,8 @@ def further_command(cls: type) -> tuple[Any, ...]:
         return "offer", "for today", 1e8
     if cls.__name__ == "Weights":
         return "add", "bias", 1
+    if cls.__name__ == "Desk":
+        return "open", "today"
     if cls.__name__ == "Board":
         return "sit", "today", "m/3/c"
     if cls.__name__ == "Coordinator":
