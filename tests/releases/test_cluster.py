@@ -27,6 +27,7 @@ ON_RAY = {
     "0.2.0": "6814500/families",
     "1.0.0": "5771ab7/spread",
     "1.1.0": "571d4df/weights-snapshot",
+    "1.2.0": "2293024/desk",
 }
 BY_ID = {each.id: each for each in samples()}
 
