@@ -42,13 +42,16 @@ nav:
       - operations/archive.md
       - operations/backups.md
   - guarantees.md
+  - troubleshooting.md
   - Reference:
       - reference/api.md
       - reference/cli.md
       - reference/settings.md
       - reference/errors.md
+      - reference/glossary.md
       - reference/compatibility.md
       - reference/upgrading-rayraft.md
+      - changelog.md
       - Objects:
           - reference/objects/class-reference.md
           - reference/objects/call-reference.md

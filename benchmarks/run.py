@@ -32,6 +32,16 @@ def remove_local_paths(results: Path) -> None:
     results.write_text(re.sub(r"/tmp/[\w/-]*(rayraft-\w+|data)", "DATA_DIR", text), encoding="utf-8")
 
 
+def store_output(command: list[str], published: str, file: Path) -> int:
+    """Run a command that writes no JSON, and store its output below its commit and command line."""
+    commit = subprocess.check_output(["git", "rev-parse", "--short=8", "HEAD"], cwd=HERE, text=True).strip()
+    done = subprocess.run(command, cwd=HERE.parent, stdout=subprocess.PIPE, text=True)
+    print(done.stdout, end="")
+    if done.returncode == 0:
+        file.write_text(f"Commit {commit}\n$ {published}\n{done.stdout}", encoding="utf-8")
+    return done.returncode
+
+
 def main(arguments: list[str]) -> int:
     runs = yaml.safe_load((HERE / "runs.yaml").read_text(encoding="utf-8"))
     if not arguments or arguments[0] in ("-h", "--help"):
@@ -42,8 +52,12 @@ def main(arguments: list[str]) -> int:
     if name not in runs:
         print(f"unknown run {name!r}: choose from {', '.join(runs)}", file=sys.stderr)
         return 2
-    status = subprocess.run(command_for(name, runs[name]["command"], options), cwd=HERE.parent).returncode
-    if (stored := HERE / "results" / f"{name}.json").exists() and not options:
+    command = command_for(name, runs[name]["command"], options)
+    if options or "bench" in command:
+        status = subprocess.run(command, cwd=HERE.parent).returncode
+    else:
+        status = store_output(command, runs[name]["command"], HERE / "results" / f"{name}.txt")
+    for stored in () if options else (HERE / "results").glob(f"{name}.*"):
         remove_local_paths(stored)
     return status
 

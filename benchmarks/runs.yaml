@@ -14,7 +14,7 @@ steady-state:
 
 steady-disk:
   table: "README: ten minutes each for DiskKeyValue and etcd"
-  command: rayraft bench --only steady-state --records 1000000 --seconds 600 --disk-references etcd
+  command: rayraft bench --only steady-state --records 1000000 --seconds 600 --disk-references etcd --repeats 3
 
 network-5ms:
   table: "Network delay"

@@ -1,4 +1,4 @@
-"""MkDocs hooks that turn the README into the home page of the site, and add the notebooks as downloads."""
+"""MkDocs hooks that add the README and the changelog to the site as pages, and the notebooks as downloads."""
 
 from __future__ import annotations
 
@@ -7,16 +7,20 @@ from typing import Any
 
 from mkdocs.structure.files import File, Files
 
-README = Path(__file__).parents[1] / "README.md"
+ROOT = Path(__file__).parents[1]
+OUTSIDE_PAGES = {"README.md": "index.md", "CHANGELOG.md": "changelog.md"}  # in the repository, and on the site
 
 
 def on_files(files: Files, config: Any) -> Files:
-    home = README.read_text(encoding="utf-8").replace("](docs/", "](")
-    files.append(File.generated(config, "index.md", content=home))
-    for notebook in sorted((README.parent / "notebooks").glob("*.ipynb")):
+    for name, on_site in OUTSIDE_PAGES.items():
+        text = (ROOT / name).read_text(encoding="utf-8").replace("](docs/", "](")
+        files.append(File.generated(config, on_site, content=text))
+    for notebook in sorted((ROOT / "notebooks").glob("*.ipynb")):
         files.append(File.generated(config, f"notebooks/{notebook.name}", abs_src_path=str(notebook)))
     return files
 
 
 def on_page_markdown(markdown: str, **_: Any) -> str:
-    return markdown.replace("../README.md", "index.md").replace("../notebooks/", "notebooks/")
+    for name, on_site in OUTSIDE_PAGES.items():
+        markdown = markdown.replace(f"../{name}", on_site).replace(f"]({name}", f"]({on_site}")
+    return markdown.replace("../notebooks/", "notebooks/")
