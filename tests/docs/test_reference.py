@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import dataclasses
 import inspect
 import re
@@ -19,6 +20,14 @@ from tests.docs.pages import PAGES, ROOT, anchors, links, prose, rows
 DOCS = ROOT / "docs"
 UNITS = {"s": 1.0, "ms": 0.001, "KiB": 1 << 10, "MiB": 1 << 20}
 _CODE = re.compile(r"`([^`]+)`")
+INTERNAL_VARIABLES = {
+    # A benchmark passes these to its own child processes.
+    "RAYRAFT_BENCH_COMMAND",
+    "RAYRAFT_BENCH_DIRECTORY_TAG",
+    "RAYRAFT_BENCH_ROUND_TRIPS",
+    # Chaos runs set this for their nodes.
+    "RAYRAFT_TEST_BACKGROUND_SYNC",
+}
 
 
 def defaults(kind: Any) -> dict[str, Any]:
@@ -37,15 +46,41 @@ def written(cell: str) -> Any:
     return float(number) * UNITS.get(unit, 1)
 
 
+def settings_page_rows(first_column: str) -> list[list[str]]:
+    """The rows of the settings page's tables that have this first column."""
+    tables: dict[str, list[list[str]]] = {"Setting": [], "Variable": []}
+    table = tables["Setting"]
+    for row in rows(DOCS / "reference/settings.md"):
+        if row[0].startswith("`"):
+            table.append(row)
+        else:
+            table = tables[row[0]]
+    return tables[first_column]
+
+
+def variables_in_source() -> set[str]:
+    """Every string in the package that is exactly the name of a RAYRAFT_ variable."""
+    sources = (path.read_text() for path in (ROOT / "rayraft").rglob("*.py"))
+    nodes = (node for source in sources if "RAYRAFT_" in source for node in ast.walk(ast.parse(source)))
+    strings = (node.value for node in nodes if isinstance(node, ast.Constant) and isinstance(node.value, str))
+    return {text for text in strings if re.fullmatch(r"RAYRAFT_\w+", text)}
+
+
 def test_settings_page_lists_every_setting_with_its_default() -> None:
     expected = [
         item for kind in (rayraft.Settings, rayraft.ClientConfig, rayraft.Placement) for item in defaults(kind).items()
     ]
-    shown = [(row[0].strip("`"), row[1]) for row in rows(DOCS / "reference/settings.md") if row[0].startswith("`")]
+    shown = [(row[0].strip("`"), row[1]) for row in settings_page_rows("Setting")]
     assert sorted(name for name, _ in shown) == sorted(name for name, _ in expected)
     values = dict(expected)
     wrong = {name: (cell, values[name]) for name, cell in shown if written(cell) != pytest.approx(values[name])}
     assert not wrong
+
+
+def test_settings_page_lists_every_environment_variable_that_is_not_internal() -> None:
+    shown = [name for row in settings_page_rows("Variable") for name in _CODE.findall(row[0])]
+    own = [name for name in shown if name.startswith("RAYRAFT_")]
+    assert sorted([*own, *INTERNAL_VARIABLES]) == sorted(variables_in_source())
 
 
 def test_errors_page_lists_every_exception_class() -> None:
