@@ -1,4 +1,4 @@
-# The commands behind the tables in README.md and docs/reference/benchmarks/performance.md. Run one with `python benchmarks/run.py NAME`.
+# The commands behind the published results, and a few further measurements. Run one with `python benchmarks/run.py NAME`.
 
 curve:
   table: "Latency against throughput"
@@ -54,7 +54,7 @@ reshard:
   command: rayraft bench --only reshard --nodes 1 --repeats 3
 
 shard-overhead:
-  table: "Sharding: one shard relative to an unsharded group"
+  table: "Not published: one shard relative to an unsharded group"
   command: python benchmarks/shard_overhead.py --rounds 15
 
 links:
@@ -130,9 +130,9 @@ footprint:
   command: python benchmarks/footprint.py
 
 archive-cost:
-  table: "The monthly bill of an archive"
+  table: "Not published: the monthly bill of an archive"
   command: python -m benchmarks.archive_cost
 
 archive-replay:
-  table: "A restore just before the next snapshot"
+  table: "Not published: a restore just before the next snapshot"
   command: python -m benchmarks.archive_replay
