@@ -15,6 +15,7 @@ from rayraft.client.handle import client_of, group_of
 from rayraft.machine.code.fingerprint import code_digest, edited_parts, fingerprint_class
 from rayraft.testing import Sandbox
 from rayraft.testing.node import replica_execution_context
+from rayraft.workflows.engine.runtime import workflow_runtime
 from tests.support import until
 
 
@@ -309,6 +310,27 @@ def test_a_cancelled_workflow_takes_nothing(box, buffer, function):
     run = rayraft.Flow(box.start(rayraft.Coordinator), "run", function, buffer.options(timeout_s=math.inf)).start()
     until_waiting(buffer, 1)
     run.cancel()
+    until_waiting(buffer, 0)
+    buffer.put(1)
+    assert buffer.take() == 1
+
+
+def take_and_return(buffer):
+    buffer.take.remote()
+
+
+@pytest.mark.parametrize("function", [take_and_return, take_awaiting])
+def test_a_wait_ends_even_if_the_background_loop_has_not_reached_it(box, buffer, function, monkeypatch):
+    """A busy loop gets the operation and its cancellation in the same iteration."""
+    flow = rayraft.Flow(box.start(rayraft.Coordinator), "run", function, buffer.options(timeout_s=math.inf))
+    held = []
+    with monkeypatch.context() as patch:
+        patch.setattr(workflow_runtime, "call_soon", held.append)
+        run = flow.start()
+        until_waiting(buffer, 1)
+        run.cancel()
+        until(lambda: len(held) >= 2, "the operation and its cancellation")
+    workflow_runtime.call_soon(lambda: [callback() for callback in held])
     until_waiting(buffer, 0)
     buffer.put(1)
     assert buffer.take() == 1

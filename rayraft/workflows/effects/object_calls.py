@@ -183,7 +183,7 @@ class CallResult(RecordedResult):
             return (yield reply)
 
         if self._call.may_wait:  # later calls must not wait for its entry
-            self.run.recorder.start(self.key, WAIT, self._entry_unless_abandoned(receive()))
+            self.run.recorder.start(self.key, WAIT, self._entry_unless_abandoned(receive()), is_sent=True)
             return
         branch, committed = self._claim.branch, self.run.history.commit_future(self.key)
         previous, branch.last_sent_call = branch.last_sent_call, (answered := WaitableFuture(), committed)

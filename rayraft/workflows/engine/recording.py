@@ -29,10 +29,19 @@ class BackgroundOperation:
     """Work in the background loop that produces a history entry."""
 
     kind: str
+    is_sent: bool = False  # its call is already under way, and only its coroutine can end that call
     task: asyncio.Task[HistoryEntry | None] | None = None
 
     def cancel(self) -> None:
-        workflow_runtime.call_soon(lambda: self.task is not None and self.task.cancel())
+        workflow_runtime.call_soon(self.cancel_in_loop)
+
+    def cancel_in_loop(self) -> None:
+        if self.task is None:
+            return
+        if self.is_sent:  # after the task's first step, because one that is cancelled earlier runs none of its code
+            self.task.get_loop().call_soon(self.task.cancel)
+        else:
+            self.task.cancel()
 
 
 class Recorder:
@@ -105,11 +114,17 @@ class Recorder:
             self._run.history.finish_commit(written or entry, committed=written is not None)
 
     def start(
-        self, key: str, kind: str, work: Coroutine[Any, Any, HistoryEntry | None], cancelled: HistoryEntry | None = None
+        self,
+        key: str,
+        kind: str,
+        work: Coroutine[Any, Any, HistoryEntry | None],
+        cancelled: HistoryEntry | None = None,
+        *,
+        is_sent: bool = False,
     ) -> None:
         """Run a coroutine in the background and record its entry, or ``cancelled`` if the run is cancelled."""
         with self._run.history.lock:
-            operation = self.operations[key] = BackgroundOperation(kind)
+            operation = self.operations[key] = BackgroundOperation(kind, is_sent)
             is_held = key in self._run.gate.held
 
         async def once_admitted() -> HistoryEntry | None:
@@ -120,7 +135,7 @@ class Recorder:
             operation.task = asyncio.ensure_future(once_admitted() if is_held else work)
             operation.task.add_done_callback(end)
             if self._run.is_over:
-                operation.task.cancel()
+                operation.cancel_in_loop()
 
         def end(task: asyncio.Task[HistoryEntry | None]) -> None:
             work.close()  # it may not have started
