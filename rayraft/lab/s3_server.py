@@ -8,7 +8,6 @@ import os
 import secrets
 import shutil
 import signal
-import socket
 import subprocess
 import time
 import urllib.request
@@ -17,6 +16,7 @@ from pathlib import Path
 
 from rayraft.errors import BadConfiguration
 from rayraft.lab.janitor import Janitor
+from rayraft.lab.ports import reserve_port
 
 BINARY_VARIABLE = "RAYRAFT_WEED"
 NOT_INSTALLED = f"SeaweedFS is not installed: put `weed` on the PATH, or set {BINARY_VARIABLE} to its location"
@@ -40,7 +40,7 @@ class S3Server:
         self.directory = directory
         self.bucket = bucket
         flags = [f"{service}.{port}" for service in _SERVICES for port in ("port", "port.grpc")]
-        self._ports = dict(zip(flags, _free_ports(len(flags)), strict=True))
+        self._ports = {flag: reserve_port() for flag in flags}
         self._process: subprocess.Popen[bytes] | None = None
         self.endpoint = f"http://{HOST}:{self._ports['s3.port']}"
         self.env = {
@@ -147,14 +147,3 @@ class S3Server:
                 return
             time.sleep(0.1)
         raise RuntimeError(f"SeaweedFS did not start: see {self.directory / 'server.log'}")
-
-
-def _free_ports(count: int) -> list[int]:
-    """Return ports below the ephemeral range, which no outgoing connection takes while the server is stopped."""
-    ports: set[int] = set()
-    while len(ports) < count:
-        port = 20_000 + secrets.randbelow(12_000)
-        with socket.socket() as probe, contextlib.suppress(OSError):
-            probe.bind((HOST, port))
-            ports.add(port)
-    return list(ports)

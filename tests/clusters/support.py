@@ -7,7 +7,6 @@ import json
 import logging
 import os
 import secrets
-import socket
 import subprocess
 import sys
 import tempfile
@@ -18,6 +17,7 @@ from typing import Any
 import psutil
 
 import rayraft
+from rayraft.lab.ports import reserve_port
 from rayraft.ray.discovery.registry import GroupRecord, make_record
 from rayraft.ray.machines.placement import MACHINE_LABEL, MARKET_LABEL, ZONE_LABEL, Machine, Placement
 from rayraft.ray.settings import Settings
@@ -44,11 +44,6 @@ def live_actors() -> dict[str, str]:
 
     actors = [actor for actor in ray._private.state.actors().values() if actor["State"] != "DEAD"]
     return {actor["Name"] or actor["ActorClassName"]: actor["Address"]["NodeID"] for actor in actors}
-
-
-def free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        return int(listener.getsockname()[1])
 
 
 @contextlib.contextmanager
@@ -98,7 +93,7 @@ def autoscaled(node_types: Mapping[str, Mapping[str, Any]]) -> Iterator[Autoscal
 def _start_head(directory: Path, node_types: Mapping[str, Mapping[str, Any]]) -> Autoscaled:
     import ray
 
-    port = free_port()
+    port = reserve_port()
     address = f"{ray.util.get_node_ip_address()}:{port}"
     config, log = directory / "cluster.json", directory / "head.log"
     config.write_text(json.dumps(_autoscaling_config(node_types, address)))
@@ -108,8 +103,8 @@ def _start_head(directory: Path, node_types: Mapping[str, Mapping[str, Any]]) ->
         "autoscaling-config": config,
         "labels": f"{MACHINE_LABEL}=head",
         "include-dashboard": "false",
-        "dashboard-agent-listen-port": free_port(),
-        "ray-client-server-port": free_port(),
+        "dashboard-agent-listen-port": reserve_port(),
+        "ray-client-server-port": reserve_port(),
         "min-worker-port": 0,
         "max-worker-port": 0,
         "object-store-memory": SMALL_STORE,

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import socket
 from typing import Any
 
 import yaml
@@ -30,8 +29,3 @@ def cluster_spec(manifest: dict[str, Any]) -> dict[str, Any]:
 
 def node_worker_groups(manifest: dict[str, Any]) -> list[dict[str, Any]]:
     return [group for group in cluster_spec(manifest)["workerGroupSpecs"] if group["groupName"] != "gateway"]
-
-
-def free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        return int(server.getsockname()[1])

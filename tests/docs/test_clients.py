@@ -14,10 +14,10 @@ import ray
 
 from rayraft.gateway.url import DEFAULT_PORT
 from rayraft.lab.offline import offline_environment
+from rayraft.lab.ports import reserve_port
 from rayraft.ray.discovery.names import list_groups
 from tests.docs.pages import ROOT, blocks, commands
 from tests.docs.session import NOT_HERE, TOKEN, on_one_node, program, run, shell
-from tests.docs.support import free_port
 from tests.ray.client.support import client_server
 
 PAGE = ROOT / "docs/getting-started/clients.md"
@@ -77,7 +77,7 @@ def test_clients_walk_through_works_from_a_script_a_gateway_and_ray_client(
 def connect_through_a_gateway(head: dict[str, str], laptop: dict[str, str]) -> None:
     start, stop = (shlex.split(line)[1:] for line in COMMANDS if line.startswith("rayraft gateway"))
     (token,) = re.findall(r"^ssh HEAD cat (\S+) > token$", "\n".join(COMMANDS), re.MULTILINE)
-    python(head, "-m", "rayraft.cli", *start, "--port", port := str(free_port()))
+    python(head, "-m", "rayraft.cli", *start, "--port", port := str(reserve_port()))
     try:
         Path(laptop["HOME"], "token").write_text(Path(head["HOME"], token).read_text())
         code = FILES["laptop.py"].replace(str(DEFAULT_PORT), port)

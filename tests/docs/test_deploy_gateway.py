@@ -20,9 +20,10 @@ import rayraft
 from rayraft.cli import app
 from rayraft.gateway.tokens import CA_FILE_VARIABLE, TOKEN_VARIABLE
 from rayraft.gateway.url import parse_url
+from rayraft.lab.ports import reserve_port
 from tests.docs.pages import ROOT, blocks, commands
 from tests.docs.session import run
-from tests.docs.support import FILES, cluster_spec, documents, free_port
+from tests.docs.support import FILES, cluster_spec, documents
 
 COMMANDS = [
     command.text
@@ -108,7 +109,7 @@ with replica.kv:
 @contextlib.contextmanager
 def gateway(secrets: Path) -> Iterator[int]:
     """Run the manifest's command on loopback, and yield its port."""
-    options = GATEWAY_OPTIONS | {"--host": "127.0.0.1", "--port": str(port := free_port())}
+    options = GATEWAY_OPTIONS | {"--host": "127.0.0.1", "--port": str(port := reserve_port())}
     words = [word.replace("/secrets", str(secrets)) for option in options.items() for word in option]
     command = [sys.executable, "-u", "-m", "rayraft.cli", GATEWAY_COMMAND[1], *words]
     environment = os.environ | {"RAY_ADDRESS": ray.get_runtime_context().gcs_address}

@@ -21,10 +21,10 @@ from typer.testing import CliRunner
 import rayraft
 from rayraft.cli import app
 from rayraft.lab.offline import offline_environment
+from rayraft.lab.ports import reserve_port
 from rayraft.sharding.handle import ShardedHandle
 from tests.docs.pages import ROOT, blocks, commands, prose
 from tests.docs.session import matches
-from tests.docs.support import free_port
 from tests.ray.local_machines import alone
 from tests.support import until
 
@@ -54,7 +54,7 @@ def follow_page(ray_tmpdir: str, home: Path) -> None:
         if block.title:
             Path(block.title).write_text(block.text)
 
-    port, layouts = free_port(), []
+    port, layouts = reserve_port(), []
     with contextlib.ExitStack() as stack:
         for command in (command for block in blocks(PAGE) if not block.title for command in commands(block)):
             words = [os.path.expanduser(word) for word in shlex.split(command.text)]
@@ -92,7 +92,7 @@ def ray_node(words: list[str], port: int) -> Iterator[None]:
     words = [word.replace("HEAD:6379", f"127.0.0.1:{port}") for word in words]
     words += [*single_computer_options.split(), "--block"]
     if "--head" in words:
-        words += [f"--port={port}", f"--ray-client-server-port={free_port()}", "--include-dashboard=false"]
+        words += [f"--port={port}", f"--ray-client-server-port={reserve_port()}", "--include-dashboard=false"]
     with tempfile.NamedTemporaryFile() as output:
         process, log = subprocess.Popen(words, stdout=output, stderr=output), Path(output.name)
         try:

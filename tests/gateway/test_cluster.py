@@ -20,6 +20,7 @@ import ray
 import rayraft
 from rayraft.connecting import remote
 from rayraft.gateway.tokens import read_tokens
+from rayraft.lab.ports import reserve_port
 from rayraft.ray.discovery.names import NAMESPACE
 from rayraft.ray.gateway import _actor_name
 from tests.cli.support import invoke
@@ -149,8 +150,7 @@ def test_a_workflow_uses_gateway_handles_without_a_token(start_group: Any, gatew
 
 @pytest.mark.usefixtures("store")
 def test_ray_restarts_a_detached_gateway(tmp_path: Path) -> None:
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
+    port = reserve_port()
 
     def run(*options: str) -> subprocess.CompletedProcess[str]:
         command = [*COMMAND, "--port", str(port), *options]

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import json
 import re
-import socket
 import subprocess
 import sys
 import time
@@ -22,6 +21,7 @@ import ray
 import rayraft
 from rayraft.cli.monitoring import alerts
 from rayraft.cli.monitoring.dashboard import PANELS
+from rayraft.lab.ports import reserve_port
 
 WAIT_TIMEOUT = 120.0
 
@@ -51,8 +51,7 @@ class Prometheus:
             ],
         }
         (home / "prometheus.yml").write_text(json.dumps(config))  # which is YAML, too
-        with socket.create_server(("127.0.0.1", 0)) as free:
-            self._address = f"127.0.0.1:{free.getsockname()[1]}"
+        self._address = f"127.0.0.1:{reserve_port()}"
         options = [f"--config.file={home}/prometheus.yml", f"--storage.tsdb.path={home}/tsdb"]
         self.process = subprocess.Popen(
             ["prometheus", *options, f"--web.listen-address={self._address}"], stderr=(home / "log").open("w")

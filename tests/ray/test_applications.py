@@ -22,6 +22,7 @@ import pytest
 import ray
 
 import rayraft
+from rayraft.lab.ports import reserve_port
 from tests.coordination.support import solo
 from tests.docs.pages import blocks
 from tests.support import until
@@ -154,11 +155,6 @@ def listens(port: int) -> bool:
         return probe.connect_ex(("127.0.0.1", port)) == 0
 
 
-def free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        return free.getsockname()[1]
-
-
 @contextmanager
 def serving(command: str, directory: Path, port: int) -> Iterator[subprocess.Popen[str]]:
     program, *arguments = shlex.split(command.replace("--workers 4", "--workers 1"))
@@ -175,7 +171,7 @@ def serving(command: str, directory: Path, port: int) -> Iterator[subprocess.Pop
 
 
 def test_uvicorn_finishes_its_request_after_sigterm(visits: rayraft.Handle, tmp_path: Path) -> None:
-    port = free_port()
+    port = reserve_port()
     (tmp_path / "web.py").write_text(FILES["web.py"] + SLOW_ENDPOINT)
     with serving(SERVERS[0], tmp_path, port) as server, ThreadPoolExecutor() as pool:
         until(lambda: listens(port) or server.poll() is not None, what="the server")
@@ -193,13 +189,13 @@ def test_uvicorn_finishes_its_request_after_sigterm(visits: rayraft.Handle, tmp_
 @pytest.mark.usefixtures("visits")
 def test_connecting_before_gunicorn_forks_logs_advice_to_use_the_post_fork_hook(tmp_path: Path) -> None:
     (tmp_path / "web.py").write_text(FILES["web.py"] + '\nearly = rayraft.connect("visits")\n')
-    with serving(SERVERS[1], tmp_path, free_port()):
+    with serving(SERVERS[1], tmp_path, reserve_port()):
         until(lambda: "post_fork" in (tmp_path / "log").read_text(), what="the advice")
 
 
 def test_ray_serve_example_app_counts_visits(visits: rayraft.Handle, tmp_path: Path) -> None:
     pytest.importorskip("ray.serve")
-    port = free_port()
+    port = reserve_port()
     driver = f"""
 import urllib.request
 serve.start(http_options={{"host": "127.0.0.1", "port": {port}}})

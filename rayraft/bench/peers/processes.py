@@ -11,7 +11,6 @@ import os
 import shlex
 import shutil
 import signal
-import socket
 import subprocess
 import time
 from collections.abc import Callable, Sequence
@@ -26,6 +25,7 @@ from rayraft.errors import RayraftError
 from rayraft.lab.cpu import process_cpu_seconds
 from rayraft.lab.environment import node_niceness
 from rayraft.lab.janitor import Janitor
+from rayraft.lab.ports import reserve_port
 from rayraft.ray.machines.placement import MACHINE_LABEL, machines_of
 
 PEER_CLUSTER_SIZE: Final = 3
@@ -57,12 +57,8 @@ class PeerProcess:
     _janitor: Janitor
 
     def free_addresses(self, address: str, count: int) -> list[str]:
-        """Return addresses with distinct free ports. Separate lookups could return the same port twice."""
-        with contextlib.ExitStack() as stack:
-            sockets = [stack.enter_context(socket.socket()) for _ in range(count)]
-            for each in sockets:
-                each.bind((address, 0))
-            return [f"{address}:{each.getsockname()[1]}" for each in sockets]
+        """Return addresses whose ports are reserved for as long as this process runs."""
+        return [f"{address}:{reserve_port()}" for _ in range(count)]
 
     def start(
         self,
@@ -147,11 +143,8 @@ class PeerCluster:
 
     def addresses(self, count: int) -> list[list[str]]:
         """Return ``count`` free addresses for each member."""
-        free = {  # one request per machine, so members that share a machine get different ports
-            at: ray.get(actor.free_addresses.remote(at, count * self._addresses.count(at)))
-            for at, actor in dict(zip(self._addresses, self.actors, strict=True)).items()
-        }
-        return [[free[at].pop() for _ in range(count)] for at in self._addresses]
+        members = zip(self._addresses, self.actors, strict=True)
+        return list(ray.get([actor.free_addresses.remote(address, count) for address, actor in members]))
 
     def start(self, commands: Sequence[list[str]], sync_delay: float = 0.0) -> list[str]:
         """Start each member with its command, adding ``sync_delay`` seconds to its syncs; return the command lines."""

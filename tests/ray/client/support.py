@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 import rayraft
+from rayraft.lab.ports import reserve_port
 from rayraft.machine.wire.large_results import MAX_INLINE_RESULT_BYTES
 from rayraft.ray.admin.deadlines import poll
 from tests.support import HANG_TIMEOUT, until
@@ -24,8 +25,7 @@ MIB = 1 << 20
 def client_server(address: str) -> Iterator[str]:
     """Run a Ray Client server for the cluster at ``address``, and yield its port."""
     pytest.importorskip("grpc")
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
+    port = reserve_port()
     command = [sys.executable, "-m", "ray.util.client.server", "--address", address, "--host", "127.0.0.1"]
     with subprocess.Popen([*command, "--port", str(port), "--mode", "legacy"], stderr=subprocess.DEVNULL) as server:
         try:

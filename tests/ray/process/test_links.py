@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import gc
 import secrets
-import socket
 import subprocess
 import sys
 import textwrap
@@ -16,6 +15,7 @@ import pytest
 import ray
 
 import rayraft
+from rayraft.lab.ports import reserve_port
 from rayraft.links.link import Link
 from rayraft.ray.spec import NodeReport
 from tests.ray.support import Ledger, assert_equal_states
@@ -105,8 +105,7 @@ def test_group_serves_with_direct_links_disabled(start_group: Start, without: st
 
 
 def test_node_listens_within_the_configured_port_range(start_group: Start) -> None:
-    with socket.create_server(("127.0.0.1", 0)) as probe:
-        port = probe.getsockname()[1]
+    port = reserve_port()
     ledger = start_group(Ledger, "ports", nodes=1, settings=rayraft.Settings(link_ports=(port, port + 20)))
     offer = ray.get(ledger.cluster.actor(1).offer_link.remote())
     assert port <= offer.port <= port + 20
