@@ -41,6 +41,10 @@ class Table(msgspec.Struct, frozen=True, array_like=True):
     last: int = 0  # the last completed move
     move: Move | None = None  # the move in progress
 
+    def __repr__(self) -> str:
+        """Summarize the table, which users print from a reshard's ``on_progress``. Its fields would fill pages."""
+        return f"<Table version {self.version}: target shards {self.groups}, slots left to move {self.to_move()}>"
+
     @classmethod
     def first(cls, groups: int) -> Table:
         """Return the initial table, before any keys have moved."""

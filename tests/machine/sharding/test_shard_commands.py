@@ -227,3 +227,7 @@ def test_routing_table_update_with_a_stale_version_is_ignored() -> None:
     assert run(machine, ROUTING_TABLE, 0, encode_table(first)) == encode_table(first)
     assert run(machine, ROUTING_TABLE, 0, encode_table(Table.first(1).resized(3))) == encode_table(first)
     assert ask(machine, ROUTING_TABLE) == encode_table(first)
+
+
+def test_a_printed_routing_table_shows_the_progress_of_a_reshard() -> None:
+    assert str(Table.first(1).resized(2)) == "<Table version 1: target shards 2, slots left to move 8192>"
