@@ -33,7 +33,9 @@ SUBCLASS_RULES = 1  # rollbacks and upgrades keep the attributes of a `KeyValue`
 RELOAD_RULES = 1  # a move reloads an object whose `__getstate__` omits attributes
 FRAGMENT_RULES = 2  # an entry may hold a `Fragment`
 ACTOR_RULES = 3  # commands may have guards and idempotency keys, and be coroutines; the state may hold locks
-LATEST_RULES = ACTOR_RULES
+GUARD_RULES = 4  # a guard sees its command's clock, and its verdict is one of the entry's outcomes
+KEY_RULES = 4  # a batch takes one place among the idempotency keys, and a guard that raises does not use up a key
+LATEST_RULES = KEY_RULES
 RequestKey: TypeAlias = tuple[int, int]  # (session, number)
 
 _REQUEST_HEADER = struct.Struct("<QQQ")
