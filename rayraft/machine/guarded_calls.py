@@ -30,6 +30,7 @@ class GuardedCalls:
         self, instance: Instance, decode: Callable[[bytes], list[Any]], query: Callable[[list[Call]], list[Any]]
     ) -> None:
         self._instance, self._decode, self._query = instance, decode, query
+        self.has_passed = False  # whether the last `run_command` got past the guard; `KeyedCalls` needs to know
 
     @property
     def epoch(self) -> tuple[int, int]:
@@ -38,6 +39,7 @@ class GuardedCalls:
 
     def run_command(self, name: str, command: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Run a command if its guard holds, and otherwise return `NOT_READY`."""
+        self.has_passed = False
         instance, holds = self._instance, False
         guard, attributes = instance.guards[name], getattr(instance.obj, "__dict__", {})
         before = take_shallow_snapshot(attributes)
@@ -48,6 +50,7 @@ class GuardedCalls:
             APPLY_CONTEXT.services, instance.rows.is_writable = instance.services, True
             if before.changed_attributes(attributes):  # such as by a lookup in a defaultdict
                 before.restore(attributes)
+        self.has_passed = holds
         return command(*args, **kwargs) if holds else NOT_READY
 
     def load(self, packet: bytes) -> GuardedCall | None:
