@@ -34,6 +34,7 @@ pytest_plugins = [
     "tests.soak",
     "tests.stalls",
     "tests.leaks",
+    "tests.node_failures",
 ]
 
 # Each node is a process of its own, and starts half a second sooner with bytecode that is stored.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from contextlib import closing
 from itertools import pairwise
 from types import CodeType, FrameType
 from typing import Any
@@ -27,15 +28,13 @@ def put(tmp_path_factory: pytest.TempPathFactory) -> list[Call]:
         if event == "call":
             called.append(frame.f_code)
 
-    with pytest.MonkeyPatch.context() as patch:
-        loops = Loops(tmp_path_factory.mktemp("put"), patch, nodes=3)
+    with closing(Loops(tmp_path_factory.mktemp("put"), nodes=3)) as loops:
         leader = loops.put("key", "value")
         caller = Caller(leader)
         leader.run(lambda _: sys.setprofile(note))
         for _ in range(500):
             caller.command("put", "key", "value")
         leader.run(lambda _: sys.setprofile(None))
-        loops.close()
     calls = [(code.co_filename.rpartition("/rayraft/")[2], code.co_name) for code in called]
     begins = [number for number, call in enumerate(calls) if call == ("replica/replica.py", "submit")]
     return min((calls[begin:end] for begin, end in pairwise(begins)), key=len)

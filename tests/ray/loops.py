@@ -1,16 +1,13 @@
-"""The threads of several nodes in one process, with real disks and links, and stand-ins for what they need of Ray."""
+"""The threads of several nodes in one process, with real disks and links, and a stand-in for what they need of Ray."""
 
 from __future__ import annotations
 
 import contextlib
 import threading
-from concurrent.futures import Future
+from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from queue import SimpleQueue
-from types import SimpleNamespace
 from typing import Any
-
-import pytest
 
 from rayraft import KeyValue
 from rayraft.client.requests.leader_discovery import View
@@ -21,72 +18,63 @@ from rayraft.machine.objects import ObjectMachine
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.wire.requests import Status, encode_open_session, encode_request
 from rayraft.raft.types import NodeId
-from rayraft.ray.process import loop as loop_module
-from rayraft.ray.process import runtime
+from rayraft.ray.discovery.link_offers import Offer
+from rayraft.ray.pending import OnReply
 from rayraft.ray.process.loop import RaftLoop
 from rayraft.ray.settings import Settings
 from rayraft.ray.spec import NodeSpec
 from rayraft.storage.guards.identity import create_identity, seal
+from tests.node_failures import expect_exit
 
 WAIT_TIMEOUT = 60.0
 
 
-class Method:
-    """A remote method. Its call runs in a thread of its own."""
+class LocalRuntime:
+    """Replaces Ray for the nodes of one group, whose loops serve as actor handles.
 
-    def __init__(self, function: Any) -> None:
-        self._function = function
+    It is passed to each node and patches nothing, so a thread that outlives its test cannot reach the real Ray.
+    """
 
-    def remote(self, *arguments: Any) -> Any:
-        future: Any = Future()
-        future.future = lambda: future  # by object reference: its value
+    def __init__(self, loops: Mapping[NodeId, RaftLoop]) -> None:
+        self._loops = loops
+
+    def address(self) -> str:
+        return "127.0.0.1"
+
+    def find(self, group: str, node: NodeId) -> RaftLoop:
+        return self._loops[node]
+
+    def greet(self, actor: RaftLoop, node: NodeId, offer: Offer | None) -> Offer | None:
+        return actor.on_greeting(node, offer)
+
+    def call(self, actor: RaftLoop, method: str, arguments: Sequence[bytes], on_end: OnReply) -> None:
+        methods = {"deliver": lambda: actor.deliver(b"".join(arguments)), "presence": actor.stopped.wait}
 
         def run() -> None:
             try:
-                future.set_result(self._function(*arguments))
-            except BaseException as error:
-                future.set_exception(error)
+                answer = methods[method]()
+            except Exception as error:
+                answer = error
+            on_end(answer)
 
         threading.Thread(target=run, daemon=True).start()
-        return future
 
+    def which_ended(self, group: str, nodes: Sequence[NodeId], processes: Collection[str]) -> dict[str, bool]:
+        return {}
 
-class Actor:
-    """Replaces a node's actor handle."""
-
-    def __init__(self, loop: RaftLoop) -> None:
-        self._loop = loop
-        self.greet = Method(loop.on_greeting)
-        self.deliver = Method(lambda *parts: loop.deliver(b"".join(parts)))
-        self.presence = Method(loop.stopped.wait)
-        self.__ray_ready__ = Method(lambda: None)
-
-    def __eq__(self, other: object) -> bool:
-        return isinstance(other, Actor) and other._loop is self._loop
-
-    def __hash__(self) -> int:
-        return hash(self._loop)
+    def timed_out_on_all_shards(self, group: str, processes: Collection[str]) -> list[str]:
+        return []
 
 
 class Loops:
     """One group. ``links`` is that of `Settings`."""
 
-    def __init__(self, directory: Path, monkeypatch: pytest.MonkeyPatch, nodes: int = 1, links: bool = True) -> None:
+    def __init__(self, directory: Path, *, nodes: int = 1, links: bool = True) -> None:
         self._directory = directory
         self.settings = Settings(links=links)
         self.voters = tuple(range(1, nodes + 1))
-        self.failures: SimpleQueue[Exception] = SimpleQueue()
-        self.ended: SimpleQueue[int] = SimpleQueue()  # exit codes of processes
+        self._reported: SimpleQueue[Exception] = SimpleQueue()
         self.loops: dict[NodeId, RaftLoop] = {}
-        ray: Any = SimpleNamespace(
-            get=lambda future, timeout=None: future.result(timeout),
-            util=SimpleNamespace(get_node_ip_address=lambda: "127.0.0.1"),
-        )
-        monkeypatch.setattr(runtime, "ray", ray)
-        monkeypatch.setattr(runtime, "PendingCall", Left)
-        monkeypatch.setattr(runtime, "node_handle", lambda _, node: Actor(self.loops[node]))
-        monkeypatch.setattr(loop_module, "EXIT_AFTER_FAILURE_SECONDS", 0.0)
-        monkeypatch.setattr(loop_module.os, "_exit", self.ended.put)
         for node in self.voters:
             self.loops[node] = self._make(node)
         for loop in self.loops.values():
@@ -112,9 +100,9 @@ class Loops:
             seal(directory),
             machine,
             create=create,
-            on_failure=self.failures.put,
+            on_failure=self._reported.put,
             on_removed=lambda: None,
-            runtime=runtime.RayRuntime(),
+            runtime=LocalRuntime(self.loops),
         )
 
     def leader(self) -> RaftLoop:
@@ -123,6 +111,12 @@ class Loops:
         while not view.leader:
             view = self.loops[self.voters[-1]].wait_for_view(view.term, view.leader, WAIT_TIMEOUT)
         return self.loops[view.leader]
+
+    def wait_for_exit(self) -> Exception:
+        """Wait until a node fails and would exit, and return the reason. Any other failure fails the test."""
+        error = expect_exit(WAIT_TIMEOUT)
+        assert self._reported.get_nowait() is error, "a node reports its failure before it exits"
+        return error
 
     def close(self) -> None:
         for loop in self.loops.values():
@@ -143,16 +137,6 @@ class Loops:
 
 class Refused(Exception):
     """The answer to a request was not OK."""
-
-
-class Left:
-    """A pending call whose answer is taken when it arrives."""
-
-    def __init__(self, future: Future[Any], take: Any) -> None:
-        self._future, self._take = future, take
-
-    def detach(self) -> None:
-        self._future.add_done_callback(lambda future: self._take(future.exception() or future.result()))
 
 
 class Caller:

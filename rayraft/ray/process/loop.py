@@ -648,7 +648,11 @@ class RaftLoop:
             self._reject_queued_work()
             time.sleep(EXIT_AFTER_FAILURE_SECONDS)  # calls that arrive meanwhile are rejected on their own threads
         finally:  # always exit, or nothing would restart the node
-            os._exit(1)
+            self._exit_process()
+
+    def _exit_process(self) -> None:
+        """Tests that run a node in their own process replace this."""
+        os._exit(1)
 
     def _reject_queued_work(self) -> None:
         """Reject all posted work that will never run.

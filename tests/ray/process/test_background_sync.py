@@ -33,6 +33,6 @@ def test_sync_thread_wakes_the_event_loop() -> None:
         patch.setenv(FORCE_BACKGROUND_ENV_VAR, "1")
         patch.setattr(Hub, "wake", record_waker)
         patch.setattr(SyncThread, "_run", record_sync)
-        with closing(Loops(Path(directory), patch)) as loops:
+        with closing(Loops(Path(directory))) as loops:
             loops.put("k", "v")
             assert sync_threads.get(timeout=WAIT_TIMEOUT) in wakers

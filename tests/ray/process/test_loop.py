@@ -26,11 +26,11 @@ Make = Callable[..., Loops]
 
 
 @pytest.fixture
-def make(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Make]:
+def make(tmp_path: Path) -> Iterator[Make]:
     made: list[Loops] = []
 
     def start(**options: Any) -> Loops:
-        made.append(Loops(tmp_path, monkeypatch, **options))
+        made.append(Loops(tmp_path, **options))
         return made[-1]
 
     yield start
@@ -136,8 +136,7 @@ def test_system_exit_in_a_submitted_function_terminates_the_process(make: Make) 
     loops = make()
     with pytest.raises(StorageError, match="SystemExit"):
         loops.leader().run(lambda _: sys.exit())
-    assert "SystemExit" in str(loops.failures.get(timeout=WAIT_TIMEOUT))
-    assert loops.ended.get(timeout=WAIT_TIMEOUT) == 1
+    assert "SystemExit" in str(loops.wait_for_exit())
 
 
 def test_disk_failure_terminates_the_process_and_reports_the_cause(make: Make) -> None:
@@ -145,8 +144,7 @@ def test_disk_failure_terminates_the_process_and_reports_the_cause(make: Make) -
     loop = loops.leader()
     link = Caller(loop).link
     loop.fail(DiskFailed("no space left"))
-    assert str(loops.failures.get(timeout=WAIT_TIMEOUT)) == "no space left"
-    assert loops.ended.get(timeout=WAIT_TIMEOUT) == 1
+    assert str(loops.wait_for_exit()) == "no space left"
     assert loop.request("query", b"") == bytes([Status.FAILED]) + b"DiskFailed: no space left"
     answers: SimpleQueue[Any] = SimpleQueue()
     if link.call(Kind.SUBMIT, b"", answers.put) is not None:

@@ -61,10 +61,8 @@ def test_missing_tls_environment_variable_is_named_in_the_log(
 
 
 @pytest.mark.usefixtures("files")
-def test_all_peer_client_and_crash_detection_connections_use_tls(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    with contextlib.closing(Loops(tmp_path, monkeypatch, nodes=3)) as group:
+def test_all_peer_client_and_crash_detection_connections_use_tls(tmp_path: Path) -> None:
+    with contextlib.closing(Loops(tmp_path, nodes=3)) as group:
         group.put("small", 1)
         group.restart(2)
         group.put("large", bytes(1 << 20))
@@ -73,12 +71,10 @@ def test_all_peer_client_and_crash_detection_connections_use_tls(
             assert {type(each.sock) for each in loop._hub._connections.copy()} == {TlsSocket}
 
 
-def test_nodes_use_remote_calls_until_the_certificate_is_fixed(
-    files: CertificateFiles, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_nodes_use_remote_calls_until_the_certificate_is_fixed(files: CertificateFiles, tmp_path: Path) -> None:
     key = files.key.read_bytes()
     files.key.write_text("garbage")
-    with contextlib.closing(Loops(tmp_path, monkeypatch, nodes=3)) as group:
+    with contextlib.closing(Loops(tmp_path, nodes=3)) as group:
         group.leader()
         assert [loop.link_count for loop in group.loops.values()] == [0, 0, 0]
         files.key.write_bytes(key)

@@ -16,7 +16,7 @@ from rayraft.raft.types import NodeId, RequestVote
 from rayraft.ray.process.loop import RaftLoop
 from rayraft.ray.wire import encode_messages
 from rayraft.storage.recovery import plan_recovery, recover
-from tests.ray.loops import WAIT_TIMEOUT, Loops
+from tests.ray.loops import Loops
 from tests.support import until
 
 
@@ -39,8 +39,8 @@ class Group(Loops):
 
 
 @pytest.fixture
-def group(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Group]:
-    group = Group(tmp_path, monkeypatch, nodes=3)
+def group(tmp_path: Path) -> Iterator[Group]:
+    group = Group(tmp_path, nodes=3)
     yield group
     group.close()
 
@@ -55,10 +55,8 @@ def roles(group: Group) -> tuple[NodeId, NodeId, NodeId]:
 
 @pytest.mark.long
 @pytest.mark.parametrize("links", [True, False])
-def test_rolled_back_follower_is_rejected_until_its_current_disk_returns(
-    links: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    group = Group(tmp_path, monkeypatch, nodes=3, links=links)
+def test_rolled_back_follower_is_rejected_until_its_current_disk_returns(links: bool, tmp_path: Path) -> None:
+    group = Group(tmp_path, nodes=3, links=links)
     leader = group.leader()
     until(lambda: leader.run(lambda replica: replica.raft.serves))
     node = next(node for node in group.voters if node != leader.view.leader)
@@ -68,9 +66,8 @@ def test_rolled_back_follower_is_rejected_until_its_current_disk_returns(
     group.attach(node, "image")
     stale = group.restart(node)
     with pytest.raises(LostDisk, match=f"old copy of node {node}'s disk"):
-        raise group.failures.get(timeout=WAIT_TIMEOUT)
+        raise group.wait_for_exit()
     assert not stale.guard.is_active
-    group.ended.get(timeout=WAIT_TIMEOUT)
     stale._replica.close()  # as the exit of its process would
     with pytest.raises(LostDisk, match="old copy"):  # even if no peer is left to say so
         group.restart(node)
@@ -90,8 +87,7 @@ def test_up_to_date_node_stops_serving_when_a_majority_is_rolled_back(group: Gro
         group.attach(node, "image")
     for node in followers:
         group.restart(node)
-        assert isinstance(group.failures.get(timeout=WAIT_TIMEOUT), LostDisk)
-        group.ended.get(timeout=WAIT_TIMEOUT)
+        assert isinstance(group.wait_for_exit(), LostDisk)
         group.loops[node]._replica.close()
     survivor = group.loops[leader]
     until(lambda: survivor.guard.error)
