@@ -24,6 +24,7 @@ from rayraft.ray.admin.poison_commands import retry_command, skip_command, stuck
 from rayraft.ray.admin.refused_replay import retry_replay
 from rayraft.ray.discovery.names import is_shard
 from rayraft.ray.process.directory_lease import holding_leases
+from rayraft.ray.reports import nodes_in_slow_command
 from rayraft.ray.session import ray_session
 from rayraft.ray.sharding.object_cluster import find_groups, find_only_group
 from rayraft.sharding.layout import SHARD_DIRECTORY_PREFIX
@@ -88,12 +89,18 @@ def skip(
 
     A group is stuck when a poison command has crashed every node; `rayraft status` shows the command. Skipping is
     permanent: the command has no effect on any node, and its caller gets an error saying so. Asks for confirmation.
+
+    This also removes a command that never returns, by killing the processes that run it.
     """
     with ray_session(address, local=False):
         cluster = find_only_group(name)
-        stuck = stuck_command(cluster.reports())
-        if stuck is not None and not yes:
-            typer.echo(f"{stuck.command} will be skipped permanently on every node.")
+        reports = cluster.reports()
+        stuck = stuck_command(reports)
+        occupied = nodes_in_slow_command(reports)
+        if (stuck is not None or occupied) and not yes:
+            if stuck is None:
+                typer.echo(f"node {occupied[0]}: {reports[occupied[0]]}")
+            typer.echo(f"{stuck.command if stuck else 'That command'} will be skipped permanently on every node.")
             if not typer.confirm("Skip it?"):
                 raise typer.Exit(1)
         stuck = skip_command(cluster, without_absent=without_absent, although_answered=although_answered)

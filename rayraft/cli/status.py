@@ -53,8 +53,9 @@ def status(
     and one line per problem. Lines that start with "supervisor" come from the actor that replaces lost nodes, and show
     what it is doing. For a sharded object, it prints one row per shard instead, with its number of keys.
 
-      state   running; no answer (unreachable); stuck (see `rayraft skip`);
-              diverged (being rebuilt); failed (see the error below the tables)
+      state   running; no answer (unreachable, or busy with a slow command);
+              stuck (see `rayraft skip`); diverged (being rebuilt);
+              failed (see the error below the tables)
       member  voter; learner (does not vote); witness (votes, holds no replica)
       role    leader, follower or candidate
       lag     committed log entries that the node has not applied yet

@@ -12,7 +12,9 @@ from rayraft.machine.code.migration import NewAttributes
 from rayraft.raft.types import NodeId, SnapshotMeta
 from rayraft.ray.discovery.link_offers import Offer
 from rayraft.ray.machines.placement import Place
+from rayraft.ray.private import is_ray_worker
 from rayraft.ray.process import lifecycle
+from rayraft.ray.process.exits import guard_process_exits
 from rayraft.ray.process.runtime import Runtime
 from rayraft.ray.process.service import NodeService
 from rayraft.ray.spec import ArchiveSeed, NodeReport, NodeSpec
@@ -41,6 +43,8 @@ class Node:
     """
 
     def __init__(self, spec: NodeSpec, runtime: Runtime | None = None, *machine: bytes) -> None:
+        if is_ray_worker():
+            guard_process_exits(ray.get_runtime_context().get_actor_id())
         start_freezing()
         self.service = NodeService(spec, runtime, *machine)
 
@@ -152,7 +156,7 @@ class Node:
     def join(self, cluster_id: str) -> NodeReport:
         return self.service.join(cluster_id)
 
-    def report(self) -> NodeReport:
+    def report(self) -> Any:
         return self.service.report()
 
     def note_places(self, places: Mapping[NodeId, Place]) -> None:

@@ -142,6 +142,16 @@ def is_ray_worker() -> bool:
     return bool(ray._private.worker.global_worker.mode == ray.WORKER_MODE)
 
 
+@_fallback(None)
+def actor_exit_error() -> SystemExit | None:
+    """Return the exception that `ray.actor.exit_actor` raises, without scheduling the exit."""
+    try:
+        ray._raylet.raise_sys_exit_with_custom_error_message("exit_actor() is called.")
+    except SystemExit as error:
+        return error
+    return None
+
+
 @_fallback(False)
 def call_after_tasks(hook: Callable[[], None]) -> bool:
     """Call ``hook`` at the end of each task in this worker. Ray logs that end before the caller gets the result."""

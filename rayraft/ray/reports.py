@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, TypeAlias
 
-from rayraft.errors import WrongDirectory
+from rayraft.errors import RayraftError, WrongDirectory
 from rayraft.machine.sharding.reshard_request import ReshardRequest, decode_request
 from rayraft.raft.types import NodeId
 from rayraft.ray.machines.placement import Place
@@ -16,10 +16,28 @@ if TYPE_CHECKING:
     from rayraft.ray.discovery.registry import GroupRecord
 
 Reports: TypeAlias = Mapping[NodeId, NodeReport | Exception]
+# Identifies a `slow_command_error`, which has no class of its own because older clients could not unpickle one.
+_SLOW_COMMAND_TEXT = "has been running for at least"
 
 
 def received_reports(reports: Reports) -> dict[NodeId, NodeReport]:
     return {node: report for node, report in reports.items() if isinstance(report, NodeReport)}
+
+
+def slow_command_error(command: str, seconds: float) -> RayraftError:
+    """Return what a node sends in place of a report while a command occupies it."""
+    return RayraftError(
+        f"{command} {_SLOW_COMMAND_TEXT} {seconds:.0f} s, and the node does nothing else until it returns. If it never "
+        "will, remove it with `rayraft skip`. A command that has to wait needs @rayraft.command(when=...)"
+    )
+
+
+def is_slow_command_error(answer: object) -> bool:
+    return type(answer) is RayraftError and _SLOW_COMMAND_TEXT in str(answer)
+
+
+def nodes_in_slow_command(reports: Reports) -> list[NodeId]:
+    return [node for node, report in reports.items() if is_slow_command_error(report)]
 
 
 def running_replicas(reports: Reports) -> dict[NodeId, ReplicaStatus]:

@@ -145,6 +145,12 @@ class EntryApplier:
         indexes = self._log.repairs.committed_repair_indexes(index, self._log.commit)
         return list(dict.fromkeys(decode_repair(self._log.entries(at, 0, at + 1)[0].data) for at in indexes))
 
+    def running_index(self) -> int:
+        """Return the index of the entry that is being applied, or 0. Safe to call from any thread."""
+        record = self._crash_marker.record
+        index = record.applying
+        return index if index != record.applied else 0
+
     @property
     def applied_repairs(self) -> tuple[RepairKey, ...]:
         return tuple(map(repair_key, self._applied_repairs))

@@ -13,7 +13,7 @@ from rayraft.errors import BadConfiguration, CommandFailed, RayraftError, StateD
 from rayraft.machine.api.context import APPLY_CONTEXT
 from rayraft.machine.checks.background_work import describe_constructor_error
 from rayraft.machine.checks.determinism import Evidence, find_first_divergence, snapshot_of
-from rayraft.machine.checks.lint import determinism_warning, warn_of_ray_work
+from rayraft.machine.checks.lint import determinism_warning, warn_of_ray_work_and_sleeps
 from rayraft.machine.code.class_state import ClassState, class_state_warning
 from rayraft.machine.code.initial_arguments import changed_parameters, load_arguments
 from rayraft.machine.objects import ObjectMachine
@@ -56,7 +56,7 @@ class Blueprint:
         """Log the warnings that `rayraft.start` would log for the class. This parses source, so it runs only once."""
         if not self.is_builtin and self.cls not in _linted_classes:
             _linted_classes.add(self.cls)
-            warn_of_ray_work(self.cls)
+            warn_of_ray_work_and_sleeps(self.cls)
             for warning in filter(None, (class_state_warning(self.cls), determinism_warning(self.cls))):
                 warn_once(warning, warning)
 

@@ -11,8 +11,10 @@ import rayraft
 from rayraft.machine.api.apply_context import APPLY_CONTEXT
 from rayraft.machine.api.coroutines import synchronous
 from rayraft.machine.api.services import Services
-from rayraft.machine.wire.requests import FRAGMENT_RULES
+from rayraft.machine.wire.requests import ACTOR_RULES, FRAGMENT_RULES
 from rayraft.testing import Sandbox
+
+NEED_A_TASK = ["task group", "timeout"] if hasattr(asyncio, "TaskGroup") else []  # Python 3.11 and later
 
 
 def logged(method):
@@ -76,6 +78,9 @@ class Store:
                 "thread": lambda: asyncio.to_thread(print),
                 "event": lambda: asyncio.Event().wait(),
                 "retry loop": self._retry_forever,
+                "future": asyncio.Future,
+                "task group": lambda: asyncio.TaskGroup().__aenter__(),
+                "timeout": lambda: asyncio.timeout(None).__aenter__(),
             }[how]()
 
     async def _retry_forever(self):
@@ -108,7 +113,9 @@ def test_async_methods_await_other_methods_and_free_locks(sandbox):
     assert store.read() == ["b", "c"]
 
 
-@pytest.mark.parametrize("how", ["sleep", "yield", "held lock", "task", "thread", "event", "retry loop"])
+@pytest.mark.parametrize(
+    "how", ["sleep", "yield", "held lock", "task", "thread", "event", "retry loop", "future", *NEED_A_TASK]
+)
 def test_await_that_would_suspend_raises_and_releases_its_locks(sandbox, how):
     store = sandbox.start(Store)
     for method in (store.suspend, store.add_then_suspend):
@@ -130,6 +137,13 @@ def test_method_restores_the_event_loop_of_its_thread():
         assert asyncio.get_running_loop() is loop
 
     asyncio.run(main())
+
+
+def test_future_in_an_older_log_still_raises_the_error_of_asyncio(monkeypatch):
+    monkeypatch.setattr(APPLY_CONTEXT, "services", Services())
+    monkeypatch.setattr(APPLY_CONTEXT, "rules", ACTOR_RULES)
+    with pytest.raises(NotImplementedError):
+        synchronous(Store().suspend)("future")
 
 
 def test_async_timer_in_an_older_log_is_still_not_run(monkeypatch):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import traceback
 from collections.abc import Callable
 from functools import partial
 from typing import Any, NoReturn
@@ -11,7 +12,10 @@ from typing import Any, NoReturn
 from rayraft.errors import BadCall
 from rayraft.machine.api.apply_context import APPLY_CONTEXT
 from rayraft.machine.user_class import MARK_ATTRIBUTE
-from rayraft.machine.wire.requests import ACTOR_RULES
+from rayraft.machine.wire.requests import ACTOR_RULES, EXIT_RULES
+
+# These modules of asyncio raise RuntimeError if there is no current task, or if the loop lacks a method.
+_MODULES_THAT_NEED_A_LOOP = ("asyncio.events", "asyncio.taskgroups", "asyncio.timeouts")
 
 
 class _WouldSuspend(BaseException):
@@ -61,9 +65,18 @@ def _call(method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         return end.value
     except _WouldSuspend as unwound:
         raise _suspension_error(coroutine.__qualname__).with_traceback(unwound.__traceback__) from None
+    except RuntimeError as error:
+        if APPLY_CONTEXT.predates(EXIT_RULES) or _raising_module(error) not in _MODULES_THAT_NEED_A_LOOP:
+            raise
+        raise _suspension_error(coroutine.__qualname__).with_traceback(error.__traceback__) from None
     finally:
         asyncio._set_running_loop(outer)
     raise _suspension_error(coroutine.__qualname__)
+
+
+def _raising_module(error: BaseException) -> str:
+    frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
+    return str(frames[-1].f_globals.get("__name__"))
 
 
 def _suspension_error(method: str) -> BadCall:

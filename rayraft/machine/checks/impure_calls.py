@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import datetime
 import random
+import sys
 from types import ModuleType
 from typing import Any, NamedTuple
 
@@ -90,6 +91,23 @@ _MODULE_ALIASES = {
 _PURE_FUNCTIONS_IN_IMPURE_MODULES = {"secrets.compare_digest"}
 # Deterministic in NumPy if given an argument.
 _SEEDABLE_RANDOM_FUNCTIONS = {"Generator", "RandomState", "SeedSequence", "default_rng", "seed"}
+
+
+def is_sleep(function: Any) -> bool:
+    name = f"{getattr(function, '__module__', '')}.{getattr(function, '__name__', '')}"
+    return name in ("time.sleep", "asyncio.tasks.sleep")
+
+
+def global_generator_of(function: Any) -> str:
+    """Return the module whose global random generator a function uses or seeds, or "" if there is none."""
+    numpy_random = sys.modules.get("numpy.random")
+    if numpy_random is not None and function is numpy_random.seed:  # the only one that is not a bound method
+        return numpy_random.__name__
+    owner = getattr(function, "__self__", None)
+    for module in filter(None, (random, numpy_random)):
+        if owner is module.random.__self__:
+            return module.__name__
+    return ""
 
 
 def diagnose_call(function: Any, arguments: int) -> Diagnosis | None:

@@ -9,27 +9,35 @@ import ast
 import builtins
 import dataclasses
 import importlib
+import inspect
 import logging
 import os
 import pathlib
-import random
 import sys
 from collections import ChainMap
 from collections.abc import Iterator
 from contextlib import suppress
+from functools import cache
 from pathlib import Path
 from types import FunctionType, ModuleType
-from typing import Any
+from typing import Any, NamedTuple
 
 from rayraft.machine.api.decorators import marked_methods
 from rayraft.machine.calls import warn_once
-from rayraft.machine.checks.impure_calls import EXTERNAL_STATE_DIAGNOSIS, Diagnosis, diagnose_call
+from rayraft.machine.checks.impure_calls import (
+    EXTERNAL_STATE_DIAGNOSIS,
+    Diagnosis,
+    diagnose_call,
+    global_generator_of,
+    is_sleep,
+)
 from rayraft.machine.checks.observer import ray_work_warning
 from rayraft.machine.checks.set_order import SetOrderChecker, syntax_node_name
 from rayraft.machine.code.functions import (
     closure_values,
     function_syntax_tree,
     functions_for_attribute,
+    parse_source,
     underlying_functions,
 )
 from rayraft.machine.code.modules import is_user_module
@@ -42,7 +50,10 @@ _PATH_READ_METHODS = {"exists", "glob", "is_dir", "is_file", "iterdir", "open", 
 _RESOLVABLE_STDLIB_MODULES = {"datetime", "os", "pathlib", "random", "secrets", "socket", "time", "uuid"}
 _RANDOM_GENERATOR_MODULES = {"random", "numpy.random.mtrand", "numpy.random._generator"}
 _ENVIRON_OBJECTS = (os.environ, getattr(os, "environb", None))
-_GLOBAL_RANDOM = getattr(random, "_inst", None)  # the generator behind `random.random` and related functions
+SLEEP_ADVICE = (
+    "cannot wait for anything, because no other call runs during a command, and rayraft.now() stands still. To wait "
+    "for a condition or a time, use @rayraft.command(when=...). To do something later, use rayraft.after"
+)
 
 
 def determinism_warning(cls: type) -> str:
@@ -59,25 +70,38 @@ def determinism_warning(cls: type) -> str:
     return f"{cls.__name__} runs on every node, and its replicas would diverge. Fix the following:{lines}"
 
 
-def warn_of_ray_work(cls: type) -> None:
-    """Warn of each command that calls ``.remote()``. The same warning from a node is then not logged again."""
+def warn_of_ray_work_and_sleeps(cls: type) -> None:
+    """Warn of each command that calls ``.remote()`` or sleeps. A node's equal warning is then not logged again."""
     with suppress(Exception):  # `determinism_warning` logs it
-        list((linter := _DeterminismLinter(cls)).findings())
+        linter = _DeterminismLinter(cls)
+        list(linter.findings())
         for command in linter.submitting_commands:
             warn_once(ray_work_warning(command))
+        for sleep in linter.sleeps.values():
+            warn_once(f"{sleep} {SLEEP_ADVICE}")
+
+
+class _Finding(NamedTuple):
+    line: str  # where it is in the source
+    what: str
+    why: Diagnosis
+    generator: str = ""  # the global random generator whose seeding makes it harmless
 
 
 class _DeterminismLinter:
-    """Walks from a class's commands through all the user functions that they call.
+    """Walks from each of a class's commands through its guard and all the user functions that they call.
 
-    Yields each nondeterministic expression with its location.
+    Yields each nondeterministic expression once, with the first command that reaches it.
     """
 
     def __init__(self, cls: type) -> None:
         self._cls = cls
         self.submitting_commands: list[str] = []  # those that `findings` has seen submit Ray work
-        self._seen: set[Any] = set()  # functions, and classes that commands instantiate
-        self._helpers: set[type] = set()  # those classes, and the ones that the constructor instantiates
+        self.sleeps: dict[str, str] = {}  # those that `findings` has seen, by line
+        self._seen: set[Any] = set()  # the functions that the current command reaches, and the classes it instantiates
+        self._seeded: set[str] = set()  # the global random generators that the current command seeds
+        self._helpers: set[type] = set()  # the classes that the commands and the constructor instantiate
+        self._summarize = cache(self._read_function)  # many commands may share a function
         bases = filter(self._is_user_code, cls.__mro__)
         functions = [each for base in bases for member in vars(base).values() for each in underlying_functions(member)]
         self._set_order_checker = SetOrderChecker(map(function_syntax_tree, functions))
@@ -91,54 +115,78 @@ class _DeterminismLinter:
         commands = [name for name, mark in marked_methods(self._cls).items() if mark.is_command]
         # The constructor runs only once, so it may do anything. Walk it to learn which helpers the commands can reach.
         list(self._check_member(self._cls, "__init__", ""))
-        self._seen.clear()
+        reported: set[_Finding] = set()
         for name in commands:
-            yield from self._check_member(self._cls, name, f"{self._cls.__name__}.{name}")
+            method = f"{self._cls.__name__}.{name}"
+            self._seen.clear()
+            self._seeded.clear()
+            found = list(self._check_member(self._cls, name, method))  # the seed may come after its use in the walk
+            for finding in found:
+                if finding not in reported and finding.generator not in self._seeded:
+                    reported.add(finding)
+                    yield f"{method}, {finding.line}: {finding.what} {finding.why}"
 
-    def _check_member(self, cls: type, name: str, method: str) -> Iterator[str]:
+    def _check_member(self, cls: type, name: str, method: str) -> Iterator[_Finding]:
         for function in functions_for_attribute(cls, name):
             yield from self._check_function(function, cls, method)
 
-    def _check_function(self, function: FunctionType, cls: type | None, method: str) -> Iterator[str]:
+    def _check_function(self, function: FunctionType, cls: type | None, method: str) -> Iterator[_Finding]:
         if function in self._seen or not self._is_user_code(function):
             return
         self._seen.add(function)
-        scope, code = FunctionScope(function), function.__code__
-        file, before = Path(code.co_filename).name, code.co_firstlineno - 1
-        locations = {
-            node: f"{method}, line {before + getattr(node, 'lineno', 1)} of {file}"
-            for node in scope.non_logging_nodes()
-        }
-        if method and any(map(scope.submits_ray_work, ast.walk(scope.tree))):
+        summary = self._summarize(function)
+        self._seeded |= summary.seeded
+        if method and summary.submits_ray_work and method not in self.submitting_commands:
             self.submitting_commands.append(method)
+        for line, sleep in summary.sleeps.items() if method else ():
+            self.sleeps.setdefault(line, f"{method}, {line}: {sleep}")
+        yield from summary.findings
+        for node, line in summary.references.items():
+            yield from self._check_reference(node, summary.scope, cls, method, line)
+
+    def _read_function(self, function: FunctionType) -> _FunctionSummary:
+        scope = FunctionScope(function)
+        summary = _FunctionSummary(scope, any(map(scope.submits_ray_work, ast.walk(scope.tree))))
+        file = Path(function.__code__.co_filename).name
+        lines_before = function.__code__.co_firstlineno - 1
         self._set_order_checker.enter_function(scope.tree)
-        for node, where in locations.items():
+        for node in scope.non_logging_nodes():
+            line = f"line {lines_before + getattr(node, 'lineno', 1)} of {file}"
+            generator = ""
+            if isinstance(node, ast.Call):
+                called = scope.resolve_value(node.func)
+                generator = global_generator_of(called)
+                if generator and called.__name__ == "seed" and (node.args or node.keywords):
+                    summary.seeded.add(generator)
+                if is_sleep(called):
+                    summary.sleeps[line] = f"{ast.unparse(node.func)}()"
+            elif isinstance(node, (ast.Name, ast.Attribute)):
+                summary.references[node] = line
             for what, why in (*scope.findings(node), *self._set_order_checker.findings(node, scope.parent_nodes)):
-                yield _describe_finding(where, what, why)
-        for node, where in locations.items():
-            if isinstance(node, (ast.Name, ast.Attribute)):
-                yield from self._check_reference(node, scope, cls, method, where)
+                summary.findings.append(_Finding(line, what, why, generator))
+        return summary
 
     def _check_reference(
-        self, node: ast.Name | ast.Attribute, scope: FunctionScope, cls: type | None, method: str, where: str
-    ) -> Iterator[str]:
+        self, node: ast.Name | ast.Attribute, scope: FunctionScope, cls: type | None, method: str, line: str
+    ) -> Iterator[_Finding]:
         """Follow a name or attribute to the functions that it refers to."""
         if isinstance(node, ast.Attribute) and cls is not None and scope.is_self(node.value):
             yield from self._check_member(cls, node.attr, method)
             return
         target = scope.resolve_value(node)
         if isinstance(target, FunctionType):
-            yield from self._check_function(target, None, method)
+            for function in underlying_functions(target):  # such as the generator behind a context manager
+                yield from self._check_function(function, None, method)
         elif isinstance(target, type) and target not in self._seen and self._is_user_code(target):
             self._seen.add(target)
             self._helpers.add(target)
-            yield from self._check_constructor(target, method, where)
+            yield from self._check_constructor(target, method, line)
         elif target is _UNRESOLVED_VALUE and isinstance(node, ast.Attribute):
             # Commands may have created the object.
             for helper in list(self._helpers):
                 yield from self._check_member(helper, node.attr, method)
 
-    def _check_constructor(self, helper: type, method: str, where: str) -> Iterator[str]:
+    def _check_constructor(self, helper: type, method: str, line: str) -> Iterator[_Finding]:
         """Check the code that runs when ``helper`` is instantiated."""
         for name in ("__init__", "__new__", "__post_init__"):
             yield from self._check_member(helper, name, method)
@@ -147,18 +195,43 @@ class _DeterminismLinter:
             if isinstance(factory, FunctionType):
                 yield from self._check_function(factory, None, method)
             elif factory is not dataclasses.MISSING and (why := diagnose_call(factory, 0)):
-                yield _describe_finding(where, f"{helper.__name__}.{field.name}, created by {factory.__name__}(),", why)
+                yield _Finding(line, f"{helper.__name__}.{field.name}, created by {factory.__name__}(),", why)
 
 
-def _describe_finding(where: str, what: str, why: Diagnosis) -> str:
-    return f"{where}: {what} {why}"
+@dataclasses.dataclass
+class _FunctionSummary:
+    """What one function's own source shows. A line is described as in "line 7 of jobs.py"."""
+
+    scope: FunctionScope
+    submits_ray_work: bool
+    findings: list[_Finding] = dataclasses.field(default_factory=list)
+    references: dict[ast.Name | ast.Attribute, str] = dataclasses.field(default_factory=dict)  # with their lines
+    sleeps: dict[str, str] = dataclasses.field(default_factory=dict)  # by line
+    seeded: set[str] = dataclasses.field(default_factory=set)  # see `global_generator_of`
+
+
+def _syntax_tree(function: FunctionType) -> ast.AST:
+    """Like `function_syntax_tree`, but find a lambda in its file, because a guard is only part of a decorator."""
+    code = function.__code__
+    if code.co_name != "<lambda>":
+        return function_syntax_tree(function)
+    try:
+        nodes = list(ast.walk(parse_source("".join(inspect.findsource(code)[0]))))
+    except (OSError, SyntaxError):
+        return function_syntax_tree(function)
+    lambdas = [node for node in nodes if isinstance(node, ast.Lambda) and node.lineno == code.co_firstlineno]
+    guards = [node.value for node in nodes if isinstance(node, ast.keyword) and node.arg == "when"]
+    candidates = [node for node in lambdas if node in guards] or lambdas
+    if len(candidates) != 1:
+        return function_syntax_tree(function)
+    return ast.increment_lineno(candidates[0], 1 - code.co_firstlineno)
 
 
 class FunctionScope:
     """One function's syntax tree, with the values of the names that can be resolved statically."""
 
     def __init__(self, function: FunctionType) -> None:
-        self.tree = function_syntax_tree(function)
+        self.tree = _syntax_tree(function)
         nodes = list(ast.walk(self.tree))
         self.parent_nodes = {child: node for node in nodes for child in ast.iter_child_nodes(node)}
         arguments = [node.arg for node in nodes if isinstance(node, ast.arg)]
@@ -170,10 +243,6 @@ class FunctionScope:
             closure_values(function),
             function.__globals__,
             vars(builtins),
-        )
-        calls = [node for node in nodes if isinstance(node, ast.Call) and node.args]
-        self._calls_random_seed = any(
-            getattr(self.resolve_value(call.func), "__name__", "") == "seed" for call in calls
         )
 
     def is_self(self, node: ast.AST) -> bool:
@@ -205,10 +274,7 @@ class FunctionScope:
         why = diagnose_call(called, len(node.args) + len(node.keywords)) if called is not _UNRESOLVED_VALUE else None
         if (called is open and not set(_open_mode(node)) & set("wax")) or self._reads_path(node.func):
             why = EXTERNAL_STATE_DIAGNOSIS
-        is_good = (called is hash and any(map(_is_number, node.args))) or (
-            self._calls_random_seed and getattr(called, "__self__", None) is _GLOBAL_RANDOM
-        )
-        if why and not is_good:
+        if why and not (called is hash and any(map(_is_number, node.args))):
             yield f"{ast.unparse(node.func)}()", why
 
     def submits_ray_work(self, node: ast.AST) -> bool:

@@ -35,6 +35,7 @@ FRAGMENT_RULES = 2  # an entry may hold a `Fragment`
 ACTOR_RULES = 3  # commands may have guards and idempotency keys, and be coroutines; the state may hold locks
 GUARD_RULES = 4  # a guard sees its command's clock, and its verdict is one of the entry's outcomes
 KEY_RULES = 4  # a batch takes one place among the idempotency keys, and a guard that raises does not use up a key
+EXIT_RULES = 4  # a command gets BadCall if it calls Ray to end its process, or if asyncio finds no task or loop
 LATEST_RULES = KEY_RULES
 RequestKey: TypeAlias = tuple[int, int]  # (session, number)
 

@@ -365,7 +365,8 @@ class Cluster(GroupActors):
         """Skip the poison command that the group is stuck on, and return its description.
 
         The command has no effect on any node, and its caller gets CommandFailed. Every node is first asked
-        whether it has applied the command.
+        whether it has applied the command. This also removes a command that never returns, by killing the processes
+        that run it.
 
         Args:
             ignore_unreachable: Ignore unreachable nodes. If one of them has applied the command, that is undone.

@@ -16,7 +16,7 @@ from rayraft.machine.wire.requests import Status
 from rayraft.raft.quorum import majority
 from rayraft.raft.repairs import Repair
 from rayraft.raft.types import NodeId
-from rayraft.ray.admin.actors import errors_by_node, format_node_reasons, gather
+from rayraft.ray.admin.actors import errors_by_node, format_node_reasons, gather, restart_process
 from rayraft.ray.admin.deadlines import (
     FOREVER,
     deadline_expired,
@@ -27,7 +27,13 @@ from rayraft.ray.admin.deadlines import (
 )
 from rayraft.ray.admin.group import GroupActors, newest_class_report, newest_leader, serving_leader
 from rayraft.ray.admin.upgrades import non_witness_members, upgrade_error, with_new_attributes
-from rayraft.ray.reports import Reports, received_reports, running_replicas, status_with_newest_log
+from rayraft.ray.reports import (
+    Reports,
+    nodes_in_slow_command,
+    received_reports,
+    running_replicas,
+    status_with_newest_log,
+)
 from rayraft.ray.wire import HOLD_PROTOCOL
 from rayraft.replica.administration import AdminRequest, CommitRepair, ReleaseHold, encode_admin_request
 from rayraft.replica.faults.repair_decision import Goal, RepairStep, RepairVerdict, decide, furthest_stuck
@@ -96,6 +102,8 @@ def skip_command(
     to skip, because the other nodes automatically adopt that node's state. The command is therefore held first, and
     skipped only if every member reports that it has not applied it.
 
+    A command that does not return is first made a poison command, by killing the processes that run it.
+
     ``without_absent`` proceeds without unreachable members. If one of them has applied the command, it is rebuilt and
     the command's effect is undone. ``although_answered`` skips a command that a node applied before the command began
     to cause crashes, and that may thus have been acknowledged to its caller.
@@ -103,6 +111,7 @@ def skip_command(
     Raises RayraftError if no command is stuck, only some members are stuck, or the command was applied in the meantime.
     Raises NoQuorum on timeout, and WrongVersion if a node is too old to obey a hold.
     """
+    _interrupt_slow_command(cluster)
     stuck, _ = _wait_until_all_stuck(cluster)
     if stuck.place is None:
         raise RayraftError(
@@ -165,6 +174,22 @@ def retry_command(cluster: GroupActors, *, timeout_s: float = 120.0) -> Stuck:
 
 
 # --- helpers ----------------------------------------------------------------------------------------------------------
+
+
+def _interrupt_slow_command(cluster: GroupActors) -> None:
+    """Kill the processes that a slow command occupies, until their nodes are stuck on it or a leader serves."""
+    killed: set[NodeId] = set()
+    for _ in poll():
+        reports = cluster.reports()
+        occupied = nodes_in_slow_command(reports)
+        if serving_leader(reports) is not None or not (occupied or killed):
+            return
+        if not occupied and is_stuck(reports) and killed <= running_replicas(reports).keys():
+            return
+        for node in occupied:
+            restart_process(cluster.actor(node))
+        killed.update(occupied)
+    raise NoQuorum(f"the nodes of {cluster.name!r} have not given up their slow command yet: skip it again")
 
 
 def _wait_until_all_stuck(cluster: GroupActors) -> tuple[Stuck, list[NodeId]]:

@@ -9,7 +9,7 @@ from typing import Any
 from rayraft.errors import ClassNotLoadable, NoQuorum, RayraftError, UpgradeFailed
 from rayraft.machine.api.decorators import marked_methods
 from rayraft.machine.calls import encode_call
-from rayraft.machine.checks.lint import determinism_warning, warn_of_ray_work
+from rayraft.machine.checks.lint import determinism_warning, warn_of_ray_work_and_sleeps
 from rayraft.machine.code.canonical import qualified_class_name
 from rayraft.machine.code.classes import pack_class, read_attached_sources, unpack_class, with_new_attribute_values
 from rayraft.machine.code.fingerprint import edited_parts, fingerprint_class
@@ -112,7 +112,7 @@ def upgrade(cluster: GroupActors, cls: type, *, without_absent: bool) -> int:
 
 def check_class(cls: type) -> None:
     marked_methods(cls)
-    warn_of_ray_work(cls)
+    warn_of_ray_work_and_sleeps(cls)
     if warning := determinism_warning(cls):
         warn_once(warning, warning)
 

@@ -184,5 +184,5 @@ def _replies(actors: list[Any], method: str) -> Iterator[Any]:
     calls = [getattr(actor, method).remote().future() for actor in actors]
     with contextlib.suppress(futures.TimeoutError):
         for call in futures.as_completed(calls, IDENTIFY_TIMEOUT_SECONDS):
-            if call.exception() is None:
+            if call.exception() is None and not isinstance(call.result(), Exception):
                 yield call.result()

@@ -44,6 +44,7 @@ from rayraft.ray.process.garbage import TICK_SECONDS, CycleCollector
 from rayraft.ray.process.leader_watch import LeaderWatchers
 from rayraft.ray.process.priority import request_short_time_slices
 from rayraft.ray.process.runtime import Runtime
+from rayraft.ray.process.slow_command import SlowCommandWatch
 from rayraft.ray.process.transport import FOREVER, RayTransport
 from rayraft.ray.spec import NodeSpec
 from rayraft.ray.wire import ACTOR_PROTOCOL, decode_messages
@@ -57,7 +58,7 @@ from rayraft.replica.log_sync import FORCE_BACKGROUND_ENV_VAR
 from rayraft.replica.memory.heap import is_freezing
 from rayraft.replica.memory.state_reader import StateReader
 from rayraft.replica.snapshots.checkpointer import Checkpointer
-from rayraft.replica.status import Stuck
+from rayraft.replica.status import ReplicaStatus, Stuck
 from rayraft.storage.crash_marker import CrashMarker
 from rayraft.storage.guards.host_watermark import HostWatermark
 from rayraft.storage.guards.identity import Identity
@@ -217,6 +218,7 @@ class RaftLoop:
         self._announced_term = self._replica.raft.term  # the latest term whose leader needs no announcement
         self._leader_loss_reason = ""  # why the last leader was lost, if known
         self._stored_commit = self._replica.raft.log.commit
+        self._slow_command_watch = SlowCommandWatch(self._replica.applier.running_index, time.monotonic)
         self._thread = threading.Thread(target=self._main, name="rayraft-node", daemon=True)
 
     def _is_snapshot_awaited(self) -> bool:
@@ -318,7 +320,7 @@ class RaftLoop:
         self.post(lambda _: self._transport.on_greeting(node, offer))
         return self.offer
 
-    def run(self, function: Callable[[Replica], Any]) -> Any:
+    def run(self, function: Callable[[Replica], Any], wait: Callable[..., Any] = SimpleQueue.get) -> Any:
         """Run ``function`` on the replica between iterations. Return its result or raise its exception."""
         done: SimpleQueue[tuple[Any, BaseException | None]] = SimpleQueue()
 
@@ -332,7 +334,7 @@ class RaftLoop:
 
         self.post(work, lambda error: done.put((None, error)))
         try:
-            result, error = done.get(timeout=REPLY_TIMEOUT_SECONDS)
+            result, error = wait(done, timeout=REPLY_TIMEOUT_SECONDS)
         except Empty:
             raise StorageError(
                 f"the node thread was busy for {REPLY_TIMEOUT_SECONDS} s. Its disk or a command is hung"
@@ -340,6 +342,13 @@ class RaftLoop:
         if error is not None:
             raise error
         return result
+
+    def status(self, methods: Collection[str]) -> ReplicaStatus:
+        """Like `run` for the replica's status, but raise `slow_command_error` if a command keeps the thread busy."""
+        status: ReplicaStatus = self.run(
+            Replica.status, partial(self._slow_command_watch.wait, thread=self._thread.ident or 0, methods=methods)
+        )
+        return status
 
     @property
     def timing(self) -> ReplicaLatencies:

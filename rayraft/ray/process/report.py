@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+from typing import Any
 
 from rayraft.errors import (
     RayraftError,
@@ -13,6 +14,7 @@ from rayraft.errors import (
 from rayraft.raft.types import NodeId
 from rayraft.ray.process.lifecycle import NodeLifecycle
 from rayraft.ray.process.metrics import resident_bytes
+from rayraft.ray.reports import is_slow_command_error
 from rayraft.ray.spec import NodeReport, NodeState
 from rayraft.replica import Replica, ReplicaStatus
 from rayraft.replica.faults.divergence import Divergence
@@ -23,11 +25,24 @@ from rayraft.storage.guards.provenance import (
 )
 
 
-def node_report(node: NodeLifecycle) -> NodeReport:
-    """Return the node's status, even if it is not serving."""
+def report_or_slow_command(node: NodeLifecycle) -> Any:
+    """Return the `node_report`, or a `slow_command_error` while a command occupies the node.
+
+    That error is not raised, because Ray would log it in every caller that has stopped waiting for this node.
+    """
+    try:
+        return node_report(node, gives_up=True)
+    except RayraftError as error:
+        if not is_slow_command_error(error):
+            raise
+        return error.with_traceback(None)
+
+
+def node_report(node: NodeLifecycle, *, gives_up: bool = False) -> NodeReport:
+    """Return the node's status, even if it is not serving. With ``gives_up``, do not wait for a slow command."""
     refused = node.guard_error() is not None
     running = node.loop is not None and node.state is NodeState.RUNNING and not refused
-    replica = _replica_status(node) if running else None
+    replica = _replica_status(node, gives_up) if running else None
     archiving = node.loop.archiving if node.loop is not None and running else None
     held_points = archiving.branch_points if archiving is not None and archiving.is_held else None
     provenance = _provenance(node) if running else Provenance()
@@ -64,10 +79,11 @@ def node_report(node: NodeLifecycle) -> NodeReport:
     )
 
 
-def _replica_status(node: NodeLifecycle) -> ReplicaStatus | None:
+def _replica_status(node: NodeLifecycle, gives_up: bool) -> ReplicaStatus | None:
     """Return the replica's status, or None if the node stops or fails before it can answer."""
     try:
-        status: ReplicaStatus = node.running_loop().run(Replica.status)
+        loop = node.running_loop()
+        status: ReplicaStatus = loop.status(node.state_machine().methods) if gives_up else loop.run(Replica.status)
     except RayraftError:
         if node.loop is not None and not node.loop.stopped.is_set():
             raise

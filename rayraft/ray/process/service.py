@@ -35,7 +35,7 @@ from rayraft.ray.machines.process_exits import which_ended
 from rayraft.ray.process.backup_source import BackupSource
 from rayraft.ray.process.bootstrap import Bootstrap
 from rayraft.ray.process.lifecycle import NodeLifecycle
-from rayraft.ray.process.report import node_report
+from rayraft.ray.process.report import report_or_slow_command
 from rayraft.ray.process.runtime import RayRuntime, Runtime
 from rayraft.ray.spec import NodeReport, NodeSpec, NodeState
 from rayraft.ray.wire import join
@@ -82,7 +82,7 @@ class NodeService:
         self._disk, self._bootstrap = self.lifecycle.disk, Bootstrap(self.lifecycle)
 
         # Callers of every version look up these operations here, by name.
-        self.report = partial(node_report, self.lifecycle)
+        self.report = partial(report_or_slow_command, self.lifecycle)
         self.retire = self.lifecycle.retire
         self.stop = self.lifecycle.stop
         self.format = self._bootstrap.format

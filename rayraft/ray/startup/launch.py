@@ -67,7 +67,7 @@ from rayraft.ray.dispatch import call_node
 from rayraft.ray.machines.disk_survey import DiskKind, DiskSurvey
 from rayraft.ray.machines.installation_check import check_installed
 from rayraft.ray.machines.placement import Place
-from rayraft.ray.reports import received_reports, running_replicas, status_with_newest_log
+from rayraft.ray.reports import is_slow_command_error, received_reports, running_replicas, status_with_newest_log
 from rayraft.ray.spec import NodeReport, NodeSpec, NodeState
 from rayraft.ray.startup.archived import prepare_launch
 from rayraft.ray.startup.attempt import StartAttempt
@@ -440,12 +440,16 @@ def _raise_fatal_node_errors(group: str, reports: Collection[NodeReport]) -> Non
         raise failed[0]
 
 
+def _may_report_later(answer: object) -> bool:
+    """A poison command crashes a node several times before it reports that it is stuck, and a replay may be slow."""
+    return isinstance(answer, ActorUnavailableError) or is_slow_command_error(answer)
+
+
 def _wait_for_first_reports(cluster: Cluster, plan: StartPlan) -> dict[NodeId, NodeReport]:
     """Wait for all new actors to start, except those on machines that are down, and return their reports."""
     here = [node for node in cluster.nodes if node not in plan.unavailable_nodes]
     answers = gather({node: cluster.actor(node).report.remote() for node in here})
-    # A poison command crashes a node several times before the node reports that it is stuck and can be repaired.
-    while restarting := [node for node in here if isinstance(answers[node], ActorUnavailableError)]:
+    while restarting := [node for node in here if _may_report_later(answers[node])]:
         time.sleep(seconds_left(RESTART_POLL_SECONDS))
         if deadline_expired():
             break

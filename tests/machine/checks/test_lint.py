@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
 import datetime as dates
 import logging
 import os
 import random
+import re
 import time
 import uuid
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from datetime import date, datetime
 from functools import cached_property
@@ -20,7 +23,7 @@ from uuid import uuid4 as new
 import pytest
 
 import rayraft
-from rayraft.machine.checks.lint import MAX_FINDINGS, determinism_warning
+from rayraft.machine.checks.lint import MAX_FINDINGS, determinism_warning, warn_of_ray_work_and_sleeps
 from rayraft.ray.admin import notices
 from rayraft.ray.startup import start
 
@@ -284,3 +287,83 @@ def test_start_logs_the_determinism_warning_before_connecting_to_ray(
     with pytest.raises(NoRay):
         rayraft.start(only("by_module"), name="warned", data_dir=tmp_path)
     assert "Only.by_module, line " in caplog.text
+
+
+class Guarded:
+    def _is_due(self) -> bool:
+        return time.monotonic() > 5
+
+    @rayraft.command(key="key", when=lambda self, key: time.time() > max(key, 0, key=lambda each: -each))
+    def inline(self, key: float) -> None:
+        pass
+
+    @rayraft.command(
+        atomic=True,
+        when=lambda self: self._is_due(),
+    )
+    def through_method(self) -> None:
+        pass
+
+    @rayraft.command(when=lambda self: rayraft.now() > 5)
+    def good(self) -> None:
+        pass
+
+
+def test_lint_reads_the_guards_of_commands() -> None:
+    _, inline, through_method = determinism_warning(Guarded).splitlines()
+    line = Guarded.inline.__code__.co_firstlineno
+    assert inline.startswith(f"  Guarded.inline, line {line} of test_lint.py: time.time() reads the clock")
+    assert through_method.startswith(f"  Guarded.through_method, line {line - 2} of test_lint.py: time.monotonic()")
+
+
+@contextmanager
+def seeded(seed: int) -> Iterator[None]:
+    state = random.getstate()
+    random.seed(a=seed)
+    yield
+    random.setstate(state)
+
+
+class Cursor:
+    def _draw(self) -> int:
+        return random.randint(0, 9)
+
+    @rayraft.command
+    def a_seeded(self, seed: int) -> int:
+        with seeded(seed):
+            return self._draw() + random.randint(0, 9)
+
+    @rayraft.command
+    def b_unseeded(self) -> int:
+        return self._draw()
+
+
+def test_lint_accepts_the_global_generator_only_in_commands_that_seed_it() -> None:
+    _, finding = determinism_warning(Cursor).splitlines()
+    assert finding.startswith("  Cursor.b_unseeded, line ")
+
+
+class Limiter:
+    def __init__(self) -> None:
+        time.sleep(0)
+
+    @rayraft.command
+    def admit(self) -> None:
+        while rayraft.now() < 5:
+            time.sleep(0.05)
+
+    @rayraft.command
+    async def admit_async(self) -> None:
+        await asyncio.sleep(0.05)
+
+    @rayraft.query
+    def slow(self) -> None:
+        time.sleep(1)
+
+
+def test_lint_warns_of_a_sleep_in_a_command(caplog: pytest.LogCaptureFixture) -> None:
+    warn_of_ray_work_and_sleeps(Limiter)
+    blocking, suspending = caplog.messages
+    assert re.match(r"Limiter\.admit, line \d+ of test_lint.py: time\.sleep\(\) .*when=", blocking)
+    assert re.match(r"Limiter\.admit_async, line \d+ of test_lint.py: asyncio\.sleep\(\) .*when=", suspending)
+    assert determinism_warning(Limiter) == ""

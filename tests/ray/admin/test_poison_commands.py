@@ -15,6 +15,7 @@ from rayraft.raft.repairs import Repair
 from rayraft.raft.types import Configuration, NodeId
 from rayraft.ray.admin import poison_commands
 from rayraft.ray.admin.poison_commands import is_stuck, retry_command, skip_command, stuck_command, wait_for_leader
+from rayraft.ray.reports import slow_command_error
 from rayraft.ray.spec import NodeReport, NodeState
 from rayraft.ray.wire import PROTOCOL_VERSION
 from rayraft.replica.administration import AdminRequest, CommitRepair, PlaceHold, ReleaseHold, TryAgain
@@ -201,3 +202,31 @@ def test_wait_for_leader_returns_the_stuck_command_if_all_nodes_are_stuck() -> N
     group.stuck[2] = None
     with pytest.raises(NoQuorum):
         wait_for_leader(group, 0.0)
+
+
+def test_skip_command_kills_the_nodes_in_a_command_that_never_returns(monkeypatch: pytest.MonkeyPatch) -> None:
+    group = ScriptedGroup(dict.fromkeys((1, 2, 3), BROKEN))
+    kills_left = {1: 3, 2: 1, 3: 2}
+    stuck_reports = group.reports
+    busy = slow_command_error("shrink()", 5)
+
+    def kill(node: NodeId) -> None:
+        kills_left[node] -= 1
+
+    def actor(node: NodeId) -> Any:
+        return node if kills_left[node] else ScriptedGroup.actor(group, node)
+
+    monkeypatch.setattr(group, "reports", lambda: stuck_reports() | {n: busy for n, left in kills_left.items() if left})
+    monkeypatch.setattr(group, "actor", actor)
+    monkeypatch.setattr(poison_commands, "restart_process", kill)
+    assert skipped(group) == BROKEN
+    assert kills_left == {1: 0, 2: 0, 3: 0}
+
+
+def test_skip_command_kills_no_node_while_a_leader_serves(monkeypatch: pytest.MonkeyPatch) -> None:
+    group = ScriptedGroup({1: None, 2: None})
+    reports = group.reports() | {3: slow_command_error("shrink()", 5)}
+    monkeypatch.setattr(group, "reports", lambda: reports)
+    monkeypatch.setattr(poison_commands, "restart_process", pytest.fail)
+    with pytest.raises(RayraftError, match="is not stuck"):
+        skipped(group)

@@ -6,11 +6,12 @@ import os
 from collections.abc import Callable
 
 import pytest
+import ray
 from typer.testing import CliRunner
 
 import rayraft
 from rayraft.cli import app
-from rayraft.errors import CommandFailed
+from rayraft.errors import BadCall, CommandFailed
 from tests.support import until
 
 pytestmark = pytest.mark.cluster
@@ -23,6 +24,8 @@ class Pictures:
     def shrink(self, picture: str) -> int:
         if picture == "broken.png":
             os._exit(139)  # stands for a segmentation fault in a C library
+        if picture == "last.png":
+            ray.actor.exit_actor()
         self.made = self.made + 1
         return self.made
 
@@ -62,6 +65,8 @@ def test_poison_command_is_reported_and_can_be_skipped_or_fixed(
     assert handle.cluster.skip_command() == "shrink('broken.png')"
     with pytest.raises(CommandFailed, match="was skipped by an operator"):
         broken.result(timeout_s=60)
+    with pytest.raises(BadCall, match="exit_actor"):
+        handle.shrink("last.png")
     assert handle.shrink("b.png") == 2
 
     handle.shrink.remote("broken.png")

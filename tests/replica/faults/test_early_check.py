@@ -12,7 +12,7 @@ import ray
 import rayraft
 from rayraft.machine.calls import KEYED_CALL_METHOD, decode_results, encode_call, encode_fenced, warn_once
 from rayraft.machine.checks import observer
-from rayraft.machine.checks.lint import warn_of_ray_work
+from rayraft.machine.checks.lint import warn_of_ray_work_and_sleeps
 from rayraft.machine.code.classes import pack_class
 from rayraft.machine.hashing import attributes, digest
 from rayraft.machine.hashing.attributes import MAX_BYTES, MAX_VALUES, AttributeHasher
@@ -267,7 +267,7 @@ def test_lint_names_the_commands_that_submit_ray_work(caplog: pytest.LogCaptureF
             return self.repository.remote("origin")
 
     warn_once.cache_clear()
-    warn_of_ray_work(Tracker)
+    warn_of_ray_work_and_sleeps(Tracker)
     warn_once(observer.ray_work_warning("Tracker.submit"))  # as a node's reply does
     assert sorted(text.split()[0] for text in caplog.messages) == ["Tracker.launch", "Tracker.submit"]
 

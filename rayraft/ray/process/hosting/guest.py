@@ -18,6 +18,7 @@ from rayraft.raft.types import NodeId
 from rayraft.ray.discovery.link_offers import Offer
 from rayraft.ray.node import Node
 from rayraft.ray.pending import OnReply
+from rayraft.ray.process.exits import guard_process_exits
 from rayraft.ray.process.hosting.pipe import PipeEnd
 from rayraft.ray.process.oom import MemoryPressureMonitor
 from rayraft.ray.process.runtime import PEER_HANDSHAKE_TIMEOUT_SECONDS
@@ -105,6 +106,7 @@ def be_node(pipe: Connection, spec: NodeSpec, address: str) -> None:
     """Run the node for ``spec`` until the host kills this process or exits. Ray restarts an exited host."""
     if sys.platform == "linux":
         ctypes.CDLL(None).prctl(_SET_PARENT_DEATH_SIGNAL, signal.SIGKILL)
+    guard_process_exits(own_actor=None)
     start_freezing()
     node: Future[NodeService] = Future()
     pools = {
