@@ -48,6 +48,7 @@ ESSENTIALS = {
 }
 FEATURES = {  # section: (guide, names)
     "Waiting for several calls": ("objects/call-reference.md", "get wait_ready"),
+    "Idempotency keys": ("../guides/idempotency.md", "task_key"),
     "Batches and tracing": ("../getting-started/calls.md", "Batch Trace FollowerSteps"),
     "Replicated classes": (
         "../getting-started/classes.md",

@@ -106,6 +106,7 @@ if TYPE_CHECKING:
     from rayraft.ray.settings import Settings
     from rayraft.ray.startup.restore import restore
     from rayraft.ray.startup.start import start
+    from rayraft.ray.task_keys import task_key
     from rayraft.storage.backup import BackupHeader
     from rayraft.versions import __version__ as __version__
     from rayraft.workflows.flow import Flow, continue_as_new
@@ -232,6 +233,7 @@ _MODULE_BY_NAME = {
     "restore": "rayraft.ray.startup.restore",
     "Settings": "rayraft.ray.settings",
     "start": "rayraft.ray.startup.start",
+    "task_key": "rayraft.ray.task_keys",
     "BackupHeader": "rayraft.storage.backup",
     "__version__": "rayraft.versions",
 }
@@ -344,6 +346,7 @@ __all__ = [
     "sleep",
     "start",
     "step",
+    "task_key",
     "this_process",
     "this_step",
     "transaction",

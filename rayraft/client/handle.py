@@ -172,7 +172,7 @@ class Handle:
                 independently, so the command is not atomic. It has no effect until the object is sharded.
             idempotency_key: Identifies one command or batch, so that it is safe to send again from any process. If the
                 group has seen the key, it returns the first outcome, or raises BadCall if that was another call. A
-                group remembers the last 100,000 keys. Queries ignore the key.
+                group remembers the last 100,000 keys. Queries ignore the key. In a Ray task, use `rayraft.task_key`.
             in_parts: An older name for ``chunked``.
             timeout: Another name for ``timeout_s``.
 

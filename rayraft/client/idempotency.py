@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+from collections.abc import Callable
 from typing import Any, NamedTuple
 from uuid import UUID
 
@@ -11,8 +13,13 @@ from rayraft.machine.hashing.content import state_content
 from rayraft.machine.hashing.digest import digest_of
 from rayraft.machine.idempotency import USER_KEYS
 from rayraft.machine.pickling.external_objects import foreign_identity
+from rayraft.util.lazy import load_if_ray_is_imported
 
 FINGERPRINT_BYTES = 8
+# The ID of a Ray task: its own part, no actor, and a job's number. Those of actor calls are unique across clusters.
+_TASK_ID = re.compile(r"[0-9a-f]{16}f{24}[0-9a-f]{6}00", re.IGNORECASE)
+
+ray_session_name: Callable[[], str] = str  # `rayraft.ray.task_keys` replaces this
 
 
 class IdempotencyKey(NamedTuple):
@@ -27,9 +34,10 @@ class IdempotencyKey(NamedTuple):
         if not isinstance(given, (str, bytes, int, UUID)) or isinstance(given, bool) or given in ("", b""):
             raise BadConfiguration(
                 f"idempotency_key must be a non-empty string, bytes, an integer or a UUID, not {given!r:.200}. Use "
-                "something that is the same in every attempt, such as ray.get_runtime_context().get_task_id()"
+                "something that is the same in every attempt, such as rayraft.task_key()"
             )
         text = str.__str__(given) if isinstance(given, str) else str(given)
+        text += _cluster_suffix(given)
         return cls(USER_KEYS, text.encode(errors="backslashreplace").decode())
 
     def in_batch(self, position: int) -> IdempotencyKey:
@@ -44,6 +52,24 @@ class IdempotencyKey(NamedTuple):
         """
         identity = (method, args, sorted(kwargs.items())) if self.scope == USER_KEYS else method
         return encode_keyed(self.scope, self.text, digest_of(identity, _content)[:FINGERPRINT_BYTES], call)
+
+
+def _cluster_suffix(key: str | bytes | int | UUID) -> str:
+    """Return what makes a key unique across Ray clusters if it contains a task ID, which every new cluster repeats.
+
+    The ID is recognized by its form, so the key is the same in every thread and process that it is passed to.
+    """
+    if isinstance(key, bytes):
+        spellings = f"{key!r} {key.hex()}"
+    elif isinstance(key, int):
+        spellings = f"{key:048x}"
+    else:
+        spellings = key if isinstance(key, str) else ""
+    if _TASK_ID.search(spellings) is None:
+        return ""
+    load_if_ray_is_imported()
+    session = ray_session_name()
+    return f" in {session}" if session else ""
 
 
 def _content(value: Any) -> Any:

@@ -23,6 +23,7 @@ from rayraft.client.trace import CommandTrace
 from rayraft.client.unretrieved import ErrorTracker
 from rayraft.errors import BadCall, CommandTimeout
 from rayraft.machine.calls import Raised, decode_results, unwrap_result, warn_once
+from rayraft.machine.idempotency import LATE_RETRY_WARNING
 from rayraft.machine.pickling.arguments import PLAIN_TYPES
 from rayraft.util.parameters import ANY_DURATION, Duration, merge_synonyms
 from rayraft.util.per_process import current_process
@@ -36,6 +37,7 @@ else:
 
 WITHDRAWN_CALL = b""  # placeholder for a call withdrawn before sending; an encoded call is never empty
 MAX_SCANNED_BYTES = 4096  # searching a larger reply for errors costs more than an `ErrorTracker`
+_LATE_RETRY_WARNING = LATE_RETRY_WARNING.encode()
 _allocate = object.__new__
 TIMER_SLACK_SECONDS = 0.005  # seconds that a timeout may fire late, so that coroutines can share a timer
 
@@ -49,9 +51,14 @@ class Reply(Struct, eq=False):
     make_safe: Callable[[Any], Any] | None = None  # applied to each result from a cluster with another Python
 
     def may_have_errors(self) -> bool:
-        """Return False if it is clear without decoding that no call raised. Only a pickled reply can hold errors."""
+        """Return False if it is clear without decoding that no call raised. Only a pickled reply can hold errors.
+
+        The warning about forgotten keys counts as one, so that it reaches a caller who never reads its results.
+        """
         data = self._encoded
-        return not data or (data[0] == 0x80 and (len(data) > MAX_SCANNED_BYTES or b"Raised" in data))
+        if not data or data[0] != 0x80:
+            return not data
+        return len(data) > MAX_SCANNED_BYTES or b"Raised" in data or _LATE_RETRY_WARNING in data
 
     def results(self) -> list[Any]:
         if self.decoded is None:

@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import hashlib
+import re
+import struct
 from collections import deque
-from collections.abc import Container, Iterable
+from collections.abc import Iterable
 from operator import attrgetter
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
 from rayraft.errors import BadCall, CommandFailed
+from rayraft.machine.api.apply_context import APPLY_CONTEXT
 from rayraft.machine.calls import Raised, decode_results, encode_results
+from rayraft.machine.wire.requests import KEY_RULES
 
 # Each scope has its own limits, so that a busy actor cannot evict the keys of a user or a workflow. Logs contain these.
 USER_KEYS, ACTOR_KEYS, WORKFLOW_KEYS = range(3)
@@ -19,19 +23,56 @@ MAX_KEYS: Final = 100_000  # per scope; part of the protocol, because all replic
 MAX_OUTCOME_BYTES: Final = 64 << 20  # per scope
 ALL_SLOTS: Final = -2  # the slot of a command without a key, whose repeat may reach any shard
 UNROUTED: Final = -1  # the slot of a command that stays in its shard
+MAX_BATCH_GAP: Final = 1_000  # commands in a row that never ran; a command after more gets a record of its own
+LATE_RETRY_WARNING: Final = "A retry that arrives later is applied again"  # clients search replies for this
+
+_KEY_IN_BATCH = re.compile(r"(.*)\0([1-9][0-9]{0,8})", re.DOTALL)  # see `IdempotencyKey.in_batch`
+_LIST_HEADER = struct.Struct(">BI")  # of a MessagePack list
+_LIST_TAG = 0xDD
 
 
-class KeyRecord(msgspec.Struct, array_like=True, gc=False):
-    """Snapshots and the pages of moves store these."""
+class BatchRecord(msgspec.Struct, array_like=True, gc=False):
+    """The commands of a batch after the first. Once ``replies`` is dropped, its size does not depend on theirs."""
+
+    length: int = 1  # the position after the last command that ran
+    gaps: list[int] = []  # the positions whose method never ran
+    replies: bytearray = bytearray()  # for each position from 1 on, its fingerprint and outcome in MessagePack
+
+
+class KeyRecord(msgspec.Struct, array_like=True, gc=False, omit_defaults=True):
+    """Snapshots and the pages of moves store these. A batch has the record of its first command.
+
+    That command's slot is enough for a batch, because a repeat reaches one shard as a whole or has no effect.
+    """
 
     key: bytes  # from `hash_key`
     fingerprint: bytes  # identifies the call
     slot: int  # the record follows this hash slot to other shards
     time: int  # log time in ms
     outcome: bytes  # from `encode_results`; empty once it is dropped
+    batch: BatchRecord | None = None
+
+    @property
+    def outcome_bytes(self) -> int:
+        return len(self.outcome) + (len(self.batch.replies) if self.batch else 0)
+
+    def drop_outcomes(self) -> None:
+        self.outcome = b""
+        if self.batch is not None:
+            self.batch.replies = bytearray()
+
+    def exported(self, now: int) -> KeyRecord:
+        """Return a copy for another shard. Its time is relative, since each shard has its own."""
+        if self.slot != ALL_SLOTS:
+            return KeyRecord(self.key, self.fingerprint, self.slot, self.time - now, self.outcome, self.batch)
+        batch = self.batch and BatchRecord(self.batch.length, self.batch.gaps)
+        return KeyRecord(self.key, self.fingerprint, self.slot, self.time - now, b"", batch)  # see `KeyTable.merge`
 
 
-_decode_records = msgspec.msgpack.Decoder(dict[int, list[KeyRecord]]).decode
+_Records = dict[int, list[KeyRecord]]  # by scope
+# Records with batches are inside a list. Older versions then refuse them, instead of ignoring the field.
+_decode_records = msgspec.msgpack.Decoder(_Records | tuple[_Records]).decode
+_decode_replies = msgspec.msgpack.Decoder(list[tuple[bytes, bytes]]).decode
 
 
 def hash_key(key: str) -> bytes:
@@ -45,111 +86,230 @@ class KeyTable:
     1. It has at most `MAX_KEYS` records, and forgets the oldest first. This depends only on the log.
     2. The outcomes take at most `MAX_OUTCOME_BYTES`, or there is only one. Equal results may pickle to different
        sizes, so replicas may drop different outcomes. That only affects replies, because the key stays.
+    3. A batch's record tells which of its commands ran, and has the replies of all of them or of none.
     """
 
     __slots__ = ("_by_key", "_outcome_bytes", "_with_outcome", "records")
 
     def __init__(self, records: Iterable[KeyRecord] = ()) -> None:
-        self.records: deque[KeyRecord] = deque()  # oldest first
-        self._with_outcome: deque[KeyRecord] = deque()
-        self._by_key: dict[bytes, KeyRecord] = {}
-        self._outcome_bytes = 0
-        for record in records:
-            self.add(record)
+        self.records = deque(records)  # oldest first
+        self._by_key = {record.key: record for record in self.records}
+        self._with_outcome = deque(filter(attrgetter("outcome"), self.records))
+        self._outcome_bytes = sum(record.outcome_bytes for record in self._with_outcome)
+        self._trim()
 
     def get(self, key: bytes) -> KeyRecord | None:
         return self._by_key.get(key)
 
-    def add(self, record: KeyRecord) -> None:
+    def add(self, record: KeyRecord) -> KeyRecord | None:
+        """Add a record with an outcome. Return the one that is forgotten to make room, if any."""
         self._by_key[record.key] = record
         self.records.append(record)
-        if record.outcome:
-            self._with_outcome.append(record)
-            self._outcome_bytes += len(record.outcome)
-        if len(self.records) > MAX_KEYS and self._by_key.pop(self.records.popleft().key).outcome:
-            self._drop_oldest_outcome()
-        while self._outcome_bytes > MAX_OUTCOME_BYTES and len(self._with_outcome) > 1:
-            self._drop_oldest_outcome()
+        self._with_outcome.append(record)
+        self._outcome_bytes += record.outcome_bytes
+        return self._trim()
 
-    def _drop_oldest_outcome(self) -> None:
-        record = self._with_outcome.popleft()
-        self._outcome_bytes -= len(record.outcome)
-        record.outcome = b""
+    def add_to_batch(self, position: int, command: KeyRecord) -> bool:
+        """Add a later command to the batch of the newest record. Return False if the position does not continue it."""
+        first = self.records[-1]
+        batch = first.batch or BatchRecord()
+        if not 0 <= position - batch.length <= MAX_BATCH_GAP:
+            return False
+        gaps = range(batch.length, position)
+        replies = msgspec.msgpack.encode((b"", b"")) * len(gaps)
+        replies += msgspec.msgpack.encode((command.fingerprint, command.outcome))
+        batch.gaps += gaps
+        batch.replies += replies
+        batch.length = position + 1
+        first.batch = batch
+        if first.slot == UNROUTED:
+            first.slot = command.slot
+        self._outcome_bytes += len(replies)
+        self._trim()
+        return True
+
+    def merge(self, arrivals: Iterable[KeyRecord]) -> None:
+        """Add records from another shard, and keep the newest of both. Every move runs this, so it must be fast."""
+        for arrival in arrivals:
+            record = self._by_key.setdefault(arrival.key, arrival)
+            if record is arrival:
+                self.records.append(arrival)
+                self._outcome_bytes += arrival.outcome_bytes
+            if arrival.slot == ALL_SLOTS:  # the shards' results no longer add up to the original one
+                self._drop_outcomes(record)
+        self.records = deque(sorted(self.records, key=attrgetter("time")))
+        self._with_outcome = deque(filter(attrgetter("outcome"), self.records))
+        self._trim()
+
+    def _trim(self) -> KeyRecord | None:
+        """Restore the limits, and return the newest record that is forgotten."""
+        forgotten = None
+        while len(self.records) > MAX_KEYS:
+            forgotten = self._by_key.pop(self.records.popleft().key)
+            if forgotten.outcome:
+                self._drop_outcomes(self._with_outcome.popleft())
+        while self._outcome_bytes > MAX_OUTCOME_BYTES and len(self._with_outcome) > 1:
+            self._drop_outcomes(self._with_outcome.popleft())
+        return forgotten
+
+    def _drop_outcomes(self, record: KeyRecord) -> None:
+        self._outcome_bytes -= record.outcome_bytes
+        record.drop_outcomes()
 
     def check(self) -> None:
         assert len(self._by_key) == len(self.records) <= MAX_KEYS, "1: the keys are distinct and bounded"
         assert [each for each in self.records if each.outcome] == [*self._with_outcome], "2: outcomes are tracked"
-        assert sum(len(each.outcome) for each in self.records) == self._outcome_bytes, "2: their size is accurate"
+        assert sum(each.outcome_bytes for each in self.records) == self._outcome_bytes, "2: their size is accurate"
         assert self._outcome_bytes <= MAX_OUTCOME_BYTES or len(self._with_outcome) == 1, "2: they are bounded"
+        for batch in filter(None, map(attrgetter("batch"), self.records)):
+            assert all(0 < gap < batch.length - 1 for gap in batch.gaps), "3: the first and last commands ran"
+            assert not batch.replies or len(_replies_of(batch)) == batch.length - 1, "3: no reply is missing"
+
+
+class _NewestKey(NamedTuple):
+    log_index: int
+    scope: int
+    key: str
 
 
 class IdempotencyKeys:
-    """A `KeyTable` for each scope that has been used."""
+    """A `KeyTable` for each scope that has been used.
 
-    __slots__ = ("_tables",)
+    The commands of a batch arrive one after another in one log entry. Only those share a record, so a record that has
+    been copied to another shard never gains commands.
+    """
+
+    __slots__ = ("_newest", "_repeated", "_tables")
 
     def __init__(self, saved: bytes = b"") -> None:
         """``saved`` is the result of `dump`."""
-        self._tables = {scope: KeyTable(records) for scope, records in _decode_records(saved).items()} if saved else {}
+        self._tables = {scope: KeyTable(records) for scope, records in _decode(saved).items()} if saved else {}
+        self._newest: _NewestKey | None = None
+        # The batch that is being repeated, with its decoded replies.
+        self._repeated: tuple[BatchRecord, list[tuple[bytes, bytes]]] | None = None
+
+    @property
+    def count(self) -> int:
+        return sum(len(table.records) for table in self._tables.values())
 
     def find(self, scope: int, key: str) -> KeyRecord | None:
-        return self._tables[scope].get(hash_key(key)) if scope in self._tables else None
+        """Return the record of a command. That of a batch's later command loses its fingerprint with its outcome."""
+        if (table := self._tables.get(scope)) is None:
+            return None
+        if (record := table.get(hash_key(key))) is not None:
+            return record
+        batch_key, position = _split_key(key)
+        first = table.get(hash_key(batch_key)) if position else None
+        if first is None or first.batch is None or position >= first.batch.length or position in first.batch.gaps:
+            return None
+        fingerprint, outcome = self._reply_in_batch(first.batch, position)
+        return KeyRecord(first.key, fingerprint, first.slot, first.time, outcome)
 
-    def record(self, scope: int, key: str, fingerprint: bytes, slot: int, time: int, outcome: Any) -> None:
-        """Remember a new key. ``outcome`` is a result from `freeze_result`, or a `Raised`."""
+    def _reply_in_batch(self, batch: BatchRecord, position: int) -> tuple[bytes, bytes]:
+        if not batch.replies:
+            return b"", b""
+        if self._repeated is None or self._repeated[0] is not batch or position > len(self._repeated[1]):
+            self._repeated = batch, _replies_of(batch)
+        return self._repeated[1][position - 1]
+
+    def record(self, scope: int, key: str, fingerprint: bytes, slot: int, time: int, outcome: Any) -> KeyRecord | None:
+        """Remember a new key, and return the record that is forgotten for it, if any.
+
+        ``outcome`` is a result from `freeze_result`, or a `Raised`.
+        """
         if scope not in self._tables:
             self._tables[scope] = KeyTable()
-        self._tables[scope].add(KeyRecord(hash_key(key), fingerprint, slot, time, encode_results([outcome])))
+        table = self._tables[scope]
+        record = KeyRecord(hash_key(key), fingerprint, slot, time, encode_results([outcome]))
+        batch_key, position = _split_key(key)
+        continues_batch = self._newest == (APPLY_CONTEXT.index, scope, batch_key)
+        if continues_batch and not APPLY_CONTEXT.predates(KEY_RULES) and table.add_to_batch(position, record):
+            return None
+        self._newest = _NewestKey(APPLY_CONTEXT.index, scope, key)
+        return table.add(record)
 
     def dump(self) -> bytes:
         return _encode({scope: [*table.records] for scope, table in self._tables.items()})
 
     def digest(self) -> bytes:
         """Return a hash of the keys, or nothing if there are none. Logs contain it."""
-        keys = [b"".join(record.key for record in table.records) for _, table in sorted(self._tables.items())]
+        keys = [
+            b"".join(
+                each.key + msgspec.msgpack.encode((each.batch.length, each.batch.gaps)) if each.batch else each.key
+                for each in table.records
+            )
+            for _, table in sorted(self._tables.items())
+        ]
         return hashlib.blake2b(msgspec.msgpack.encode(keys), digest_size=16).digest() if keys else b""
 
-    def export(self, slots: Container[int], now: int) -> bytes:
-        """Return copies of the records that move with ``slots``. Times are relative, since each shard has its own."""
+    def all_slots_mark(self) -> bytes:
+        """Return a value that changes when a command adds a record with `ALL_SLOTS`, but not when one is forgotten."""
+        return b"".join(
+            next((each.key for each in reversed(table.records) if each.slot == ALL_SLOTS), b"")
+            for _, table in sorted(self._tables.items())
+        )
+
+    def export(self, slots: Iterable[int], now: int, *, with_all_slots: bool = True) -> bytes:
+        """Return copies of the records that move with ``slots``."""
+        moving = {*slots, ALL_SLOTS} if with_all_slots else {*slots}
         return _encode(
             {
-                scope: [
-                    KeyRecord(each.key, each.fingerprint, each.slot, each.time - now, each.outcome)
-                    for each in table.records
-                    if each.slot in slots or each.slot == ALL_SLOTS
-                ]
+                scope: [each.exported(now) for each in table.records if each.slot in moving]
                 for scope, table in self._tables.items()
             }
         )
 
     def merge(self, exported: bytes, now: int) -> None:
-        """Add the result of another shard's `export`, and keep the newest keys of both."""
-        for scope, arrivals in _decode_records(exported).items():
-            records = {each.key: each for each in self._tables[scope].records} if scope in self._tables else {}
+        """Add the result of another shard's `export`. Raise BadCall if a node of this shard cannot read it."""
+        records = _decode(exported)
+        if APPLY_CONTEXT.predates(KEY_RULES) and _has_batches(records):  # older nodes raise this type too
+            raise BadCall(
+                "the idempotency keys of batches cannot move to a shard that may have a node with rayraft 1.2.0 or "
+                "older. Upgrade the nodes with `rayraft restart NAME`, start or remove any that is down, and reshard "
+                "again"
+            )
+        self._newest = None
+        for scope, arrivals in records.items():
             for arrival in arrivals:
                 arrival.time += now
-                record = records.setdefault(arrival.key, arrival)
-                if arrival.slot == ALL_SLOTS:  # the shards' results no longer add up to the original one
-                    record.outcome = b""
-            self._tables[scope] = KeyTable(sorted(records.values(), key=attrgetter("time")))
+            self._tables.setdefault(scope, KeyTable()).merge(arrivals)
 
     def check(self) -> None:
         for table in self._tables.values():
             table.check()
 
 
-def _encode(records: dict[int, list[KeyRecord]]) -> bytes:
+def _split_key(key: str) -> tuple[str, int]:
+    """Return the key of a command's batch, and its position in it. A single command has position 0."""
+    match = _KEY_IN_BATCH.fullmatch(key) if "\0" in key else None
+    return (key, 0) if match is None else (match[1], int(match[2]))
+
+
+def _replies_of(batch: BatchRecord) -> list[tuple[bytes, bytes]]:
+    return _decode_replies(_LIST_HEADER.pack(_LIST_TAG, batch.length - 1) + batch.replies)
+
+
+def _has_batches(records: _Records) -> bool:
+    return any(any(map(attrgetter("batch"), each)) for each in records.values())
+
+
+def _encode(records: _Records) -> bytes:
     used = {scope: each for scope, each in records.items() if each}
-    return msgspec.msgpack.encode(used) if used else b""
+    return msgspec.msgpack.encode([used] if _has_batches(used) else used) if used else b""
+
+
+def _decode(data: bytes) -> _Records:
+    records: _Records | tuple[_Records] = _decode_records(data)
+    return records if isinstance(records, dict) else records[0]
 
 
 def repeated_outcome(record: KeyRecord, key: str, fingerprint: bytes) -> Any:
     """Return the reply to a call whose key is known. Errors are not raised, because the command does not run."""
-    if fingerprint != record.fingerprint:
+    if record.fingerprint and fingerprint != record.fingerprint:
         return Raised.of(
             BadCall(
                 f"the idempotency key {key!r:.200} was already used for another method or other arguments, so this "
-                "call had no effect. Give each command its own key, for example f'{task_id}/{number}'"
+                "call had no effect. Give each command its own key, for example f'{key}/{number}'"
             )
         )
     if not record.outcome:

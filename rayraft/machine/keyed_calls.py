@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
@@ -10,17 +11,28 @@ from rayraft.errors import BadCall, ClassNotLoadable
 from rayraft.machine.api.context import APPLY_CONTEXT
 from rayraft.machine.api.guards import NOT_READY
 from rayraft.machine.calls import Call, Raised
+from rayraft.machine.checks.observer import CommandObserver
 from rayraft.machine.disk.rows import RowFault
-from rayraft.machine.idempotency import ALL_SLOTS, UNROUTED, repeated_outcome
+from rayraft.machine.guarded_calls import GuardedCalls
+from rayraft.machine.idempotency import (
+    ACTOR_KEYS,
+    ALL_SLOTS,
+    LATE_RETRY_WARNING,
+    MAX_KEYS,
+    UNROUTED,
+    USER_KEYS,
+    repeated_outcome,
+)
 from rayraft.machine.instance import Instance
 from rayraft.machine.pickling.state import RollbackFailed
 from rayraft.machine.sharding.routes import Route, slot_for_key
-from rayraft.machine.wire.requests import ACTOR_RULES
+from rayraft.machine.wire.requests import ACTOR_RULES, KEY_RULES
 
 OLD_NODES_MESSAGE = (
     "idempotency keys need a version of rayraft newer than 1.1.0 on every node, so this call had no effect. Upgrade "
     "the nodes with `rayraft restart NAME`, and start or remove any that has been down since the upgrade"
 )
+SHORT_MEMORY_MINUTES = 10  # callers are warned while keys are forgotten sooner
 
 
 class KeyedCalls:
@@ -29,11 +41,16 @@ class KeyedCalls:
     def __init__(
         self,
         instance: Instance,
+        guarded_calls: GuardedCalls,
+        observer: CommandObserver,
         admit: Callable[[bytes], Call],
         run: Callable[[Call], Any],
         freeze: Callable[[Any], Any],
     ) -> None:
         self._instance, self._admit, self._run, self._freeze = instance, admit, run, freeze
+        self._guarded_calls = guarded_calls
+        self._observer = observer
+        self._warns_until: dict[int, int] = {}  # log time in ms, by scope
 
     def apply(self, scope: int, key: str, fingerprint: bytes, encoded: bytes) -> Any:
         """Return the command's first outcome. A call that never reaches its method does not use up the key.
@@ -58,10 +75,52 @@ class KeyedCalls:
             raise
         except BaseException as error:
             traceback = error.__traceback__  # `Raised.of` clears it
-            keys.record(scope, key, fingerprint, slot, APPLY_CONTEXT.time or 0, Raised.of(error))
+            if APPLY_CONTEXT.predates(KEY_RULES) or self._has_reached_method(call, error):
+                self._record(scope, key, fingerprint, slot, Raised.of(error))
             raise error.with_traceback(traceback)  # noqa: B904
-        keys.record(scope, key, fingerprint, slot, APPLY_CONTEXT.time or 0, outcome)
+        self._record(scope, key, fingerprint, slot, outcome)
         return outcome
+
+    def _has_reached_method(self, call: Call, error: BaseException) -> bool:
+        """Return False if ``error`` is from the guard, or from arguments that the method does not accept."""
+        if call.method in self._instance.guards:  # its arguments are bound before the guard runs
+            return self._guarded_calls.has_passed
+        return type(error) is not TypeError or _may_accept(getattr(self._instance.obj, call.method, None), call)
+
+    def _record(self, scope: int, key: str, fingerprint: bytes, slot: int, outcome: Any) -> None:
+        """Remember a key, and warn callers until none has been forgotten early for a while."""
+        now = APPLY_CONTEXT.time or 0
+        forgotten = self._instance.services.idempotency_keys.record(scope, key, fingerprint, slot, now, outcome)
+        period = SHORT_MEMORY_MINUTES * 60_000
+        subject = f"idempotency keys {scope}"
+        if forgotten is not None and now - forgotten.time < period:
+            self._warns_until[scope] = now + period
+            if subject not in self._observer.warnings:
+                self._observer.warnings[subject] = _short_memory_warning(self._instance.cls.__name__, scope)
+        elif now >= self._warns_until.get(scope, 0):
+            self._observer.warnings.pop(subject, None)
+
+
+def _may_accept(method: Any, call: Call) -> bool:
+    """Return False only if the call cannot have run any code, not even that of a decorator."""
+    if not inspect.ismethod(method) or hasattr(method, "__signature__"):  # a declared signature may be inaccurate
+        return True
+    try:
+        inspect.signature(method.__func__, follow_wrapped=False).bind(None, *call.args, **call.kwargs)
+    except TypeError:
+        return False
+    return True
+
+
+def _short_memory_warning(class_name: str, scope: int) -> str:
+    """The text has no measured value, because a client logs each distinct warning."""
+    keys = {USER_KEYS: "idempotency keys", ACTOR_KEYS: "the idempotency keys of as_actor"}
+    return (
+        f"{class_name} forgets {keys.get(scope, 'the idempotency keys of workflows')} less than "
+        f"{SHORT_MEMORY_MINUTES} minutes after their use, because a group or shard remembers only the last "
+        f"{MAX_KEYS:,}. {LATE_RETRY_WARNING}. Use fewer keys, by doing more in each command or "
+        "batch, or record the IDs of finished work in the object"
+    )
 
 
 def _slot_of(call: Call, route: Route | None) -> int:

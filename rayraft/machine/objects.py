@@ -113,11 +113,16 @@ class ObjectMachine:
         self.upgrades = Upgrades(instance, self.mover)
         self.timer_calls = TimerCalls(instance, self.mover, self._record_timer_error)
         self.guarded_calls = GuardedCalls(instance, self.decode_packet_calls, self._run_guards)
+        self.observer = CommandObserver(instance)
         self.keyed_calls = KeyedCalls(
-            instance, self._admit_enclosed_call, self._run_command, self._freeze_command_result
+            instance,
+            self.guarded_calls,
+            self.observer,
+            self._admit_enclosed_call,
+            self._run_command,
+            self._freeze_command_result,
         )
         self.snapshots = Snapshots(instance)
-        self.observer = CommandObserver(instance)
         self.tracebacks: dict[int, str] = {}  # by call index in the last packet; not stored, since they may differ
         self._object: Any = None  # the one that the commands and queries are bound to
         self._commands: dict[str, Callable[..., Any]] = {}

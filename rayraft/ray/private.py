@@ -152,6 +152,12 @@ def actor_exit_error() -> SystemExit | None:
     return None
 
 
+@_fallback("")
+def session_name() -> str:
+    """Return the unique name of the cluster, for versions of Ray that lack ``RuntimeContext.get_session_name``."""
+    return str(ray._private.worker.global_worker.node.session_name)
+
+
 @_fallback(False)
 def call_after_tasks(hook: Callable[[], None]) -> bool:
     """Call ``hook`` at the end of each task in this worker. Ray logs that end before the caller gets the result."""

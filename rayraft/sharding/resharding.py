@@ -32,6 +32,8 @@ from rayraft.sharding.transfer import INDEX_BATCH_KEYS, Transfer, stage_fragment
 FIRST_MOVE_HASH_SLOTS: Final = 8
 # The target for the shards' work on one move, unless a command's latency is longer: callers wait that long anyway.
 TARGET_MOVE_SECONDS: Final = 0.05
+# Added for each idempotency key, because both shards go through all of theirs in a move of any size.
+SECONDS_PER_IDEMPOTENCY_KEY: Final = 2e-6
 # Queries to all shards run only between moves, so a pause follows each. It is a share of a quick move's duration, and
 # nearly all of a slow one's: calls have piled up behind its work, or need slow round trips of their own.
 MIN_PAUSE_SHARE, QUICK_MOVE_SECONDS = 0.25, 0.1
@@ -135,6 +137,7 @@ def reshard_concurrently(
     # A stray row stays with its command only if its whole shard moves at once.
     has_strays = any(each.stray for each in readiness.values())
     slots, failures, inherited, targets = first_slots, 0, table.move, set[int]()
+    keys_marks: dict[tuple[int, int], bytes] = {}  # by source and target
     while True:
         if table.groups != groups:
             raise BadConfiguration(f"another process is resharding the object to {table.groups} shards, not {groups}")
@@ -159,8 +162,12 @@ def reshard_concurrently(
             if table.move != move:
                 continue  # another process is also executing this plan
         is_whole_shard = has_strays and move.source not in table.owner_of_slots()
-        transfer = Transfer(move, timer, readiness[move.target].expendable, allows_strays=is_whole_shard)
+        keys_mark = keys_marks.get((move.source, move.target), b"")
+        transfer = Transfer(
+            move, timer, readiness[move.target].expendable, allows_strays=is_whole_shard, keys_mark=keys_mark
+        )
         table = yield from _run_transfer(transfer, table, initial_shards)
+        keys_marks[move.source, move.target] = transfer.keys_mark
         failures = 0 if transfer.reason is None else failures + 1
         if move != inherited and (transfer.reason or failures >= MAX_MOVE_ATTEMPTS):
             yield _finish_moves(table)
@@ -221,7 +228,8 @@ def _growth(transfer: Transfer, timer: CommandTimer) -> float:
     size, rows = max(1, transfer.size), max(1, transfer.rows)
     if transfer.reloads:
         return min(RELOADING_GROWTH, MAX_RELOADING_MOVE_BYTES / size)
-    by_time = max(TARGET_MOVE_SECONDS, min(timer.latency.values(), default=0.0)) / max(timer.work_seconds, 1e-6)
+    target_seconds = TARGET_MOVE_SECONDS + SECONDS_PER_IDEMPOTENCY_KEY * transfer.idempotency_keys
+    by_time = max(target_seconds, min(timer.latency.values(), default=0.0)) / max(timer.work_seconds, 1e-6)
     at_least = max(
         min(SMALL_MOVE_BYTES / size, SMALL_MOVE_ROWS / rows), MIN_SHARE_OF_COMPARED_ROWS * transfer.compared_rows / rows
     )

@@ -48,12 +48,18 @@ class Transfer:
         expendable: Iterable[tuple[int, bytes]] = (),
         *,
         allows_strays: bool = False,
+        keys_mark: bytes = b"",
     ) -> None:
-        """``expendable`` is from the target's `Readiness`. ``allows_strays`` is for a move that takes a whole shard."""
+        """``expendable`` is from the target's `Readiness`. ``allows_strays`` is for a move that takes a whole shard.
+
+        ``keys_mark`` is that of the last move between the same shards.
+        """
         self._move, self._timer, self._allows_strays = move, timer, allows_strays
         slots = set(move.slots)
         self._expendable = [row for slot, row in expendable if slot in slots]
         self.size = self.rows = self.compared_rows = 0  # what this process has copied, and what finding that cost
+        self.keys_mark = keys_mark  # stands for the source's idempotency keys of all slots, once the target has them
+        self.idempotency_keys = 0  # in the source, which searches them all for each move
         self.reloads = False  # whether both shards reload or search their whole object for each move
         self.reason: str | None = None  # why the move was aborted; empty if another attempt may succeed
 
@@ -113,7 +119,8 @@ class Transfer:
         """Send pages until the target has them all, or the move is decided. Return the target's status."""
         move, target = self._move, MoveStatus(RECEIVING)
         while target.phase == RECEIVING:
-            arguments = move.number, target.cursor, PAGE_BYTES
+            marks = (self.keys_mark,) if self.keys_mark else ()
+            arguments = move.number, target.cursor, PAGE_BYTES, *marks
             page = yield from self._timer.run(ShardCommand(move.source, READ_PAGE, arguments, is_query=True))
             if page is None:  # the source's leader has restarted
                 index = ShardCommand(move.source, PREPARE_RESHARD, (INDEX_BATCH_KEYS,))
@@ -125,6 +132,7 @@ class Transfer:
             self.size, self.rows = self.size + len(page["data"]), self.rows + page["rows"]
             self.compared_rows = page["compared"]
             self.reloads |= page.get("reloads", False)
+            self.idempotency_keys = page.get("keys", 0)
             checksum, rest = yield from self._stage(page["data"])
             target = yield from self._step(move.target, STORE_PAGE, move.slots, checksum, rest, self._expendable)
             if target.class_id != source.class_id:
@@ -132,6 +140,8 @@ class Transfer:
                     f"shard {move.source} runs {source.class_id}, but shard {move.target} runs {target.class_id}. "
                     f"{MIXED_CLASSES_ADVICE}"
                 )
+            if target.phase == RECEIVED:
+                self.keys_mark = page.get("keys mark", b"")
         return target
 
     def _stage(self, data: bytes) -> Steps[tuple[int, bytes]]:

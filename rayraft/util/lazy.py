@@ -30,6 +30,7 @@ _MODULES_THAT_IMPORT_RAY = (
     "rayraft.ray.front_actor",
     "rayraft.ray.startup.restore",
     "rayraft.ray.startup.start",
+    "rayraft.ray.task_keys",
 )
 _is_fully_loaded = False
 _ray_import_lock = PerProcess(threading.RLock)

@@ -14,9 +14,12 @@ import numpy
 import pytest
 
 import rayraft
+from rayraft.client import idempotency as client_side
 from rayraft.client.handle import accepts_keys, keyed
 from rayraft.client.idempotency import IdempotencyKey
+from rayraft.client.unretrieved import report_unretrieved
 from rayraft.machine import idempotency
+from rayraft.machine.calls import warn_once
 from rayraft.machine.idempotency import ACTOR_KEYS
 from rayraft.testing import Sandbox
 
@@ -53,6 +56,10 @@ class Ledger:
     @rayraft.command(when=lambda self: self.entries)
     def take(self):
         return self.entries.pop(0)
+
+    @rayraft.command(when=lambda self, position: self.entries[position])
+    def take_at(self, position):
+        return 1 / self.entries.pop(position)
 
     @rayraft.query
     def read(self):
@@ -158,6 +165,109 @@ def test_batch_is_applied_once(ledger):
             batch.add("a")
         assert batch.results == [["a"], ["a", "a"]]
     assert ledger.read() == ["a", "a"]
+
+
+def send_batch(ledger, key, sizes):
+    with once(ledger, key).batch() as batch:
+        for size in sizes:
+            batch.pad(size)
+    return batch
+
+
+def test_batch_takes_one_place_in_the_allowance(sandbox, ledger, monkeypatch):
+    monkeypatch.setattr(idempotency, "MAX_KEYS", 3)
+    for key in "abc":
+        send_batch(ledger, key, range(5))
+    sandbox.restart()
+    assert send_batch(ledger, "a", range(5)).results == [b"x" * size for size in range(5)]
+    assert len(ledger.read()) == 15
+    with pytest.raises(rayraft.BadCall, match="already used for another"):
+        _ = send_batch(ledger, "a", [0, 1, 7]).results
+    send_batch(ledger, "d", range(5))
+    send_batch(ledger, "a", range(5))  # forgotten as a whole
+    assert len(ledger.read()) == 25
+
+
+def test_batch_is_not_repeated_once_its_results_are_dropped(ledger, monkeypatch):
+    monkeypatch.setattr(idempotency, "MAX_OUTCOME_BYTES", 100)
+    send_batch(ledger, "a", [1, 60])
+    send_batch(ledger, "b", [1, 200])
+    with once(ledger, "a").batch() as batch:
+        results = [batch.pad(1), batch.pad(60)]
+    for result in results:
+        with pytest.raises(rayraft.CommandFailed, match="has already run"):
+            result.result()
+    assert send_batch(ledger, "b", [1, 200]).results == [b"x", b"x" * 200]
+    assert ledger.read() == [1, 60, 1, 200]
+
+
+@pytest.mark.parametrize("invalid", range(3))
+def test_repeated_batch_runs_only_the_commands_that_never_ran(sandbox, ledger, invalid):
+    with once(ledger).batch() as batch:
+        for size in range(3):
+            batch.pad(*[size] * (2 if size == invalid else 1))
+    with pytest.raises(TypeError, match="positional"):
+        _ = batch.results
+    sandbox.restart()
+    for _ in range(2):
+        assert send_batch(ledger, "key", range(4)).results == [b"x" * size for size in range(4)]
+    assert sorted(ledger.read()) == [0, 1, 2, 3]
+
+
+def test_guard_that_raises_does_not_use_up_a_key_but_its_method_does(ledger):
+    with pytest.raises(IndexError):
+        once(ledger).take_at(0)
+    ledger.add("a")
+    ledger.add("b")
+    for _ in range(2):
+        with pytest.raises(TypeError, match="unsupported operand"):
+            once(ledger).take_at(0)
+    assert ledger.read() == ["b"]
+
+
+@pytest.mark.parametrize("method", ["add", "add_atomically", "take_at"])
+def test_arguments_that_do_not_bind_do_not_use_up_a_key(ledger, method):
+    with pytest.raises(TypeError, match="argument"):
+        getattr(once(ledger), method)(unknown=1)
+    assert once(ledger).add("a") == ["a"]
+
+
+def test_caller_is_warned_only_while_keys_are_forgotten_within_minutes(sandbox, ledger, monkeypatch, caplog):
+    monkeypatch.setattr(idempotency, "MAX_KEYS", 2)
+
+    def is_warned(keys):
+        warn_once.cache_clear()
+        caplog.clear()
+        for key in keys:
+            with once(ledger, key).batch() as batch:
+                batch.pad(1)
+        report_unretrieved()  # nobody reads the results
+        return "Ledger forgets idempotency keys less than 10 minutes" in caplog.text
+
+    assert not is_warned("ab")
+    assert is_warned("c")
+    sandbox.advance(601)
+    assert not is_warned("de")
+
+
+TASK_ID = "02668a65bda616c1ffffffffffffffffffffffff01000000"
+
+
+@pytest.mark.parametrize(
+    ("key", "runs"),
+    [
+        *[(key, 2) for key in (TASK_ID, f"rows-{TASK_ID}/3", TASK_ID.upper(), TASK_ID.encode(), int(TASK_ID, 16))],
+        (bytes.fromhex(TASK_ID), 2),
+        ("order-17", 1),
+        ("f" * 64, 1),
+    ],
+)
+def test_only_a_key_with_a_task_id_is_new_in_the_next_ray_cluster(ledger, monkeypatch, key, runs):
+    monkeypatch.setattr(client_side, "load_if_ray_is_imported", lambda: None)
+    for session in "today", "today", "tomorrow", "tomorrow":
+        monkeypatch.setattr(client_side, "ray_session_name", session.__str__)
+        once(ledger, key).pad(1)
+    assert len(ledger.read()) == runs
 
 
 def test_keys_are_bounded_by_count_in_each_scope(ledger, monkeypatch):

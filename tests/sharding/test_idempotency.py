@@ -8,8 +8,8 @@ import rayraft
 from rayraft.client.handle import accepts_keys
 from rayraft.machine import idempotency
 from rayraft.machine.calls import decode_results
-from rayraft.machine.idempotency import USER_KEYS, IdempotencyKeys
-from rayraft.machine.wire.requests import ACTOR_RULES, FRAGMENT_RULES
+from rayraft.machine.idempotency import ALL_SLOTS, USER_KEYS, IdempotencyKeys
+from rayraft.machine.wire.requests import ACTOR_RULES, FRAGMENT_RULES, KEY_RULES
 from tests.sharding.support import spread
 
 PEOPLE = "abcdefghijkl"
@@ -46,6 +46,44 @@ def test_command_to_all_shards_is_not_repeated_after_a_reshard():
         with pytest.raises(rayraft.CommandFailed, match="has already run"):
             signing.sign()
         assert handle.read_all([*PEOPLE]) == {who: [1, -1] for who in PEOPLE}
+
+
+def test_keys_of_all_slots_go_to_each_target_once_and_without_their_results(monkeypatch):
+    arrivals, merge = [], IdempotencyKeys.merge
+
+    def observed_merge(self, exported, now):
+        arrivals.append(IdempotencyKeys(exported).find(USER_KEYS, "old"))
+        merge(self, exported, now)
+
+    monkeypatch.setattr(IdempotencyKeys, "merge", observed_merge)
+    with spread(4, 1) as diary:
+
+        def keys_of(number):
+            return diary.groups[number].log.machine.machine.services.idempotency_keys
+
+        keys_of(0).record(USER_KEYS, "old", b"", ALL_SLOTS, 0, "a large result")
+        assert diary.reshard(3).last > 2
+        assert [record.outcome for record in arrivals] == [b"", b""]
+        assert all(keys_of(number).find(USER_KEYS, "old") for number in range(3))
+
+
+def test_batch_stays_until_its_target_has_no_older_nodes():
+    with spread(5, 2) as diary, diary.handle() as handle:
+
+        def send_batches():
+            for who in PEOPLE:
+                with handle.options(idempotency_key=who).batch() as batch:
+                    batch.note(who, 1)
+                    batch.note(who, 2)
+                assert batch.results == [1, 2]
+
+        send_batches()
+        diary.groups[0].log.rules = ACTOR_RULES
+        with pytest.raises(rayraft.BadCall, match="keys of batches cannot move"):
+            diary.reshard(1)
+        diary.groups[0].log.rules = KEY_RULES
+        diary.reshard(1)
+        send_batches()
 
 
 def test_keys_are_refused_while_a_shard_has_older_nodes():

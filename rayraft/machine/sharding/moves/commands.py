@@ -61,7 +61,7 @@ from rayraft.machine.sharding.moves.strays import (
 )
 from rayraft.machine.sharding.routes import HASH_SLOT_COUNT, Route
 from rayraft.machine.sharding.shard import Shard
-from rayraft.machine.wire.requests import SUBCLASS_RULES
+from rayraft.machine.wire.requests import KEY_RULES, SUBCLASS_RULES
 
 log = logging.getLogger("rayraft")
 
@@ -342,21 +342,37 @@ class Mover:
             "wait until they were made"
         )
 
-    def read_page(self, number: int, cursor: Any, max_bytes: int) -> dict[str, Any] | None:
-        """Return the page after ``cursor``, without data once the move is decided, or None without an index."""
+    def read_page(self, number: int, cursor: Any, max_bytes: int, keys_mark: bytes = b"") -> dict[str, Any] | None:
+        """Return the page after ``cursor``, without data once the move is decided, or None without an index.
+
+        ``keys_mark`` is from an earlier page that the same target has stored. The idempotency keys that belong to all
+        slots are then not sent again.
+        """
         move, index = self._move(number), self._shard.row_index
         if move.phase != SENDING:
             return {}
         if index is None or not index.is_built(self._object):  # building it here would stall the node
             return None
         view = self._view(move.slots)
-        page = read_page(self._object, self._services, view, cursor, max_bytes, move.started_at)
+        keys = self._services.idempotency_keys
+        mark = keys.all_slots_mark()
+        page = read_page(
+            self._object, self._services, view, cursor, max_bytes, move.started_at, with_all_slots=mark != keys_mark
+        )
         data = encode_page(self._object, page, self._names)  # first, because its error names the row
         if self._reload_error:
             raise BadCall(self._reload_error)
         if cursor is None:
             self._reloader.check_departure(self._object, page.in_memory)
-        return {"data": data, "rows": page.row_count, "compared": view.compared_rows, "reloads": self._reloader.is_slow}
+        return {
+            "data": data,
+            "rows": page.row_count,
+            "compared": view.compared_rows,
+            "reloads": self._reloader.is_slow,
+            "keys": keys.count,
+            # An older node may become the leader, and would reject the argument.
+            "keys mark": mark if APPLY_CONTEXT.rules >= KEY_RULES else b"",
+        }
 
     def decide(self, number: int, receipt: list[int] | None, reason: str, count: int) -> MoveStatus:
         """Let go of the rows if the target's ``receipt`` matches them, and delete up to ``count``. Otherwise abort."""

@@ -53,8 +53,13 @@ class Page(NamedTuple):
         yield from ((name, [*map(decode_key, records)]) for name, (_, records) in self.on_disk.items())
 
 
-def read_page(obj: Any, services: Services, view: SlotView, start: Any, max_bytes: int, now: int) -> Page:
-    """Return the page after the cursor ``start``. It exceeds ``max_bytes`` on disk by at most one row."""
+def read_page(
+    obj: Any, services: Services, view: SlotView, start: Any, max_bytes: int, now: int, *, with_all_slots: bool
+) -> Page:
+    """Return the page after the cursor ``start``. It exceeds ``max_bytes`` on disk by at most one row.
+
+    ``with_all_slots`` adds the idempotency keys that belong to no particular slot.
+    """
     page = Page(start, None, {} if start else _rows_in_memory(view), {}, {}, {}, (), sorted(view.on_disk))
     rows_left, last = MAX_PAGE_ROWS, None
     for name, slot, key, record in _records_after(view, start):
@@ -69,7 +74,7 @@ def read_page(obj: Any, services: Services, view: SlotView, start: Any, max_byte
         )
     if page.end:
         return page
-    if keys := services.idempotency_keys.export(view.slots, now):
+    if keys := services.idempotency_keys.export(view.slots, now, with_all_slots=with_all_slots):
         page.metadata[_IDEMPOTENCY_KEYS] = keys
     return page._replace(fences=services.fences, total=tuple(view.tally()))
 
