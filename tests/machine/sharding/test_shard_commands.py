@@ -6,6 +6,7 @@ import threading
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 import rayraft
 from rayraft.errors import BadCall, BadConfiguration
@@ -15,11 +16,13 @@ from rayraft.machine.api.context import APPLY_CONTEXT
 from rayraft.machine.calls import decode_results, encode_call, unwrap_result
 from rayraft.machine.keyvalue import KeyValue
 from rayraft.machine.objects import ObjectMachine
-from rayraft.machine.sharding.commands import ASSIGN_SHARD, FINISH_MOVES, ROUTING_TABLE
+from rayraft.machine.sharding.commands import ASSIGN_SHARD, FINISH_MOVES, REPORT_RESHARD, RESHARD_REQUEST, ROUTING_TABLE
+from rayraft.machine.sharding.reshard_request import ReshardRequest
 from rayraft.machine.sharding.routes import HASH_SLOT_COUNT, initial_shard_for_slot, slot_for_key
 from rayraft.machine.sharding.routing_table import SLOT_IN_TRANSIT, Table, decode_table, encode_table
 from rayraft.machine.sharding.shard import THIS_SHARD_ONLY, Elsewhere, encode_broadcast
 from rayraft.machine.wire.requests import pack_calls
+from rayraft.sharding.resharding import decode_stored_table
 from tests.machine.support import ask, for_both_stores, restored, run, saved
 
 KEYS = [f"key-{number}" for number in range(30)]
@@ -231,3 +234,27 @@ def test_routing_table_update_with_a_stale_version_is_ignored() -> None:
 
 def test_a_printed_routing_table_shows_the_progress_of_a_reshard() -> None:
     assert str(Table.first(1).resized(2)) == "<Table version 1: target shards 2, slots left to move 8192>"
+
+
+@pytest.mark.usefixtures("latest_rules")
+@pytest.mark.parametrize(
+    "interruption",
+    [
+        pytest.param((REPORT_RESHARD, "first", "new driver", True, {}), id="taken over"),
+        pytest.param((REPORT_RESHARD, "first", "driver", False, {"state": "failed"}), id="ended"),
+        pytest.param(
+            (RESHARD_REQUEST, ReshardRequest(id="second", cluster_id="c", shards=3, previous=1).encode()),
+            id="new target",
+        ),
+    ],
+)
+def test_driver_that_has_lost_its_lease_cannot_change_the_routing_table(interruption: tuple[Any, ...]) -> None:
+    machine = group(0)
+    first, second = (encode_table(replace(decode_stored_table(b"", 1), version=version)) for version in (1, 2))
+    run(machine, RESHARD_REQUEST, ReshardRequest(id="first", cluster_id="c", shards=2, previous=1).encode())
+    run(machine, REPORT_RESHARD, "first", "driver", False, {})
+    assert run(machine, ROUTING_TABLE, 0, first, "driver") == first
+    run(machine, *interruption)
+    with pytest.raises(BadConfiguration, match="taken over this reshard"):
+        run(machine, ROUTING_TABLE, 1, second, "driver")
+    assert ask(machine, ROUTING_TABLE) == first
