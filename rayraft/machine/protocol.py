@@ -101,6 +101,9 @@ class StateMachine(Protocol):
     def raise_fault(self) -> None:
         """Raise the StorageError that a call has met, even if it ran on another thread."""
 
+    def check(self) -> None:
+        """Raise AssertionError if the invariants of a part are violated. Call this between entries."""
+
     # --- commands -----------------------------------------------------------------------------------------------------
 
     def apply(self, entry: Entry) -> list[tuple[RequestKey, bytes]]:

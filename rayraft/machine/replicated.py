@@ -144,6 +144,15 @@ class ReplicatedMachine:
     def raise_fault(self) -> None:
         self.rows.raise_fault()
 
+    def check(self) -> None:
+        self.sessions.check()
+        self.fragments.check()
+        self.services.check()
+        self.rows.check()
+        self.machine.instance.check()
+        self.machine.mover.check()
+        self.machine.attributes.check()
+
     def apply(self, entry: Entry) -> list[tuple[RequestKey, bytes]]:
         """Apply one entry, and return the reply to each request in it."""
         if entry.kind is not _COMMAND_ENTRY_KIND or not entry.data:  # a witness gets entries without their data

@@ -638,6 +638,7 @@ class LeaderRole:
         """Verify the class invariants that can be checked locally."""
         raft = self._raft
         self.read_rounds.check()
+        self.uncommitted_window.check()
         members = set(raft.configuration.members()) - {raft.id}
         assert self.progress.keys() == members | self._removed_node_deadlines.keys(), "3: progress tracks all members"
         for progress in self.progress.values():

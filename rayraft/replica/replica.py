@@ -708,15 +708,16 @@ class Replica:
     def check(self) -> None:
         """Raise AssertionError if a component's invariants are violated. Call this between turns."""
         self.raft.check()
-        self.machine.sessions.check()
-        self.machine.fragments.check()
+        self.machine.check()
         self.fragmenter.check()
         self.archiving.check()
         self.query_runner.check()
         self.waiters.check()
+        self._watch_handler.check()
         self.proposer.check()
         self.read_collector.check()
         self._replay_check.check()
+        self.divergence_check.early.check()
         assert self._health.halted is None or not (self.pending_requests or self.pending_polls), (
             "5: a caller is waiting at a halted node"
         )

@@ -30,6 +30,7 @@ from rayraft.lab.simulation.packages import Installation
 from rayraft.lab.simulation.plan import Fault, Feature, random_stream
 from rayraft.lab.simulation.wrong_disks import Batch, GuardedDisk
 from rayraft.machine.checks.packages import InstalledPackages
+from rayraft.machine.coordination.coordinator import Coordinator
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.machine.wire.archived_calls import ENVELOPE_PREFIX
 from rayraft.machine.wire.requests import ARCHIVE_SESSION, LATEST_RULES, Status, reply, request_header
@@ -43,7 +44,7 @@ if TYPE_CHECKING:
     from rayraft.lab.simulation.world import World
 
 GROUP_NAME = "simulated"
-LOG_CHECK_INTERVAL_ITERATIONS = 16  # iterations between full checks of the in-memory log
+CHECK_INTERVAL_ITERATIONS = 16  # iterations between calls of `Replica.check`
 RESTART_DELAY_SECONDS = 0.2  # seconds before restarting a process that could not load a class
 BUSY_LOOP_ITERATIONS, BUSY_LOOP_SECONDS = 4096, 0.05  # this many iterations in this little time indicate a busy loop
 
@@ -105,6 +106,11 @@ class CheckedMachine(ReplicatedMachine):
         super().restore(stream)
         self._node.snapshots_installed += self._node.alive
         self._node.world.invariants.after_restore(self._node.id, self._node.snapshots.last_loaded_snapshot, self)
+
+    def check(self) -> None:
+        super().check()
+        if isinstance(self.machine.instance.obj, Coordinator):
+            self.machine.instance.obj.check()
 
     def state(self) -> dict[str, Any]:
         """Return the replicated object's state, for comparison with the model."""
@@ -523,7 +529,7 @@ class Node:
             if now - self._last_busy_loop_check_at < BUSY_LOOP_SECONDS:
                 raise world.fail("liveness", f"node {self.id} is busy-looping without doing any work")
             self._last_busy_loop_check_at = now
-        if completed and self._iteration_count % LOG_CHECK_INTERVAL_ITERATIONS == 0:
+        if completed and self._iteration_count % CHECK_INTERVAL_ITERATIONS == 0:
             try:
                 replica.check()
                 if self.guarded is not None:
