@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
-from rayraft.machine.api.context import APPLY_CONTEXT
+from rayraft.machine.api.context import APPLY_CONTEXT, QUERY_TIME
 from rayraft.machine.api.guards import GUARD_SUFFIX, NOT_READY
 from rayraft.machine.calls import ENVELOPES, KEYED_CALL_METHOD, Call, decode_msgpack_call
 from rayraft.machine.checks.query_guard import take_shallow_snapshot
@@ -23,6 +23,11 @@ class GuardedCall(NamedTuple):
     idempotency_key: tuple[int, str] | None  # with its scope
 
 
+class Verdicts(NamedTuple):
+    are_ready: list[bool]
+    depend_on_time: bool  # a guard has read a clock
+
+
 class GuardedCalls:
     """The waiting methods of an `ObjectMachine`. They add nothing to the replicated state."""
 
@@ -37,6 +42,10 @@ class GuardedCalls:
         """Changes when an upgrade or a move of keys outdates the results of `load`."""
         return self._instance.version, self._instance.services.shard.last_move
 
+    @property
+    def has_guards(self) -> bool:
+        return bool(self._instance.guards)
+
     def run_command(self, name: str, command: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Run a command if its guard holds, and otherwise return `NOT_READY`."""
         self.has_passed = False
@@ -44,9 +53,11 @@ class GuardedCalls:
         guard, attributes = instance.guards[name], getattr(instance.obj, "__dict__", {})
         before = take_shallow_snapshot(attributes)
         APPLY_CONTEXT.services, instance.rows.is_writable = None, False
+        APPLY_CONTEXT.is_in_guard = True
         try:
             holds = guard.holds(instance.obj, *guard.normalize(args, kwargs))
         finally:
+            APPLY_CONTEXT.is_in_guard = False
             APPLY_CONTEXT.services, instance.rows.is_writable = instance.services, True
             if before.changed_attributes(attributes):  # such as by a lookup in a defaultdict
                 before.restore(attributes)
@@ -73,7 +84,9 @@ class GuardedCalls:
         """Return whether a call with this idempotency key gets an earlier outcome, whatever its guard says."""
         return key is not None and self._instance.services.idempotency_keys.find(*key) is not None
 
-    def are_ready(self, calls: Sequence[Call]) -> list[bool]:
+    def evaluate(self, calls: Sequence[Call]) -> Verdicts:
         """Evaluate guards as queries. One that raises counts as true, so that its caller gets the exception."""
         queries = [Call(name + GUARD_SUFFIX, (args, kwargs), {}) for name, args, kwargs in calls]
-        return [result is not False for result in self._query(queries)]
+        QUERY_TIME.was_read = False
+        results = self._query(queries)
+        return Verdicts([result is not False for result in results], QUERY_TIME.was_read)

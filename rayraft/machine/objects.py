@@ -17,7 +17,7 @@ from rayraft.machine.api.decorators import Mark as Mark  # stored classes find t
 from rayraft.machine.api.decorators import command as command
 from rayraft.machine.api.decorators import command_flags
 from rayraft.machine.api.decorators import query as query
-from rayraft.machine.api.guards import GUARD_SUFFIX, bind_query, call_metadata
+from rayraft.machine.api.guards import GUARD_SUFFIX, NOT_READY, bind_query, call_metadata
 from rayraft.machine.calls import (
     ENVELOPES,
     FENCED_CALL_METHOD,
@@ -71,7 +71,7 @@ from rayraft.machine.timer_calls import FIRE_TIMER_COMMAND, TimerCalls
 from rayraft.machine.upgrades import Upgrades
 from rayraft.machine.user_code import UserCall
 from rayraft.machine.wire.large_results import CALLS_PER_SIZE_CHECK, ResultSizeBudget, UncopiedResult
-from rayraft.machine.wire.requests import pack_calls, view_calls
+from rayraft.machine.wire.requests import GUARD_RULES, pack_calls, view_calls
 from rayraft.util.buffers import LARGE_BYTES
 
 UPGRADE_COMMAND = "__rayraft_upgrade__"  # replaces the class; user commands cannot start with an underscore
@@ -244,6 +244,8 @@ class ObjectMachine:
                 calls = self.observer.watch(calls)
             results = self._run(self._commands, calls, self._freeze_command_result, [])
             if self.recorder is not None:
+                if self.instance.guards and APPLY_CONTEXT.rules >= GUARD_RULES:
+                    self.recorder.record_false_guards(results, NOT_READY)
                 self.recorder.commands += len(results)
             if results and type(last := results[-1]) is bytes and len(last) > MAX_MSGPACK_BYTES:
                 results[-1] = self._freeze_command_result(last)

@@ -3,11 +3,17 @@
 from __future__ import annotations
 
 import zlib
+from operator import itemgetter
+from typing import Any
 
 import msgspec
 
-NO_ERRORS = 0  # the outcome of an entry in which no command raised
+NO_ERRORS = 0  # the outcome of an entry in which no command raised or found its guard false
 TIMER_POSITION = (1 << 32) - 1  # stands for the position of a timer's call
+
+
+class FalseGuard(Exception):
+    """Stands for a command whose guard was false. It is never raised, but outcomes hash its name."""
 
 
 class ExecutionRecord(msgspec.Struct, frozen=True, array_like=True):
@@ -28,6 +34,13 @@ class OutcomeRecorder:
         self.commands = 0  # in the packets that have finished
         self.errors: list[tuple[int, BaseException]] = []  # each with its command's position in the entry
         self.record: ExecutionRecord | None = None  # the one in the entry
+
+    def record_false_guards(self, results: list[Any], not_ready: object) -> None:
+        """Add the commands of the current packet whose result is ``not_ready`` to the errors, in order."""
+        for position, result in enumerate(results, self.commands):
+            if result is not_ready:
+                self.errors.append((position, FalseGuard()))
+        self.errors.sort(key=itemgetter(0))
 
     def outcome(self) -> int:
         """Return the position of the first error in the upper 32 bits, and a checksum of all errors in the lower.

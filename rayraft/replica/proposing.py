@@ -19,6 +19,7 @@ from rayraft.replica.group_commit import Collector
 from rayraft.replica.histograms import ReplicaLatencies
 from rayraft.replica.log_time import LogTime
 from rayraft.replica.memory.pausing import ApplyPause
+from rayraft.replica.queries.turn_order import TurnOrder
 from rayraft.replica.queries.waiters import WaiterHandler
 from rayraft.replica.snapshots.planned_snapshots import PlannedSnapshots
 
@@ -27,7 +28,7 @@ from rayraft.replica.snapshots.planned_snapshots import PlannedSnapshots
 class Proposer:
     """Holds the requests that have arrived but are not in the log yet.
 
-    1. Each queued request is either passed to `Admission`, in order of arrival, or rejected.
+    1. Each queued request is either passed to `Admission` or rejected. Only `TurnOrder` changes the order of arrival.
     2. No request is proposed after a class upgrade until that upgrade has been applied.
     """
 
@@ -45,6 +46,7 @@ class Proposer:
     _planned_snapshots: PlannedSnapshots
     _latencies: ReplicaLatencies
     _waiters: WaiterHandler
+    _turn_order: TurnOrder
     collector: Collector = field(default_factory=Collector)
     queued_requests: list[tuple[bytes, ReplyCallback]] = field(default_factory=list)  # for the next turn
     last_batch_index: int = 0  # of the newest entry that ``collector`` has released
@@ -52,6 +54,7 @@ class Proposer:
 
     def check(self) -> None:
         self.collector.check()
+        self._turn_order.check()
         assert not self._machine.upgrade_proposed, "2: the index of a class upgrade was not recorded"
 
     @property
@@ -97,6 +100,8 @@ class Proposer:
             self._hold_or_reject_requests()
             return
         requests, self.queued_requests = self.queued_requests, []
+        if self._waiters.methods:
+            requests = self._turn_order.arrange(requests, self._raft.now)
         admitted: list[bytes] = []
         large = self._fragmenter
         defers_keys = not self._machine.sessions.rules and self._log_time.are_rules_unknown()
@@ -116,7 +121,7 @@ class Proposer:
                 break
         if admitted:
             if self._waiters.methods:
-                admitted = [*map(self._waiters.hold_back, admitted)]
+                admitted = self._turn_order.hold_back(admitted)
             leading.propose(self.batch_requests(admitted))
             self.last_batch_index = self._raft.log.last
             self._latencies.in_flight_proposals.append((self.last_batch_index, self._clock(), len(admitted)))
@@ -168,7 +173,8 @@ class Proposer:
         self.reject_all(refusal)
 
     def reject_all(self, data: bytes) -> None:
-        requests, self.queued_requests = self.queued_requests, []
+        requests = self._turn_order.take_delayed() + self.queued_requests
+        self.queued_requests = []
         self.collector.clear()
         self.last_batch_index = 0
         for _, answer in requests:

@@ -61,6 +61,7 @@ from rayraft.replica.proposing import Proposer
 from rayraft.replica.queries.query_runner import QueryRunner
 from rayraft.replica.queries.read_path import ReadHandler
 from rayraft.replica.queries.stalls import STALL_REPORT_INDEX, QueryStalls
+from rayraft.replica.queries.turn_order import TurnOrder
 from rayraft.replica.queries.waiters import WaiterHandler
 from rayraft.replica.queries.watches import WatchHandler
 from rayraft.replica.snapshots.compaction import Compaction
@@ -204,6 +205,7 @@ class Replica:
         )
         self._read_handler = ReadHandler(raft, self.query_runner, health, pause, counters, clock)
         self.waiters = WaiterHandler(raft, machine.queries.guarded_calls, turn_clock, pause)
+        self._turn_order = TurnOrder(self.waiters, machine.queries.guarded_calls, admission)
         self.proposer = Proposer(
             config,
             raft,
@@ -219,6 +221,7 @@ class Replica:
             self.planned_snapshots,
             self.latencies,
             self.waiters,
+            self._turn_order,
         )
         self.command_collector, self.read_collector = self.proposer.collector, self._read_handler.collector
         self.command_collector.sibling, self.read_collector.sibling = self.read_collector, self.command_collector
@@ -274,6 +277,7 @@ class Replica:
             self._scheduled_call_proposer.next_proposal_at,
             self._watch_handler.next_expiry,
             self.waiters.next_due,
+            self._turn_order.next_due,
             self.planned_snapshots.next_deadline,
             self.command_collector.due_at,
             self.read_collector.due_at,
@@ -668,6 +672,10 @@ class Replica:
             compaction.compact_if_due()
         if self.snapshot_sender.transfers_by_follower:
             self._snapshot_exchange.send_chunks(self._turn_clock.turn_start)
+        while self._turn_order.delayed and self._turn_order.has_due_request(raft.now):
+            for request, answer in self._turn_order.take_delayed():
+                self.submit(request, answer)
+            self._process_pending_work()
         if self.waiters.clients:
             self.waiters.advance()
         if self._watch_handler.next_expiry <= self._turn_clock.turn_start:

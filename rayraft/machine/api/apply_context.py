@@ -27,6 +27,7 @@ class ApplyContext:
     __slots__ = (
         "bootstrap_time",
         "index",
+        "is_in_guard",
         "leader_validated_calls",
         "rules",
         "seed",
@@ -42,6 +43,7 @@ class ApplyContext:
         self.bootstrap_time = 0  # Unix time in s of the group's bootstrap, restore or recovery; 0 if unknown
         self.rules = 0  # those of the command's `CommandBatch`
         self.services: Services | None = None  # set only while a command runs
+        self.is_in_guard = False  # a command's guard is running, without the services
         self.leader_validated_calls = False  # the leader was able to unpickle the command's arguments
         self.index = 0  # of the command's entry
         self.seed, self.wall_time = b"", 0  # those of the command's `CommandBatch`
@@ -54,8 +56,12 @@ class ApplyContext:
         return Purpose.COMMAND if self.rules >= CLASS_RULES else Purpose.LEGACY_COMMAND
 
     def is_in_command(self) -> bool:
-        """Return whether this thread is running a user's command. Only some nodes construct scratch objects in one."""
-        return self.services is not None and self.thread == threading.get_ident() and not _CONSTRUCTOR.is_running
+        """Return whether this thread is running a user's command or its guard.
+
+        Only some nodes construct scratch objects in a command, so a constructor does not count.
+        """
+        is_applying = self.services is not None or self.is_in_guard
+        return is_applying and self.thread == threading.get_ident() and not _CONSTRUCTOR.is_running
 
     def predates(self, rules: int) -> bool:
         """Return whether a command is running that was logged before these rules."""

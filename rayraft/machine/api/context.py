@@ -31,6 +31,7 @@ class QueryTime(threading.local):
 
     clock: Callable[[], int] | None = None
     reading = 0  # the first reading of the clock, which holds for the whole packet
+    was_read = False  # set by `now` and `wall_time`, so that the leader knows which guards can turn true by themselves
 
 
 QUERY_TIME = QueryTime()
@@ -47,6 +48,7 @@ def now() -> float:
     ``__init__`` sees 0. Outside a group, such as in a test of the plain class, this returns `time.time()`.
     """
     if QUERY_TIME.clock is not None:
+        QUERY_TIME.was_read = True
         QUERY_TIME.reading = QUERY_TIME.reading or QUERY_TIME.clock()
         return QUERY_TIME.reading / 1000
     return time.time() if APPLY_CONTEXT.time is None else APPLY_CONTEXT.time / 1000
@@ -55,12 +57,13 @@ def now() -> float:
 def wall_time() -> float:
     """Return the Unix time in seconds, like `time.time`. In a command it is the same on every node and on every replay.
 
-    A command or timer sees the leader's clock, in whole milliseconds, from when its log entry was created. Like any
-    wall clock it can jump back, so measure durations with `now`. In a query, in ``__init__`` and outside a group, this
-    reads the local clock. Objects in a `Sandbox` see the sandbox's clock.
+    A command, its guard and a timer see the leader's clock, in whole milliseconds, from when the log entry was created.
+    Like any wall clock it can jump back, so measure durations with `now`. In a query, in ``__init__`` and outside a
+    group, this reads the local clock. Objects in a `Sandbox` see the sandbox's clock.
     """
     if APPLY_CONTEXT.is_in_command():
         return (APPLY_CONTEXT.wall_time or APPLY_CONTEXT.time or 0) / 1000
+    QUERY_TIME.was_read = True
     return _wall_clock.get(time.time)()
 
 

@@ -14,6 +14,7 @@ from rayraft.machine.outcomes import (
     NO_ERRORS,
     TIMER_POSITION,
     ExecutionRecord,
+    FalseGuard,
     OutcomeRecorder,
     first_error_position,
 )
@@ -265,10 +266,14 @@ class ReplayCheck:
         own, error = self._unconfirmed.get(index, (NO_ERRORS, ""))
         now, then = (first_error_position(each) if each != NO_ERRORS else UNBOUNDED_INDEX for each in (own, recorded))
         command = self._command_at(index, min(now, then))
-        if now < then:
+        if now < then and error.endswith(FalseGuard.__name__):
+            problem = f"{command} succeeded when it first ran, but its guard (when=) is now false"
+        elif now < then:
             problem = f"{command} succeeded when it first ran, but now raises {error}"
         elif then < now:
             problem = f"{command} raised an exception when it first ran, but now succeeds"
+            if self._machine.queries.guarded_calls.has_guards:
+                problem += ", or its guard (when=) was false and is now true"
         else:
             problem = f"{command} and the commands after it in that entry now raise other exceptions"
         if self._level == "off":

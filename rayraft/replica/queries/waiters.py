@@ -7,17 +7,8 @@ from typing import NamedTuple
 
 import msgspec
 
-from rayraft.machine.api.guards import NOT_READY_MESSAGE
-from rayraft.machine.calls import REJECTED_CALL, encode_call
 from rayraft.machine.guarded_calls import GuardedCalls
-from rayraft.machine.wire.requests import (
-    Status,
-    pack_calls,
-    replace_request_commands,
-    reply,
-    request_commands,
-    request_header,
-)
+from rayraft.machine.wire.requests import Status, reply
 from rayraft.machine.wire.wait_polls import ParkedCall, Wakeups, decode_wait_poll
 from rayraft.raft.raft import Raft
 from rayraft.raft.reads import FOREVER
@@ -29,11 +20,10 @@ from rayraft.replica.queries.watches import LONG_POLL_TIMEOUT_SECONDS
 
 GUARDS_PER_APPLY = 10  # per method, after entries are applied
 GUARDS_PER_IDLE_SWEEP, IDLE_SWEEP_SECONDS = 100, 0.005  # the others wait until no entry has been applied for this long
-TICK_SECONDS = 0.5  # between checks for timeouts, and for guards that depend on the time
+TICK_SECONDS = 0.5  # between checks for timeouts, and the longest time between two evaluations of a guard
 ABSENT_SECONDS = 3.0  # a client that does not poll again within this time is forgotten
 REGATHER_SECONDS = 0.5  # how long the waiters of an earlier leader have to reclaim their places
 _TICKET_BITS_PER_TERM = 36
-_NOT_READY_CALL = encode_call(REJECTED_CALL, (NOT_READY_MESSAGE,), {})
 
 
 class Place(NamedTuple):
@@ -67,7 +57,7 @@ class WaiterHandler:
     def __init__(self, raft: Raft, guarded: GuardedCalls, clock: TurnClock, pause: ApplyPause) -> None:
         self._raft, self._guarded, self._clock, self._pause = raft, guarded, clock, pause
         self.clients: dict[int, WaitingClient] = {}  # call `advance` in every turn while this is not empty
-        self.methods: dict[str, MethodLines] = {}  # pass requests through `hold_back` while this is not empty
+        self.methods: dict[str, MethodLines] = {}  # pass requests through `TurnOrder` while this is not empty
         self.next_due = FOREVER
         self._epoch = guarded.epoch
         self._ticket = self._applied = 0
@@ -107,7 +97,7 @@ class WaiterHandler:
 
     def _join(self, client: WaitingClient, waiter: Waiter, call: ParkedCall) -> None:
         if (place := client.places.get(waiter.number)) is not None:  # it was woken in vain
-            self.methods[place.method].end_turn(place.waiter, place.digest)
+            self.methods[place.method].wait_again(place.waiter)
         elif (guarded := self._guarded.load(call.packet)) is None:
             client.woken[waiter.number] = self._ticket
         else:
@@ -116,6 +106,9 @@ class WaiterHandler:
             self.methods.setdefault(name, MethodLines(guarded.is_command)).add(waiter, guarded)
             if call.ticket and self._regathered_at is None:
                 self._regathered_at = self._clock.turn_start + REGATHER_SECONDS
+
+    def remove(self, waiter: Waiter) -> None:
+        self._leave(self.clients[waiter.client], waiter.number)
 
     def _leave(self, client: WaitingClient, number: int) -> None:
         if (place := client.places.pop(number, None)) is not None:
@@ -133,30 +126,9 @@ class WaiterHandler:
         for waiter in waiters:
             self.clients[waiter.client].woken[waiter.number] = self._ticket
             if not keep_places:
-                self._leave(self.clients[waiter.client], waiter.number)
+                self.remove(waiter)
         for waiter in waiters:
             self._respond(self.clients[waiter.client])
-
-    def hold_back(self, request: bytes) -> bytes:
-        """Return the request to log, with "not ready" in place of each command that would overtake an equal one."""
-        names = [name.encode() for name, lines in self.methods.items() if lines.is_command and name.encode() in request]
-        try:
-            calls = request_commands(request) if names else []
-        except msgspec.DecodeError:  # it holds no calls, or applying it reports the error
-            return request
-        session = request_header(request).session
-        logged = [
-            _NOT_READY_CALL if any(name in call for name in names) and self._overtakes(call, session) else call
-            for call in calls
-        ]
-        return request if logged == calls else replace_request_commands(request, pack_calls(logged))
-
-    def _overtakes(self, call: bytes, session: int) -> bool:
-        guarded = self._guarded.load(pack_calls([call]))
-        if guarded is None or (lines := self.methods.get(guarded.call.method)) is None:
-            return False
-        turn = lines.turns.get(guarded.digest)
-        return guarded.digest in lines.lines and (turn is None or self.clients[turn[0].client].session != session)
 
     def advance(self) -> None:
         """Evaluate the guards that are due, and expire polls and turns."""
@@ -170,13 +142,14 @@ class WaiterHandler:
         has_applied, self._applied = self._applied != self._raft.log.applied, self._raft.log.applied
         earliest = self._regathered_at or -FOREVER
         if has_applied or now >= self._next_idle_sweep:
-            self._next_idle_sweep = now + IDLE_SWEEP_SECONDS
             for lines in [*self.methods.values()]:
                 if has_applied:
                     lines.invalidate()
                 if now >= max(earliest, lines.next_sweep_at):
                     limit = GUARDS_PER_APPLY if has_applied else GUARDS_PER_IDLE_SWEEP
-                    self._wake([*lines.sweep(self._guarded.are_ready, limit, now)], keep_places=lines.is_command)
+                    if len(lines.lines) > GUARDS_PER_APPLY:
+                        self._next_idle_sweep = now + IDLE_SWEEP_SECONDS
+                    self._wake(lines.sweep(self._guarded.evaluate, limit, now), keep_places=lines.is_command)
         sweep_at = min((lines.next_sweep_at for lines in self.methods.values()), default=FOREVER)
         due = min(self._next_tick, max(sweep_at, earliest, self._next_idle_sweep))
         self.next_due = due if self.clients else FOREVER
@@ -185,7 +158,7 @@ class WaiterHandler:
         self._next_tick = now + TICK_SECONDS
         overdue = [waiter for lines in self.methods.values() for waiter in lines.overdue(now)]
         for waiter in overdue:
-            self._leave(self.clients[waiter.client], waiter.number)
+            self.remove(waiter)
         for name, client in [*self.clients.items()]:
             if client.answer is None and now >= client.expires_at:
                 self._forget(name)
