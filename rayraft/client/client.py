@@ -520,6 +520,9 @@ def wait_for_pending_commands(event: str) -> None:
     waiting = [call for client in list(live_clients) for call in client.waiting_room.calls() if call.reads is None]
     # One that a thread is blocked on belongs to a daemon thread or another task.
     wait_for_replies([call.outcome for call in waiting if not call.outcome.waiter_count], event)
+    for client in list(live_clients):
+        if client.process.is_current:
+            client.waiting_room.log_leftovers()
 
 
 def wait_for_replies(packets: Collection[Packet], event: str) -> None:

@@ -8,14 +8,15 @@ import queue
 import secrets
 import threading
 import time
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from rayraft.client.guarded.call import WaitingCall
+from rayraft.client.guarded.call import OtherCalls, WaitingCall
+from rayraft.client.guarded.leftovers import Leftovers
 from rayraft.client.reads import LINEARIZABLE, Reads
 from rayraft.client.results import Packet, Reply, unlogged
 from rayraft.client.trace import CommandTrace
@@ -38,7 +39,14 @@ class EqualCalls:
     trying: deque[WaitingCall] = field(default_factory=deque)  # on their first attempt
     refused: dict[WaitingCall, None] = field(default_factory=dict)  # that attempt was not ready
     unsent: dict[WaitingCall, None] = field(default_factory=dict)  # an attempt could overtake the others
-    size: int = 0  # includes those on the roster
+    calls: dict[WaitingCall, None] = field(default_factory=dict)  # all of them, including those on the roster
+    cancelled: set[WaitingCall] = field(default_factory=set)  # in flight, so a later call may get their results
+
+    def lets_new_call_try(self, call: WaitingCall) -> bool:
+        """Return whether a new call may be sent at once, because it cannot overtake or replace another."""
+        if self.cancelled or len(self.calls) != len(self.trying):
+            return False
+        return not self.trying or self.trying[0].encoded == call.encoded
 
 
 class WaitingRoom:
@@ -48,6 +56,8 @@ class WaitingRoom:
     2. Equal commands join the roster in order, once none of them is on its first attempt. Only identical ones make
        that attempt together. These are interchangeable, so a result goes to the oldest.
     3. The client never takes ``_lock``, so this may call the client while holding it.
+    4. The result of a command whose caller has left goes to `Leftovers`. While a cancelled command is in flight, no
+       later equal one is sent, so that a caller who repeats the call gets its results in order.
     """
 
     def __init__(self, client: Client) -> None:
@@ -62,12 +72,24 @@ class WaitingRoom:
         self._moving: list[WaitingCall] = []  # on their way to the room of another shard's client
         self._roster = Roster(secrets.randbits(63))
         self._cancel_poll: Callable[[], None] = lambda: None
+        self._left: deque[WaitingCall] = deque()  # whose callers have left; finalizers add to it without the lock
+        self._leftovers = Leftovers()
+        self._commands_by_method = Counter[str]()  # the calls that have entered
+        self._sent_commands = 0  # their attempts
 
     # --- called by other threads --------------------------------------------------------------------------------------
 
     def enter(self, call: WaitingCall, *, is_new: bool = True) -> None:
         """Take charge of a call. For a new one, raise the same as `Client.send`."""
         with self._lock:
+            call.on_left = self._on_left
+            call.others_at_start = self._count_other_calls(call)
+            call.outcome.node_errors = self._client.node_errors
+            if call.reads is None:
+                self._commands_by_method[call.name] += 1
+            self._review_left_calls()
+            if self._serve_from_leftovers(call):
+                return
             line = self._lines.get(call.line) or EqualCalls()
             if is_new and len(self._calls) >= self._client.config.max_open_calls:
                 raise Overloaded(f"{len(self._calls)} calls are waiting: make fewer, or raise max_open_calls")
@@ -75,15 +97,15 @@ class WaitingRoom:
                 thread = threading.Thread(target=self._run, name="rayraft-waiting", daemon=True)
                 thread.start()
                 self._thread = thread
-            if is_new and line.size == len(line.trying) and (not line.size or line.trying[0].encoded == call.encoded):
+            if is_new and line.lets_new_call_try(call):
                 self._send(call, call.reads)
                 line.trying.append(call)
             else:
                 line.unsent[call] = None
-            line.size += 1
-            call.number, call.notify = next(self._numbers), self._notify
-            call.outcome.node_errors = self._client.node_errors
-            self._calls[call.number], self._lines[call.line] = call, line
+            line.calls[call] = None
+            call.number = next(self._numbers)
+            self._calls[call.number] = call
+            self._lines[call.line] = line
             if len(self._deadlines) > 4 * len(self._calls):
                 self._deadlines = sorted(each for each in self._deadlines if each[1] in self._calls)
             heapq.heappush(self._deadlines, (call.deadline, call.number))
@@ -95,6 +117,32 @@ class WaitingRoom:
 
     def _notify(self, call: WaitingCall) -> None:
         self._events.put(partial(self._review, call))
+
+    def _on_left(self, call: WaitingCall) -> None:
+        """Take no lock here, because the garbage collector may be the caller."""
+        if call.reads is not None and not call.is_cancelled:
+            return
+        if call.is_cancelled:
+            call.others_at_cancel = self._count_other_calls(call)
+        self._left.append(call)
+        self._events.put(self._review_left_calls)
+        if self._thread is None and self._client.process.is_current:
+            self.log_leftovers()
+
+    def _count_other_calls(self, call: WaitingCall) -> OtherCalls:
+        """Count a waiting command when it enters, and not for each attempt."""
+        waiting = sum([*self._commands_by_method.values()]) - self._commands_by_method[call.name]
+        commands = self._client.command_count - self._sent_commands + waiting
+        return OtherCalls(commands, self._client.query_count)
+
+    def log_leftovers(self) -> None:
+        """Log the results that nobody has received, because no equal call is going to follow."""
+        for call in self._left.copy():
+            if call.received:
+                with suppress(ValueError):  # another thread has taken it
+                    self._left.remove(call)
+                    self._leftovers.add(call, call.received[0])
+        self._leftovers.drop_all()
 
     def review_calls(self) -> None:
         """Fail the calls of handles that were closed, and let the thread of a closed client exit."""
@@ -118,12 +166,15 @@ class WaitingRoom:
             while self._moving:
                 self._move(self._moving[0])
                 del self._moving[0]
+            self._leftovers.expire()
             with self._lock:
-                if (is_idle or self._client.closed) and not self._calls and self._roster.poll is None:
+                is_needed = self._calls or self._roster.poll is not None
+                if not is_needed and (self._client.closed or (is_idle and not self._leftovers)):
                     self._thread = None
-                    return
+                    break
                 left = self._deadlines[0][0] - time.monotonic() if self._deadlines else LINGER_SECONDS
                 wait_s = max(0.0, min(LINGER_SECONDS, left))
+        self.log_leftovers()
 
     def _handle_events(self, wait_s: float) -> bool:
         events = []
@@ -150,9 +201,51 @@ class WaitingRoom:
             tracing.record_encoded()
         sent = self._client.send(call.encoded, settings.timeout_s, reads, settings.access.owner, tracing=tracing)
         call.attempt = unlogged(sent)
+        if reads is None:
+            self._sent_commands += 1
         if sent._packet not in self._attempts:
             sent._packet.subscribe(self._events)
         self._attempts.setdefault(sent._packet, []).append(call)
+
+    def _review_left_calls(self) -> None:
+        while self._left:
+            try:
+                call = self._left.popleft()
+            except IndexError:  # `log_leftovers` has taken it
+                return
+            if call.received:
+                self._leftovers.add(call, call.received[0])
+                self._offer_leftovers(call.line)
+            elif self._calls.get(call.number) is call:
+                if call.is_cancelled and call.attempt is not None:
+                    self._lines[call.line].cancelled.add(call)
+                self._review(call)
+
+    def _offer_leftovers(self, key: object) -> None:
+        """Serve the oldest equal call that can do without the reply to an attempt of its own."""
+        line = self._lines.get(key)
+        for call in line.calls if line is not None else ():
+            if call.attempt is None and self._serve_from_leftovers(call):
+                self._leave(call)
+                return
+
+    def _serve_from_leftovers(self, call: WaitingCall) -> bool:
+        if not self._leftovers or call.has_left or self._reason_to_stop(call) is not None:
+            return False
+        leftover = self._leftovers.take_for(call)
+        if leftover is None:
+            return False
+        self._complete(call, leftover.result)
+        return True
+
+    def _complete(self, call: WaitingCall, result: Any) -> None:
+        call.received.append(result)  # first, so that a caller who leaves from now on is noticed
+        is_left_over = call.has_left
+        if is_left_over:
+            self._leftovers.add(call, result)
+        call.outcome.complete(Reply(decoded=[result]))
+        if is_left_over:
+            self._offer_leftovers(call.line)
 
     def _review(self, call: WaitingCall) -> None:
         """Act on a call's reply, deadline or cancellation."""
@@ -179,7 +272,7 @@ class WaitingRoom:
     def _advance(self, line: EqualCalls) -> None:
         while line.trying and (attempt := line.trying[0].attempt) is not None and attempt.done():
             self._settle(line.trying.popleft(), line)
-        if not line.trying:
+        if not line.trying and not line.cancelled:
             other_python = self._client.other_python
             for call in [*line.refused, *line.unsent]:
                 packet = pack_calls([call.encoded])
@@ -200,12 +293,14 @@ class WaitingRoom:
         if not is_not_ready(result):
             served = next((older for older in line.refused if self._reason_to_stop(older) is None), call)
             self._leave(served)
-            served.outcome.complete(Reply(decoded=[result]))
+            self._complete(served, result)
             if served is call:
                 return
         line.refused[call] = None
         if (reason := self._reason_to_stop(call)) is not None:
             self._end(call, reason)
+        elif self._serve_from_leftovers(call):
+            self._leave(call)
 
     def _leave(self, call: WaitingCall) -> None:
         line = self._lines[call.line]
@@ -213,8 +308,9 @@ class WaitingRoom:
             line.trying.remove(call)
         line.refused.pop(call, None)
         line.unsent.pop(call, None)
-        line.size -= 1
-        if not line.size:
+        line.cancelled.discard(call)
+        del line.calls[call]
+        if not line.calls:
             del self._lines[call.line]
         del self._calls[call.number]
         self._roster.remove(call.number)
@@ -271,11 +367,14 @@ class WaitingRoom:
 
     def check_invariants(self) -> None:
         with self._lock:
-            assert sum(line.size for line in self._lines.values()) == len(self._calls), "each call is in one line"
+            assert sum(len(line.calls) for line in self._lines.values()) == len(self._calls), "each call is in one line"
             for line in self._lines.values():
                 assert not any(call.attempt for call in [*line.refused, *line.unsent]), "1"
                 assert len({call.encoded for call in [*line.trying, *line.refused]}) <= 1, "2: they are identical"
-                assert not line.trying or line.size == len(line.trying) + len(line.refused) + len(line.unsent), "2"
+                unlisted = len(line.trying) + len(line.refused) + len(line.unsent)
+                assert not line.trying or len(line.calls) == unlisted, "2: none is on the roster yet"
+                assert all(call.attempt is not None for call in line.cancelled), "4: they are in flight"
+            self._leftovers.check_invariants()
 
 
 def room_of(call: WaitingCall) -> WaitingRoom:
