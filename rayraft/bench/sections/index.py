@@ -23,6 +23,7 @@ from rayraft.bench.sections.processes import processes
 from rayraft.bench.sections.programs.growth import growth
 from rayraft.bench.sections.programs.handles import handles
 from rayraft.bench.sections.programs.large_calls import large_calls
+from rayraft.bench.sections.programs.queue import queue
 from rayraft.bench.sections.programs.slow_disk import SLOW_DISK_WRITERS, slow_disk
 from rayraft.bench.sections.programs.workers import workers
 from rayraft.bench.sections.sharding import reshard, shards
@@ -92,6 +93,7 @@ SECTIONS_BY_TOPIC: Final[dict[str, tuple[Section, ...]]] = {
         Section(slow_disk, f"{_TIMED} etcd sync_delay_ms", writers=lambda _: SLOW_DISK_WRITERS),
         Section(large_calls, f"{_GROUP} seed warmup array_mb pushes"),
         Section(growth, f"{_GROUP} warmup growth_records"),
+        Section(queue, f"{_GROUP} seconds warmup"),
     ),
     "Failures and recovery": (
         Section(kills, f"{_STORE} kills"),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from dataclasses import dataclass
 from typing import Any
 
@@ -49,3 +50,26 @@ class JobTable:
     @rayraft.query
     def counts(self) -> tuple[int, int]:
         return len(self.jobs), self.heartbeats
+
+
+class Buffer:
+    """A queue whose consumers wait."""
+
+    def __init__(self) -> None:
+        self.items: deque[int] = deque()
+
+    @rayraft.command
+    def put(self, item: int) -> None:
+        self.items.append(item)
+
+    @rayraft.command
+    def put_all(self, items: list[int]) -> None:
+        self.items.extend(items)
+
+    @rayraft.command(when=lambda self: self.items)
+    def get(self) -> int:
+        return self.items.popleft()
+
+    @rayraft.query
+    def size(self) -> int:
+        return len(self.items)
