@@ -26,7 +26,7 @@ from rayraft.client.requests.pipeline import Pipeline
 from rayraft.client.requests.session import OPEN_SESSION_REQUEST_NUMBER
 from rayraft.client.results import Packet, Result
 from rayraft.client.watches.polls import ChangeFeedPolls, PollCallback
-from rayraft.errors import BadCall, ClientClosed
+from rayraft.errors import BadCall, ClientClosed, WrongGroup
 from rayraft.machine.api.change_feed import Poll
 from rayraft.machine.sharding.shard import Elsewhere
 from rayraft.machine.wire.wait_polls import WaitPoll
@@ -330,7 +330,7 @@ class Client(Pipeline):
                 self._release_waiters_after_shutdown(now)
                 if self.on_unreachable is not None:
                     self._report_if_unreachable(now)
-                expired = self._polls.take_expired(now)
+                expired = self._polls.take_expired(now, self.waiting_room.calls)
             except Exception as error:  # without this thread, callers would wait forever
                 self.close(error)
                 return None
@@ -370,15 +370,23 @@ class Client(Pipeline):
         if gone is None and before is None:
             return
         self.node_errors.shutdown_error = gone
-        for packet in self.backlog.close_packets():  # later calls get their own packet and a full grace period
+        is_replaced = isinstance(gone, WrongGroup)
+        packets = self.backlog.close_packets()  # later calls get their own packet and a full grace period
+        for packet in packets:
             if gone is None:
                 packet.stop_waiting_at = inf
+            elif is_replaced and packet.stop_waiting_at > now + MIN_RESTART_GRACE_SECONDS:
+                packet.stop_waiting_at = now + MIN_RESTART_GRACE_SECONDS
             elif packet.stop_waiting_at == inf:
                 packet.stop_waiting_at = now + max(
                     MIN_RESTART_GRACE_SECONDS, packet.max_timeout * RESTART_GRACE_FRACTION
                 )
             elif packet.stop_waiting_at <= now and packet.waiter_count:
                 self.thread.call_unlocked(packet.release_waiters)
+        if is_replaced and any(packet.stop_waiting_at <= now for packet in packets):
+            for call in self.waiting_room.calls():  # their callers do not wait for the packets of their attempts
+                call.outcome.stop_waiting_at = now
+                self.thread.call_unlocked(call.outcome.release_waiters)
 
     # --- closing ------------------------------------------------------------------------------------------------------
 

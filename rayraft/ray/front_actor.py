@@ -3,19 +3,26 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import math
+import threading
 import time
-from collections.abc import Callable, Sized
-from dataclasses import dataclass
+import traceback
+from collections import deque
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, replace
 from typing import Any
 
 import ray
 from ray.actor import ActorHandle
+from ray.exceptions import RayTaskError, TaskCancelledError
 
-from rayraft.client.handle import DEFAULT_TIMEOUT_S, Handle, group_of, key_of, keyed, timeout_of
+from rayraft.client.handle import DEFAULT_TIMEOUT_S, Group, Handle, group_of, is_waiting, key_of, keyed, timeout_of
 from rayraft.client.idempotency import IdempotencyKey
-from rayraft.errors import BadConfiguration, NoQuorum, NoSuchGroup
-from rayraft.machine.api.guards import NUM_RETURNS_KEY, is_concurrent
+from rayraft.client.results import Result
+from rayraft.client.waiting import run_in_thread
+from rayraft.errors import BadConfiguration, NoQuorum, NoSuchGroup, WrongGroup
+from rayraft.machine.api.guards import NUM_RETURNS_KEY, WAITING_METHODS_KEY, is_concurrent, ray_method_options
 from rayraft.machine.calls import freeze_result, node_warnings, unwrap_result, warn_once
 from rayraft.machine.idempotency import ACTOR_KEYS
 from rayraft.machine.pickling.unpickling import (
@@ -24,21 +31,38 @@ from rayraft.machine.pickling.unpickling import (
     has_class_by_value,
     loads_with_unpickler,
 )
+from rayraft.ray import private
+from rayraft.ray.client.exit_hooks import raise_if_cancelled
+from rayraft.ray.front_outages import Outages
+from rayraft.ray.front_retries import Retries
 
+log = logging.getLogger("rayraft")
 # Ray's default for an async actor, 1,000, would let that many waiting calls block the one that wakes them.
 MAX_CONCURRENT_CALLS = 20_000
 CONNECT_INTERVAL_SECONDS = 1.0
+RELAY_SECONDS = 60.0  # for how long results carry a warning that the actor has logged
+IGNORED_OPTION_WARNING = (
+    "as_actor ignores @ray.method(%s=%s) on %s(). It honors only max_task_retries, retry_exceptions=True, and a "
+    "positive count as num_returns"
+)
+CONCURRENCY_GROUP_MESSAGE = (
+    "an actor from as_actor has no concurrency groups, so this call was not sent. Remove concurrency_group from its "
+    "options: a call that waits for its guard (when=) blocks no other"
+)
+
+_recent_warnings: deque[tuple[float, str]] = deque(maxlen=16)  # in the actor's process, each with its time
 
 
 def as_actor(handle: Any, **ray_options: Any) -> ActorHandle:
     """Return a Ray actor with the commands and queries of a replicated object, so that callers need no changes.
 
-    ``ray.get``, ``ray.wait``, ``ObjectRef`` arguments, ``ActorPool``, ``ray.get_actor`` and exceptions work as with any
-    actor. The actor has no state: it forwards each call, with the task ID as its idempotency key. If it dies, Ray
-    restarts it and retries the calls, and each command is still applied once. Callers pause until then.
+    ``ray.get``, ``ray.wait``, top-level ``ObjectRef`` arguments, ``ActorPool``, ``ray.get_actor`` and exceptions work
+    as with any actor. The actor has no state: it forwards each call with an idempotency key. If it dies, Ray restarts
+    it and retries the calls, and each command is still applied once. Callers pause until then.
 
     One caller's calls stay in order, except across a restart of this actor, or if the class has async or waiting
-    methods. As with any actor, calls have no timeout, unless ``handle`` has another one than the default.
+    methods. As with any actor, calls have no timeout, unless ``handle`` has another one than the default. They
+    wait for a group that is stopped, and raise WrongGroup if an unrelated group has taken its name.
 
     Args:
         handle: A handle from `start` or `connect`. Calling it directly is faster.
@@ -64,30 +88,172 @@ def as_actor(handle: Any, **ray_options: Any) -> ActorHandle:
     if concurrent := is_concurrent(group.sealed):
         options["max_concurrency"] = MAX_CONCURRENT_CALLS
     methods = {name: _forwarder(name, concurrent=concurrent) for name in sorted(group.commands | group.queries)}
-    for name, count in group.sealed.get(NUM_RETURNS_KEY, {}).items():
-        methods[str(name)] = ray.method(num_returns=count)(methods[str(name)])
+    for name, option, value in ray_method_options(group.sealed):
+        if isinstance(value, str) or (option == "num_returns" and not value):
+            log.warning(IGNORED_OPTION_WARNING, option, value, name)
+        else:
+            methods[name] = ray.method(**{option: value})(methods[name])
+    for method in methods.values():  # Ray would abort the actor, and retry the call after each restart
+        private.refuse_call_option(method, "concurrency_group", BadConfiguration(CONCURRENCY_GROUP_MESSAGE))
     cls = type(f"rayraft_{group.name}", (_Front,), methods)
-    return ray.remote(cls).options(**options | ray_options).remote(handle)
+    actor = ray.remote(cls).options(**options | ray_options).remote(handle)
+    _warn_of_differences(actor, group, ray_options)
+    return actor
+
+
+def _warn_of_differences(actor: ActorHandle, group: Group, ray_options: dict[str, Any]) -> None:
+    limit = ray_options.get("max_concurrency") or MAX_CONCURRENT_CALLS
+    if WAITING_METHODS_KEY in group.sealed and limit < MAX_CONCURRENT_CALLS:
+        log.warning(
+            "with max_concurrency=%d, that many calls that wait for a guard (when=) block all others through as_actor, "
+            "including the one that would wake them. Remove the option",
+            limit,
+        )
+    if missing := sorted(name for name in group.commands | group.queries if not hasattr(actor, name)):
+        log.warning(
+            "get_if_exists found an actor that lacks these methods of %r: %s. Remove it with ray.kill(actor), and call "
+            "as_actor again",
+            group.name,
+            ", ".join(missing),
+        )
 
 
 class _Front:
-    def __init__(self, handle: Handle) -> None:
-        self._handle, self._next_attempt_at = handle, 0.0
+    """The base of the actor's class.
 
-    def _method(self, name: str, called_at: float) -> Any:
-        """Return the handle's method for the running task, or None while the group is stopped and the call may wait."""
-        handle, may_wait = self._handle, time.monotonic() < called_at + timeout_of(self._handle)
+    Ray stores that class with the code of `_forwarder`, and another version of rayraft may load it. So that code, and
+    the interfaces of `_method` and `_Outcome` that it uses, must not change.
+    """
+
+    def __init__(self, handle: Handle) -> None:
+        self._handle = handle
+        self._next_attempt_at = 0.0
+        self._retries = Retries()
+        self._outages = Outages(handle.name)
+        self._cancelled: set[asyncio.Task[None]] = set()  # the event loop keeps only weak references
+        log.addFilter(_remember_warning)
+        threading.Thread(target=self._outages.run, name="rayraft-outages", daemon=True).start()
+
+    def _method(self, name: str, called_at: float) -> _Attempt | None:
+        """Return the method for the running task, or None while the group is stopped and the call may wait."""
+        raise_if_cancelled()
+        handle = self._handle
+        may_wait = time.monotonic() < called_at + timeout_of(handle)
         if may_wait and time.monotonic() < self._next_attempt_at:
             return None
+        reason = ""
         try:
-            if name not in group_of(handle).queries:  # Ray keeps a task's ID when it retries the task
-                handle = keyed(handle, IdempotencyKey(ACTOR_KEYS, str(ray.get_runtime_context().get_task_id())))
-            return getattr(handle, name)
-        except (NoSuchGroup, NoQuorum):
-            if not may_wait:
-                raise
+            if name not in group_of(handle).queries:
+                handle = keyed(handle, IdempotencyKey(ACTOR_KEYS, self._retries.key(_task_id())))
+            return _Attempt(self, name, getattr(handle, name))
+        except (NoSuchGroup, NoQuorum) as error:
+            if not may_wait or isinstance(error, WrongGroup):
+                return _Attempt(self, name, error)
+            reason = str(error)
+        finally:
+            self._outages.connect_error = reason
         self._next_attempt_at = time.monotonic() + CONNECT_INTERVAL_SECONDS
         return None
+
+
+@dataclass(slots=True)
+class _Attempt:
+    """One attempt of a Ray task. It calls the handle's method, and deals with failure and cancellation."""
+
+    front: _Front
+    name: str
+    method: Any  # or the error that connecting raised
+
+    def _connected_method(self) -> Any:
+        if isinstance(self.method, Exception):
+            raise self.method
+        return self.method
+
+    def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
+        is_command = self.name in group_of(self.front._handle).commands
+        try:
+            result = self._connected_method()(*args, **kwargs)
+        except TaskCancelledError:  # it only ends the wait. With the same key, a second call gets the outcome
+            if is_command:
+                outcome = run_in_thread(lambda: self.method(*args, **kwargs))
+                outcome.add_done_callback(lambda _: _log_dropped(self.name, outcome.exception() or outcome.result()))
+            raise
+        except Exception as error:
+            return self._fail(error)
+        # Versions of Ray without this method deliver the result of a task that is cancelled while it runs.
+        is_canceled = getattr(ray.get_runtime_context(), "is_canceled", None)
+        if is_command and is_canceled is not None and is_canceled():
+            _log_dropped(self.name, result)
+        return result
+
+    async def remote(self, /, *args: Any, **kwargs: Any) -> Any:
+        try:
+            pending = self._connected_method().remote(*args, **kwargs)
+            return await pending
+        except asyncio.CancelledError:  # Ray reports the call as cancelled, whatever this returns
+            self._report_cancelled(pending)
+            raise
+        except Exception as error:
+            return self._fail(error)
+
+    def _fail(self, error: Exception) -> _Failure:
+        """Raise the error for the caller, or return it if Ray must not retry the call. ``ray.get`` raises both."""
+        if isinstance(error, WrongGroup):
+            error = self.front._outages.replaced_error()
+        if self.front._retries.record_failure(_task_id(), error, time.monotonic()):
+            raise error
+        advice = f"as_actor stopped retrying {self.name}(), which keeps raising. To wait for a condition, use when="
+        failure = RayTaskError(self.name, "".join([*traceback.format_exception(error), advice]), _Forwarded(error))
+        count = group_of(self.front._handle).sealed.get(NUM_RETURNS_KEY, {}).get(self.name, 1)
+        return _Failure(failure if count == 1 else (failure,) * count)
+
+    def _report_cancelled(self, pending: Result) -> None:
+        """Log the outcome of a cancelled command when it arrives. The client deals with one that still waits."""
+        group = group_of(self.front._handle)
+        if self.name in group.commands and not is_waiting(group, self.name):
+            task = asyncio.ensure_future(_log_when_done(self.name, pending))
+            self.front._cancelled.add(task)
+            task.add_done_callback(self.front._cancelled.discard)
+
+
+@dataclass(slots=True)
+class _Failure:
+    """The end of a task's retries. Ray must get its errors unwrapped."""
+
+    returned: RayTaskError | tuple[RayTaskError, ...]
+
+
+def _task_id() -> str:
+    return str(ray.get_runtime_context().get_task_id())
+
+
+async def _log_when_done(name: str, pending: Result) -> None:
+    try:
+        outcome = await pending
+    except Exception as error:
+        outcome = error
+    _log_dropped(name, outcome)
+
+
+def _log_dropped(name: str, outcome: object) -> None:
+    log.warning(
+        "ray.cancel came too late to stop the command %s(), and its caller did not get the outcome: %.200r",
+        name,
+        outcome,
+    )
+
+
+def _remember_warning(record: logging.LogRecord) -> bool:
+    """Keep a warning for the callers, because Ray shows the actor's log only to the driver that created it."""
+    if record.levelno >= logging.WARNING:
+        _recent_warnings.append((time.monotonic(), record.getMessage()))
+    return True
+
+
+def _warnings_for_callers() -> list[str]:
+    oldest = time.monotonic() - RELAY_SECONDS
+    recent = [message for logged_at, message in _recent_warnings.copy() if logged_at > oldest]
+    return [*dict.fromkeys([*node_warnings, *recent])]
 
 
 class _Outcome:
@@ -107,11 +273,11 @@ class _Outcome:
         return loads_with_unpickler(data, ResultUnpickler)
 
     def for_caller(self, result: Any) -> Any:
-        """Return the result to give Ray, which may split a sequence into several (``num_returns``)."""
-        is_sequence = isinstance(result, Sized) and not isinstance(result, (str, bytes, dict))
-        if self._has_script_class:
-            result = tuple(map(_Forwarded, result)) if type(result) is tuple else _Forwarded(result)
-        return _WithWarnings(result, [*node_warnings]) if node_warnings and not is_sequence else result
+        """Return the result to give Ray."""
+        if isinstance(result, _Failure):
+            return result.returned
+        warnings = _warnings_for_callers()
+        return _Delivery(result, self._has_script_class, warnings) if self._has_script_class or warnings else result
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         LOADS_OVERRIDE.reset(self._token)
@@ -127,14 +293,27 @@ class _Forwarded(Exception):
 
 
 @dataclass
-class _WithWarnings:
-    """A result that logs the nodes' warnings in the process that receives it, as a handle's result does."""
+class _Delivery:
+    """Unpickles as its result, and logs the warnings in the process that receives it, as a handle's result does.
+
+    With ``num_returns``, Ray splits it into one for each item.
+    """
 
     result: Any
+    has_script_class: bool
     warnings: list[str]
 
+    def __bool__(self) -> bool:
+        return True
+
+    def __len__(self) -> int:
+        return len(self.result)
+
+    def __iter__(self) -> Iterator[_Delivery]:
+        return (replace(self, result=item) for item in self.result)
+
     def __reduce__(self) -> tuple[Any, ...]:
-        return _warn_and_return, (self.result, self.warnings)
+        return _warn_and_return, (_Forwarded(self.result) if self.has_script_class else self.result, self.warnings)
 
 
 def _warn_and_return(result: Any, warnings: list[str]) -> Any:

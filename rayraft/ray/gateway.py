@@ -74,7 +74,8 @@ class RayDirectory:
             )
             report = newest_class_report(groups[0].quick_reports())
             found._binding.bind_to_running()
-            sealed = {method: dict(arguments) for method, arguments in report.sealed.items()}
+            # The protocol has only booleans here, and a count of ``num_returns`` matters only to `as_actor`.
+            sealed = {method: {name: bool(each[name]) for name in each} for method, each in report.sealed.items()}
             nodes = {group._display_name: sorted(group.nodes) for group in groups}
             description = Description(found._binding.cluster_id, report.methods, sealed, nodes)
             if isinstance(found, ShardedCluster):

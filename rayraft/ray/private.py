@@ -238,6 +238,27 @@ def has_custom_serializer(cls: type) -> bool:
     return cls in ray.cloudpickle.CloudPickler.dispatch
 
 
+@_fallback(())
+def compiled_graph_types() -> tuple[type, ...]:
+    """Return the references of compiled graphs, which ``ray.get`` accepts."""
+    from ray.experimental.compiled_dag_ref import CompiledDAGRef
+
+    return (CompiledDAGRef,)
+
+
+@_fallback(None)
+def refuse_call_option(method: Any, option: str, error: Exception) -> None:
+    """Make ``actor.method.options(option=...).remote()`` raise ``error`` in the caller, whichever process that is."""
+
+    def check(invocation: Any) -> Any:  # pickled with the actor's class, so it must use no global name
+        variables = getattr(getattr(invocation, "__code__", None), "co_freevars", ())
+        if option in variables and invocation.__closure__[variables.index(option)].cell_contents:
+            raise type(error)(*error.args)
+        return invocation
+
+    method.__ray_invocation_decorator__ = check
+
+
 @_fallback(None)
 def actor_id(handle: Any) -> Any:
     return handle._actor_id

@@ -15,10 +15,12 @@ from typing import Any, TypeVar, overload
 
 from rayraft.client.interception import current_interceptor, lazy_calls
 from rayraft.client.process.interrupts import wait_for
+from rayraft.client.references import ray_references
 from rayraft.client.results import Packet, Result, unlogged
 from rayraft.client.waiting import LAZY_CALL_SUFFIX
 from rayraft.coordination.workflow_scope import CURRENT_WORKFLOW_SCOPE, Branch
 from rayraft.errors import BadCall, BadConfiguration, CommandTimeout
+from rayraft.util.lazy import load_if_ray_is_imported
 from rayraft.util.parameters import NOT_NEGATIVE, Duration, normalize_arguments
 from rayraft.workflows.effects.batches import BatchedResult
 from rayraft.workflows.engine.results import RecordedResult, StepResult, completion_order
@@ -43,16 +45,30 @@ def get(
 def get(results: Any, *, timeout: Duration | None = None, timeout_s: Duration | None = None) -> Any:
     """Return the value of a ``.remote`` call, or the values of a list of calls in order, like ``ray.get``.
 
-    Raise the first error in that order. Raise TimeoutError after ``timeout`` seconds in total, while the calls
-    continue. Without a timeout, that of each call's handle applies.
+    The calls may be rayraft's, Ray's (``ObjectRef``) or both. Raise the first error in that order. After ``timeout``
+    seconds in total, raise a CommandTimeout that is also Ray's GetTimeoutError, while the calls continue. Without a
+    timeout, that of each call's handle applies.
     """
+    load_if_ray_is_imported()
     if _is_result(results):
         return get([results], timeout=timeout)[0]
     limit = _check_limit(timeout)
-    futures = [*map(_start, _check_results("get", results))]
-    pending = set() if limit is None else {*range(len(futures))} - {*_ready_positions(futures, len(futures), limit)}
+    if _is_reference(results):
+        _check_results("get", [results], takes_references=True)
+        return ray_references.get(results, limit)
+    given = _check_results("get", results, takes_references=True)
+    if given and all(map(_is_reference, given)):
+        return ray_references.get(given, limit)
+    deadline = None if limit is None else time.monotonic() + limit
+    own = [at for at, each in enumerate(given) if not _is_reference(each)]
+    futures = [_start(given[at]) for at in own]
+    pending = set() if limit is None else {*own} - {own[at] for at in _ready_positions(futures, len(futures), limit)}
+    remaining = iter(futures)
     try:
-        values = [each.result() for each in futures[: min(pending, default=None)]]  # a timeout must not hide an error
+        values = [
+            _fetch(each, deadline) if _is_reference(each) else next(remaining).result()
+            for each in given[: min(pending, default=None)]  # a timeout must not hide an error
+        ]
     except Exception:
         for each in futures:  # the first error stands for the others
             if not isinstance(each, StepResult):
@@ -109,15 +125,23 @@ def _is_result(item: Any) -> bool:
     return callable(getattr(type(item), "_parts", None)) or isinstance(item, StepResult)
 
 
-def _check_results(function: str, results: Any) -> list[Any]:
+def _is_reference(item: Any) -> bool:
+    return isinstance(item, ray_references.types)
+
+
+def _fetch(reference: Any, deadline: float | None) -> Any:
+    return ray_references.get(reference, None if deadline is None else max(0.0, deadline - time.monotonic()))
+
+
+def _check_results(function: str, results: Any, *, takes_references: bool = False) -> list[Any]:
     if not isinstance(results, Iterable):
         raise BadCall(f"rayraft.{function} takes a list of results of rayraft's .remote calls, not {results!r:.100}")
     given, in_workflow = [*results], isinstance(CURRENT_WORKFLOW_SCOPE.get(), Branch)
     for each in given:
-        if not _is_result(each):
+        if not (_is_result(each) or (takes_references and _is_reference(each))):
             raise BadCall(
-                f"rayraft.{function} takes results of rayraft's .remote calls, not {each!r:.100}. Use ray.get for an "
-                "ObjectRef, and rayraft.wait for runs"
+                f"rayraft.{function} takes results of rayraft's .remote calls, not {each!r:.100}. Use rayraft.get or "
+                "ray.wait for an ObjectRef, and rayraft.wait for runs"
             )
         if in_workflow and not (isinstance(each, RecordedResult | BatchedResult) or each in lazy_calls):
             raise BadCall(
@@ -215,7 +239,9 @@ def _wait_for_packets(futures: list[Any], count: int, limit: float | None) -> li
 
 
 def _timeout_error(count: int, seconds: float) -> CommandTimeout:
-    return CommandTimeout(
+    in_workflow = isinstance(CURRENT_WORKFLOW_SCOPE.get(), Branch)  # a replay must take the same `except` clause
+    kind = CommandTimeout if in_workflow else ray_references.timeout_error
+    return kind(
         f"{count} of the calls did not complete within {seconds:g} s. They may still take effect: wait again, or check "
         "cluster.status()",
         outcome_known=False,

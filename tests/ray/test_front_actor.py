@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import dataclasses
+import math
 import os
+import pickle
 import signal
 
 import pytest
@@ -11,6 +13,9 @@ import ray
 from ray.util import ActorPool
 
 import rayraft
+from rayraft.client.results import Packet
+from rayraft.ray import front_retries
+from tests.support import HANG_TIMEOUT
 
 
 def pid_of(actor):
@@ -46,6 +51,10 @@ def test_actor_forwards_calls_once_across_its_own_restart(start_shared, caplog):
             return Receipt(0), len(self.items)
 
         @rayraft.query
+        def receipts(self):
+            return [Receipt(0), Receipt(1)]
+
+        @rayraft.query
         def peek(self):
             return self.items.pop()
 
@@ -71,6 +80,9 @@ def test_actor_forwards_calls_once_across_its_own_restart(start_shared, caplog):
     assert ray.get(actor.peek.remote()) in range(4)
     assert "the query peek of Journal changes the object" in caplog.text
     assert ray.get([*actor.ends.remote()]) == [Receipt(0), 404]
+
+    assert ray.get(actor.receipts.options(num_returns=2).remote()) == [Receipt(0), Receipt(1)]
+    assert ray.get(actor.receipts.remote()) == [Receipt(0), Receipt(1)]
 
     for wrong in (Journal, handle.options(idempotency_key="key"), handle.options(chunked=True)):
         with pytest.raises(rayraft.BadConfiguration, match="as_actor"):
@@ -104,14 +116,112 @@ def test_waiting_calls_block_no_other_call_and_survive_a_restart_of_the_actor(st
     assert all(ray.get(watchers))
 
 
-def test_calls_wait_for_a_stopped_group_even_if_the_actor_has_never_reached_it(start_group):
-    def start():
-        return start_group(rayraft.KeyValue, "front-stopped", nodes=1, supervise=False)
+def test_calls_wait_for_a_stopped_group_and_fail_if_it_is_replaced(start_group, tmp_path):
+    def start(**options):
+        return start_group(rayraft.KeyValue, "front-stopped", nodes=1, supervise=False, **options)
 
     (handle := start()).cluster.shutdown()
     actor, impatient = rayraft.as_actor(handle), rayraft.as_actor(handle.options(timeout_s=0.5))
     counts = [actor.increment.remote("count") for _ in range(3)]
     with pytest.raises(rayraft.NoSuchGroup):
         ray.get(impatient.increment.remote("count"))
-    start()
+    handle = start()
     assert ray.get(counts) == [1, 2, 3]
+
+    handle.cluster.shutdown()
+    calls = [actor.increment.remote("count"), actor.get.remote("count")]
+    other = start(data_dir=tmp_path / "other")
+    for call in [*calls, impatient.get.remote("count")]:
+        with pytest.raises(rayraft.WrongGroup, match=r"ray\.kill"):
+            ray.get(call, timeout=HANG_TIMEOUT)
+    assert other.get("count") is None
+
+
+@pytest.fixture(scope="module")
+def slot(start_shared):
+    @ray.remote
+    class Slot:
+        def __init__(self):
+            self.attempts = 0
+
+        @rayraft.command
+        def take(self, after):
+            self.attempts += 1
+            if self.attempts <= after:
+                raise KeyError("taken")
+            attempts = self.attempts
+            self.attempts = 0
+            return attempts
+
+        @ray.method(retry_exceptions=True, max_task_retries=1)
+        @rayraft.command
+        def take_patiently(self, after):
+            return self.take(after)
+
+        @ray.method(retry_exceptions=[KeyError])
+        @rayraft.command
+        def share(self):
+            return {"reference": [ray.put(1)], "value": 2}
+
+        @rayraft.query
+        def shared(self):
+            return ray.put(1)
+
+    return start_shared(Slot, "front-slot", nodes=1)
+
+
+@pytest.fixture(scope="module")
+def slot_actor(slot):
+    return rayraft.as_actor(slot, name="front-slot-actor")
+
+
+def test_retry_exceptions_runs_the_command_again_but_not_forever(slot_actor):
+    assert ray.get(slot_actor.take.options(retry_exceptions=True).remote(1)) == 2
+    with pytest.raises(KeyError):
+        ray.get(slot_actor.take_patiently.remote(10))
+    assert ray.get(slot_actor.take.remote(0)) == 3  # the decorator allows one retry
+
+    limits = {"MAX_FAILING_SECONDS": 0.0, "MAX_FAILURES": 2}
+    ray.get(slot_actor.__ray_call__.remote(lambda _: vars(front_retries).update(limits)))
+    with pytest.raises(KeyError, match="stopped retrying"):
+        ray.get(slot_actor.take.options(retry_exceptions=True).remote(math.inf), timeout=HANG_TIMEOUT)
+    assert ray.get(slot_actor.take.remote(0)) == 3
+
+
+def test_options_that_cannot_be_honored_are_refused_or_reported(slot, slot_actor, caplog):
+    assert rayraft.as_actor(slot, name="front-slot-actor", get_if_exists=True) == slot_actor
+    assert "ignores @ray.method(retry_exceptions=[<class 'KeyError'>]) on share()" in caplog.text
+    for actor in (slot_actor, pickle.loads(ray.cloudpickle.dumps(slot_actor))):
+        with pytest.raises(rayraft.BadConfiguration, match="concurrency_group"):
+            actor.take.options(concurrency_group="io").remote(0)
+
+
+def test_a_returned_reference_is_refused_when_it_is_used(slot, slot_actor):
+    direct = slot.share()
+    forwarded = ray.get(slot_actor.share.remote())
+    assert direct["value"] == forwarded["value"] == 2
+    for reference in [
+        *direct["reference"],
+        *forwarded["reference"],
+        slot.shared(),
+        ray.get(slot_actor.shared.remote()),
+    ]:
+        with pytest.raises(rayraft.BadCall, match="Return the value"):
+            ray.get(reference, timeout=HANG_TIMEOUT)
+
+
+def test_get_accepts_what_ray_get_accepts(slot):
+    one = ray.put("one")
+    assert rayraft.get(one) == "one"
+    assert rayraft.get([one, one], timeout=HANG_TIMEOUT) == ["one", "one"]
+    assert rayraft.get([one, slot.take.remote(0), one], timeout=HANG_TIMEOUT) == ["one", 1, "one"]
+    assert rayraft.get([]) == []
+
+    never = ray.remote(lambda: None).options(resources={"missing": 1}).remote()
+    unanswered = Packet().add(b"call", math.inf)
+    for late in (never, [one, never], [slot.take.remote(0), never], [one, unanswered], unanswered):
+        with pytest.raises(ray.exceptions.GetTimeoutError) as caught:
+            rayraft.get(late, timeout=0.01)
+        assert isinstance(caught.value, rayraft.CommandTimeout)
+        assert type(pickle.loads(pickle.dumps(caught.value))) is rayraft.CommandTimeout
+    ray.cancel(never)

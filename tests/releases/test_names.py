@@ -157,9 +157,11 @@ BETWEEN_VERSIONS = {
     "rayraft.machine.routing_table": ["Move", "Table"],  # cached in a pickled ShardedCluster
     "rayraft.machine.shards": ["Elsewhere"],
     "rayraft.machine.travelling": ["make_cached"],
+    "rayraft.ray.client.values": ["refused_reference"],
     "rayraft.ray.ends": ["which_ended"],
     "rayraft.ray.flows": ["FlowDispatcher", "FlowWorker", "PoolWorker", "work_apart"],
     "rayraft.ray.founding": ["founding_machine"],
+    "rayraft.ray.front_actor": ["_Front", "_Outcome", "_warn_and_return"],
     "rayraft.ray.gateway": ["GatewayActor"],
     "rayraft.ray.ground": ["Ground", "Holder"],
     "rayraft.ray.hosting.handle": ["HostedNode"],

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import logging
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sized
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from functools import partial
@@ -22,14 +23,20 @@ from rayraft.client.requests.download import FETCH_TIMEOUT_MARGIN_SECONDS
 from rayraft.client.requests.leader_discovery import LeaderTracker
 from rayraft.client.requests.node_errors import NodeErrors, refusal_error
 from rayraft.client.requests.retry import RetryState
+from rayraft.errors import NoSuchGroup, WrongGroup
 from rayraft.machine.api.change_feed import Poll, PollResponse, decode_poll_response, encode
 from rayraft.machine.sharding.shard import Elsewhere
 from rayraft.machine.wire.requests import SHARDED_ONLINE_REPLY, WRONG_SHARD_REPLY, Status
 from rayraft.machine.wire.wait_polls import WAIT_POLL_PREFIX, WaitPoll, decode_wakeups
 from rayraft.raft.types import NO_NODE
 
+log = logging.getLogger("rayraft")
 POLL_TIMEOUT_SECONDS = 45.0  # seconds without a response before a poll is resent; a node responds within 30 s
 RESTART_GRACE_SECONDS = 10.0  # grace period for a group that was shut down to restart before its polls fail
+STOPPED_WARNING = (
+    "a group was shut down while calls wait for a guard (when=). They keep waiting until it is started again or their "
+    "timeout passes: %s"
+)
 
 PollCallback: TypeAlias = Callable[[PollResponse | BaseException], None]
 
@@ -67,6 +74,7 @@ class ChangeFeedPolls:
     _pending: dict[PendingPoll, None] = field(default_factory=dict)
     _by_request: WeakValueDictionary[bytes, PendingPoll] = field(default_factory=WeakValueDictionary)
     _shut_down_since: float = inf
+    _has_warned: bool = False  # of this shutdown
 
     def add(
         self, poll: Poll | WaitPoll, on_response: PollCallback, owner: CallOwner | None = None
@@ -123,10 +131,29 @@ class ChangeFeedPolls:
                 self._send(poll)
         return min((poll.next_attempt_at for poll in self._pending), default=inf)
 
-    def take_expired(self, now: float) -> list[PendingPoll]:
-        """Return the polls to fail because the group was shut down and the grace period has passed."""
-        self._shut_down_since = inf if self._endpoints.shutdown_error is None else min(self._shut_down_since, now)
-        return self.take_all() if now - self._shut_down_since > RESTART_GRACE_SECONDS else []
+    def take_expired(self, now: float, waiting_calls: Callable[[], Sized]) -> list[PendingPoll]:
+        """Return the polls to fail because the group was shut down and the grace period has passed.
+
+        Calls that wait for a guard have deadlines of their own, so their poll stays unless the group was replaced.
+        """
+        gone = self._endpoints.shutdown_error
+        if gone is None:
+            self._shut_down_since = inf
+            self._has_warned = False
+            return []
+        self._shut_down_since = min(self._shut_down_since, now)
+        if now - self._shut_down_since <= RESTART_GRACE_SECONDS:
+            return []
+        may_restart = isinstance(gone, NoSuchGroup) and not isinstance(gone, WrongGroup)
+        if not may_restart or not waiting_calls():
+            return self.take_all()
+        if not self._has_warned:
+            self._has_warned = True
+            self._call_unlocked(log.warning, STOPPED_WARNING, gone)
+        expired = [poll for poll in self._pending if not poll.request.startswith(WAIT_POLL_PREFIX)]
+        for poll in expired:
+            del self._pending[poll]
+        return expired
 
     def _send(self, poll: PendingPoll) -> None:
         now = time.monotonic()

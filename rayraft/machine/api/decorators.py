@@ -18,6 +18,7 @@ Method = TypeVar("Method", bound=Callable[..., Any])
 Guard = Callable[..., object]
 # Attributes of handles and batches, which would shadow user methods of the same name.
 RESERVED_METHOD_NAMES = frozenset({"batch", "close", "cluster", "name", "options", "results"})
+RAY_TRACE_PARAMETER = "_ray_trace_ctx"
 _DESCRIPTOR_TYPES = (staticmethod, classmethod, property)
 
 
@@ -193,7 +194,7 @@ def marked_methods(cls: type) -> dict[str, Mark]:
 def _check_guard_parameters(name: str, method: Any, guard: Guard) -> None:
     if isinstance(method, _DESCRIPTOR_TYPES):
         raise BadConfiguration(_not_plain_method_message(name))
-    given, taken = inspect.signature(method), inspect.signature(guard)
+    given, taken = guard_signatures(method, guard)
     parameters = given.parameters.values()
     if len(taken.parameters) == 1 or any(each.kind in (each.VAR_POSITIONAL, each.VAR_KEYWORD) for each in parameters):
         return
@@ -204,6 +205,20 @@ def _check_guard_parameters(name: str, method: Any, guard: Guard) -> None:
         raise BadConfiguration(
             f"the guard (when=) of {name} takes {taken}: give it the method's parameters, {given}, or only self"
         ) from None
+
+
+def guard_signatures(method: Callable[..., Any], guard: Guard) -> tuple[inspect.Signature, inspect.Signature]:
+    """Return the signatures of a method and its guard, without the parameter that ``@ray.remote`` adds to methods."""
+    if RAY_TRACE_PARAMETER in guard.__code__.co_varnames:  # the guard really takes it
+        return inspect.signature(method), inspect.signature(guard)
+    return _without_trace_parameter(method), _without_trace_parameter(guard)
+
+
+def _without_trace_parameter(function: Callable[..., Any]) -> inspect.Signature:
+    signature = inspect.signature(function)
+    return signature.replace(
+        parameters=[each for each in signature.parameters.values() if each.name != RAY_TRACE_PARAMETER]
+    )
 
 
 def is_waiting_method(cls: type, name: str) -> bool:

@@ -3,19 +3,24 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Mapping
+import json
+from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from typing import Any
 
 from rayraft.errors import BadCall
+from rayraft.machine.api.apply_context import APPLY_CONTEXT
 from rayraft.machine.api.coroutines import is_async, synchronous
-from rayraft.machine.api.decorators import Guard, Mark, method_guard
+from rayraft.machine.api.decorators import RAY_TRACE_PARAMETER, Guard, Mark, guard_signatures, method_guard
 from rayraft.machine.calls import Raised
 from rayraft.machine.pickling.arguments import SealedArguments, sealed_arguments
+from rayraft.machine.wire.requests import ACTOR_RULES
 
 # Handles find such methods under these keys of the sealed arguments, which every version passes on unchanged.
 WAITING_METHODS_KEY, ASYNC_METHODS_KEY = "__rayraft_waiting__", "__rayraft_async__"
 NUM_RETURNS_KEY = "__rayraft_num_returns__"
+RAY_OPTIONS_KEY = "__rayraft_ray_options__"  # its keys hold the data, because a gateway's clients accept only booleans
+_RAY_OPTIONS = "num_returns", "max_task_retries", "retry_exceptions", "concurrency_group", "tensor_transport"
 GUARD_SUFFIX = " (when=)"  # turns a method's name into that of the query that runs its guard
 # Sessions store this and clients search for it, so it must never change.
 NOT_READY_MESSAGE = (
@@ -35,6 +40,7 @@ def call_metadata(cls: type, marks: Mapping[str, Mark]) -> SealedArguments:
         WAITING_METHODS_KEY: {name: True for name, mark in marks.items() if method_guard(mark)},
         ASYNC_METHODS_KEY: {name: True for name in marks if is_async(getattr(cls, name))},
         NUM_RETURNS_KEY: {name: count for name in marks if (count := _num_returns(getattr(cls, name)))},
+        RAY_OPTIONS_KEY: {each: True for name in marks for each in _encode_ray_options(name, getattr(cls, name))},
     }
     return {**sealed_arguments(cls), **{kind: names for kind, names in kinds.items() if names}}
 
@@ -42,6 +48,19 @@ def call_metadata(cls: type, marks: Mapping[str, Mark]) -> SealedArguments:
 def _num_returns(method: Callable[..., Any]) -> int:
     """Return the argument of ``@ray.method(num_returns=...)`` if it is a count, and otherwise 0."""
     return count if type(count := getattr(method, "__ray_num_returns__", 0)) is int else 0
+
+
+def _encode_ray_options(name: str, method: Callable[..., Any]) -> Iterator[str]:
+    for option in _RAY_OPTIONS:
+        value = getattr(method, f"__ray_{option}__", None)
+        if value is not None and not (option == "num_returns" and _num_returns(method)):
+            yield json.dumps([name, option, value if isinstance(value, int) else f"{value!r:.100}"])
+
+
+def ray_method_options(metadata: SealedArguments) -> list[tuple[str, str, int | str]]:
+    """Return the method, option and value for each argument of ``@ray.method``. Any but an integer is a repr."""
+    counts = [(str(name), "num_returns", count) for name, count in metadata.get(NUM_RETURNS_KEY, {}).items()]
+    return [*counts, *(tuple(json.loads(str(each))) for each in metadata.get(RAY_OPTIONS_KEY, ()))]
 
 
 def is_concurrent(metadata: SealedArguments) -> bool:
@@ -53,8 +72,11 @@ class MethodGuard:
     """Calls a guard with its method's arguments, including the defaults. A guard of ``self`` alone gets none."""
 
     def __init__(self, method: Callable[..., Any], guard: Guard) -> None:
-        self._signature, self._guard = inspect.signature(method), guard
-        parameters = [*inspect.signature(guard).parameters.values()]
+        self._guard = guard
+        self._signature, taken = guard_signatures(method, guard)
+        # A guard that is a method of a ``@ray.remote`` class only appears to have Ray's parameter.
+        self._has_false_parameter = RAY_TRACE_PARAMETER in {*inspect.signature(guard).parameters} - {*taken.parameters}
+        parameters = [*taken.parameters.values()]
         self._takes_arguments = len(parameters) != 1 or parameters[0].kind is inspect.Parameter.VAR_POSITIONAL
 
     def normalize(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[tuple[Any, ...], dict[str, Any]]:
@@ -65,6 +87,8 @@ class MethodGuard:
 
     def holds(self, obj: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:
         """Evaluate the guard on normalized arguments."""
+        if self._has_false_parameter and APPLY_CONTEXT.rules == ACTOR_RULES:  # old logs must fail as they did
+            return bool(self._guard(obj, *args, **kwargs, **{RAY_TRACE_PARAMETER: None}))
         verdict = self._guard(obj, *args, **kwargs) if self._takes_arguments else self._guard(obj)
         if inspect.iscoroutine(verdict):
             verdict.close()

@@ -1,11 +1,17 @@
-"""Rules for storing Ray objects, such as references and actor handles, in a group."""
+"""Rules for Ray objects, such as references and actor handles, in arguments, in results and in `rayraft.get`."""
 
 from __future__ import annotations
 
+from typing import Any
+
 import ray
 from ray.actor import ActorHandle
+from ray.exceptions import GetTimeoutError, RayTaskError
 from ray.util.placement_group import PlacementGroup, placement_group_table
 
+from rayraft.client.references import ray_references
+from rayraft.errors import BadCall, CommandTimeout
+from rayraft.machine.calls import ResultPickler, warn_once
 from rayraft.machine.pickling.arguments import register_foreign_type, reject_argument_type
 from rayraft.machine.pickling.by_value import FUNCTOOLS_REDUCERS
 from rayraft.machine.pickling.external_objects import ForeignClass
@@ -16,6 +22,37 @@ _OBJECT_REF_ERROR = (
     "would store a dangling reference. Store the value itself, ray.get(reference), or write a large value to a file "
     "and store its path"
 )
+_RETURNED_REF_ERROR = (
+    "a command or query returned a Ray object reference (ray.ObjectRef), which cannot be used outside the node that "
+    "ran it. Return the value itself, and call ray.put in the caller"
+)
+
+
+def refused_reference() -> ray.ObjectRef:
+    """Return what the caller gets for an ObjectRef in a result: a reference whose ``ray.get`` raises BadCall.
+
+    The call itself succeeds, because its caller may not need the reference. Stored results contain this name.
+    """
+    warn_once(_RETURNED_REF_ERROR)
+    if not ray.is_initialized():  # `ray.put` would start a cluster
+        return ray.ObjectRef.nil()
+    return ray.put(RayTaskError("rayraft", _RETURNED_REF_ERROR, BadCall(_RETURNED_REF_ERROR)))
+
+
+class GetTimeout(CommandTimeout, GetTimeoutError):  # type: ignore[misc]
+    """The timeout of `rayraft.get` has passed. Code that was written for ``ray.get`` catches it too."""
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return CommandTimeout, self.args, vars(self)  # the receiver may not have Ray
+
+
+def _get(references: Any, timeout_s: float | None) -> Any:
+    try:
+        return ray.get(references, timeout=timeout_s)
+    except GetTimeoutError as error:
+        if isinstance(error, RayTaskError):  # the task raised it
+            raise
+        raise GetTimeout("an ObjectRef was not ready within the timeout. Its task continues: wait again") from None
 
 
 def _actor_key(handle: ActorHandle) -> bytes:
@@ -36,6 +73,10 @@ def register_ray_types() -> None:
     private.register_reducers(FUNCTOOLS_REDUCERS)
     reject_argument_type(ray.ObjectRef, _OBJECT_REF_ERROR)
     reject_argument_type(ray.ObjectRefGenerator, _OBJECT_REF_ERROR)
+    ResultPickler.dispatch_table[ray.ObjectRef] = lambda _: (refused_reference, ())
+    ray_references.types = ray.ObjectRef, ray.ObjectRefGenerator, *private.compiled_graph_types()
+    ray_references.get = _get
+    ray_references.timeout_error = GetTimeout
     register_foreign_type(ActorHandle, _ACTOR_HANDLE)
     name = "its name, and look it up with ray.util.get_placement_group(name)"
     register_foreign_type(
