@@ -650,7 +650,6 @@ class RaftLoop:
             self._on_failure(error)
             with contextlib.suppress(Exception):
                 self._replica.reject_all(reply(Status.FAILED, encode_node_error(error)))
-                self._transport.close_reply_slots()
                 self._transport.close()
                 self._leader_watchers.reply_to_all(self.view)
                 self._hub.close()

@@ -117,7 +117,8 @@ class RayTransport:
         self.next_reconnect = FOREVER  # when to next reconnect to missing peers
 
     def close(self) -> None:
-        """Stop reconnecting to peers. Called when the node stops."""
+        """Reply to the pending remote calls, and stop reconnecting to peers. Called when the node stops."""
+        self.close_reply_slots()
         self._closed.set()
         if self._deadman_switch is not None:
             self._deadman_switch.close()

@@ -165,3 +165,15 @@ def test_raft_clock_keeps_counting_during_system_suspend() -> None:
     earlier = time.clock_gettime(time.CLOCK_BOOTTIME)
     assert earlier <= loop_module.raft_time() <= time.clock_gettime(time.CLOCK_BOOTTIME)
     assert loop_module.raft_time.args == (time.CLOCK_BOOTTIME,)  # type: ignore[attr-defined]
+
+
+def test_remote_call_that_arrives_in_the_last_iteration_gets_its_reply(make: Make) -> None:
+    loop = make().leader()
+    slot: SimpleQueue[bytes] = SimpleQueue()
+
+    def receive_and_stop(_: object) -> None:
+        loop._transport.open_reply_slot(2, slot)
+        loop._shut_down("the node was stopped")
+
+    loop.run(receive_and_stop)
+    assert slot.get_nowait() == b""
