@@ -83,7 +83,7 @@ def a_resized_semaphore_exceeds_its_size(patch: Patch) -> None:
 def a_takeover_discards_completed_steps(patch: Patch) -> None:
     offer = Scheduling._offer
     patch.setattr(
-        Scheduling, "_offer", lambda self, name, desk: self.runs[name].steps.clear() or offer(self, name, desk)
+        Scheduling, "_offer", lambda self, name, desk: self.runs[name].keep_steps({}) or offer(self, name, desk)
     )
 
 
