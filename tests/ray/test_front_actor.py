@@ -8,13 +8,16 @@ import os
 import pickle
 import signal
 
+import msgspec
 import pytest
 import ray
 from ray.util import ActorPool
 
 import rayraft
 from rayraft.client.results import Packet
+from rayraft.gateway.protocol import Description, Target
 from rayraft.ray import front_retries
+from rayraft.ray.gateway import RayDirectory
 from tests.support import HANG_TIMEOUT
 
 
@@ -83,6 +86,9 @@ def test_actor_forwards_calls_once_across_its_own_restart(start_shared, caplog):
 
     assert ray.get(actor.receipts.options(num_returns=2).remote()) == [Receipt(0), Receipt(1)]
     assert ray.get(actor.receipts.remote()) == [Receipt(0), Receipt(1)]
+
+    description = RayDirectory().describe(Target("front-serial", ""))  # a gateway's clients accept no count in it
+    assert "ends" in msgspec.msgpack.decode(msgspec.msgpack.encode(description), type=Description).methods
 
     for wrong in (Journal, handle.options(idempotency_key="key"), handle.options(chunked=True)):
         with pytest.raises(rayraft.BadConfiguration, match="as_actor"):
