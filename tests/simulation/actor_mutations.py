@@ -30,7 +30,7 @@ def a_snapshot_omits_the_idempotency_keys(patch: Patch) -> None:
     edit_method(patch, Services, "wrap_for_snapshot", "self.idempotency_keys.dump()", 'b""')
 
 
-@detected(runs_with(Feature.KEYS, Feature.SHARDS), "exactly once", first_seed=7)
+@detected(runs_with(Feature.KEYS, Feature.SHARDS), "exactly once", first_seed=23)
 def idempotency_keys_stay_behind_in_a_move(patch: Patch) -> None:
     """The row's new shard applies a repeated command again."""
     patch.setattr(IdempotencyKeys, "merge", lambda self, exported, now: None)
