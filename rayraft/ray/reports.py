@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 Reports: TypeAlias = Mapping[NodeId, NodeReport | Exception]
 # Identifies a `slow_command_error`, which has no class of its own because older clients could not unpickle one.
-_SLOW_COMMAND_TEXT = "has been running for at least"
+SLOW_COMMAND_TEXT = "has been running for at least"
 
 
 def received_reports(reports: Reports) -> dict[NodeId, NodeReport]:
@@ -27,13 +27,13 @@ def received_reports(reports: Reports) -> dict[NodeId, NodeReport]:
 def slow_command_error(command: str, seconds: float) -> RayraftError:
     """Return what a node sends in place of a report while a command occupies it."""
     return RayraftError(
-        f"{command} {_SLOW_COMMAND_TEXT} {seconds:.0f} s, and the node does nothing else until it returns. If it never "
+        f"{command} {SLOW_COMMAND_TEXT} {seconds:.0f} s, and the node does nothing else until it returns. If it never "
         "will, remove it with `rayraft skip`. A command that has to wait needs @rayraft.command(when=...)"
     )
 
 
 def is_slow_command_error(answer: object) -> bool:
-    return type(answer) is RayraftError and _SLOW_COMMAND_TEXT in str(answer)
+    return type(answer) is RayraftError and SLOW_COMMAND_TEXT in str(answer)
 
 
 def nodes_in_slow_command(reports: Reports) -> list[NodeId]:

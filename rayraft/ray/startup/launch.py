@@ -67,7 +67,13 @@ from rayraft.ray.dispatch import call_node
 from rayraft.ray.machines.disk_survey import DiskKind, DiskSurvey
 from rayraft.ray.machines.installation_check import check_installed
 from rayraft.ray.machines.placement import Place
-from rayraft.ray.reports import is_slow_command_error, received_reports, running_replicas, status_with_newest_log
+from rayraft.ray.reports import (
+    SLOW_COMMAND_TEXT,
+    is_slow_command_error,
+    received_reports,
+    running_replicas,
+    status_with_newest_log,
+)
 from rayraft.ray.spec import NodeReport, NodeSpec, NodeState
 from rayraft.ray.startup.archived import prepare_launch
 from rayraft.ray.startup.attempt import StartAttempt
@@ -237,6 +243,11 @@ def finish_launch(launched: Launch) -> Cluster:
             _report_damage(launched, error)
         with contextlib.suppress(Exception):
             cluster._terminate()
+        if isinstance(error, NoQuorum) and SLOW_COMMAND_TEXT in str(error):
+            raise NoQuorum(
+                f"{error}\nThe nodes were stopped again. Start the group with a larger start_timeout_s. If the command "
+                f"never returns, run `rayraft skip {options.name!r}` in another terminal while `start` waits"
+            ) from None
         raise
     places = {node: place for node, place in plan.node_locations.items() if node in cluster.nodes}
     origin = Origin.NEW if is_new else Origin.RESUMED
