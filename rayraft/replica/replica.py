@@ -672,12 +672,14 @@ class Replica:
             compaction.compact_if_due()
         if self.snapshot_sender.transfers_by_follower:
             self._snapshot_exchange.send_chunks(self._turn_clock.turn_start)
+        if self.waiters.clients:
+            self.waiters.advance()
         while self._turn_order.delayed and self._turn_order.has_due_request(raft.now):
             for request, answer in self._turn_order.take_delayed():
                 self.submit(request, answer)
             self._process_pending_work()
-        if self.waiters.clients:
-            self.waiters.advance()
+            if self.waiters.clients:
+                self.waiters.advance()
         if self._watch_handler.next_expiry <= self._turn_clock.turn_start:
             self._watch_handler.expire_polls(self._turn_clock.turn_start)
         if self.clock() - self._turn_clock.turn_start > self._watchdog.slow_turn_seconds or self._watchdog.slow_turns:

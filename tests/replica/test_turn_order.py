@@ -190,6 +190,27 @@ def test_a_later_turn_does_not_overtake_one_that_was_refused(site):
     assert (first.received, second.received) == ({0: "a"}, {})
 
 
+@pytest.mark.parametrize(("items", "is_served"), [("abc", True), ("ab", False)])
+def test_a_new_call_lets_a_moving_line_finish_instead_of_joining_it(site, items, is_served):
+    first, second = round_of_two(site, *items)
+    answers = site.producer.submit(site.leader, "take")
+    site.tick()
+    assert not answers
+    site.tick(first, second)
+    site.tick()
+    [result] = decode_results(answers[0][1:])
+    assert site.received() == ["head", "a", "b"]
+    assert result == "c" if is_served else is_not_ready(result)
+
+
+def test_a_new_call_is_refused_at_once_if_the_line_stands_still(site):
+    site.line_up(1)
+    site.tick()
+    answers = site.producer.submit(site.leader, "take")
+    site.tick()
+    assert is_not_ready(decode_results(answers[0][1:])[0])
+
+
 def test_a_deposed_leader_answers_the_requests_that_it_has_delayed(site):
     _, second = round_of_two(site, "a", "b")
     site.tick(second)

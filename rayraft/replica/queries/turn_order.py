@@ -16,6 +16,7 @@ from rayraft.machine.guarded_calls import GuardedCall, GuardedCalls
 from rayraft.machine.wire.requests import (
     SESSION_ID_BYTES,
     Status,
+    count_calls,
     pack_calls,
     replace_request_commands,
     request_commands,
@@ -50,6 +51,23 @@ class Claim:
         return not _may_follow(previous, first)
 
 
+@dataclass(slots=True, eq=False)
+class Newcomer:
+    """A request whose only command has no turn, and has found a line that is being served.
+
+    The line will probably be gone in a moment. If the command joined it instead, so would every later one, and the
+    callers would keep each other waiting although the guard is true.
+    """
+
+    queued: QueuedRequest
+    lines: MethodLines
+    digest: bytes
+    expires_at: float
+
+    def must_wait(self, now: float) -> bool:
+        return now < self.expires_at and self.lines.is_moving(self.digest, now)
+
+
 class TurnOrder:
     """Keeps a command from overtaking an equal one that waits.
 
@@ -66,7 +84,8 @@ class TurnOrder:
         self._waiters = waiters
         self._guarded = guarded
         self._admission = admission
-        self.delayed: list[Claim] = []
+        self.delayed: list[Claim | Newcomer] = []
+        self._deadlines: dict[bytes, float] = {}  # of the newcomers in the last `arrange`, by request
         self.next_due = FOREVER
 
     # --- delaying early requests --------------------------------------------------------------------------------------
@@ -80,12 +99,45 @@ class TurnOrder:
             previous: Turn | None = None
             for claim in claims:
                 if claim.must_wait(now, previous):
-                    self.delayed.append(claim)
-                    self.next_due = min(self.next_due, claim.expires_at)
+                    self._delay(claim)
                 else:
                     in_turn.append(claim.queued)
                     previous = claim.turns[-1]
-        return others + in_turn
+        return self._without_newcomers(others, now) + in_turn
+
+    def _delay(self, early: Claim | Newcomer) -> None:
+        self.delayed.append(early)
+        self.next_due = min(self.next_due, early.expires_at)
+
+    def _without_newcomers(self, requests: list[QueuedRequest], now: float) -> list[QueuedRequest]:
+        deadlines = self._deadlines
+        self._deadlines = {}
+        others = []
+        for queued in requests:
+            request = queued[0]
+            guarded = self._load_if_new_to_line(request)
+            if guarded is not None:
+                lines = self._waiters.methods[guarded.call.method]
+                newcomer = Newcomer(queued, lines, guarded.digest, deadlines.get(request, now + EXCLUSIVE_SECONDS))
+                if newcomer.must_wait(now):
+                    self._deadlines[request] = newcomer.expires_at
+                    self._delay(newcomer)
+                    continue
+            others.append(queued)
+        return others
+
+    def _load_if_new_to_line(self, request: bytes) -> GuardedCall | None:
+        """Decode a request's only command if it has a line. A session with waiters is exempt: it could miss a turn."""
+        if len(request) > LARGE_BYTES or count_calls(request) != 1:
+            return None
+        names = [name.encode() for name in self._waiters.methods]
+        calls = _calls_if_mentioned(request, names)
+        if not calls:
+            return None
+        session = request_header(request).session
+        if any(client.session == session and client.places for client in self._waiters.clients.values()):
+            return None
+        return self._load_if_in_line(calls[0], names)
 
     def _find_claims(
         self, name: bytes, lines: MethodLines, requests: list[QueuedRequest]

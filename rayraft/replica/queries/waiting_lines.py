@@ -131,6 +131,15 @@ class MethodLines:
         newest_round = next(reversed(self.turns.values())).round
         return max(due_at, newest_round.started_at + EXCLUSIVE_SECONDS)
 
+    def is_moving(self, digest: bytes, now: float) -> bool:
+        """Return whether a line has woken calls that may be served, or is about to have its guard evaluated."""
+        if digest not in self.lines:
+            return False
+        head = self.turns.get(self.lines[digest].waiters[0])
+        if head is None:
+            return self.next_sweep_at <= now
+        return not head.is_void and now < head.round.started_at + EXCLUSIVE_SECONDS
+
     def overdue(self, now: float) -> list[Waiter]:
         return [turn.waiter for turn in self.turns.values() if now >= turn.round.started_at + TURN_SECONDS]
 
