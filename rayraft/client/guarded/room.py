@@ -132,8 +132,8 @@ class WaitingRoom:
     def _count_other_calls(self, call: WaitingCall) -> OtherCalls:
         """Count a waiting command when it enters, and not for each attempt."""
         waiting = sum([*self._commands_by_method.values()]) - self._commands_by_method[call.name]
-        commands = self._client.command_count - self._sent_commands + waiting
-        return OtherCalls(commands, self._client.query_count)
+        commands = self._client.backlog.command_count - self._sent_commands + waiting
+        return OtherCalls(commands, self._client.backlog.query_count)
 
     def log_leftovers(self) -> None:
         """Log the results that nobody has received, because no equal call is going to follow."""

@@ -57,7 +57,6 @@ class Pipeline(ABC):
         self.endpoints, self.gateway, self.config = endpoints, endpoints.gateway, config
         self.process = current_process()
         self.lock = lock  # reentrant, because a reply may arrive within the call that sends the request
-        self.command_count = self.query_count = 0  # they tell `Leftovers` what has come between two calls
         self.node_errors = errors = NodeErrors()
         self.backlog = backlog = Backlog(config, errors, lock)
         self.session = session = ClientSession(backlog.commands, clock)
@@ -144,11 +143,11 @@ class Pipeline(ABC):
                 backlog.calls += 1
                 packet, coalescer = lane.current_packet, lane.coalescer
                 if reads is None:
-                    self.command_count += 1
+                    backlog.command_count += 1
                     if not waits:
                         track_command(packet, self.query_order.scopes[0], timeout_s)
                 else:
-                    self.query_count += 1
+                    backlog.query_count += 1
                     if (tracked_commands() or self.query_order.rerouted_commands) and (
                         commands := self.query_order.commands_before(reads)
                     ):
@@ -212,7 +211,7 @@ class Pipeline(ABC):
                 self.thread.start()
             if self.backlog.commands.coalescer.expected_callers:
                 self.backlog.commands.coalescer.count_call()
-            self.command_count += 1
+            self.backlog.command_count += 1
             self._send_packet(self.backlog.commands, packet, awaited=packet)
 
     def _send_packet(self, lane: CallLane, packet: Packet, awaited: Packet | None = None) -> None:
@@ -307,14 +306,14 @@ class Pipeline(ABC):
                 return None
             send, data = self.endpoints.submit, encode_request(session.id, number, number - 1, packet.calls)
             sent = SentRequest(number, [packet], data, sent_at, now)
-            self.command_count += 1
+            backlog.command_count += 1
         elif not lane.direct_prefix or tracked_commands():
             return None
         else:
             send, data = self.endpoints.query, lane.direct_prefix + call
             sent = SentRequest(number, [packet], data, 0.0, now)
             sent.running_attempts = ((1, node),)
-            self.query_count += 1
+            backlog.query_count += 1
         sent.node, sent.attempt = node, 1
         try:
             lane.sent_requests[number] = sent
