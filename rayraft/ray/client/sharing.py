@@ -29,6 +29,9 @@ from rayraft.ray.discovery.binding import Binding, running_name
 from rayraft.ray.discovery.names import find_nodes
 from rayraft.ray.session import connect_to_ray_for_handle
 
+# A process connects once, which can take a second on a busy machine. A short timeout for polling must not cut that off.
+MIN_CONNECT_SECONDS = 5.0
+
 
 def shared_client_provider(group: str, config: ClientConfig, cluster_id: str = "") -> ClientProvider:
     return ClientProvider(partial(_acquire_client, group, config, cluster_id=cluster_id), config, shared=True)
@@ -44,6 +47,7 @@ def _acquire_client(
     """
     connect_to_ray_for_handle(group)
     require_ray()
+    timeout_s = max(timeout_s, MIN_CONNECT_SECONDS)
     deadline = time.monotonic() + timeout_s
 
     def connect() -> Client:

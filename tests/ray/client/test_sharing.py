@@ -49,9 +49,18 @@ def test_threads_using_the_same_group_and_settings_share_one_client() -> None:
     )
 
 
+def test_short_timeout_does_not_cut_off_the_first_connection(monkeypatch: pytest.MonkeyPatch) -> None:
+    limits = []
+    monkeypatch.setattr(sharing, "wait_for", lambda wait, seconds: limits.append(seconds) or wait(WAIT_TIMEOUT))
+    monkeypatch.setattr(sharing, "MIN_CONNECT_SECONDS", 3600)
+    assert sharing._acquire_client("here", CONFIG, 0.001)
+    assert min(limits) > 1
+
+
 def test_hung_lookup_times_out_and_does_not_block_other_groups(
-    asked: dict[str, Callable[[], Any]],
+    asked: dict[str, Callable[[], Any]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(sharing, "MIN_CONNECT_SECONDS", 0)
     silent = threading.Event()
     asked["there"] = lambda: silent.wait(WAIT_TIMEOUT) and {}
     with ThreadPoolExecutor(2) as threads:
