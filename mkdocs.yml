@@ -17,6 +17,7 @@ nav:
       - getting-started/classes.md
       - getting-started/calls.md
   - Guides:
+      - guides/durable.md
       - guides/porting.md
       - guides/waiting.md
       - guides/idempotency.md
@@ -55,6 +56,7 @@ nav:
       - Objects:
           - reference/objects/class-reference.md
           - reference/objects/call-reference.md
+          - reference/objects/durable-reference.md
           - reference/objects/class-upgrade-reference.md
           - reference/objects/testing-reference.md
           - reference/objects/memory.md

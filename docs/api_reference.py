@@ -48,6 +48,7 @@ ESSENTIALS = {
 }
 FEATURES = {  # section: (guide, names)
     "Waiting for several calls": ("objects/call-reference.md", "get wait_ready"),
+    "Durable actors": ("../guides/durable.md", "durable save"),
     "Idempotency keys": ("../guides/idempotency.md", "task_key"),
     "Batches and tracing": ("../getting-started/calls.md", "Batch Trace FollowerSteps"),
     "Replicated classes": (

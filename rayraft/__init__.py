@@ -101,6 +101,7 @@ if TYPE_CHECKING:
     from rayraft.machine.sharding.by_key import by_key
     from rayraft.machine.typed import Replicated
     from rayraft.ray.admin.cluster import Cluster, forget
+    from rayraft.ray.durable.decorator import durable, save
     from rayraft.ray.front_actor import as_actor
     from rayraft.ray.machines.placement import Placement
     from rayraft.ray.settings import Settings
@@ -234,6 +235,8 @@ _MODULE_BY_NAME = {
     "Settings": "rayraft.ray.settings",
     "start": "rayraft.ray.startup.start",
     "task_key": "rayraft.ray.task_keys",
+    "durable": "rayraft.ray.durable.decorator",
+    "save": "rayraft.ray.durable.decorator",
     "BackupHeader": "rayraft.storage.backup",
     "__version__": "rayraft.versions",
 }
@@ -330,6 +333,7 @@ __all__ = [
     "command",
     "connect",
     "continue_as_new",
+    "durable",
     "emit",
     "forget",
     "formerly",
@@ -343,6 +347,7 @@ __all__ = [
     "receive",
     "renamed_from",
     "restore",
+    "save",
     "sleep",
     "start",
     "step",

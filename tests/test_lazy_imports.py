@@ -17,7 +17,7 @@ from tests.soak import Seeds
 from tests.support import ASSERT_NO_RAY, run
 
 PACKAGE = Path(rayraft.__file__).parent
-NEEDS_RAY = {"as_actor", "Cluster", "connect", "forget", "restore", "start", "task_key"}
+NEEDS_RAY = {"as_actor", "Cluster", "connect", "durable", "forget", "restore", "save", "start", "task_key"}
 
 
 def test_lazy_import_table_matches_the_typed_imports_and_dunder_all() -> None:

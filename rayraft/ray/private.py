@@ -152,6 +152,30 @@ def actor_exit_error() -> SystemExit | None:
     return None
 
 
+def is_actor_exit(error: SystemExit) -> bool:
+    """Return whether `ray.actor.exit_actor` has raised this."""
+    return hasattr(error, "is_ray_terminate")
+
+
+def pickle_reference(reference: Any) -> bytes:
+    """Pickle an ObjectRef. Ray then keeps its object for as long as this process lives, unless that is undone."""
+    pickled: bytes = ray.cloudpickle.dumps(reference)
+    _unpin(reference)
+    return pickled
+
+
+@_fallback(None)
+def _unpin(reference: Any) -> None:
+    ray._private.worker.global_worker.core_worker.remove_object_ref_reference(reference)
+
+
+@_fallback([])
+def classes_pickled_by_value() -> list[type]:
+    """Return the classes of scripts that Ray has sent from this process or to it."""
+    with ray.cloudpickle.cloudpickle._DYNAMIC_CLASS_TRACKER_LOCK:
+        return list(ray.cloudpickle.cloudpickle._DYNAMIC_CLASS_TRACKER_BY_CLASS)
+
+
 @_fallback("")
 def session_name() -> str:
     """Return the unique name of the cluster, for versions of Ray that lack ``RuntimeContext.get_session_name``."""

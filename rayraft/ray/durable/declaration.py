@@ -1,0 +1,93 @@
+"""The arguments of `durable`, and the checks that they fit a class and its instance."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable
+from dataclasses import dataclass
+from difflib import get_close_matches
+from typing import Any
+
+from rayraft.errors import BadConfiguration
+from rayraft.versions import between_versions
+
+DECLARATION_ATTRIBUTE = "__rayraft_durable__"  # of the class
+RESTORED_HOOK = "__rayraft_restored__"
+USAGE = '@rayraft.durable("jobs", "step", store="actors")'
+
+
+@between_versions
+@dataclass(frozen=True)
+class Declaration:
+    """Ray stores this with the actor's class, so a later version of rayraft may load it."""
+
+    attributes: tuple[str, ...]
+    store: str
+    key: str | Callable[[Any], str] | None = None
+    lock: str | None = None
+
+    def check_arguments(self) -> None:
+        if not self.attributes or not all(isinstance(name, str) and name.isidentifier() for name in self.attributes):
+            raise BadConfiguration(
+                f"durable takes the names of the attributes to save, not {self.attributes!r:.200}. Write {USAGE}"
+            )
+        if not isinstance(self.store, str) or not self.store:
+            raise BadConfiguration(
+                f"durable needs store=, the name of a running KeyValue, not {self.store!r:.200}. Write {USAGE}, and "
+                'start it with rayraft.start(rayraft.KeyValue, name="actors", data_dir=...)'
+            )
+        if self.key is not None and not callable(self.key):
+            _check_key(self.key)
+        if self.lock is not None and (not isinstance(self.lock, str) or self.lock in self.attributes):
+            raise BadConfiguration(
+                f"lock= takes the name of an attribute that holds a lock and is not saved, not {self.lock!r:.200}. "
+                'Write lock="lock" for self.lock'
+            )
+
+    def check_instance(self, actor: Any) -> None:
+        """Raise BadConfiguration now for anything that would otherwise fail only in a save or after a restart."""
+        cls = type(actor)
+        for name in self.attributes:
+            _require_attribute(actor, name)
+            member = inspect.getattr_static(cls, name, None)
+            if inspect.isfunction(member) or (isinstance(member, property) and member.fset is None):
+                raise BadConfiguration(
+                    f"durable cannot restore {cls.__name__}.{name}, which is a method or a property without a setter. "
+                    f"Name the attributes that hold its data, or add @{name}.setter to the property"
+                )
+        if self.lock is not None:
+            lock = _require_attribute(actor, self.lock)
+            if not hasattr(lock, "__enter__") or inspect.iscoroutinefunction(getattr(lock, "acquire", None)):
+                raise BadConfiguration(
+                    f"lock={self.lock!r} must name a threading.Lock, RLock or Condition, not {lock!r:.200}. Coroutines "
+                    "need no lock=, because pickling never lets another one run"
+                )
+        if inspect.iscoroutinefunction(getattr(cls, RESTORED_HOOK, None)):
+            raise BadConfiguration(
+                f"{cls.__name__}.{RESTORED_HOOK} must be a plain method, not async def. To run a coroutine, start it "
+                "there with asyncio.get_event_loop().create_task"
+            )
+
+    def key_of(self, actor: Any) -> str | None:
+        return _check_key(self.key(actor)) if callable(self.key) else self.key
+
+
+def _check_key(key: object) -> str:
+    if not isinstance(key, str) or not key:
+        raise BadConfiguration(
+            f"key= must be a non-empty string, or a function of self that returns one, not {key!r:.200}. For example, "
+            'write key=lambda self: f"worker-{self.rank}"'
+        )
+    return key
+
+
+def _require_attribute(actor: Any, name: str) -> Any:
+    try:
+        return getattr(actor, name)
+    except AttributeError as error:
+        candidates = [each for each in dir(actor) if not each.endswith("__")]
+        guess = "".join(f" Did you mean {each!r}?" for each in get_close_matches(name, candidates, 1))
+        raise BadConfiguration(
+            f"durable names the attribute {name!r}, but {type(actor).__name__} lacks it after __init__.{guess} Correct "
+            "the name, or give the attribute an initial value in __init__"
+        ) from error

@@ -1,0 +1,124 @@
+"""Pickle a durable actor's state and results with the rules for a call's arguments, and three more types."""
+
+from __future__ import annotations
+
+import io
+import logging
+import pickle
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, BinaryIO
+
+import ray
+from ray.exceptions import RayTaskError
+
+from rayraft.errors import BadCall, Unreadable
+from rayraft.machine.code.former_names import ModuleAndName, classes_by_former_name
+from rayraft.machine.pickling.arguments import PICKLE_PROTOCOL, PLAIN_TYPES, ValuePickler
+from rayraft.machine.pickling.external_objects import Foreign, open_if_possible
+from rayraft.machine.pickling.unpickling import ClassMappingUnpickler
+from rayraft.ray import private
+from rayraft.ray.durable.declaration import DECLARATION_ATTRIBUTE
+from rayraft.ray.durable.script_classes import ScriptClasses
+from rayraft.ray.task_keys import ray_session_name
+
+log = logging.getLogger("rayraft")
+
+
+class _PicklerWithTable(ValuePickler):
+    def __init__(self, stream: BinaryIO, reducers: Mapping[type, Any]) -> None:
+        table: dict[type, Any] = {}  # a plain dict, because the pickler looks up every instance in it
+        for inherited in reversed(ValuePickler.dispatch_table.maps):
+            table.update(inherited)
+        self.dispatch_table = table | {**reducers}  # type: ignore[misc]
+        super().__init__(stream, PICKLE_PROTOCOL)
+
+
+class Codec:
+    """Pickles the values of one actor. A reference to the actor loads as the running one."""
+
+    def __init__(self, actor: Any, script_classes: ScriptClasses) -> None:
+        self._actor = actor
+        self._script_classes = script_classes
+        self._reducers = {ray.ObjectRef: _reduce_reference, type(actor): self._reduce_actor}
+        self._substitutes: dict[ModuleAndName, Callable[..., Any]] = {
+            (__name__, the_actor.__name__): lambda: actor,
+            (Foreign.__module__, Foreign.__name__): open_if_possible,
+        }
+
+    def _reduce_actor(self, instance: Any) -> Any:
+        return (the_actor, ()) if instance is self._actor else instance.__reduce_ex__(PICKLE_PROTOCOL)
+
+    def dumps(self, value: Any) -> bytes:
+        if type(value) in PLAIN_TYPES:
+            return pickle.dumps(value, PICKLE_PROTOCOL)
+        stream = io.BytesIO()
+        _PicklerWithTable(stream, self._reducers).dump(value)
+        return stream.getvalue()
+
+    def dump_state(self, names: Sequence[str], unnamed: Mapping[str, Any]) -> bytes:
+        """Pickle the attributes together, so that they keep sharing objects. Raise BadCall."""
+        try:
+            return self.dumps({name: getattr(self._actor, name) for name in names} | {**unnamed})
+        except Exception as error:
+            culprit = next((f"the attribute {name!r}" for name in names if not self._can_pickle(name)), "the state")
+            raise BadCall(
+                f"{culprit} of {type(self._actor).__name__} cannot be pickled ({type(error).__name__}: {error}), so "
+                "nothing was saved. Calls fail until one repairs it, or until ray.kill(actor, no_restart=False) "
+                "returns the actor to its last saved state. Keep locks, files and connections in attributes that "
+                "durable does not name, and pass lock= if threads change the state"
+            ) from error
+
+    def _can_pickle(self, name: str) -> bool:
+        try:
+            self.dumps(getattr(self._actor, name))
+        except Exception:
+            return False
+        return True
+
+    def loads(self, data: bytes) -> Any:
+        return ClassMappingUnpickler(io.BytesIO(data), self._find).load()
+
+    def load_state(self, data: bytes) -> dict[str, Any]:
+        unpickler = ClassMappingUnpickler(io.BytesIO(data), self._find)
+        values: dict[str, Any] = unpickler.load()
+        copies = [cls.__name__ for cls in unpickler.all_created_classes if not hasattr(cls, DECLARATION_ATTRIBUTE)]
+        if copies:
+            log.warning(
+                "the state of %s has instances of classes that its script no longer defines, or defines twice: %s. "
+                "They keep their stored code, and differ from new instances. Define each class once in the script, or "
+                "move it into a module and mark it with @rayraft.renamed_from",
+                type(self._actor).__name__,
+                ", ".join(copies),
+            )
+        return values
+
+    def _find(self, name: ModuleAndName) -> Any:
+        for known in (self._substitutes, classes_by_former_name):
+            if name in known:
+                return known[name]
+        return self._script_classes.find(name)
+
+
+# Stored pickles refer to the following two functions by name.
+
+
+def the_actor() -> Any:
+    raise Unreadable("this value refers to a durable actor, so only that actor can load it")
+
+
+def load_reference(session: str, pickled: bytes) -> Any:
+    """Return the reference, or in another Ray cluster one that behaves like the result of a failed task.
+
+    The original ID must not be used there, because it may belong to an unrelated object.
+    """
+    if session == ray_session_name():
+        return pickle.loads(pickled)
+    error = Unreadable(
+        "this ObjectRef was saved in an earlier Ray cluster, and its value is gone. Save the value itself, or submit "
+        "the task again in __rayraft_restored__"
+    )
+    return ray.put(RayTaskError("an ObjectRef", f"Unreadable: {error}", error))
+
+
+def _reduce_reference(reference: Any) -> tuple[Any, ...]:
+    return load_reference, (ray_session_name(), private.pickle_reference(reference))

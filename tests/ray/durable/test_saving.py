@@ -1,0 +1,286 @@
+"""What a durable actor saves, when, and what a retry gets."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+import rayraft
+from rayraft.ray.durable import keeper, outcomes, store
+from rayraft.ray.durable.methods import keeper_of
+from rayraft.testing import Sandbox
+from rayraft.testing.node import replica_execution_context
+from tests.ray.durable.support import FakeRay
+from tests.support import until
+
+
+@rayraft.durable("items", store="actors", lock="lock")
+class Shelf:
+    def __init__(self):
+        self.items = []
+        self.lock = threading.Lock()
+
+    def put(self, item):
+        with self.lock:
+            self._append(item)
+        return len(self.items)
+
+    def _append(self, item):
+        self.items.append(item)
+
+    def put_and_raise(self, item, error):
+        self.items.append(item)
+        raise error
+
+    def put_twice_with_save(self, item, then):
+        self.items.append(item)
+        rayraft.save(self)
+        then()
+        return "done"
+
+    def pop(self):
+        return self.items.pop()
+
+    def read(self):
+        return [*self.items]
+
+    @rayraft.query
+    def peek(self):
+        return self.items
+
+    def echo(self, size):
+        self.items = [len(self.items) and self.items[0] + 1]
+        return bytes(size)
+
+    def stream(self, count):
+        for item in range(count):
+            self.items.append(item)
+            yield item
+        self.items.append("end")
+
+    async def put_async(self, item, gate=None):
+        self.items.append(item)
+        if gate is not None:
+            await gate.wait()
+        return self.items
+
+    async def stream_async(self, count):
+        for item in self.stream(count):
+            yield item
+
+
+def crash():
+    raise SystemExit(1)
+
+
+def stored_items(fake):
+    return fake.start(Shelf).items
+
+
+@pytest.mark.parametrize("store_class", [rayraft.KeyValue, rayraft.DiskKeyValue])
+def test_a_change_survives_and_its_retry_does_not_run(monkeypatch, store_class):
+    with Sandbox() as sandbox:
+        fake = FakeRay(sandbox, monkeypatch, store_class)
+        shelf = fake.start(Shelf)
+        assert [fake.call(shelf.put, item, task=item) for item in "ab"] == [1, 2]
+        assert fake.call(shelf.put, "a", task="a") == 1
+        restarted = fake.start(Shelf)
+        assert [fake.call(restarted.put, item, task=item) for item in "bac"] == [2, 1, 3]
+
+
+def test_a_call_that_changes_nothing_writes_nothing(fake):
+    shelf = fake.start(Shelf)
+    fake.call(shelf.put, "a")
+    before = fake.requests
+    assert fake.call(shelf.read) == fake.call(shelf.peek) == ["a"]
+    assert fake.requests == before
+
+
+def test_a_query_does_not_pickle(fake):
+    shelf = fake.start(Shelf)
+    shelf.items.append(threading.Lock())
+    assert len(fake.call(shelf.peek)) == 1
+
+
+def test_an_exception_is_stored_for_a_restart_but_retry_exceptions_runs_the_method_again(fake):
+    shelf = fake.start(Shelf)
+    for _ in range(2):
+        with pytest.raises(KeyError, match="first"):
+            fake.call(shelf.put_and_raise, "a", KeyError("first"), task="task")
+    restarted = fake.start(Shelf)
+    with pytest.raises(KeyError, match="first"):
+        fake.call(restarted.put_and_raise, "a", KeyError("second"), task="task")
+    assert restarted.items == ["a", "a"]
+    with pytest.raises(KeyError, match="second"):
+        fake.call(restarted.put_and_raise, "a", KeyError("second"), task="task")
+
+
+def test_a_call_that_ends_its_process_saves_nothing(fake):
+    with pytest.raises(SystemExit):
+        fake.call(fake.start(Shelf).put_and_raise, "a", SystemExit(1))
+    assert stored_items(fake) == []
+
+
+def test_save_commits_in_the_middle_of_a_call(fake):
+    with pytest.raises(SystemExit):
+        fake.call(fake.start(Shelf).put_twice_with_save, "a", crash)
+    assert stored_items(fake) == ["a"]
+
+
+def test_a_call_whose_change_was_saved_earlier_is_not_repeated(fake):
+    fake.call(fake.start(Shelf).put_twice_with_save, "a", list, task="task")
+    restarted = fake.start(Shelf)
+    assert fake.call(restarted.put_twice_with_save, "a", crash, task="task") == "done"
+    assert restarted.items == ["a"]
+
+
+def test_a_thread_saves_only_when_it_asks(fake):
+    shelf = fake.start(Shelf)
+    before = fake.requests
+    with ThreadPoolExecutor(1) as thread:
+        thread.submit(shelf.put, "a").result()
+        assert fake.requests == before
+        thread.submit(rayraft.save, shelf).result()
+    assert stored_items(fake) == ["a"]
+
+
+def test_the_lock_is_held_while_pickling(fake):
+    shelf = fake.start(Shelf)
+    held = []
+
+    class Probe:
+        def __reduce__(self):
+            held.append(shelf.lock.locked())
+            return list, ()
+
+    fake.call(shelf.put, Probe())
+    assert held == [True]
+
+
+def test_a_generator_saves_before_each_item(fake):
+    shelf = fake.start(Shelf)
+    with fake.task():
+        assert next(items := shelf.stream(2)) == 0
+        assert keeper_of(shelf)._codec.loads(fake.store.get("durable/{actor}/state")) == {"items": [0]}
+        assert [*items] == [1]
+    assert stored_items(fake) == [0, 1, "end"]
+
+
+def test_an_async_generator_saves_too(fake):
+    async def main():
+        with fake.task():
+            return [item async for item in fake.start(Shelf).stream_async(2)]
+
+    assert asyncio.run(main()) == [0, 1]
+    assert stored_items(fake) == [0, 1, "end"]
+
+
+def test_concurrent_calls_share_commits_and_get_their_own_results(fake):
+    shelf = fake.start(Shelf)
+    before = fake.requests
+
+    async def main():
+        with replica_execution_context():  # the store stands still
+            calls = [asyncio.ensure_future(fake.call_async(shelf.put_async, item)) for item in range(50)]
+            await asyncio.sleep(0)
+            assert not any(call.done() for call in calls)
+        return await asyncio.gather(*calls)
+
+    assert asyncio.run(main()) == [[*range(count)] for count in range(1, 51)]
+    assert fake.requests - before <= 2
+    assert stored_items(fake) == [*range(50)]
+
+
+def test_a_query_waits_for_a_commit_under_way(fake):
+    shelf = fake.start(Shelf)
+    with ThreadPoolExecutor(2) as threads:
+        with replica_execution_context():
+            put = threads.submit(fake.call, shelf.put, "a")
+            until(lambda: keeper_of(shelf)._is_committing)
+            peek = threads.submit(fake.call, shelf.peek)
+            until(lambda: keeper_of(shelf)._changed._waiters)
+            assert not peek.done()
+        assert (put.result(), peek.result()) == (1, ["a"])
+
+
+def test_a_cancelled_call_saves_what_it_has_changed(fake):
+    shelf = fake.start(Shelf)
+
+    async def main():
+        call = asyncio.ensure_future(fake.call_async(shelf.put_async, "a", asyncio.Event()))
+        await asyncio.sleep(0)
+        call.cancel()
+        await asyncio.wait([call])
+        assert call.cancelled()
+
+    asyncio.run(main())
+    assert stored_items(fake) == ["a"]
+
+
+@pytest.mark.parametrize(("size", "calls"), [(1, 400), (50_000, 20)])
+def test_the_memory_of_outcomes_is_bounded(fake, monkeypatch, size, calls):
+    monkeypatch.setattr(outcomes, "MAX_PAGES", 8)
+    monkeypatch.setattr(outcomes, "PAGE_BYTES", 500)
+    monkeypatch.setattr(outcomes, "MAX_LOG_BYTES", 120_000)
+    shelf = fake.start(Shelf)
+    for number in range(calls):
+        fake.call(shelf.echo, size, task=f"echo-{number}")
+    pages = fake.store.scan("durable/{actor}/outcomes/")
+    assert len(pages) == (8 if size == 1 else 4)
+    restarted = fake.start(Shelf)
+    assert fake.call(restarted.echo, 0, task=f"echo-{calls - 1}") == bytes(size)
+    assert fake.call(restarted.echo, 0, task="echo-0") == b""
+
+
+def test_a_new_actor_deletes_the_outcomes_of_the_last(fake):
+    fake.call(fake.start(Shelf).put, "a", task="task")
+    successor = fake.start(Shelf, actor_id="second")
+    assert fake.store.scan("durable/{actor}/outcomes/") == []
+    assert fake.call(successor.put, "b", task="task") == 2
+
+
+def test_a_result_that_cannot_be_stored_is_returned_and_its_retry_does_not_run(fake):
+    shelf = fake.start(Shelf)
+    shelf.items.append(lock := threading.Lock())
+    shelf.items.insert(0, "a")
+    assert fake.call(shelf.pop, task="task") is lock
+    with pytest.raises(rayraft.CommandFailed, match="has run and its changes are saved"):
+        fake.call(fake.start(Shelf).pop, task="task")
+
+
+def test_a_state_that_cannot_be_pickled_fails_calls_until_it_is_repaired(fake):
+    shelf = fake.start(Shelf)
+    fake.call(shelf.put, "a")
+    for call in [shelf.put, threading.Lock()], [shelf.peek]:
+        with pytest.raises(rayraft.BadCall, match="the attribute 'items' of Shelf cannot be pickled"):
+            fake.call(*call)
+    fake.call(shelf.pop)
+    assert fake.call(shelf.peek) == stored_items(fake) == ["a"]
+
+
+def test_a_large_state_warns_once_and_a_huge_one_is_refused(fake, monkeypatch, caplog):
+    monkeypatch.setattr(keeper, "LARGE_STATE_BYTES", 1000)
+    monkeypatch.setattr(keeper, "MAX_STATE_BYTES", 10_000)
+    shelf = fake.start(Shelf)
+    for _ in range(2):
+        fake.call(shelf.put, bytes(2000))
+    assert caplog.text.count("replicated object") == 1
+    with pytest.raises(rayraft.BadCall, match="the limit is"):
+        fake.call(shelf.put, bytes(10_000))
+    assert len(stored_items(fake)) == 2
+
+
+def test_calls_wait_for_a_store_that_is_down_and_say_so(fake, monkeypatch, caplog):
+    shelf = fake.start(Shelf)
+    monkeypatch.setattr(store, "FIRST_WARNING_SECONDS", 0.01)
+    keeper_of(shelf)._store._impatient = fake.store.options(timeout_s=0.01)
+    with ThreadPoolExecutor(1) as thread:
+        with replica_execution_context():
+            put = thread.submit(fake.call, shelf.put, "a")
+            until(lambda: "waiting for its store" in caplog.text)
+            assert not put.done()
+        assert put.result() == 1
+    assert stored_items(fake) == ["a"]
