@@ -73,7 +73,7 @@ class ClientClosed(RayraftError):
 
 
 class StaleFence(RayraftError):
-    """The call was made under a lock that another holder has since acquired. The call had no effect."""
+    """Another holder has acquired the call's lock, or taken over its durable actor's state. The call had no effect."""
 
 
 class LockLost(RayraftError):

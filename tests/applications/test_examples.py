@@ -20,6 +20,7 @@ OUTPUTS = {
         "10 of 30 documents are new",
         "20 of 30 IDs were seen again",
     ],
+    "job_manager": ["killing the manager", "20 jobs are done, and their results add up to 2870"],
     "parameter_server": ["killing the leader", "weights after 40 updates: [2.0, -3.0]"],
     "rollout_queue": ["killing the leader", "trained on 40 samples of 40 prompts", "{'produced': 40, 'queued': 0}"],
 }

@@ -180,7 +180,9 @@ def everything(speed: float) -> dict[str, Results]:
     return {
         "sequential": sequential_results(256, [latency(0.0012 / speed), *[one] * 5]),
         "anatomy": breakdown_results(256, 64, {"alone": around, "busy": around}, one, latency(0.003)),
-        **dict.fromkeys(("workers", "handles", "slow_disk", "queue"), paired_results("Paired", paired, [], True)),
+        **dict.fromkeys(
+            ("workers", "handles", "slow_disk", "queue", "durable"), paired_results("Paired", paired, [], True)
+        ),
         "large_calls": large_call_results(Plan(), {name: [0.1, 0.2] for name in ("push", "disk", "pull", "actor")}, 0),
         "steady_state": steady_results(
             Plan(),

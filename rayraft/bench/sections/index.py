@@ -20,6 +20,7 @@ from rayraft.bench.sections.memory import idle, memory, writes
 from rayraft.bench.sections.network import network
 from rayraft.bench.sections.peer_comparison import peers
 from rayraft.bench.sections.processes import processes
+from rayraft.bench.sections.programs.durable_actors import durable
 from rayraft.bench.sections.programs.growth import growth
 from rayraft.bench.sections.programs.handles import handles
 from rayraft.bench.sections.programs.large_calls import large_calls
@@ -94,6 +95,7 @@ SECTIONS_BY_TOPIC: Final[dict[str, tuple[Section, ...]]] = {
         Section(large_calls, f"{_GROUP} seed warmup array_mb pushes"),
         Section(growth, f"{_GROUP} warmup growth_records"),
         Section(queue, f"{_GROUP} seconds warmup"),
+        Section(durable, f"{_GROUP} seconds warmup"),
     ),
     "Failures and recovery": (
         Section(kills, f"{_STORE} kills"),

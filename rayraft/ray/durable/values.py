@@ -29,7 +29,7 @@ class _PicklerWithTable(ValuePickler):
         table: dict[type, Any] = {}  # a plain dict, because the pickler looks up every instance in it
         for inherited in reversed(ValuePickler.dispatch_table.maps):
             table.update(inherited)
-        self.dispatch_table = table | {**reducers}  # type: ignore[misc]
+        self.dispatch_table = table | {**reducers}  # type: ignore[assignment, misc]
         super().__init__(stream, PICKLE_PROTOCOL)
 
 

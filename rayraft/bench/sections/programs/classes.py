@@ -73,3 +73,26 @@ class Buffer:
     @rayraft.query
     def size(self) -> int:
         return len(self.items)
+
+
+class Board:
+    """A table of small records, of which each write changes one."""
+
+    def __init__(self, size: int) -> None:
+        self.jobs: dict[str, Any] = {
+            f"job-{number}": {"tries": 0, "owner": f"worker-{number}"} for number in range(size)
+        }
+
+    @rayraft.command
+    def retry(self) -> None:
+        self.jobs["job-0"]["tries"] += 1
+
+    @rayraft.query
+    def tries(self) -> int:
+        return int(self.jobs["job-0"]["tries"])
+
+
+class AsyncBoard(Board):
+    @rayraft.command
+    async def retry(self) -> None:  # type: ignore[override]
+        self.jobs["job-0"]["tries"] += 1

@@ -1,0 +1,116 @@
+"""The `durable` section: what `@rayraft.durable` costs a call, beside a plain actor and `as_actor`."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+import ray
+
+import rayraft
+from rayraft.bench.harness.runner import compare_in_rounds
+from rayraft.bench.harness.table import Figures, latency_figures, paired_results
+from rayraft.bench.load.baselines import start_baseline_actor
+from rayraft.bench.load.loops import CallStats
+from rayraft.bench.peers.systems import RAYRAFT
+from rayraft.bench.plan import Plan
+from rayraft.bench.progress import ProgressDisplay
+from rayraft.bench.report.metrics import rate_metric
+from rayraft.bench.report.results import Results
+from rayraft.bench.sections.programs.classes import AsyncBoard, Board
+from rayraft.lab.stats import clock
+
+PLAIN_ACTOR: Final = "plain actor"
+AS_ACTOR: Final = "as_actor"
+WRITE_SIZES: Final = (10, 1_000)  # records in the state
+QUERY_SIZE: Final = 10_000
+ASYNC_SIZE: Final = 10
+CALLERS: Final = 8
+LOADS: Final = len(WRITE_SIZES) + 2
+FOOTNOTES: Final = (
+    f"{RAYRAFT}: an actor with @rayraft.durable, whose store is a KeyValue",
+    f"a write changes one small record; the async actor has {ASYNC_SIZE} records, and each caller is a process",
+    f"{AS_ACTOR}: the same class as a replicated object. Its cost does not depend on the number of records",
+)
+
+
+class Writer:
+    def write(self, actor: Any, seconds: float) -> int:
+        return len(_time_calls(actor.retry, seconds))
+
+
+def _time_calls(method: Any, seconds: float) -> list[float]:
+    """Make blocking calls, at least one, and return their latencies."""
+    latencies: list[float] = []
+    deadline = clock() + seconds
+    while not latencies or clock() < deadline:
+        began = clock()
+        ray.get(method.remote())
+        latencies.append(clock() - began)
+    return latencies
+
+
+@dataclass
+class ActorLoads:
+    """The loads on one kind of actor."""
+
+    by_size: dict[int, Any]
+    concurrent: Any
+    writers: list[Any]
+    writes: int = field(default=0, init=False)
+
+    def run(self, seconds: float) -> Figures:
+        each = seconds / LOADS
+        figures = Figures()
+        for size in WRITE_SIZES:
+            latencies = _time_calls(self.by_size[size].retry, each)
+            self.writes += len(latencies)
+            figures |= _median(latencies, f"write p50, {size:,} records", f"write_{size}")
+        latencies = _time_calls(self.by_size[QUERY_SIZE].tries, each)
+        figures |= _median(latencies, f"query p50, {QUERY_SIZE:,} records", f"query_{QUERY_SIZE}")
+        began = clock()
+        count = sum(ray.get([writer.write.remote(self.concurrent, each) for writer in self.writers]))
+        figures[f"writes, async, {CALLERS} callers"] = rate_metric("async.rate", count / (clock() - began))
+        self.writes += count
+        return figures
+
+    def is_intact(self) -> bool:
+        actors = {*self.by_size.values(), self.concurrent}
+        return bool(sum(ray.get([actor.tries.remote() for actor in actors])) == self.writes)
+
+
+def _median(latencies: list[float], label: str, name: str) -> Figures:
+    calls = CallStats.from_latencies(latencies, sum(latencies), {})
+    return {label: latency_figures(calls, name=name + ".{}")["p50"]}
+
+
+def durable(plan: Plan, stage: ProgressDisplay) -> Results:
+    """Calls of a durable actor, beside a plain one and as_actor."""
+    sizes = (*WRITE_SIZES, QUERY_SIZE)
+    with ExitStack() as stack:
+        store = stack.enter_context(plan.start_group(stage))
+        writers = [stack.enter_context(start_baseline_actor(Writer)) for _ in range(CALLERS)]
+
+        def plain_actor(cls: type, size: int) -> Any:
+            threads = CALLERS if issubclass(cls, AsyncBoard) else 1
+            return stack.enter_context(start_baseline_actor(cls, size, threads=threads))
+
+        def durable_actor(cls: type, size: int) -> Any:
+            decorate = rayraft.durable("jobs", store=store.name, key=f"{cls.__name__}-{size}")
+            return plain_actor(decorate(type(cls.__name__, (cls,), {})), size)
+
+        def front_actor(cls: type, size: int) -> Any:
+            actor = rayraft.as_actor(stack.enter_context(plan.start_group(stage, cls, args=(size,))))
+            stack.callback(ray.kill, actor)
+            return actor
+
+        loads = {
+            name: ActorLoads({size: start(Board, size) for size in sizes}, start(AsyncBoard, ASYNC_SIZE), writers)
+            for name, start in ((RAYRAFT, durable_actor), (PLAIN_ACTOR, plain_actor))
+        }
+        replicated = dict.fromkeys(sizes, front_actor(Board, QUERY_SIZE))
+        loads[AS_ACTOR] = ActorLoads(replicated, front_actor(AsyncBoard, ASYNC_SIZE), writers)
+        rounds = compare_in_rounds(plan, stage, "Measuring", {name: load.run for name, load in loads.items()})
+        is_intact = all(load.is_intact() for load in loads.values())
+    return paired_results("A durable actor", rounds, FOOTNOTES, is_intact)
