@@ -22,6 +22,8 @@ from rayraft.ray.durable.script_classes import ScriptClasses
 from rayraft.ray.task_keys import ray_session_name
 
 log = logging.getLogger("rayraft")
+# The arguments of `load_reference`, by the ID of its stand-in. A stand-in dies with this process, so it is never saved.
+_lost_references: dict[bytes, tuple[str, bytes]] = {}
 
 
 class _PicklerWithTable(ValuePickler):
@@ -117,8 +119,11 @@ def load_reference(session: str, pickled: bytes) -> Any:
         "this ObjectRef was saved in an earlier Ray cluster, and its value is gone. Save the value itself, or submit "
         "the task again in __rayraft_restored__"
     )
-    return ray.put(RayTaskError("an ObjectRef", f"Unreadable: {error}", error))
+    stand_in = ray.put(RayTaskError("an ObjectRef", f"Unreadable: {error}", error))
+    _lost_references[stand_in.binary()] = session, pickled
+    return stand_in
 
 
 def _reduce_reference(reference: Any) -> tuple[Any, ...]:
-    return load_reference, (ray_session_name(), private.pickle_reference(reference))
+    lost = _lost_references.get(reference.binary())
+    return load_reference, lost or (ray_session_name(), private.pickle_reference(reference))
