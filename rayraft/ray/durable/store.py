@@ -179,6 +179,6 @@ class ActorStore:
             except _OUTAGES as error:
                 reason = error
         raise StaleFence(
-            f"the store {self._name!r} was replaced by another group with that name, such as a restored backup. To "
-            "load the state from there, restart the actor with ray.kill(actor, no_restart=False)"
+            f"the store {self._name!r} was replaced by another group with that name. To load the state from there, "
+            "restart the actor with ray.kill(actor, no_restart=False)"
         )
