@@ -153,8 +153,8 @@ def actor_exit_error() -> SystemExit | None:
 
 
 def is_actor_exit(error: SystemExit) -> bool:
-    """Return whether `ray.actor.exit_actor` has raised this."""
-    return hasattr(error, "is_ray_terminate")
+    """Return whether `ray.actor.exit_actor` has raised this. Ray's handler for SIGTERM sets another message."""
+    return "exit_actor" in str(getattr(error, "ray_terminate_msg", ""))
 
 
 def pickle_reference(reference: Any) -> bytes:

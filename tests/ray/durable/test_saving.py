@@ -7,6 +7,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+from ray._raylet import raise_sys_exit_with_custom_error_message
 
 import rayraft
 from rayraft.ray.durable import keeper, outcomes, store
@@ -284,3 +285,21 @@ def test_calls_wait_for_a_store_that_is_down_and_say_so(fake, monkeypatch, caplo
             assert not put.done()
         assert put.result() == 1
     assert stored_items(fake) == ["a"]
+
+
+def test_exit_actor_saves_the_change_and_sigterm_does_not(fake):
+    """Ray raises SystemExit for both, but retries the call only after the signal."""
+
+    @rayraft.durable("messages", store="actors")
+    class Leaver:
+        def __init__(self):
+            self.messages = []
+
+        def leave(self, message):
+            self.messages.append(message)
+            raise_sys_exit_with_custom_error_message(message)
+
+    for message in ("The process receives a SIGTERM.", "exit_actor() is called."):
+        with pytest.raises(SystemExit):
+            fake.call(fake.start(Leaver).leave, message)
+    assert fake.start(Leaver).messages == ["exit_actor() is called."]
