@@ -13,7 +13,7 @@ import sys
 import threading
 from collections.abc import Callable, Mapping
 from importlib.util import find_spec
-from typing import Any, ParamSpec, TypeVar
+from typing import Any, BinaryIO, ParamSpec, TypeVar
 
 import ray
 
@@ -157,6 +157,7 @@ def is_actor_exit(error: SystemExit) -> bool:
     return "exit_actor" in str(getattr(error, "ray_terminate_msg", ""))
 
 
+@_fallback(b"")
 def pickle_reference(reference: Any) -> bytes:
     """Pickle an ObjectRef. Ray then keeps its object for as long as this process lives, unless that is undone."""
     pickled: bytes = ray.cloudpickle.dumps(reference)
@@ -167,6 +168,13 @@ def pickle_reference(reference: Any) -> bytes:
 @_fallback(None)
 def _unpin(reference: Any) -> None:
     ray._private.worker.global_worker.core_worker.remove_object_ref_reference(reference)
+
+
+@_fallback(False)
+def dump_class(cls: type, stream: BinaryIO) -> bool:
+    """Pickle a class as Ray does, so that a worker unifies it with the copies in calls. Return whether that worked."""
+    ray.cloudpickle.dump(cls, stream)
+    return True
 
 
 @_fallback([])

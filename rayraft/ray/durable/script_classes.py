@@ -9,8 +9,6 @@ from contextlib import suppress
 from contextvars import ContextVar
 from typing import Any
 
-from ray import cloudpickle
-
 from rayraft.machine.code.former_names import ModuleAndName
 from rayraft.machine.code.modules import MAIN_MODULE
 from rayraft.ray import private
@@ -61,8 +59,8 @@ def _pickle_script_classes() -> dict[str, bytes]:
             if isinstance(cls, type) and cls.__module__ == MAIN_MODULE and not hasattr(cls, DECLARATION_ATTRIBUTE):
                 with suppress(Exception):  # Ray could not send its instances either, or it is too large
                     buffer = _LimitedBuffer()
-                    cloudpickle.dump(cls, buffer)
-                    pickles[cls.__name__] = buffer.getvalue()
+                    if private.dump_class(cls, buffer):
+                        pickles[cls.__name__] = buffer.getvalue()
         return pickles
     finally:
         _is_collecting.reset(token)
