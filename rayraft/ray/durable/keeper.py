@@ -79,6 +79,7 @@ class Keeper:
         self._fence: StaleFence | None = None
         self._has_warned_of_size = False
         self._committer = ThreadPoolExecutor(1, "rayraft-durable")  # for coroutines
+        self._commit_tasks: dict[asyncio.AbstractEventLoop, asyncio.Task[None]] = {}
 
     # --- loading ------------------------------------------------------------------------------------------------------
 
@@ -140,9 +141,8 @@ class Keeper:
 
     async def finish_async(self, call: Call, outcome: Outcome) -> Outcome:
         staged = self._stage(call, outcome)
-        if staged.save > self._committed:
-            commit = asyncio.wrap_future(self._committer.submit(self._commit_up_to, staged.save))
-            await asyncio.shield(commit)
+        while staged.save > self._committed:
+            await asyncio.shield(self._shared_commit())
         self._raise_if_fenced()
         return self._as_it_was(outcome, staged)
 
@@ -217,6 +217,18 @@ class Keeper:
             lock.release()
 
     # --- committing ---------------------------------------------------------------------------------------------------
+
+    def _shared_commit(self) -> asyncio.Task[None]:
+        """Return the commit that the coroutines of this event loop wait for. Each concurrency group has a loop."""
+        loop = asyncio.get_running_loop()
+        task = self._commit_tasks.get(loop)
+        if task is None or task.done():
+            task = self._commit_tasks[loop] = loop.create_task(self._commit_in_thread())
+        return task
+
+    async def _commit_in_thread(self) -> None:
+        await asyncio.sleep(0)  # lets the calls that have already arrived join
+        await asyncio.get_running_loop().run_in_executor(self._committer, lambda: self._commit_up_to(self._saved))
 
     def _commit_up_to(self, save: int) -> None:
         """Wait for a commit that includes this save. The first thread that finds none in flight sends one for all."""
