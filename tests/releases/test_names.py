@@ -44,19 +44,6 @@ NAMES = {
     "rayraft.coordination.schedules": ["Schedule", "Scheduler"],
     "rayraft.coordination.steps": ["StepFunction", "as_completed", "step", "this_step", "wait", "wait_first"],
     "rayraft.coordination.tasks": ["Failure"],
-    "rayraft.ray.durable.declaration": ["Declaration"],
-    "rayraft.ray.durable.decorator": ["call_next_hook", "class_to_instantiate", "durable", "on_subclass", "save"],
-    "rayraft.ray.durable.methods": [
-        "begin_call",
-        "inside_call",
-        "run",
-        "run_async",
-        "run_async_generator",
-        "run_generator",
-        "start_keeping",
-    ],
-    "rayraft.ray.durable.script_classes": ["ScriptClasses"],
-    "rayraft.ray.durable.values": ["load_reference", "the_actor"],
     "rayraft.errors": [
         "AccessDenied",
         "ArchiveError",
@@ -137,6 +124,19 @@ NAMES = {
 # Names that processes of two versions exchange during an upgrade: of actors, tasks, records and handles. And those that
 # the stored text of `KeyValue` imports, or that are stored without being in a sample.
 BETWEEN_VERSIONS = {
+    "rayraft.ray.durable.declaration": ["Declaration"],
+    "rayraft.ray.durable.decorator": ["call_next_hook", "class_to_instantiate", "durable", "on_subclass", "save"],
+    "rayraft.ray.durable.methods": [
+        "begin_call",
+        "inside_call",
+        "run",
+        "run_async",
+        "run_async_generator",
+        "run_generator",
+        "start_keeping",
+    ],
+    "rayraft.ray.durable.script_classes": ["ScriptClasses"],
+    "rayraft.ray.durable.values": ["load_reference", "the_actor"],
     "rayraft.archive.restoring": ["RestorePoint"],
     "rayraft.archive.source": ["ArchiveStatus"],
     "rayraft.client.leader": ["View"],

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import secrets
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -37,7 +38,7 @@ class FakeRay:
         monkeypatch.setattr(hosting, "end_process", self._end_process)
 
     def _this_process(self, actor: Any) -> Owner:
-        return Owner(self.actor_id, f"process-{next(self._numbers)}", f"the actor {self.actor_id}")
+        return Owner(self.actor_id, secrets.token_hex(8), f"the actor {self.actor_id}")
 
     def _end_process(self) -> None:
         raise ProcessEnded
