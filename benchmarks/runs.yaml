@@ -109,6 +109,14 @@ large-calls-256:
   table: "Loads of Ray programs: a 256 MiB array"
   command: rayraft bench --only large-calls --array-mb 268.43 --pushes 3 --repeats 3
 
+queue:
+  table: "Loads of Ray programs: consumers that wait"
+  command: rayraft bench --only queue --seconds 4 --repeats 3
+
+durable:
+  table: "Loads of Ray programs: a durable actor"
+  command: rayraft bench --only durable --seconds 6 --repeats 3
+
 growth:
   table: "Loads of Ray programs: growth to 2 million records"
   command: rayraft bench --only growth --repeats 3

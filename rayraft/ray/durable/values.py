@@ -65,9 +65,10 @@ class Codec:
             culprit = next((f"the attribute {name!r}" for name in names if not self._can_pickle(name)), "the state")
             raise BadCall(
                 f"{culprit} of {type(self._actor).__name__} cannot be pickled ({type(error).__name__}: {error}), so "
-                "nothing was saved. Calls fail until one repairs it, or until ray.kill(actor, no_restart=False) "
-                "returns the actor to its last saved state. Keep locks, files and connections in attributes that "
-                "durable does not name, and pass lock= if threads change the state"
+                "this call's changes are not saved, although they stay in memory. If threads change the state, name "
+                "their lock with lock=. Keep locks, files and connections in attributes that durable does not name. "
+                "Calls fail for as long as the state cannot be pickled; ray.kill(actor, no_restart=False) returns the "
+                "actor to its last saved state"
             ) from error
 
     def _can_pickle(self, name: str) -> bool:

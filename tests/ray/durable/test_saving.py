@@ -221,19 +221,31 @@ def test_a_cancelled_call_saves_what_it_has_changed(fake):
     assert stored_items(fake) == ["a"]
 
 
-@pytest.mark.parametrize(("size", "calls"), [(1, 400), (50_000, 20)])
-def test_the_memory_of_outcomes_is_bounded(fake, monkeypatch, size, calls):
-    monkeypatch.setattr(outcomes, "MAX_PAGES", 8)
-    monkeypatch.setattr(outcomes, "PAGE_BYTES", 500)
+@pytest.mark.parametrize("size", [1, 5000])
+def test_the_number_of_outcomes_is_bounded(fake, monkeypatch, size):
+    monkeypatch.setattr(outcomes, "MAX_CALLS", 100)
+    monkeypatch.setattr(outcomes, "PAGE_BYTES", 300)
+    shelf = fake.start(Shelf)
+    for number in range(150):
+        fake.call(shelf.echo, size, task=f"echo-{number}")
+    assert len(fake.store.scan("durable/{actor}/outcomes/")) <= (11 if size == 1 else 100)
+    restarted = fake.start(Shelf)
+    assert fake.call(restarted.echo, 0, task="echo-50") == bytes(size)
+    assert fake.call(restarted.echo, 0, task="echo-0") == b""
+
+
+def test_a_retry_whose_large_result_was_dropped_fails_instead_of_running_again(fake, monkeypatch):
     monkeypatch.setattr(outcomes, "MAX_LOG_BYTES", 120_000)
     shelf = fake.start(Shelf)
-    for number in range(calls):
-        fake.call(shelf.echo, size, task=f"echo-{number}")
-    pages = fake.store.scan("durable/{actor}/outcomes/")
-    assert len(pages) == (8 if size == 1 else 4)
-    restarted = fake.start(Shelf)
-    assert fake.call(restarted.echo, 0, task=f"echo-{calls - 1}") == bytes(size)
-    assert fake.call(restarted.echo, 0, task="echo-0") == b""
+    for number in range(100):
+        fake.call(shelf.echo, 50_000, task=f"echo-{number}")
+    assert sum(len(page) for _, page in fake.store.scan("durable/{actor}/outcomes/")) < 120_000
+    for actor in shelf, fake.start(Shelf):
+        assert fake.call(actor.echo, 0, task="echo-98") == bytes(50_000)
+        for _ in range(2):
+            with pytest.raises(rayraft.CommandFailed, match="no longer stored"):
+                fake.call(actor.echo, 0, task="echo-0")
+        assert actor.items == [99]
 
 
 def test_a_new_actor_deletes_the_outcomes_of_the_last(fake):
