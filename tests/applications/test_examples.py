@@ -37,4 +37,6 @@ def test_example_prints_the_right_results(
     source = (EXAMPLES / f"{name}.py").read_text()
     start_group.names += re.findall(r'name="(\w+)", data_dir', source)  # type: ignore[attr-defined]  # if it fails
     run(tmp_path / f"{name}.py", source, monkeypatch)
-    assert capsys.readouterr().out.splitlines() == OUTPUTS[name]
+    # Ray itself reports a call that it retries.
+    printed = [line for line in capsys.readouterr().out.splitlines() if "(raylet)" not in line]
+    assert printed == OUTPUTS[name]
