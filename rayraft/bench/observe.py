@@ -7,18 +7,16 @@ import logging
 from collections.abc import Callable, Iterator, Mapping
 from contextvars import ContextVar
 from dataclasses import asdict
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 from urllib.parse import urlsplit
 
+from rayraft.bench.group_watch import REPLY_TIMEOUT_SECONDS, ReportsByShard, begin_watch
 from rayraft.bench.report.groups import GroupDescription
 from rayraft.errors import RayraftError
 from rayraft.ray.admin.actors import gather
 from rayraft.ray.admin.group import newest_leader
 from rayraft.ray.process.hosting.handle import HostedNode
 from rayraft.ray.spec import NodeReport, NodeSpec
-
-REPLY_TIMEOUT_SECONDS: Final = 10.0
-ReportsByShard: TypeAlias = Mapping[int, Mapping[int, NodeReport | Exception]]
 
 log = logging.getLogger("rayraft")
 _groups: Final[ContextVar[dict[object, GroupDescription] | None]] = ContextVar("measured_groups", default=None)
@@ -36,7 +34,11 @@ def collect_groups() -> Iterator[dict[object, GroupDescription]]:
 
 
 def record_group(handle: Any, records: int | None = None, value_bytes: int | None = None) -> None:
-    """Add a group to the current section's results. A later call replaces it, unless the group was resharded."""
+    """Add a group to the current section's results. A later call replaces it, unless the group was resharded.
+
+    Whatever happens to the group from the last such call on counts as a disturbance of its measurement.
+    """
+    begin_watch(handle)
     if (groups := _groups.get()) is not None and (group := describe_group(handle, records, value_bytes)):
         groups[handle.name, group.shards] = group
 

@@ -13,6 +13,7 @@ from typing import Any, Final
 import ray
 from rich.console import Console
 
+from rayraft.bench.group_watch import end_watch
 from rayraft.bench.observe import record_group
 from rayraft.bench.progress import ProgressDisplay
 from rayraft.bench.scratch import cluster_cleanup, local_cleanup, scratch_directory, temporary_group_name
@@ -101,6 +102,7 @@ def temporary_group(disks: DataDirSettings, cls: type = KeyValue, **options: Any
         try:
             record_group(handle)
             yield handle
+            end_watch(handle)
         finally:
             if disks.keep or "archive" in options:
                 handle.cluster.shutdown()

@@ -14,6 +14,7 @@ from rich.markup import escape
 
 from rayraft.bench.aliases import section_label, split_size, with_size
 from rayraft.bench.emulated import measured_round_trips
+from rayraft.bench.group_watch import watch_groups
 from rayraft.bench.harness.section import Section, SectionFunction
 from rayraft.bench.load.bottleneck import collect_warnings
 from rayraft.bench.observe import collect_groups
@@ -72,7 +73,7 @@ def expand_sizes(plan: Plan, chosen: Mapping[str, SectionFunction]) -> dict[str,
 def _run_section(section: Section, nodes: int | None, plan: Plan, stage: ProgressDisplay) -> Results:
     began = time.time()
     plan = replace(plan, nodes=nodes or plan.nodes, rate=plan.rate if "rate" in section.options else None)
-    with collect_warnings() as warnings, collect_groups() as recorded:
+    with collect_warnings() as warnings, collect_groups() as recorded, watch_groups(section.kills_nodes) as paths:
         results: Results = section.measure(section.with_fixed_options(plan), stage)
     title = f"{results.title} ({counted(nodes, 'node')})" if nodes else results.title
     samples = [metric.samples for metric in results.figures() if metric.samples is not None]
@@ -84,7 +85,7 @@ def _run_section(section: Section, nodes: int | None, plan: Plan, stage: Progres
     if any("tmpfs" in group.nodes.get("file_system", ()) for group in groups):
         warnings["tmpfs"] = "The data is on tmpfs, where fsync costs nothing. Choose a data directory on a disk."
     doubts, period = (*results.warnings, *warnings.values()), (began, time.time())
-    return replace(results, title=title, warnings=doubts, period=period, groups=tuple(groups))
+    return replace(results, title=title, warnings=doubts, period=period, groups=tuple(groups), paths=tuple(paths))
 
 
 def _max_nodes(plan: Plan, names: Collection[str]) -> int:
@@ -126,6 +127,8 @@ def _run_and_print_sections(
             console.print(results.table())
             for line in dict.fromkeys(map(str, results.groups)):
                 console.print(f"[dim]group: {escape(line)}[/]", highlight=False)
+            for line in dict.fromkeys(map(str, results.paths)):
+                console.print(f"[dim]path: {escape(line)}[/]", highlight=False)
             for warning in results.warnings:
                 console.print(f"[yellow]{escape(warning)}[/]", highlight=False)
     finally:

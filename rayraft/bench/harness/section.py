@@ -29,6 +29,7 @@ class Section:
     records: Callable[[Plan], int] = lambda plan: plan.record_count
     is_local: bool = False  # it starts its own processes on this machine, whichever Ray cluster is chosen
     needs_linux: bool = False
+    kills_nodes: bool = False  # on purpose, so a lost node or a new leader is no reason for a warning
 
     @property
     def key(self) -> str:

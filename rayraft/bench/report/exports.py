@@ -22,16 +22,21 @@ SIGNIFICANT_DIGITS: Final = 3
 
 
 def write_csv(repeats: Repeats, path: Path) -> None:
-    """Write one line for each number in the tables of each repeat. A value with too few samples is empty."""
+    """Write one line for each number in the tables of each repeat. A value with too few samples is empty.
+
+    If a group was disturbed, a last column says so on each line of its section. Other runs keep the released columns.
+    """
+    is_disturbed = any(results.disturbance for repeat in repeats for results in repeat.values())
     path.parent.mkdir(parents=True, exist_ok=True)
     with path.open("w", newline="", encoding="utf-8") as file:
         writer = csv.writer(file)
-        writer.writerow(CSV_COLUMNS)
+        writer.writerow([*CSV_COLUMNS, *["warning"] * is_disturbed])
         for number, repeat in enumerate(repeats, 1):
             for section, results in repeat.items():
                 for row, column, cell in _metrics(results):
                     name, value = cell.name and f"{section}.{cell.name}", "" if math.isnan(cell.value) else cell.value
-                    writer.writerow((section, number, row, column, name, value, cell.unit.value, cell.samples))
+                    line = (section, number, row, column, name, value, cell.unit.value, cell.samples)
+                    writer.writerow([*line, *[results.disturbance] * is_disturbed])
 
 
 def _metrics(results: Results) -> Iterator[tuple[str, str, Metric]]:

@@ -20,6 +20,7 @@ from rayraft.bench.report.exports import write_csv, write_histogram_logs
 from rayraft.bench.report.groups import GroupDescription, distinct
 from rayraft.bench.report.host import host_warnings, steal_warning
 from rayraft.bench.report.metrics import Series
+from rayraft.bench.report.paths import CallPath, disturbances
 from rayraft.bench.report.results import TEXT_WIDTH, Results, as_text, merge_warnings
 from rayraft.bench.report.wording import counted, metric_label
 from rayraft.lab.environment import describe_environment
@@ -58,6 +59,7 @@ class Report:
                 "max": max(series.values),
                 "unit": series.unit.value,
                 "samples": sum(series.samples) or None,
+                **self._disturbance_of(name),
             }
             for name, series in self.figures().items()
         ]
@@ -105,6 +107,15 @@ class Report:
 
     def _section_results_per_repeat(self, section: str) -> list[Results]:
         return [repeat[section] for repeat in self.repeats if section in repeat]
+
+    def paths(self, section: str) -> list[CallPath]:
+        """Return the machines of the groups that a section measured in any repeat, and what happened to them."""
+        return [*dict.fromkeys(path for one in self._section_results_per_repeat(section) for path in one.paths)]
+
+    def _disturbance_of(self, figure: str) -> dict[str, str]:
+        """Return the extra key of a figure whose section had a disturbed group in any repeat."""
+        messages = disturbances(self.paths(figure.partition(".")[0]))
+        return {"warning": " ".join(messages)} if messages else {}
 
     def add(self, repeat: int, name: str, found: Results) -> None:
         if len(self.repeats) == repeat:
@@ -159,6 +170,7 @@ class Report:
     def as_json(self) -> dict[str, Any]:
         figures = {
             name: {**asdict(series), "median": series.median, "min": min(series.values), "max": max(series.values)}
+            | self._disturbance_of(name)
             for name, series in self.figures().items()
         }
         repeats = [{name: section.as_json() for name, section in repeat.items()} for repeat in self.repeats]

@@ -18,6 +18,7 @@ from rich.text import Text
 
 from rayraft.bench.report.groups import GroupDescription, distinct
 from rayraft.bench.report.metrics import Metric
+from rayraft.bench.report.paths import CallPath, disturbances
 from rayraft.util.console import make_table
 
 TEXT_WIDTH: Final = 100
@@ -57,6 +58,12 @@ class Results:
     warnings: Sequence[str] = ()  # reasons to doubt these results
     period: tuple[float, float] = field(default=(0.0, 0.0), compare=False)  # start and end, since the epoch
     groups: Sequence[GroupDescription] = ()  # the groups that were measured
+    paths: Sequence[CallPath] = ()  # their machines, and what happened to them
+
+    @property
+    def disturbance(self) -> str:
+        """What happened to the groups during the measurement, such as a lost node. Empty if nothing did."""
+        return " ".join(disturbances(self.paths))
 
     @property
     def is_user_method(self) -> bool:
@@ -85,12 +92,13 @@ class Results:
                 yield row.name, row
 
     def as_json(self) -> dict[str, Any]:
-        details = _nan_to_none(asdict(replace(self, rows=(), hidden=(), groups=()))["details"])
-        return {**details, "intact": self.intact, "warnings": [*self.warnings]}
+        details = _nan_to_none(asdict(replace(self, rows=(), hidden=(), groups=(), paths=()))["details"])
+        return {**details, "intact": self.intact, "warnings": [*self.warnings], "paths": [*map(asdict, self.paths)]}
 
     def table(self) -> Table:
         counts = [_sample_counts(row) for row in self.rows]
-        output = make_table(escape(self.title), self.first_header, *self.columns, *["samples"] * any(counts))
+        title = f"{self.title} [DISTURBED: see the warning]" if self.disturbance else self.title
+        output = make_table(escape(title), self.first_header, *self.columns, *["samples"] * any(counts))
         for row, count in zip(self.rows, counts, strict=True):
             cells = [escape(str(row.cells.get(column, ""))) for column in self.columns]
             output.add_row(escape(row.name), *cells, *[count] * any(counts))
@@ -119,7 +127,8 @@ class Results:
         if totals := [column for column in TOTAL_COLUMNS if any(column in row.cells for row in rows)]:
             notes[f"{', '.join(totals)}: the total of all repeats"] = None
         title, groups = f"{last.title} (medians of {len(repeats)} repeats)", distinct(one.groups for one in repeats)
-        return replace(last, title=title, rows=rows, notes=[*notes], groups=groups)
+        paths = [*dict.fromkeys(path for one in repeats for path in one.paths)]
+        return replace(last, title=title, rows=rows, notes=[*notes], groups=groups, paths=paths)
 
 
 def merge_warnings(repeats: Iterable[Sequence[str]]) -> list[str]:

@@ -86,7 +86,12 @@ SECTIONS_BY_TOPIC: Final[dict[str, tuple[Section, ...]]] = {
         Section(network, f"{_TIMED} etcd batch in_flight", fixed=_LIKE_PEERS),
         Section(locality, f"{_TIMED} etcd", fixed=_LIKE_PEERS),
         Section(gateway, f"{_TIMED} etcd batch in_flight", fixed=_LIKE_PEERS),
-        Section(disk, f"{_GROUP} seed seconds commands etcd disk_gb disk_references disk_minutes", needs_linux=True),
+        Section(
+            disk,
+            f"{_GROUP} seed seconds commands etcd disk_gb disk_references disk_minutes",
+            needs_linux=True,
+            kills_nodes=True,
+        ),
     ),
     "Loads of Ray programs": (
         Section(workers, f"{_TIMED} etcd caller_processes", writers=lambda plan: plan.caller_processes),
@@ -98,10 +103,10 @@ SECTIONS_BY_TOPIC: Final[dict[str, tuple[Section, ...]]] = {
         Section(durable, f"{_GROUP} seconds warmup"),
     ),
     "Failures and recovery": (
-        Section(kills, f"{_STORE} kills"),
-        Section(recovery, f"{_STORE} recovery_commands batch in_flight"),
+        Section(kills, f"{_STORE} kills", kills_nodes=True),
+        Section(recovery, f"{_STORE} recovery_commands batch in_flight", kills_nodes=True),
         Section(snapshots, f"{_GROUP} value_size seed seconds snapshot_keys"),
-        Section(archive, f"{_TIMED} archive archive_gb archive_records commands batch in_flight"),
+        Section(archive, f"{_TIMED} archive archive_gb archive_records commands batch in_flight", kills_nodes=True),
     ),
     "Coordination": (
         Section(coordination, f"{_GROUP} value_size seconds commands kills"),

@@ -10,6 +10,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Final
 
+from rayraft.bench.group_watch import begin_watch
 from rayraft.bench.harness.group_loads import run_on_rayraft
 from rayraft.bench.harness.runner import ROUND_SECONDS, Rounds, Scenario, round_details, run_scenarios
 from rayraft.bench.harness.table import LATENCY_FIELDS, Table
@@ -52,6 +53,7 @@ def locality(plan: Plan, stage: ProgressDisplay) -> Results:
     ):
         with stage.phase("Waiting for the leader to follow the caller"):
             before, moved_after = _put_until_leader_is_at(target, here.host)
+        begin_watch(target.handle)
         systems = [PeerSystem(RAYRAFT, "this", [], partial(run_on_rayraft, target))]
         for etcd in peers:
             systems += [_with_leader_at(etcd, ETCD, remote.address), _with_leader_at(etcd, ETCD_MOVED, here.address)]

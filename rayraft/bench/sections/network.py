@@ -15,6 +15,7 @@ from typing import Any, Final
 
 import ray
 
+from rayraft.bench.group_watch import begin_watch
 from rayraft.bench.harness.group_loads import run_on_rayraft
 from rayraft.bench.harness.runner import ROUND_SECONDS, Rounds, Scenario, round_details, run_scenarios
 from rayraft.bench.harness.table import LATENCY_FIELDS, RATE, ROUNDS_FOOTNOTE, SHAPE, SLOWDOWN, Table
@@ -74,6 +75,7 @@ def network(plan: Plan, stage: ProgressDisplay) -> Results:
         nodes = {report.host: report.node_id for report in node_reports(target.handle)}
         leader = min(nodes, key=round_trips.__getitem__)
         target.handle.cluster.transfer_leadership(nodes[leader])
+        begin_watch(target.handle)
         for peer in peers:
             peer.move_leader(candidates[leader])
         put_latency = _put_latency(target)

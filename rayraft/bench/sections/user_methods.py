@@ -11,6 +11,7 @@ from typing import Any, Final
 
 import cloudpickle
 
+from rayraft.bench.group_watch import begin_watch
 from rayraft.bench.load.bottleneck import check_errors, collect_warnings, warn
 from rayraft.bench.load.loops import CallStats, collect_as_completed, measure_in_coroutines, measure_open_loop
 from rayraft.bench.observe import describe_group, record_description
@@ -138,6 +139,7 @@ def method_section(method: Method, arguments: Any) -> Callable[[Plan, ProgressDi
                     loads.open_loop(plan.rate, plan.warmup, plan.seed, phase)
                 else:
                     loads.closed_loop(plan.callers, plan.warmup)
+        begin_watch(handle)
         results = _measure_loads(method._name, loads, plan, stage)
         after = describe_group(handle)
         record_description(before)

@@ -1,0 +1,174 @@
+"""Look at each group before and after its load, to report where the calls went and what happened in between."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import math
+from collections.abc import Iterator, Mapping
+from contextvars import ContextVar
+from dataclasses import dataclass, field, replace
+from typing import Any, Final, TypeAlias
+
+import ray
+
+from rayraft.bench.load.bottleneck import warn
+from rayraft.bench.report.paths import CallPath, disturbances
+from rayraft.ray.admin.group import newest_leader
+from rayraft.ray.machines.disk_survey import alive_machines
+from rayraft.ray.machines.placement import UNCONSTRAINED_PLACEMENT
+from rayraft.ray.spec import NodeReport
+
+REPLY_TIMEOUT_SECONDS: Final = 10.0
+ADVICE: Final = "Its figures do not describe a steady group, so run the benchmark again."
+Reports: TypeAlias = Mapping[int, NodeReport | Exception]
+ReportsByShard: TypeAlias = Mapping[int, Reports]
+
+log = logging.getLogger("rayraft")
+
+
+@dataclass(slots=True)
+class _Watches:
+    kills_nodes: bool
+    open: dict[str, tuple[Any, ReportsByShard]] = field(default_factory=dict)  # by name: the handle and its first look
+    paths: list[CallPath] = field(default_factory=list)
+
+
+_watches: Final[ContextVar[_Watches | None]] = ContextVar("watched_groups", default=None)
+
+
+@contextlib.contextmanager
+def watch_groups(kills_nodes: bool = False) -> Iterator[list[CallPath]]:
+    """Collect the paths of the groups that this thread watches in the block, and warn of changes to those groups.
+
+    The list is complete when the block ends. With ``kills_nodes``, changes are the block's own work and are left out.
+    """
+    watches = _Watches(kills_nodes)
+    token = _watches.set(watches)
+    try:
+        yield watches.paths
+        for handle, _ in [*watches.open.values()]:  # a group that outlives the section
+            end_watch(handle)
+    finally:
+        _watches.reset(token)
+        for message in disturbances(watches.paths):
+            warn(message, f"{message} {ADVICE}")
+
+
+def begin_watch(handle: Any) -> None:
+    """Note the state of a group whose measurement begins now. Call it again after moving the leader on purpose."""
+    if (watches := _watches.get()) is not None and (before := _look(handle)):
+        watches.open[handle.name] = (handle, before)
+
+
+def end_watch(handle: Any) -> None:
+    """Compare a group with its state at `begin_watch`, and add its path to the section's results."""
+    watches = _watches.get()
+    if watches is None or handle.name not in watches.open:
+        return
+    _, before = watches.open.pop(handle.name)
+    path = locate_group(before)
+    if not watches.kills_nodes:
+        path = replace(path, changes=find_changes(before, _look(handle)))
+    watches.paths.append(replace(path, client=_this_machine(), transport=_transport(handle)))
+
+
+def locate_group(shards: ReportsByShard) -> CallPath:
+    """Return the machines of a group and of its leaders."""
+    machines = {_machine(reports, node) for reports in shards.values() for node in reports}
+    leaders = {_machine(reports, leader.leader) for reports in shards.values() if (leader := newest_leader(reports))}
+    return CallPath(sum(map(len, shards.values())), tuple(sorted(machines)), tuple(sorted(leaders)))
+
+
+def find_changes(before: ReportsByShard, after: ReportsByShard) -> tuple[str, ...]:
+    """Compare the nodes' reports before and after a load. ``after`` is empty if no node answered."""
+    changes = [] if after else ["it stopped responding"]
+    for shard in sorted(before.keys() & after.keys()):
+        suffix = f" of shard {shard}" if len(before) > 1 else ""
+        changes += _node_changes(before[shard], after[shard], suffix)
+        changes += _leader_changes(before[shard], after[shard], suffix)
+    return tuple(changes)
+
+
+def _node_changes(before: Reports, after: Reports, suffix: str) -> Iterator[str]:
+    for node in sorted({*before, *after}):
+        name = f"node {node}{suffix} on {_machine(before if node in before else after, node)}"
+        old = _pid(before.get(node))
+        new = _pid(after.get(node))
+        if node not in before:
+            yield f"{name} joined"
+        elif node not in after:
+            yield f"{name} left the group"
+        elif old is None:
+            yield f"{name} was down"
+        elif new is None:
+            yield f"{name} was lost"
+        elif old != new:
+            yield f"{name} died and was restarted"
+
+
+def _leader_changes(before: Reports, after: Reports, suffix: str) -> Iterator[str]:
+    old = newest_leader(before)
+    new = newest_leader(after)
+    if new is None:
+        yield f"no leader{suffix} was left"
+    elif old is not None and old.leader != new.leader:
+        machines = f"from {_machine(before, old.leader)} to {_machine(after, new.leader)}"
+        yield f"the leader{suffix} changed from node {old.leader} to node {new.leader} ({machines})"
+    elif old is None or old.term != new.term:
+        yield f"an election{suffix} was held"
+
+
+def _pid(report: NodeReport | Exception | None) -> int | None:
+    """Return the process of a running node."""
+    return report.pid if isinstance(report, NodeReport) and report.replica else None
+
+
+def _machine(reports: Reports, node: int) -> str:
+    """Return the name of a node's machine. The other nodes know it if the node itself does not respond."""
+    if isinstance(own := reports.get(node), NodeReport):
+        return own.home.value or own.host
+    known = (each.places[node] for each in reports.values() if isinstance(each, NodeReport) and node in each.places)
+    return str(next(known, "an unknown machine"))
+
+
+def _look(handle: Any) -> ReportsByShard:
+    """Return the reports of the nodes, or nothing if they cannot be asked, which never fails a benchmark."""
+    try:
+        status = handle.cluster.status(REPLY_TIMEOUT_SECONDS)
+        shards = status if any(isinstance(each, Mapping) for each in status.values()) else {0: status}
+        is_known = any(isinstance(each, NodeReport) for reports in shards.values() for each in reports.values())
+        return shards if is_known else {}
+    except Exception as error:
+        log.debug("the benchmark cannot look at a group: %r", error)
+        return {}
+
+
+def _this_machine() -> str:
+    """Return the name of this process's machine, or an empty string if it is not in the Ray cluster."""
+    with contextlib.suppress(Exception):
+        if ray.is_initialized() and not ray.util.client.ray.is_connected():
+            here = ray.get_runtime_context().get_node_id()
+            return next(each.name for each in alive_machines(UNCONSTRAINED_PLACEMENT.label) if here in each.ray_nodes)
+    return ""
+
+
+def _transport(handle: Any) -> str:
+    """Return how the handle's client calls the nodes, or an empty string if it has not called them.
+
+    The nodes cannot say: they offer links even if a firewall keeps this process from opening one.
+    """
+    with contextlib.suppress(AttributeError):  # a sharded handle or a sandbox, or no client yet
+        endpoints = handle._access.current_client.endpoints
+        if endpoints.gateway is not None:
+            return "a gateway"
+        if endpoints.ray_client is not None:
+            return "Ray Client"
+        callers = [*endpoints._callers.values()]
+        if any(caller.link is not None for caller in callers):
+            return "direct TCP connections"
+        if any(
+            caller._backoff.retry_at > -math.inf for caller in callers
+        ):  # each call through Ray tries to open a link
+            return "Ray actor calls"
+    return ""
