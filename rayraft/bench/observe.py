@@ -10,11 +10,15 @@ from dataclasses import asdict
 from typing import Any, Final
 from urllib.parse import urlsplit
 
+import ray
+
 from rayraft.bench.group_watch import REPLY_TIMEOUT_SECONDS, ReportsByShard, begin_watch
 from rayraft.bench.report.groups import GroupDescription
-from rayraft.errors import RayraftError
+from rayraft.bench.report.wording import counted
+from rayraft.errors import BadConfiguration, RayraftError
 from rayraft.ray.admin.actors import gather
 from rayraft.ray.admin.group import newest_leader
+from rayraft.ray.machines.placement import UNCONSTRAINED_PLACEMENT, machines_of
 from rayraft.ray.process.hosting.handle import HostedNode
 from rayraft.ray.spec import NodeReport, NodeSpec
 
@@ -47,6 +51,20 @@ def record_description(group: GroupDescription | None) -> None:
     """Add the result of `describe_group` to the current section's results."""
     if (groups := _groups.get()) is not None and group is not None:
         groups[object()] = group
+
+
+def name_machines() -> dict[str, str]:
+    """Return the CPUs of each machine in the Ray cluster, by the name that `CallPath` uses and its hostname."""
+    if not ray.is_initialized():
+        return {}
+    nodes = ray.nodes()
+    cpus = {node["NodeID"]: node["Resources"].get("CPU", 0) for node in nodes}
+    machines = {}
+    with contextlib.suppress(BadConfiguration):  # two machines have one name, which starting a group reports
+        for machine in machines_of(nodes, UNCONSTRAINED_PLACEMENT.label):
+            name = machine.name if machine.host == machine.name else f"{machine.name} ({machine.host})"
+            machines[name] = counted(round(sum(cpus[node] for node in machine.ray_nodes)), "CPU")
+    return machines
 
 
 def describe_group(handle: Any, records: int | None = None, value_bytes: int | None = None) -> GroupDescription | None:

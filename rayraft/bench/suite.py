@@ -17,7 +17,7 @@ from rayraft.bench.emulated import measured_round_trips
 from rayraft.bench.group_watch import watch_groups
 from rayraft.bench.harness.section import Section, SectionFunction
 from rayraft.bench.load.bottleneck import collect_warnings
-from rayraft.bench.observe import collect_groups
+from rayraft.bench.observe import collect_groups, name_machines
 from rayraft.bench.peers.etcd_binary import etcd_version
 from rayraft.bench.plan import Plan
 from rayraft.bench.progress import ProgressDisplay
@@ -104,6 +104,7 @@ def _run_and_print_sections(
     stage: ProgressDisplay,
 ) -> Report:
     report.surroundings["machines"] = describe_machines()
+    report.surroundings["machines_by_name"] = name_machines()
     if round_trips := measured_round_trips():
         report.surroundings["round_trip_ms"] = round_trips
     console.print(report.heading_table())

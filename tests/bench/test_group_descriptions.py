@@ -28,7 +28,7 @@ from tests.bench.support import SURROUNDINGS, kills, latency, plain
 
 FACTS: dict[str, list[Any]] = {"class": ["Bank"], "fsync": [False], "links": [True], "tls": [True], "ray": ["2.99"]}
 ONE_NODE = GroupDescription(1, 1, 0, 0, [["1"]], 1, nodes=FACTS)
-ONE_NODE_TEXT = "Bank: 1 node on one machine, fsync OFF, links, TLS"
+ONE_NODE_TEXT = "Bank: 1 node on one machine, fsync OFF, direct TCP enabled, TLS"
 THREE_NODES = GroupDescription(1, 3, 0, 0, [["1"], ["2"], ["3"]], 3)
 SAVED_RESULTS = sorted((Path(__file__).parents[2] / "benchmarks" / "results").glob("*.json"))
 
@@ -173,6 +173,9 @@ def test_own_object_is_described_by_its_nodes(start_group: Callable[..., Any], t
     group = check_description(report, "increment", shards=1, links=False)
     assert (group.nodes["archive_scheme"], group.nodes["archive_interval_s"]) == (["file"], [0.5])
     assert report.repeats[0]["increment"].details["handle"]["packet_calls"] == 1
+    [path] = report.results("increment").paths
+    assert (path.transport, path.changes) == ("Ray actor calls", ())
+    assert path.machines == path.leaders == (path.client,)
 
 
 def test_report_describes_a_sharded_object_and_the_options_of_its_handle(start_group: Callable[..., Any]) -> None:

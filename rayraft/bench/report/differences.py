@@ -16,7 +16,8 @@ NOT_RECORDED: Final = "not recorded"
 RESULT_KEYS: Final = ("format", "figures", "repeats", "broken", "ended_early")
 EXCLUDED_KEYS: Final = {
     # The title shows the commits, the settings cover the command, and `host_warnings` covers the load.
-    "surroundings": ("commit", "command", "load_average", "was_idle", "steal"),
+    # Equal setups may have different names.
+    "surroundings": ("commit", "command", "load_average", "was_idle", "steal", "hostname", "machines_by_name"),
     "settings": ("given", "option_warnings", "repeat"),
 }
 SECTION_SETUP_KEYS: Final = ("versions", "properties", "handle")  # other systems, YCSB workloads, `Handle.options`

@@ -12,7 +12,7 @@ from rayraft.util.console import format_size
 # The wording of each node setting that is on or off.
 SWITCHES: Final = {
     "fsync": {True: "fsync on a majority before every reply", False: "fsync OFF"},
-    "links": {True: "links", False: "Ray remote calls only"},
+    "links": {True: "direct TCP enabled", False: "Ray remote calls only"},
     "tls": {True: "TLS", False: "no TLS"},
     "archive": {True: "archived", False: ""},
 }
@@ -49,7 +49,8 @@ class GroupDescription:
     @property
     def platform(self) -> str:
         """The software and hardware of the nodes. Empty if they did not report it."""
-        parts = [f"{name} {self._values(name)}" for name in (*SOFTWARE, "niceness") if name in self.nodes]
+        parts = [f"{name} {self._values(name)}" for name in SOFTWARE if name in self.nodes]
+        parts += [f"CPU priority {self._values('niceness')}"] * ("niceness" in self.nodes)
         parts += [" or ".join(counted(cores, "core") for cores in self.nodes.get("cores", ()))]
         parts += [" or ".join(f"CPU limit {limit:g}" for limit in self.nodes.get("cpu_limit", ()))]
         parts += [" or ".join(dict.fromkeys(map(format_size, self.nodes.get("memory_bytes", ()))))]
@@ -81,7 +82,7 @@ class GroupDescription:
         for fact, wording in SWITCHES.items():
             values = self.nodes.get(fact, [])
             if len(values) > 1:
-                yield f"{fact} on some nodes only"
+                yield f"{'direct TCP' if fact == 'links' else fact} on some nodes only"
             elif values:
                 yield wording[values[0]]
 

@@ -16,12 +16,19 @@ from typing import Any, Final
 from rayraft.bench.aliases import section_label, split_size
 from rayraft.bench.load import baselines
 from rayraft.bench.report.metrics import Series
-from rayraft.bench.report.plots import Plot, plot_report
+from rayraft.bench.report.overview import median_sizes, overview_results, trends
+from rayraft.bench.report.plots import OVERVIEW_PLOT, Plot, plot_report
 from rayraft.bench.report.report import Report, without_options
-from rayraft.bench.report.results import Results, Row, as_html
-from rayraft.bench.report.wording import metric_label
+from rayraft.bench.report.results import Results, Row, as_html, merge_warnings
+from rayraft.bench.report.wording import counted, metric_label
 
-LEAD_PLOTS: Final = ("curve", "offered")  # the report opens with one of these, or else with its first plot
+LEAD_PLOTS: Final = ("curve", "offered")  # without a table of sizes, one of these or else the first plot is on top
+GENERATOR_WARNING: Final = "was the bottleneck"  # part of each warning about a load generator
+GENERATOR_ADVICE: Final = (
+    "the benchmark's own callers could not send more at some loads, so the group may be faster than those rows say. To "
+    "load it from several processes, run the section curve or processes."
+)
+NUMBER_WITH_UNIT: Final = re.compile(r"(?<=\d) (?=\w)|(?<=≥) ")  # matches the space
 METHOD_OPTIONS: Final = ("seconds", "warmup", "rate", "callers", "seed")  # all that apply to a user's own object
 MAX_HIGHLIGHTS: Final = 4  # not counting the lines that describe the setup
 # Highlights in order of priority. Each entry lists alternatives; the first whose metrics were all measured is used.
@@ -91,8 +98,10 @@ def render_fragment(report: Report) -> str:
     except ImportError as error:
         drawn, missing = [], f"<p>{escape(str(error))}</p>"
     heading = f'<table class="setting">{_render_rows(report.heading())}</table>'
-    sections = (_render_section(report, name, drawn) for name in report.sections)
-    return "".join([heading, *_render_warnings(report), *sections, _render_ranges(report), missing])
+    parts = [_render_overview(report, drawn), *_render_warnings(report), heading]
+    for name in report.sections:
+        parts += [f"<h3>{escape(_section_heading(name))}</h3>", _render_section(report, name, drawn)]
+    return "".join([*parts, _render_ranges(report), missing])
 
 
 def render_page(report: Report, drawn: list[Plot]) -> str:
@@ -103,26 +112,27 @@ def render_page(report: Report, drawn: list[Plot]) -> str:
             (name, text) for name, text in peers.details.get("versions", {}).items() if name not in report.surroundings
         ]
         versions += [(name, f"not measured: {why}") for name, why in peers.details.get("left_out", {}).items()]
-    about = "".join(
-        f"<li>{escape(line)}</li>" for line in [*report.describe_groups(str), report.about, *highlights(figures)]
-    )
-    lead = min(drawn, key=lambda plot: split_size(plot.name)[0] not in LEAD_PLOTS, default=None)
-    parts = [f"<p>{_render_plot(lead)}</p>"] if lead else []
+    network = [f"Network: {text}." for label, text in report.heading() if label == "network"]
+    summary = [*report.describe_groups(str), *network, report.about, *highlights(figures)]
+    about = "".join(f"<li>{escape(line)}</li>" for line in summary)
+    overview = _render_overview(report, drawn)
+    lead = None if overview else min(drawn, key=lambda plot: split_size(plot.name)[0] not in LEAD_PLOTS, default=None)
+    parts = [f"<p>{_render_plot(lead)}</p>" if lead else overview]
     parts += [*_render_warnings(report), f"<ul>{about}</ul>"]
     drawn = [plot for plot in drawn if plot is not lead]
     if (comparison := comparison_results(figures)).rows:
         parts.append(as_html(comparison.table()))
     for name in report.sections:
         command = _section_command(report, name)
-        parts.append(f'<h2 id="{escape(name)}">{escape(section_label(name))}</h2>')
+        parts.append(f'<h2 id="{escape(name)}">{escape(_section_heading(name))}</h2>')
         parts.append(f"<pre><code>{escape(command)}</code></pre>")
-        parts += [f"<p>{escape(line)}</p>" for line in dict.fromkeys(map(str, report.groups(name)))]
         parts += [_render_section(report, name, drawn), _copyable_metrics(report, name, command)]
     parts.append(_render_ranges(report))
+    environment = [row for row in report.heading() if row[0] not in ("group", "network")]  # those are at the top
     return Template(Path(__file__).with_name("report.html").read_text()).substitute(
         version=escape(str(report.surroundings["rayraft"])),
         body="\n".join(parts),
-        settings=_render_rows([*report.heading(), *dict.fromkeys(versions)]),
+        settings=_render_rows([*environment, *dict.fromkeys(versions)]),
         commands=escape("\n".join(commands)),
         plan=escape(json.dumps(_options_in_use(report), indent=2, default=str)),
         json=json.dumps(report.as_json(), default=str).replace("</", "<\\/"),
@@ -192,14 +202,49 @@ def _render_ranges(report: Report) -> str:
     return f"<h2>Summary</h2>{as_html(report.medians(sys.maxsize))}"
 
 
+def _section_heading(name: str) -> str:
+    section, nodes = split_size(name)
+    return section_label(section) + (f", {counted(nodes, 'node')}" if nodes else "")
+
+
+def _render_overview(report: Report, drawn: Iterable[Plot]) -> str:
+    """Return the table of group sizes with its plot beside it. The styles are inline, as a notebook needs them."""
+    overview = overview_results(report.repeats, report.figures())
+    if overview is None:
+        return ""
+    sentences = "".join(f"<p>{escape(line)}</p>" for line in trends(median_sizes(report.repeats)))
+    unbroken = NUMBER_WITH_UNIT.sub("&nbsp;", as_html(overview.table()))  # the cells wrap to leave room for the plot
+    table = f'<div class="overview" style="flex: 1 1 36rem; min-width: 0">{unbroken}{sentences}</div>'
+    plots = [f'<div style="flex: 0 1 26rem">{_render_plot(plot)}</div>' for plot in drawn if plot.name == OVERVIEW_PLOT]
+    return f'<div style="display: flex; flex-wrap: wrap; gap: 1rem">{table}{"".join(plots)}</div>'
+
+
 def _render_warnings(report: Report) -> Iterator[str]:
+    """Yield the warnings for the top. Those about load generators get one sentence, and are listed by section."""
     for line in report.warnings():
-        yield f'<p style="color: #c62828; font-weight: bold">{escape(line)}</p>'
+        if GENERATOR_WARNING not in line:
+            yield f'<p style="color: #c62828; font-weight: bold">{escape(line)}</p>'
+    limited = [section_label(name) for name in report.sections if _generator_warnings(report, name)]
+    if median_sizes(report.repeats):  # the table of sizes marks its own lower bounds
+        limited = [name for name in limited if name != "curve"]
+    if limited:
+        yield f"<p><b>In {escape(', '.join(limited))}</b>, {escape(GENERATOR_ADVICE)}</p>"
+
+
+def _generator_warnings(report: Report, name: str) -> list[str]:
+    warnings = merge_warnings(repeat[name].warnings for repeat in report.repeats if name in repeat)
+    return [line for line in warnings if GENERATOR_WARNING in line]
 
 
 def _render_section(report: Report, name: str, drawn: Iterable[Plot]) -> str:
     images = "".join(_render_plot(plot) for plot in drawn if plot.name in (name, f"{name}-timeline"))
-    return f"<p>{images}</p>{as_html(report.results(name).table())}"
+    results = report.results(name)
+    paths = "<br>".join(map(escape, dict.fromkeys(map(str, results.paths))))
+    parts = [f"<p>{paths}</p>" * bool(paths), f"<p>{images}</p>", as_html(results.table())]
+    if lines := _generator_warnings(report, name):
+        items = "".join(f"<p>{escape(line)}</p>" for line in lines)
+        parts.append(f"<details><summary>Loads that the callers limited ({len(lines)})</summary>{items}</details>")
+    return "".join(parts)
 
 
 def _render_plot(plot: Plot) -> str:

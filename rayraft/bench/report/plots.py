@@ -8,11 +8,14 @@ from collections.abc import Iterator, Mapping, Sequence
 from itertools import cycle
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeGuard
 
-from rayraft.bench.aliases import split_size
+from rayraft.bench.aliases import section_label, split_size
 from rayraft.bench.report.curve_plot import draw_curves, draw_offered
 from rayraft.bench.report.metrics import Metric, Unit
+from rayraft.bench.report.overview import median_sizes
 from rayraft.bench.report.report import Report
 from rayraft.bench.report.results import Results, Row
+from rayraft.bench.report.sizes_plot import draw_sizes
+from rayraft.bench.report.wording import counted
 from rayraft.client.trace import SPAN_LABELS, STEPS
 from rayraft.lab.plot_style import (
     COLORS,
@@ -39,6 +42,7 @@ PANEL_TITLES: Final = {
     Unit.BYTES: "Size: lower is better",
 }
 WIDTH, ROW_HEIGHT, LABEL_WIDTH = 6.4, 0.3, 34  # inches, inches, characters per line of a row label
+OVERVIEW_PLOT: Final = "by-group-size"
 LEGEND_COLUMNS: Final = 4
 TABLE_ONLY_COLUMNS: Final = ("p95", "p99.9", "min", "max")  # plotted only if a row has nothing else
 SPAN_COLORS: Final = {step: f"C{number}" for number, step in enumerate(STEPS)}  # from matplotlib's default cycle
@@ -53,9 +57,13 @@ class Plot(NamedTuple):
 
 def plot_report(report: Report) -> Iterator[Plot]:
     """Plot the results of each section, plus a timeline for the sections that recorded one."""
+    if sizes := median_sizes(report.repeats):
+        yield Plot(OVERVIEW_PLOT, "Throughput and latency against the number of nodes", draw_sizes(sizes))
     for name, last in report.sections.items():
         results = report.results(name)
         section, nodes = split_size(name)
+        size = f", {counted(nodes, 'node')}" if nodes else ""
+        label = (name if last.is_user_method else section_label(section)) + size
         if last.is_user_method:
             section = ""
         if section in ("curve", "offered"):
@@ -66,14 +74,14 @@ def plot_report(report: Report) -> Iterator[Plot]:
             )
         elif section == "anatomy":
             yield Plot(
-                name, "Sequential put latency by span, averaged around each percentile.", draw_breakdown(results)
+                name, "Sequential put latency by span, averaged around each percentile.", draw_breakdown(results, size)
             )
-        elif drawn := draw_section_results(results):
+        elif drawn := draw_section_results(results, label):
             yield Plot(name, results.title, drawn)
         if len(timeline := last.details.get("timeline", ())) > 1:
             near = [(time, rate) for time, rate in timeline if -0.5 <= time <= 2.0]
             events = [(time, event) for time, event in last.details["events"] if time <= 2.0]
-            kill = draw_timeline(near, events, "Throughput during leader failover", "Time since the kill (s)")
+            kill = draw_timeline(near, events, f"Throughput during leader failover{size}", "Time since the kill (s)")
             yield Plot(f"{name}-timeline", "Sequential put throughput around the last leader kill.", kill)
 
 
@@ -106,7 +114,7 @@ def draw_timeline(
 # --- section results --------------------------------------------------------------------------------------------------
 
 
-def draw_section_results(results: Results) -> bytes | None:
+def draw_section_results(results: Results, title: str = "") -> bytes | None:
     """Return a PNG with one bar panel per unit. Return None if there is no data."""
     panels = [
         (unit, rows, columns)
@@ -117,7 +125,7 @@ def draw_section_results(results: Results) -> bytes | None:
     if not panels:
         return None
     heights = [1 + sum(max(1, len(columns) * 0.55) for _ in rows) for _, rows, columns in panels]
-    drawing = new_figure(WIDTH, 0.3 + 0.45 * len(panels) + ROW_HEIGHT * sum(heights))
+    drawing = new_figure(WIDTH, 0.6 + 0.45 * len(panels) + ROW_HEIGHT * sum(heights), title)
     every = drawing.subplots(len(panels), 1, squeeze=False, height_ratios=heights)
     for (axes,), panel in zip(every, panels, strict=True):
         _draw_bars(axes, *panel)
@@ -179,9 +187,9 @@ def _draw_bars(axes: Axes, unit: Unit, rows: Sequence[tuple[str, Row]], columns:
 # --- latency breakdown ------------------------------------------------------------------------------------------------
 
 
-def draw_breakdown(anatomy: Results) -> bytes:
+def draw_breakdown(anatomy: Results, title_suffix: str = "") -> bytes:
     """Return a PNG of the leader and follower spans of sequential puts, next to untraced and etcd totals."""
-    drawing = new_figure(10, 5.2, "Put latency breakdown")
+    drawing = new_figure(10, 5.2, f"Put latency breakdown{title_suffix}")
     spans_of_one_caller = anatomy.rows[1].cells
     percentiles = {name: cell for name, cell in spans_of_one_caller.items() if name in ("p50", "p99")}
     for (axes,), percentile in zip(drawing.subplots(len(percentiles), 1, squeeze=False), percentiles, strict=True):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import platform
 import tempfile
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import asdict, dataclass, field, replace
@@ -18,9 +19,10 @@ from rayraft.bench.plan import Plan
 from rayraft.bench.report.compare import Comparison, compare
 from rayraft.bench.report.exports import write_csv, write_histogram_logs
 from rayraft.bench.report.groups import GroupDescription, distinct
-from rayraft.bench.report.host import host_warnings, steal_warning
+from rayraft.bench.report.host import describe_ray_machines, host_warnings, steal_warning
 from rayraft.bench.report.metrics import Series
-from rayraft.bench.report.paths import CallPath, disturbances
+from rayraft.bench.report.overview import overview_results
+from rayraft.bench.report.paths import disturbances
 from rayraft.bench.report.results import TEXT_WIDTH, Results, as_text, merge_warnings
 from rayraft.bench.report.wording import counted, metric_label
 from rayraft.lab.environment import describe_environment
@@ -44,12 +46,17 @@ class Report:
     @classmethod
     def of(cls, plan: Plan) -> Report:
         """Return an empty report for a run that starts now."""
-        return cls(describe_environment(), plan_settings_as_json(plan))
+        return cls({**describe_environment(), "hostname": platform.node()}, plan_settings_as_json(plan))
 
     # --- public API ---------------------------------------------------------------------------------------------------
 
     def rows(self) -> list[dict[str, Any]]:
-        """Return one row per metric with its median over the repeats, suitable for ``pandas.DataFrame``."""
+        """Return one row per metric with its median over the repeats, suitable for ``pandas.DataFrame``.
+
+        ``section`` and ``figure`` are the names in saved files, which never change, so some differ from the printed
+        ones: ``group-size`` is ``nodes``, for example. A row has a ``warning`` if its group lost a node or changed its
+        leader during the measurement.
+        """
         return [
             {
                 "section": name.partition(".")[0],
@@ -83,11 +90,15 @@ class Report:
         return compare(before.as_json() if isinstance(before, Report) else before, self.as_json())
 
     def print(self, console: Console) -> None:
+        if overview := overview_results(self.repeats, self.figures()):
+            console.print(overview.table())
         console.print(self.heading_table())
         for warning in self.warnings():
             console.print(f"[yellow]{escape(warning)}[/]", highlight=False)
         for name in self.sections:
             console.print(self.results(name).table())
+            for line in dict.fromkeys(map(str, self.results(name).paths)):
+                console.print(f"[dim]path: {escape(line)}[/]", highlight=False)
         if len(self.repeats) > 1:
             console.print(self.medians(console.width))
 
@@ -108,13 +119,10 @@ class Report:
     def _section_results_per_repeat(self, section: str) -> list[Results]:
         return [repeat[section] for repeat in self.repeats if section in repeat]
 
-    def paths(self, section: str) -> list[CallPath]:
-        """Return the machines of the groups that a section measured in any repeat, and what happened to them."""
-        return [*dict.fromkeys(path for one in self._section_results_per_repeat(section) for path in one.paths)]
-
     def _disturbance_of(self, figure: str) -> dict[str, str]:
         """Return the extra key of a figure whose section had a disturbed group in any repeat."""
-        messages = disturbances(self.paths(figure.partition(".")[0]))
+        repeats = self._section_results_per_repeat(figure.partition(".")[0])
+        messages = disturbances(path for one in repeats for path in one.paths)
         return {"warning": " ".join(messages)} if messages else {}
 
     def add(self, repeat: int, name: str, found: Results) -> None:
@@ -198,16 +206,20 @@ class Report:
         host = self.surroundings
         cores, memory = counted(host["cores"], "core"), format_size(host["memory_bytes"])
         versions = ", ".join(f"{name} {host[name]}" for name in VERSION_KEYS if name in host)
+        name = f"{host['hostname']}: " if "hostname" in host else ""
+        priority = (
+            f"{host['niceness']} for the systems that rayraft is compared with, and {host['RAY_worker_niceness']} for "
+            "Ray's workers; a lower number (Unix niceness) gets the CPU first"
+        )
         return [
             ("command", host["command"]),
             ("commit", host["commit"]),
             ("versions", versions),
-            ("machine", f"{cores} ({host['processor']}), {memory}, {host['system']}"),
-            *([("Ray machines", "; ".join(others))] if len(others := host.get("machines", [])) > 1 else []),
+            ("this machine", f"{name}{cores} ({host['processor']}), {memory}, {host['system']}"),
+            *(("Ray machines", line) for line in describe_ray_machines(host)),
             *([("network", self._describe_network())] if host.get("round_trip_ms") else []),
             ("load average", f"{host['load_average']} before the run"),
-            ("niceness", f"{host['niceness']} for baselines and peers"),
-            ("Ray workers", f"niceness {host['RAY_worker_niceness']}"),
+            ("CPU priority", priority),
             *(("group", line) for line in self.describe_groups(str)),
             *(("nodes run", line) for line in self.describe_groups(lambda group: group.platform)),
         ]
