@@ -299,6 +299,7 @@ class Plan:
         with stage.enter_with_progress(f"Starting {size}", group) as handle:
             if 1 < (machines := machine_count(handle)) < self.nodes:  # the report's heading covers a single machine
                 warn(f"{self.nodes} nodes", f"The {self.nodes} nodes shared {machines} machines.")
+            record_group(handle)  # its leader is in place, so a change from here on disturbs the measurement
             yield handle
 
     @contextlib.contextmanager

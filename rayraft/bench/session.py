@@ -102,6 +102,10 @@ def temporary_group(disks: DataDirSettings, cls: type = KeyValue, **options: Any
         try:
             record_group(handle)
             yield handle
+        except Exception:
+            end_watch(handle)  # a lost machine may be the cause, and the run keeps what it has finished
+            raise
+        else:
             end_watch(handle)
         finally:
             if disks.keep or "archive" in options:

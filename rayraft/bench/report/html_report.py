@@ -225,8 +225,6 @@ def _render_warnings(report: Report) -> Iterator[str]:
         if GENERATOR_WARNING not in line:
             yield f'<p style="color: #c62828; font-weight: bold">{escape(line)}</p>'
     limited = [section_label(name) for name in report.sections if _generator_warnings(report, name)]
-    if median_sizes(report.repeats):  # the table of sizes marks its own lower bounds
-        limited = [name for name in limited if name != "curve"]
     if limited:
         yield f"<p><b>In {escape(', '.join(limited))}</b>, {escape(GENERATOR_ADVICE)}</p>"
 
