@@ -116,7 +116,7 @@ def test_bench_help_lists_the_main_options_and_sections_and_help_all_the_rest() 
     sections = {*map(section_label, SECTIONS)}
     assert options | sections <= listed("--help-all")
     short = listed("--help")
-    assert (len(short & options - {"--help-all"}), len(short & sections)) == (12, 8)
+    assert (len(short & options - {"--help-all"}), len(short & sections)) == (13, 11)
     assert "--help-all" in short
 
 
@@ -309,7 +309,7 @@ def test_bench_validates_outputs_and_options_before_measuring(
     result = invoke("bench", "--only", "callers", "--records", "10")
     assert result.exit_code == 2
     assert "section threads: 64 writers need at least 64 records, not 10" in " ".join(result.output.split())
-    monkeypatch.setattr("rayraft.bench.request.find_spec", lambda name: None)
+    monkeypatch.setattr("rayraft.bench.outputs.find_spec", lambda name: None)
     result = invoke("bench", "--html", str(tmp_path / "out"))
     assert result.exit_code == 2
     assert "'rayraft[plot]'" in " ".join(result.output.split())

@@ -6,6 +6,7 @@ import contextlib
 import glob
 import json
 import os
+import sys
 import tempfile
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -13,6 +14,7 @@ from typing import Final
 
 from rayraft.archive.urls import is_url
 from rayraft.bench.plan import Plan
+from rayraft.bench.report.wording import counted
 from rayraft.bench.scratch import DIRECTORY_TAG_ENV_VAR, directory_pattern
 from rayraft.errors import BadConfiguration
 from rayraft.lab.chaos.testbed import cpu_limits
@@ -22,6 +24,12 @@ from rayraft.lab.environment import TYPED_COMMAND_ENV_VAR
 from rayraft.lab.janitor import Janitor, missing_directories
 
 ROUND_TRIPS_ENV_VAR: Final = "RAYRAFT_BENCH_ROUND_TRIPS"  # set only for the process on the first machine
+HOST_NAME_ENV_VAR: Final = "RAYRAFT_BENCH_HOST"  # likewise
+
+
+def host_name() -> str:
+    """Return the name of this machine, or of the host that emulates it, which is where its files are."""
+    return os.environ.get(HOST_NAME_ENV_VAR) or os.uname().nodename
 
 
 def measured_round_trips() -> dict[str, float] | None:
@@ -54,6 +62,7 @@ def emulated_machines(plan: Plan, count: int, cores: float) -> Iterator[Machines
     delay.check(count)
     if reason := why_not():
         raise BadConfiguration(f"--machines cannot simulate machines on this host: {reason}")
+    print(f"Starting {counted(count, 'emulated machine')} …", file=sys.stderr, flush=True)
     with (
         Janitor() as janitor,
         contextlib.closing(Machines(count, ray=RayOptions(cores=cores), delay=delay)) as machines,
@@ -81,4 +90,5 @@ def run_on_first_machine(machines: Machines, command: Sequence[str], typed_comma
     command = ["env", f"--chdir={os.getcwd()}", *command]
     environment = {ROUND_TRIPS_ENV_VAR: json.dumps(round_trips), TYPED_COMMAND_ENV_VAR: typed_command}
     environment[DIRECTORY_TAG_ENV_VAR] = machines.network
+    environment[HOST_NAME_ENV_VAR] = host_name()
     return machines.popen(1, command, environment=environment).wait()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import math
+import os
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager
 from dataclasses import Field, dataclass, field, fields, replace
@@ -16,6 +17,7 @@ from rayraft.bench.load.definition import ClientStyle, Load, LoadResult
 from rayraft.bench.load.run import run_load
 from rayraft.bench.load.verifier import HISTORY_SAMPLE_INTERVAL, Verification, WriteVerifier
 from rayraft.bench.load.ycsb import ALL_WORKLOADS, PUT_ONLY_WORKLOAD, WORKLOADS, Workload
+from rayraft.bench.load.ycsb_config import WorkloadConfig
 from rayraft.bench.observe import record_group
 from rayraft.bench.peers.etcd_binary import check_etcd_path
 from rayraft.bench.progress import ProgressDisplay
@@ -199,6 +201,8 @@ class Plan:
     shared: SharedGroup | None = None  # if set, sections share a group where possible
     given: tuple[str, ...] = ()  # the options that the user set, as opposed to defaults
     option_warnings: tuple[str, ...] = ()  # about given options that the run does not apply
+    # The workloads as read before the run. Ray may replace a job's working directory, with its files, meanwhile.
+    workload_configs: tuple[WorkloadConfig, ...] = ()
     repeat: int = 0  # the number of the current repeat, from 0
 
     @classmethod
@@ -407,7 +411,8 @@ def _parse_workload(given: str | Path) -> Workload | Path:
     for one in ALL_WORKLOADS.values():
         if isinstance(given, str) and given.lower() == one.name.lower():
             return one
-    if not (path := Path(str(given)).expanduser()).is_file():
+    path = Path(os.path.expanduser(str(given)))
+    if not os.path.isfile(path):
         raise BadConfiguration(
             f"unknown workload {str(given)!r}: choose from {', '.join(ALL_WORKLOADS)}, or give the path of a YCSB "
             "workload file"

@@ -4,68 +4,23 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, fields, replace
-from importlib.util import find_spec
-from pathlib import Path
+from dataclasses import dataclass, replace
 from typing import Any, Final
 
 from rayraft.bench.emulated import check_placement
 from rayraft.bench.harness.section import SectionFunction
+from rayraft.bench.load.ycsb_config import configure_workloads
+from rayraft.bench.outputs import OUTPUT_OPTIONS, Outputs, expand_path
 from rayraft.bench.plan import PLAN_FIELDS_BY_OPTION, Plan, unknown_option_error
 from rayraft.bench.quick import QUICK_SECTIONS, SIZES_PER_KEY, quick_options, quick_plan
-from rayraft.bench.report.exports import require_hdrhistogram
-from rayraft.bench.report.html_report import write_report
-from rayraft.bench.report.report import Report
+from rayraft.bench.scratch import unwritable_error, why_unwritable
 from rayraft.bench.sections.index import SECTIONS, USER_METHODS
 from rayraft.bench.sections.user_methods import method_section
 from rayraft.bench.selection import check_plan, check_sections, default_sections, ignored_option_warnings
 from rayraft.errors import BadConfiguration
-from rayraft.lab.output import prepare_output_directory
+from rayraft.lab.local_ray import starts_ray
 from rayraft.ray.session import is_connected
 
-
-@dataclass(frozen=True, slots=True)
-class Outputs:
-    """The files that a run writes."""
-
-    json: Path | None = None
-    csv: Path | None = None
-    html: Path | None = None  # a directory
-    hdr: Path | None = None  # a directory
-
-    def check(self) -> None:
-        """Raise BadConfiguration if the results cannot be written, before spending minutes on the benchmark."""
-        if self.html is not None and find_spec("matplotlib") is None:
-            raise BadConfiguration("--html needs matplotlib for its plots: pip install 'rayraft[plot]', or use --json")
-        if self.hdr is not None:
-            require_hdrhistogram()
-        if self.json and self.csv and self.json.resolve() == self.csv.resolve():
-            raise BadConfiguration(f"--json and --csv both name {self.json}: give each its own file")
-        for file in filter(None, (self.json, self.csv)):
-            if file.is_dir():
-                raise BadConfiguration(f"cannot write the report to {file}: it is a directory, so give a file name")
-        for directory in filter(
-            None, (self.json and self.json.parent, self.csv and self.csv.parent, self.html, self.hdr)
-        ):
-            prepare_output_directory(directory)
-
-    def write(self, report: Report, announce: Callable[[str], None] = lambda line: None) -> None:
-        """Write the report, even a partial one, since the run may have taken a long time."""
-        if not report.repeats:
-            return
-        for label, path, save in (
-            ("Metrics", self.json, report.save),
-            ("CSV", self.csv, report.save_csv),
-            ("Histograms", self.hdr, report.save_histograms),
-        ):
-            if path is not None:
-                save(path)
-                announce(f"{label}: {path}")
-        if self.html is not None:
-            announce(f"Report: {write_report(report, self.html)}")
-
-
-OUTPUT_OPTIONS: Final = tuple(each.name for each in fields(Outputs))
 PLAN_OPTIONS: Final = (*PLAN_FIELDS_BY_OPTION, "data_dir", "keep", "fsync", "links")
 RUN_OPTIONS: Final = ("only", "memory", "repeats", "address", "machines", "cores", "arguments", *OUTPUT_OPTIONS)
 SWITCHES: Final = ("keep", "fsync", "links", "channels", "memory")
@@ -107,6 +62,8 @@ def parse_request(
             raise BadConfiguration(f"{name} must be True or False, not {given[name]!r}")
     if "channels" in given:  # an older name
         given["links"] = given.pop("channels") and given.get("links", True)
+    if given.get("data_dir"):
+        expand_path("data_dir", given["data_dir"])
     chosen = {name: value for name, value in given.items() if name in PLAN_OPTIONS}
     plan = Plan.from_options(defaults=quick_options(given.get("keys")) if quick else {}, **chosen)
 
@@ -116,6 +73,8 @@ def parse_request(
     keys = {name: name if SECTIONS.get(name) is run else USER_METHODS for name, run in sections.items()}
     if quick:
         plan = quick_plan(plan, keys.values())
+    if "workload" in keys.values():
+        plan = replace(plan, workload_configs=tuple(configure_workloads(plan.workloads, plan.properties)))
     check_plan(plan, [key for key in keys.values() if key != USER_METHODS], USER_METHODS in keys.values())
 
     repeats, cores = given.get("repeats", 1), given.get("cores", 0.0)
@@ -123,14 +82,19 @@ def parse_request(
         raise BadConfiguration(f"repeats must be 1 or more, not {repeats!r}")
     if not (isinstance(cores, (int, float)) and 0 <= cores < math.inf):
         raise BadConfiguration(f"cores must be a number, 0 or more, not {cores!r}")
-    outputs = Outputs(*(Path(path).expanduser() if (path := given.get(name)) else None for name in OUTPUT_OPTIONS))
+    outputs = Outputs.from_options(given)
     outputs.check()
     address, machines = given.get("address"), given.get("machines")
+    if not isinstance(address, str | None):
+        raise BadConfiguration(f"address must be a string, such as 'HEAD:6379', not {address!r}")
     check_placement(plan, machines, address)
+    data_dir = plan.disks.data_dir
+    if data_dir and machines is None and starts_ray(address) and (reason := why_unwritable(data_dir)):
+        raise unwritable_error(data_dir, reason)  # no other machine could have it
     if machines is not None and USER_METHODS in keys.values():
         raise BadConfiguration("machines starts a new Ray cluster, which cannot reach your object: remove machines")
 
-    warnings = [*ignored_option_warnings(plan, given, keys, spell)]
+    warnings = [*ignored_option_warnings(plan, given, keys, spell), *outputs.warnings(spell)]
     if cores and machines is None:
         warnings.append(f"{spell('cores')} is ignored: it limits emulated machines, so set {spell('machines')} too.")
     if plan.disks.keep and machines is not None and plan.disks.data_dir is None:

@@ -14,6 +14,7 @@ from typing import Final
 
 from rayraft.bench.cluster_janitor import ClusterJanitor, delete_on_other_machines
 from rayraft.bench.load.bottleneck import warn
+from rayraft.errors import BadConfiguration
 from rayraft.lab.janitor import Janitor, delete_directories, missing_directories
 from rayraft.ray.machines.placement import MACHINE_NAME_PLACEHOLDER
 
@@ -65,9 +66,10 @@ def directory_pattern(path: Path) -> str:
 
 
 @contextlib.contextmanager
-def scratch_directory(parent: Path | None = None, *, keep: bool = False) -> Iterator[Path]:
-    """Yield a new directory in ``parent``, by default the temporary directory.
+def scratch_directory(parent: Path | None = None, *, keep: bool = False, create: bool = True) -> Iterator[Path]:
+    """Yield a new directory in ``parent``, by default the temporary directory. Raises BadConfiguration.
 
+    Without ``create``, it is left to other machines to create it.
     Unless ``keep`` is set, it is deleted from all machines, and so are the empty parents that were created for it here.
     """
     parent = parent or Path(tempfile.gettempdir())
@@ -88,5 +90,23 @@ def scratch_directory(parent: Path | None = None, *, keep: bool = False) -> Iter
             stack.callback(delete_directories, [pattern])  # now, because the next section needs the space
         else:
             warn(f"kept {path}", f"The data is kept in {path}.")
-        path.mkdir(mode=0o700, parents=True)
+        try:
+            if create:
+                path.mkdir(mode=0o700, parents=True)
+        except OSError as error:
+            raise unwritable_error(parent, error.strerror or str(error)) from None
         yield path
+
+
+def why_unwritable(parent: Path) -> str:
+    """Return why this machine cannot create a directory in ``parent``, or "" if it can. Leave nothing behind."""
+    existing = next(each for each in (parent, *parent.parents) if os.path.lexists(each))
+    try:
+        os.rmdir(tempfile.mkdtemp(dir=existing))  # permissions prove nothing for root
+    except OSError as error:
+        return error.strerror or str(error)
+    return ""
+
+
+def unwritable_error(parent: Path, reason: str) -> BadConfiguration:
+    return BadConfiguration(f"cannot create a directory in {parent} on this machine ({reason}): choose a writable one")

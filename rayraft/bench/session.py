@@ -13,10 +13,18 @@ from typing import Any, Final
 import ray
 from rich.console import Console
 
+from rayraft.bench.address import check_address, unused_cluster_warning
 from rayraft.bench.group_watch import end_watch
+from rayraft.bench.load.bottleneck import warn
 from rayraft.bench.observe import record_group
 from rayraft.bench.progress import ProgressDisplay
-from rayraft.bench.scratch import cluster_cleanup, local_cleanup, scratch_directory, temporary_group_name
+from rayraft.bench.scratch import (
+    cluster_cleanup,
+    local_cleanup,
+    scratch_directory,
+    temporary_group_name,
+    why_unwritable,
+)
 from rayraft.client.handle import Handle
 from rayraft.lab.local_ray import lab_session, starts_ray
 from rayraft.machine.keyvalue import KeyValue
@@ -51,6 +59,10 @@ def bench_session(address: str | None, stage: ProgressDisplay | None = None) -> 
         if not log.hasHandlers() and logging.lastResort is not None:
             log.addHandler(logging.lastResort)
             stack.callback(log.removeHandler, logging.lastResort)
+        if not ray.is_initialized():
+            check_address(address)
+        if not address and starts_ray(address) and (warning := unused_cluster_warning()):
+            log.warning("warning: %s", warning)
         stack.enter_context(local_cleanup())  # ends last, when no node of a local Ray can write any more
         title, is_shared = "Connecting to Ray" if address else "Starting Ray", not starts_ray(address)
         session = lab_session(address)
@@ -90,13 +102,27 @@ class DataDirSettings:
             object.__setattr__(self, "data_dir", resolve_data_dir(self.data_dir))
 
     def directory(self) -> contextlib.AbstractContextManager[Path]:
+        """Return a new directory that this machine can write to: a temporary one if only others have `data_dir`."""
+        if self.data_dir and ray.is_initialized() and (reason := why_unwritable(self.data_dir)):
+            warn(
+                "data_dir",
+                f"The client's machine cannot write to {self.data_dir} ({reason}). rayraft's nodes use it, but "
+                "baselines and compared systems use the temporary directory, which may be on another disk. To compare "
+                "on the same disk, run the benchmark on a machine that has it.",
+            )
+            return scratch_directory(keep=self.keep)
         return scratch_directory(self.data_dir, keep=self.keep)
+
+    def node_directory(self) -> contextlib.AbstractContextManager[Path]:
+        """Return a new directory for a group. It need not exist on this machine, because nodes create their own."""
+        is_elsewhere = self.data_dir is not None and bool(why_unwritable(self.data_dir))
+        return scratch_directory(self.data_dir, keep=self.keep, create=not is_elsewhere)
 
 
 @contextlib.contextmanager
 def temporary_group(disks: DataDirSettings, cls: type = KeyValue, **options: Any) -> Iterator[Handle]:
     """Start a group with `start` options. On exit, shut it down and delete its data unless ``keep`` is set."""
-    with disks.directory() as directory:
+    with disks.node_directory() as directory:
         name = temporary_group_name()
         handle: Handle = start(cls, name=name, data_dir=directory, **{"allow_colocated": True, **options})
         try:

@@ -78,15 +78,17 @@ class CommandWithAliases(TyperCommand):
 
 
 def command(
-    panel: str | None, name: str | None = None, exit_codes: str = EXIT_CODES_HELP, group: typer.Typer = app
+    panel: str | None,
+    name: str | None = None,
+    exit_codes: str = EXIT_CODES_HELP,
+    group: typer.Typer = app,
+    cls: type[TyperCommand] = CommandWithAliases,
 ) -> Callable[[Function], Function]:
     """Register a function as a command listed under ``panel`` in --help. Its docstring is the help text."""
 
     def register(function: Function) -> Function:
         help_text = build_help(function.__doc__, exit_codes)
-        group.command(name, cls=CommandWithAliases, help=help_text, rich_help_panel=panel)(
-            with_one_line_errors(function)
-        )
+        group.command(name, cls=cls, help=help_text, rich_help_panel=panel)(with_one_line_errors(function))
         return function
 
     return register

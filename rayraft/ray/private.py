@@ -23,6 +23,7 @@ T = TypeVar("T")
 
 CLIENT_WORKER_MODULE = "ray.util.client.worker"  # Ray imports it when it first opens a Ray Client connection
 CLIENT_SERVER_MODULE = "ray.util.client.server"  # only benchmarked, and reported as failed if it does not start
+HEAD_SERVICE_METHOD = "/ray.rpc.NodeInfoGcsService/GetClusterId"  # tells the head's port from Ray Client's
 API_ERRORS = ImportError, AttributeError, TypeError  # a name or a signature has changed
 _attach_lock = threading.RLock()
 
@@ -230,6 +231,12 @@ def call_before_submissions(hook: Callable[[], None]) -> None:
     for owner in owners:
         if getattr(owner._remote, "hook", None) is not hook:
             owner._remote = wrap(owner._remote)
+
+
+@_fallback("", (*API_ERRORS, OSError))
+def started_cluster_address() -> str:
+    """Return the address that the last `ray start` on this machine recorded, or "" if there is none."""
+    return ray._private.utils.read_ray_address() or ""
 
 
 @_fallback([])

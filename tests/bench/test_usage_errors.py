@@ -10,9 +10,9 @@ import pytest
 from rich.console import Console
 
 import rayraft
+from rayraft.bench.outputs import Outputs
 from rayraft.bench.peers.etcd_binary import check_etcd_path
 from rayraft.bench.report.results import Results
-from rayraft.bench.request import Outputs
 from rayraft.lab.environment import TYPED_COMMAND_ENV_VAR, describe_environment
 
 

@@ -50,8 +50,13 @@ class WorkloadConfig:
 
 def configure_workloads(chosen: Sequence[Workload | Path], overrides: Iterable[str] = ()) -> list[WorkloadConfig]:
     """Read the workloads and apply ``key=value`` overrides to each. Raises BadConfiguration."""
-    pairs = (override.partition("=") for override in overrides)
-    overriding = {key.strip(): Property(value, "-p") for key, _, value in pairs}
+    pairs = [(key.strip(), value) for key, _, value in (override.partition("=") for override in overrides)]
+    overriding = {key: Property(value, "-p") for key, value in pairs}
+    replaced = [
+        f"-p {key}={value} is ignored: as in YCSB, the last value, {overriding[key].value}, is used"
+        for key, value in pairs
+        if value != overriding[key].value
+    ]
     configs = []
     for one in chosen:
         if isinstance(one, Workload):
@@ -62,12 +67,19 @@ def configure_workloads(chosen: Sequence[Workload | Path], overrides: Iterable[s
         # Results are keyed by name, so files with the same name are told apart by their paths.
         is_ambiguous = [other.name for other in chosen].count(one.name) > 1
         name = (str(one) if one.name != str(one) else f"./{one}") if is_ambiguous else one.name
-        configs.append(_configure(replace(CORE_DEFAULTS, name=name), reader, from_file=True))
+        config = _configure(replace(CORE_DEFAULTS, name=name), reader, from_file=True)
+        if len(chosen) > 1 and not any(key.endswith("proportion") for key in reader.properties):
+            alone = (
+                f"{one} sets no proportions, so it runs the default mix. Each workload is measured separately, whereas "
+                "YCSB's -P merges files. To merge them, concatenate the files, or set the properties with -p"
+            )
+            config = replace(config, warnings=(*config.warnings, alone))
+        configs.append(config)
         if reader.known.isdisjoint(in_file):
             raise BadConfiguration(
                 f"{one} sets no YCSB property: expected lines such as recordcount=1000 and readproportion=0.5"
             )
-    return configs
+    return [replace(config, warnings=(*replaced, *config.warnings)) for config in configs]
 
 
 def _configure(base: Workload, reader: _PropertyReader, *, from_file: bool) -> WorkloadConfig:

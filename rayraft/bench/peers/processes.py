@@ -131,11 +131,11 @@ class PeerCluster:
         self._directory = directory
         machines = machines_of(ray.nodes(), MACHINE_LABEL)
         apart = [machine for machine in machines if machine.host in hosts][:size]
-        here = next(machine for machine in machines if machine.host == os.uname().nodename)
-        separate = len(apart) >= min(size, PEER_CLUSTER_SIZE) and apart != [here]
-        if not separate and {*hosts} - {here.host}:
+        local = [machine for machine in machines if machine.host == os.uname().nodename][:1]  # none under Ray Client
+        separate = not local or (len(apart) >= min(size, PEER_CLUSTER_SIZE) and apart != local)
+        if not separate and {*hosts} - {local[0].host}:
             warn("peer placement", "The compared system runs on the client's machine, but rayraft's nodes do not.")
-        chosen = [apart[number % len(apart)] if separate else here for number in range(size)]
+        chosen = [apart[number % len(apart)] if separate else local[0] for number in range(size)]
         self._addresses = [machine.address if separate else LOOPBACK for machine in chosen]
         self.actors = [
             ray.remote(num_cpus=0)(PeerProcess).options(**machine.place.options()).remote() for machine in chosen

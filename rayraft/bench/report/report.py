@@ -259,7 +259,8 @@ class Report:
 
 
 def plan_settings_as_json(plan: Plan) -> dict[str, Any]:
-    settings = asdict(replace(plan, shared=None))
+    settings = asdict(replace(plan, shared=None, workload_configs=()))
+    del settings["workload_configs"]
     del settings["shared"]
     disks = settings.pop("disks")
     directory = plan.disks.data_dir or Path(tempfile.gettempdir())

@@ -66,7 +66,8 @@ def workload(plan: Plan, stage: ProgressDisplay) -> Results:
 
 def prepare_runs(plan: Plan) -> list[WorkloadRun]:
     """Read and validate the plan's workloads. Raises BadConfiguration."""
-    return [_prepare_run(plan, config) for config in configure_workloads(plan.workloads, plan.properties)]
+    configs = plan.workload_configs or configure_workloads(plan.workloads, plan.properties)
+    return [_prepare_run(plan, config) for config in configs]
 
 
 def _prepare_run(plan: Plan, config: WorkloadConfig) -> WorkloadRun:

@@ -12,10 +12,11 @@ from typing import Annotated, Any, Final, get_type_hints
 
 import typer
 from rich.markup import escape
-from typer.core import TyperGroup
+from typer.core import TyperCommand, TyperGroup
 
 from rayraft.bench.aliases import section_key, section_label
 from rayraft.bench.emulated import emulated_machines, measured_round_trips, run_on_first_machine
+from rayraft.bench.outputs import expand_path
 from rayraft.bench.plan import PLAN_FIELDS_BY_OPTION, Plan, option_flag
 from rayraft.bench.quick import QUICK_KEYS, QUICK_SECTIONS, quick_options
 from rayraft.bench.report.compare import compare, min_repeats
@@ -37,13 +38,17 @@ from rayraft.cli.common import (
     with_one_line_errors,
 )
 from rayraft.cli.lab.demo import DataDirOption, KeepDataFlag, OptionalClusterAddressOption
+from rayraft.cli.lab.repeated_options import combine_repeats, typed_values
 from rayraft.util.console import make_console
 
 # What --help shows. --help-all and the CLI reference show everything.
-MAIN_SECTIONS: Final = ("sequential", "pipelined", "batched", "processes", "failover", "ycsb", "curve", "peers")
+MAIN_SECTIONS: Final = (
+    *("sequential", "pipelined", "batched", "processes", "open-loop", "links"),
+    *("failover", "ycsb", "curve", "group-size", "peers"),
+)
 MAIN_OPTIONS: Final = (
     *("only", "nodes", "seconds", "repeats", "address", "data_dir"),
-    *("rate", "value_size", "processes", "workload", "json_file", "html", "help_all"),
+    *("rate", "value_size", "processes", "workload", "properties", "json_file", "html", "help_all"),
 )
 # The panels of --help-all by task, in order, each with its options. The remaining options tune single sections.
 HELP_PANELS: Final = {
@@ -55,6 +60,11 @@ HELP_PANELS: Final = {
     "Run YCSB workloads": ("workload", "properties", "clients"),
     "Compare with etcd or other settings": ("etcd", "fsync", "links"),
 }
+# Repeating one of these options extends its list.
+LIST_OPTIONS: Final = (
+    *("only", "nodes"),
+    *(name for name, each in PLAN_FIELDS_BY_OPTION.items() if isinstance(each.default, tuple)),
+)
 OTHER_OPTIONS_PANEL: Final = "Size one section"
 RUN_EXIT_CODES: Final = "0 on success; 1 if the run failed or an acknowledged write was lost; 2 for an invalid option."
 METAVARS: Final = {
@@ -112,7 +122,21 @@ def _sections_help(option: str) -> str:
     return f"Used by: {', '.join(map(section_label, users))}." if users else ""
 
 
-class BenchGroup(TyperGroup):
+class CombinesRepeats:
+    """Makes a command combine or report its repeated options."""
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        words = [*args]  # parsing consumes them
+        rest: list[str] = super().parse_args(ctx, args)  # type: ignore[misc]
+        combine_repeats(ctx, typed_values(self, ctx, words), LIST_OPTIONS)
+        return rest
+
+
+class QuickCommand(CombinesRepeats, TyperCommand):
+    """`rayraft bench quick`."""
+
+
+class BenchGroup(CombinesRepeats, TyperGroup):
     """Has a short help and a full one, which sorts the options into panels and names the sections that use each."""
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
@@ -300,6 +324,7 @@ def _typed_flag(name: str) -> str:
 def _run(options: Mapping[str, Any], *, quick: bool = False) -> None:
     request = parse_request((), options, _typed_flag, quick=quick)
     outputs, address, names = request.outputs, request.address, [*request.sections]
+    outputs.refuse_if_lost_with_job()
     if request.machines is not None:
         for warning in request.plan.option_warnings:  # the rerun has other options, so it may not repeat them
             stderr_console.print(f"[yellow]warning:[/] {escape(warning)}", highlight=False)
@@ -355,11 +380,11 @@ def compare_runs(
     which could explain a change.
     """
     _warn_ignored(_given_options(context.parent), "is ignored by compare, which runs no benchmark")
-    comparison = compare(before.expanduser(), after.expanduser())
+    comparison = compare(expand_path("A.json", before), expand_path("B.json", after))
     comparison.print(make_console(), only_changed=changed)
 
 
-@command(None, "quick", RUN_EXIT_CODES, bench)
+@command(None, "quick", RUN_EXIT_CODES, bench, QuickCommand)
 @_with_plan_options(**{name: quick_options().get(name) for name in ("seconds", "records", "commands", "etcd")})
 def quick_run(
     context: typer.Context,

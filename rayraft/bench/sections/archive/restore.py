@@ -86,7 +86,7 @@ def build_archive(plan: Plan, stage: ProgressDisplay, url: str, size: int, segme
     plan, name = plan.with_settings(**NO_AUTO_SNAPSHOT_SETTINGS), temporary_group_name()
     records = max(1, size // RESTORE_VALUE_BYTES)
     verifier = WriteVerifier(RESTORE_VALUE_BYTES, plan.seed, every=records)
-    with plan.disks.directory() as directory:
+    with plan.disks.node_directory() as directory:
         handle, empty_start = _start(plan, name, directory)
         try:
             with stage.phase(f"Loading {records:,} records of {RESTORE_VALUE_BYTES:,} bytes", records) as phase:
@@ -103,7 +103,7 @@ def build_archive(plan: Plan, stage: ProgressDisplay, url: str, size: int, segme
 
 def time_restore(plan: Plan, stage: ProgressDisplay, url: str, store: ArchivedStore) -> tuple[float, bool]:
     """Start the store on empty disks. Return the time, and whether every key has its last value."""
-    with plan.disks.directory() as directory:
+    with plan.disks.node_directory() as directory:
         with stage.phase("Restoring"):
             handle, seconds = _start(plan, store.name, directory, archive=url)
         try:

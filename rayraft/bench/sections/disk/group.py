@@ -293,7 +293,7 @@ class GrowingGroup:
 @contextlib.contextmanager
 def growing_group(plan: Plan, cls: type) -> Iterator[GrowingGroup]:
     """Yield a group that starts on first use. On exit, shut it down and delete its data."""
-    with plan.disks.directory() as directory, MemorySampler().running() as sampler:
+    with plan.disks.node_directory() as directory, MemorySampler().running() as sampler:
         group = GrowingGroup(plan, cls, directory, sampler)
         try:
             yield group
