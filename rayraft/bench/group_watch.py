@@ -14,6 +14,7 @@ import ray
 
 from rayraft.bench.load.bottleneck import warn
 from rayraft.bench.report.paths import CallPath, disturbances
+from rayraft.errors import RayraftError
 from rayraft.ray.admin.group import newest_leader
 from rayraft.ray.machines.disk_survey import alive_machines
 from rayraft.ray.machines.placement import UNCONSTRAINED_PLACEMENT
@@ -158,7 +159,7 @@ def _transport(handle: Any) -> str:
 
     The nodes cannot say: they offer links even if a firewall keeps this process from opening one.
     """
-    with contextlib.suppress(AttributeError):  # a sharded handle or a sandbox, or no client yet
+    with contextlib.suppress(AttributeError, RayraftError):  # a sandbox or no client yet, or a sharded handle
         endpoints = handle._access.current_client.endpoints
         if endpoints.gateway is not None:
             return "a gateway"

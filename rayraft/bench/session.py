@@ -16,7 +16,6 @@ from rich.console import Console
 from rayraft.bench.address import check_address, unused_cluster_warning
 from rayraft.bench.group_watch import end_watch
 from rayraft.bench.load.bottleneck import warn
-from rayraft.bench.observe import record_group
 from rayraft.bench.progress import ProgressDisplay
 from rayraft.bench.scratch import (
     cluster_cleanup,
@@ -126,7 +125,6 @@ def temporary_group(disks: DataDirSettings, cls: type = KeyValue, **options: Any
         name = temporary_group_name()
         handle: Handle = start(cls, name=name, data_dir=directory, **{"allow_colocated": True, **options})
         try:
-            record_group(handle)
             yield handle
         except Exception:
             end_watch(handle)  # a lost machine may be the cause, and the run keeps what it has finished
