@@ -12,6 +12,8 @@ from pathlib import Path
 from typing import Any, Final, TypeVar
 
 from rayraft.archive.urls import normalize_url
+from rayraft.bench.group_watch import begin_watch
+from rayraft.bench.leader_placement import client_address, machine_order, move_leader_to, usable_machines
 from rayraft.bench.load.bottleneck import collect_warnings, warn
 from rayraft.bench.load.definition import ClientStyle, Load, LoadResult
 from rayraft.bench.load.run import run_load
@@ -197,7 +199,8 @@ class Plan:
     peer_batch: int = 120  # puts per etcd transaction; etcd's default limit is 128
     turns: int = 3  # minimum number of alternating rounds; one system's rounds add up to `seconds`
     disks: DataDirSettings = field(default_factory=DataDirSettings)
-    settings: Settings = field(default_factory=Settings)
+    # A leader that moves to its callers would change the latency in the middle of a measurement.
+    settings: Settings = field(default_factory=lambda: Settings(follow_workload=False))
     shared: SharedGroup | None = None  # if set, sections share a group where possible
     given: tuple[str, ...] = ()  # the options that the user set, as opposed to defaults
     option_warnings: tuple[str, ...] = ()  # about given options that the run does not apply
@@ -299,8 +302,14 @@ class Plan:
         """Start a group (or a sharded object, with ``shards``) with `rayraft.start` options; yield its handle."""
         self.shut_down_shared_group()
         size = counted(options["shards"], "shard") if "shards" in options else counted(self.nodes, "node")
+        order = [] if options.keys() & {"shards", "placement"} else machine_order(usable_machines(), client_address())
+        if order:
+            options["placement"] = [machine.name for machine in order]
         group = temporary_group(self.disks, cls, nodes=self.nodes, settings=self.settings, **options)
         with stage.enter_with_progress(f"Starting {size}", group) as handle:
+            if order:
+                move_leader_to(handle, order[0].place)
+                begin_watch(handle)
             if 1 < (machines := machine_count(handle)) < self.nodes:  # the report's heading covers a single machine
                 warn(f"{self.nodes} nodes", f"The {self.nodes} nodes shared {machines} machines.")
             record_group(handle)  # its leader is in place, so a change from here on disturbs the measurement

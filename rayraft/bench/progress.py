@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import time
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
-from typing import Final, TypeAlias, TypeVar
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Any, Final, TypeAlias, TypeVar
 
-from rich.console import Console
+from rich.console import Console, RenderableType
 from rich.progress import BarColumn, Progress, SpinnerColumn, TextColumn, TimeRemainingColumn
+from rich.progress_bar import ProgressBar
+from rich.table import Table
 
+from rayraft.bench.report.results import Results
 from rayraft.util.console import format_rate
 
 T = TypeVar("T")
@@ -28,10 +32,14 @@ class Phase:
     def __init__(self, show: ProgressCallback, every: float) -> None:
         self._progress_callback, self._interval, self._next_update = show, every, time.monotonic() + every
         self._progress_samples: deque[tuple[float, float]] = deque([(time.monotonic(), 0)])
+        self._last_count = 0.0
 
     def advance(self, done: float, operations: float | None = None) -> None:
         """Set the progress to ``done``. The throughput shown counts ``operations``, which defaults to ``done``."""
         now, count = time.monotonic(), done if operations is None else operations
+        if count < self._last_count:  # the phase has begun another load, as after a warm-up
+            self._progress_samples = deque([(now, count)])
+        self._last_count = count
         if now < self._next_update:
             return
         self._next_update = now + self._interval
@@ -43,11 +51,72 @@ class Phase:
         self._progress_callback(done, rate.replace("/s", " ops/s"))
 
 
+class Countdown:
+    """Estimates the time left in a series of similar steps: from ``expected`` at first, then from the finished ones."""
+
+    def __init__(self, steps: int, expected: float) -> None:
+        self._steps = steps
+        self._finished = 0
+        self._seconds_per_step = expected
+        self._began = self._step_began = time.monotonic()
+
+    def finish_step(self) -> None:
+        self._finished += 1
+        self._step_began = time.monotonic()
+        self._seconds_per_step = (self._step_began - self._began) / self._finished
+
+    @property
+    def seconds_left(self) -> float:
+        later = self._steps - self._finished - 1
+        current = max(0.0, self._seconds_per_step - (time.monotonic() - self._step_began))
+        return max(1.0, current + later * self._seconds_per_step)
+
+    @property
+    def fraction_done(self) -> float:
+        elapsed = time.monotonic() - self._began
+        return elapsed / (elapsed + self.seconds_left)
+
+    def __str__(self) -> str:
+        minutes, seconds = divmod(math.ceil(self.seconds_left), 60)
+        return f"about {minutes} min {seconds:02d} s left" if minutes else f"about {seconds} s left"
+
+
+class _ProgressWithOverview(Progress):
+    """A phase's bar, below whatever ``overview`` yields at each refresh."""
+
+    def __init__(self, overview: Callable[[], Iterable[RenderableType]], *columns: Any, **options: Any) -> None:
+        self._overview = overview  # the base class already renders in its constructor
+        super().__init__(*columns, **options)
+
+    def get_renderables(self) -> Iterable[RenderableType]:
+        yield from self._overview()
+        yield from super().get_renderables()
+
+
 class ProgressDisplay:
     """Displays a sequence of phases on a console."""
 
     def __init__(self, console: Console) -> None:
         self.console = console
+        self.finished_so_far: Results | None = None  # what the report keeps if the current section ends early
+        self.current_countdown: Countdown | None = None
+        self.current_preview: Table | None = None
+
+    @contextlib.contextmanager
+    def countdown(self, steps: int, expected_seconds_per_step: float) -> Iterator[Countdown]:
+        """Show the time left in the whole block beside each of its phases."""
+        self.current_countdown = Countdown(steps, expected_seconds_per_step)
+        try:
+            yield self.current_countdown
+        finally:
+            self.current_countdown = None
+            self.current_preview = None
+
+    def preview(self, table: Table) -> None:
+        """Show the results so far, in a `countdown`. On a terminal, they replace the previous ones."""
+        self.current_preview = table
+        if not self.console.is_terminal:
+            self.console.print(table)
 
     def print_line(self, line: str) -> None:
         """Print a permanent line."""
@@ -71,16 +140,25 @@ class ProgressDisplay:
     @contextlib.contextmanager
     def phase(self, title: str, total: float | None = None) -> Iterator[Phase]:
         if not self.console.is_terminal:
-            self.print_line(f"{title} …")
+            time_left = f" ({self.current_countdown})" if self.current_countdown else ""
+            self.print_line(f"{title} …{time_left}")
             yield Phase(self._progress_line_printer(total), LINE_INTERVAL_SECONDS)
             return
         rate = TextColumn("{task.fields[rate]}", justify="right")
         columns = (SpinnerColumn(), TextColumn("{task.description}"), BarColumn(30), rate, TimeRemainingColumn())
         # `bench_session` has already redirected stdout.
         quiet = {"transient": True, "redirect_stdout": False, "redirect_stderr": False}
-        with Progress(*columns, console=self.console, **quiet) as progress:  # type: ignore[arg-type]
+        with _ProgressWithOverview(self._overview, *columns, console=self.console, **quiet) as progress:
             task = progress.add_task(title, total=total, rate="")
             yield Phase(lambda done, rate: progress.update(task, completed=done, rate=rate), BAR_INTERVAL_SECONDS)
+
+    def _overview(self) -> Iterator[RenderableType]:
+        if self.current_preview is not None:
+            yield self.current_preview
+        if countdown := self.current_countdown:
+            line = Table.grid(padding=(0, 1))
+            line.add_row(ProgressBar(1.0, countdown.fraction_done, width=40), str(countdown))
+            yield line
 
     def _progress_line_printer(self, total: float | None) -> ProgressCallback:
         begin = time.monotonic()

@@ -11,6 +11,7 @@ from typing import Final
 
 from rich.console import Console
 from rich.markup import escape
+from rich.table import Table
 
 from rayraft.bench.aliases import section_label, split_size, with_size
 from rayraft.bench.emulated import measured_round_trips
@@ -21,10 +22,12 @@ from rayraft.bench.observe import collect_groups, name_machines
 from rayraft.bench.peers.etcd_binary import etcd_version
 from rayraft.bench.plan import Plan
 from rayraft.bench.progress import ProgressDisplay
-from rayraft.bench.report.groups import distinct
+from rayraft.bench.report.groups import GroupDescription, distinct
 from rayraft.bench.report.metrics import Unit
+from rayraft.bench.report.paths import CallPath
 from rayraft.bench.report.report import Report
 from rayraft.bench.report.results import Results
+from rayraft.bench.report.sizes import sizes_results
 from rayraft.bench.report.wording import counted
 from rayraft.bench.sections.index import CATALOG, SECTIONS, USER_METHODS, sections_using
 from rayraft.bench.selection import RUN_ONCE_SECTIONS, check_sections
@@ -73,15 +76,32 @@ def expand_sizes(plan: Plan, chosen: Mapping[str, SectionFunction]) -> dict[str,
 def _run_section(section: Section, nodes: int | None, plan: Plan, stage: ProgressDisplay) -> Results:
     began = time.time()
     plan = replace(plan, nodes=nodes or plan.nodes, rate=plan.rate if "rate" in section.options else None)
-    with collect_warnings() as warnings, collect_groups() as recorded, watch_groups(section.kills_nodes) as paths:
-        results: Results = section.measure(section.with_fixed_options(plan), stage)
+    try:
+        with collect_warnings() as warnings, collect_groups() as recorded, watch_groups(section.kills_nodes) as paths:
+            results: Results = section.measure(section.with_fixed_options(plan), stage)
+    except BaseException:
+        if partial_results := stage.finished_so_far:
+            stage.finished_so_far = _annotate(partial_results, nodes, began, warnings, recorded.values(), paths)
+        raise
+    return _annotate(results, nodes, began, warnings, recorded.values(), paths)
+
+
+def _annotate(
+    results: Results,
+    nodes: int | None,
+    began: float,
+    warnings: dict[str, str],
+    recorded: Iterable[GroupDescription],
+    paths: Iterable[CallPath],
+) -> Results:
+    """Add what was observed while a section ran to its results."""
     title = f"{results.title} ({counted(nodes, 'node')})" if nodes else results.title
     samples = [metric.samples for metric in results.figures() if metric.samples is not None]
     rates = [metric.value for metric in results.figures() if metric.unit is Unit.PER_SECOND]
     if (samples or rates) and not any((*samples, *rates)):
         advice = "" if "errors" in warnings else " Increase --seconds or --rate."
         warnings["no calls"] = f"No call completed, so nothing was measured.{advice}"
-    groups = distinct([recorded.values()])
+    groups = distinct([recorded])
     if any("tmpfs" in group.nodes.get("file_system", ()) for group in groups):
         warnings["tmpfs"] = "The data is on tmpfs, where fsync costs nothing. Choose a data directory on a disk."
     doubts, period = (*results.warnings, *warnings.values()), (began, time.time())
@@ -107,31 +127,27 @@ def _run_and_print_sections(
     report.surroundings["machines_by_name"] = name_machines()
     if round_trips := measured_round_trips():
         report.surroundings["round_trip_ms"] = round_trips
-    console.print(report.heading_table())
-    for warning in report.warnings():
-        console.print(f"[yellow]{escape(warning)}[/]", highlight=False)
+    heading = report.heading_table()
+    opens_with_sizes = next(iter(chosen), "") == "curve"  # the answer comes before the description of the run
+    if not opens_with_sizes:
+        console.print(heading)
+    _print_warnings(console, report.warnings())
     ticks = cpu_ticks()
     try:
         for repeat, name in _iterate_repeats_and_sections([*chosen], repeats, stage):
+            late_heading = heading if opens_with_sizes and not report.repeats else None
+            stage.finished_so_far = None
             try:
                 results = chosen[name](replace(plan, repeat=repeat), stage)
             except BaseException as error:
                 reason = f"{type(error).__name__}: {error}".removesuffix(": ")
                 report.ended_early = f"in section {section_label(name)}: {reason}"
                 with contextlib.suppress(OSError):  # the terminal may have hung up
+                    if stage.finished_so_far is not None:
+                        _add_and_print(report, repeat, name, stage.finished_so_far, console, late_heading)
                     stage.print_line(f"The run ended early in section {section_label(name)}.")
                 raise
-            measures_etcd = not results.is_user_method and split_size(name)[0] in ETCD_SECTIONS
-            if measures_etcd and "etcd" in report.surroundings:
-                results = replace(results, notes=(*results.notes, f"etcd is version {report.surroundings['etcd']}"))
-            report.add(repeat, name, results)
-            console.print(results.table())
-            for line in dict.fromkeys(map(str, results.groups)):
-                console.print(f"[dim]group: {escape(line)}[/]", highlight=False)
-            for line in dict.fromkeys(map(str, results.paths)):
-                console.print(f"[dim]path: {escape(line)}[/]", highlight=False)
-            for warning in results.warnings:
-                console.print(f"[yellow]{escape(warning)}[/]", highlight=False)
+            _add_and_print(report, repeat, name, results, console, late_heading)
     finally:
         plan.shut_down_shared_group()
     _, steal = cpu_ticks().fractions_since(ticks)
@@ -143,6 +159,35 @@ def _run_and_print_sections(
     if repeats > 1:
         console.print(report.medians(console.width))
     return report
+
+
+def _add_and_print(
+    report: Report, repeat: int, name: str, results: Results, console: Console, heading: Table | None
+) -> None:
+    """Add a section's results to the report, and print them. A ``heading`` goes between the summary and the details."""
+    measures_etcd = not results.is_user_method and split_size(name)[0] in ETCD_SECTIONS
+    if measures_etcd and "etcd" in report.surroundings:
+        results = replace(results, notes=(*results.notes, f"etcd is version {report.surroundings['etcd']}"))
+    report.add(repeat, name, results)
+    sizes = results.details.get("sizes") if name == "curve" else None
+    if sizes:
+        console.print(sizes_results(sizes).table())
+        _print_warnings(console, results.warnings)
+    if heading is not None:
+        console.print(heading)
+    if results.rows or not sizes:
+        console.print(results.table())
+    for line in dict.fromkeys(map(str, results.groups)):
+        console.print(f"[dim]group: {escape(line)}[/]", highlight=False)
+    for line in dict.fromkeys(map(str, results.paths)):
+        console.print(f"[dim]path: {escape(line)}[/]", highlight=False)
+    if not sizes:
+        _print_warnings(console, results.warnings)
+
+
+def _print_warnings(console: Console, warnings: Iterable[str]) -> None:
+    for warning in warnings:
+        console.print(f"[yellow]{escape(warning)}[/]", highlight=False)
 
 
 def _iterate_repeats_and_sections(names: list[str], repeats: int, stage: ProgressDisplay) -> Iterator[tuple[int, str]]:

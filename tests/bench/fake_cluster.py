@@ -6,6 +6,7 @@ import os
 import sys
 from collections import Counter
 from contextlib import nullcontext
+from dataclasses import replace
 from itertools import count
 from types import SimpleNamespace
 from typing import Any
@@ -23,6 +24,7 @@ from rayraft.bench.peers.systems import PeerSystem
 from rayraft.bench.plan import GroupUnderTest, Plan
 from rayraft.bench.report.histogram import Histogram
 from rayraft.bench.report.metrics import Latency
+from rayraft.bench.sections.size_summary import SizeSummary
 
 SAMPLES = 1_000_000  # enough for every percentile, and for every preload
 HOSTS = ("m2", "m3", "m4", os.uname().nodename)
@@ -64,6 +66,10 @@ class FakeCluster:
             "run_load": self._run_load,
             "run_on_rayraft": lambda _, *load: self._run("rayraft", *load),
             "start_callers": lambda *_: nullcontext(callers),
+            "measure_one_caller": lambda plan, *_: SizeSummary(
+                plan.nodes, 1, 0.002, 0.004, SAMPLES, "m2", "m2", False, 0.001, 0.0005
+            ),
+            "add_peak": lambda *given: (replace(given[-1], peak=5e4, is_lower_bound=False, limit="unknown"), True),
             "Caller": lambda *_: reader,
             "in_cluster": lambda _: self._peer("in the cluster"),
             "start_etcd": Mock(return_value=nullcontext(self._peer("etcd"))),

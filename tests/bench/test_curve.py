@@ -42,15 +42,15 @@ def test_compared_systems_are_offered_the_same_request_rates_until_each_saturate
     assert [(one.offered, one.saturated) for one in curves["slow"]] == [(200, False), (500, False), (1000, True)]
 
 
-def test_each_group_size_gets_its_own_bottleneck_warning() -> None:
+def test_points_that_the_load_generator_limits_are_marked_instead_of_warned_of() -> None:
     def cpu_bound(rate: float, seconds: float, _: object) -> CallStats:
         check_cpu(1, 1, "puts")
         return system(2500)(rate, seconds, None)
 
     with collect_warnings() as warnings:
-        for nodes in (3, 5):
-            measure_curves(Plan(rate=300), STAGE, {"rayraft": cpu_bound}, nodes)
-    assert [message.partition(":")[0] for message in warnings.values()] == ["rayraft, 3 nodes", "rayraft, 5 nodes"]
+        [point] = measure_curves(Plan(rate=300), STAGE, {"rayraft": cpu_bound}, 3)["rayraft"]
+    assert point.generator_limited
+    assert not warnings
 
 
 def test_fixed_rate_produces_a_curve_with_one_point() -> None:

@@ -88,7 +88,7 @@ def test_client_sources_of_either_layout_are_found_in_gopath(
     assert etcd_client.find_client_sources()[1:] == (package, "3.9.1")
 
 
-def test_curve_drops_the_warnings_of_discarded_attempts_and_does_not_plot_limited_points() -> None:
+def test_curve_marks_only_the_limited_attempts_that_it_keeps_and_does_not_plot_them() -> None:
     # Whether each attempt falls behind, and its warning: a warm-up, then 200/s twice, 500/s, and 1,000/s twice.
     attempts = iter([(False, "warm-up"), (True, "retried"), (False, ""), (False, "kept"), (True, ""), (True, "")])
 
@@ -100,7 +100,7 @@ def test_curve_drops_the_warnings_of_discarded_attempts_and_does_not_plot_limite
 
     with collect_warnings() as warnings:
         points = measure_curves(Plan(seconds=4), STAGE, {"etcd": system}, 3)["etcd"]
-    assert [*warnings] == ["etcd, 3 nodes: kept"]
+    assert not warnings  # the marks stand for them
     assert [round(one.achieved) for one in points_until_saturation([[*map(asdict, points)]])] == [200, 667]
     rows = curve_results(256, 1, [Curve("etcd", 3, points)], Systems()).rows
     assert [row.name.endswith("*") for row in rows[1:]] == [False, True, False]

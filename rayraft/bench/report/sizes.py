@@ -12,6 +12,7 @@ from rayraft.bench.report.results import Results, Row
 
 TITLE: Final = "Latency and throughput by group size"
 LOWER_BOUND_MARK: Final = "≥"
+GIVEN_RATE_LIMIT: Final = "the given --rate"
 LEGEND: Final = (
     "p50, p99: the time for one caller to commit one put (median and 99th percentile)",
     "peak: the most puts per second that the group committed, with many calls in flight",
@@ -50,7 +51,9 @@ def _caveats(sizes: Sequence[Mapping[str, Any]]) -> Iterator[str]:
         yield "The leader is on the caller's machine, so a put does not cross a network to reach it."
     else:
         yield f"Sizes with the leader on the caller's machine, which saves a round trip: {', '.join(beside)}."
-    if any(size["is_lower_bound"] for size in sizes):
+    if any(size["limit"] == GIVEN_RATE_LIMIT for size in sizes):
+        yield f"{LOWER_BOUND_MARK}: a lower bound, because only this rate was sent. Remove --rate to find the peak."
+    elif any(size["is_lower_bound"] for size in sizes):
         yield (
             f"{LOWER_BOUND_MARK}: a lower bound, because the callers could not send more. To find the group's own "
             "peak, run on a Ray cluster (--address) with spare cores or machines for the callers."

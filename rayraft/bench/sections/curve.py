@@ -1,4 +1,4 @@
-"""The `curve` section: latency against throughput for each group size, with etcd under the same open-loop load."""
+"""The `curve` section: a summary of each group size, and its latency against throughput beside etcd's."""
 
 from __future__ import annotations
 
@@ -7,23 +7,30 @@ from dataclasses import asdict, dataclass, fields, replace
 from itertools import count
 from typing import Final, TypeAlias
 
-from rayraft.bench.load.bottleneck import collect_warnings, warn
+from rayraft.bench.load.bottleneck import collect_warnings
 from rayraft.bench.load.loops import CallStats
 from rayraft.bench.load.open_loop import OPEN_LOOP_FOOTNOTES, OfferedLoadResult, open_loop_puts
 from rayraft.bench.peers.systems import ETCD, LoadShape, PeerSystem, Systems, start_peers
 from rayraft.bench.plan import GroupUnderTest, Plan
 from rayraft.bench.progress import Phase, ProgressDisplay
 from rayraft.bench.report.curve_plot import describe_size, is_generator_limited
-from rayraft.bench.report.metrics import rate_metric
+from rayraft.bench.report.metrics import Metric, percentile_metric, rate_metric
 from rayraft.bench.report.results import Results, Row
+from rayraft.bench.report.sizes import sizes_results
 from rayraft.bench.report.wording import counted
-from rayraft.bench.session import machine_count
+from rayraft.bench.sections.peak import ROUND_FRACTION
+from rayraft.bench.sections.size_summary import MIN_LATENCY_FRACTION, SizeSummary, add_peak, measure_one_caller
 from rayraft.util.console import format_rate
 
 RATES_PER_DECADE: Final = (1, 1.5, 2, 3, 5, 7)
 LOW_RATES: Final = (200.0, 500.0)  # latency changes little here, so the steps are wider
 POINTS_PER_DURATION: Final = 4  # each rate is offered for `Plan.seconds` divided by this
+DEFAULT_POINT_SECONDS: Final = 0.75  # without --seconds; long enough for a p99 at the lowest rate
 ETCD_CONNECTIONS: Final = 8
+# For the estimate of the time left.
+USUAL_POINTS: Final = 14
+USUAL_PEAK_ROUNDS: Final = 2
+USUAL_SETUP_SECONDS: Final = 20.0
 OpenLoop: TypeAlias = Callable[[float, float, Phase], CallStats]  # takes the rate and the duration
 
 
@@ -43,23 +50,83 @@ class Curve:
 
 
 def curve(plan: Plan, stage: ProgressDisplay) -> Results:
-    """Latency against throughput for each of --nodes, beside etcd."""
-    names, left_out = ([ETCD], {}) if plan.settings.fsync else ([], {ETCD: "it always runs with fsync"})
-    curves, started, intact = list[Curve](), list[PeerSystem](), True
-    for nodes in plan.sizes_to_measure:
-        with (
-            replace(plan, nodes=nodes).preloaded_group(stage) as target,
-            start_peers(target.handle, plan, stage, *names, size=nodes) as peers,
-        ):
-            measured = measure_curves(plan, stage, _open_loops(plan, target, peers), nodes)
-            curves += [
-                Curve(system, nodes, points, machine_count(target.handle)) for system, points in measured.items()
-            ]
-            intact &= target.verify().intact
-        started += peers
-        left_out |= peers.left_out
-    results = curve_results(plan.put_value_bytes, _seconds_per_point(plan), curves, Systems(started, left_out))
-    return replace(results, intact=intact)
+    """Latency and peak throughput for each of --nodes, beside etcd."""
+    comparison = Comparison(plan, stage)
+    sizes = plan.sizes_to_measure
+    with stage.countdown(len(sizes), _expected_seconds_per_size(plan)) as countdown:
+        for nodes in sizes:
+            comparison.measure(replace(plan, nodes=nodes))
+            countdown.finish_step()
+    return comparison.results()
+
+
+class Comparison:
+    """The results of the sizes so far. The display learns of each at once, so an interrupted run keeps it."""
+
+    def __init__(self, plan: Plan, stage: ProgressDisplay) -> None:
+        self._plan = plan
+        self._stage = stage
+        self._sizes: list[SizeSummary] = []
+        self._curves: list[Curve] = []
+        self._started: list[PeerSystem] = []
+        self._left_out = {} if plan.settings.fsync else {ETCD: "it always runs with fsync"}
+        self._intact = True
+
+    def measure(self, plan: Plan) -> None:
+        """Measure a group of ``plan.nodes``. With a given rate, the group gets no heavier load than that."""
+        stage = self._stage
+        with plan.preloaded_group(stage) as target:
+            summary = measure_one_caller(plan, stage, target)
+            if not plan.rate:
+                summary, intact = add_peak(plan, stage, target, summary)
+                self._intact &= intact
+                self._add_size(summary)
+            measured = self._measure_curves(plan, target, summary)
+            self._curves += [Curve(name, plan.nodes, points, summary.machines) for name, points in measured.items()]
+            if plan.rate:
+                self._add_size(replace(summary, peak=measured["rayraft"][0].achieved))
+            stage.finished_so_far = self.results()
+            self._intact &= target.verify().intact
+            stage.finished_so_far = self.results()
+
+    def results(self) -> Results:
+        peers = Systems([*self._started], {**self._left_out})
+        results = curve_results(self._plan.put_value_bytes, _seconds_per_point(self._plan), [*self._curves], peers)
+        hidden = [*results.hidden, *(metric for size in self._sizes for metric in _size_metrics(size))]
+        details = {"sizes": [*map(asdict, self._sizes)], **results.details}
+        return replace(results, hidden=hidden, details=details, intact=self._intact)
+
+    def _add_size(self, summary: SizeSummary) -> None:
+        self._sizes.append(summary)
+        results = self.results()
+        self._stage.finished_so_far = results
+        self._stage.preview(replace(sizes_results(results.details["sizes"]), notes=()).table())
+
+    def _measure_curves(self, plan: Plan, target: GroupUnderTest, summary: SizeSummary) -> dict[str, list[CurvePoint]]:
+        names = [ETCD] if plan.settings.fsync else []
+        with start_peers(target.handle, plan, self._stage, *names, size=plan.nodes) as peers:
+            for peer in peers:
+                peer.move_leader(summary.leader_address)
+            measured = measure_curves(plan, self._stage, _open_loops(plan, target, peers), plan.nodes)
+        self._started += peers
+        self._left_out |= peers.left_out
+        return measured
+
+
+def _size_metrics(size: SizeSummary) -> Iterator[Metric]:
+    for name, percentile, seconds in (("p50", 50, size.p50), ("p99", 99, size.p99)):
+        if seconds is not None:
+            yield percentile_metric(f"sizes.{size.nodes}.{name}", seconds, percentile, size.puts)
+    yield rate_metric(f"sizes.{size.nodes}.peak", size.peak)
+
+
+def _expected_seconds_per_size(plan: Plan) -> float:
+    """Return a first estimate, which the duration of the first size replaces."""
+    systems = 2 if plan.settings.fsync else 1
+    points = systems * (1 if plan.rate else USUAL_POINTS)
+    rounds = 0 if plan.rate else USUAL_PEAK_ROUNDS
+    loads = plan.seconds * (MIN_LATENCY_FRACTION + rounds * ROUND_FRACTION) + points * _seconds_per_point(plan)
+    return USUAL_SETUP_SECONDS + loads + plan.warmup * (1 + rounds + points)
 
 
 def _open_loops(plan: Plan, target: GroupUnderTest, peers: Systems) -> dict[str, OpenLoop]:
@@ -72,7 +139,10 @@ def _open_loops(plan: Plan, target: GroupUnderTest, peers: Systems) -> dict[str,
 
 
 def _seconds_per_point(plan: Plan) -> float:
-    return plan.seconds if plan.rate else plan.seconds / POINTS_PER_DURATION
+    if plan.rate:
+        return plan.seconds
+    seconds = plan.seconds / POINTS_PER_DURATION
+    return seconds if "seconds" in plan.given else min(seconds, DEFAULT_POINT_SECONDS)
 
 
 def _rising_rates() -> Iterator[float]:
@@ -96,21 +166,19 @@ def measure_curves(
                 if warmup := plan.warmup or (0 if curves[name] else seconds / 2):
                     with collect_warnings():
                         systems[name](rate, warmup, phase)
-                point, warnings = _attempt(systems[name], rate, seconds, phase)
+                point = _attempt(systems[name], rate, seconds, phase)
                 if point.saturated and not plan.rate:  # one stall must not end the curve
-                    point, warnings = _attempt(systems[name], rate, seconds, phase)
-            for cause, message in warnings.items():
-                warn(f"{label}: {cause}", f"{label}: {message}")
+                    point = _attempt(systems[name], rate, seconds, phase)
             curves[name].append(point)
     return curves
 
 
-def _attempt(system: OpenLoop, rate: float, seconds: float, phase: Phase) -> tuple[CurvePoint, dict[str, str]]:
-    """Return a point and its load generator's warnings, which count only if the point is kept."""
+def _attempt(system: OpenLoop, rate: float, seconds: float, phase: Phase) -> CurvePoint:
+    """Return a point. Its load generator's warnings become a mark, which one note explains for all points."""
     with collect_warnings() as warnings:
         result = OfferedLoadResult.of(rate, seconds, system(rate, seconds, phase))
     values = {one.name: getattr(result, one.name) for one in fields(result)}
-    return CurvePoint(**values, generator_limited=bool(warnings)), warnings
+    return CurvePoint(**values, generator_limited=bool(warnings))
 
 
 def curve_results(size: int, seconds: float, curves: Sequence[Curve], peers: Systems) -> Results:
@@ -126,7 +194,7 @@ def curve_results(size: int, seconds: float, curves: Sequence[Curve], peers: Sys
     notes = (
         *OPEN_LOOP_FOOTNOTES,
         f"each rate is offered for {seconds:g} s; saturated: the system fell behind, or over 1% of the calls failed",
-        "*: the load generator was the bottleneck; the plot leaves these points out",
+        "*: one process sends these loads, and it could not keep up with this rate; the plot leaves these points out",
         *peers.notes(),
     )
     details = {"value_size": size, "seconds": seconds, "curves": curves, **peers.details()}

@@ -64,7 +64,7 @@ SECTIONS_BY_TOPIC: Final[dict[str, tuple[Section, ...]]] = {
         Section(workload, f"{_TIMED} workload properties clients outstanding rate", overridden_by={"clients": "rate"}),
     ),
     "Scaling": (
-        Section(curve, f"{_TIMED} rate etcd"),
+        Section(curve, f"{_TIMED} rate etcd outstanding"),
         Section(nodes, f"{_TIMED} group_sizes batch in_flight", overridden_by={"nodes": "group_sizes"}),
         Section(shards, f"{_TIMED} shards"),
         Section(reshard, f"{_TIMED} shards snapshot_keys"),

@@ -47,8 +47,9 @@ def locality(plan: Plan, stage: ProgressDisplay) -> Results:
         return Results(TITLE, [], ["not measured: use --machines 3 --delay-ms 5, or a cluster of three or more"])
     remote, _, here = machines = machines[-PEER_CLUSTER_SIZE:]  # the first node starts as the leader
     round_trip = round_trip_to(remote.address)
+    following_plan = plan.with_settings(follow_workload=True)
     with (
-        plan.preloaded_group(stage, placement=[machine.name for machine in machines]) as target,
+        following_plan.preloaded_group(stage, placement=[machine.name for machine in machines]) as target,
         start_peers(target.handle, plan, stage, ETCD) as peers,
     ):
         with stage.phase("Waiting for the leader to follow the caller"):

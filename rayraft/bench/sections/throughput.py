@@ -262,12 +262,11 @@ def nodes(plan: Plan, stage: ProgressDisplay) -> Results:
     """Throughput of groups with 1, 3, 5 and 7 nodes."""
     plan.shut_down_shared_group()
     alone = replace(plan, shared=None)  # use only new groups, because a warm group is faster
-    return group_size_results(
-        {
-            count: _measure_batched(replace(alone, nodes=count), stage, pipe=plan.group_pipes)
-            for count in plan.group_sizes
-        }
-    )
+    measured: dict[int, ThroughputResult] = {}
+    for count in plan.group_sizes:
+        measured[count] = _measure_batched(replace(alone, nodes=count), stage, pipe=plan.group_pipes)
+        stage.finished_so_far = group_size_results({**measured})
+    return group_size_results(measured)
 
 
 def group_size_results(measured: dict[int, ThroughputResult]) -> Results:
