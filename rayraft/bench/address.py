@@ -94,7 +94,7 @@ def _server_problem(host: str, port: int, *, is_client: bool) -> str:
     if reply[3:4] != SETTINGS_FRAME_TYPE:
         return "the server there does not answer as Ray does (if the cluster uses TLS, set RAY_USE_TLS=1)"
     status = _call_head_service(host, port)
-    if is_client and status == "OK":
+    if is_client and status in ("OK", "UNAUTHENTICATED"):  # a server checks the token only for a method that it has
         return f"that is the head's own port, which takes no {CLIENT_SCHEME}://"
     if not is_client and status == "UNIMPLEMENTED":
         return f"that is not the head's own port, and Ray Client's port needs {CLIENT_SCHEME}://"
