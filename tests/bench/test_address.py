@@ -121,3 +121,11 @@ def test_running_cluster_is_mentioned_but_a_dead_one_is_not(monkeypatch: pytest.
         assert f"add --address {location}" in unused_cluster_warning()
     with closed_port() as location:
         assert unused_cluster_warning() == ""
+
+
+def test_real_head_is_recognized(ray_cluster: None) -> None:
+    pytest.importorskip("grpc")
+    head = ray.get_runtime_context().gcs_address
+    check_address(head)
+    with pytest.raises(NoRayCluster, match="takes no ray://"):
+        check_address(f"ray://{head}")
