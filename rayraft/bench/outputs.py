@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import sys
 import tempfile
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, fields
@@ -22,6 +23,10 @@ from rayraft.ray.machines.storage_checks import ancestor_arguments, is_in_workin
 RAY_JOB_ENV_VAR: Final = "RAY_JOB_CONFIG_JSON_ENV_VAR"  # `ray job submit` sets it for the job's command
 JOB_SUPERVISOR_TITLE: Final = "ray::JobSupervisor"  # the process that runs a job's command
 IN_WORKING_DIR: Final = "it is in Ray's temporary copy of the job's working directory"
+
+
+def _print_to_stderr(line: str) -> None:
+    print(line, file=sys.stderr)
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,7 +81,7 @@ class Outputs:
                     "before the job ends, or choose a path on a shared file system."
                 )
 
-    def write(self, report: Report, announce: Callable[[str], None] = lambda line: None) -> None:
+    def write(self, report: Report, announce: Callable[[str], None] = _print_to_stderr) -> None:
         """Write the report, even a partial one. Raises RayraftError if a file fails, after writing the others."""
         if not report.repeats:
             return
