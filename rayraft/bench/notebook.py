@@ -19,6 +19,7 @@ from rayraft.bench.emulated import emulated_machines, run_on_first_machine
 from rayraft.bench.progress import Phase, ProgressDisplay
 from rayraft.bench.report.html_report import render_fragment
 from rayraft.bench.report.report import Report
+from rayraft.bench.report.results import as_html
 from rayraft.bench.request import Request, parse_request
 from rayraft.bench.scratch import scratch_directory
 from rayraft.bench.sections.archive.store import with_archive_store
@@ -97,7 +98,12 @@ class NotebookProgress(ProgressDisplay):
     def phase(self, title: str, total: float | None = None) -> Iterator[Phase]:
         def show(done: float | None, _: str = "") -> None:
             value = f' value="{done}" max="{total}"' if done is not None and total else ""
-            self._output.update(self._html(f"<progress{value}></progress> {escape(f'{self._status} {title}')}"))
+            text = f"{self._status} {title}"
+            if countdown := self.current_countdown:
+                value = f' value="{countdown.fraction_done}"'
+                text += f" ({countdown})"
+            table = "" if self.current_preview is None else as_html(self.current_preview)
+            self._output.update(self._html(f"{table}<progress{value}></progress> {escape(text)}"))
 
         show(None)
         try:

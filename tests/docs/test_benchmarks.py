@@ -20,7 +20,7 @@ PAGE = ROOT / "docs/getting-started/benchmarks.md"
 SMALL_OPTIONS = {
     "--seconds 2": "--seconds 0.2 --nodes 1",
     "--processes 1,4": "--processes 1,2 --outstanding 16 --seconds 0.2 --commands 40 --kills 1",
-    "--nodes 3,5,7": "--nodes 1,3 --seconds 0.4",
+    "--nodes 1,3,5": "--nodes 1,3 --seconds 0.2 --outstanding 100",
     "--repeats 5": "--repeats 1 --seconds 0.2 --nodes 1 --batch 20 --no-fsync",
 }
 
@@ -72,6 +72,10 @@ def check_curve(directory: Path) -> None:
     assert (directory / "curve.png").read_bytes().startswith(b"\x89PNG")
     curve = load(directory / "report.json")["repeats"][0]["curve"]
     assert [(each["system"], each["nodes"]) for each in curve["curves"]] == [("rayraft", 1), ("rayraft", 3)]
+    one, three = curve["sizes"]
+    assert (one["nodes"], one["quorum_round_trip"], three["nodes"]) == (1, None, 3)
+    assert min(three[key] for key in ("p50", "peak", "quorum_round_trip", "sync")) > 0
+    assert three["rounds"][0]["leader_cores"] > 0
     assert "etcd-server" in curve["left_out"]["etcd"]
 
 

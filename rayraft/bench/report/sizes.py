@@ -55,8 +55,9 @@ def _caveats(sizes: Sequence[Mapping[str, Any]]) -> Iterator[str]:
         yield f"{LOWER_BOUND_MARK}: a lower bound, because only this rate was sent. Remove --rate to find the peak."
     elif any(size["is_lower_bound"] for size in sizes):
         yield (
-            f"{LOWER_BOUND_MARK}: a lower bound, because the callers could not send more. To find the group's own "
-            "peak, run on a Ray cluster (--address) with spare cores or machines for the callers."
+            f"{LOWER_BOUND_MARK}: a lower bound, because the callers could not send more or shared cores with the "
+            "nodes. To find the group's own peak, run on a Ray cluster (--address) with spare cores or machines for "
+            "the callers."
         )
     if any(size["p99"] is None for size in sizes):
         yield "A p99 needs 100 puts. Increase --seconds to measure it."
