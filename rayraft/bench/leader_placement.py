@@ -12,6 +12,9 @@ from rayraft.ray.machines.placement import UNCONSTRAINED_PLACEMENT, Machine, Pla
 
 
 def usable_machines() -> list[Machine]:
+    """Return no machine if Ray is not running yet, in which case `rayraft.start` starts it on this one."""
+    if not ray.is_initialized():
+        return []
     return eligible_machines(alive_machines(UNCONSTRAINED_PLACEMENT.label), UNCONSTRAINED_PLACEMENT)
 
 
