@@ -152,7 +152,6 @@ def test_data_dir_need_not_exist_on_the_client(tmp_path: Path, monkeypatch: pyte
     assert "the run began" in run("--address auto --data-dir file/data")
     start = Mock()
     monkeypatch.setattr(session, "start", start)
-    monkeypatch.setattr(session, "record_group", Mock())
     monkeypatch.setattr("rayraft.bench.scratch.delete_on_other_machines", Mock())
     monkeypatch.setattr(ray, "is_initialized", lambda: True)
     disks = DataDirSettings(Path("file/data"))
