@@ -12,7 +12,6 @@ from pathlib import Path
 from typing import Any, Final, TypeVar
 
 from rayraft.archive.urls import normalize_url
-from rayraft.bench.group_watch import begin_watch
 from rayraft.bench.leader_placement import client_address, machine_order, move_leader_to, usable_machines
 from rayraft.bench.load.bottleneck import collect_warnings, warn
 from rayraft.bench.load.definition import ClientStyle, Load, LoadResult
@@ -309,7 +308,6 @@ class Plan:
         with stage.enter_with_progress(f"Starting {size}", group) as handle:
             if order:
                 move_leader_to(handle, order[0].place)
-                begin_watch(handle)
             if 1 < (machines := machine_count(handle)) < self.nodes:  # the report's heading covers a single machine
                 warn(f"{self.nodes} nodes", f"The {self.nodes} nodes shared {machines} machines.")
             record_group(handle)  # its leader is in place, so a change from here on disturbs the measurement
