@@ -11,7 +11,7 @@ from rayraft.bench.report.wording import counted
 
 SATURATED: Final = 0.85  # a resource that is busy for this share of the time is a limit
 MIN_GAIN: Final = 1.1  # twice the callers must raise the throughput by this factor, or else the peak is reached
-MIN_OWN_SHARE: Final = 0.6  # of a machine's cores; with less, other programs are what fills them
+MIN_OWN_SHARE: Final = 0.5  # of a machine's cores; with less, other programs are what fills them
 
 
 class Limit(NamedTuple):
