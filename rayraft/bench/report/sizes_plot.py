@@ -37,6 +37,7 @@ def draw_sizes(sizes: Sequence[Size]) -> bytes:
     _finish_panel(latency, "Latency of one put: lower is better", Unit.SECONDS)
     counts = [size["nodes"] for size in sizes]
     latency.set_xticks(counts)
+    latency.tick_params(axis="x", length=0, pad=16)  # leaves room for the label of a p50 near zero
     latency.set_xlim(min(counts) - 0.7, max(counts) + 0.7)
     latency.set_xlabel("Number of nodes", color=TEXT_COLOR)
     if latency.lines:
