@@ -95,7 +95,11 @@ def test_callers_double_while_that_helps_and_cores_are_free() -> None:
     assert needs_more_callers(rising[:1])
     assert needs_more_callers(rising)
     assert not needs_more_callers(rounds(usage("a"), [usage("b")], gain=1.05))
-    assert not needs_more_callers(rounds(usage("a", machine=4), [usage("a", machine=4)], gain=1.5))
+    assert not needs_more_callers(rounds(usage("a", 0.9, 4), [usage("a", 0.7, 4)] * 4, gain=1.5))
+
+
+def test_callers_double_on_a_machine_that_other_programs_fill() -> None:
+    assert needs_more_callers(rounds(usage("a", machine=4), [usage("a", machine=4)])[:1])
 
 
 def test_usage_is_the_growth_of_the_counters_per_second_of_load() -> None:

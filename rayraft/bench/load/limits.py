@@ -42,7 +42,9 @@ def needs_more_callers(rounds: Sequence[PeakRound]) -> bool:
     """Return whether more caller processes than in the last round may raise the throughput."""
     last = rounds[-1]
     has_one_machine = len({usage.hardware for usage in last.processes}) == 1
-    if not last.rate or (has_one_machine and _is_machine_full(last.leader)):
+    # On a machine that other programs fill, more callers still win a larger share of its cores.
+    own_cores = sum(usage.process_cores for usage in last.processes)
+    if not last.rate or (has_one_machine and own_cores >= SATURATED * last.leader.cores):
         return False
     return len(rounds) == 1 or last.rate >= MIN_GAIN * rounds[-2].rate
 
