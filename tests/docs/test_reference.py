@@ -24,6 +24,7 @@ INTERNAL_VARIABLES = {
     # A benchmark passes these to its own child processes.
     "RAYRAFT_BENCH_COMMAND",
     "RAYRAFT_BENCH_DIRECTORY_TAG",
+    "RAYRAFT_BENCH_HOST",
     "RAYRAFT_BENCH_ROUND_TRIPS",
     # Chaos runs set this for their nodes.
     "RAYRAFT_TEST_BACKGROUND_SYNC",
