@@ -245,7 +245,7 @@ class Report:
 
     def _describe_network(self) -> str:
         measured = ", ".join(f"{ms:.2f} ms to machine {to}" for to, ms in self.surroundings["round_trip_ms"].items())
-        return f"measured round trip from machine 1: {measured}"
+        return f"the machines are emulated, and share one host's cores; measured round trip from machine 1: {measured}"
 
     def medians(self, width: int = TEXT_WIDTH) -> Table:
         """Return a table of all metrics with their medians and ranges, for a console with ``width`` columns."""
