@@ -318,7 +318,7 @@ def test_bench_validates_outputs_and_options_before_measuring(
 def test_bench_saves_a_partial_report_if_the_run_fails(
     tmp_path: Path, no_ray: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def run(plan: Plan, names: list[str], console: object, repeats: int, report: Report) -> None:
+    def run(plan: Plan, names: list[str], console: object, repeats: int, report: Report, **_: object) -> None:
         report.add(0, "kills", kills(0.1, 0.1))
         report.ended_early = "in section memory: NoQuorum: nobody leads"
         raise NoQuorum("nobody leads")

@@ -14,6 +14,7 @@ import ray
 
 from rayraft.bench.load.bottleneck import warn
 from rayraft.bench.report.paths import CallPath, disturbances
+from rayraft.client.handle import provider_of
 from rayraft.errors import RayraftError
 from rayraft.ray.admin.group import newest_leader
 from rayraft.ray.machines.disk_survey import alive_machines
@@ -160,7 +161,8 @@ def _transport(handle: Any) -> str:
     The nodes cannot say: they offer links even if a firewall keeps this process from opening one.
     """
     with contextlib.suppress(AttributeError, RayraftError):  # a sandbox or no client yet, or a sharded handle
-        endpoints = handle._access.current_client.endpoints
+        client: Any = provider_of(handle).current_client
+        endpoints = client.endpoints
         if endpoints.gateway is not None:
             return "a gateway"
         if endpoints.ray_client is not None:

@@ -7,6 +7,7 @@ import re
 import sys
 import tempfile
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, fields
 from importlib.util import find_spec
 from pathlib import Path
@@ -80,6 +81,16 @@ class Outputs:
                     f"{spell(name)} {path} on the machine {host_name()} may not outlive the job: {reason}. Copy it "
                     "before the job ends, or choose a path on a shared file system."
                 )
+
+    def save_draft(self, draft: Report) -> None:
+        """Save the figures of a run that is still going on. `write` replaces these files, and reports any error."""
+        with suppress(OSError):
+            if self.json is not None:
+                draft.save(self.json)
+            if self.html is not None:
+                draft.save(self.html / "report.json")
+            if self.csv is not None:
+                draft.save_csv(self.csv)
 
     def write(self, report: Report, announce: Callable[[str], None] = _print_to_stderr) -> None:
         """Write the report, even a partial one. Raises RayraftError if a file fails, after writing the others."""

@@ -101,6 +101,12 @@ class ProgressDisplay:
         self.finished_so_far: Results | None = None  # what the report keeps if the current section ends early
         self.current_countdown: Countdown | None = None
         self.current_preview: Table | None = None
+        self.on_keep: Callable[[Results], None] = lambda results: None
+
+    def keep(self, results: Results) -> None:
+        """Record what the current section has finished."""
+        self.finished_so_far = results
+        self.on_keep(results)
 
     @contextlib.contextmanager
     def countdown(self, steps: int, expected_seconds_per_step: float) -> Iterator[Countdown]:

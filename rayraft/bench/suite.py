@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import replace
 from functools import partial
 from typing import Final
@@ -46,11 +46,14 @@ def run_sections(
     repeats: int = 1,
     report: Report | None = None,
     stage: ProgressDisplay | None = None,
+    *,
+    save_draft: Callable[[Report], None] = lambda draft: None,
 ) -> Report:
     """Run the sections and print their tables. Raises BadConfiguration for an unknown section.
 
     Each repeat runs all sections, so a temporary slowdown does not skew a single section. Results are added to
-    ``report`` as each section finishes, so the caller keeps them if a later section fails.
+    ``report`` as each section finishes, so the caller keeps them if a later section fails. ``save_draft`` gets a
+    copy whenever something is finished, because a process that is killed cannot save at its end.
     """
     chosen = sections if isinstance(sections, Mapping) else {name: SECTIONS[name] for name in check_sections(sections)}
     report, stage = report or Report.of(plan), stage or ProgressDisplay(console)
@@ -59,7 +62,7 @@ def run_sections(
     with reserve_machines(_max_nodes(plan, chosen), stage.print_line):
         host = report.surroundings
         host["was_idle"] = wait_until_idle(host["load_average"] / host["cores"])
-        return _run_and_print_sections(plan, expand_sizes(plan, chosen), console, repeats, report, stage)
+        return _run_and_print_sections(plan, expand_sizes(plan, chosen), console, repeats, report, stage, save_draft)
 
 
 def expand_sizes(plan: Plan, chosen: Mapping[str, SectionFunction]) -> dict[str, SectionFunction]:
@@ -122,6 +125,7 @@ def _run_and_print_sections(
     repeats: int,
     report: Report,
     stage: ProgressDisplay,
+    save_draft: Callable[[Report], None],
 ) -> Report:
     report.surroundings["machines"] = describe_machines()
     report.surroundings["machines_by_name"] = name_machines()
@@ -137,6 +141,7 @@ def _run_and_print_sections(
         for repeat, name in _iterate_repeats_and_sections([*chosen], repeats, stage):
             late_heading = heading if opens_with_sizes and not report.repeats else None
             stage.finished_so_far = None
+            stage.on_keep = partial(_save_with, save_draft, report, repeat, name)
             try:
                 results = chosen[name](replace(plan, repeat=repeat), stage)
             except BaseException as error:
@@ -147,6 +152,7 @@ def _run_and_print_sections(
                         _add_and_print(report, repeat, name, stage.finished_so_far, console, late_heading)
                     stage.print_line(f"The run ended early in section {section_label(name)}.")
                 raise
+            stage.keep(results)
             _add_and_print(report, repeat, name, results, console, late_heading)
     finally:
         plan.shut_down_shared_group()
@@ -159,6 +165,13 @@ def _run_and_print_sections(
     if repeats > 1:
         console.print(report.medians(console.width))
     return report
+
+
+def _save_with(save_draft: Callable[[Report], None], report: Report, repeat: int, name: str, results: Results) -> None:
+    reason = f"in or after section {section_label(name)}: the run was killed, or is still going on"
+    draft = Report(report.surroundings, report.settings, [{**each} for each in report.repeats], reason)
+    draft.add(repeat, name, results)
+    save_draft(draft)
 
 
 def _add_and_print(

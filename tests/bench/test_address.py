@@ -105,6 +105,7 @@ def test_silent_server_is_accepted_with_tls(monkeypatch: pytest.MonkeyPatch) -> 
         assert check_address(location) is None
 
 
+@pytest.mark.long  # grpcio is not in the test extra
 def test_ports_of_the_head_and_of_ray_client_are_told_apart() -> None:
     with grpc_server(HEAD_SERVICE_METHOD) as head, grpc_server("/ray.rpc.RayletDriver/Init") as client:
         check_address(head)

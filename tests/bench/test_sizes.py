@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import io
+import json
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
@@ -17,6 +19,7 @@ from rayraft.bench import suite
 from rayraft.bench.leader_placement import machine_order
 from rayraft.bench.load.limits import PeakRound, find_limit, needs_more_callers
 from rayraft.bench.load.usage import Counters, Usage
+from rayraft.bench.outputs import Outputs
 from rayraft.bench.plan import Plan
 from rayraft.bench.report.html_report import render_fragment
 from rayraft.bench.report.report import Report
@@ -155,6 +158,19 @@ def test_interrupted_comparison_keeps_prints_and_saves_the_finished_sizes(
     assert "ended early" in render_fragment(report)
     report.save_csv(tmp_path / "run.csv")
     assert f"curve.sizes.{stop_at}.peak" in (tmp_path / "run.csv").read_text()
+
+
+def test_finished_sizes_are_on_disk_before_the_run_ends(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    """A time limit kills the benchmark together with its Ray, so nothing is saved afterward."""
+    outputs = Outputs(json=tmp_path / "run.json", csv=tmp_path / "run.csv", html=tmp_path / "out")
+    monkeypatch.setattr(suite, "run_sections", partial(suite.run_sections, save_draft=outputs.save_draft))
+    with pytest.raises(KeyboardInterrupt):
+        run_curve(monkeypatch, Console(quiet=True), Report.of(Plan()), 3)
+    for file in tmp_path / "run.json", tmp_path / "out" / "report.json":
+        saved = json.loads(file.read_text())
+        assert "was killed" in saved["ended_early"]
+        assert [size["nodes"] for size in saved["repeats"][0]["curve"]["sizes"]] == [1, 3]
+    assert "curve.sizes.3.peak" in (tmp_path / "run.csv").read_text()
 
 
 def test_given_rate_is_a_lower_bound_and_no_heavier_load_is_sent(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -85,9 +85,9 @@ class Comparison:
             self._curves += [Curve(name, plan.nodes, points, summary.machines) for name, points in measured.items()]
             if plan.rate:
                 self._add_size(replace(summary, peak=measured["rayraft"][0].achieved))
-            stage.finished_so_far = self.results()
+            stage.keep(self.results())
             self._intact &= target.verify().intact
-            stage.finished_so_far = self.results()
+            stage.keep(self.results())
 
     def results(self) -> Results:
         peers = Systems([*self._started], {**self._left_out})
@@ -99,7 +99,7 @@ class Comparison:
     def _add_size(self, summary: SizeSummary) -> None:
         self._sizes.append(summary)
         results = self.results()
-        self._stage.finished_so_far = results
+        self._stage.keep(results)
         self._stage.preview(replace(sizes_results(results.details["sizes"]), notes=()).table())
 
     def _measure_curves(self, plan: Plan, target: GroupUnderTest, summary: SizeSummary) -> dict[str, list[CurvePoint]]:

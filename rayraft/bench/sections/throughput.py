@@ -265,7 +265,7 @@ def nodes(plan: Plan, stage: ProgressDisplay) -> Results:
     measured: dict[int, ThroughputResult] = {}
     for count in plan.group_sizes:
         measured[count] = _measure_batched(replace(alone, nodes=count), stage, pipe=plan.group_pipes)
-        stage.finished_so_far = group_size_results({**measured})
+        stage.keep(group_size_results({**measured}))
     return group_size_results(measured)
 
 

@@ -337,7 +337,7 @@ def _run(options: Mapping[str, Any], *, quick: bool = False) -> None:
     report = Report.of(request.plan)
     try:
         with with_archive_store(request.plan, names, address) as plan, bench_session(address) as console:
-            run_sections(plan, names, console, request.repeats, report)
+            run_sections(plan, names, console, request.repeats, report, save_draft=outputs.save_draft)
     except BaseException:
         try:
             outputs.write(report, typer.echo)
