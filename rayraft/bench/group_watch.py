@@ -19,6 +19,7 @@ from rayraft.errors import RayraftError
 from rayraft.ray.admin.group import newest_leader
 from rayraft.ray.machines.disk_survey import alive_machines
 from rayraft.ray.machines.placement import UNCONSTRAINED_PLACEMENT
+from rayraft.ray.private import is_ray_client
 from rayraft.ray.spec import NodeReport
 
 REPLY_TIMEOUT_SECONDS: Final = 10.0
@@ -149,7 +150,7 @@ def _look(handle: Any) -> ReportsByShard:
 def _this_machine() -> str:
     """Return the name of this process's machine, or an empty string if it is not in the Ray cluster."""
     with contextlib.suppress(Exception):
-        if ray.is_initialized() and not ray.util.client.ray.is_connected():
+        if ray.is_initialized() and not is_ray_client():
             here = ray.get_runtime_context().get_node_id()
             return next(each.name for each in alive_machines(UNCONSTRAINED_PLACEMENT.label) if here in each.ray_nodes)
     return ""

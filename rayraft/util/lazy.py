@@ -31,6 +31,7 @@ _MODULES_THAT_IMPORT_RAY = (
     "rayraft.ray.startup.restore",
     "rayraft.ray.startup.start",
     "rayraft.ray.task_keys",
+    "rayraft.ray.durable.decorator",
 )
 _is_fully_loaded = False
 _ray_import_lock = PerProcess(threading.RLock)
