@@ -62,11 +62,13 @@ def node_far_behind_gets_the_snapshot_in_chunks(ledger: rayraft.Handle) -> None:
             ledger.mark(os.urandom(5_000).hex())  # 3 MB: several chunks
         until(lambda: first_index(ledger, leader) > before.last_index + 100, what="the cut of the leader's log")
     finally:
-        os.kill(pid, signal.SIGCONT)
+        os.kill(pid, signal.SIGKILL)  # if it resumed, the entries in its socket could reach past the cut
 
     def has_installed_one() -> bool:
         found = report(ledger, follower)
-        return found is not None and found.replica.counters.snapshots_installed > before.counters.snapshots_installed
+        if found is None or found.pid == pid or found.replica is None:
+            return False
+        return found.replica.counters.snapshots_installed >= 1
 
     until(has_installed_one, what="the snapshot's arrival")
     assert_equal_states(ledger)
