@@ -58,6 +58,13 @@ def test_soak_runs_only_generated_tests_on_other_seeds(tmp_path: Path) -> None:
     assert re.findall("got (.*)", run_pytest(tmp_path, source, "-s", "--soak", "70").stdout) == ["70 71 72"]
 
 
+@pytest.mark.long
+def test_test_with_the_soak_marker_runs_only_in_a_soak(tmp_path: Path) -> None:
+    source = "@pytest.mark.soak\ndef test_slow(): pass\ndef test_other(): pass"
+    assert re.findall(r"::(\w+) PASSED", run_pytest(tmp_path, source, "-v").stdout) == ["test_other"]
+    assert re.findall(r"::(\w+) PASSED", run_pytest(tmp_path, source, "-v", "--soak", "0").stdout) == ["test_slow"]
+
+
 def run(directory: Path, *command: str) -> str:
     environment = {"PATH": os.environ["PATH"]}  # without the variables of an outer make
     return subprocess.run(command, cwd=directory, env=environment, capture_output=True, text=True, check=True).stdout
