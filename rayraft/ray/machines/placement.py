@@ -88,6 +88,11 @@ class Machine:
     has_gpu: bool = False  # or another accelerator
 
     @property
+    def is_draining(self) -> bool:
+        """Whether the machine is about to leave. Ray starts no task or actor on it."""
+        return self.drain_deadline is not None
+
+    @property
     def zone(self) -> str:
         return self.labels.get(ZONE_LABEL, "")
 
@@ -172,7 +177,7 @@ def eligible_machines(machines: Iterable[Machine], rules: Placement) -> list[Mac
     fitting = [
         machine
         for machine in machines
-        if machine.drain_deadline is None
+        if not machine.is_draining
         and all(_selector_matches(selector, machine.labels.get(key)) for key, selector in rules.where.items())
     ]
     if not rules.machines:
@@ -360,7 +365,7 @@ def _not_enough_machines_error(
     used = f", of which its existing nodes use {', '.join(sorted(map(str, set(homes.values()))))}" if homes else ""
     what = f"{needed} more" if homes else f"{needed}"
     if not candidates:
-        there = ", ".join(f"{each.name}{' (draining)' * (each.drain_deadline is not None)}" for each in up) or "none"
+        there = ", ".join(f"{each.name}{' (draining)' * each.is_draining}" for each in up) or "none"
         return NotEnoughMachines(
             f"group {group!r} found no machine{fitting} (machines: {there}). Name machines by label, address or "
             "hostname. `ray status` shows which are up"
