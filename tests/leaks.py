@@ -1,7 +1,8 @@
-"""A pytest plugin that keeps one test's clients, class registrations and threads out of later tests.
+"""A pytest plugin that keeps one test's clients, class registrations, log records and threads out of later tests.
 
-After a test, it closes the clients that the test created and restores the class registries. A thread cannot be stopped
-from outside, so a test that leaves one running fails. Whatever a fixture creates lasts as long as the fixture's scope.
+After a test, it closes the clients that the test created, logs the errors that it did not retrieve, and restores the
+class registries. A thread cannot be stopped from outside, so a test that leaves one running fails. Whatever a fixture
+creates lasts as long as the fixture's scope.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from weakref import WeakSet
 import pytest
 
 from rayraft.client.client import Client, live_clients
+from rayraft.client.unretrieved import report_unretrieved
 from rayraft.machine.code.canonical import _canonical_classes
 from rayraft.machine.code.former_names import classes_by_former_name
 from rayraft.machine.code.modules import restoring_overlay
@@ -92,6 +94,7 @@ def _isolated(scope: str) -> Iterator[Snapshot]:
     try:
         yield _snapshots[scope]
     finally:
+        report_unretrieved()  # otherwise a garbage collection would log them during a later test
         _snapshots.pop(scope).restore_registries()
 
 

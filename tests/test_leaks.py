@@ -12,6 +12,7 @@ import pytest
 FIRST_MODULE = """
 import threading, pytest, rayraft, tests.leaks
 from rayraft.client.client import Client
+from rayraft.client.unretrieved import ErrorTracker, report_unretrieved
 from rayraft.machine.code.former_names import classes_by_former_name
 from rayraft.machine.code.purpose import Purpose
 from rayraft.machine.code.canonical import canonical_classes, canonicalize
@@ -48,6 +49,12 @@ def test_leak_is_removed(): assert not remains("test")
 def test_late_fixture(request): request.getfixturevalue("session")
 def test_lazy_client(module): plant("lazy")
 def test_fixtures_survive(): assert remains("session") and remains("module") and not planted["lazy"][0].closed
+def test_unretrieved_error(): planted["error"] = ErrorTracker((0,), set(), lambda _: ("method", KeyError()))
+
+def test_its_record_is_not_logged_here(caplog):
+    report_unretrieved()
+    assert not caplog.text
+
 def test_exiting_thread(): threading.Timer(0.05, int).start()
 def test_thread(): leak_thread()
 
@@ -72,7 +79,7 @@ def test_leaks_are_removed_or_fail_only_the_leaking_test(tmp_path: Path) -> None
     command = [sys.executable, "-m", "pytest", "-p", "tests.leaks", "-o", "markers=long"]
     environment = os.environ | {"PYTHONPATH": str(Path(__file__).parents[1]), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
     done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, check=False)
-    assert "1 failed, 9 passed, 1 error" in done.stdout, done.stdout
+    assert "1 failed, 11 passed, 1 error" in done.stdout, done.stdout
     assert "ERROR test_first.py::test_thread" in done.stdout
     assert "the test leaked the thread 'planted'" in done.stdout
     assert not done.stderr
