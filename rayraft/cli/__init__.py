@@ -28,7 +28,7 @@ COMMANDS_BY_PANEL: Final = {
         "bench": ("lab.bench", "Measure latency, throughput and failover time."),
         "list": ("ray_status", "List the running groups and their nodes."),
         "status": ("status", "Show the state of each node in a group, and any problems."),
-        "scale": ("operations", "Change the number of nodes without downtime."),
+        "scale": ("members", "Change the number of nodes without downtime."),
         "shutdown": ("operations", "Stop a group and keep its data on disk."),
     },
     common.HELP_PANEL_MONITORING: {
@@ -38,6 +38,8 @@ COMMANDS_BY_PANEL: Final = {
         "monitoring": ("monitoring", "Write Prometheus alert rules and a Grafana dashboard."),
     },
     common.HELP_PANEL_OPERATIONS: {
+        "replace": ("members", "Replace a node with a new one, or move it to another machine."),
+        "remove": ("members", "Remove a node from its group, and keep its data on disk."),
         "restart": ("operations", "Perform a rolling restart of all nodes."),
         "upgrade": ("operations", "Upgrade the object's class without downtime."),
         "reshard": ("reshard", "Change the number of shards without downtime."),

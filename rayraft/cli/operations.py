@@ -1,9 +1,7 @@
-"""Admin commands for a group: `scale`, `restart`, `upgrade`, `snapshot`, `shutdown` and `forget`."""
+"""Admin commands for a group: `restart`, `upgrade`, `snapshot`, `shutdown` and `forget`."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -18,63 +16,18 @@ from rayraft.cli.common import (
     JsonFlag,
     RayAddressOption,
     TimeoutOption,
-    check_node_count,
     command,
     find_class,
     flag,
-    plural,
     print_json,
-    stderr_console,
     stdout_console,
 )
+from rayraft.cli.progress import progress_line
 from rayraft.errors import BadConfiguration
-from rayraft.raft.types import Configuration
 from rayraft.ray.admin.cluster import forget as forget_object
 from rayraft.ray.admin.environments import checked_runtime_env
-from rayraft.ray.admin.scale_and_restart import Progress
 from rayraft.ray.session import ray_session
 from rayraft.ray.sharding.object_cluster import find_groups, find_object, shut_down_object
-
-
-@contextmanager
-def _progress_line() -> Iterator[Progress]:
-    """Show progress on stderr: a single updating line on a terminal, otherwise one line per update."""
-    if not stderr_console.is_terminal:
-        yield lambda text: stderr_console.print(escape(text))
-        return
-    with stderr_console.status("") as status:
-        yield lambda text: status.update(escape(text))
-
-
-def _with_shard_prefix(progress: Progress, group: str) -> Progress:
-    """Prefix each progress line with the group name if the group is a shard."""
-    return (lambda text: progress(f"{group}: {text}")) if "#" in group else progress
-
-
-@command(HELP_PANEL_ESSENTIALS)
-def scale(
-    name: GroupNameArgument,
-    nodes: Annotated[
-        int, typer.Argument(metavar="N", help="New number of nodes: 1, 3, 5, 7 or 9.", callback=check_node_count)
-    ],
-    timeout: TimeoutOption = 600.0,
-    address: RayAddressOption = None,
-) -> None:
-    """Change the number of nodes without downtime.
-
-    New nodes catch up as learners before they vote. When scaling down, unreachable nodes are removed first. Prints the
-    resulting voters. If the command is interrupted, run it again.
-    """
-    scaled: dict[str, Configuration] = {}
-    with ray_session(address, local=False), _progress_line() as progress:
-        # A reshard may add shards of the old size meanwhile.
-        while groups := [group for group in find_groups(name) if group._display_name not in scaled]:
-            for each in groups:
-                on_progress = _with_shard_prefix(progress, each._display_name)
-                scaled[each._display_name] = each.scale(nodes, timeout_s=timeout, on_progress=on_progress)
-    for group, configuration in scaled.items():
-        voters = configuration.voters
-        typer.echo(f"{group} has {plural(len(voters), 'voter')}: {', '.join(map(str, voters))}")
 
 
 @command(HELP_PANEL_OPERATIONS)
@@ -107,7 +60,7 @@ def restart(
     """
     environment = None if runtime_env is None else _read_runtime_env(runtime_env)
     # Pass it as the job's environment, because Ray only uploads local directories for a job.
-    with ray_session(address, local=False, runtime_env=environment), _progress_line() as progress:
+    with ray_session(address, local=False, runtime_env=environment), progress_line() as progress:
         find_object(name).restart_nodes(
             allow_downtime=allow_downtime,
             timeout_s=timeout,

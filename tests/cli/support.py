@@ -33,7 +33,7 @@ def no_ray(monkeypatch: pytest.MonkeyPatch) -> None:
     def session(address: str | None = None, **options: object) -> Iterator[None]:
         yield
 
-    for module in (cli.ray_status, cli.operations):
+    for module in (cli.ray_status, cli.operations, cli.members):
         monkeypatch.setattr(module, "ray_session", session)
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable
 from itertools import pairwise
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -89,7 +90,7 @@ def test_group_is_scaled_upgraded_and_restarted_under_load(
 ) -> None:
     handle = start_group(Ledger, NAME, nodes=1, timeout_s=60)
     with Marker(handle, "m") as marker:
-        for step in (scale_up_past_an_orphan_actor, upgrade_the_class, restart_every_process):
+        for step in (scale_up_past_an_orphan_actor, upgrade_the_class, restart_every_process, replace_the_leader):
             marker.wait_for_more(21)  # the first of them may have been applied before the previous step ended
             step(handle)
         marker.wait_for_more(20)
@@ -148,6 +149,17 @@ def restart_every_process(handle: rayraft.Handle) -> None:
     until(lambda: handle.cluster.leader() == leader, what="the preferred leader leads again")
 
 
+def replace_the_leader(handle: rayraft.Handle) -> None:
+    old, _ = handle.cluster.leader_report()
+    leader = old.node_id
+    output = cli("replace", NAME, str(leader))
+    assert f"replaced node {leader} with node 5 (on {old.home})" in output
+    assert f"removed node {leader}; its data remains in {old.directory} on {old.home}" in output
+    assert f"still in use by {NAME}: {old.home}" in output
+    assert sorted(find_nodes(NAME)) == sorted({1, 3, 4, 5} - {leader})
+    assert any(Path(old.directory).iterdir())
+
+
 def unsafe_changes_are_refused_until_the_dead_node_is_gone(handle: rayraft.Handle) -> None:
     cluster, before = handle.cluster, pids(handle)
     dead = next(node for node in before if node != cluster.leader())
@@ -159,6 +171,9 @@ def unsafe_changes_are_refused_until_the_dead_node_is_gone(handle: rayraft.Handl
     with pytest.raises(rayraft.UpgradeFailed, match=rf"could not confirm.*node {dead}"):
         cluster.upgrade(Revised)
     assert cluster.upgrade(Revised, without_absent=True) == 2
+    output = cli("remove", NAME, str(dead))
+    assert re.search(rf"removed node {dead}, which was down; any data that it had remains in \S+/node-{dead} ", output)
+    assert dead not in cluster.configuration().members()
     (kept,) = cluster.scale(1).voters
     assert kept != dead
     assert list(find_nodes(NAME)) == [kept]

@@ -1,0 +1,197 @@
+"""Commands that change a group's members: `scale`, `replace` and `remove`."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Annotated, Final
+
+import typer
+from rich.markup import escape
+
+from rayraft.cli.common import (
+    HELP_PANEL_ESSENTIALS,
+    HELP_PANEL_OPERATIONS,
+    GroupNameArgument,
+    RayAddressOption,
+    TimeoutOption,
+    check_node_count,
+    command,
+    fail,
+    plural,
+    stderr_console,
+)
+from rayraft.cli.node_homes import (
+    NodeHome,
+    describe_removed_node,
+    describe_vacated_machines,
+    list_nodes,
+    machines_in_use,
+    node_homes,
+)
+from rayraft.cli.progress import progress_line
+from rayraft.errors import BadConfiguration
+from rayraft.raft.types import Configuration, NodeId
+from rayraft.ray.admin.cluster import Cluster
+from rayraft.ray.admin.deadlines import poll
+from rayraft.ray.discovery.names import is_shard, object_name_of
+from rayraft.ray.machines.placement import Place
+from rayraft.ray.session import ray_session
+from rayraft.ray.sharding.object_cluster import find_groups
+
+VOTER_RETURN_SECONDS: Final = 10.0  # a voter whose process is only restarting does not count as down
+
+ShardOrGroupArgument = Annotated[
+    str, typer.Argument(metavar="NAME", help="Name of the group, or of one shard, such as kv#1.")
+]
+# Text, so that an error can list the group's nodes whatever was given.
+NodeArgument = Annotated[str, typer.Argument(metavar="NODE", help="ID of the node, as shown by `rayraft status`.")]
+
+
+@command(
+    HELP_PANEL_ESSENTIALS, exit_codes="0 on success, 1 on failure or if a voter is still down, 2 on a usage error."
+)
+def scale(
+    name: GroupNameArgument,
+    nodes: Annotated[
+        int, typer.Argument(metavar="N", help="New number of nodes: 1, 3, 5, 7 or 9.", callback=check_node_count)
+    ],
+    timeout: TimeoutOption = 600.0,
+    address: RayAddressOption = None,
+) -> None:
+    """Change the number of nodes without downtime.
+
+    New nodes catch up as learners before they vote. When scaling down, nodes that are unreachable or on draining
+    machines are removed first. Prints the resulting voters, where the data of each removed node remains, and which
+    machines are now free. If the command is interrupted, run it again.
+    """
+    scaled: set[str] = set()
+    vacated: set[Place] = set()
+    problems: list[str] = []
+    with ray_session(address, local=False):
+        # A reshard may add shards of the old size meanwhile.
+        while groups := [group for group in find_groups(name) if group._display_name not in scaled]:
+            for group in groups:
+                before = node_homes(group)
+                with progress_line(_shard_prefix(group)) as progress:
+                    configuration = group.scale(nodes, timeout_s=timeout, on_progress=progress)
+                scaled.add(group._display_name)
+                vacated |= _print_members(group, configuration, before)
+                if problem := _describe_down_voters(group, configuration, VOTER_RETURN_SECONDS):
+                    problems.append(problem)
+        _print_vacated_machines(name, vacated)
+    if problems:
+        fail(". ".join(problems))
+
+
+@command(HELP_PANEL_OPERATIONS)
+def replace(
+    name: ShardOrGroupArgument,
+    node: NodeArgument,
+    machine: Annotated[
+        str | None,
+        typer.Option(
+            "--machine",
+            metavar="MACHINE",
+            help="Label, address or hostname of the new node's machine. Default: a free machine, or else that of NODE.",
+        ),
+    ] = None,
+    directory: Annotated[
+        Path | None,
+        typer.Option(metavar="DIR", help="An empty directory for the new node. Default: one in the group's data_dir."),
+    ] = None,
+    timeout: TimeoutOption = 600.0,
+    address: RayAddressOption = None,
+) -> None:
+    """Replace a node with a new one, or move it to another machine.
+
+    NODE may be down, or be the leader. The new node gets a new ID, and copies the data before NODE is removed. Prints
+    where the old data remains, and whether its machine is now free. If the command is interrupted, run it again.
+    """
+    with ray_session(address, local=False):
+        group = _find_single_group(name)
+        before = node_homes(group)
+        old = _parse_member(group, node, before)
+        with progress_line() as progress:
+            progress(f"starting a replacement for node {old}")
+            new = group.replace_node(old, machine=machine, directory=directory, timeout_s=timeout)
+        typer.echo(f"replaced node {old} with node {list_nodes([new], node_homes(group))}")
+        _print_outcome(group, before)
+
+
+@command(HELP_PANEL_OPERATIONS)
+def remove(
+    name: ShardOrGroupArgument, node: NodeArgument, timeout: TimeoutOption = 600.0, address: RayAddressOption = None
+) -> None:
+    """Remove a node from its group, and keep its data on disk.
+
+    NODE may be down, or be the leader. The group shrinks, so it may tolerate fewer failures: to keep its size, use
+    `rayraft replace`. A removed node cannot rejoin. Prints where its data remains, and whether its machine is now free.
+    """
+    with ray_session(address, local=False):
+        group = _find_single_group(name)
+        before = node_homes(group)
+        group.remove_node(_parse_member(group, node, before), timeout_s=timeout)
+        _print_outcome(group, before)
+
+
+def _find_single_group(name: str) -> Cluster:
+    groups = find_groups(name)
+    if len(groups) > 1:
+        shards = ", ".join(group._display_name for group in groups)
+        raise BadConfiguration(f"{name!r} is sharded, and each shard has its own nodes: name one of {shards}")
+    return groups[0]
+
+
+def _parse_member(group: Cluster, text: str, homes: Mapping[NodeId, NodeHome]) -> NodeId:
+    members = group.configuration().members()
+    if text not in map(str, members):
+        raise BadConfiguration(
+            f"{group._display_name!r} has no node {text!r}: use one of the IDs {list_nodes(members, homes)}"
+        )
+    return int(text)
+
+
+def _shard_prefix(group: Cluster) -> str:
+    return f"{group._display_name}: " if is_shard(group._display_name) else ""
+
+
+def _print_outcome(group: Cluster, before: Mapping[NodeId, NodeHome]) -> None:
+    """Print the result of changing one node. Other voters that are down do not make that change a failure."""
+    configuration = group.configuration()
+    vacated = _print_members(group, configuration, before)
+    _print_vacated_machines(group.name, vacated)
+    if problem := _describe_down_voters(group, configuration, wait_s=0.0):
+        stderr_console.print(f"[yellow]warning:[/] {escape(problem)}")
+
+
+def _print_members(group: Cluster, configuration: Configuration, before: Mapping[NodeId, NodeHome]) -> set[Place]:
+    """Print the voters and the nodes that are gone. Return the machines that those have left."""
+    voters = configuration.voters
+    typer.echo(f"{group._display_name} has {plural(len(voters), 'voter')}: {', '.join(map(str, voters))}")
+    remaining = {*configuration.members(), *group.nodes}
+    removed = {node: home for node, home in before.items() if node not in remaining}
+    for node, home in removed.items():
+        typer.echo(_shard_prefix(group) + describe_removed_node(node, home))
+    return {home.machine for home in removed.values() if home.machine is not None}
+
+
+def _print_vacated_machines(name: str, vacated: set[Place]) -> None:
+    if vacated:
+        for line in describe_vacated_machines(object_name_of(name), vacated, machines_in_use(name)):
+            typer.echo(line)
+
+
+def _describe_down_voters(group: Cluster, configuration: Configuration, wait_s: float) -> str:
+    """Name the voters that stay down for ``wait_s`` seconds, and the remedy. Return "" if all are up."""
+    for _ in poll(wait_s, pause=0.5):
+        homes = node_homes(group)
+        down = [node for node in configuration.voters if node not in homes or not homes[node].is_up]
+        if not down:
+            return ""
+    name = group._display_name
+    return (
+        f"{name} has {plural(len(down), 'voter')} down: {list_nodes(down, homes)}. See why with `rayraft status "
+        f"{shlex.quote(name)}`, or run `rayraft replace {shlex.quote(name)} {down[0]}`"
+    )
