@@ -52,6 +52,18 @@ class Verdict:
         return self.history.verdict is Judgement.LINEARIZABLE and not self.lost and not self.repeated
 
 
+def check_operations(log: OperationLog, final: dict[str, Any] | None, invoked: float, returned: float) -> Verdict:
+    """Check the operations, and the ``final`` state if there is one, which was read between these two times."""
+    history, lost = log.history(), []
+    if final is not None:
+        lost = lost_commands(history, final, invoked)
+        for key in history.by_key():
+            history.operations.append(Operation("final", Kind.READ, key, None, final.get(key), invoked, returned))
+    limits = Limits(max_transitions=5_000_000, deadline=time.monotonic() + seconds_left())
+    report = check(history, KeyValueEntry(), limits)
+    return Verdict(len(log.acknowledged), report, lost, duplicated_commands(final or {}))
+
+
 class Group:
     """The group under test and its clients. Call `poll` regularly to read new journal records.
 
@@ -280,14 +292,7 @@ class Group:
         """Check the history, and the ``final`` state if there is one. Its read began at ``read_at``."""
         now = time.monotonic()
         self.poll()
-        history, lost = self.books.history(), []
-        if final is not None:
-            lost = lost_commands(history, final, read_at)
-            for key in history.by_key():
-                history.operations.append(Operation("final", Kind.READ, key, None, final.get(key), read_at, now))
-        limits = Limits(max_transitions=5_000_000, deadline=time.monotonic() + seconds_left())
-        report = check(history, KeyValueEntry(), limits)
-        return Verdict(len(self.books.acknowledged), report, lost, duplicated_commands(final or {}))
+        return check_operations(self.books, final, read_at, now)
 
     def transfer_to(self, machine: int) -> NodeObservation:
         """Transfer leadership to the node on ``machine``, and return its report once it is leader."""

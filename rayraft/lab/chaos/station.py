@@ -104,11 +104,8 @@ def start_daemon_thread(target: Callable[..., None], *arguments: Any) -> threadi
     return thread
 
 
-class Station:
-    """The actor that runs test clients on one machine and records the status of the machine's nodes.
-
-    A restarted machine gets new clients.
-    """
+class Clients:
+    """The test clients of one machine. They run on threads of this process, and record their calls in a journal."""
 
     def __init__(
         self, machine: int, group: str, directory: Path, plan: ClientPlan, gateway: GatewayAccess | None
@@ -123,9 +120,6 @@ class Station:
             )
         if plan.bulk and plan.clients_on(machine):
             start_daemon_thread(self._rewrite_blocks, name + BULK_CLIENT_SUFFIX, gateway_for(gateway, machine))
-        start_daemon_thread(self._observe_local_nodes)
-
-    # --- clients ------------------------------------------------------------------------------------------------------
 
     def _run_client(self, client: str, reads: bool, gateway: GatewayAccess | None) -> None:
         """Make sequential calls until the `STOP_SIGNAL_FILE` exists. Unless ``reads`` is set, send only commands."""
@@ -164,7 +158,18 @@ class Station:
             ended = time.monotonic()
             self._journal.write(Call(ended, Operation(client, kind, key, given, output, begun, ended)))
 
-    # --- observer -----------------------------------------------------------------------------------------------------
+
+class Station(Clients):
+    """The actor that runs test clients on one machine and records the status of the machine's nodes.
+
+    A restarted machine gets new clients.
+    """
+
+    def __init__(
+        self, machine: int, group: str, directory: Path, plan: ClientPlan, gateway: GatewayAccess | None
+    ) -> None:
+        super().__init__(machine, group, directory, plan, gateway)
+        start_daemon_thread(self._observe_local_nodes)
 
     def _observe_local_nodes(self) -> None:
         """Run one observer thread per group, including groups that start later."""

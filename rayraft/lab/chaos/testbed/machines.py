@@ -23,6 +23,7 @@ import contextlib
 import enum
 import multiprocessing
 import os
+import re
 import secrets
 import shutil
 import signal
@@ -143,6 +144,10 @@ class Machine:
     def up(self) -> bool:
         return self.holder is not None
 
+    def create_directories(self) -> None:
+        self.disk.mkdir(parents=True)
+        (self.room / "ray").mkdir()
+
     def enter(self, *, processes: bool = True) -> list[str]:
         """Return the command prefix that runs a command on this machine."""
         if not self.up:
@@ -256,8 +261,7 @@ class Machines:
         for name in RAY_OPTIONAL_MODULES if self._ray_options is not None and self._ray_options.minimal else ():
             (self._hidden_modules / f"{name}.py").write_text("raise ModuleNotFoundError(__name__, name=__name__)\n")
         for machine in (*self.machines.values(), self._machine_without_rayraft):
-            machine.disk.mkdir(parents=True)
-            (machine.room / "ray").mkdir()
+            machine.create_directories()
         (self._machine_without_rayraft.room / "sitecustomize.py").write_text(_HIDE_RAYRAFT_SCRIPT)
         for i, size in self.small_disks.items():
             _run("mount", "-t", "tmpfs", "-o", f"size={size}", "tmpfs", str(self.machines[i].disk))
@@ -300,15 +304,11 @@ class Machines:
 
     def stop_machine(self, i: int) -> None:
         """Shut the machine down as Kubernetes deletes a pod: its raylet gets SIGTERM and leaves the Ray cluster."""
-
-        def raylets() -> list[Process]:
-            return [each for each in self.processes(i) if each.command.partition(" ")[0].endswith("/raylet")]
-
-        for raylet in raylets():
+        for raylet in self._raylets(i):
             with contextlib.suppress(ProcessLookupError):
                 os.kill(raylet.id, signal.SIGTERM)
         with contextlib.suppress(BedError):  # killed after the grace period
-            wait_for(lambda: not raylets(), SHUTDOWN_SECONDS, "the raylet did not exit", every_s=0.2)
+            wait_for(lambda: not self._raylets(i), SHUTDOWN_SECONDS, "the raylet did not exit", every_s=0.2)
         self.kill_machine(i)
 
     def replace_machine(self, i: int) -> None:
@@ -321,6 +321,38 @@ class Machines:
         for other in self.up:  # if the address is reused, their ARP caches still hold the old MAC address
             _run(*self.machines[other].enter(processes=False), "ip", "neigh", "flush", "to", self.machines[i].address)
         self.start_machine(i)
+
+    def add_machine(self) -> int:
+        """Start one more machine, with an empty disk, and return its index."""
+        i = max(*self.machines, self._machine_without_rayraft.index) + 1
+        self.machines[i] = Machine(i, _address(i), self.base / f"m{i}")
+        self.machines[i].create_directories()
+        self.start_machine(i)
+        return i
+
+    def drain(self, i: int, notice_s: int) -> None:
+        """Tell Ray that the machine will be taken away in ``notice_s`` seconds, as a spot notice does."""
+        reason = ["--reason=DRAIN_NODE_REASON_PREEMPTION", "--reason-message=the machine is being reclaimed"]
+        target = [f"--address={self.head}", f"--node-id={self._ray_node_id(i)}"]
+        self.run(HEAD, [*ray_command(), "drain-node", *target, *reason, f"--deadline-remaining-seconds={notice_s}"])
+
+    def terminate_machine(self, i: int) -> None:
+        """Power off the machine and erase its disk, as when a cloud instance with a local disk is terminated."""
+        self.kill_machine(i)
+        for entry in self.machines[i].disk.iterdir():
+            if entry.is_dir():
+                shutil.rmtree(entry)
+            else:
+                entry.unlink()
+
+    def _ray_node_id(self, i: int) -> str:
+        for raylet in self._raylets(i):
+            if found := re.search(r"--node_id=(\w+)", raylet.command):
+                return found[1]
+        raise BedError(f"Ray is not running on m{i}")
+
+    def _raylets(self, i: int) -> list[Process]:
+        return [each for each in self.processes(i) if each.command.partition(" ")[0].endswith("/raylet")]
 
     @contextlib.contextmanager
     def machine_without_rayraft(self) -> Iterator[int]:
