@@ -4,7 +4,6 @@
 `common.py` has the shared options and output.
 """
 
-import errno
 import importlib
 import io
 import os
@@ -16,6 +15,7 @@ from typer.core import TyperCommand, TyperGroup
 
 from rayraft.cli import common
 from rayraft.cli.common import app, fail
+from rayraft.cli.stdout import is_closed_pipe, release_stdout
 from rayraft.util.lazy import add_lazy_attributes
 from rayraft.util.portability import IS_WINDOWS, unavailable_on_windows
 
@@ -118,19 +118,23 @@ class LazyCommandGroup(TyperGroup):
         }
         self.commands = {**placeholders, **self.commands}
 
-    def main(self, *args: Any, **options: Any) -> Any:
+    def main(self, args: Any = None, *others: Any, **options: Any) -> Any:
         if IS_WINDOWS:
             options["windows_expand_args"] = False  # or a key or value such as * would be replaced by file names
             for stream in (sys.stdout, sys.stderr):
                 if isinstance(stream, io.TextIOWrapper):  # pipes and files default to a legacy code page
                     stream.reconfigure(encoding="utf-8", errors="backslashreplace")
-        return super().main(*args, **options)
+        try:
+            return super().main(args, *others, **options)
+        finally:
+            if args is not None:  # the command is not this process's own command line, so its caller continues
+                release_stdout()
 
     def invoke(self, ctx: Any) -> Any:
         try:
             return super().invoke(ctx)
         except OSError as error:
-            if IS_WINDOWS and error.errno == errno.EINVAL and error.filename is None:  # its error for a closed pipe
+            if IS_WINDOWS and is_closed_pipe(error):  # elsewhere, Typer handles this
                 os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # or the flush at exit would fail
                 raise typer.Exit(1) from None
             raise

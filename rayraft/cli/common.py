@@ -24,6 +24,7 @@ from rich.text import Text
 from typer.core import TyperCommand
 
 import rayraft
+from rayraft.cli.stdout import print_data, reserve_stdout
 from rayraft.errors import BadConfiguration, RayraftError
 from rayraft.machine.user_class import unwrap_user_class
 from rayraft.util.console import make_console, make_table
@@ -84,14 +85,28 @@ def command(
     group: typer.Typer = app,
     cls: type[TyperCommand] = CommandWithAliases,
 ) -> Callable[[Function], Function]:
-    """Register a function as a command listed under ``panel`` in --help. Its docstring is the help text."""
+    """Register a function as a command listed under ``panel`` in --help. Its docstring is the help text.
+
+    A data command, and any command that is given --json, must write its output with `print_data` or `print_json`.
+    """
 
     def register(function: Function) -> Function:
         help_text = build_help(function.__doc__, exit_codes)
-        group.command(name, cls=cls, help=help_text, rich_help_panel=panel)(with_one_line_errors(function))
+        callback = _with_reserved_stdout(with_one_line_errors(function), always=panel == HELP_PANEL_DATA)
+        group.command(name, cls=cls, help=help_text, rich_help_panel=panel)(callback)
         return function
 
     return register
+
+
+def _with_reserved_stdout(function: Function, *, always: bool) -> Function:
+    @functools.wraps(function)
+    def run(*args: Any, **options: Any) -> Any:
+        if always or options.get("as_json"):
+            reserve_stdout()
+        return function(*args, **options)
+
+    return cast("Function", run)
 
 
 def subcommands(name: str, panel: str, help: str) -> typer.Typer:
@@ -195,8 +210,14 @@ def add_cwd_to_path() -> None:
         sys.path.insert(0, os.getcwd())
 
 
-def print_json(value: Any) -> None:
-    typer.echo(json.dumps(value, indent=2, default=repr))
+def print_json(value: Any, *, indent: int | None = 2) -> None:
+    """Print ``value`` as strict JSON. Values that JSON lacks, including NaN and infinity, become their `repr`."""
+    try:
+        text = json.dumps(value, indent=indent, default=repr, allow_nan=False)
+    except ValueError:
+        finite = json.loads(json.dumps(value, default=repr), parse_constant=lambda name: repr(float(name)))
+        text = json.dumps(finite, indent=indent)
+    print_data(text)
 
 
 def print_table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> None:

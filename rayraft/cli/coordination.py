@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from typing import Annotated, Any
 
 import typer
@@ -21,6 +20,7 @@ from rayraft.cli.common import (
 from rayraft.cli.connection import CaFileOption, NameOrUrlArgument, TokenFileOption, connected
 from rayraft.cli.guarded_job import guarded_job
 from rayraft.cli.run_report import with_state_labels
+from rayraft.cli.stdout import is_closed_pipe, print_data, reserve_stdout
 from rayraft.client.handle import supports_query
 from rayraft.client.watches.watch import watch as follow
 from rayraft.coordination.locks import Lock
@@ -59,12 +59,14 @@ def lock(
     the lock is released. The command receives the fencing token in RAYRAFT_FENCE, for use with --fence and
     handle.options(fence=...).
     """
-    with guarded_job(command_line) as job, connected(name, address, token_file, ca_file) as handle:
-        held = Lock(handle, lock_name).acquire(timeout=wait)
-        if held is None:
-            fail(f"could not acquire {lock_name} within {wait:g} s")
-        with held:
-            code = job.run(held, is_leased=is_url(name))
+    with guarded_job(command_line) as job:
+        reserve_stdout()  # for COMMAND, whose guard has inherited it by now
+        with connected(name, address, token_file, ca_file) as handle:
+            held = Lock(handle, lock_name).acquire(timeout=wait)
+            if held is None:
+                fail(f"could not acquire {lock_name} within {wait:g} s")
+            with held:
+                code = job.run(held, is_leased=is_url(name))
     raise typer.Exit(code)
 
 
@@ -134,8 +136,17 @@ def watch(
     """
     with connected(name, address, token_file, ca_file) as handle:
         for change in follow(handle, prefix, key=key, after=after, old=old):
-            if as_json:
-                typer.echo(json.dumps(change._asdict(), default=repr))
-            else:
-                shown = change.key if change.key.isprintable() else repr(change.key)
-                typer.echo(f"{change.kind:6}  {shown}" + (f"  {change.value!r}" if change.kind == "put" or old else ""))
+            try:
+                _print_change(change, as_json=as_json, old=old)
+            except OSError as error:
+                if not is_closed_pipe(error):
+                    raise
+                return
+
+
+def _print_change(change: Any, *, as_json: bool, old: bool) -> None:
+    if as_json:
+        print_json(change._asdict(), indent=None)
+    else:
+        shown = change.key if change.key.isprintable() else repr(change.key)
+        print_data(f"{change.kind:6}  {shown}" + (f"  {change.value!r}" if change.kind == "put" or old else ""))

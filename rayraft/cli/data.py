@@ -29,6 +29,7 @@ from rayraft.cli.common import (
     plural,
 )
 from rayraft.cli.connection import CaFileOption, NameOrUrlArgument, TokenFileOption, connected
+from rayraft.cli.stdout import print_data
 from rayraft.client.config import check_timeout
 from rayraft.client.handle import DEFAULT_TIMEOUT_S, Handle, group_of
 from rayraft.client.results import unlogged
@@ -111,9 +112,8 @@ def get(
         values = _invoke_method(handle, "get_many", [key])  # unlike `get`, distinguishes a missing key from None
     if key not in values:
         fail(f"{handle.name!r} has no key {key!r}")
-    typer.echo(
-        format_json({"key": key, "value": values[key]}) if as_json else format_raw(values[key]), nl=not no_newline
-    )
+    output = format_json({"key": key, "value": values[key]}) if as_json else format_raw(values[key])
+    print_data(output, newline=not no_newline)
 
 
 @command(HELP_PANEL_DATA)
@@ -147,7 +147,7 @@ def put(
     with _connected_handle(name, address, token_file, ca_file, timeout, fence) as handle:
         _require_key_value_store(handle)
         _invoke_method(handle, "put", key, parsed, **({} if ttl is None else {"ttl": ttl}))
-    typer.echo(format_json({"key": key}) if as_json else "OK")
+    print_data(format_json({"key": key}) if as_json else "OK")
 
 
 def _parse_value(data: bytes, value_type: ValueType) -> Any:
@@ -182,7 +182,7 @@ def delete(
     with _connected_handle(name, address, token_file, ca_file, timeout, fence) as handle:
         _require_key_value_store(handle)
         deleted = _delete_prefix(handle, key) if prefix else int(_invoke_method(handle, "delete", key))
-    typer.echo(format_json({"deleted": deleted}) if as_json else deleted)
+    print_data(format_json({"deleted": deleted}) if as_json else str(deleted))
 
 
 def _delete_prefix(handle: Handle, prefix: str) -> int:
@@ -220,7 +220,7 @@ def scan(
         _require_key_value_store(handle)
         printed = 0
         for page in _scan_pages(handle, prefix, start, page_size, limit):
-            typer.echo("\n".join(_format_item(key, value, keys_only=keys_only, as_json=as_json) for key, value in page))
+            print_data("\n".join(_format_item(key, value, keys_only=keys_only, as_json=as_json) for key, value in page))
             printed, start = printed + len(page), page[-1][0]
         if printed == limit and _invoke_method(handle, "scan", prefix, 1, start):
             resume = shlex.quote(f"--start={start}")
@@ -280,9 +280,9 @@ def call(
             handle = handle.options(chunked=True)
         result = _invoke_method(handle, method, *args, **kwargs)
     if as_json:
-        typer.echo(format_json(result))
+        print_data(format_json(result))
     elif result is not None:
-        typer.echo(format_raw(result))
+        print_data(format_raw(result))
 
 
 def _parse_keyword_arguments(keywords: list[str]) -> dict[str, Any]:

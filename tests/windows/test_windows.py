@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from pathlib import Path
 
 import pytest
 
@@ -32,9 +33,10 @@ def test_cli_takes_arguments_literally_and_prints_utf8(served: Served) -> None:
     assert run(CLI, "scan", served.url(), ca_file=served.files.ca) == "ключ\t*\n"
 
 
-def test_cli_exits_quietly_when_its_output_pipe_is_closed(served: Served) -> None:
+def test_cli_exits_quietly_when_its_output_pipe_is_closed(served: Served, tmp_path: Path) -> None:
     served.kv.put("key", 1)
     reader, writer = os.pipe()
     os.close(reader)
     with open(writer, "wb"):
         run(CLI, "scan", served.url(), ca_file=served.files.ca, stdout=writer, exit_code=1)
+        run(CLI, "monitoring", str(tmp_path), stdout=writer, exit_code=1)  # does not reserve standard output
