@@ -26,6 +26,7 @@ from rayraft.errors import RayraftError
 from rayraft.machine.coordination.runs import FAILED
 from rayraft.ray.admin.cluster import find_cluster
 from rayraft.ray.admin.events import MergedEvent, fetch_events
+from rayraft.ray.placement_events import MachineNews, is_about_machine
 from rayraft.ray.session import ray_session
 from rayraft.ray.sharding.cluster import groups_of
 from rayraft.workflows.flows import Flows
@@ -42,7 +43,7 @@ def events(
     as_json: JsonFlag = False,
     address: RayAddressOption = None,
 ) -> None:
-    """Show a group's recent events: elections, membership changes, snapshots and failures.
+    """Show a group's recent events: elections, membership changes, drains, lost machines, snapshots and failures.
 
     Each node stores its own events on disk, timestamped by its own clock. This command merges the events of all nodes,
     across all shards of a sharded object. By default it covers the last week.
@@ -58,13 +59,16 @@ def events(
             timeline += [(event, group) for event in group_events]
             unreachable += [(group, node) for node in missing]
     since = time.time() - hours * 3600
-    timeline = sorted((event, group) for event, group in timeline if event.time >= since)
+    news = MachineNews()
+    timeline = [(event, group) for event, group in sorted(timeline) if news.admits(event.what, event.of_group)]
+    timeline = [(event, group) for event, group in timeline if event.time >= since]
     several = len(clusters) > 1
     if as_json:
         print_json([event._asdict() | ({"group": group} if several else {}) for event, group in timeline])
     else:
         for event, group in timeline:
-            source = (f"{group}: " if several else "") + ("" if event.of_group else f"node {event.nodes[0]} ")
+            of_shard = several and not (event.of_group and is_about_machine(event.what))
+            source = (f"{group}: " if of_shard else "") + ("" if event.of_group else f"node {event.nodes[0]} ")
             typer.echo(f"{format_time(event.time)}  {source}{' '.join(event.what.split())}")
     for group, node in unreachable:
         source = f"node {node} of {group}" if several else f"node {node}"

@@ -8,6 +8,7 @@
 | 13 | `call_node`, the `Extension` message, snapshots before a stop, and bootstrap from one node's initial state |
 | 14 | The manifest of a sharded object, and shard IDs |
 | 15 | Async and waiting methods, idempotency keys, locks in the state, and large frames in pieces |
+| 16 | Events that the supervisor records on the nodes |
 
 To extend the protocol, raise `PROTOCOL_VERSION`, add a threshold below, and use one of these:
 
@@ -39,7 +40,7 @@ from rayraft.util import buffers
 # The newest protocol version that this release supports, and the oldest that it is compatible with. Raise the oldest
 # whenever nodes of two versions could disagree on the meaning of a message or the effect of a command. If clients
 # are affected, also raise `rayraft.gateway.handshake.PARTY`.
-PROTOCOL_VERSION = 15
+PROTOCOL_VERSION = 16
 ARCHIVE_PROTOCOL = 11  # the first version whose nodes can archive
 MOVE_PROTOCOL = 12  # the first version whose nodes verify a move between shards
 HOLD_PROTOCOL = 12  # the first version whose nodes obey a hold
@@ -50,6 +51,7 @@ STOP_SNAPSHOT_PROTOCOL = 13  # the first version whose nodes hold commands for a
 MANIFEST_PROTOCOL = 14  # the first version whose nodes store the manifest of a sharded object
 COLD_START_PROTOCOL = 14  # the first version whose nodes wait for every peer that `start` has found
 ACTOR_PROTOCOL = 15  # the first version whose nodes run async and waiting methods
+EVENTS_PROTOCOL = 16  # the first version whose nodes accept `record_events`
 OLDEST_PROTOCOL = 10
 # Ray inlines arguments smaller than 100 KiB. Larger ones go through the object store.
 MAX_INLINE_BYTES = 96 << 10

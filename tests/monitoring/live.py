@@ -78,7 +78,7 @@ def main(home: Path) -> None:
     prometheus = Prometheus(home, Path(context.address_info["session_dir"]))
     seen: dict[str, Any] = {}
     try:
-        kv = rayraft.start(rayraft.KeyValue, name="kv", data_dir=home / "data", allow_colocated=True, supervise=False)
+        kv = rayraft.start(rayraft.KeyValue, name="kv", data_dir=home / "data", allow_colocated=True)
 
         def empty() -> list[str]:
             for number in range(10):

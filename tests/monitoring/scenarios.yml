@@ -63,6 +63,23 @@ tests:
               summary: "A node of group kv is down"
               description: "For details, run: rayraft status kv"
 
+  - name: a node leaves a draining machine at once, and the next one has to wait for a free machine
+    interval: 30s
+    input_series:
+      - series: 'ray_rayraft_nodes_on_draining_machines{group="kv"}'
+        values: "0x3 1 0x4 1x9 0x9"
+    alert_rule_test:
+      - {eval_time: 2m, alertname: RayraftMachineDraining}
+      - {eval_time: 5m30s, alertname: RayraftMachineDraining}
+      - eval_time: 6m
+        alertname: RayraftMachineDraining
+        exp_alerts:
+          - exp_labels: {severity: warning, group: kv}
+            exp_annotations:
+              summary: "A node of group kv is still on a draining machine"
+              description: "It may need a free machine to move to. For details, run: rayraft status kv"
+      - {eval_time: 10m, alertname: RayraftMachineDraining}
+
   - name: a disk fills
     interval: 1m
     input_series:

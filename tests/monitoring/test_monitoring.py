@@ -14,7 +14,14 @@ from typer.testing import CliRunner
 from rayraft.cli import app
 from rayraft.cli.monitoring import alerts
 from rayraft.cli.monitoring.dashboard import PANELS
-from rayraft.ray.process.metrics import ARCHIVE_GAUGES, COUNTERS, DURATION_HISTOGRAMS, FOLLOWER_LAG_METRIC, GAUGES
+from rayraft.ray.process.metrics import (
+    ARCHIVE_GAUGES,
+    COUNTERS,
+    DURATION_HISTOGRAMS,
+    FOLLOWER_LAG_METRIC,
+    GAUGES,
+    MACHINE_GAUGES,
+)
 
 pytestmark = pytest.mark.long
 
@@ -24,6 +31,7 @@ PROMTOOL = shutil.which("promtool")
 REPORTED = {
     *GAUGES,
     *ARCHIVE_GAUGES,
+    *MACHINE_GAUGES,
     FOLLOWER_LAG_METRIC,
     *(f"{name}_total" for name in COUNTERS),
     *(f"{name}_{part}_total" for name in DURATION_HISTOGRAMS for part in ("bucket", "sum")),
@@ -61,6 +69,7 @@ def test_alert_rules_fire_and_resolve_in_promtool_scenarios(tmp_path: Path) -> N
         ("lag_seconds) > 60", "lag_seconds) > 0.5"),
         ("archive_failing == 1", "archive_failing == 0"),
         ("archive_fenced) == 1", "archive_fenced) == 2"),
+        ("draining_machines) > 0", "draining_machines) > 1"),
         ("for: 1m", "for: 1s"),
     ],
 )
@@ -92,6 +101,8 @@ def test_each_dashboard_panel_computes_the_expected_value_for_a_known_load(tmp_p
         for node, values in enumerate(nodes, 1)
     ]
     series.append({"series": 'ray_rayraft_lag_entries{group="kv", node="1", peer="2"}', "values": "8x60"})
+    series.append({"series": 'ray_rayraft_nodes_on_draining_machines{group="kv"}', "values": "2x60"})
+    series.append({"series": 'ray_rayraft_nodes_on_lost_machines{group="kv"}', "values": "1x60"})
     for name, nodes in (("commit", "1"), ("sync", "123")):  # half of them take up to 1 ms, all up to 2 ms
         for node in nodes:
             for le, count in (("0.001", 300), ("0.002", 600), ("+Inf", 600)):
@@ -114,6 +125,8 @@ def test_each_dashboard_panel_computes_the_expected_value_for_a_known_load(tmp_p
         "Archive lag": [2],
         "Archive backlog": [9],
         "Archive requests": [1],
+        "Nodes on draining machines": [2],
+        "Nodes on lost machines": [1],
     }
     assert [*expected] == [panel.title for panel in PANELS]
     wrong = {}
@@ -153,7 +166,7 @@ def test_monitoring_command_overwrites_edited_files_only_with_the_replace_flag(t
 def test_the_manual_names_all_metrics_and_alerts() -> None:
     page = MANUAL.read_text()
     rows = dict(re.findall(r"^\| `(\w+)` \| (.*) \|$", page, re.MULTILINE))
-    texts = {f"ray_{name}": text for name, text in (GAUGES | ARCHIVE_GAUGES).items()}
+    texts = {f"ray_{name}": text for name, text in (GAUGES | ARCHIVE_GAUGES | MACHINE_GAUGES).items()}
     texts |= {f"ray_{name}_total": text for name, text in COUNTERS.items()}
     texts |= {f"ray_{name}_bucket_total": text for name, text in DURATION_HISTOGRAMS.items()}
     assert texts.items() <= rows.items()

@@ -34,6 +34,14 @@ groups:
           summary: "A node of group {{ $labels.group }} is down"
           description: "For details, run: rayraft status {{ $labels.group }}"
 
+      - alert: RayraftMachineDraining
+        expr: max by (group) (ray_rayraft_nodes_on_draining_machines) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "A node of group {{ $labels.group }} is still on a draining machine"
+          description: "It may need a free machine to move to. For details, run: rayraft status {{ $labels.group }}"
+
       - alert: RayraftDiskFills
         expr: ray_rayraft_disk_room_bytes < 20e9 and predict_linear(ray_rayraft_disk_room_bytes[1h], 4 * 3600) < 0
         for: 10m

@@ -29,6 +29,10 @@ def _metric_selector(name: str) -> str:
     return f'ray_rayraft_{name}{{group=~"$group"}}'
 
 
+def _group_maximum(name: str) -> str:
+    return f"max by (group) ({_metric_selector(name)})"
+
+
 PANELS: Final = (
     Panel("Leader", "none", "{{group}}: node {{node}}", f"{_metric_selector('is_leader')} == 1"),
     Panel("Nodes up", "none", "{{group}}", f"count by (group) (max by (group, node) ({_metric_selector('members')}))"),
@@ -49,9 +53,11 @@ PANELS: Final = (
     Panel("Replication lag (log entries)", "none", "{{group}}: node {{peer}}", _metric_selector("lag_entries")),
     Panel("Memory", "bytes", "{{group}}: node {{node}}", _metric_selector("memory_bytes")),
     Panel("Free disk space", "bytes", "{{group}}: node {{node}}", _metric_selector("disk_room_bytes")),
-    Panel("Archive lag", "s", "{{group}}", f"max by (group) ({_metric_selector('archive_lag_seconds')})"),
-    Panel("Archive backlog", "bytes", "{{group}}", f"max by (group) ({_metric_selector('archive_backlog_bytes')})"),
+    Panel("Archive lag", "s", "{{group}}", _group_maximum("archive_lag_seconds")),
+    Panel("Archive backlog", "bytes", "{{group}}", _group_maximum("archive_backlog_bytes")),
     Panel("Archive requests", "reqps", "{{group}}", _rate_query("archive_requests", "sum")),
+    Panel("Nodes on draining machines", "none", "{{group}}", _group_maximum("nodes_on_draining_machines")),
+    Panel("Nodes on lost machines", "none", "{{group}}", _group_maximum("nodes_on_lost_machines")),
 )
 
 

@@ -7,6 +7,7 @@ from itertools import zip_longest
 from typing import Any
 
 from rayraft.ray.discovery.names import display_name, object_name_of, shard_number_of
+from rayraft.ray.placement_events import MachineNews, is_about_machine
 
 MAX_ITEMS_PER_LIST = 200  # maximum number of events, primitives, runs and failures shown
 
@@ -30,6 +31,8 @@ def with_sharded_objects(groups: Sequence[dict[str, Any]]) -> list[dict[str, Any
 def _aggregate_shards(name: str, parts: Sequence[dict[str, Any]]) -> dict[str, Any]:
     events = [_shard_event(part["name"], event) for part in parts for event in part["events"]]
     events.sort(key=lambda event: event["time"])
+    news = MachineNews()
+    events = [event for event in events if news.admits(event["what"], event["of_group"])]
     return {
         "name": name,
         "parts": len(parts),
@@ -72,6 +75,8 @@ def _shard_row(part: dict[str, Any]) -> dict[str, Any]:
 
 
 def _shard_event(group: str, event: dict[str, Any]) -> dict[str, Any]:
+    if event["of_group"] and is_about_machine(event["what"]):
+        return event
     if event["of_group"]:
         return event | {"what": f"{group}: {event['what']}"}
     return event | {"nodes": [f"{node} of {group}" for node in event["nodes"]]}

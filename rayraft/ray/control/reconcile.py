@@ -18,6 +18,7 @@ from rayraft.ray.admin.group import GroupActors, cluster_id_in, serving_leader
 from rayraft.ray.admin.locations import current_group_record, publish_locations
 from rayraft.ray.admin.relocation import DiskFinder, expected_locations, relocate, stranded_nodes
 from rayraft.ray.admin.stop_snapshots import StopSnapshots
+from rayraft.ray.control.machine_monitor import Roster
 from rayraft.ray.control.policy import (
     Action,
     GroupView,
@@ -208,6 +209,11 @@ class ReconcilePass:
         placement, lost = self._spec_template.placement, {str(homes.get(node)) for node in homeless}
         lack = MachineShortfall.for_new_nodes(len(homeless), self._usable_machines(), placement, homes.values())
         request.update(self._cluster.name, lost, lack.selectors(placement))
+
+    def roster(self) -> Roster:
+        actors = {node: self._cluster.actor(node) for node in self._cluster.nodes}
+        homes = {node: home for node in self.configuration.members() if (home := self._location_of(node)) is not None}
+        return Roster(actors, self.configuration, self._spec_template.placement, homes, self._reports)
 
     def _usable_machines(self) -> list[Machine]:
         return [machine for machine in self._machines if machine.ray_nodes not in self._cache.machines_without_rayraft]

@@ -26,6 +26,7 @@ from rayraft.ray.admin.cluster import Cluster
 from rayraft.ray.admin.deadlines import poll
 from rayraft.ray.admin.environments import call_in_any_actor, in_group_environment
 from rayraft.ray.admin.group import GroupActors
+from rayraft.ray.control.machine_monitor import MachineMonitor
 from rayraft.ray.control.policy import Decision, Rules, Supervision, decide, operations_of
 from rayraft.ray.control.reconcile import ReconcilePass, SupervisorCache
 from rayraft.ray.discovery.binding import Binding
@@ -90,6 +91,8 @@ class GroupSupervisor:
         self._cache = SupervisorCache()
         self._reconcile_pass_count = 0
         self._workers = WorkflowActorReconciler(group)
+        self._machine_monitor = MachineMonitor(group, lambda: listing.machines)
+        self._machine_monitor.start()
         self._decision = Decision()
         self._skip_passes_until = 0.0
         self._machines: frozenset[str] = frozenset()  # the live Ray nodes at the last pass
@@ -128,6 +131,7 @@ class GroupSupervisor:
                 self._binding.bind_to_running()
                 cluster = Cluster(self._group, self._binding.check(self._group, nodes), self._binding)
                 inspection = ReconcilePass(cluster, self._cache)
+                self._machine_monitor.follow(inspection.roster())
                 self.needs_balancer = is_shard(self._group) or cluster._shard_count > 1 or cluster._is_resharding
                 if not self._stopped.is_set():
                     self._workers.reconcile(groups)
@@ -144,11 +148,13 @@ class GroupSupervisor:
                     self._machines = self._group_list_cache.machines
             except NoSuchGroup as error:  # the group is shutting down, or all its actors are lost
                 self._error = str(error)
+                self._machine_monitor.follow(None)
                 self.group_missing_since = min(self.group_missing_since, time.monotonic())
             except Exception as error:  # the Ray head is down, or a machine failed mid-operation; retry
                 self._error = f"{type(error).__name__}: {error}"
             self._reconcile_pass_count += 1
             self._stopped.wait(self._group_list_cache.poll_interval)
+        self._machine_monitor.stop()
         self._group_list_cache.machine_request.update(self._group)
 
     @property
@@ -162,7 +168,8 @@ class GroupSupervisor:
             return False
         with contextlib.suppress(Exception):  # the Ray head is down
             groups = self._group_list_cache.groups(IDLE_POLL_SECONDS / 2)
-            if groups.is_healthy(self._group) and self._group_list_cache.machines == self._machines:
+            same_nodes = self._machine_monitor.knows(groups[self._group])
+            if groups.is_healthy(self._group) and same_nodes and self._group_list_cache.machines == self._machines:
                 return True
         self._skip_passes_until = 0.0
         return False

@@ -121,7 +121,7 @@ class NodeLifecycle:
             machine = machine or make_blank_machine(self.disk.spec.machine)
             loop = self._open_log(identity, machine, create=True)  # first: a sealed disk without a log counts as lost
             identity = self.disk.seal(machine)
-        self._serve(loop, identity)
+        self._serve(loop, identity, is_joining=not identity.voters)
 
     def _open(self) -> None:
         """Read the node's directory, and start the node if the directory holds a fully bootstrapped identity."""
@@ -167,7 +167,7 @@ class NodeLifecycle:
         self.machine = machine
         return loop
 
-    def _serve(self, loop: RaftLoop, identity: Identity) -> None:
+    def _serve(self, loop: RaftLoop, identity: Identity, *, is_joining: bool = False) -> None:
         spec = self.disk.spec
         self.loop, self.error = loop, None
         self.state = NodeState.RUNNING
@@ -188,7 +188,8 @@ class NodeLifecycle:
             lambda: object_bytes_on_machine(self.replicas_on_machine(), has_disk_state=loop.database.has_files),
         )
         self._runtime.watch_memory(partial(record_low_memory, self._event_log), loop.stopped)
-        Observer(loop, self._event_log, self.warning, self._runtime.report_vitals, self.size_monitor.check).start()
+        report, check_size = self._runtime.report_vitals, self.size_monitor.check
+        Observer(loop, self.disk, self._event_log, self.warning, report, check_size, is_joining=is_joining).start()
 
     @contextlib.contextmanager
     def _holding_lease(self) -> Iterator[None]:
@@ -214,6 +215,10 @@ class NodeLifecycle:
         if self.loop is None or self.state is not NodeState.RUNNING:
             raise self.error or StorageError(f"node {self.disk.spec.node_id} is {self.state.value}, not running")
         return self.loop
+
+    def record_group_event(self, what: str, at: float | None = None) -> None:
+        if self._event_log is not None and self.state is NodeState.RUNNING:
+            self._event_log.record(what, at=at, of_group=True)
 
     def warning(self) -> RayraftError | None:
         return self.guard_error() or (

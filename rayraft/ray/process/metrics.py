@@ -51,6 +51,12 @@ ARCHIVE_GAUGES: Final = {  # exported only while the group has an archive
     "rayraft_archive_failing": "1 if the node cannot upload to, clean up or reach the archive",
     "rayraft_archive_fenced": "1 if the archive has another writer, so the group rejects all calls",
 }
+DRAINING_METRIC: Final = "rayraft_nodes_on_draining_machines"
+LOST_METRIC: Final = "rayraft_nodes_on_lost_machines"
+MACHINE_GAUGES: Final = {  # exported by the supervisor (`rayraft.ray.control.machine_monitor`)
+    DRAINING_METRIC: "number of group members whose machine is draining",
+    LOST_METRIC: "number of group members whose machine is no longer in the Ray cluster",
+}
 COUNTERS: Final = {
     "rayraft_leader_changes": "leader changes seen by the node",
     "rayraft_commands": "requests applied; a request may contain many commands",

@@ -15,7 +15,10 @@ from rayraft.archive.restoring import format_time
 from rayraft.archive.upload.source import ArchiveStatus
 from rayraft.errors import RayraftError
 from rayraft.machine.sharding.reshard_request import ENDINGS, RUNNING, ReshardRequest, decode_request
+from rayraft.raft.types import Configuration
+from rayraft.ray.placement_events import describe_role_changes
 from rayraft.ray.process.loop import RaftLoop
+from rayraft.ray.process.node_disk import NodeDisk
 from rayraft.ray.spec import Vitals
 from rayraft.replica import Replica, ReplicaStatus
 from rayraft.storage.event_log import EventLog
@@ -33,14 +36,19 @@ class Observer:
     def __init__(
         self,
         loop: RaftLoop,
+        disk: NodeDisk,
         event_log: EventLog,
         warning: Callable[[], Exception | None],
         report: Callable[[Vitals], None],
         check_size: Callable[[], None],
+        *,
+        is_joining: bool,
     ) -> None:
         """``report`` is called with the node's vitals after each poll, and ``check_size`` unless the node is idle."""
         self._report_vitals, self._check_size = report, check_size
-        self._loop = loop
+        self._loop, self._disk = loop, disk
+        # As of the last poll. A joining node can be a voter by its first poll, so it starts from no membership.
+        self._configuration = Configuration() if is_joining else None
         self._event_log = event_log
         self._warning = warning  # returns the current disk warning
         self._last_warning = ""
@@ -88,12 +96,20 @@ class Observer:
         for what, of_group in changes:
             self._event_log.record(what, of_group=of_group)
         self._previous_status = now
+        self._record_role_changes(now[0].configuration)
         warning = str(self._warning() or "")
         if warning != self._last_warning and warning:
             self._event_log.record(warning)
         self._last_warning = warning
         self._vitals = vitals_of(now[0], well=not warning)
         self._report_vitals(self._vitals)
+
+    def _record_role_changes(self, new: Configuration) -> None:
+        old, self._configuration = self._configuration, new
+        if old is not None and old != new:
+            spec = self._disk.spec
+            for what in describe_role_changes(old, new, self._disk.locations, spec.node_id, spec.replaces):
+                self._event_log.record(what, of_group=True)
 
 
 def _read_status(replica: Replica) -> tuple[ReplicaStatus, int]:
@@ -115,9 +131,6 @@ def describe_changes(old: ReplicaStatus, old_version: int, new: ReplicaStatus, v
     `rayraft events` merges group-wide events by their text, so a change of wording needs a row in `OLDER_WORDINGS`.
     """
     events: list[tuple[str, bool]] = []
-    if old.configuration.members() != new.configuration.members():
-        before, now = (", ".join(map(str, each.configuration.members())) for each in (old, new))
-        events.append((f"membership changed from {before} to {now}", True))
     if version != old_version:
         events.append((f"the class was upgraded to version {version}", True))
     if new.snapshot > old.snapshot:

@@ -32,6 +32,7 @@ from rayraft.ray.discovery.link_offers import Offer
 from rayraft.ray.discovery.registry import with_group_record
 from rayraft.ray.machines.placement import Place
 from rayraft.ray.machines.process_exits import which_ended
+from rayraft.ray.placement_events import describe_moves
 from rayraft.ray.process.backup_source import BackupSource
 from rayraft.ray.process.bootstrap import Bootstrap
 from rayraft.ray.process.lifecycle import NodeLifecycle
@@ -196,7 +197,10 @@ class NodeService:
     def note_places(self, places: Mapping[NodeId, Place]) -> None:
         """Persist the locations of the group's nodes. A cold start needs them if a machine is down."""
         if self.lifecycle.state is NodeState.RUNNING:
+            before = self._disk.locations
             self._disk.record_locations(places)
+            for what in describe_moves(before, places):
+                self.lifecycle.record_group_event(what)
 
     def upgraded_class(self) -> bytes:
         """Return the packed class from the latest upgrade, or empty bytes if the initial class is in use."""
@@ -308,6 +312,11 @@ class NodeService:
     def events(self) -> list[tuple[float, str, bool]]:
         """Return the events that this node recorded during the last week."""
         return [tuple(event) for event in read_events(self._disk.spec.directory)]  # type: ignore[misc]
+
+    def record_events(self, events: Sequence[tuple[float, str]]) -> None:
+        """Record group-wide events, each a time and a text, that the supervisor has seen or found on other nodes."""
+        for at, what in events:
+            self.lifecycle.record_group_event(what, at)
 
     def which_ended(self, processes: Collection[str]) -> dict[str, bool | None]:
         """Return whether each process has exited, or None for a process that did not run on this machine."""

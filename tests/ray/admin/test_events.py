@@ -9,7 +9,6 @@ from dataclasses import replace
 
 import pytest
 
-from rayraft.raft.types import Configuration
 from rayraft.ray.admin.events import merge_events
 from rayraft.ray.process.observer import describe_changes
 from tests.replica.support import Group
@@ -50,9 +49,8 @@ def test_events_recorded_by_two_versions_are_merged(old: str, new: str) -> None:
 def test_status_changes_are_described_as_readable_events() -> None:
     old = Group().elect().status()
     assert describe_changes(old, 0, old, 0) == []
-    new = replace(old, configuration=Configuration(voters=(1, 2, 4)), snapshot=7, snapshot_error="no room")
+    new = replace(old, snapshot=7, snapshot_error="no room")
     assert describe_changes(old, 0, new, 2) == [
-        ("membership changed from 1, 2, 3 to 1, 2, 4", True),
         ("the class was upgraded to version 2", True),
         ("has a new snapshot at index 7", False),
         ("could not take a snapshot: no room", False),

@@ -9,6 +9,7 @@ import cloudpickle
 import pytest
 
 from rayraft.raft.ready import RaftConfig
+from rayraft.ray.machines.placement import Place
 from rayraft.ray.process.service import NodeService
 from rayraft.ray.spec import NodeReport, NodeSpec, NodeState
 from rayraft.replica import ReplicaConfig
@@ -91,3 +92,14 @@ def test_invariants_hold_from_a_blank_disk_to_removal(node: NodeService) -> None
     assert state() is NodeState.RUNNING
     node.retire()
     assert state() is NodeState.REMOVED
+
+
+def test_node_records_a_move_once_and_the_events_that_it_is_given(node: NodeService) -> None:
+    node.join("c")
+    for machine in ("m1", "m2", "m2"):
+        node.note_places({1: Place("", machine)})
+    node.record_events([(5.0, "machine m1 is back in service")])
+    [moved, given] = [event for event in node.events() if event[2]]
+    node.stop()
+    assert moved[1] == "node 1 moved from machine m1 to machine m2"
+    assert given == (5.0, "machine m1 is back in service", True)
