@@ -10,7 +10,9 @@ from rayraft.cli.common import HELP_PANEL_ESSENTIALS, JsonFlag, RayAddressOption
 from rayraft.errors import BadConfiguration
 from rayraft.ray.admin.actors import map_concurrently
 from rayraft.ray.admin.cluster import Cluster, find_cluster
-from rayraft.ray.admin.group_status import GroupStatus, ObjectStatus
+from rayraft.ray.admin.group_status import GroupStatus
+from rayraft.ray.admin.machine_lookup import locate_group, machines_labelled
+from rayraft.ray.admin.machine_status import GroupOnMachines, MachineStatus, ObjectStatus
 from rayraft.ray.control.policy import Supervision
 from rayraft.ray.discovery.names import display_name, is_shard, list_groups
 from rayraft.ray.machines.disk_survey import alive_machines
@@ -40,17 +42,26 @@ def fetch_status(name: str, address: str | None) -> ObjectStatus:
             shards = ShardedCluster(name).table().groups
             clusters = {group: find_cluster(group) for group in groups}
             statuses = {group: GroupStatus(cluster.status()) for group, cluster in clusters.items()}
-            answers = map_concurrently(Cluster.supervision, clusters.values())
-            by_shard = {
-                group: each for group, each in zip(groups, answers, strict=True) if isinstance(each, Supervision)
-            }
-            return ObjectStatus(name, statuses, shards, answers[0], _zone_failure_warnings(statuses), by_shard)
+            answers = dict(zip(groups, map_concurrently(Cluster.supervision, clusters.values()), strict=True))
+            by_shard = {group: each for group, each in answers.items() if isinstance(each, Supervision)}
+            located = {group: locate_group(clusters[group].name, statuses[group], answers[group]) for group in groups}
+            machines = _machine_status(name, located, shards)
+            warnings = _zone_failure_warnings(statuses)
+            return ObjectStatus(name, statuses, shards, answers[groups[0]], warnings, machines, by_shard)
         cluster = find_cluster(groups[0])
         statuses = {name: GroupStatus(cluster.status())}
-        warnings = _zone_failure_warnings(statuses)
-        if cluster._shard_count > 1 and not is_shard(name):
-            warnings.append(f"only the first of the {cluster._shard_count} shards of {name} is running")
-        return ObjectStatus(name, statuses, 1, cluster.supervision(), warnings)
+        warnings, supervision = _zone_failure_warnings(statuses), cluster.supervision()
+        shards = 1 if is_shard(name) else cluster._shard_count
+        if shards > 1:
+            warnings.append(f"only the first of the {shards} shards of {name} is running")
+        machines = _machine_status(name, {name: locate_group(cluster.name, statuses[name], supervision)}, shards)
+        return ObjectStatus(name, statuses, 1, supervision, warnings, machines)
+
+
+def _machine_status(name: str, groups: Mapping[str, GroupOnMachines], shards: int) -> MachineStatus:
+    """A shard that is not running may have data on any machine, so the answers must not claim to cover it."""
+    subject = name if len(groups) >= shards else f"the running part of {name}"
+    return MachineStatus(subject, groups, machines_labelled)
 
 
 def _zone_failure_warnings(groups: Mapping[str, GroupStatus]) -> list[str]:

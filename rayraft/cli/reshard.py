@@ -66,18 +66,17 @@ class PhaseDisplay:
 
     def show(self, request: ReshardRequest) -> None:
         self.request, phase = request, request.phase or "waiting for the supervisor"
-        total = request.slots_total if phase == MOVING_PHASE else 0
-        moved = total - request.slots_left if total else 0
+        percent = request.percent_moved if phase == MOVING_PHASE else None
         if phase != self._shown[0]:
             self._complete_task()
             self._task = self.progress.add_task(escape(phase), total=None)
-        if total and self._task is not None:
-            self.progress.update(self._task, total=total, completed=moved)
+        if percent is not None and self._task is not None:
+            self.progress.update(self._task, total=100, completed=percent)
         if not request.is_running and not request.error:
             self._complete_task()
-        shown, self._shown = self._shown, (phase, STEPS_WITHOUT_A_TERMINAL * moved // max(1, total))
+        shown, self._shown = self._shown, (phase, STEPS_WITHOUT_A_TERMINAL * (percent or 0) // 100)
         if self.progress.disable and shown != self._shown:
-            stderr_console.print(escape(phase) + (f": {moved} of {total} slots" if total else ""))
+            stderr_console.print(escape(phase) + ("" if percent is None else f": {percent}% moved"))
 
     def _complete_task(self) -> None:
         if self._task is not None:

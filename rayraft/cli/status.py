@@ -26,10 +26,11 @@ from rayraft.ray.admin.group_status import (
     MEMBER_COLUMNS,
     PROCESS_COLUMNS,
     GroupStatus,
-    ObjectStatus,
     shard_table,
 )
+from rayraft.ray.admin.machine_status import GroupOnMachines, MachineStatus, ObjectStatus, SupervisorAnswer
 from rayraft.ray.control.policy import Supervision
+from rayraft.ray.reports import node_locations
 from rayraft.sharding.handle import ShardedHandle
 from rayraft.util.console import make_console
 
@@ -53,6 +54,9 @@ def status(
     and one line per problem. Lines that start with "supervisor" come from the actor that replaces lost nodes, and show
     what it is doing. For a sharded object, it prints one row per shard instead, with its number of keys.
 
+    It also shows draining and lost machines, and says for each machine whether it may be switched off. That answer
+    covers only this object: other groups may use the same machine.
+
       state   running; no answer (unreachable, or busy with a slow command);
               stuck (see `rayraft skip`); diverged (being rebuilt);
               failed (see the error below the tables)
@@ -75,20 +79,27 @@ def status(
         _show_sharded_object(found._replace(warnings=found.warnings + warnings), as_json, locate)
     else:
         [group] = found.groups.values()
-        _show_group(found.name, group, found.supervision, found.warnings + group.memory_warnings(), as_json)
+        _show_group(found._replace(warnings=found.warnings + group.memory_warnings()), as_json)
 
 
 def _fetch_through_gateway(handle: Handle) -> ObjectStatus:
     reports: Mapping[int, Any] = handle.cluster.status()
-    if not isinstance(handle, ShardedHandle):
-        return ObjectStatus(handle.name, {handle.name: GroupStatus(reports)}, 1, NO_SUPERVISION_BY_URL, [])
-    groups = {f"{handle.name}#{number}": GroupStatus(shard) for number, shard in sorted(reports.items())}
-    return ObjectStatus(handle.name, groups, handle._router.table.groups, NO_SUPERVISION_BY_URL, [])
+    if isinstance(handle, ShardedHandle):
+        groups = {f"{handle.name}#{number}": GroupStatus(shard) for number, shard in sorted(reports.items())}
+        shards = handle._router.table.groups
+    else:
+        groups, shards = {handle.name: GroupStatus(reports)}, 1
+    located = {
+        part: GroupOnMachines(group, node_locations(group.reports.values()), NO_SUPERVISION_BY_URL)
+        for part, group in groups.items()
+    }
+    machines = MachineStatus(handle.name, located, lambda label: None)
+    return ObjectStatus(handle.name, groups, shards, NO_SUPERVISION_BY_URL, [], machines)
 
 
-def _show_group(
-    name: str, group: GroupStatus, supervision: Supervision | Exception | str | None, warnings: list[str], as_json: bool
-) -> None:
+def _show_group(found: ObjectStatus, as_json: bool) -> None:
+    name, groups, _, supervision, warnings, machines, _ = found
+    [(part, group)] = groups.items()
     if as_json:
         print_json(
             {
@@ -99,6 +110,7 @@ def _show_group(
                 "reshard": group.reshard,
                 "supervisor": _supervisor_json(supervision),
                 "warnings": warnings,
+                **machines.to_json(),
             }
         )
         return
@@ -107,18 +119,19 @@ def _show_group(
     for line in (*group.disk_state_lines(), *group.archive_lines(), *group.reshard_lines(), *group.problem_lines()):
         stdout_console.print(line)
     _print_warnings(warnings)
-    for line in _supervisor_activity_lines(supervision, group.running_nodes):
+    for line in _supervisor_activity_lines(supervision, {*group.running_nodes, *machines.explains(part)}):
         typer.echo(f"supervisor: {line}")
+    _print_machines(machines)
 
 
-def _supervisor_json(supervision: Supervision | Exception | str | None) -> Any:
+def _supervisor_json(supervision: SupervisorAnswer) -> Any:
     is_unknown = isinstance(supervision, (Exception, str))
     return {"error": _supervisor_activity_lines(supervision, ())[0]} if is_unknown else msgspec.to_builtins(supervision)
 
 
 def _show_sharded_object(found: ObjectStatus, as_json: bool, locate: Callable[[str], str]) -> None:
     """Show one line per shard of a sharded object. ``locate`` turns a shard's name into an argument of this command."""
-    name, groups, shards, supervision, warnings, by_shard = found
+    name, groups, shards, supervision, warnings, machines, by_shard = found
     first = next(iter(groups.values()))
     shards = max(shards, reshard["shards"]) if (reshard := first.reshard) and reshard["state"] == RUNNING else shards
     if as_json:
@@ -131,6 +144,7 @@ def _show_sharded_object(found: ObjectStatus, as_json: bool, locate: Callable[[s
                 "reshard": reshard,
                 "supervisor": msgspec.to_builtins(dict(by_shard)) or _supervisor_json(supervision),
                 "warnings": warnings,
+                **machines.to_json(),
             }
         )
         return
@@ -145,12 +159,18 @@ def _show_sharded_object(found: ObjectStatus, as_json: bool, locate: Callable[[s
     if not isinstance(supervision, Supervision):
         typer.echo(f"supervisor: {_supervisor_activity_lines(supervision, ())[0]}")
     for part, each in by_shard.items():
-        for activity in _supervisor_activity_lines(each, groups[part].running_nodes):
+        for activity in _supervisor_activity_lines(each, {*groups[part].running_nodes, *machines.explains(part)}):
             typer.echo(f"supervisor: {part}: {activity}")
     for part in groups:
         if int(part.rpartition("#")[2]) >= shards:
             typer.echo(f"{part} will shut down once it has no keys and no connected clients")
+    _print_machines(machines)
     stdout_console.print(f"[dim]for details on a shard, run: rayraft status '{escape(locate(next(iter(groups))))}'[/]")
+
+
+def _print_machines(machines: MachineStatus) -> None:
+    for line in (*machines.problem_lines(), *machines.switch_off_lines()):
+        stdout_console.print(line, soft_wrap=True)
 
 
 def _print_warnings(warnings: list[str]) -> None:
@@ -158,12 +178,11 @@ def _print_warnings(warnings: list[str]) -> None:
         stdout_console.print(f"[yellow]warning:[/] {escape(warning)}")
 
 
-def _supervisor_activity_lines(
-    supervision: Supervision | Exception | str | None, healthy: Collection[int]
-) -> list[str]:
+def _supervisor_activity_lines(supervision: SupervisorAnswer, omitted: Collection[int]) -> list[str]:
     """Return the latest actions of the supervisor, which replaces lost nodes, and its reasons for waiting.
 
-    Its status can be a few seconds old, so messages about nodes that are now ``healthy`` are omitted.
+    Notes about the ``omitted`` nodes are left out: those that have recovered since the supervisor's last pass, and
+    those whose notes are shown with their machine.
     """
     if supervision is None:
         return ["not running, so lost nodes are not replaced; rayraft.start starts one"]
@@ -172,5 +191,5 @@ def _supervisor_activity_lines(
     if isinstance(supervision, str):
         return [supervision]
     about = [*supervision.about, *[0] * len(supervision.notes)]
-    notes = [note for note, node in zip(supervision.notes, about, strict=False) if node not in healthy]
+    notes = [note for note, node in zip(supervision.notes, about, strict=False) if node not in omitted]
     return [*supervision.steps[-3:], *notes, *([supervision.error] if supervision.error else [])]

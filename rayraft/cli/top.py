@@ -17,8 +17,10 @@ from rayraft.client.trace import SPAN_LABELS
 from rayraft.errors import RayraftError
 from rayraft.machine.wire.spans import LEADER_SPANS
 from rayraft.ray.admin.actors import map_concurrently
-from rayraft.ray.admin.cluster import find_cluster
+from rayraft.ray.admin.cluster import Cluster, find_cluster
 from rayraft.ray.admin.group_status import GroupStatus, add_node_row, column_headers
+from rayraft.ray.admin.machine_lookup import locate_group, machines_labelled
+from rayraft.ray.admin.machine_status import NOT_ASKED, MachineStatus
 from rayraft.ray.discovery.names import list_groups
 from rayraft.ray.session import ray_session
 from rayraft.ray.sharding.cluster import groups_of
@@ -54,38 +56,46 @@ def top(
     """
     console = make_console()
     with ray_session(address, local=False):
-        before, polled = _fetch_status(name), time.monotonic()
+        before, polled = _statuses(_fetch_groups(name)), time.monotonic()
         with Live(console=console, auto_refresh=False, screen=console.is_terminal) as live:
             while True:
                 time.sleep(max(0.0, polled + interval - time.monotonic()))
                 polled = time.monotonic()
                 try:
-                    now = _fetch_status(name)
+                    groups = _fetch_groups(name)
                 except RayraftError as error:
                     if not console.is_terminal:
                         raise
                     live.update(_timestamped_line(str(error), "red"), refresh=True)
                     continue
+                now = _statuses(groups)
                 if len(now) > 1:
                     shown = render_shards(name, before, now)
                 else:
                     [(part, group)] = now.items()
                     shown = render_group(part, before.get(part, EMPTY_STATUS), group)
-                live.update(shown, refresh=True)
+                live.update(Lines(shown, *_machine_lines(name, groups)), refresh=True)
                 if not console.is_terminal:
                     return
                 before = now
 
 
-def _fetch_status(name: str) -> dict[str, GroupStatus]:
+def _fetch_groups(name: str) -> dict[Cluster, GroupStatus]:
     """Return the status of the group, or of each shard if the object is sharded."""
     running = list_groups()
     clusters = [find_cluster(group, running) for group in groups_of(name, running)]
-    return dict(
-        map_concurrently(
-            lambda cluster: (cluster._display_name, GroupStatus(cluster.status(), time.monotonic())), clusters
-        )
-    )
+    return dict(map_concurrently(lambda cluster: (cluster, GroupStatus(cluster.status(), time.monotonic())), clusters))
+
+
+def _statuses(groups: Mapping[Cluster, GroupStatus]) -> dict[str, GroupStatus]:
+    return {cluster._display_name: status for cluster, status in groups.items()}
+
+
+def _machine_lines(name: str, groups: Mapping[Cluster, GroupStatus]) -> list[Text]:
+    """Name the draining and lost machines. The supervisor is not asked, because a refresh must not wait for it."""
+    located = {each._display_name: locate_group(each.name, status, NOT_ASKED) for each, status in groups.items()}
+    headlines = MachineStatus(name, located, machines_labelled).headlines(time.time())
+    return [Text(f"{line}: see `rayraft status {name}`", "yellow") for line in headlines]
 
 
 def render_shards(name: str, before: Mapping[str, GroupStatus], now: Mapping[str, GroupStatus]) -> Lines:

@@ -15,9 +15,11 @@ from rayraft import cli
 from rayraft.errors import DamagedLog, NoSuchGroup
 from rayraft.raft.types import Configuration
 from rayraft.ray.control.policy import Rules, Supervision
-from rayraft.ray.machines.placement import Place
+from rayraft.ray.machines.placement import Machine, Place
 from rayraft.ray.spec import NodeReport, NodeState
 from rayraft.replica import Counters, ReplicaStatus
+
+MACHINES = [Machine(Place("", f"machine-{node}"), f"machine-{node}", "somewhere", {}, ()) for node in (1, 2, 3, 4)]
 
 
 def invoke(*arguments: str) -> Any:
@@ -83,7 +85,7 @@ class FakeCluster:
     def __init__(self, name: str) -> None:
         if name != "ledger":
             raise NoSuchGroup(f"no group {name!r} is running in this Ray cluster\n(running: ledger)")
-        self._display_name, self._shard_count = name, 1
+        self.name, self._display_name, self._shard_count = name, name, 1
 
     def status(self) -> dict[int, NodeReport | Exception]:
         damaged = DamagedLog("entry 5 fails its checksum", directory="data/node-3", index=5)
@@ -106,6 +108,8 @@ def ledger(no_ray: None, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(cli.operations, "shut_down_object", lambda name, timeout_s: FakeCluster(name))
     monkeypatch.setattr(cli.ray_status, "list_groups", lambda: {"ledger": [1, 2, 3]})
     monkeypatch.setattr(cli.ray_status, "find_cluster", FakeCluster)
+    monkeypatch.setattr(cli.ray_status, "machines_labelled", lambda label: MACHINES)
+    monkeypatch.setattr("rayraft.ray.admin.locations.find_record", lambda group: None)
     monkeypatch.setattr(cli.ray_status, "groups_of", lambda name: [name])
     monkeypatch.setattr(cli.operations, "find_groups", lambda name: [FakeCluster(name)])
     monkeypatch.setattr(cli.operations, "find_object", FakeCluster)

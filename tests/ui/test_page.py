@@ -95,6 +95,19 @@ def test_group_tab_shows_healthy_only_if_all_nodes_are_healthy(body: Callable[..
         assert tab in page
 
 
+def test_group_on_a_draining_machine_is_not_healthy(body: Callable[..., str]) -> None:
+    machines = {
+        "leaving": {"a": "draining"},
+        "machine_problems": [{"text": "machine <a> is draining", "level": "warn"}],
+        "switch_off_question": "may I switch off one machine?",
+        "switch_off": [{"text": "a: no", "level": "warn"}],
+    }
+    page = body(group(**machines))
+    assert "healthy" not in page
+    for text in ("at risk (a draining)", ">a (draining)</td>", "machine &lt;a&gt; is draining", ">a: no</p>"):
+        assert text in page
+
+
 def test_numbers_are_formatted_with_units_and_without_scientific_notation(body: Callable[..., str]) -> None:
     idle = [[90.0, 0.0, 0.0, None, None], [91.0, 0.0, 0.0, None, None]]
     page = body(group(points=idle))

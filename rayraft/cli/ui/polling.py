@@ -10,12 +10,13 @@ import time
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
+from functools import cache, partial
 from typing import Any, Final
 
 from rayraft.cli.flows import describe_omitted_runs, recent_runs
 from rayraft.cli.jobs import format_job_id, list_failed_jobs, retry_or_drop
 from rayraft.cli.run_report import RunReport, RunRow, with_state_labels
+from rayraft.cli.ui.machines import machine_fields
 from rayraft.cli.ui.server import CancelAction, JobAction, RunsQuery, StepsQuery
 from rayraft.cli.ui.shards import MAX_ITEMS_PER_LIST, with_sharded_objects
 from rayraft.client.handle import Handle, group_of, provider_of, supports_query
@@ -31,7 +32,9 @@ from rayraft.ray.admin.actors import call_all
 from rayraft.ray.admin.cluster import Cluster
 from rayraft.ray.admin.events import fetch_events
 from rayraft.ray.admin.group_status import GroupStatus, NodeTraffic
-from rayraft.ray.discovery.names import find_nodes, list_groups, resolve_group
+from rayraft.ray.admin.machine_lookup import locate_group, machines_labelled
+from rayraft.ray.admin.machine_status import NOT_ASKED, GroupOnMachines, SupervisorAnswer
+from rayraft.ray.discovery.names import display_name, find_nodes, list_groups, resolve_group
 from rayraft.ray.spec import NodeReport
 from rayraft.workflows.flow import Flow
 from rayraft.workflows.flows import STATES, Flows
@@ -71,9 +74,11 @@ class ClusterPoller:
         self._stopped = threading.Event()
         self._groups: dict[str, GroupPoller] = {}
         self._error = "loading groups from Ray"
+        self._machine_fields: dict[str, dict[str, Any]] = {}  # by the name of an entry
 
     def start(self) -> None:
         _start_poller(self._poll_groups, POLL_INTERVAL_SECONDS, self._stopped, lambda: True)
+        _start_poller(self._poll_machines, POLL_INTERVAL_SECONDS, self._stopped, lambda: True)
 
     def stop(self) -> None:
         """Stop polling and join the threads, for at most `STOP_TIMEOUT_SECONDS` in case one is blocked on a node.
@@ -98,9 +103,17 @@ class ClusterPoller:
         for name in self._groups.keys() - names.keys():
             self._groups.pop(name).exists = False
 
+    def _poll_machines(self) -> None:
+        groups = self._groups.copy()
+        located = {name: group.locate() for name, group in groups.items()}
+        self._machine_fields = machine_fields(located, cache(machines_labelled), time.time())
+        for name, group in groups.items():
+            group.has_leaving_machine = bool(self._machine_fields[display_name(groups, name)]["leaving"])
+
     def state(self) -> dict[str, Any]:
-        groups = [group.state() for group in self._groups.copy().values()]
-        return {"time": time.time(), "error": self._error, "groups": with_sharded_objects(groups)}
+        groups = with_sharded_objects([group.state() for group in self._groups.copy().values()])
+        entries = [entry | self._machine_fields.get(entry["name"], {}) for entry in groups]
+        return {"time": time.time(), "error": self._error, "groups": entries}
 
     def apply_action(self, action: JobAction | CancelAction) -> str:
         """Retry or drop a failed job, or cancel a run, and describe the result. The thread must exit afterward."""
@@ -132,6 +145,7 @@ class GroupPoller:
     def __init__(self, name: str, stopped: threading.Event) -> None:
         self.name = name
         self.exists = True  # whether the group still has an actor
+        self.has_leaving_machine = False  # only then does the page show what the supervisor is doing
         self.coordinator_state: dict[str, Any] = {}
         self._stopped = stopped
         self._nodes: set[int] = set()
@@ -139,9 +153,10 @@ class GroupPoller:
         self._previous_status = GroupStatus({})
         self._chart_points: deque[list[float | None]] = deque(maxlen=MAX_CHART_POINTS)
         self._events: list[dict[str, Any]] = []
+        self._supervision: SupervisorAnswer = NOT_ASKED
         self.coordinator: Handle | None = None
         self._may_be_coordinator = True
-        for action in (self._poll_members, self._add_chart_point, self._poll_events):
+        for action in (self._poll_members, self._add_chart_point, self._poll_events, self._poll_supervision):
             _start_poller(action, POLL_INTERVAL_SECONDS, stopped, lambda: self.exists)
         _start_poller(
             self._poll_coordinator_state,
@@ -192,6 +207,15 @@ class GroupPoller:
     def _poll_events(self) -> None:
         events, _ = fetch_events(Cluster(self.name, find_nodes(self.name)))
         self._events = [event._asdict() for event in events[-MAX_ITEMS_PER_LIST:]]
+
+    def _poll_supervision(self) -> None:
+        if self.has_leaving_machine:
+            self._supervision = Cluster(self.name, find_nodes(self.name)).supervision()
+        else:
+            self._supervision = NOT_ASKED
+
+    def locate(self) -> GroupOnMachines:
+        return locate_group(self.name, self._status(), self._supervision)
 
     def _poll_coordinator_state(self) -> None:
         if self.coordinator is None:

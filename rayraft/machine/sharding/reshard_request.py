@@ -45,6 +45,11 @@ class ReshardRequest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     def title(self) -> str:
         return f"the reshard to {self.shards} shard{'s' * (self.shards != 1)}"
 
+    @property
+    def percent_moved(self) -> int | None:
+        """The share of the slots to move, and so roughly of their keys, that has moved. None until they are counted."""
+        return 100 * (self.slots_total - self.slots_left) // self.slots_total if self.slots_total else None
+
     def encode(self) -> bytes:
         return msgspec.msgpack.encode(self)
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import time
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from functools import cached_property
 from math import ceil, nan
-from types import MappingProxyType
 from typing import Any, NamedTuple, TypeAlias
 
 from rich.markup import escape
@@ -19,7 +19,6 @@ from rayraft.errors import StateDiverged
 from rayraft.machine.sharding.reshard_request import DONE, ENDINGS, LEASE_MS
 from rayraft.machine.wire.spans import LeaderSteps
 from rayraft.raft.types import Configuration
-from rayraft.ray.control.policy import Supervision
 from rayraft.ray.machines.placement import UNKNOWN_LOCATION, Place
 from rayraft.ray.reports import node_locations, reshard_request, status_with_newest_log
 from rayraft.ray.spec import NodeReport, NodeState, explain_no_reply
@@ -60,7 +59,7 @@ class GroupStatus:
 
     def __init__(self, reports: ReportsByNode, at: float = 0.0) -> None:
         self.timestamp = at
-        self._reports = {node: report for node, report in reports.items() if isinstance(report, NodeReport)}
+        self.reports = {node: report for node, report in reports.items() if isinstance(report, NodeReport)}
         self._replica_reports = _replica_reports(reports)
         self.rows_by_node = {row["node"]: row for row in status_rows(reports)}
         self.running_nodes = [
@@ -75,11 +74,30 @@ class GroupStatus:
         """The leader's latency breakdown for recent requests."""
         return None if self.leader is None else self._replica_reports[self.leader].steps
 
+    @cached_property
+    def configuration(self) -> Configuration | None:
+        """The latest membership, or None if no node is running."""
+        newest = status_with_newest_log(self.reports)
+        return None if newest is None else newest.configuration
+
+    @property
+    def current_followers(self) -> set[int]:
+        """The nodes that the leader knows to have every committed entry."""
+        if self.leader is None:
+            return set()
+        leader = self._replica_reports[self.leader]
+        return {node for node, index in leader.match.items() if index >= leader.commit}
+
+    @property
+    def replacements(self) -> dict[int, int]:
+        """Maps each node for which a replacement has been started to that replacement."""
+        return {report.replaces: node for node, report in self.reports.items() if report.replaces}
+
     @property
     def voter_machines(self) -> dict[int, Place]:
         """The machine that each voting node runs on, where known."""
-        newest, places = status_with_newest_log(self._reports), node_locations(self._reports.values())
-        return {node: places.get(node, UNKNOWN_LOCATION) for node in newest.configuration.voters} if newest else {}
+        voters, places = (self.configuration or Configuration()).voters, node_locations(self.reports.values())
+        return {node: places.get(node, UNKNOWN_LOCATION) for node in voters}
 
     @property
     def archive(self) -> dict[str, Any] | None:
@@ -140,7 +158,7 @@ class GroupStatus:
     @property
     def reshard(self) -> dict[str, Any] | None:
         """The fields of the object's latest reshard by JSON key, if this is its first shard and it has had one."""
-        if (request := reshard_request(self._reports.values())) is None:
+        if (request := reshard_request(self.reports.values())) is None:
             return None
         return {
             "shards": request.shards,
@@ -149,6 +167,7 @@ class GroupStatus:
             "phase": request.phase or None,
             "slots_left": request.slots_left,
             "slots_total": request.slots_total,
+            "percent_moved": request.percent_moved,
             "driver": request.driver.rpartition(" #")[0] or None,
             "reported_at": request.reported_at or None,
             "error": request.error or None,
@@ -156,11 +175,11 @@ class GroupStatus:
 
     def reshard_summary(self) -> list[tuple[str, str]]:
         """Like `archive_summary`, for a reshard that is running or did not finish."""
-        if (request := reshard_request(self._reports.values())) is None or request.state == DONE:
+        if (request := reshard_request(self.reports.values())) is None or request.state == DONE:
             return []
         parts = [request.phase or "waiting for its driver"] if request.is_running else []
         if request.slots_left:
-            parts.append(f"{request.slots_left} of {request.slots_total} slots left to move")
+            parts.append(f"{request.percent_moved}% moved")
         if request.is_running and request.driver:
             parts.append(f"driven by {request.driver.rpartition(' #')[0]}")
             if (silence := time.time() - request.reported_at) > LEASE_MS / 1000:
@@ -182,7 +201,7 @@ class GroupStatus:
         if node not in before._replica_reports or node not in self._replica_reports:
             return None
         old, new = before._replica_reports[node].counters, self._replica_reports[node].counters
-        if before._reports[node].pid != self._reports[node].pid or len(old.commits) != len(new.commits):
+        if before.reports[node].pid != self.reports[node].pid or len(old.commits) != len(new.commits):
             return None
         span = self.timestamp - before.timestamp
         counts = [now - then for now, then in zip(new.commits, old.commits, strict=True)]
@@ -191,7 +210,7 @@ class GroupStatus:
 
     def error(self, node: int) -> str | None:
         """Return a node's error, if any, except replica divergence, which is reported once for the whole group."""
-        return None if _is_divergence_only_problem(self._reports.get(node)) else self.rows_by_node[node]["error"]
+        return None if _is_divergence_only_problem(self.reports.get(node)) else self.rows_by_node[node]["error"]
 
     def problems(self) -> list[tuple[list[int], str]]:
         """Return each problem with the nodes it affects. Running nodes with the same error share one entry."""
@@ -203,7 +222,7 @@ class GroupStatus:
 
     def memory_warnings(self, prefix: str = "") -> list[str]:
         """Return a warning for each node whose object is too large for its machine."""
-        reports = sorted(self._reports.items())
+        reports = sorted(self.reports.items())
         return [f"{prefix}node {node}: {report.memory_warning}" for node, report in reports if report.memory_warning]
 
     def _describe_divergence(self) -> list[tuple[list[int], str]]:
@@ -270,17 +289,6 @@ class GroupStatus:
             style = "red"
         cells = group, f"{len(self.running_nodes)} of {len(self.rows_by_node)}", self.leader or "none", *cells
         table.add_row(*(escape(str(cell)) for cell in cells), style=style)
-
-
-class ObjectStatus(NamedTuple):
-    """What `rayraft status` shows about an object."""
-
-    name: str
-    groups: dict[str, GroupStatus]  # by name; several if the object is sharded
-    shards: int  # the target number of shards
-    supervision: Supervision | Exception | str | None  # a string says why it was not asked; None if it is not running
-    warnings: list[str]
-    shard_supervision: Mapping[str, Supervision] = MappingProxyType({})  # for each shard that the supervisor reports on
 
 
 def shard_table(name: str, groups: Mapping[str, GroupStatus], shards: int) -> Table:
