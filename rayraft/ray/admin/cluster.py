@@ -261,8 +261,9 @@ class Cluster(GroupActors):
         """Remove ``node`` from the group, even if it is down or is the leader.
 
         Its directory is kept but cannot be reused. Raises NoQuorum, or MembershipRefused, for example if too few of the
-        other nodes respond.
+        other nodes respond, or if the remaining voters would need a draining machine for their majority.
         """
+        membership.require_majority_after_drains(self, lambda before: {*before} - {node})
         membership.remove_member(self, node)
 
     @normalize_arguments
@@ -298,6 +299,7 @@ class Cluster(GroupActors):
 
         Raises MembershipRefused or NoQuorum.
         """
+        membership.require_majority_after_drains(self, lambda _: voters)
         membership.set_members(self, voters, learners)
 
     @normalize_arguments
@@ -409,10 +411,12 @@ class Cluster(GroupActors):
         """Resize the group to 1, 3, 5, 7 or 9 voters without downtime, and return the new configuration.
 
         New nodes catch up first, and then the membership changes atomically. Learners are promoted before new nodes are
-        started. When scaling down, unreachable nodes are removed first, then nodes that share a machine. The leader is
-        kept if possible. If scaling is interrupted, call this again.
+        started. When scaling down, unreachable nodes are removed first, then nodes on draining machines, then nodes
+        that share a machine. The leader is kept if possible. A remaining voter that is down or on a draining machine is
+        replaced; if no machine is free, a warning says so. If scaling is interrupted, call this again.
 
-        Raises BadConfiguration, NoQuorum, or MembershipRefused if a majority of the new voters would be unreachable.
+        Raises BadConfiguration, NoQuorum, NotEnoughMachines, or MembershipRefused if a majority of the new voters would
+        be unreachable, or if scaling down would leave no majority outside the draining machines.
         """
         self.look_again()
         return scale_and_restart.scale(self, nodes, on_progress)

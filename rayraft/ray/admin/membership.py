@@ -19,6 +19,7 @@ import msgspec
 from rayraft.errors import MembershipRefused, NoQuorum, NotEnoughMachines
 from rayraft.machine.wire.requests import Status
 from rayraft.raft.membership import ChangeKind, MembershipChange
+from rayraft.raft.quorum import majority
 from rayraft.raft.types import NO_NODE, Configuration, NodeId
 from rayraft.ray.admin.actors import NameTaken, create_actor, result_of, spec_from_template, terminate_actor
 from rayraft.ray.admin.deadlines import FOREVER, deadline, deadline_expired, independent_deadline, poll, seconds_left
@@ -26,15 +27,20 @@ from rayraft.ray.admin.environments import in_group_environment
 from rayraft.ray.admin.group import MAX_CAUGHT_UP_LAG, GroupActors
 from rayraft.ray.admin.locations import known_locations, publish_locations, record_members
 from rayraft.ray.machines.disk_survey import alive_machines
+from rayraft.ray.machines.draining import draining_ray_nodes
+from rayraft.ray.machines.installation_check import accepts_tasks
 from rayraft.ray.machines.placement import Machine, Place, eligible_machines, free_machines, plan
 from rayraft.ray.machines.provisioning import MachineShortfall, explain_unusable_machines, wait_for_machines
 from rayraft.ray.machines.survey_tasks import retire_disk_remotely, survey
-from rayraft.ray.reports import received_reports
-from rayraft.ray.spec import NodeSpec, NodeState
+from rayraft.ray.machines.view import MachineView, view_machines
+from rayraft.ray.reports import received_reports, running_replicas
+from rayraft.ray.spec import NodeReport, NodeSpec, NodeState
+from rayraft.replica import ReplicaStatus
 from rayraft.replica.administration import AdminRequest, ChangeMembers, TransferLeadership, encode_admin_request
 
 log = logging.getLogger("rayraft")
 LEADER_RECHECK_SECONDS = 2.0  # wait for a response this long before checking for a new leader
+MACHINE_RECHECK_SECONDS = 5.0  # wait for a new node this long before checking that its machine is still up
 REMOVAL_NOTICE_TIMEOUT_SECONDS = 5.0  # timeout for a removed node to notice its removal
 ROLLBACK_SECONDS = 5.0  # timeout for a rollback; if it fails, the supervisor finishes it later
 # Timeout for a node that failed to join to flag its disk; its process may still be starting.
@@ -65,13 +71,14 @@ def add_member(cluster: GroupActors, new: NewNode, *, witness: bool = False, lea
 
     If another client adds a node with a higher ID in the meantime, this node is terminated and a new one is started.
     """
+    swapped = [new.replaces] if witness and new.replaces else []
     while True:
         spec, cluster_id = _start_node(cluster, new)
         node, may_vote = spec.node_id, witness
         try:
-            _change_membership(cluster, ChangeKind.ADD_WITNESS if witness else ChangeKind.ADD_LEARNER, node)
+            send_admin_request(cluster, _request_to_add(node, witness, swapped))
             if not witness and not learner:
-                _wait_until_caught_up(cluster, node)
+                wait_until_caught_up(cluster, node)
                 may_vote = True
                 _promote(cluster, ChangeMembers([MembershipChange(ChangeKind.ADD_VOTER, node)], []), [node])
             record_members(cluster)
@@ -82,7 +89,7 @@ def add_member(cluster: GroupActors, new: NewNode, *, witness: bool = False, lea
                 and _higher_id_joined_first(cluster, node)
                 and not deadline_expired()
             )
-            _abort_join(cluster, spec, cluster_id, may_vote)
+            _abort_join(cluster, spec, cluster_id, may_vote, swapped)
             if not again:
                 raise
         if new.directory is not None:
@@ -90,6 +97,15 @@ def add_member(cluster: GroupActors, new: NewNode, *, witness: bool = False, lea
                 f"node {node} was not added because another client added a node at the same time: retry with a "
                 f"different directory, because this one now belongs to node {node}"
             )
+
+
+def _request_to_add(node: NodeId, witness: bool, swapped: list[NodeId]) -> ChangeMembers:
+    """Return the request that adds ``node`` and removes the witnesses in ``swapped``.
+
+    A witness votes at once. Next to a predecessor that is down, it would raise the quorum above the voters that are up.
+    """
+    addition = MembershipChange(ChangeKind.ADD_WITNESS if witness else ChangeKind.ADD_LEARNER, node)
+    return ChangeMembers([addition, *(MembershipChange(ChangeKind.REMOVE, old) for old in swapped)], swapped)
 
 
 def remove_member(cluster: GroupActors, node: NodeId, timeout_s: float = FOREVER) -> None:
@@ -108,6 +124,8 @@ def replace(cluster: GroupActors, new: NewNode) -> NodeId:
     old = new.replaces
     before = _require_member(cluster, old)
     node = _existing_replacement(cluster, new, before) or begin_replacement(cluster, new)
+    if old in before.witnesses and not cluster.configuration().has_member(old):
+        return node
     try:
         finish_replacement(cluster, old, node)
     except MembershipRefused as error:
@@ -137,11 +155,12 @@ def _existing_replacement(cluster: GroupActors, new: NewNode, configuration: Con
 
 
 def begin_replacement(cluster: GroupActors, new: NewNode) -> NodeId:
-    """Start the new node, the first half of `replace`. It joins as a learner, or as a witness if the old node
-    is one.
-    """
+    """Start the new node as a learner, the first half of `replace`. A witness is replaced at once."""
     witness = new.replaces in _require_member(cluster, new.replaces).witnesses
-    return add_member(cluster, new, witness=witness, learner=not witness)
+    node = add_member(cluster, new, witness=witness, learner=not witness)
+    if witness:
+        _terminate_removed(cluster, new.replaces)
+    return node
 
 
 def finish_replacement(cluster: GroupActors, old: NodeId, new: NodeId) -> None:
@@ -152,7 +171,7 @@ def finish_replacement(cluster: GroupActors, old: NodeId, new: NodeId) -> None:
     configuration = _require_member(cluster, old)
     changes = [MembershipChange(ChangeKind.REMOVE, old)]
     if new not in configuration.witnesses:
-        _wait_until_caught_up(cluster, new)
+        wait_until_caught_up(cluster, new)
     if old in configuration.voters and new not in configuration.voters:
         changes.insert(0, MembershipChange(ChangeKind.ADD_VOTER, new))
     _promote(cluster, ChangeMembers(changes, [old, new]), [new])
@@ -182,7 +201,7 @@ def set_members(cluster: GroupActors, voters: Sequence[NodeId], learners: Sequen
     changes += [MembershipChange(ChangeKind.REMOVE, node) for node in removed]
     promoted = set(voters) - set(configuration.voters)
     for node in promoted:
-        _wait_until_caught_up(cluster, node)
+        wait_until_caught_up(cluster, node)
     _promote(cluster, ChangeMembers(changes, []), promoted)
     for node in removed:
         _terminate_removed(cluster, node)
@@ -203,6 +222,48 @@ def _require_member(cluster: GroupActors, node: NodeId) -> Configuration:
             f"node {node!r} is not a member of {cluster.name!r} (members: {members}): pass one of these IDs"
         )
     return configuration
+
+
+# --- draining machines ------------------------------------------------------------------------------------------------
+
+
+def machine_view(cluster: GroupActors) -> MachineView:
+    """Return the machines as the group sees them now. Raises NoQuorum."""
+    leader, status = cluster.leader_report()
+    rules = spec_of(cluster, leader.node_id).placement
+    return view_machines(alive_machines(rules.label), rules, _member_locations(cluster, status.configuration))
+
+
+def require_majority_after_drains(
+    cluster: GroupActors, change: Callable[[Collection[NodeId]], Collection[NodeId]]
+) -> None:
+    """Raise MembershipRefused if the group would survive the current drains, but not after a ``change`` of voters."""
+    if not draining_ray_nodes():
+        return
+    before, machines = cluster.configuration().voters, machine_view(cluster)
+    serving = running_replicas(cluster.reports())
+    if majority_stays(before, serving, machines):
+        check_majority_stays(sorted(change(before)), serving, machines)
+
+
+def majority_stays(voters: Collection[NodeId], serving: Collection[NodeId], machines: MachineView) -> bool:
+    """Return whether a majority of ``voters`` still serves when the draining machines are gone.
+
+    Witnesses are never a majority, so such a majority includes a copy of the data.
+    """
+    staying = ({*voters} & {*serving}) - {*machines.on_draining_machines(voters)}
+    return len(staying) >= majority(len(voters))
+
+
+def check_majority_stays(voters: Sequence[NodeId], serving: Collection[NodeId], machines: MachineView) -> None:
+    """Raise MembershipRefused if ``voters`` would need a draining machine for their majority."""
+    draining = machines.on_draining_machines(voters)
+    if draining and not majority_stays(voters, serving, machines):
+        raise MembershipRefused(
+            f"the voters would be {', '.join(map(str, voters))}, which lose their majority when the draining machines "
+            f"are gone (on draining machines: {', '.join(map(str, draining))}). Remove those nodes first, or add a "
+            "machine so that they can be replaced"
+        )
 
 
 # --- new nodes --------------------------------------------------------------------------------------------------------
@@ -231,7 +292,7 @@ def _start_node(cluster: GroupActors, new: NewNode) -> tuple[NodeSpec, str]:
             raise MembershipRefused(f"other processes keep adding nodes to {cluster.name!r}: try again later")
     cluster.admit(node, actor)
     try:
-        joined = result_of(actor.join.remote(cluster_id))
+        joined = _wait_for_join(actor.join.remote(cluster_id), place)
         if isinstance(joined, Exception):
             raise MembershipRefused(f"node {node} did not start on machine {place} in time: {joined}") from joined
         if joined.state is not NodeState.RUNNING:
@@ -241,6 +302,16 @@ def _start_node(cluster: GroupActors, new: NewNode) -> tuple[NodeSpec, str]:
         _discard_unjoined_node(cluster, spec, cluster_id)
         raise
     return spec, cluster_id
+
+
+def _wait_for_join(call: object, place: Place) -> NodeReport | Exception:
+    """Return a new node's first report. Its actor never starts if its machine has begun to drain or is lost."""
+    while True:
+        joined: NodeReport | Exception = result_of(call, MACHINE_RECHECK_SECONDS)
+        if not isinstance(joined, TimeoutError) or deadline_expired():
+            return joined
+        if not accepts_tasks(place):
+            return TimeoutError("the machine is draining or down")
 
 
 def _wait_until_directory_unused(cluster: GroupActors, place: Place, directory: str) -> None:
@@ -291,6 +362,8 @@ def _choose_machine(
         avoided = [*unusable, *filter(None, [new.machine_to_avoid])]
         return [machine for machine in alive_machines(rules.label) if not any(map(machine.is_at, avoided))]
 
+    if new.machine is not None:
+        _require_not_draining(new.machine, usable())
     while True:  # each iteration rules out one machine
         wait_for_machines(
             cluster.name, rules, lambda: MachineShortfall.for_new_nodes(1, usable(), rules, staying.values())
@@ -320,17 +393,34 @@ def _choose_machine(
     ).keys()
 
 
+def _require_not_draining(name: str, machines: Sequence[Machine]) -> None:
+    named = [machine for machine in machines if name in machine.names]
+    if named and all(machine.is_draining for machine in named):
+        raise NotEnoughMachines(f"machine {name!r} is draining, so it takes no new node: choose another machine")
+
+
 def _member_locations(cluster: GroupActors, configuration: Configuration) -> dict[NodeId, Place]:
     known = known_locations(cluster.name, cluster.quick_reports())
     return {node: place for node, place in known.items() if configuration.has_member(node)}
 
 
-def _wait_until_caught_up(cluster: GroupActors, node: NodeId) -> None:
+def lagging_nodes(leader: ReplicaStatus) -> set[NodeId]:
+    """Return the followers that have not caught up with the ``leader``."""
+    followers = {*leader.configuration.members()} - {leader.leader}
+    return {node for node in followers if not _is_caught_up(leader, node)}
+
+
+def _is_caught_up(leader: ReplicaStatus, node: NodeId) -> bool:
+    return leader.match.get(node, 0) >= max(1, leader.commit - MAX_CAUGHT_UP_LAG)
+
+
+def wait_until_caught_up(cluster: GroupActors, node: NodeId) -> None:
+    """Wait until the deadline for ``node`` to catch up with the leader. Raises MembershipRefused or NoQuorum."""
     for _ in poll():
         _, status = cluster.leader_report()
-        match = status.match.get(node, 0)
-        if match and match >= status.commit - MAX_CAUGHT_UP_LAG:
+        if _is_caught_up(status, node):
             return
+    match = status.match.get(node, 0)
     raise MembershipRefused(
         f"node {node} did not catch up in time ({match} of {status.commit} log entries): retry with a larger timeout_s"
     )
@@ -360,16 +450,16 @@ def _higher_id_joined_first(cluster: GroupActors, node: NodeId) -> bool:
 
 
 @independent_deadline()
-def _abort_join(cluster: GroupActors, spec: NodeSpec, cluster_id: str, may_vote: bool) -> None:
+def _abort_join(cluster: GroupActors, spec: NodeSpec, cluster_id: str, may_vote: bool, swapped: list[NodeId]) -> None:
     """Remove and terminate a node that could not be added.
 
     If no leader confirms the removal, the node may still be a member. In that case it is terminated only if it cannot
     vote and the group has a supervisor, which finishes the removal when it sees the flagged disk. Otherwise the node
-    keeps running.
+    keeps running. A witness that has already taken the place of the one in ``swapped`` stays.
     """
     node, may_end = spec.node_id, False
     with contextlib.suppress(Exception), deadline(ROLLBACK_SECONDS):
-        _change_membership(cluster, ChangeKind.REMOVE, node)
+        send_admin_request(cluster, ChangeMembers([MembershipChange(ChangeKind.REMOVE, node)], swapped))
         may_end = True
     with contextlib.suppress(Exception):  # Ray's head is down
         may_end = may_end or (not may_vote and cluster._find_supervisor() is not None)

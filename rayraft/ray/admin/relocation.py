@@ -36,8 +36,16 @@ from rayraft.ray.admin.group import GroupActors
 from rayraft.ray.discovery.names import Groups, find_nodes, list_groups, shard_number_of
 from rayraft.ray.discovery.registry import GroupRecord, find_record, make_record, save_record
 from rayraft.ray.machines.disk_survey import Answer, Disk, DiskKind, DiskSurvey, alive_machines, machine_name_in
-from rayraft.ray.machines.placement import Machine, Place, eligible_machines, free_machines, plan
+from rayraft.ray.machines.placement import (
+    UNCONSTRAINED_PLACEMENT,
+    Machine,
+    Place,
+    eligible_machines,
+    free_machines,
+    plan,
+)
 from rayraft.ray.machines.survey_tasks import BackgroundSurvey, survey
+from rayraft.ray.machines.view import Condition, view_machines
 from rayraft.ray.process.hosting.handle import HostedNode
 from rayraft.ray.spec import NodeReport, NodeSpec, NodeState
 from rayraft.util.backoff import Backoff
@@ -45,6 +53,7 @@ from rayraft.util.backoff import Backoff
 DISK_SURVEY_TIMEOUT_SECONDS = 30.0  # timeout for a machine that has responded before
 INITIAL_BACKOFF, MAX_BACKOFF = 5.0, 600.0  # seconds until machines without the disk are surveyed again
 DISK_SEARCH_TIMEOUT_SECONDS = 90.0  # wait for an unresponsive machine this long before rebuilding the node
+DRAINED_SEARCH_TIMEOUT_SECONDS = 10.0  # the same for a node on a drained machine, which cannot wait
 NODE_STOP_TIMEOUT_SECONDS = 10.0  # timeout for a node on a draining machine to close its log
 _relocation_lock = threading.Lock()  # an object's shards share hosts
 
@@ -56,11 +65,12 @@ def stranded_nodes(
     up: Sequence[Machine],
 ) -> list[NodeId]:
     """Return the nodes whose disks may be elsewhere, because their machine is down, draining or missing the disk."""
+    machines = view_machines(up, UNCONSTRAINED_PLACEMENT, homes)
 
     def is_stranded(node: NodeId) -> bool:
-        report, machine = reports.get(node), next((machine for machine in up if machine.is_at(homes[node])), None)
-        if machine is None or machine.drain_deadline is not None or node not in actors:
+        if machines.condition_of(node) is not Condition.UP or node not in actors:
             return True
+        report = reports.get(node)
         return report is not None and (
             report.state is NodeState.BLANK or isinstance(report.error, (LostDisk, WrongDirectory))
         )
@@ -140,10 +150,11 @@ class DiskFinder:
         self._stranded_nodes: Collection[NodeId] = ()
         self._backoff = Backoff(INITIAL_BACKOFF, MAX_BACKOFF)
 
-    def is_searching(self, node: NodeId) -> bool:
+    def is_searching(self, node: NodeId, *, is_drained: bool = False) -> bool:
         """Return whether a machine may still report the disk of ``node``. Unresponsive machines eventually time out."""
+        timeout = DRAINED_SEARCH_TIMEOUT_SECONDS if is_drained else DISK_SEARCH_TIMEOUT_SECONDS
         return node in self._stranded_nodes and any(
-            time.monotonic() - at < DISK_SEARCH_TIMEOUT_SECONDS for at in self._unresponsive_since.values()
+            time.monotonic() - at < timeout for at in self._unresponsive_since.values()
         )
 
     def find_moves(
@@ -159,9 +170,7 @@ class DiskFinder:
         staying = [home for node, home in group.places.items() if node not in stranded]
         homes = [machine for machine in up if any(machine.is_at(group.places[node]) for node in stranded)]
         free = free_machines(up, template.placement, staying) if stranded else []
-        candidates = [
-            machine for machine in up if machine.drain_deadline is None and (machine in free or machine in homes)
-        ]
+        candidates = [machine for machine in up if not machine.is_draining and (machine in free or machine in homes)]
         new = [machine for machine in candidates if machine.ray_nodes not in self._survey_results]
         disk_survey = self._survey.poll(template.data_dir, new, template.group)
         silent = [

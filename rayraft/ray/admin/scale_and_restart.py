@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
+import logging
 import time
-from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
-from types import MappingProxyType
 from typing import Any, TypeAlias
 
 import ray
 from ray.exceptions import ActorDiedError
 
-from rayraft.errors import MembershipRefused, NoQuorum, RayraftError
+from rayraft.errors import MembershipRefused, NoQuorum, NotEnoughMachines, RayraftError
 from rayraft.raft.quorum import majority
 from rayraft.raft.types import Configuration, NodeId
 from rayraft.ray.admin import membership
@@ -20,11 +19,11 @@ from rayraft.ray.admin.actors import actor_running_node, gather, map_concurrentl
 from rayraft.ray.admin.deadlines import FOREVER, deadline, independent_deadline, poll, seconds_left
 from rayraft.ray.admin.environments import NewEnvironment, in_group_environment
 from rayraft.ray.admin.group import MAX_CAUGHT_UP_LAG, GroupActors
+from rayraft.ray.admin.locations import known_locations
 from rayraft.ray.admin.stop_snapshots import StopSnapshots
 from rayraft.ray.control.policy import Rules, Supervision
 from rayraft.ray.discovery.names import find_nodes, is_shard, list_groups, shard_number_of
-from rayraft.ray.machines.disk_survey import alive_machines
-from rayraft.ray.machines.placement import MACHINE_LABEL, zones_of
+from rayraft.ray.machines.view import Condition, MachineView
 from rayraft.ray.process.hosting.handle import HostedNode
 from rayraft.ray.reports import Reports, received_reports, running_replicas
 from rayraft.ray.settings import GROUP_SIZES, invalid_group_size_error
@@ -33,6 +32,8 @@ from rayraft.replica import ReplicaStatus
 from rayraft.replica.administration import PreferLeaders
 from rayraft.util.lazy import load_everything
 
+log = logging.getLogger("rayraft")
+VOTER_RECOVERY_SECONDS = 10.0  # how long `scale` waits for a voter that may only be restarting
 PRE_RESTART_WAIT_SECONDS = 5.0
 MAX_SNAPSHOT_SECONDS = 30.0
 SNAPSHOT_TIME_SHARE = 0.1  # of the remaining time, so that slow snapshots do not make the restart time out
@@ -57,59 +58,142 @@ def _healthy_replicas(reports: Reports) -> dict[NodeId, ReplicaStatus]:
 
 
 def scale(cluster: GroupActors, nodes: int, on_progress: Progress) -> Configuration:
-    """Change the number of voters.
+    """Change the number of voters, and replace those that are down or on draining machines.
 
     Invariants:
 
-    1. The voters change in a single joint configuration change, and only if a majority of the new voters is reachable
-       and caught up.
-    2. On failure, the learners added by this call are removed. If the calling process is killed first, a retry promotes
-       those learners to voters.
+    1. The number of voters changes in a single joint configuration change, and only if a majority of the new voters is
+       reachable and caught up.
+    2. On failure, the learners that this call added to grow the group are removed. If the calling process is killed
+       first, a retry promotes those learners to voters.
+    3. The group shrinks last, so that it gives up no copy before the voters that stay have been replaced, and only if
+       it keeps a majority without the draining machines.
     """
     if nodes not in GROUP_SIZES:
         raise invalid_group_size_error(nodes)
-    configuration, reports = cluster.configuration(), cluster.reports()
+    configuration = cluster.configuration()
     if configuration.witnesses:
         raise MembershipRefused("a group with witnesses cannot be scaled: use add_node, remove_node and set_members")
-    zones = _zones(reports) if nodes < len(configuration.voters) else {}
-    stay = _voters_to_keep(configuration, reports, nodes, cluster.leader(seconds_left()), zones)
+    if nodes > len(configuration.voters):
+        _grow(cluster, configuration, nodes, on_progress)
+    unfit = _replace_unfit_voters(cluster, nodes, on_progress)
+    _shrink(cluster, nodes, on_progress)
+    _terminate_leftover_actors(cluster)
+    for node, problem in unfit.items():
+        text = "node %d of %r %s, and no machine is free to replace it. Add one, and scale again"
+        log.warning(text, node, cluster.name, problem)
+    return cluster.configuration()
+
+
+def _grow(cluster: GroupActors, before: Configuration, nodes: int, on_progress: Progress) -> None:
+    reports, machines = cluster.reports(), membership.machine_view(cluster)
     healthy = _healthy_replicas(reports)
-    unhealthy, coming = [node for node in stay if node not in healthy], nodes - len(stay)
-    if nodes - len(unhealthy) < majority(nodes):
-        raise MembershipRefused(
-            f"only {nodes - len(unhealthy)} of {nodes} voters would be reachable, which is not a majority: first bring "
-            f"back or replace nodes {', '.join(map(str, unhealthy))}"
-        )
-    learners = [node for node in configuration.learners if node in healthy][:coming]
-    still_learners = [node for node in configuration.learners if node not in learners]
+    _require_reachable_majority(before.voters, healthy, nodes)
+    # A replacement takes the place of its predecessor, so it adds no voter.
+    replacements = [node for node, report in received_reports(reports).items() if before.has_member(report.replaces)]
+    excluded = {*replacements, *machines.on_draining_machines(before.learners)}
+    coming = nodes - len(before.voters)
+    learners = [node for node in before.learners if node in healthy and node not in excluded][:coming]
     added: list[NodeId] = []
     try:
         if coming > len(learners):
             membership.wait_for_capacity(cluster, coming - len(learners), on_progress)
         while len(learners) + len(added) < coming:
-            on_progress(f"starting node {len(stay) + len(learners) + len(added) + 1} of {nodes}")
+            on_progress(f"starting node {len(before.voters) + len(learners) + len(added) + 1} of {nodes}")
             added.append(membership.add_member(cluster, membership.NewNode(), learner=True))
-        target = sorted([*stay, *learners, *added])
-        if set(target) != set(configuration.voters) or configuration.is_joint:
-            on_progress(_describe_change(configuration, target))
-            _require_voters_unchanged(cluster, configuration)
-            membership.set_members(cluster, target, still_learners)
+        now = cluster.configuration()
+        if len(now.voters) == len(before.voters):  # the supervisor may have replaced some
+            before = now
+        _set_voters(cluster, before, sorted({*before.voters, *learners, *added}), on_progress)
     except BaseException:
         with suppress(Exception):
             membership.remove_learners(cluster, added)
         raise
-    _terminate_leftover_actors(cluster)
-    return cluster.configuration()
 
 
-def _require_voters_unchanged(cluster: GroupActors, before: Configuration) -> None:
-    """Raise MembershipRefused if another client has changed the voters, so that its change is not undone."""
+def _shrink(cluster: GroupActors, nodes: int, on_progress: Progress) -> None:
+    """Remove the voters beyond ``nodes``. A leader that is removed hands over its leadership."""
+    before = cluster.configuration()
+    if len(before.voters) <= nodes and not before.is_joint:
+        return
+    healthy, machines = _healthy_replicas(cluster.reports()), membership.machine_view(cluster)
+    stay = _voters_to_keep(before, healthy, nodes, cluster.leader(seconds_left()), machines)
+    _require_reachable_majority(stay, healthy, nodes)
+    if len(stay) < len(before.voters):
+        membership.check_majority_stays(stay, healthy, machines)
+    _set_voters(cluster, before, stay, on_progress)
+
+
+def _replace_unfit_voters(cluster: GroupActors, nodes: int, on_progress: Progress) -> dict[NodeId, str]:
+    """Replace the unfit among the ``nodes`` voters that stay. Return those without a free machine, and why."""
+    recovery_ends = time.monotonic() + min(VOTER_RECOVERY_SECONDS, seconds_left() / 4)
+    homeless: set[NodeId] = set()
+    unfit: dict[NodeId, str] = {}
+    for _ in poll():
+        before, reports, machines = cluster.configuration(), cluster.reports(), membership.machine_view(cluster)
+        healthy = _healthy_replicas(reports)
+        stay = _voters_to_keep(before, healthy, nodes, cluster.leader(seconds_left()), machines)
+        unfit = _unfit_voters(stay, healthy, machines)
+        todo = [node for node in unfit if node not in homeless]
+        if not todo:
+            return unfit
+        node = todo[0]
+        if machines.condition_of(node) is Condition.UP and time.monotonic() < recovery_ends:
+            continue
+        on_progress(f"node {node} {unfit[node]}: looking for a machine to replace it")
+        try:
+            on_progress(f"replaced node {node} with node {_replace(cluster, node, reports)}")
+        except (NotEnoughMachines, MembershipRefused) as error:
+            if cluster.configuration().has_member(node) and not _is_being_replaced(cluster, node):
+                if isinstance(error, MembershipRefused):
+                    raise
+                homeless.add(node)
+    raise MembershipRefused(
+        f"nodes {', '.join(map(str, unfit))} are down or on draining machines, and were not replaced in time: retry "
+        "with a larger timeout_s"
+    )
+
+
+def _unfit_voters(voters: list[NodeId], healthy: Collection[NodeId], machines: MachineView) -> dict[NodeId, str]:
+    """Return the voters that need a replacement, each with the reason. Drains come first, by deadline."""
+    draining = machines.removal_order(machines.on_draining_machines(voters), voters)
+    down = [node for node in voters if node not in healthy and node not in draining]
+    return dict.fromkeys(draining, "is on a draining machine") | dict.fromkeys(down, "is down")
+
+
+def _replace(cluster: GroupActors, node: NodeId, reports: Reports) -> NodeId:
+    """Replace ``node``. If it is silent, its machine may be down undetected, and is avoided."""
+    avoided = None if node in received_reports(reports) else known_locations(cluster.name, reports).get(node)
+    new = membership.NewNode(replaces=node, operator_requested=True, machine_to_avoid=avoided)
+    return membership.replace(cluster, new)
+
+
+def _is_being_replaced(cluster: GroupActors, node: NodeId) -> bool:
+    """Return whether the supervisor or another client has started a replacement for ``node``."""
+    members = cluster.configuration().members()
+    reports = received_reports(cluster.reports())
+    return any(reports[other].replaces == node for other in _healthy_replicas(reports) if other in members)
+
+
+def _require_reachable_majority(stay: Collection[NodeId], healthy: Collection[NodeId], nodes: int) -> None:
+    unhealthy = [node for node in stay if node not in healthy]
+    if nodes - len(unhealthy) < majority(nodes):
+        raise MembershipRefused(
+            f"only {nodes - len(unhealthy)} of {nodes} voters would be reachable, which is not a majority: first bring "
+            f"back or replace nodes {', '.join(map(str, unhealthy))}"
+        )
+
+
+def _set_voters(cluster: GroupActors, before: Configuration, voters: list[NodeId], on_progress: Progress) -> None:
+    """Change the voters, unless another client has done so since ``before``: its change must not be undone."""
+    on_progress(_describe_change(before, voters))
     now = cluster.configuration()
     if set(now.voters) != set(before.voters):
         raise MembershipRefused(
             f"another client changed the voters to {', '.join(map(str, now.voters))} in the meantime: if that is not "
             "what you want, try again"
         )
+    membership.set_members(cluster, voters, [node for node in now.learners if node not in voters])
 
 
 def _terminate_leftover_actors(cluster: GroupActors) -> None:
@@ -128,32 +212,11 @@ def _describe_change(configuration: Configuration, target: list[NodeId]) -> str:
     return " and ".join(parts)
 
 
-def _zones(reports: Reports) -> dict[NodeId, str]:
-    homes = {node: report.home for node, report in received_reports(reports).items()}
-    return zones_of(homes, alive_machines(MACHINE_LABEL))
-
-
 def _voters_to_keep(
-    configuration: Configuration,
-    reports: Reports,
-    nodes: int,
-    leader: NodeId,
-    zones: Mapping[NodeId, str] = MappingProxyType({}),
+    configuration: Configuration, healthy: Collection[NodeId], nodes: int, leader: NodeId, machines: MachineView
 ) -> list[NodeId]:
-    """Return the voters to keep.
-
-    Unhealthy nodes are removed first, then nodes on crowded machines and in crowded zones. The leader is removed last.
-    """
-    stay, healthy = list(configuration.voters), _healthy_replicas(reports)
-    homes = {node: str(report.home) for node, report in received_reports(reports).items()}
-    while len(stay) > nodes:
-        machines, crowds = Counter(map(homes.get, stay)), Counter(zones[node] for node in stay if node in zones)
-        ranks = {
-            node: (node not in healthy, node != leader, machines[homes.get(node)], crowds[zones.get(node, "")], node)
-            for node in stay
-        }
-        stay.remove(max(stay, key=ranks.__getitem__))
-    return stay
+    """Return at most ``nodes`` voters: those that should be the last to leave."""
+    return sorted(machines.removal_order(configuration.voters, healthy, leader)[-nodes:])
 
 
 # --- rolling restart --------------------------------------------------------------------------------------------------

@@ -5,21 +5,24 @@ another stopped. Invariants, which `check_invariants` verifies:
 
 1. At most one operation runs at a time, except for moves of nodes that are down. No membership change starts while
    another is in progress.
-2. A member is replaced only while a majority of the voters, not counting that member, is healthy.
-3. A member is replaced only after it has been unhealthy for as long as the rules require, and only if a machine is
-   free.
-4. A replacement in progress is finished or withdrawn before the next one begins.
+2. A member is replaced only while a majority of the voters serves. A draining member counts, because it serves until
+   its replacement has caught up.
+3. A member is replaced only if a machine is free, and only after it has been unhealthy for as long as the rules
+   require. A drain ends the wait (`_is_urgent`).
+4. A replacement in progress is finished or withdrawn before the next one begins, unless the next one is urgent. No
+   member gets a second replacement.
 5. A healthy member is replaced only if an operator began the replacement and appears to have been interrupted, or if
-   its machine is draining and its disk will be lost.
+   its machine is draining.
 6. A process is killed only if its machine is up and it has been unresponsive for as long as the rules require.
 7. A member whose disk is on another machine moves there and is not replaced. A serving member moves only while a
-   majority of the voters is healthy without it.
+   majority of the voters is healthy without it; otherwise it is replaced.
 8. A retired learner can never run again, so it is removed and not replaced.
 """
 
 from __future__ import annotations
 
 import enum
+import math
 from collections.abc import Sequence, Set
 from dataclasses import dataclass
 
@@ -51,8 +54,6 @@ class Rules(msgspec.Struct, frozen=True, kw_only=True):
     restart_after: float | None = 60.0  # for an unresponsive process
 
     def replacement_delay(self, health: Health) -> float | None:
-        if health is Health.DRAINING:
-            return None if self.replace_after is None else 0.0
         return self.rebuild_after if health is Health.DAMAGED else self.replace_after
 
 
@@ -88,12 +89,25 @@ class Member:
     disk_is_on_other_machine: bool = False  # another machine has its disk
     may_relocate_soon: bool = False  # a machine has yet to report its disks, or the disk is on the head, a last resort
     disk_outlives_machine: bool = False  # its disk outlives its machine, so a drain is no reason to copy its data
+    spare_has_volume: bool = False  # the disk of a replacement would outlive its machine too
+    # When its machine goes or went away, if that machine was last seen draining. Only the order of deadlines matters.
+    drain_deadline: float | None = None
+    is_lagging: bool = False  # it has yet to catch up with the leader
     disk_is_retired: bool = False  # its disk is marked as removed, because adding it was abandoned
     problem: str = ""  # the problem as shown by `rayraft status`; if empty, ``health`` is shown
 
     @property
     def is_serving(self) -> bool:
         return self.health in (Health.HEALTHY, Health.DRAINING)
+
+    @property
+    def is_drained(self) -> bool:
+        """Whether its machine is draining, or has left after a drain."""
+        return self.health is Health.DRAINING or self.drain_deadline is not None
+
+    @property
+    def leaves_at(self) -> float:
+        return math.inf if self.drain_deadline is None else self.drain_deadline
 
     def __str__(self) -> str:
         return f"node {self.node} {self.problem or f'is {self.health.value}'}"
@@ -119,6 +133,7 @@ class GroupView:
     has_leader: bool = True  # the group has a serving leader
     is_reconfiguring: bool = False  # a membership change is in progress
     is_stuck_on_poison_command: bool = False  # the nodes are up but stuck on a poison command, waiting for an operator
+    preferred_leaders: tuple[NodeId, ...] = ()  # most preferred first
 
 
 # --- operations -------------------------------------------------------------------------------------------------------
@@ -185,11 +200,23 @@ def decide(view: GroupView, rules: Rules, now: float) -> Decision:
         )
     if (transfer := _leadership_transfer(view)) is not None:
         return Decision(transfer)
+    change = _change_members(view, rules, now)
+    if change.operation is not None and any(member.is_drained for member in view.members):
+        return change  # a drain has a deadline, and the cleanup has none
+    return _clean_up(view, now) or change
+
+
+def _clean_up(view: GroupView, now: float) -> Decision | None:
+    """Stop the actors and mark the disks of nodes that are not members."""
     for non_member in view.non_members:
         if now - non_member.first_seen_at >= _grace_period(non_member):
             return Decision(RepairOperation(Action.STOP_NON_MEMBER, non_member.node))
     if view.disks_to_retire:
         return Decision(RepairOperation(Action.RETIRE_DISK, min(view.disks_to_retire)))
+    return None
+
+
+def _change_members(view: GroupView, rules: Rules, now: float) -> Decision:
     if view.is_reconfiguring:
         return Decision(notes=("a membership change is in progress",))
     for member in view.members:
@@ -198,7 +225,17 @@ def decide(view: GroupView, rules: Rules, now: float) -> Decision:
     for member in view.members:
         if member.disk_is_on_other_machine and _majority_is_healthy(view, member.node):
             return Decision(RepairOperation(Action.MOVE_NODE, member.node))
-    return _continue_replacement(view, rules, now) or _begin_replacement(view, rules, now)
+    begun = _continue_replacement(view, rules, now)
+    if begun is None:
+        return _begin_replacement(view, view.members, rules, now)
+    if begun.operation is not None and not _waits_for_a_copy(view, begun.operation):
+        return begun
+    busy = {node for old, new in replacements_in_progress(view) for node in (old.node, new.node)}
+    urgent = [member for member in view.members if member.node not in busy and _is_urgent(view, member)]
+    next_one = _begin_replacement(view, urgent, rules, now)
+    if next_one.operation is not None:
+        return next_one
+    return Decision(begun.operation, (*next_one.notes, *begun.notes), next_one.note_node_ids)
 
 
 def operations_of(view: GroupView, decision: Decision) -> list[RepairOperation]:
@@ -218,9 +255,21 @@ def _leadership_transfer(view: GroupView) -> RepairOperation | None:
     able = [
         member.node
         for member in view.members
-        if member.is_voter and member.can_be_leader and member.health is Health.HEALTHY
+        if member.is_voter and member.can_be_leader and member.health is Health.HEALTHY and not member.is_lagging
     ]
-    return RepairOperation(Action.TRANSFER_LEADERSHIP, leader.node, min(able)) if leader is not None and able else None
+    if leader is None or not able:
+        return None
+    successor = next((node for node in view.preferred_leaders if node in able), min(able))
+    return RepairOperation(Action.TRANSFER_LEADERSHIP, leader.node, successor)
+
+
+def preferred_leaders_after(view: GroupView, transfer: RepairOperation) -> tuple[NodeId, ...]:
+    """Return the preferred leaders under which no draining node regains leadership after ``transfer``."""
+    draining = {member.node for member in view.members if member.health is Health.DRAINING}
+    if draining.isdisjoint(view.preferred_leaders):
+        return view.preferred_leaders
+    staying = [node for node in view.preferred_leaders if node not in draining]
+    return tuple(dict.fromkeys([*staying, transfer.successor_node]))
 
 
 def _is_hung(member: Member, rules: Rules, now: float) -> bool:
@@ -241,6 +290,12 @@ def _grace_period(non_member: NonMember) -> float:
     return REPLACEMENT_GRACE_SECONDS if non_member.replaces_node else JOIN_GRACE_SECONDS
 
 
+def replacements_in_progress(view: GroupView) -> list[tuple[Member, Member]]:
+    """Return each member that is being replaced, with the member that was started to replace it."""
+    members = {member.node: member for member in view.members}
+    return [(members[new.replaces_node], new) for new in view.members if new.replaces_node in members]
+
+
 def _continue_replacement(view: GroupView, rules: Rules, now: float) -> Decision | None:
     """Finish or withdraw a replacement that any supervisor or operator has begun."""
     members = {member.node: member for member in view.members}
@@ -249,53 +304,106 @@ def _continue_replacement(view: GroupView, rules: Rules, now: float) -> Decision
         old = members.get(new.replaces_node)
         if not new.replaces_node or (old is None and new.is_voter):
             continue  # the replacement is complete
-        if old is None or (old.health is Health.HEALTHY and not new.operator_requested) or new.replaces_node in claimed:
+        if old is None or old.node in claimed or _is_pointless(old, new, now):
             return Decision(RepairOperation(Action.WITHDRAW_REPLACEMENT, new.node))
-        claimed.add(new.replaces_node)
-    for new in sorted(view.members, key=lambda member: member.node):
-        if new.replaces_node not in claimed:
-            continue
+        claimed.add(old.node)
+    notes = []
+    pairs = replacements_in_progress(view)
+    for old, new in sorted(pairs, key=lambda pair: (pair[1].is_lagging, pair[0].leaves_at, pair[1].node)):
         if not new.is_serving:
-            if now - new.health_since >= REPLACEMENT_GRACE_SECONDS:
-                return Decision(RepairOperation(Action.WITHDRAW_REPLACEMENT, new.node))
-            return Decision(notes=(f"node {new.node}, started to replace node {new.replaces_node}, is not responding",))
-        if not _majority_is_healthy(view, new.replaces_node):
-            return Decision(notes=(f"node {new.replaces_node} cannot be replaced: {_too_few_voters_note(view)}",))
-        if _operator_may_be_active(new, now):
-            return Decision(notes=(f"an operator is replacing node {new.replaces_node} with node {new.node}",))
-        return Decision(RepairOperation(Action.FINISH_REPLACEMENT, new.replaces_node, new.node))
-    return None
+            notes.append(f"node {new.node}, started to replace node {old.node}, is not responding")
+        elif not _majority_is_healthy(view):
+            notes.append(f"node {old.node} cannot be replaced: {_too_few_voters_note(view)}")
+        elif _operator_may_be_active(new, now) and (new.is_lagging or not old.is_drained):
+            notes.append(f"an operator is replacing node {old.node} with node {new.node}")
+        else:
+            return Decision(RepairOperation(Action.FINISH_REPLACEMENT, old.node, new.node))
+    return Decision(notes=tuple(notes)) if notes else None
 
 
-def _begin_replacement(view: GroupView, rules: Rules, now: float) -> Decision:
-    """Replace the member that has been unhealthy the longest, if the rules and the quorum allow it."""
+def _is_pointless(old: Member, new: Member, now: float) -> bool:
+    """Return whether the group gains nothing by waiting for ``new`` to replace ``old``."""
+    if old.health is Health.HEALTHY and not new.operator_requested:
+        return True
+    if not new.is_serving:
+        cannot_wait = old.is_drained and old.has_spare_machine and not new.machine_up
+        return new.is_drained or cannot_wait or now - new.health_since >= REPLACEMENT_GRACE_SECONDS
+    if not new.is_drained:
+        return False
+    # A draining replacement still buys time, if it outlasts the old node and no better machine can be ready first.
+    outlasts = not old.is_serving or new.leaves_at > old.leaves_at
+    return not outlasts or (new.is_lagging and old.has_spare_machine)
+
+
+def _waits_for_a_copy(view: GroupView, operation: RepairOperation) -> bool:
+    """Return whether ``operation`` finishes a replacement whose new node is still catching up."""
+    return any(member.node == operation.successor_node and member.is_lagging for member in view.members)
+
+
+def _is_urgent(view: GroupView, member: Member) -> bool:
+    """Return whether a drain makes the replacement of ``member`` due at once.
+
+    A node on a volume waits for a new machine to mount it, unless a spare machine has a volume of its own. A voter that
+    is down loses its grace period if a draining witness cannot leave before it.
+    """
+    if member.is_drained and (not member.disk_outlives_machine or (member.is_serving and member.spare_has_volume)):
+        return True
+    if member.is_serving or not member.is_voter:
+        return False
+    witnesses = [other for other in view.members if other.health is Health.DRAINING and not other.can_be_leader]
+    return any(_is_urgent(view, witness) and not _can_be_replaced(view, witness) for witness in witnesses)
+
+
+def _can_be_replaced(view: GroupView, member: Member) -> bool:
+    """Return whether the quorum allows it. A new witness votes at once, so the others must be a majority without it."""
+    return _majority_is_healthy(view, NO_NODE if member.can_be_leader else member.node)
+
+
+def _begin_replacement(view: GroupView, candidates: Sequence[Member], rules: Rules, now: float) -> Decision:
+    """Replace the first of ``candidates`` that the rules and the quorum allow.
+
+    Draining members go first, voters before learners and then by deadline. The others follow, longest unhealthy first.
+    """
+
+    def rank(member: Member) -> tuple[bool, bool, float, float, NodeId]:
+        if member.health is Health.DRAINING:
+            return False, not member.is_voter, member.leaves_at, member.health_since, member.node
+        return True, False, 0.0, member.health_since, member.node
+
     notes, about = [], []
-    for member in sorted(view.members, key=lambda member: (member.health_since, member.node)):
-        waits = member.health is Health.DRAINING and member.disk_outlives_machine
-        delay = rules.replacement_delay(Health.DOWN if waits else member.health)
+    for member in sorted(candidates, key=rank):
         if member.health is Health.HEALTHY:
             continue
-        about.append(member.node)
-        if delay is None:
-            notes.append(f"{member} and will not be replaced, because the settings disable replacement")
-        elif now - member.health_since < delay:
-            left = delay - (now - member.health_since)
-            notes.append(f"{member} and will be replaced in {left:.0f} s")
-        elif not _majority_is_healthy(view, member.node):
-            notes.append(f"node {member.node} cannot be replaced: {_too_few_voters_note(view)}")
-        elif member.may_relocate_soon:
-            notes.append(f"{member} and will not be replaced while it may still move to a machine that has its disk")
-        elif not member.has_spare_machine:
-            notes.append(
-                f"{member}, and no machine is free to replace it. Add one, or let nodes share a machine "
-                "(allow_colocated)"
-            )
-        else:
+        reason = _reason_to_wait(view, member, rules, now)
+        if not reason:
             return Decision(RepairOperation(Action.BEGIN_REPLACEMENT, member.node), tuple(notes), tuple(about))
+        notes.append(reason)
+        about.append(member.node)
     return Decision(notes=tuple(notes), note_node_ids=tuple(about))
 
 
-def _majority_is_healthy(view: GroupView, without: NodeId) -> bool:
+def _reason_to_wait(view: GroupView, member: Member, rules: Rules, now: float) -> str:
+    """Return why the unhealthy ``member`` is not replaced now, or "" if it is."""
+    delay = rules.replacement_delay(member.health)
+    if rules.replace_after is not None and _is_urgent(view, member):
+        delay = 0.0
+    if delay is None:
+        return f"{member} and will not be replaced, because the settings disable replacement"
+    if not member.has_spare_machine:
+        return (
+            f"{member}, and no machine is free to replace it. Add one, or let nodes share a machine (allow_colocated)"
+        )
+    if (left := delay - (now - member.health_since)) > 0:
+        return f"{member} and will be replaced in {left:.0f} s"
+    if not _can_be_replaced(view, member):
+        return f"node {member.node} cannot be replaced: {_too_few_voters_note(view)}"
+    # A member that could move is only still here because its move would cost the group its majority.
+    if member.may_relocate_soon and not member.disk_is_on_other_machine:
+        return f"{member} and will not be replaced while it may still move to a machine that has its disk"
+    return ""
+
+
+def _majority_is_healthy(view: GroupView, without: NodeId = NO_NODE) -> bool:
     voters = [member for member in view.members if member.is_voter]
     well = [member for member in voters if member.is_serving and member.node != without]
     return len(well) >= majority(len(voters))
@@ -354,22 +462,27 @@ def check_invariants(view: GroupView, rules: Rules, now: float, decision: Decisi
         old = members[operation.node]
         ordered = operation.action is Action.FINISH_REPLACEMENT and members[operation.successor_node].operator_requested
         assert old.health is not Health.HEALTHY or ordered, "5: a healthy member stays"
-        assert 2 * len(others) > len(voters), "2: a majority is healthy"
+        assert 2 * sum(member.is_serving for member in voters) > len(voters), "2: a majority serves"
     if operation.action is Action.BEGIN_REPLACEMENT:
         delay = rules.rebuild_after if old.health is Health.DAMAGED else rules.replace_after
-        assert delay is not None, "3: the rules allow it"
-        is_urgent = old.health is Health.DRAINING and not old.disk_outlives_machine
-        assert now - old.health_since >= delay or is_urgent, "3: it was unhealthy for long enough"
+        is_drained = old.is_drained and (not old.disk_outlives_machine or old.spare_has_volume)
+        witness_drains = any(member.is_drained and not member.can_be_leader for member in voters)
+        is_urgent = rules.replace_after is not None and (is_drained or (witness_drains and not old.is_serving))
+        assert is_urgent or delay is not None, "3: the rules allow it"
+        assert is_urgent or now - old.health_since >= (delay or 0.0), "3: it was unhealthy for long enough"
         assert old.is_voter or not old.disk_is_retired, "8: a retired learner is not replaced"
         assert old.has_spare_machine, "3: a machine is free"
-        assert not old.disk_is_on_other_machine, "7: a move comes first"
-        assert not old.may_relocate_soon, "7: the search for its disk comes first"
+        if old.disk_is_on_other_machine:
+            assert old.is_serving, "7: a move comes first"
+            assert 2 * len(others) <= len(voters), "7: a move that keeps a majority comes first"
+        else:
+            assert not old.may_relocate_soon, "7: the search for its disk comes first"
         halfway = [m for m in view.members if m.replaces_node and (m.replaces_node in members or not m.is_voter)]
-        assert not halfway, "4: a replacement in progress finishes first"
+        assert not halfway or is_urgent, "4: a replacement in progress finishes first"
+        assert all(old.node not in (m.node, m.replaces_node) for m in halfway), "4: it has no replacement yet"
     if operation.action is Action.FINISH_REPLACEMENT:
         new = members[operation.successor_node]
         assert new.replaces_node == operation.node, "4: the new node was started to replace this one"
         assert new.is_serving, "4: the new node is healthy"
-        assert now - new.health_since >= REPLACEMENT_GRACE_SECONDS or not new.operator_requested, (
-            "5: its operator is not interrupted"
-        )
+        is_abandoned = now - new.health_since >= REPLACEMENT_GRACE_SECONDS
+        assert is_abandoned or old.is_drained or not new.operator_requested, "5: its operator is not interrupted"

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import threading
 import time
 from dataclasses import dataclass, field, replace
 
-from rayraft.errors import DamagedLog, DamagedSnapshot, LostDisk, NoQuorum, WrongDirectory
+from rayraft.errors import DamagedLog, DamagedSnapshot, LostDisk, MembershipRefused, NoQuorum, WrongDirectory
 from rayraft.raft.types import NO_NODE, Configuration, NodeId
 from rayraft.ray.admin import membership
 from rayraft.ray.admin.actors import NameTaken, create_actor, gather, restart_process, spec_from_template
@@ -28,21 +29,25 @@ from rayraft.ray.control.policy import (
     RepairOperation,
     Rules,
     UnresponsivePeriod,
+    preferred_leaders_after,
+    replacements_in_progress,
 )
 from rayraft.ray.discovery.names import list_groups
 from rayraft.ray.discovery.registry import GroupRecord, make_record, save_record
 from rayraft.ray.machines.autoscaler import SharedMachineRequest
 from rayraft.ray.machines.disk_survey import Disk, alive_machines
-from rayraft.ray.machines.placement import Machine, Place, eligible_machines, free_machines
+from rayraft.ray.machines.placement import Machine, Place, eligible_machines
 from rayraft.ray.machines.provisioning import MachineShortfall
 from rayraft.ray.machines.survey_tasks import BackgroundSurvey, retire_disk_remotely
+from rayraft.ray.machines.view import Condition, MachineView, view_machines
 from rayraft.ray.reports import node_locations, received_reports, running_replicas, status_with_newest_log
 from rayraft.ray.spec import NodeSpec, NodeState
 
 REPLY_TIMEOUT_SECONDS = 5.0  # a node that takes longer to report counts as down
 OPERATION_TIMEOUT_SECONDS = 120.0
 DRAIN_SNAPSHOT_SECONDS = 600.0
-REPLACEMENT_TIMEOUT_SECONDS = 600.0  # a snapshot may have to be sent first
+# How long a pass waits for a node to catch up or to take over as leader. The next pass sees any new drain, and resumes.
+CATCH_UP_WAIT_SECONDS = 10.0
 # How long to wait for a worker machine before a node of a serving group moves to the head.
 MOVE_TO_HEAD_DELAY_SECONDS = 60.0
 _DISK_DAMAGE_ERRORS = (LostDisk, WrongDirectory, DamagedLog, DamagedSnapshot)
@@ -50,7 +55,7 @@ _DISK_DAMAGE_ERRORS = (LostDisk, WrongDirectory, DamagedLog, DamagedSnapshot)
 
 @dataclass(slots=True)
 class SupervisorCache:
-    """State that a supervisor caches between passes. All of it can be rediscovered."""
+    """State that a supervisor caches between passes. A new supervisor works without it."""
 
     node_conditions: dict[NodeId, tuple[str, float]] = field(default_factory=dict)
     specs: dict[NodeId, NodeSpec] = field(default_factory=dict)
@@ -65,6 +70,17 @@ class SupervisorCache:
     disks_to_retire: dict[NodeId, Disk] = field(default_factory=dict)  # disks of removed nodes
     unresponsive_periods: dict[NodeId, UnresponsivePeriod] = field(default_factory=dict)
     snapshotted_for_drain: set[NodeId] = field(default_factory=set)
+    # The deadlines of the nodes whose machines are draining, or were when they left. Only the latter are lost with the
+    # cache; those nodes then wait like any node that is down.
+    drain_deadlines: dict[NodeId, float] = field(default_factory=dict)
+
+    def track_drains(self, machines: MachineView) -> None:
+        known, self.drain_deadlines = self.drain_deadlines, {}
+        for machine in machines.leaving:
+            for node in machine.nodes:
+                last_seen = known.get(node) if machine.condition is Condition.LOST else machine.drain_deadline
+                if last_seen is not None:
+                    self.drain_deadlines[node] = last_seen
 
     def condition_since(self, node: NodeId, condition: str, now: float) -> float:
         """Return the time since which ``node`` has been in ``condition``."""
@@ -101,7 +117,11 @@ class ReconcilePass:
             raise NoQuorum(f"no node of {cluster.name!r} reports the group's membership")
         self.configuration, self._spec_template = configuration, template
         self._machines = alive_machines(template.placement.label)
+        self._homes = {node: home for node in configuration.members() if (home := self._location_of(node)) is not None}
+        self._machine_view = view_machines(self._machines, template.placement, self._homes)
+        cache.track_drains(self._machine_view)
         self._leader = leader.leader if leader is not None else NO_NODE
+        self._lagging_nodes = set() if leader is None else membership.lagging_nodes(leader)
         self._group_record = self._make_record(stored)
         if self._group_record is not None:  # the specs of older versions have no cluster ID
             self._spec_template = replace(template, cluster_id=self._group_record.cluster_id)
@@ -135,9 +155,8 @@ class ReconcilePass:
     def _make_record(self, stored: GroupRecord | None) -> GroupRecord | None:
         """Return the up-to-date group record, or None if the group's ID is unknown."""
         cluster_id = cluster_id_in(self._reports) or (stored.cluster_id if stored is not None else "")
-        homes = {node: home for node in self.configuration.members() if (home := self._location_of(node)) is not None}
         template = stored.template if stored is not None else self._spec_template
-        return make_record(template, cluster_id, homes, self._machines) if cluster_id else None
+        return make_record(template, cluster_id, self._homes, self._machines) if cluster_id else None
 
     def _all_members_respond(self) -> bool:
         """Return whether all members respond.
@@ -159,7 +178,9 @@ class ReconcilePass:
         if spec is None:
             return False
         to_head = any(machine.is_head and machine.is_at(spec.home) for machine in self._machines)
-        return not to_head or self._leader == NO_NODE or waited >= MOVE_TO_HEAD_DELAY_SECONDS
+        is_last_chance = self._cache.drain_deadlines.get(node, math.inf) - time.time() <= MOVE_TO_HEAD_DELAY_SECONDS
+        is_due = waited >= MOVE_TO_HEAD_DELAY_SECONDS or (is_last_chance and node in self._reports)
+        return not to_head or self._leader == NO_NODE or is_due
 
     def _survey_new_machines(self) -> None:
         """Scan new machines for removed nodes' disks that are not yet flagged, and detect machines without rayraft."""
@@ -175,7 +196,7 @@ class ReconcilePass:
         if self._group_record is None or self._leader == NO_NODE:
             return
         result = cache.disk_survey.poll(
-            self._spec_template.data_dir, [machine for machine in new if machine.drain_deadline is None]
+            self._spec_template.data_dir, [machine for machine in new if not machine.is_draining]
         )
         cache.disk_outlives_machine |= {
             place: answer.ground.is_volume for place, answer in result.results_by_machine.items()
@@ -199,15 +220,22 @@ class ReconcilePass:
         }
 
     def request_machines(self, request: SharedMachineRequest, rules: Rules) -> None:
-        """Request a machine from the autoscaler for each member that has lost its machine."""
+        """Request a machine from the autoscaler for each member that needs one, because its own is lost or draining."""
+        replaced = {old.node for old, new in replacements_in_progress(self.view) if new.machine_up}
         homeless = [
-            member.node for member in self.view.members if not member.machine_up and not member.disk_is_on_other_machine
+            member.node
+            for member in self.view.members
+            if not member.machine_up
+            and not member.disk_is_on_other_machine
+            and member.node not in replaced
+            and not self.configuration.has_member(member.replaces_node)  # the node that it replaces is counted
         ]
         if self.view.has_leader and rules.replace_after is None:  # the machine might never be used
             homeless = []
-        homes = {node: home for node in self.configuration.members() if (home := self._location_of(node)) is not None}
-        placement, lost = self._spec_template.placement, {str(homes.get(node)) for node in homeless}
-        lack = MachineShortfall.for_new_nodes(len(homeless), self._usable_machines(), placement, homes.values())
+        placement, lost = self._spec_template.placement, {str(self._homes.get(node)) for node in homeless}
+        if lost:  # a requested machine that drains before it is used has to be requested again
+            lost |= {each.name for each in self._machine_view.machines if each.condition is Condition.DRAINING}
+        lack = MachineShortfall.for_new_nodes(len(homeless), self._usable_machines(), placement, self._homes.values())
         request.update(self._cluster.name, lost, lack.selectors(placement))
 
     def roster(self) -> Roster:
@@ -229,17 +257,20 @@ class ReconcilePass:
             has_leader=self._leader != NO_NODE,
             is_reconfiguring=self.configuration.is_joint,
             is_stuck_on_poison_command=any(status.stuck for status in running_replicas(self._reports).values()),
+            preferred_leaders=self.configuration.preferred,
         )
 
     def _build_member(self, node: NodeId, now: float) -> Member:
         spec = self._cache.specs.get(node)
         home = self._location_of(node)
-        machine = next((each for each in self._machines if home is not None and each.is_at(home)), None)
-        leaves = machine is not None and machine.drain_deadline is not None
+        condition = self._machine_view.condition_of(node)
         health = self._health(node)
-        if health is Health.HEALTHY and leaves:
+        if health is Health.HEALTHY and condition is Condition.DRAINING:
             health = Health.DRAINING
-        machine_up = machine is not None and not leaves  # nothing can be started there
+        machine_up = condition is Condition.UP  # otherwise nothing can be started there
+        drain_deadline = self._cache.drain_deadlines.get(node)
+        is_searching = self._cache.disk_finder.is_searching(node, is_drained=drain_deadline is not None)
+        spares = self._spare_machines(node)
         since = self._cache.condition_since(node, f"{health.value} on {home}", now)
         return Member(
             node=node,
@@ -247,7 +278,7 @@ class ReconcilePass:
             health=health,
             health_since=since,
             machine_up=machine_up,
-            has_spare_machine=self._has_spare_machine(node),
+            has_spare_machine=bool(spares),
             replaces_node=spec.replaces if spec is not None else NO_NODE,
             operator_requested=spec is not None and spec.ordered,
             unresponsive_period=self._cache.track_unresponsiveness(
@@ -255,17 +286,22 @@ class ReconcilePass:
             ),
             is_leader=node == self._leader,
             disk_is_on_other_machine=self._may_move(node, now - since),
-            may_relocate_soon=node in self._node_moves or self._cache.disk_finder.is_searching(node),
+            may_relocate_soon=node in self._node_moves or is_searching,
             disk_outlives_machine=home is not None and self._cache.disk_outlives_machine.get(home, False),
+            spare_has_volume=bool(spares) and all(self._cache.disk_outlives_machine.get(each) for each in spares),
+            drain_deadline=drain_deadline,
+            is_lagging=node in self._lagging_nodes,
             can_be_leader=node not in self.configuration.witnesses,
             disk_is_retired=node in self._reports and self._reports[node].state is NodeState.REMOVED,
-            problem="is on a draining machine" if leaves else self._describe_problem(node, health, machine_up),
+            problem=self._describe_problem(node, health, condition),
         )
 
-    def _describe_problem(self, node: NodeId, health: Health, machine_up: bool) -> str:
+    def _describe_problem(self, node: NodeId, health: Health, condition: Condition) -> str:
+        if condition is Condition.DRAINING:
+            return "is on a draining machine"
         if health is Health.DAMAGED:
             return "has a lost or damaged disk"
-        if not machine_up:
+        if condition is Condition.LOST:
             return "is on a machine that is down"
         return "is not responding" if node not in self._reports else "cannot serve"
 
@@ -304,12 +340,13 @@ class ReconcilePass:
         """Return the machine that a replacement for ``node`` must avoid, because it may be down undetected."""
         return None if self._health(node) is Health.DAMAGED else self._location_of(node)
 
-    def _has_spare_machine(self, node: NodeId) -> bool:
-        others = {member: home for member in self.configuration.members() if (home := self._location_of(member))}
-        others.pop(node, None)
+    def _spare_machines(self, node: NodeId) -> list[Place]:
+        """Return the machines that could take a replacement for ``node``."""
+        others = {member: home for member, home in self._homes.items() if member != node}
         avoided = self._location_to_avoid(node)
         machines = [machine for machine in self._usable_machines() if avoided is None or not machine.is_at(avoided)]
-        return bool(free_machines(machines, self._spec_template.placement, others.values()))
+        free = {machine.name for machine in view_machines(machines, self._spec_template.placement, others).free}
+        return [machine.place for machine in machines if machine.name in free]
 
     # --- operations ---------------------------------------------------------------------------------------------------
 
@@ -343,16 +380,15 @@ class ReconcilePass:
                 )
                 restart_process(cluster.actor(node))
             case Action.TRANSFER_LEADERSHIP:
-                if self.configuration.preferred[:1] == (node,):  # it would regain leadership
-                    cluster.prefer_leader(operation.successor_node, timeout_s=REPLY_TIMEOUT_SECONDS)
-                cluster.transfer_leadership(operation.successor_node, timeout_s=OPERATION_TIMEOUT_SECONDS)
+                if (preferred := preferred_leaders_after(self.view, operation)) != self.configuration.preferred:
+                    cluster.prefer_leader(*preferred, timeout_s=REPLY_TIMEOUT_SECONDS)
+                cluster.transfer_leadership(operation.successor_node, timeout_s=CATCH_UP_WAIT_SECONDS)
             case Action.BEGIN_REPLACEMENT:
                 new = membership.NewNode(replaces=node, machine_to_avoid=self._location_to_avoid(node))
                 with deadline(OPERATION_TIMEOUT_SECONDS):
                     membership.begin_replacement(cluster, new)
             case Action.FINISH_REPLACEMENT:
-                with deadline(REPLACEMENT_TIMEOUT_SECONDS):
-                    membership.finish_replacement(cluster, node, operation.successor_node)
+                self._finish_replacement(node, operation.successor_node)
             case Action.WITHDRAW_REPLACEMENT | Action.REMOVE_LEARNER:
                 membership.remove_member(cluster, node, OPERATION_TIMEOUT_SECONDS)
             case Action.STOP_NON_MEMBER:
@@ -361,6 +397,17 @@ class ReconcilePass:
                 disk = self._cache.disks_to_retire.pop(node)
                 if disk.identity is not None:
                     retire_disk_remotely(disk.place, disk.directory, node, disk.identity.cluster_id, 30.0)
+
+    def _finish_replacement(self, old: NodeId, new: NodeId) -> None:
+        """Swap the nodes, unless ``new`` needs longer to catch up than a pass may wait."""
+        if new in self._lagging_nodes:
+            try:
+                with deadline(CATCH_UP_WAIT_SECONDS):
+                    membership.wait_until_caught_up(self._cluster, new)
+            except MembershipRefused:
+                return
+        with deadline(OPERATION_TIMEOUT_SECONDS):
+            membership.finish_replacement(self._cluster, old, new)
 
     def _move_node(self, record: GroupRecord, node: NodeId) -> None:
         spec, known = self._node_moves[node], self._cache.specs.get(node)

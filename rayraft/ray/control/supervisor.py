@@ -13,7 +13,7 @@ import random
 import threading
 import time
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from functools import cache
 from typing import Any
 
@@ -21,13 +21,13 @@ import ray
 
 from rayraft.errors import NoQuorum, NoSuchGroup
 from rayraft.ray.admin import scale_and_restart
-from rayraft.ray.admin.actors import DETACHED_OPTIONS, actor_creation_lock, actor_running_node
+from rayraft.ray.admin.actors import DETACHED_OPTIONS, actor_creation_lock
 from rayraft.ray.admin.cluster import Cluster
 from rayraft.ray.admin.deadlines import poll
 from rayraft.ray.admin.environments import call_in_any_actor, in_group_environment
 from rayraft.ray.admin.group import GroupActors
 from rayraft.ray.control.machine_monitor import MachineMonitor
-from rayraft.ray.control.policy import Decision, Rules, Supervision, decide, operations_of
+from rayraft.ray.control.policy import Action, Decision, RepairOperation, Rules, Supervision, decide, operations_of
 from rayraft.ray.control.reconcile import ReconcilePass, SupervisorCache
 from rayraft.ray.discovery.binding import Binding
 from rayraft.ray.discovery.names import (
@@ -43,7 +43,7 @@ from rayraft.ray.discovery.names import (
 )
 from rayraft.ray.machines.autoscaler import SharedMachineRequest
 from rayraft.ray.machines.draining import draining_ray_nodes
-from rayraft.ray.machines.scheduling import is_misplaced, supervisor_options
+from rayraft.ray.machines.scheduling import is_misplaced, staying_actors, supervisor_options
 from rayraft.ray.sharding.balancer import Balancer
 from rayraft.ray.workflows.workers import WorkflowActorReconciler
 from rayraft.sharding.layout import ShardLayout
@@ -99,6 +99,8 @@ class GroupSupervisor:
         self._error: str | None = None
         self._operations: deque[str] = deque(maxlen=OPERATION_HISTORY_SIZE)
         self._stopped = threading.Event()
+        self._last_operation: RepairOperation | None = None
+        self.is_executing = False
         self.group_missing_since = float("inf")
         self.needs_balancer = is_shard(group)  # whether its object has shards, or is about to
         self._thread = threading.Thread(target=self._main, name="rayraft-supervisor", daemon=True)
@@ -123,10 +125,11 @@ class GroupSupervisor:
     def _main(self) -> None:
         while not self._stopped.is_set():
             if self._can_skip_pass():
-                self._stopped.wait(IDLE_POLL_SECONDS)
+                self._wait_while_idle()
                 continue
             try:
                 groups = self._group_list_cache.groups()
+                machines = self._group_list_cache.machines  # before the pass, so that no later change is missed
                 nodes = find_nodes(self._group, groups)
                 self._binding.bind_to_running()
                 cluster = Cluster(self._group, self._binding.check(self._group, nodes), self._binding)
@@ -139,13 +142,12 @@ class GroupSupervisor:
                 inspection.request_machines(self._group_list_cache.machine_request, self._rules)
                 inspection.snapshot_draining_nodes()
                 for operation in () if self._stopped.is_set() else operations_of(inspection.view, self._decision):
-                    self._operations.append(f"{time.strftime('%H:%M:%S')} {operation}")
-                    inspection.execute(operation)
+                    self._execute(inspection, operation)
                 self._error = None
                 self.group_missing_since = float("inf")
                 if self._decision == Decision():  # jitter keeps the groups out of step
                     self._skip_passes_until = time.monotonic() + random.uniform(MAX_IDLE_SECONDS / 2, MAX_IDLE_SECONDS)
-                    self._machines = self._group_list_cache.machines
+                    self._machines = machines
             except NoSuchGroup as error:  # the group is shutting down, or all its actors are lost
                 self._error = str(error)
                 self._machine_monitor.follow(None)
@@ -156,6 +158,22 @@ class GroupSupervisor:
             self._stopped.wait(self._group_list_cache.poll_interval)
         self._machine_monitor.stop()
         self._group_list_cache.machine_request.update(self._group)
+
+    def _execute(self, inspection: ReconcilePass, operation: RepairOperation) -> None:
+        is_resumed = operation == self._last_operation and operation.action is Action.FINISH_REPLACEMENT
+        if not is_resumed:
+            self._operations.append(f"{time.strftime('%H:%M:%S')} {operation}")
+        self._last_operation, self.is_executing = operation, True
+        try:
+            inspection.execute(operation)
+        finally:
+            self.is_executing = False
+
+    def _wait_while_idle(self) -> None:
+        """Wait until the next check of an idle group, or until a machine has joined, left or begun to drain."""
+        for _ in range(round(IDLE_POLL_SECONDS / POLL_SECONDS)):
+            if self._stopped.wait(POLL_SECONDS) or self._group_list_cache.machines != self._machines:
+                return
 
     @property
     def is_idle(self) -> bool:
@@ -221,7 +239,10 @@ class Supervisor:
 
     def status(self, group: str = "") -> Supervision:
         """Return the recent operations on a group, and what the supervisor is waiting for."""
-        return self._supervised[self._layout.group(shard_number_of(group))].status()
+        supervised = self._supervised.get(self._layout.group(shard_number_of(group)))
+        if supervised is None:
+            return Supervision(self._rules, 0, ("this group is not supervised yet",), (), None)
+        return supervised.status()
 
     def pid(self) -> int:
         return os.getpid()
@@ -253,10 +274,13 @@ class Supervisor:
     def _main(self) -> None:
         rehome_at = time.monotonic() + RELOCATE_CHECK_SECONDS
         while not self._stopped.is_set():
-            if time.monotonic() >= rehome_at:
-                rehome_at = time.monotonic() + RELOCATE_CHECK_SECONDS
-                with contextlib.suppress(Exception):  # retried later
-                    _relocate_if_misplaced(dict(self._supervised), self._rules)
+            with contextlib.suppress(Exception):  # retried later
+                if self._must_leave_its_machine():
+                    _relocate_if_misplaced(sorted(self._supervised), self._rules)
+                elif time.monotonic() >= rehome_at:
+                    rehome_at = time.monotonic() + RELOCATE_CHECK_SECONDS
+                    if all(each.is_idle for each in list(self._supervised.values())):
+                        _relocate_if_misplaced(sorted(self._supervised), self._rules)
             with contextlib.suppress(Exception):  # the Ray head is down
                 running = self._listing.groups(IDLE_POLL_SECONDS / 2)
                 with self._lock:
@@ -269,6 +293,15 @@ class Supervisor:
                 self._end()
             self._stopped.wait(POLL_SECONDS)
 
+    def _must_leave_its_machine(self) -> bool:
+        """Return whether this actor's machine is draining, and no operation is running.
+
+        Ray would restart the actor only when it declares the machine dead, which can take a minute.
+        """
+        staying = self._listing.machines
+        is_draining = bool(staying) and ray.get_runtime_context().get_node_id() not in staying
+        return is_draining and not any(each.is_executing for each in list(self._supervised.values()))
+
     def _end(self) -> None:
         """Kill this actor, which has nothing left to supervise. A restarted group gets a new supervisor."""
         with contextlib.suppress(Exception):  # retried after the next pass
@@ -279,11 +312,13 @@ class Supervisor:
 # --- lifecycle --------------------------------------------------------------------------------------------------------
 
 
-def _relocate_if_misplaced(supervised: Mapping[str, GroupSupervisor], rules: Rules) -> None:
-    """Ask a node to replace this supervisor if Ray has restarted it on a machine that the group does not use."""
-    if supervised and all(each.is_idle for each in supervised.values()) and is_misplaced(supervised.keys()):
-        group = min(supervised)
-        call_in_any_actor(map(actor_running_node, find_nodes(group).values()), replace_supervisor, group, rules)
+def _relocate_if_misplaced(groups: Sequence[str], rules: Rules) -> None:
+    """Ask a node to replace this supervisor if its machine is draining, or is one that its ``groups`` do not use."""
+    if groups and is_misplaced(groups):
+        for group in groups:
+            if actors := staying_actors(group):
+                call_in_any_actor(actors, replace_supervisor, group, rules)
+                return
 
 
 def ensure_supervisor(cluster: GroupActors, rules: Rules, *, is_creator: bool) -> None:

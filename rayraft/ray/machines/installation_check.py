@@ -36,14 +36,15 @@ def check_installed(places: Iterable[Place]) -> None:
                 except RayError:  # the caller reports the original failure
                     pass
                 del pending[place]
-            if not any(map(_accepts_tasks, pending)):
+            if not any(map(accepts_tasks, pending)):
                 break
     for task in pending.values():
         ray.cancel(task, force=True)
 
 
-def _accepts_tasks(place: Place) -> bool:
-    return any(machine.is_at(place) and machine.drain_deadline is None for machine in alive_machines(place.key))
+def accepts_tasks(place: Place) -> bool:
+    """Return whether Ray can start a task or an actor at ``place``."""
+    return any(machine.is_at(place) and not machine.is_draining for machine in alive_machines(place.key))
 
 
 def _check_same_build(place: Place, ours: tuple[str, int, str], theirs: tuple[str, int, str]) -> None:

@@ -14,7 +14,7 @@ import ray
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from rayraft.errors import NoSuchGroup
-from rayraft.ray.admin.actors import gather
+from rayraft.ray.admin.actors import actor_running_node, gather
 from rayraft.ray.discovery.names import find_nodes
 from rayraft.ray.discovery.registry import find_record
 from rayraft.ray.machines.disk_survey import alive_machines
@@ -27,6 +27,7 @@ from rayraft.ray.machines.placement import (
     label_selector,
 )
 from rayraft.ray.machines.survey_tasks import survey
+from rayraft.ray.machines.view import view_machines
 from rayraft.ray.spec import NodeSpec
 
 REPLY_TIMEOUT_SECONDS = 5.0
@@ -76,6 +77,16 @@ def is_misplaced(groups: Iterable[str]) -> bool:
         machine for machine in eligible_machines(alive_machines(rules.label), rules) if any(map(machine.is_at, homes))
     ]
     return bool(hosts) and not any(context.get_node_id() in machine.ray_nodes for machine in hosts)
+
+
+def staying_actors(group: str) -> list[Any]:
+    """Return the actors of the nodes of ``group``, except those that are known to be on draining machines."""
+    actors, record = dict(find_nodes(group)), find_record(group)
+    if record is not None:
+        rules = record.template.placement
+        for node in view_machines(alive_machines(rules.label), rules, record.places).on_draining_machines(actors):
+            del actors[node]
+    return [actor_running_node(actor) for actor in actors.values()]
 
 
 def placement_of_group(group: str) -> tuple[Placement, Collection[Place]]:

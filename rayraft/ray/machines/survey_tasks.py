@@ -104,7 +104,7 @@ def survey(
             with contextlib.suppress(PermissionError):  # the user that Ray runs as may have access
                 answers[machine.place] = examine_machine(data_dir, machine.name, group, insist=True)
                 continue
-        if machine.drain_deadline is None:  # Ray starts no tasks on a draining machine
+        if not machine.is_draining:  # Ray starts no tasks on a draining machine
             scans.append(DiskScan(machine, data_dir, group))
     waiting = scans
     try:

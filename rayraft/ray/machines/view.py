@@ -63,6 +63,9 @@ class MachineView:
         machine = self.machine_of(node)
         return Condition.LOST if machine is None else machine.condition
 
+    def on_draining_machines(self, nodes: Iterable[NodeId]) -> list[NodeId]:
+        return [node for node in nodes if self.condition_of(node) is Condition.DRAINING]
+
     def removal_order(
         self, nodes: Iterable[NodeId], serving: Collection[NodeId], leader: NodeId = NO_NODE
     ) -> list[NodeId]:

@@ -23,7 +23,7 @@ from rayraft.errors import (
 from rayraft.machine.archive_state import ArchiveSettings
 from rayraft.machine.code.modules import restoring_overlay
 from rayraft.machine.sharding.routing_table import Table
-from rayraft.raft.types import Configuration
+from rayraft.raft.types import Configuration, NodeId
 from rayraft.ray.admin import membership
 from rayraft.ray.admin.actors import create_nodes, map_concurrently, result_of
 from rayraft.ray.admin.archive import archive_of_shard, attach_archive, open_chain, settings_of
@@ -357,16 +357,25 @@ def _change_one_member(shard: GroupActors, configuration: Configuration, size: G
     """Surplus nodes go first, to free their machines. Witnesses go first and come last, to remain a minority."""
     own = GroupSize.of(configuration)
     if own.witnesses > size.witnesses:
-        membership.remove_member(shard, max(configuration.witnesses))
+        membership.remove_member(shard, _first_to_leave(shard, configuration.witnesses))
     elif own.replicas > size.replicas:
-        membership.remove_member(shard, max({*configuration.voters} - {*configuration.witnesses}))
+        membership.remove_member(shard, _first_to_leave(shard, {*configuration.voters} - {*configuration.witnesses}))
     elif own.replicas == size.replicas:
         membership.add_member(shard, membership.NewNode(), witness=True)
-    elif ready := running_replicas(shard.reports()).keys() & configuration.learners:
+    elif ready := _promotable_learners(shard, configuration):
         learners = [node for node in configuration.learners if node != min(ready)]
         membership.set_members(shard, [*configuration.voters, min(ready)], learners)
     else:
         membership.add_member(shard, membership.NewNode(), learner=True)
+
+
+def _first_to_leave(shard: GroupActors, nodes: Iterable[NodeId]) -> NodeId:
+    return membership.machine_view(shard).removal_order(nodes, running_replicas(shard.reports()))[0]
+
+
+def _promotable_learners(shard: GroupActors, configuration: Configuration) -> set[NodeId]:
+    running = running_replicas(shard.reports()).keys() & configuration.learners
+    return running - {*membership.machine_view(shard).on_draining_machines(running)}
 
 
 def _configuration(group: GroupActors) -> Configuration:

@@ -27,6 +27,7 @@ from rayraft.ray.admin.cluster import Cluster
 from rayraft.ray.admin.membership import NewNode
 from rayraft.ray.discovery.binding import Binding
 from rayraft.ray.machines.placement import Machine, Place
+from rayraft.ray.machines.view import MachineView
 from rayraft.ray.spec import NodeReport, NodeSpec, NodeState
 from rayraft.replica import ReplicaConfig
 from rayraft.replica.administration import AdminRequest, ChangeMembers, PreferLeaders
@@ -151,6 +152,8 @@ def group(monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
     monkeypatch.setattr(deadlines, "POLL_SECONDS", 0.0)
     monkeypatch.setattr(membership, "REMOVAL_NOTICE_TIMEOUT_SECONDS", 0.0)
     monkeypatch.setattr(scale_and_restart.ray, "kill", lambda actor, no_restart: None)  # all modules have the same
+    monkeypatch.setattr(membership, "machine_view", lambda _: MachineView(()))
+    monkeypatch.setattr(membership, "accepts_tasks", lambda _: False)
     with deadlines.deadline(20.0):
         yield ScriptedGroup()
 

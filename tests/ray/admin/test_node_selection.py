@@ -13,7 +13,8 @@ from rayraft.machine.code.classes import pack_class
 from rayraft.machine.keyvalue import KeyValue
 from rayraft.raft.types import Configuration
 from rayraft.ray.admin import actors, deadlines, group, scale_and_restart, upgrades
-from rayraft.ray.machines.placement import Place
+from rayraft.ray.machines.placement import Machine, Place, Placement
+from rayraft.ray.machines.view import view_machines
 from rayraft.ray.spec import NodeReport, NodeState
 from rayraft.ray.startup import launch
 from rayraft.ray.startup.plan import StartPlan
@@ -34,7 +35,9 @@ def stays(nodes: int, leader: int, hosts: str, **sick: NodeState | Exception) ->
     for name, how in sick.items():
         node = int(name[1:])
         reports[node] = how if isinstance(how, Exception) else report(node, hosts[node - 1], how)
-    return scale_and_restart._voters_to_keep(FIVE, reports, nodes, leader)
+    machines = [Machine(Place(host, host), host, host, {host: host}, ()) for host in sorted(set(hosts))]
+    view = view_machines(machines, Placement(), {node: Place(host, host) for node, host in enumerate(hosts, 1)})
+    return scale_and_restart._voters_to_keep(FIVE, scale_and_restart._healthy_replicas(reports), nodes, leader, view)
 
 
 def test_scale_up_keeps_all_existing_voters() -> None:
@@ -61,7 +64,7 @@ def test_scale_down_removes_nodes_that_share_a_machine_first() -> None:
 
 def test_planted_bug_that_removes_the_leader_on_scale_down_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     right = scale_and_restart._voters_to_keep
-    monkeypatch.setattr(scale_and_restart, "_voters_to_keep", lambda c, r, nodes, leader: right(c, r, nodes, 1))
+    monkeypatch.setattr(scale_and_restart, "_voters_to_keep", lambda c, r, nodes, leader, m: right(c, r, nodes, 1, m))
     with pytest.raises(AssertionError):
         check_the_leader_stays()
 

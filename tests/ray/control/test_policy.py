@@ -73,7 +73,8 @@ def test_node_moves_to_its_relocated_disk_even_without_a_leader(health: Health) 
 def test_draining_node_moves_only_if_a_quorum_remains() -> None:
     leaving = member(3, Health.DRAINING, disk_is_on_other_machine=True)
     assert step(view(leaving)) == RepairOperation(Action.MOVE_NODE, 3)
-    assert step(GroupView((member(1), member(2, Health.DOWN), leaving))) is None
+    needed = GroupView((member(1), member(2, Health.DOWN), leaving))
+    assert step(needed) == RepairOperation(Action.BEGIN_REPLACEMENT, 3), "it serves until its copy is ready"
 
 
 def test_draining_node_on_a_persistent_volume_is_not_replaced_immediately() -> None:

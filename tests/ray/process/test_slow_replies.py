@@ -89,7 +89,7 @@ def test_build_check_waits_for_a_live_machine_until_the_deadline(
     monkeypatch.setattr(installation_check, "ray", ray := Mock(get=get))
     monkeypatch.setattr(installation_check, "_installed", lambda: ("/here", 1, "ours"))
     monkeypatch.setattr(installation_check, "submit_on_machine", Mock())
-    monkeypatch.setattr(installation_check, "alive_machines", lambda label: [Mock(drain_deadline=None)] * is_up)
+    monkeypatch.setattr(installation_check, "alive_machines", lambda label: [Mock(is_draining=False)] * is_up)
     with deadline(timeout_s):
         if is_up and timeout_s > SLOW_SECONDS:
             with pytest.raises(WrongVersion, match="machine m1 has a different rayraft build"):

@@ -22,6 +22,7 @@ from rayraft.ray.admin.archive import open_chain
 from rayraft.ray.discovery.names import list_groups
 from rayraft.ray.machines.disk_survey import DiskSurvey, _set_aside, examine
 from rayraft.ray.machines.placement import Machine, Placement
+from rayraft.ray.machines.view import Condition, MachineState, MachineView
 from rayraft.ray.sharding import resharding
 from rayraft.ray.sharding.cluster import ShardedCluster, shut_down_empty_shards
 from rayraft.ray.sharding.resharding import GroupSize
@@ -83,6 +84,7 @@ class Group:
         self.voters = {*range(1, size.voters + 1)}
         self.witnesses = {*range(size.replicas + 1, size.voters + 1)}
         self.learners, self.down, self.highest, self.machines = set[int](), set[int](), size.voters, machines
+        self.view = MachineView(())
 
     def configuration(self) -> Configuration:
         voters, learners, witnesses = (tuple(sorted(each)) for each in (self.voters, self.learners, self.witnesses))
@@ -117,7 +119,16 @@ def group(monkeypatch: pytest.MonkeyPatch) -> Callable[..., Any]:
     for name in ("add_member", "remove_member", "set_members"):
         monkeypatch.setattr(resharding.membership, name, getattr(Group, name))
     monkeypatch.setattr(resharding, "running_replicas", dict)
+    monkeypatch.setattr(resharding.membership, "machine_view", lambda shard: shard.view)
     return Group
+
+
+def test_shard_that_shrinks_gives_up_its_nodes_on_draining_machines(group: Callable[..., Any]) -> None:
+    shard = group(GroupSize(5, 0))
+    leaving = MachineState("a", Condition.DRAINING, 60.0, (1, 2))
+    shard.view = MachineView((leaving, MachineState("b", Condition.UP, None, (3, 4, 5))))
+    resharding.match_first_shard(group(GroupSize(3, 0)), shard)
+    assert shard.voters == {3, 4, 5}
 
 
 @pytest.mark.parametrize("size", SIZES, ids=str)
