@@ -87,6 +87,7 @@ class NodeSpec:
     launch: str = ""  # identifies the `start` that resumed the group, and must confirm its archive before any upload
     found_nodes: tuple[NodeId, ...] = ()  # the nodes that this `start` launched on live machines; see `ColdStart`
     start_timeout_s: float = 0.0  # how long to wait for them
+    replaces_learner: bool = field(default=False, compare=False)  # ``replaces`` is a learner, so this node stays one
 
 
 @between_versions

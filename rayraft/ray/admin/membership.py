@@ -285,6 +285,7 @@ def _start_node(cluster: GroupActors, new: NewNode) -> tuple[NodeSpec, str]:
         spec = spec_from_template(template, node, place)
         directory = spec.directory if new.directory is None else str(Path(new.directory).expanduser().resolve())
         spec = dataclasses.replace(spec, directory=directory, replaces=new.replaces, ordered=new.operator_requested)
+        spec = dataclasses.replace(spec, replaces_learner=new.replaces in status.configuration.learners)
         with contextlib.suppress(NameTaken):  # another client is adding a node concurrently
             actor = in_group_environment(cluster, create_actor, spec)
             break

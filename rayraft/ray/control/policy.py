@@ -92,6 +92,7 @@ class Member:
     spare_has_volume: bool = False  # the disk of a replacement would outlive its machine too
     # When its machine goes or went away, if that machine was last seen draining. Only the order of deadlines matters.
     drain_deadline: float | None = None
+    replaces_learner: bool = False  # ``replaces_node`` is a learner, so this member stays one
     is_lagging: bool = False  # it has yet to catch up with the leader
     disk_is_retired: bool = False  # its disk is marked as removed, because adding it was abandoned
     problem: str = ""  # the problem as shown by `rayraft status`; if empty, ``health`` is shown
@@ -302,7 +303,7 @@ def _continue_replacement(view: GroupView, rules: Rules, now: float) -> Decision
     claimed: set[NodeId] = set()
     for new in sorted(view.members, key=lambda member: member.node):
         old = members.get(new.replaces_node)
-        if not new.replaces_node or (old is None and new.is_voter):
+        if not new.replaces_node or (old is None and (new.is_voter or new.replaces_learner)):
             continue  # the replacement is complete
         if old is None or old.node in claimed or _is_pointless(old, new, now):
             return Decision(RepairOperation(Action.WITHDRAW_REPLACEMENT, new.node))
@@ -370,7 +371,8 @@ def _begin_replacement(view: GroupView, candidates: Sequence[Member], rules: Rul
             return False, not member.is_voter, member.leaves_at, member.health_since, member.node
         return True, False, 0.0, member.health_since, member.node
 
-    notes, about = [], []
+    notes: list[str] = []
+    about: list[NodeId] = []
     for member in sorted(candidates, key=rank):
         if member.health is Health.HEALTHY:
             continue
@@ -477,7 +479,8 @@ def check_invariants(view: GroupView, rules: Rules, now: float, decision: Decisi
             assert 2 * len(others) <= len(voters), "7: a move that keeps a majority comes first"
         else:
             assert not old.may_relocate_soon, "7: the search for its disk comes first"
-        halfway = [m for m in view.members if m.replaces_node and (m.replaces_node in members or not m.is_voter)]
+        replacements = [m for m in view.members if m.replaces_node]
+        halfway = [m for m in replacements if m.replaces_node in members or not (m.is_voter or m.replaces_learner)]
         assert not halfway or is_urgent, "4: a replacement in progress finishes first"
         assert all(old.node not in (m.node, m.replaces_node) for m in halfway), "4: it has no replacement yet"
     if operation.action is Action.FINISH_REPLACEMENT:

@@ -280,6 +280,7 @@ class ReconcilePass:
             machine_up=machine_up,
             has_spare_machine=bool(spares),
             replaces_node=spec.replaces if spec is not None else NO_NODE,
+            replaces_learner=spec is not None and spec.replaces_learner,
             operator_requested=spec is not None and spec.ordered,
             unresponsive_period=self._cache.track_unresponsiveness(
                 node, machine_up and self._is_unresponsive(node), now
@@ -412,7 +413,9 @@ class ReconcilePass:
     def _move_node(self, record: GroupRecord, node: NodeId) -> None:
         spec, known = self._node_moves[node], self._cache.specs.get(node)
         if known is not None:  # it may be in the middle of a replacement
-            spec = replace(spec, replaces=known.replaces, ordered=known.ordered)
+            spec = replace(
+                spec, replaces=known.replaces, ordered=known.ordered, replaces_learner=known.replaces_learner
+            )
         self._cache.unresponsive_periods.pop(node, None)  # its new process gets the full time to start
         with deadline(OPERATION_TIMEOUT_SECONDS):
             relocate(self._cluster, record, spec, self._expected_locations)

@@ -157,6 +157,10 @@ def test_unresponsive_replacement_is_withdrawn_after_a_grace_period() -> None:
     assert step(view(old, slow)) == RepairOperation(Action.WITHDRAW_REPLACEMENT, 4)
 
 
+def test_learner_that_has_replaced_a_learner_stays() -> None:
+    assert step(view(member(3), member(5, is_voter=False, replaces_node=4, replaces_learner=True))) is None
+
+
 def test_promoted_replacement_is_treated_like_any_other_voter() -> None:
     assert step(view(member(4, replaces_node=3))) is None
     assert step(view(member(4, Health.DOWN, 500, replaces_node=3))) == RepairOperation(Action.BEGIN_REPLACEMENT, 4)
