@@ -275,7 +275,7 @@ class Supervisor:
         rehome_at = time.monotonic() + RELOCATE_CHECK_SECONDS
         while not self._stopped.is_set():
             with contextlib.suppress(Exception):  # retried later
-                if self._must_leave_its_machine():
+                if _must_leave_its_machine(self._listing, list(self._supervised.values())):
                     _relocate_if_misplaced(sorted(self._supervised), self._rules)
                 elif time.monotonic() >= rehome_at:
                     rehome_at = time.monotonic() + RELOCATE_CHECK_SECONDS
@@ -293,15 +293,6 @@ class Supervisor:
                 self._end()
             self._stopped.wait(POLL_SECONDS)
 
-    def _must_leave_its_machine(self) -> bool:
-        """Return whether this actor's machine is draining, and no operation is running.
-
-        Ray would restart the actor only when it declares the machine dead, which can take a minute.
-        """
-        staying = self._listing.machines
-        is_draining = bool(staying) and ray.get_runtime_context().get_node_id() not in staying
-        return is_draining and not any(each.is_executing for each in list(self._supervised.values()))
-
     def _end(self) -> None:
         """Kill this actor, which has nothing left to supervise. A restarted group gets a new supervisor."""
         with contextlib.suppress(Exception):  # retried after the next pass
@@ -310,6 +301,15 @@ class Supervisor:
 
 
 # --- lifecycle --------------------------------------------------------------------------------------------------------
+
+
+def _must_leave_its_machine(listing: GroupListCache, supervised: Sequence[GroupSupervisor]) -> bool:
+    """Return whether this supervisor's machine is draining, and no operation is running.
+
+    Ray would restart the actor only when it declares the machine dead, which can take a minute.
+    """
+    is_draining = bool(listing.machines) and ray.get_runtime_context().get_node_id() not in listing.machines
+    return is_draining and not any(each.is_executing for each in supervised)
 
 
 def _relocate_if_misplaced(groups: Sequence[str], rules: Rules) -> None:
