@@ -45,6 +45,10 @@ VOTER_RETURN_SECONDS: Final = 10.0  # a voter whose process is only restarting d
 ShardOrGroupArgument = Annotated[
     str, typer.Argument(metavar="NAME", help="Name of the group, or of one shard, such as kv#1.")
 ]
+NodeTimeoutOption = Annotated[
+    float,
+    typer.Option(metavar="SECONDS", min=1.0, help="Timeout for the change. Increase it for gigabytes of data."),
+]
 # Text, so that an error can list the group's nodes whatever was given.
 NodeArgument = Annotated[str, typer.Argument(metavar="NODE", help="ID of the node, as shown by `rayraft status`.")]
 
@@ -101,7 +105,7 @@ def replace(
         Path | None,
         typer.Option(metavar="DIR", help="An empty directory for the new node. Default: one in the group's data_dir."),
     ] = None,
-    timeout: TimeoutOption = 600.0,
+    timeout: NodeTimeoutOption = 600.0,
     address: RayAddressOption = None,
 ) -> None:
     """Replace a node with a new one, or move it to another machine.
@@ -122,7 +126,7 @@ def replace(
 
 @command(HELP_PANEL_OPERATIONS)
 def remove(
-    name: ShardOrGroupArgument, node: NodeArgument, timeout: TimeoutOption = 600.0, address: RayAddressOption = None
+    name: ShardOrGroupArgument, node: NodeArgument, timeout: NodeTimeoutOption = 600.0, address: RayAddressOption = None
 ) -> None:
     """Remove a node from its group, and keep its data on disk.
 

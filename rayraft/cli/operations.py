@@ -20,6 +20,7 @@ from rayraft.cli.common import (
     find_class,
     flag,
     print_json,
+    stderr_console,
     stdout_console,
 )
 from rayraft.cli.progress import progress_line
@@ -72,9 +73,17 @@ def restart(
 
 def _read_runtime_env(path: Path) -> dict[str, Any]:
     try:
-        return checked_runtime_env(yaml.safe_load(path.read_bytes()) or {})
+        content = yaml.safe_load(path.read_bytes())
+        environment = checked_runtime_env(content or {})
     except (yaml.YAMLError, BadConfiguration) as error:
         raise typer.BadParameter(f"{path} is not a valid runtime environment: {error}") from None
+    if not content and content != {}:
+        warning = (
+            f"{path} is empty, so the nodes lose the packages and variables of their current runtime environment. To "
+            "keep it, omit --runtime-env. If you mean to clear it, write {} in the file"
+        )
+        stderr_console.print(f"[yellow]warning:[/] {escape(warning)}")
+    return environment
 
 
 @command(HELP_PANEL_OPERATIONS)

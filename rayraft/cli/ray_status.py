@@ -77,6 +77,6 @@ def _zone_failure_warnings(groups: Mapping[str, GroupStatus]) -> list[str]:
             count = sum(each == zone for each in zones.values())
             warnings.append(
                 f"zone {zone} holds {count} of the {len(group.voter_machines)} voters of {name}, so losing it "
-                "stops the group: move nodes to other zones with replace_node(node, machine=...)"
+                "stops the group: move nodes to other zones with `rayraft replace NAME NODE --machine MACHINE`"
             )
     return warnings

@@ -143,10 +143,10 @@ def recover(
         run_recovery(plan)
     group = plan.most_advanced_survivor.identity.group
     if is_shard(group) and not group.endswith("#0"):  # ``nodes`` describes only the first shard
-        typer.echo("Done. Start the object with rayraft.start, then scale it up with cluster.scale().")
+        typer.echo("Done. Start the object with rayraft.start, then scale it up with `rayraft scale`.")
         return
     voters = len(plan.configuration.voters)
-    typer.echo(f"Done. Start the group with rayraft.start(..., nodes={voters}), then scale it up with cluster.scale().")
+    typer.echo(f"Done. Start the group with rayraft.start(..., nodes={voters}), then scale it up with `rayraft scale`.")
 
 
 def _list_shards(directories: list[Path]) -> str:

@@ -60,6 +60,13 @@ def set_uv_run_hook(is_enabled: bool) -> bool:
     return was_enabled
 
 
+@_fallback(None)
+def driver_pid() -> int | None:
+    """Return the PID of the driver of this process's job, also in its tasks and actors."""
+    job = ray.get_runtime_context().get_job_id()
+    return next((each["DriverPid"] for each in ray._private.state.jobs() if each["JobID"] == job), None)
+
+
 # --- the Ray head -----------------------------------------------------------------------------------------------------
 
 

@@ -21,7 +21,7 @@ from rayraft.ray.client.connection import (
 from rayraft.ray.context import check_not_forked, check_reachable, was_connected
 from rayraft.ray.embedding import connect_lock, init_ray, preserve_env_vars
 from rayraft.ray.machines.storage_checks import RAY_SESSION_NAME_PATTERN
-from rayraft.ray.private import set_uv_run_hook
+from rayraft.ray.private import driver_pid, is_ray_client, set_uv_run_hook
 
 OBJECT_STORE_BYTES = 256 << 20  # rayraft stores nothing there
 _parent_ray_address = ""
@@ -182,11 +182,21 @@ def is_connected() -> bool:
 
 
 def owns_ray_cluster() -> bool:
-    """Return whether this process started its own single-machine Ray cluster.
+    """Return whether this process started its own single-machine Ray cluster."""
+    return _is_local_cluster_of(os.getpid())
 
-    The name of a Ray session ends with the PID of the process that started it.
-    """
-    return session_name().endswith(f"_{os.getpid()}") and sum(bool(node["Alive"]) for node in ray.nodes()) == 1
+
+def job_owns_ray_cluster() -> bool:
+    """Like `owns_ray_cluster`, but also true in the tasks and actors of the process that started the cluster."""
+    if owns_ray_cluster():
+        return True
+    pid = None if is_ray_client() else driver_pid()
+    return pid is not None and _is_local_cluster_of(pid)
+
+
+def _is_local_cluster_of(pid: int) -> bool:
+    """The name of a Ray session ends with the PID of the process that started it."""
+    return session_name().endswith(f"_{pid}") and sum(bool(node["Alive"]) for node in ray.nodes()) == 1
 
 
 def session_name() -> str:

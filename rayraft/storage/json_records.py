@@ -31,7 +31,8 @@ def decode_record(content: bytes, kind: type[RecordT], *, path: Path, version: i
     line = content.partition(b"\n")[0]
     if content != _with_checksum(line):
         raise DamagedLog(
-            f"{path} is damaged, so {consequence}. Replace the node (replace_node)", directory=str(path.parent)
+            f"{path} is damaged, so {consequence}. Replace the node (`rayraft replace` or replace_node)",
+            directory=str(path.parent),
         )
     try:
         record = msgspec.json.decode(line, type=kind)

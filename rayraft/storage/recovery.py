@@ -220,7 +220,7 @@ def _lost_voters(configuration: Configuration, survivors: Sequence[Survivor]) ->
         raise BadConfiguration(
             f"{len(voters) - len(lost)} of {len(voters)} voters have their disks, so no recovery is needed. Start "
             "the group as usual"
-            + (f", then use replace_node to replace the nodes that lost their disks ({lost})" if lost else "")
+            + (f", then run `rayraft replace` for the nodes that lost their disks ({lost})" if lost else "")
         )
     return lost
 
@@ -381,7 +381,7 @@ def _read_knowledge(directory: Path, identity: Identity) -> LineageRecord:
 def _running_error(directory: Path) -> DirectoryInUse:
     return DirectoryInUse(
         f"{directory} is in use: all or part of the group is running. If the group still responds, it needs no "
-        "recovery: replace its lost nodes with replace_node. Otherwise stop it with `rayraft shutdown` on every "
+        "recovery: replace its lost nodes with `rayraft replace`. Otherwise stop it with `rayraft shutdown` on every "
         "Ray cluster where it runs, and try again"
     )
 

@@ -122,7 +122,7 @@ def move_colocated_nodes(home: Path) -> None:
     kv: Any = rayraft.start(rayraft.KeyValue, name="colocated", data_dir=home / "colocated", **options)
     kv.put_many(DATA)
     for code in INLINE_CODE:
-        if code.startswith("kv.cluster.replace_node"):
-            exec(code, {"kv": kv})
+        if code.startswith("rayraft replace") and "--machine" in code:
+            run(code.replace(" kv ", " colocated ").split())
     assert checked_layout("colocated") == ([3], 3)
     kv.cluster.shutdown()

@@ -40,7 +40,7 @@ class Reassembly:
         elif (fragment.offset, fragment.total) != (self.received, self._total):
             raise StorageError(
                 f"the log continues a request at byte {fragment.offset} of {fragment.total}, but the state has "
-                f"{self.received} of {self._total}. Replace the node (replace_node)"
+                f"{self.received} of {self._total}. Replace the node (`rayraft replace` or replace_node)"
             )
         self._append(fragment.data)
         if not fragment.is_last:

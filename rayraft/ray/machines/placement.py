@@ -373,7 +373,7 @@ def _not_enough_machines_error(
     first = "shut the group down and " if homes else ""
     return NotEnoughMachines(
         f"group {group!r} needs {what} machine{'s' if needed > 1 else ''}, one per node, but this Ray cluster has "
-        f"{len(candidates)}{fitting} ({names}){used}. Add machines with `ray start`, request fewer nodes, or "
-        f"{first}start it with allow_colocated=True to let nodes share a machine (losing that machine then costs "
-        "several votes)"
+        f"{len(candidates)}{fitting} ({names}){used}. Add machines with `ray start` (under an autoscaler, check its "
+        f"max_workers limit instead), request fewer nodes, or {first}start it with allow_colocated=True to let nodes "
+        "share a machine (losing that machine then costs several votes)"
     )

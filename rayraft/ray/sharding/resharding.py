@@ -203,7 +203,8 @@ def _start_shards(
         except NotEnoughMachines as error:  # its remedies are arguments of `start`
             raise NotEnoughMachines(
                 f"{str(error).partition('. ')[0]}. A new shard has as many nodes as the first. Add machines with `ray "
-                f"start`, or use fewer nodes with `rayraft scale {object_name_of(shard(0).name)} N`. Then reshard again"
+                "start` (under an autoscaler, check its max_workers limit instead), or use fewer nodes with `rayraft "
+                f"scale {object_name_of(shard(0).name)} N`. Then reshard again"
             ) from error
         except NoQuorum:
             if attempt == MAX_START_ATTEMPTS or deadline_expired():

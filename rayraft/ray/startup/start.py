@@ -22,7 +22,7 @@ from rayraft.ray.constructor_arguments import resolve_references
 from rayraft.ray.discovery.names import list_groups, shard_numbers_in
 from rayraft.ray.machines.disk_survey import DiskSurvey
 from rayraft.ray.machines.placement import PlacementLike, placement_of
-from rayraft.ray.session import ensure_ray, owns_ray_cluster
+from rayraft.ray.session import ensure_ray, job_owns_ray_cluster
 from rayraft.ray.settings import Settings
 from rayraft.ray.sharding.cluster import check_routes
 from rayraft.ray.sharding.starting import Conversion, ObjectStarter, table_on_nodes
@@ -85,7 +85,7 @@ def start(
         kwargs: Keyword arguments for ``__init__``.
         placement: The machines to use, as a list, ``["m1", "m2"]``, or as required labels, ``{"disk": "ssd"}``.
         allow_colocated: Whether nodes may share a machine if there are too few. This is always allowed in a local Ray
-            cluster that this process started.
+            cluster that this program started, also in its tasks and actors.
         supervise: Whether to run a supervisor actor that replaces lost nodes.
         settings: See `Settings`.
         timeout_s: The timeout for calls on the handle, in seconds.
@@ -147,7 +147,7 @@ def start_object(options: StartOptions, shards: int | None, backup: BackupToRest
             warn_once(warning, warning)
     ensure_ray()
     rules = options.spec_template.placement
-    if not (rules.allow_colocated or rules.where or rules.machines) and owns_ray_cluster():  # there is only one machine
+    if not (rules.allow_colocated or rules.where or rules.machines) and job_owns_ray_cluster():  # it has one machine
         options = options.with_template(placement=msgspec.structs.replace(rules, allow_colocated=True))
     if shards is not None and not options.restore_from:  # an archive names its initial class, not its current one
         check_routes(options.cls, shards)

@@ -25,8 +25,8 @@ WRITE_BUFFER_BYTES = 8 * MIB  # RocksDB starts a new write-ahead log after about
 CONFIGURATION_AND_REPAIR_KINDS = frozenset({EntryKind.CONFIGURATION, EntryKind.REPAIR})
 MIN_BLOB_BYTES = 4 << 10  # records of at least this size go to blob files instead of tables
 DAMAGED_NODE_ADVICE = (
-    "Replace the node (replace_node) while a majority of the group is healthy. If there is no other node, restore a "
-    "backup (`rayraft restore`), or keep what is intact with `rayraft recover`"
+    "Replace the node (`rayraft replace` or replace_node) while a majority of the group is healthy. If there is no "
+    "other node, restore a backup (`rayraft restore`), or keep what is intact with `rayraft recover`"
 )
 
 

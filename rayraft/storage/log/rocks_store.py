@@ -386,7 +386,7 @@ class RocksLogStore:
     def _lost_disk_error(self) -> LostDisk:
         return LostDisk(
             f"the log {self._path} is gone, but its node was a member of the group. The node must not vote without "
-            "its log: restore the directory, or replace the node (replace_node)"
+            "its log: restore the directory, or replace the node (`rayraft replace` or replace_node)"
         )
 
     def _load(self, watermark: SyncPoint | None, fresh: bool) -> None:

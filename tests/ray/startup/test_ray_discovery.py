@@ -90,6 +90,17 @@ def test_ensure_ray_starts_ray_if_none_is_running(ray: StandIn) -> None:
     assert ray.asked == [None]
 
 
+@pytest.mark.parametrize(
+    ("driver", "machines", "owns"), [(23, 1, True), (23, 2, False), (3, 1, False), (None, 1, False)]
+)
+def test_task_shares_only_the_local_ray_cluster_of_its_own_driver(
+    ray: StandIn, monkeypatch: pytest.MonkeyPatch, driver: int | None, machines: int, owns: bool
+) -> None:
+    monkeypatch.setattr(session, "driver_pid", lambda: driver)
+    ray.machines = machines
+    assert session.job_owns_ray_cluster() is owns
+
+
 def test_program_owns_only_a_single_machine_ray_cluster_that_it_started(ray: StandIn) -> None:
     assert not session.owns_ray_cluster()
     ray.session = f"session_2026-01-02_03-04-05_678901_{os.getpid()}"
