@@ -34,10 +34,7 @@ COMMANDS_BY_PANEL: Final = {
     common.HELP_PANEL_MONITORING: {
         "top": ("top", "Show a group's live throughput, latency and node states until Ctrl-C."),
         "ui": ("ui", "Serve a live web UI for all groups until Ctrl-C."),
-        "events": (
-            "events",
-            "Show a group's recent events: elections, membership changes, drains, lost machines, snapshots and failures.",
-        ),
+        "events": ("events", "Show a group's recent elections, membership changes, drains, snapshots and failures."),
         "monitoring": ("monitoring", "Write Prometheus alert rules and a Grafana dashboard."),
     },
     common.HELP_PANEL_OPERATIONS: {

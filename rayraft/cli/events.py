@@ -43,7 +43,7 @@ def events(
     as_json: JsonFlag = False,
     address: RayAddressOption = None,
 ) -> None:
-    """Show a group's recent events: elections, membership changes, drains, lost machines, snapshots and failures.
+    """Show a group's recent elections, membership changes, drains, snapshots and failures.
 
     Each node stores its own events on disk, timestamped by its own clock. This command merges the events of all nodes,
     across all shards of a sharded object. By default it covers the last week.

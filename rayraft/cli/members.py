@@ -66,9 +66,9 @@ def scale(
 ) -> None:
     """Change the number of nodes without downtime.
 
-    New nodes catch up as learners before they vote. When scaling down, nodes that are unreachable or on draining
-    machines are removed first. Prints the resulting voters, where the data of each removed node remains, and which
-    machines are now free. If the command is interrupted, run it again.
+    New nodes catch up as learners before they vote. Voters that are down or on draining machines are removed first,
+    and otherwise replaced if a machine is free. Prints the resulting voters, where the data of each removed node
+    remains, and which machines are now free. If the command is interrupted, run it again.
     """
     scaled: set[str] = set()
     vacated: set[Place] = set()

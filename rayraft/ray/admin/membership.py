@@ -468,7 +468,7 @@ def _abort_join(cluster: GroupActors, spec: NodeSpec, cluster_id: str, may_vote:
         _discard_unjoined_node(cluster, spec, cluster_id)
     else:
         text = "%r: node %d was left running because it may have become a member. If configuration() lists it, "
-        log.warning(text + "remove it with remove_node(%d)", cluster.name, node, node)
+        log.warning(text + "remove it with `rayraft remove` or remove_node(%d)", cluster.name, node, node)
 
 
 @independent_deadline()

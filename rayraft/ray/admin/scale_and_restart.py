@@ -73,7 +73,10 @@ def scale(cluster: GroupActors, nodes: int, on_progress: Progress) -> Configurat
         raise invalid_group_size_error(nodes)
     configuration = cluster.configuration()
     if configuration.witnesses:
-        raise MembershipRefused("a group with witnesses cannot be scaled: use add_node, remove_node and set_members")
+        raise MembershipRefused(
+            "a group with witnesses cannot be scaled: "
+            "use `rayraft replace` or `rayraft remove`, or add_node, remove_node and set_members"
+        )
     if nodes > len(configuration.voters):
         _grow(cluster, configuration, nodes, on_progress)
     unfit = _replace_unfit_voters(cluster, nodes, on_progress)
