@@ -160,8 +160,9 @@ def _replace_unfit_voters(cluster: GroupActors, nodes: int, on_progress: Progres
 def _unfit_voters(voters: list[NodeId], healthy: Collection[NodeId], machines: MachineView) -> dict[NodeId, str]:
     """Return the voters that need a replacement, each with the reason. Drains come first, by deadline."""
     draining = machines.removal_order(machines.on_draining_machines(voters), voters)
-    # A process can outlive its machine in Ray by seconds.
-    lost = {node for machine in machines.leaving if machine.condition is Condition.LOST for node in machine.nodes}
+    # A process can outlive its machine in Ray by seconds. A node of an old version names no machine.
+    gone = [machine for machine in machines.leaving if machine.condition is Condition.LOST and machine.name]
+    lost = {node for machine in gone for node in machine.nodes}
     down = [node for node in voters if (node in lost or node not in healthy) and node not in draining]
     return dict.fromkeys(draining, "is on a draining machine") | dict.fromkeys(down, "is down")
 
