@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
 from collections.abc import Callable
 from pathlib import Path
@@ -14,6 +15,7 @@ import rayraft
 from rayraft.ray.client import lifelines
 from rayraft.ray.discovery.names import find_nodes, find_supervisor
 from rayraft.ray.spec import NodeReport
+from rayraft.storage.event_log import read_events
 from rayraft.storage.guards.identity import read_identity
 from tests.ray.local_machines import alone, machines
 from tests.ray.support import Ledger, assert_equal_states, running_nodes, signal_node
@@ -22,6 +24,14 @@ from tests.support import HANG_TIMEOUT, until
 pytestmark = pytest.mark.cluster
 Start = Callable[..., rayraft.Handle]
 EAGER = rayraft.Settings(replace_after=1.0, rebuild_after=1.0)
+STORY = {  # of `lose_and_drain_machines`
+    "machine m3 was lost",
+    "node 4 on machine m0 was promoted to voter",
+    "node 3 on machine m3 was replaced by node 4 on machine m0",
+    "machine m2 began draining",
+    "machine m3 is back in service",
+    "node 2 on machine m2 was replaced by node 5 on machine m3",
+}
 
 
 def voters(handle: rayraft.Handle) -> tuple[int, ...]:
@@ -34,6 +44,11 @@ def wait_for_voters(handle: rayraft.Handle, *wanted: int) -> None:
         until(lambda: voters(handle) == wanted, f"the voters {wanted}")
     except AssertionError as error:
         raise AssertionError(f"{error}; the supervisor says {handle.cluster.supervision()}") from None
+
+
+def events_of(directory: Path) -> set[str]:
+    """Return the first clause of each event that a node has stored."""
+    return {re.split("[:,]", event.what)[0] for event in read_events(directory)}
 
 
 def homes(handle: rayraft.Handle) -> dict[int, str]:
@@ -83,6 +98,7 @@ def lose_and_drain_machines(path: Path) -> None:
         current = rayraft.connect("heals")  # which knows the present members
         assert homes(current) == {1: "m1", 4: "m0", 5: "m3"}
         assert_equal_states(current)
+        until(lambda: STORY <= events_of(path / "m3" / "node-5"), "the whole story on the newest node")
         ledger.cluster.shutdown()
         assert find_supervisor("heals") is None
 
