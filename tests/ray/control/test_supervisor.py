@@ -24,12 +24,10 @@ from tests.support import HANG_TIMEOUT, until
 pytestmark = pytest.mark.cluster
 Start = Callable[..., rayraft.Handle]
 EAGER = rayraft.Settings(replace_after=1.0, rebuild_after=1.0)
-STORY = {  # of `lose_and_drain_machines`
-    "machine m3 was lost",
+STORY = {  # without the loss of m3, because its node may be replaced before Ray notices
     "node 4 on machine m0 was promoted to voter",
     "node 3 on machine m3 was replaced by node 4 on machine m0",
     "machine m2 began draining",
-    "machine m3 is back in service",
     "node 2 on machine m2 was replaced by node 5 on machine m3",
 }
 
@@ -98,7 +96,7 @@ def lose_and_drain_machines(path: Path) -> None:
         current = rayraft.connect("heals")  # which knows the present members
         assert homes(current) == {1: "m1", 4: "m0", 5: "m3"}
         assert_equal_states(current)
-        until(lambda: STORY <= events_of(path / "m3" / "node-5"), "the whole story on the newest node")
+        until(lambda: events_of(path / "m3" / "node-5") >= STORY, "the whole story on the newest node")
         ledger.cluster.shutdown()
         assert find_supervisor("heals") is None
 
