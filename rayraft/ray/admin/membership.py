@@ -112,7 +112,7 @@ def remove_member(cluster: GroupActors, node: NodeId, timeout_s: float = FOREVER
     """Remove ``node`` from the group within ``timeout_s`` and terminate its actor. Its directory is kept."""
     _require_member(cluster, node)
     with deadline(timeout_s):
-        _change_membership(cluster, ChangeKind.REMOVE, node)
+        send_admin_request(cluster, ChangeMembers([MembershipChange(ChangeKind.REMOVE, node)], []))
     _terminate_removed(cluster, node)
 
 
@@ -514,10 +514,6 @@ def terminate_node(cluster: GroupActors, node: NodeId, *, graceful: bool = True)
 
 
 # --- admin requests ---------------------------------------------------------------------------------------------------
-
-
-def _change_membership(cluster: GroupActors, kind: ChangeKind, node: NodeId) -> None:
-    send_admin_request(cluster, ChangeMembers([MembershipChange(kind, node)], []))
 
 
 def send_admin_request(cluster: GroupActors, request: AdminRequest) -> None:

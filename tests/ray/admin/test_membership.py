@@ -101,15 +101,15 @@ def leadership_moves(ledger: rayraft.Handle) -> None:
 
 def interrupted_add_node_marks_the_new_disk(cluster: rayraft.Cluster, root: Path, node: int) -> None:
     """The next step shows that its ID is not reused."""
-    change = membership._change_membership
+    send = membership.send_admin_request
 
-    def interrupted(group: Any, what: Any, *rest: Any) -> None:
-        if what is not ChangeKind.REMOVE:
+    def interrupted(group: Any, request: Any) -> None:
+        if request.changes[0].kind is not ChangeKind.REMOVE:
             raise KeyboardInterrupt
-        change(group, what, *rest)
+        send(group, request)
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(membership, "_change_membership", interrupted)
+        patch.setattr(membership, "send_admin_request", interrupted)
         with pytest.raises(KeyboardInterrupt):
             cluster.add_node(learner=True)
     assert is_marked(root / f"node-{node}")
