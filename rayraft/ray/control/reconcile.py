@@ -240,8 +240,7 @@ class ReconcilePass:
 
     def roster(self) -> Roster:
         actors = {node: self._cluster.actor(node) for node in self._cluster.nodes}
-        homes = {node: home for node in self.configuration.members() if (home := self._location_of(node)) is not None}
-        return Roster(actors, self.configuration, self._spec_template.placement, homes, self._reports)
+        return Roster(actors, self.configuration, self._spec_template.placement, self._homes, self._reports)
 
     def _usable_machines(self) -> list[Machine]:
         return [machine for machine in self._machines if machine.ray_nodes not in self._cache.machines_without_rayraft]
