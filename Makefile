@@ -8,7 +8,7 @@ STAMP := $(VENV)/.installed
 
 .PHONY: demo docs spec bench bench-quick chaos lint format clean .venv
 .PHONY: test test-long test-cluster test-shared-ray test-own-ray test-releases test-seeds test-range
-.PHONY: soak soak-seeds soak-machines soak-chaos soak-bench
+.PHONY: soak soak-seeds soak-machines soak-slurm soak-chaos soak-bench
 # For `make chaos`: the duration, and the seed of the fault schedule (default: random).
 MINUTES ?= 5
 SEED ?=
@@ -83,14 +83,18 @@ test-seeds: $(STAMP)
 
 soak:
 	@echo 'To repeat this run: make soak SEED=$(SOAK_SEED)'
-	@$(MAKE) --keep-going --no-print-directory soak-seeds soak-machines soak-chaos soak-bench spec SEED=$(SOAK_SEED)
+	@$(MAKE) --keep-going --no-print-directory \
+		soak-seeds soak-machines soak-slurm soak-chaos soak-bench spec SEED=$(SOAK_SEED)
 
 soak-seeds: $(STAMP)
 	$(PYTEST) --soak $(SOAK_SEED) -m 'not soak' $(PARALLEL) --durations=10
 
 # One test at a time, because each runs a cluster of several machines.
 soak-machines: $(STAMP)
-	$(PYTEST) --soak $(SOAK_SEED) -m soak --durations=10
+	$(PYTEST) --soak $(SOAK_SEED) -m soak --ignore=tests/slurm --durations=10
+
+soak-slurm: $(STAMP)
+	$(PYTEST) --soak $(SOAK_SEED) -m soak tests/slurm --durations=10
 
 soak-chaos: $(STAMP)
 	$(BIN)/rayraft chaos --mixed --minutes 5 --seed $(SOAK_SEED)

@@ -1,0 +1,11 @@
+"""The manual's batch script, and its variants."""
+
+from __future__ import annotations
+
+from tests.docs.support import FILES
+
+RECIPE = FILES["kv.sbatch"]
+
+
+def with_last_line(line: str) -> str:
+    return "\n".join([*RECIPE.splitlines()[:-1], line.strip(), ""])
