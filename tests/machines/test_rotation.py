@@ -5,10 +5,11 @@ The clients run on the Ray head's machine, which holds no node, so they outlive 
 
 from __future__ import annotations
 
+import json
 import secrets
 import time
 from collections.abc import Callable
-from functools import cache
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -19,17 +20,19 @@ from rayraft.gateway.url import DEFAULT_PORT
 from rayraft.lab.chaos.admin import start_gateway
 from rayraft.lab.chaos.group import check_operations
 from rayraft.lab.chaos.records import JournalReader, OperationLog
-from rayraft.lab.chaos.station import STOP_SIGNAL_FILE, ClientPlan, Clients, GatewayAccess
+from rayraft.lab.chaos.station import ClientPlan, Clients, GatewayAccess
 from rayraft.lab.chaos.store import Store
 from rayraft.lab.chaos.testbed.machines import HEAD, INDEX_LABEL, BedError, Driver, Machines, wait_for
 from rayraft.ray.admin.cluster import find_cluster
 from rayraft.ray.reports import received_reports
 from rayraft.ray.sharding.cluster import groups_of
+from tests.cli.support import invoke
 from tests.light_ray import use_light_ray
 from tests.machines.shared import RAY
 
 SHARDS = {"plain": None, "sharded": 2}  # by object
 NODES = 3
+IDLE_KEY = "idle"
 HANG_SECONDS = 240.0  # this timeout only detects a hang
 NOTICE_SECONDS = 3600
 # Short logs make each new node start from a snapshot.
@@ -61,19 +64,49 @@ def start_object(name: str, data: Path) -> None:
     ).close()
 
 
+def restart_object(name: str, data: Path) -> dict[str, Any]:
+    """Compare the replicas, then shut the object down and start it from its disks. Return its items."""
+    with rayraft.connect(name, timeout_s=HANG_SECONDS) as handle:
+        for group in groups_of(name):
+            assert len(find_cluster(group).wait_until_equal(HANG_SECONDS)) == NODES
+        handle.cluster.shutdown()
+    start_object(name, data)
+    with rayraft.connect(name, timeout_s=HANG_SECONDS) as handle:
+        return dict(handle.scan_range())
+
+
+_clients: dict[str, list[Clients]] = {}  # by object
+_idle_handles: dict[str, rayraft.Handle] = {}
+
+
 def start_clients(name: str, directory: Path, gateway: GatewayAccess) -> None:
-    """One client writes, and one also reads. A second pair has a reader behind the gateway."""
-    Clients(HEAD, name, directory, CLIENTS, None)
-    Clients(HEAD, name, directory, CLIENTS, gateway)
+    """Of each pair, one client only writes and one also reads. The second pair's reader uses the gateway."""
+    _clients[name] = [Clients(HEAD, name, directory, CLIENTS, route) for route in (None, gateway)]
 
 
-@cache
-def handle_of(name: str) -> rayraft.Handle:
-    return rayraft.connect(name, timeout_s=HANG_SECONDS)
+def stop_clients(name: str) -> None:
+    for pair in _clients.pop(name):
+        pair.stop()
 
 
-def read_everything(name: str) -> dict[str, Any]:
-    return dict(handle_of(name).scan_range())
+def open_idle_handle(name: str) -> None:
+    _idle_handles[name] = rayraft.connect(name, timeout_s=HANG_SECONDS)
+    assert _idle_handles[name].increment(IDLE_KEY) == 1
+    assert dict(_idle_handles[name].scan_range()) == {IDLE_KEY: 1}  # it now knows the nodes of every shard
+
+
+def read_through_idle_handle(name: str) -> dict[str, Any]:
+    with _idle_handles.pop(name) as handle:
+        assert handle.increment(IDLE_KEY) == 2
+        return dict(handle.scan_range())
+
+
+def status_by_object() -> dict[str, Any]:
+    """Run `rayraft status --json` in this process, which saves a connection to Ray for each poll."""
+    results = {name: invoke("status", name, "--json") for name in SHARDS}
+    for result in results.values():
+        assert result.exit_code == 0, (result.output, result.exception)
+    return {name: json.loads(result.stdout) for name, result in results.items()}
 
 
 def members_by_group() -> dict[str, Members | None]:
@@ -96,6 +129,12 @@ def members_of(group: str) -> Members | None:
 
 
 # --- in the test's process --------------------------------------------------------------------------------------------
+
+
+def switch_off_outcome(status: Any, machine: str) -> str:
+    """A draining machine leaves the Ray cluster, and with it the status, once nothing runs on it."""
+    answers = {each["machine"]: each["switch_off"]["outcome"] for each in status["machines"]}
+    return answers.get(machine, "unused")
 
 
 class Workload:
@@ -175,33 +214,50 @@ class Fleet:
             "no supervisor is running",
         )
 
-    def drain(self, *leaving: int) -> list[str]:
-        """Add a spare for each machine, then drain them. Return the names of the spares."""
-        spares = [self.name(self.machines.add_machine()) for _ in leaving]
+    def add_spares(self, count: int) -> list[str]:
+        return [self.name(self.machines.add_machine()) for _ in range(count)]
+
+    def drain(self, *leaving: int) -> None:
         for i in leaving:
             self.machines.drain(i, NOTICE_SECONDS)
             self.say(f"draining {self.name(i)}, supervisors: {len(self.machines.processes(i, 'ray::Supervisor'))}")
-        return spares
 
-    def terminate(self, i: int) -> None:
-        self.say(f"terminating {self.name(i)}, supervisors: {len(self.machines.processes(i, 'ray::Supervisor'))}")
-        self.machines.terminate_machine(i)
-
-    def rotate(self, *leaving: int) -> None:
-        """Drain these machines together, and terminate each one as soon as its nodes have left."""
-        self.drain(*leaving)
+    def terminate(self, *leaving: int) -> None:
         for i in leaving:
-            name = self.name(i)
-            self.wait_for_groups(
-                lambda groups, name=name: all(name not in each.voters + each.others for each in groups),
-                f"a node remains on {name}",
-            )
-            self.terminate(i)
+            self.say(f"terminating {self.name(i)}, supervisors: {len(self.machines.processes(i, 'ray::Supervisor'))}")
+            self.machines.terminate_machine(i)
+
+    def wait_for_status(self, condition: Callable[[Any], bool], otherwise: str) -> None:
+        """Wait until the output of `rayraft status --json` meets the condition for both objects."""
+        self.wait_until(lambda: all(map(condition, self._operator.call(status_by_object).values())), otherwise)
+
+    def rotate(self, i: int) -> None:
+        """Drain the machine, and terminate it as soon as `status` says that it holds no node."""
+        self.add_spares(1)
+        self.drain(i)
+        self.wait_for_status(
+            lambda status: switch_off_outcome(status, self.name(i)) == "unused", f"a node remains on {self.name(i)}"
+        )
+        self.terminate(i)
+        self.wait_until_settled()
+
+    def rotate_together(self, *leaving: int) -> None:
+        """Drain a majority of the machines, and terminate them as soon as `status` allows it."""
+        self.drain(*leaving)
+        for status in self._operator.call(status_by_object).values():
+            assert not status["switch_off_draining"]["allowed"]
+            assert status["missing_machines"] == len(leaving)
+        self.add_spares(len(leaving))
+        self.wait_for_status(lambda status: status["switch_off_draining"]["allowed"], "they may not be switched off")
+        self.terminate(*leaving)
         self.wait_until_settled()
 
     def rotate_without_waiting(self, i: int) -> None:
         """Drain the machine, and terminate it as soon as a node starts on the spare."""
-        (spare,) = self.drain(i)
+        (spare,) = self.add_spares(1)
+        self.drain(i)
+        for status in self._operator.call(status_by_object).values():
+            assert switch_off_outcome(status, self.name(i)) != "fails"
         self.wait_for_groups(
             lambda groups: any(spare in each.voters + each.others for each in groups), f"no node starts on {spare}"
         )
@@ -214,7 +270,7 @@ class Fleet:
 def test_objects_survive_the_draining_and_termination_of_all_their_machines(monkeypatch: pytest.MonkeyPatch) -> None:
     use_light_ray(monkeypatch)
     with (
-        Machines(1 + NODES, ray=RAY) as machines,
+        Machines(1 + NODES, ray=replace(RAY, minimal=False)) as machines,  # the CLI needs pydantic
         Driver(machines, HEAD, HANG_SECONDS) as operator,
         Driver(machines, HEAD, HANG_SECONDS) as busy,
         Driver(machines, HEAD, HANG_SECONDS) as idle,  # its handles make no call while the machines change
@@ -225,7 +281,7 @@ def test_objects_survive_the_draining_and_termination_of_all_their_machines(monk
         gateway = GatewayAccess(f"{host}:{DEFAULT_PORT}", token, machines.authority.certificate)
         for name, workload in fleet.workloads.items():
             operator.call(start_object, name, machines.data)
-            assert idle.call(read_everything, name) == {}
+            idle.call(open_idle_handle, name)
             busy.call(start_clients, name, workload.directory, gateway)
 
         original = set(fleet.workers)
@@ -233,15 +289,16 @@ def test_objects_survive_the_draining_and_termination_of_all_their_machines(monk
         fleet.rotate(fleet.machine_of_supervisor())
         while remaining := original.intersection(fleet.workers):
             fleet.rotate(min(remaining))
-        fleet.rotate(*fleet.workers[:2])
+        fleet.rotate_together(*fleet.workers[:2])
         fleet.rotate_without_waiting(fleet.machine_of_leader("sharded#0"))
 
         for name, workload in fleet.workloads.items():
-            (workload.directory / STOP_SIGNAL_FILE).touch()
+            busy.call(stop_clients, name)
             invoked = time.monotonic()
-            final = idle.call(read_everything, name)
+            final = idle.call(read_through_idle_handle, name)
             returned = time.monotonic()
             workload.poll()
             verdict = check_operations(workload.log, final, invoked, returned)
             assert verdict.good, f"{verdict.history.explain()}\nlost: {verdict.lost[:5]}\ntwice: {verdict.repeated[:5]}"
             fleet.say(f"{name}: checked {verdict.history.operations} operations, {verdict.commands} of them writes")
+            assert operator.call(restart_object, name, machines.data) == final

@@ -114,12 +114,20 @@ class Clients:
         self._stop_signal_file, self._throttle = directory / STOP_SIGNAL_FILE, Throttle(directory)
         name = f"m{machine}-{secrets.token_hex(3)}"
         self._journal = Journal(directory / f"{name}.jsonl")
+        self._threads: list[threading.Thread] = []
         for index in range(plan.clients_on(machine)):
-            start_daemon_thread(
-                self._run_client, f"{name}-{index}", bool(index % 2), gateway_for(gateway, machine, index)
-            )
+            self._start(self._run_client, f"{name}-{index}", bool(index % 2), gateway_for(gateway, machine, index))
         if plan.bulk and plan.clients_on(machine):
-            start_daemon_thread(self._rewrite_blocks, name + BULK_CLIENT_SUFFIX, gateway_for(gateway, machine))
+            self._start(self._rewrite_blocks, name + BULK_CLIENT_SUFFIX, gateway_for(gateway, machine))
+
+    def stop(self) -> None:
+        """Signal the clients of all machines to stop, and wait for those of this one."""
+        self._stop_signal_file.touch()
+        for thread in self._threads:
+            thread.join()
+
+    def _start(self, client: Callable[..., None], *arguments: Any) -> None:
+        self._threads.append(start_daemon_thread(client, *arguments))
 
     def _run_client(self, client: str, reads: bool, gateway: GatewayAccess | None) -> None:
         """Make sequential calls until the `STOP_SIGNAL_FILE` exists. Unless ``reads`` is set, send only commands."""
