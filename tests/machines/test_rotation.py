@@ -24,6 +24,7 @@ from rayraft.lab.chaos.station import ClientPlan, Clients, GatewayAccess
 from rayraft.lab.chaos.store import Store
 from rayraft.lab.chaos.testbed.machines import HEAD, INDEX_LABEL, BedError, Driver, Machines, wait_for
 from rayraft.ray.admin.cluster import find_cluster
+from rayraft.ray.machines.disk_survey import LOCATIONS_FILE, read_locations
 from rayraft.ray.reports import received_reports
 from rayraft.ray.sharding.cluster import groups_of
 from tests.cli.support import invoke
@@ -203,6 +204,12 @@ class Fleet:
         self.say(f"settled on {names}")
         return groups
 
+    def disks_list_only_members(self) -> bool:
+        """A cold start waits for the machines that the disks list."""
+        files = [file for i in self.workers for file in self.machines.machines[i].disk.rglob(LOCATIONS_FILE)]
+        listed = {str(place) for file in files for place in read_locations(file.parent).values()}
+        return listed == set(map(self.name, self.workers))
+
     def machine_of_leader(self, group: str) -> int:
         leader = self.wait_until_settled()[group].leader
         return next(i for i in self.workers if self.name(i) == leader)
@@ -220,11 +227,11 @@ class Fleet:
     def drain(self, *leaving: int) -> None:
         for i in leaving:
             self.machines.drain(i, NOTICE_SECONDS)
-            self.say(f"draining {self.name(i)}, supervisors: {len(self.machines.processes(i, 'ray::Supervisor'))}")
+            self.say(f"draining {self.name(i)}")
 
     def terminate(self, *leaving: int) -> None:
         for i in leaving:
-            self.say(f"terminating {self.name(i)}, supervisors: {len(self.machines.processes(i, 'ray::Supervisor'))}")
+            self.say(f"terminating {self.name(i)}")
             self.machines.terminate_machine(i)
 
     def wait_for_status(self, condition: Callable[[Any], bool], otherwise: str) -> None:
@@ -291,6 +298,7 @@ def test_objects_survive_the_draining_and_termination_of_all_their_machines(monk
             fleet.rotate(min(remaining))
         fleet.rotate_together(*fleet.workers[:2])
         fleet.rotate_without_waiting(fleet.machine_of_leader("sharded#0"))
+        fleet.wait_until(fleet.disks_list_only_members, "a disk lists a terminated machine")
 
         for name, workload in fleet.workloads.items():
             busy.call(stop_clients, name)

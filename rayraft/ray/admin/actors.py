@@ -156,14 +156,22 @@ def _host_class() -> Any:
 def terminate_actor(node: Any) -> None:
     """Terminate a node's actor permanently. A host keeps running as long as it has other nodes."""
     if not isinstance(node, HostedNode):
-        ray.kill(node, no_restart=True)
+        kill_actor(node)
         return
     others = result_of(node.host.end.remote(node.group, node.node), TERMINATE_TIMEOUT_SECONDS)
     if isinstance(others, int) and others:
         record_departure(node.host, node.group, node.node)
-    else:  # also if the host is unresponsive: the supervisor restarts its other nodes
+    else:  # also if the host is unresponsive
+        kill_actor(node)
+
+
+def kill_actor(node: Any) -> None:
+    """Kill a node's actor, or its whole host, without waiting. The supervisor restarts the host's other nodes."""
+    if isinstance(node, HostedNode):
         ray.kill(node.host, no_restart=True)
         forget_departures(node.host)
+    else:
+        ray.kill(node, no_restart=True)
 
 
 def restart_process(node: Any) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+import threading
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 from pathlib import Path
@@ -13,7 +14,7 @@ from rayraft.errors import (
     DiskFull,
 )
 from rayraft.legacy.ray_initial_class import guess_initial_class
-from rayraft.raft.types import NodeId
+from rayraft.raft.types import Configuration, NodeId
 from rayraft.ray.machines.disk_survey import read_locations, write_locations
 from rayraft.ray.machines.placement import Place
 from rayraft.ray.process.backup_source import BACKUP_DIRECTORY
@@ -52,7 +53,10 @@ class NodeDisk:
         self.spec = spec  # its class is replaced by the stored one
         self.path = Path(spec.directory)
         self.identity: Identity | None = None  # None while the disk is blank
-        self.locations = read_locations(spec.directory)
+        self.locations = read_locations(spec.directory)  # includes the nodes removed since this process started
+        self._stored_locations = self.locations
+        self._committed = Configuration()
+        self._locations_lock = threading.Lock()
 
     def check_invariants(self) -> None:
         if self.identity is not None:
@@ -135,9 +139,27 @@ class NodeDisk:
         self.spec = replace(self.spec, keep_class=True)
 
     def record_locations(self, places: Mapping[NodeId, Place]) -> None:
-        if (known := {**self.locations, **places}) != self.locations:
-            write_locations(self.spec.directory, known)
-            self.locations = known
+        with self._locations_lock:
+            self._store_locations({**self.locations, **places})
+
+    def forget_removed_nodes(self, committed: Configuration) -> None:
+        """Delete the stored locations of removed nodes. A cold start would wait for their machines."""
+        with self._locations_lock:
+            self._committed = committed
+            self._store_locations(self.locations)
+
+    def _store_locations(self, known: dict[NodeId, Place]) -> None:
+        """A cold start also starts the initial voters that the identity lists, so their locations always stay."""
+        permanent = {self.spec.node_id, *(self.identity.voters if self.identity is not None else ())}
+        needed = {
+            node: place
+            for node, place in known.items()
+            if node in permanent or node > self._committed.highest_id or self._committed.has_member(node)
+        }
+        if needed != self._stored_locations:
+            write_locations(self.spec.directory, needed)
+            self._stored_locations = needed
+        self.locations = known
 
     def record_removal(self) -> None:
         """Mark the disk as removed so that this node never rejoins the group."""

@@ -31,7 +31,7 @@ IDLE_POLL_SECONDS = 30.0  # an idle node is polled this often even if it appears
 
 
 class Observer:
-    """Polls the node's status on a background thread and records the changes as events."""
+    """Polls the node's status on a background thread, and records the changes as events and on the disk."""
 
     def __init__(
         self,
@@ -97,6 +97,9 @@ class Observer:
             self._event_log.record(what, of_group=of_group)
         self._previous_status = now
         self._record_role_changes(now[0].configuration)
+        if now[0].configuration_committed:
+            with contextlib.suppress(OSError):  # the locations are only hints, and the next poll tries again
+                self._disk.forget_removed_nodes(now[0].configuration)
         warning = str(self._warning() or "")
         if warning != self._last_warning and warning:
             self._event_log.record(warning)

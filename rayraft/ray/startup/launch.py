@@ -37,6 +37,7 @@ from rayraft.ray.admin.actors import (
     errors_by_node,
     format_node_reasons,
     gather,
+    kill_actor,
     map_concurrently,
     terminate_actor,
 )
@@ -354,8 +355,13 @@ def _retire_non_members(cluster: Cluster, absent: Collection[NodeId]) -> None:
     """Terminate the actors of nodes that were removed while down or that never finished joining."""
     configuration = cluster.configuration()
     for node in cluster.nodes:
-        if not configuration.has_member(node):
-            membership.retire(cluster, node, graceful=node not in absent)
+        if configuration.has_member(node):
+            continue
+        if node in absent:  # its machine is down, so its host would not answer
+            with contextlib.suppress(Exception):  # the supervisor also stops non-members
+                kill_actor(cluster.dismiss(node))
+        else:
+            membership.retire(cluster, node)
 
 
 def _run_bootstrap_phase(
