@@ -10,12 +10,13 @@ import pytest
 from rayraft.raft.ready import RaftConfig
 from rayraft.raft.types import Configuration
 from rayraft.ray.admin import actors
-from rayraft.ray.machines.disk_survey import read_locations
-from rayraft.ray.machines.placement import Place
+from rayraft.ray.machines.disk_survey import DiskSurvey, examine_machine, read_locations
+from rayraft.ray.machines.placement import Machine, Place
 from rayraft.ray.process.node_disk import NodeDisk
 from rayraft.ray.spec import NodeSpec
-from rayraft.ray.startup import launch
+from rayraft.ray.startup import launch, plan
 from rayraft.replica import ReplicaConfig
+from rayraft.storage.guards.identity import seal
 
 
 def homes(*nodes: int) -> dict[int, Place]:
@@ -50,6 +51,24 @@ def test_initial_voter_remembers_where_the_other_initial_voters_were(tmp_path: P
     disk.record_locations(homes(*range(1, 7)))
     disk.forget_removed_nodes(Configuration(voters=(1, 5, 6), highest_id=6))
     assert read_locations(tmp_path) == homes(1, 2, 3, 5, 6)
+
+
+def test_shard_whose_machines_have_all_changed_needs_no_more_machines_in_a_new_ray_cluster(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.setattr(plan, "find_record", lambda *_: None)
+    answers, machines = {}, []
+    for node, home in homes(7, 8, 9).items():
+        data_dir = tmp_path / str(home)
+        disk = new_disk(data_dir / f"node-{node}", node)
+        seal(disk.path)
+        disk.record_locations(homes(*range(1, 10)))
+        disk.forget_removed_nodes(Configuration(voters=(7, 8, 9), highest_id=9))
+        answers[home] = examine_machine(str(data_dir), str(home))
+        machines.append(Machine(home, str(home), str(home), {}, (str(node),)))
+    options = Mock(spec_template=disk.spec, data_dir=str(tmp_path), nodes=3)
+    options.name = "g#0"
+    assert plan._machine_shortfall(options, DiskSurvey(answers, machines)).desired_count == 0
 
 
 def test_cold_start_does_not_ask_the_host_of_a_removed_node_whose_machine_is_down(
