@@ -53,6 +53,7 @@ nav:
       - reference/compatibility.md
       - reference/upgrading-rayraft.md
       - changelog.md
+      - reference/earlier-releases.md
       - Objects:
           - reference/objects/class-reference.md
           - reference/objects/call-reference.md
