@@ -75,7 +75,7 @@ test-own-ray: $(STAMP) $(STAMP)-applications
 test-releases: $(STAMP)-test
 	$(PYTEST) -m 'not cluster' -n $(WORKERS) tests/releases/test_data.py tests/releases/test_disk_and_archive.py \
 		tests/releases/test_enum_moves.py tests/machine/hashing/test_digest_enums.py \
-		tests/replica/faults/test_divergence_enums.py tests/workflows/test_flow_enums.py
+		tests/replica/faults/test_divergence_enums.py tests/workflows/values/test_flow_enums.py
 
 test-seeds: $(STAMP)
 	@echo 'To repeat this run: make test-seeds FROM=$(FROM)'

@@ -22,8 +22,8 @@ from rayraft.errors import RayraftError
 from rayraft.machine.wire.requests import encode_request, request_commands
 from tests.client import test_client, test_handle
 from tests.client.support import STORES, Store
+from tests.lab.simulation import mutations as known
 from tests.planted import Plant, caught_by
-from tests.simulation import mutations as known
 
 pytestmark = pytest.mark.long
 

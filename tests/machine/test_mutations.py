@@ -13,11 +13,11 @@ from rayraft.machine.hashing import digest
 from rayraft.machine.instance import Instance
 from rayraft.machine.sessions import SessionTable
 from rayraft.machine.wire.requests import RequestHeader
+from tests.lab.simulation import feature_mutations as more
+from tests.lab.simulation import mutations as known
 from tests.machine import test_objects, test_replicated, test_sessions
 from tests.machine.hashing import test_digest
 from tests.planted import Plant, caught_by
-from tests.simulation import feature_mutations as more
-from tests.simulation import mutations as known
 from tests.stateful import run_machine
 
 pytestmark = pytest.mark.long

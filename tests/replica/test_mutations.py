@@ -13,10 +13,10 @@ from rayraft.replica.replica import Replica
 from rayraft.replica.snapshots.compaction import Compaction
 from rayraft.replica.snapshots.transfer import SnapshotSender
 from rayraft.storage.memory import MemorySnapshotStore
+from tests.lab.simulation import mutations as known
 from tests.planted import Plant, caught_by
 from tests.replica import test_admission, test_replica
 from tests.replica.snapshots import test_transfer
-from tests.simulation import mutations as known
 from tests.stateful import run_machine
 
 pytestmark = pytest.mark.long

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.machines.support import need_machines
+from tests.emulated.support import need_machines
 from tests.slurm.cluster import Slurm, missing_programs, running_slurm
 
 

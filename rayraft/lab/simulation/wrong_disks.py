@@ -1,7 +1,7 @@
 """The real `DiskGuard` on a simulated node, and the processes on wrong disks that it must keep out.
 
 If no peer that knows better answers, an old copy is admitted and Raft's invariants no longer hold. Its process is
-stopped at that moment, so a run stays within the guarantees. `tests/simulation/wrong_disks.py` covers what follows.
+stopped at that moment, so a run stays within the guarantees. `tests/lab/simulation/wrong_disks.py` covers what follows.
 """
 
 from __future__ import annotations

@@ -1,0 +1,1 @@
+"""Tests on emulated machines, each with its own network, processes and disk."""

@@ -1,0 +1,88 @@
+"""The seeds that expose one bug each, and the plants that put those bugs into the code."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import NamedTuple
+
+from rayraft.lab.simulation import Simulation, simulate
+from rayraft.lab.simulation.archiving.scenario import ArchivedDeployment
+from rayraft.lab.simulation.campaign import Setting
+from rayraft.lab.simulation.features import INGREDIENTS
+from rayraft.lab.simulation.world import World
+from rayraft.raft.raft import Raft
+from rayraft.replica.faults.disk_guard import DiskGuard
+from tests.lab.simulation import wrong_disks
+from tests.lab.simulation.support import Patch, Plant, edit_method
+
+_LEFT_OUT = ("guards", "keys", "fragments", "group-commit", "bandwidth", "replay-check", "planned-snapshots")
+PINNED_INGREDIENTS = tuple(name for name in INGREDIENTS if name not in _LEFT_OUT)
+INLINE_SYNCS = tuple(name for name in PINNED_INGREDIENTS if name != "background-sync")
+
+
+class PinnedSeed(NamedTuple):
+    seed: int
+    run: Callable[[int], None]
+    plant: Plant
+    failure: str  # a regular expression for the error of the run with the plant
+
+
+def mixed_run(seed: int) -> None:
+    Simulation(Setting(only=INLINE_SYNCS).plan(seed)).run()
+
+
+def default_run(seed: int) -> None:
+    Simulation(Setting(only=PINNED_INGREDIENTS).plan(seed)).run()
+
+
+def run_with_lost_disks(seed: int) -> None:
+    report = simulate(seed)
+    assert report.faults["lost disk"] >= 2
+    assert report.recovery < 5.0
+
+
+def run_with_a_refused_disk(seed: int) -> None:
+    assert wrong_disks.simulate(seed)["refusals"]
+
+
+def run_with_a_refused_clone(seed: int) -> None:
+    counts = wrong_disks.simulate(seed)
+    assert not counts["splits"]
+    assert counts["refusals"]
+
+
+def a_new_witness_serves_reads(patch: Patch) -> None:
+    """A witness answers from its empty state until it learns its role."""
+    patch.setattr(Raft, "stores_data", property(lambda self: not self.is_witness))
+
+
+def the_loss_window_is_checked_during_a_gap(patch: Patch) -> None:
+    """The simulator raises a false alarm while the snapshot that replaces an overflowed backlog is in flight."""
+    edit_method(patch, ArchivedDeployment, "_check_loss_window", "leader.store.first_index()", "0")
+
+
+def an_unreachable_removed_node_is_awaited(patch: Patch) -> None:
+    """The simulator waits for a removed node to stop, although the only voter that it knows has lost its disk."""
+    all_members = "map(self.nodes.get, self.invariants.configuration.members())"
+    edit_method(patch, World, "_is_removed_but_running", "self.members", all_members)
+
+
+def a_delayed_report_ends_probation(patch: Patch) -> None:
+    """A report that predates the lost writes vouches for a rolled-back disk."""
+    edit_method(patch, DiskGuard, "_on_report", "report.in_reply_to in (self._incarnation, None)", "True")
+
+
+def an_excluded_clone_reports_a_split(patch: Patch) -> None:
+    """A clone reports that the group has stopped, while its peers keep serving."""
+    edit_method(patch, DiskGuard, "_compare_own_disk", "if not remembered.forked:", "if True:")
+
+
+PINNED_SEEDS = [
+    PinnedSeed(1770, mixed_run, a_new_witness_serves_reads, "violates linearizable reads"),
+    PinnedSeed(3571, default_run, the_loss_window_is_checked_during_a_gap, "violates slow store"),
+    PinnedSeed(14481, run_with_lost_disks, an_unreachable_removed_node_is_awaited, "violates liveness"),
+    PinnedSeed(1284, run_with_a_refused_disk, a_delayed_report_ends_probation, "^stale disk"),
+    PinnedSeed(1695, run_with_a_refused_disk, a_delayed_report_ends_probation, "^stale disk"),
+    PinnedSeed(3232, run_with_a_refused_disk, a_delayed_report_ends_probation, "^stale disk"),
+    PinnedSeed(4326, run_with_a_refused_clone, an_excluded_clone_reports_a_split, "^one history"),
+]
