@@ -3,6 +3,7 @@ site_description: Fault-tolerant Python objects for Ray
 docs_dir: docs
 site_dir: site
 exclude_docs: "*.py"
+not_in_nav: /contributing/  # CONTRIBUTING.md lists these pages
 hooks: [docs/pages.py]
 strict: true
 use_directory_urls: false  # so the site works from the local file system
@@ -11,12 +12,16 @@ nav:
   - Getting started:
       - index.md
       - getting-started/quickstart.md
-      - getting-started/benchmarks.md
-      - getting-started/clients.md
-      - getting-started/scaling.md
+      - getting-started/choosing.md
       - getting-started/classes.md
-      - getting-started/calls.md
+      - operations/deploy.md
+      - guarantees.md
+      - Walk-throughs:
+          - getting-started/benchmarks.md
+          - getting-started/clients.md
+          - getting-started/scaling.md
   - Guides:
+      - getting-started/calls.md
       - guides/durable.md
       - guides/porting.md
       - guides/waiting.md
@@ -35,14 +40,12 @@ nav:
       - guides/recipes.md
       - guides/parameter-server.md
   - Operations:
-      - operations/deploy.md
       - operations/gateway.md
       - operations/members.md
       - operations/failures.md
       - operations/monitoring.md
       - operations/archive.md
       - operations/backups.md
-  - guarantees.md
   - troubleshooting.md
   - Reference:
       - reference/api.md
@@ -80,17 +83,6 @@ nav:
       - Benchmarks:
           - reference/benchmarks/performance.md
           - reference/benchmarks/benchmark-reference.md
-  - Contributing:
-      - contributing/how-it-works.md
-      - contributing/object-internals.md
-      - contributing/workflow-internals.md
-      - contributing/cluster-internals.md
-      - contributing/simulator.md
-      - contributing/model-tests.md
-      - contributing/chaos.md
-      - contributing/histories.md
-      - contributing/adding-benchmarks.md
-      - contributing/contributor-notes.md
 
 theme:
   name: material

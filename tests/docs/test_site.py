@@ -17,7 +17,7 @@ import pytest
 import rayraft
 from rayraft.cli import all_commands
 from rayraft.sharding.handle import ShardedHandle
-from tests.docs.pages import ROOT, blocks
+from tests.docs.pages import ROOT, blocks, links
 from tests.releases.interface import RETURNED
 
 DOCS = ROOT / "docs"
@@ -48,9 +48,15 @@ def test_the_reference_has_every_public_name_and_command() -> None:
     ]
 
 
-def test_every_page_is_in_the_navigation() -> None:
-    navigation = (ROOT / "mkdocs.yml").read_text()
-    assert not [page for page in DOCS.rglob("*.md") if f"- {page.relative_to(DOCS)}" not in navigation]
+def test_the_navigation_has_exactly_the_pages_for_users() -> None:
+    listed = re.findall(r"- (\S+\.md)$", (ROOT / "mkdocs.yml").read_text(), re.MULTILINE)
+    for_users = [str(page.relative_to(DOCS)) for page in DOCS.rglob("*.md") if page.parent != DOCS / "contributing"]
+    assert sorted(listed) == sorted(["index.md", "changelog.md", *for_users])
+
+
+def test_contributing_links_to_every_page_for_contributors() -> None:
+    linked = {link.partition("#")[0] for link in links(ROOT / "CONTRIBUTING.md")}
+    assert {str(page.relative_to(ROOT)) for page in DOCS.glob("contributing/*.md")} <= linked
 
 
 def test_the_api_reference_shows_only_standard_and_documented_types() -> None:
