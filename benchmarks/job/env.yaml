@@ -1,3 +1,3 @@
-# The runtime environment for `ray job submit`. Replace URL and COMMIT, or remove `pip` if the image has rayraft.
+# The runtime environment for `ray job submit`. Replace VERSION, or remove `pip` if the image has rayraft.
 working_dir: benchmarks/job
-pip: ["rayraft @ git+URL@COMMIT"]
+pip: ["${RAY_RUNTIME_ENV_CREATE_WORKING_DIR}/wheels/rayraft-VERSION-py3-none-any.whl"]
