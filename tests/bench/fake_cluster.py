@@ -43,6 +43,7 @@ class FakeCluster:
         callers = Mock(run=lambda seconds, reads=False: self._run("callers", seconds, reads))
         callers.cpu_seconds, callers.is_intact = lambda: 1.0, lambda: True
         callers.first, callers.for_store = lambda: callers, lambda *_: callers
+        callers.set_read_mode = lambda mode: self.loads.append(("read mode", mode))
         store = PeerStore(Mock(), "a store", self._cpu_seconds)
         reader = Mock(run=lambda *load: (self._latencies("reader", *load), Counter()), verify=Verification)
         placed = [*nodes]

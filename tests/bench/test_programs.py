@@ -67,6 +67,15 @@ def test_workers_compares_with_every_peer_and_with_state_on_disk(monkeypatch: py
     assert {load[1].as_workers for load in cluster.loads if load[0] == "etcd" and not load[1].fill} == {True}
 
 
+def test_workers_uses_lease_reads_only_for_their_own_rows(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = FakeCluster(monkeypatch)
+    results = workers(Plan(seconds=3), quiet_stage())
+    assert {"rayraft.lease_get.rate", "rayraft.lease_get_alone.p50"} <= named(results).keys()
+    first = cluster.loads.index(("read mode", "lease"))
+    following = cluster.loads[first + 1 : first + 4]
+    assert following == [("callers", 1, True), ("callers", 0.3, True), ("read mode", "linearizable")]
+
+
 @pytest.mark.parametrize(("server", "reason"), [(None, "not on the PATH"), ("valkey-server", "rayraft[peers]")])
 def test_workers_skips_valkey_without_its_server_or_client(
     server: str | None, reason: str, monkeypatch: pytest.MonkeyPatch

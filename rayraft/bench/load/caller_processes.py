@@ -46,6 +46,10 @@ class Caller:
         self._cpu_seconds, self._stale_reads = 0.0, 0
         self._replies_by_second = Counter[int]()
 
+    def set_read_mode(self, mode: str) -> None:
+        """Choose the consistency of later gets. Only a rayraft handle has read modes."""
+        self._handle = self._handle.options(read=mode)
+
     def preload(self) -> None:
         self._verifier.preload_records(self._handle, self._keys)
 
@@ -132,6 +136,9 @@ class CallerProcesses:
         callers.preload()
         return callers
 
+    def set_read_mode(self, mode: str) -> None:
+        self._call_all("set_read_mode", mode)
+
     def first(self) -> CallerProcesses:
         return replace(self, actors=self.actors[:1])
 
@@ -150,8 +157,8 @@ class CallerProcesses:
         """Read back every caller's keys, and return whether all acknowledged writes are there."""
         return all(each.intact for each in self._call_all("verify"))
 
-    def _call_all(self, method: str) -> Any:
-        return ray.get([actor.call.remote(self.store, method) for actor in self.actors])
+    def _call_all(self, method: str, *arguments: Any) -> Any:
+        return ray.get([actor.call.remote(self.store, method, *arguments) for actor in self.actors])
 
 
 @contextlib.contextmanager

@@ -21,6 +21,7 @@ from rayraft.bench.plan import Plan
 from rayraft.bench.progress import ProgressDisplay
 from rayraft.bench.report.metrics import count_metric, duration_metric, median_ratio, rate_metric, throughput_ratio
 from rayraft.bench.report.results import Results, Row
+from rayraft.bench.sections.latency import CLOCK_DRIFT
 from rayraft.bench.session import call_on_node_host
 from rayraft.client.handle import Handle
 from rayraft.lab.cpu import process_cpu_seconds
@@ -30,6 +31,7 @@ MEMORY, DISK = "KeyValue", "DiskKeyValue"
 FOOTNOTES: Final = (
     "callers: the same Python processes for every system but etcd, which has a goroutine and a connection per caller",
     "all servers run at a node's niceness, and all callers at a Ray worker's",
+    "lease gets: like Valkey's primary, the leader answers without asking another server. It relies on its clock",
 )
 
 
@@ -38,7 +40,10 @@ def workers(plan: Plan, stage: ProgressDisplay) -> Results:
     title = f"{plan.caller_processes} caller processes, {plan.put_value_bytes}-byte values"
     if not plan.caller_processes:
         return Results(title, [], ["not measured: --caller-processes is 0"])
-    with plan.start_group(stage) as handle, preloaded_callers(handle, plan, stage, plan.caller_processes) as callers:
+    with (
+        plan.with_settings(max_clock_drift=CLOCK_DRIFT).start_group(stage) as handle,
+        preloaded_callers(handle, plan, stage, plan.caller_processes) as callers,
+    ):
         results = _compare_with_peers(title, plan, stage, handle, callers)
         with plan.start_group(stage, DiskKeyValue) as disk:
             return _add_disk_comparison(results, plan, stage, callers, disk)
@@ -73,7 +78,22 @@ def _rayraft_round(handle: Handle, callers: CallerProcesses, seconds: float) -> 
         warn("election", "The leader's figures leave out the rounds with an election.")
         used = per_sync = math.nan
     figures = _finish_python_round(callers, seconds, puts, used)
-    return {**figures, "requests per sync": throughput_ratio("requests_per_sync", per_sync)}
+    figures["requests per sync"] = throughput_ratio("requests_per_sync", per_sync)
+    return figures | _lease_reads(callers, seconds)
+
+
+def _lease_reads(callers: CallerProcesses, seconds: float) -> Figures:
+    """Repeat a round's gets as lease reads, first from all callers and then from one."""
+    callers.set_read_mode("lease")
+    gets = callers.run(seconds, reads=True)
+    lone_gets = callers.first().run(min(seconds, SEQUENTIAL_ROUND_SECONDS), reads=True)
+    callers.set_read_mode("linearizable")
+    lone = latency_figures(lone_gets, "lease get {}, one caller", "lease_get_alone.{}")
+    return {
+        "lease gets": rate_metric("lease_get.rate", gets.rate),
+        **_p50_and_p99(lone),
+        "failed lease gets": count_metric(gets.error_count + lone_gets.error_count, "lease_get.errors"),
+    }
 
 
 def _store_round(store: PeerStore, callers: CallerProcesses, seconds: float) -> Figures:
@@ -109,10 +129,14 @@ def _finish_round(
     return {
         "puts": rate_metric("put.rate", puts.rate),
         "gets": rate_metric("get.rate", gets.rate),
-        **{label: metric for label, metric in lone.items() if metric.name.endswith((".p50", ".p99"))},
+        **_p50_and_p99(lone),
         **failed_calls(puts, gets, lone_puts, lone_gets),
         "leader CPU per put": duration_metric("leader_cpu", _per(leader_cpu, puts.latency.count)),
     }
+
+
+def _p50_and_p99(latencies: Figures) -> Figures:
+    return {label: metric for label, metric in latencies.items() if metric.name.endswith((".p50", ".p99"))}
 
 
 def _add_disk_comparison(
