@@ -36,7 +36,6 @@ nav:
       - guides/testing.md
       - guides/typing.md
       - guides/shell.md
-      - guides/ycsb.md
       - guides/recipes.md
       - guides/parameter-server.md
   - Operations:

@@ -13,8 +13,12 @@ steady-state:
   command: rayraft bench --only steady-state --records 1000000 --seconds 600
 
 steady-disk:
-  table: "README: ten minutes each for DiskKeyValue and etcd"
+  table: "Ten minutes each for DiskKeyValue and etcd"
   command: rayraft bench --only steady-state --records 1000000 --seconds 600 --disk-references etcd --repeats 3
+
+steady-disk-xeon:
+  table: "The same on an Intel Xeon"
+  command: rayraft bench --only steady-state --records 1000000 --seconds 600 --disk-references etcd
 
 network-5ms:
   table: "Network delay"
@@ -86,7 +90,11 @@ locality:
   command: rayraft bench --only locality --machines 3 --delay-ms 5 --seconds 5 --repeats 3
 
 workers:
-  table: "README and Comparison with a plain actor, Valkey and etcd"
+  table: "README, and Comparison with a plain actor, Valkey and etcd"
+  command: rayraft bench --only workers --seconds 3 --repeats 3
+
+workers-xeon:
+  table: "README, and the same comparison on an Intel Xeon"
   command: rayraft bench --only workers --seconds 4 --records 200000 --repeats 3
 
 workers-no-links:
@@ -114,7 +122,7 @@ queue:
   command: rayraft bench --only queue --seconds 4 --repeats 3
 
 durable:
-  table: "Loads of Ray programs: a durable actor"
+  table: "README, and Durable actors"
   command: rayraft bench --only durable --seconds 6 --repeats 3
 
 growth:

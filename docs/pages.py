@@ -1,11 +1,11 @@
-"""MkDocs hooks that add the README and the changelog to the site as pages, and the notebooks as downloads."""
+"""MkDocs hooks that add the README and the changelog to the site as pages, and notebooks and examples as files."""
 
 from __future__ import annotations
 
 from pathlib import Path
 from typing import Any
 
-from mkdocs.structure.files import File, Files
+from mkdocs.structure.files import File, Files, InclusionLevel
 
 ROOT = Path(__file__).parents[1]
 OUTSIDE_PAGES = {"README.md": "index.md", "CHANGELOG.md": "changelog.md"}  # in the repository, and on the site
@@ -17,6 +17,10 @@ def on_files(files: Files, config: Any) -> Files:
         files.append(File.generated(config, on_site, content=text))
     for notebook in sorted((ROOT / "notebooks").glob("*.ipynb")):
         files.append(File.generated(config, f"notebooks/{notebook.name}", abs_src_path=str(notebook)))
+    for example in sorted((ROOT / "examples").glob("*.py")):
+        # The site excludes other Python files, such as these hooks.
+        included = InclusionLevel.INCLUDED
+        files.append(File.generated(config, f"examples/{example.name}", abs_src_path=str(example), inclusion=included))
     return files
 
 
