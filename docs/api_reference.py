@@ -129,13 +129,19 @@ INSTANCE_ATTRIBUTES = {
 }
 # What the caller passes or gets in place of an internal type. Aliases and type variables need no entry.
 PUBLIC_TYPES = {
+    "ActorClass": "type",
     "ClassOf": "type",
-    "ClusterOfHandle": "Cluster | ShardedCluster",
     "Instance": "Handle",  # type checkers see a handle as an instance of the user's class
     "Items": "Iterator[tuple[str, Any]]",
 }
 TYPE_VARIABLES = {"Arguments": "P", "Key": "K"}  # the others are T
-RETURN_HANDLES = ("connect", "Sandbox.connect")  # their implementations are annotated with Any
+# The implementations of these are annotated with Any, or with a type that exists only for type checkers.
+RETURN_TYPES = {
+    "connect": "Handle",
+    "restore": "Handle",
+    "Sandbox.connect": "Handle",
+    "Handle.cluster": "Cluster | ShardedCluster",
+}
 WIDTH = 100
 
 
@@ -241,8 +247,10 @@ def _function(path: str, definition: Definition) -> Iterator[str]:
     for synonym in _drop_synonyms(node.args):
         text = re.sub(rf"\n- `{synonym}`: .*(\n  .*)*", "", text)
     returns = ast.unparse(node.returns) if node.returns else ""
-    if returns == "Self" or path in RETURN_HANDLES:
-        node.returns = ast.Name(owner if returns == "Self" else "Handle")
+    if returns == "Self":
+        node.returns = ast.Name(owner)
+    elif path in RETURN_TYPES:
+        node.returns = _expression(RETURN_TYPES[path])
     if "property" in " ".join(map(ast.unparse, node.decorator_list)):
         yield f"```py\n{name}: {_type(node.returns, definition.module) if node.returns else 'Any'}\n```"
     else:

@@ -18,10 +18,9 @@ if TYPE_CHECKING:
     from rayraft.archive.upload.source import ArchiveStatus
     from rayraft.bench.benchmark import benchmark
     from rayraft.client.config import ClientConfig
-    from rayraft.client.handle import Batch, Handle
+    from rayraft.client.handle import Batch
     from rayraft.client.paging import iterate
     from rayraft.client.process.identity import this_process
-    from rayraft.client.results import Result
     from rayraft.client.trace import Trace
     from rayraft.client.transactions import transaction
     from rayraft.client.watches.watch import Change, Watch, watch
@@ -94,12 +93,8 @@ if TYPE_CHECKING:
     from rayraft.machine.api.decorators import command, query
     from rayraft.machine.checks.determinism import check_determinism
     from rayraft.machine.code.former_names import formerly, renamed_from
-    from rayraft.machine.coordination.coordinator import Coordinator
     from rayraft.machine.disk.disk_dict import DiskDict
-    from rayraft.machine.keyvalue import KeyValue
-    from rayraft.machine.keyvalue_disk import DiskKeyValue
     from rayraft.machine.sharding.by_key import by_key
-    from rayraft.machine.typed import Replicated
     from rayraft.ray.admin.cluster import Cluster, forget
     from rayraft.ray.durable.decorator import durable, save
     from rayraft.ray.front_actor import as_actor
@@ -108,6 +103,7 @@ if TYPE_CHECKING:
     from rayraft.ray.startup.restore import restore
     from rayraft.ray.startup.start import start
     from rayraft.ray.task_keys import task_key
+    from rayraft.ray.typed_handles import Coordinator, DiskKeyValue, Handle, KeyValue, Replicated, Result
     from rayraft.storage.backup import BackupHeader
     from rayraft.versions import __version__ as __version__
     from rayraft.workflows.flow import Flow, continue_as_new

@@ -1,4 +1,7 @@
-"""The rooms of the package: which may import from which, and that only one touches Ray."""
+"""The rooms of the package: which may import from which, and that only one touches Ray.
+
+Every import counts, including those for type checkers and those inside functions.
+"""
 
 from __future__ import annotations
 
@@ -6,6 +9,7 @@ import ast
 import subprocess
 import sys
 from collections.abc import Iterator
+from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
 
 import pytest
@@ -35,17 +39,13 @@ MAY_IMPORT = {
 MAY_IMPORT["ray"] |= {"gateway", "workflows"}
 MAY_IMPORT["connecting"] = MAY_IMPORT["ray"] | {"ray"}  # only if it is given a name, or runs in a Ray cluster
 MAY_IMPORT["testing"] = MAY_IMPORT["ray"] | {"ray"}  # for the checks of `start`, which call nothing of Ray
-MAY_IMPORT["lab"] = MAY_IMPORT["ray"] | {"ray", "rayraft"}
+MAY_IMPORT["lab"] = MAY_IMPORT["ray"] | {"ray", "connecting"}
 MAY_IMPORT["bench"] = MAY_IMPORT["lab"] | {"lab"}
 
 
 def imported(source: str) -> Iterator[str]:
-    """Yield the modules that this text imports when it runs. Imports for type checkers may go in circles."""
-    waiting: list[ast.AST] = [ast.parse(source)]
-    while waiting:
-        node = waiting.pop()
-        if isinstance(node, ast.If) and isinstance(node.test, ast.Name) and node.test.id == "TYPE_CHECKING":
-            continue
+    """Yield the modules that this text imports."""
+    for node in ast.walk(ast.parse(source)):
         if isinstance(node, ast.Import):
             yield from (alias.name for alias in node.names)
         elif isinstance(node, ast.ImportFrom) and node.module == "rayraft":
@@ -54,7 +54,6 @@ def imported(source: str) -> Iterator[str]:
             yield from (f"{node.module}.{alias.name}" for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
             yield node.module or ""
-        waiting += ast.iter_child_nodes(node)
 
 
 def wrong_imports(room: str, source: str) -> list[str]:
@@ -91,6 +90,40 @@ def named(file: Path) -> str:
 def test_each_package_imports_only_from_lower_layers(room: str) -> None:
     wrong = {named(file): wrong_imports(room, file.read_text()) for file in files_of(room)}
     assert not {name: found for name, found in wrong.items() if found}
+
+
+def find_cycle(sources: dict[str, str]) -> list[str]:
+    """Return packages that import one another in a circle, given the text of each module by its relative name."""
+    graph: dict[str, set[str]] = {}
+    for name, source in sources.items():
+        room = room_of(name)
+        modules = [module.partition(".") for module in imported(source)]
+        used = {room_of(rest) for package, _, rest in modules if package == "rayraft"}
+        graph.setdefault(room, set()).update(used - {room})
+    try:
+        TopologicalSorter(graph).prepare()
+    except CycleError as error:
+        return sorted({*error.args[1]})
+    return []
+
+
+@pytest.mark.long
+def test_no_import_cycle_spans_two_packages() -> None:
+    sources = {}
+    for file in PACKAGE.rglob("*.py"):
+        name = named(file).removesuffix(".py").removesuffix("__init__").replace("/", ".")
+        sources[name] = file.read_text()
+    assert not find_cycle(sources)
+
+
+def test_a_cycle_is_found_through_imports_for_typing_and_in_functions() -> None:
+    sources = {
+        "client.handle": "if TYPE_CHECKING:\n    from rayraft.ray.admin import Cluster",
+        "ray.admin": "def connect():\n    import rayraft",
+        "": "from rayraft.client.handle import Handle",
+    }
+    assert find_cycle(sources) == ["client", "ray", "rayraft"]
+    assert wrong_imports("client", sources["client.handle"]) == ["rayraft.ray.admin"]
 
 
 def test_every_package_has_a_layering_rule() -> None:

@@ -7,6 +7,7 @@ import os
 import pickle
 import random
 import re
+from importlib import import_module
 from pathlib import Path
 
 import pytest
@@ -24,7 +25,9 @@ def test_lazy_import_table_matches_the_typed_imports_and_dunder_all() -> None:
     statements = ast.parse(Path(rayraft.__file__).read_text()).body
     imports = next(node.body for node in statements if type(node) is ast.If)  # those for type checkers
     typed = {alias.name: node.module for node in imports for alias in node.names}
-    assert typed == rayraft._MODULE_BY_NAME
+    assert typed.keys() == rayraft._MODULE_BY_NAME.keys()
+    for name, module in typed.items():
+        assert getattr(import_module(module), name) is getattr(import_module(rayraft._MODULE_BY_NAME[name]), name)
     assert typed.keys() == {*rayraft.__all__, "__version__"}
 
 

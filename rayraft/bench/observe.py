@@ -170,13 +170,13 @@ def _new_probe() -> Callable[[Any, str], dict[str, Any]]:
 
         import ray
 
-        import rayraft
+        from rayraft.versions import __version__
 
         tls = os.environ.get("RAY_USE_TLS", "0").lower() in ("1", "true")
         facts: dict[str, Any] = {"tls": tls, "ray": ray.__version__, "python": platform.python_version()}
         # Each of these may be unavailable on an older version or another operating system.
         with contextlib.suppress(Exception):
-            facts |= {"rayraft": rayraft.__version__, "rocksdict": version("rocksdict")}
+            facts |= {"rayraft": __version__, "rocksdict": version("rocksdict")}
         with contextlib.suppress(Exception):
             from rayraft.ray.machines.storage_checks import file_system
 

@@ -40,7 +40,7 @@ from rayraft.util.parameters import Duration, normalize_arguments, to_seconds
 if TYPE_CHECKING:
     from typing_extensions import Self
 
-    from rayraft.ray.typed import ClusterOfHandle
+    from rayraft.machine import typed
 
 log = logging.getLogger("rayraft")
 
@@ -119,9 +119,9 @@ class Handle:
         return self._group.name
 
     @cached_property
-    def cluster(self) -> ClusterOfHandle:
+    def cluster(self) -> Any:  # `rayraft.ray.typed_handles` declares its type
         """The group's `Cluster`, for managing its nodes with ``status()``, ``shutdown()`` and more."""
-        return self._group.operator()  # type: ignore[no-any-return]
+        return self._group.operator()
 
     @normalize_arguments
     def options(
@@ -689,7 +689,7 @@ class Batch:
         if isinstance(self._packet.error, BadCall):
             self._packet.outcomes()
 
-    def __getattr__(self, name: str) -> Callable[..., Result]:
+    def __getattr__(self, name: str) -> Callable[..., typed.Result]:
         if name.startswith("_"):
             raise AttributeError(name)
         if not _is_command(self._group, name):

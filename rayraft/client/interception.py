@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 Decorated = TypeVar("Decorated")
 
-WORKFLOW_SCOPE: ContextVar[Any] = ContextVar("rayraft_scope", default=None)  # see `rayraft.coordination.workflow_scope`
+WORKFLOW_SCOPE: ContextVar[Any] = ContextVar("rayraft_scope", default=None)  # see `rayraft.workflows.engine.branch`
 workflow_scope = WORKFLOW_SCOPE.get  # None outside workflows, which is all that a hot path checks
 # These modules call the user's callables, as in ``asyncio.to_thread(handle.method)``.
 _TRAMPOLINES: Final = "rayraft.coordination.replay.loop", "rayraft.coordination.replay.remote"

@@ -29,10 +29,10 @@ from rayraft.util.parameters import ANY_DURATION, Duration, merge_synonyms
 from rayraft.util.per_process import current_process
 
 if TYPE_CHECKING:
-    import typing_extensions
-
-    Value = typing_extensions.TypeVar("Value", covariant=True, default=Any)
+    from rayraft.machine.typed import Result as DeclaredResult
+    from rayraft.machine.typed import Value
 else:
+    DeclaredResult = Generic
     Value = TypeVar("Value", covariant=True)  # `TypeVar` accepts a default only since Python 3.13
 
 WITHDRAWN_CALL = b""  # placeholder for a call withdrawn before sending; an encoded call is never empty
@@ -433,7 +433,7 @@ class Packet(Struct, eq=False, weakref=True):
         return self._decoded
 
 
-class Result(Generic[Value], metaclass=UsageHintMeta):
+class Result(DeclaredResult[Value], metaclass=UsageHintMeta):
     """The result of a call that may still be in flight. ``handle.method.remote(...)`` returns it immediately.
 
     Use ``result.result()`` to wait for the value, ``await result`` in a coroutine, and ``result.done()`` to check

@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, overload
 
 from rayraft.client.config import ClientConfig, check_timeout
-from rayraft.client.handle import DEFAULT_TIMEOUT_S, Handle, check_handle_class
+from rayraft.client.handle import DEFAULT_TIMEOUT_S, check_handle_class
 from rayraft.errors import BadConfiguration
 from rayraft.gateway.url import is_url, parse_url
 from rayraft.machine.user_class import unwrap_user_class
@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from os import PathLike
 
     from rayraft.machine.typed import Instance
+    from rayraft.ray import typed_handles
     from rayraft.ray.typed import ClassOf
 
 
@@ -34,7 +35,7 @@ def connect(
     token_file: str | PathLike[str] | None = ...,
     ca_file: str | PathLike[str] | None = ...,
     timeout: Duration = ...,
-) -> Handle: ...
+) -> typed_handles.Handle: ...
 @overload
 def connect(
     name: str,

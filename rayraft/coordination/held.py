@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 from rayraft.client.handle import Handle
 from rayraft.client.process.interrupts import wait_for
@@ -15,11 +15,28 @@ from rayraft.coordination.mailbox import Mailbox
 from rayraft.errors import LockLost
 from rayraft.util.parameters import Duration, normalize_arguments, to_seconds
 
-if TYPE_CHECKING:
-    from rayraft.workflows.effects.grants import RunGrant
-
 MAX_CLOCK_DRIFT = 0.01  # the fraction by which this machine's clock may run slower than the leader's
 NO_EXPIRY = float("inf")
+
+
+class Grant(Protocol):
+    """A lock or job that belongs to a workflow run, which records what the workflow learns about it."""
+
+    @property
+    def sure_until(self) -> float: ...
+
+    @property
+    def is_lost(self) -> bool: ...
+
+    def current_token(self, first: int) -> int: ...
+
+    def observe(self, name: str, check: Callable[[], bool]) -> bool: ...
+
+    def observe_wait(self, wait: Callable[[Callable[[float], bool] | None], bool]) -> bool: ...
+
+    def restart_ttl(self) -> bool: ...
+
+    def release(self, command: str, *args: Any) -> bool: ...
 
 
 class HoldingRequest(NamedTuple):
@@ -79,7 +96,7 @@ class Holding:
     1. A holding ends exactly once: it is released, finished or lost.
     2. A holding of a process is released when it is garbage collected.
     3. It stays with the process that acquired it. In a forked child it is lost, and releasing it does nothing.
-    4. One that a workflow function acquires belongs to the run instead, and delegates to a `RunGrant`.
+    4. One that a workflow function acquires belongs to the run instead, and delegates to a `Grant`.
     """
 
     __slots__ = ("__weakref__", "_grant", "_lost", "_mailbox", "ended", "ticket", "ttl", "until", "was_lost")
@@ -87,7 +104,7 @@ class Holding:
     def __init__(self, mailbox: Mailbox, ticket: str, ttl: float | None, requested_at: float) -> None:
         """Count the TTL from ``requested_at``, which is conservative: the group starts counting later."""
         self._mailbox = mailbox
-        self._grant: RunGrant | None = None
+        self._grant: Grant | None = None
         self.ticket = ticket
         self.ttl = ttl
         self.ended = self.was_lost = False
@@ -95,7 +112,7 @@ class Holding:
         self._start_ttl(requested_at)
         mailbox.track_holding(self)
 
-    def _delegate_to(self, grant: RunGrant) -> None:
+    def _delegate_to(self, grant: Grant) -> None:
         self._mailbox.untrack_holding(self.ticket)
         self._grant = grant
 

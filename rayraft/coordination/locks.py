@@ -16,7 +16,7 @@ from rayraft.coordination.held import Holding, HoldingRequest, format_fence
 from rayraft.coordination.mailbox import Mailbox, request, run_in_background
 from rayraft.coordination.payloads import seal_payload
 from rayraft.coordination.primitive import Primitive, check_timeout, check_ttl
-from rayraft.coordination.workflow_scope import recording_branch
+from rayraft.coordination.workflow_scope import current_recorder
 from rayraft.errors import BadCall, LockLost
 from rayraft.util.parameters import Duration, normalize_arguments
 
@@ -116,7 +116,8 @@ class _LockBase(Primitive):
         def make(ticket: str, token: int | None) -> Held | None:
             return Held(self._coordinator, self._place, ticket, token, self._ttl, since) if token else None
 
-        if (scope := recording_branch()) is not None:
+        recorder = current_recorder()
+        if recorder is not None:
             wish = self._size, amount, self._ttl, value
             asked = HoldingRequest(
                 self._coordinator,
@@ -129,7 +130,7 @@ class _LockBase(Primitive):
                 amount=amount,
                 is_resizable=isinstance(self, Semaphore),
             )
-            return (yield from scope.run.holdings.acquire(scope, asked, make))
+            return (yield from recorder.acquire(asked, make))
         held: Held | None = yield from request(
             self._coordinator, "acquire", self._place, timeout, timeout != 0, make=make, **options
         )
@@ -330,8 +331,9 @@ class Election(_LockBase):
         Calls to `lead` that are waiting in this process on the same handle return None. If this process is the leader
         through that handle, its ``lost`` event is set.
         """
-        if (scope := recording_branch()) is not None:
-            scope.run.holdings.withdraw(self._place)
+        recorder = current_recorder()
+        if recorder is not None:
+            recorder.withdraw(self._place)
         else:
             Mailbox.for_handle(self._coordinator).withdraw(self._place)
 

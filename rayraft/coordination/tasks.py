@@ -22,7 +22,7 @@ from rayraft.coordination.held import Holding, HoldingRequest
 from rayraft.coordination.mailbox import Mailbox, request, run_in_background
 from rayraft.coordination.payloads import list_failures, seal_ids, warn_of_unreadable_job
 from rayraft.coordination.primitive import Primitive, check_ttl, unsupported_error
-from rayraft.coordination.workflow_scope import recording_branch
+from rayraft.coordination.workflow_scope import current_recorder
 from rayraft.errors import BadCall, LockLost, RayraftError, Unreadable
 from rayraft.machine.coordination.retries import MAX_ERROR
 from rayraft.util.parameters import Duration
@@ -181,7 +181,8 @@ class TaskSource(Primitive, Generic[TaskT]):
 
     def _next_task(self, limit: float | None, *, removes: bool = False) -> WaitGenerator[TaskT | None]:
         """Return a task, or None if none arrives within ``limit`` seconds or none remain."""
-        if (scope := recording_branch()) is not None:
+        recorder = current_recorder()
+        if recorder is not None:
             asked = HoldingRequest(
                 self._coordinator,
                 self.command,
@@ -193,7 +194,7 @@ class TaskSource(Primitive, Generic[TaskT]):
                 partial(self._sealed, "take"),
                 removes,
             )
-            return (yield from scope.run.holdings.acquire(scope, asked, partial(self._make_task, uptime())))
+            return (yield from recorder.acquire(asked, partial(self._make_task, uptime())))
         yield from self._prepare()
         since = uptime()
         self._should_prefetch = since - self._ended_at < PREFETCH_SECONDS

@@ -1,26 +1,19 @@
-"""The execution scope of a workflow run: whether the current code is in a branch or in a step."""
+"""What code inside a workflow run sees of it: its step, the exceptions that unwind it, and the run's holdings.
+
+Locks and queues reach the workflow engine only through `RunRecorder`, because the engine is built on them.
+"""
 
 from __future__ import annotations
 
 import asyncio
-import itertools
-import sys
-from bisect import bisect
-from collections.abc import Iterator
-from contextvars import ContextVar
-from typing import TYPE_CHECKING, ClassVar, Final, NamedTuple
+from collections.abc import Callable
+from typing import Any, NamedTuple, Protocol, TypeVar, cast
 
-from rayraft.client.interception import WORKFLOW_SCOPE, Interceptor
-from rayraft.client.waiting import WaitableFuture, WaitGenerator
-from rayraft.machine.coordination.runs import INTERNAL
+from rayraft.client.interception import current_interceptor
+from rayraft.client.waiting import WaitGenerator
+from rayraft.coordination.held import Holding, HoldingRequest
 
-if TYPE_CHECKING:
-    from rayraft.workflows.effects.children import ChildResult
-    from rayraft.workflows.effects.object_calls import CallRecorder
-    from rayraft.workflows.engine.execution import RunExecution
-
-THREAD_BRANCH_PREFIX: Final = "thread-"  # name prefix of a branch that is named after its first call
-event_counter = itertools.count()  # orders events across the branches of a run
+HoldingT = TypeVar("HoldingT", bound=Holding)
 
 
 class StopExecution(BaseException):
@@ -50,131 +43,30 @@ class ThisStep(NamedTuple):
     fence: str  # for ``handle.options(fence=...)``
 
 
-class Branch:
-    """The sequential part of a run that one thread or asyncio task executes. It assigns the history keys.
+class RunRecorder(Protocol):
+    """What locks and queues ask of the workflow that calls them."""
 
-    Decisions and child branches are numbered relative to the last step, so adding one does not renumber any step.
-    """
+    def acquire(
+        self, request: HoldingRequest, make: Callable[[str, Any], HoldingT | None]
+    ) -> WaitGenerator[HoldingT | None]:
+        """Acquire a lock or job for the run. Return ``make(ticket, response)``, or None if nothing is granted."""
+        ...
 
-    make_interceptor: ClassVar[type[CallRecorder]]  # set by the worker, since that class depends on this one
+    def withdraw(self, place: str) -> None:
+        """End the run's waits for a primitive, and release its holdings there."""
+        ...
 
-    def __init__(self, run: RunExecution, owner: object, parent: Branch | None = None, name: str = "") -> None:
-        self.run, self.owner_thread_or_task, self.parent = run, owner, parent
-        self.path: str = "" if parent is None else f"{parent.path}/{name}"
-        self.is_task = False  # asyncio propagates cancellation to tasks
-        self.is_cancelled = False  # the branch has seen the run's cancellation, or was created during cleanup
-        # The task may clean up: the cancellation has reached it through asyncio, or a cleanup created it. Unlike
-        # ``is_cancelled``, this may differ on replay, so it affects only calls that have no history entry.
-        self.is_cleanup = False
-        # True once the branch has seen a result that no earlier execution saw, so its next step is a first attempt.
-        self.has_seen_new_result = False
-        self.first_call_counts: dict[bytes, int] = {}  # the number of child branches named after each first call
-        self.child_results: dict[int, ChildResult] = {}  # unread outcomes of other runs, by ``id`` of the `Flow`
-        # When its latest ``handle.method.remote()`` call is answered, and when that call is recorded.
-        self.last_sent_call: tuple[WaitableFuture, WaitableFuture] | None = None
-        self.last_deadline: float | None = None  # the wall-clock deadline of its latest wait
-        self.idle_at_version = -1  # see `RunExecution.on_idle`
-        self._step_count = self._decision_count = self._children = 0
-        self._event_numbers: list[int] = []
-        self._event_log: list[str | Branch] = []
-        if parent is not None:
-            parent._log_event(self)
-
-    @property
-    def interceptor(self) -> Interceptor | None:
-        """Records its calls to handles and primitives. See `rayraft.client.interception`."""
-        return self.make_interceptor(self) if self.run.history.rules.records_calls else None
-
-    @property
-    def upcoming_step_key(self) -> str:
-        return f"{self.path}:{self._step_count + 1}"
-
-    @property
-    def position(self) -> tuple[int, int]:
-        """The number of its steps, and of the branches that it has created since the last one."""
-        return self._step_count, self._children
-
-    def lineage(self) -> Iterator[Branch]:
-        """Yield this branch and its ancestors."""
-        branch: Branch | None = self
-        while branch is not None:
-            yield branch
-            branch = branch.parent
-
-    def next_step_key(self) -> str:
-        self._step_count += 1
-        self._decision_count = self._children = 0
-        return f"{self.path}:{self._step_count}"
-
-    def next_decision_key(self) -> str:
-        self._decision_count += 1
-        return f"{INTERNAL}{self.path}:{self._step_count}.{self._decision_count}"
-
-    def spawn_child_branch(self, *, is_task: bool) -> Branch:
-        """Return the branch for a task or thread that this branch is creating."""
-        self._children += 1
-        child = Branch(self.run, None, self, f"{self._step_count}.{self._children}")
-        child.is_task = is_task
-        child.is_cancelled = self.is_cancelled
-        child.has_seen_new_result = self.has_seen_new_result
-        # A replay knows of the cancellation early, and must not take an earlier ``except`` block for its cleanup.
-        cancellation = self.run.cancellation
-        child.is_cleanup = cancellation.is_cleanup(self) and bool(cancellation.errors or not self.run.gate.unreplayed)
-        return child
-
-    def release_to_next_thread(self) -> Branch:
-        """Detach this branch of the workflow from its thread so that another thread can continue it. Return it."""
-        self.owner_thread_or_task = None
-        return self
-
-    def _log_event(self, event: str | Branch) -> None:
-        if (error := sys.exc_info()[1]) is not None and error is not self.run.host.exception_being_handled:
-            self.run.failures.record_unwinding(error, self)
-        self._event_numbers.append(next(event_counter))
-        self._event_log.append(event)
-
-    def record_call_key(self, key: str) -> None:
-        self._log_event(key)
-
-    def record_cancellation_of(self, task: Branch) -> None:
-        """Note that the task's later calls depend on what this branch has seen."""
-        self._log_event(task)
-
-    def dependent_keys_after(self, tick: int) -> Iterator[str]:
-        """Yield the history keys of the calls that may depend on what this thread or task saw at event ``tick``.
-
-        This includes the keys of its ancestors, and of the tasks and threads that they create or cancel after that.
-        """
-        scanned_from: dict[Branch, int] = {}
-        for branch in self.lineage():
-            pending = [(branch, tick)]
-            for each, after in pending:  # the list grows during iteration
-                start, end = bisect(each._event_numbers, after), scanned_from.get(each, len(each._event_log))
-                scanned_from[each] = min(start, end)
-                for at in range(start, end):
-                    if isinstance(event := each._event_log[at], str):
-                        yield event
-                    else:
-                        pending.append((event, each._event_numbers[at]))
+    def is_next_step_recorded(self) -> bool:
+        """Return whether the workflow is about to replay a step."""
+        ...
 
 
-CURRENT_WORKFLOW_SCOPE: ContextVar[Branch | ThisStep | None] = WORKFLOW_SCOPE
-
-
-def recording_branch() -> Branch | None:
-    """Return the current scope if it is a workflow whose calls to handles and primitives are recorded."""
-    scope = CURRENT_WORKFLOW_SCOPE.get()
-    return scope if isinstance(scope, Branch) and scope.run.history.rules.records_calls else None
+def current_recorder() -> RunRecorder | None:
+    """Return the recorder of the calling workflow, or None unless its calls to primitives are recorded."""
+    return cast("RunRecorder | None", current_interceptor())
 
 
 def is_next_step_recorded() -> bool:
     """Return whether the caller is a workflow with recorded calls that is about to replay a step."""
-    scope = recording_branch()
-    branch = None if scope is None else scope.run.branches.find(scope)
-    return branch is not None and branch.upcoming_step_key in branch.run.history.entries
-
-
-def current_run_name() -> str:
-    """Return the name of the run whose function or step is calling, or "" outside a run."""
-    scope = CURRENT_WORKFLOW_SCOPE.get()
-    return scope.run.name if isinstance(scope, Branch) else "" if scope is None else scope.run
+    recorder = current_recorder()
+    return recorder is not None and recorder.is_next_step_recorded()

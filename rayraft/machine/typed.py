@@ -1,22 +1,46 @@
 """How type checkers see a replicated object: as the user's class, whose marked methods also have ``remote``.
 
-Python has no intersection types, so a handle cannot be declared as both the user's class and a `Handle`. A class gets
-the members of a handle by inheriting from `Replicated`, which is empty at run time.
+The decorators lie below the client, so the type that ``remote`` returns is declared here, and the client's class
+inherits it. `rayraft.ray.typed_handles` adds the members of a handle.
 """
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Protocol, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Protocol, TypeVar, overload
 
 Parameters = ParamSpec("Parameters")
 Returned = TypeVar("Returned", covariant=True)
 Instance = TypeVar("Instance")
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
+    from collections.abc import Callable, Generator
 
-    from rayraft.client.handle import Handle
-    from rayraft.client.results import Result
+    import typing_extensions
+
+    from rayraft.util.parameters import Duration
+
+    Value = typing_extensions.TypeVar("Value", covariant=True, default=Any)
+
+    class Result(Generic[Value]):
+        """The result of a call that may still be in flight. ``handle.method.remote(...)`` returns it immediately."""
+
+        def done(self) -> bool:
+            """Return True if the call has completed, so that `result` returns or raises immediately."""
+
+        @property
+        def failed(self) -> bool:
+            """Whether the call has failed without a reply."""
+
+        def result(self, timeout_s: Duration | None = None, *, timeout: Duration | None = None) -> Value:
+            """Wait for the call to complete and return the method's return value, or raise its exception."""
+
+        def __await__(self) -> Generator[Any, None, Value]:
+            """Return or raise the same as `result`, without blocking the event loop."""
+
+    class ActorClass(Protocol):
+        """A class that is decorated with ``@ray.remote``."""
+
+        def remote(self, *args: Any, **kwargs: Any) -> Any: ...
 
     class BoundCall(Protocol[Parameters, Returned]):
         """A command or query of a handle."""
@@ -45,19 +69,12 @@ if TYPE_CHECKING:
             self, method: Callable[Concatenate[Any, Parameters], Returned], /
         ) -> MarkedMethod[Parameters, Returned]: ...
 
-    class HandleMembers(Handle):
-        """A `Handle` on which an unknown attribute is an error."""
 
-        __getattr__: None  # type: ignore[assignment, misc]
-        name: str  # writable, because the user's object may have its own
-
-        def __init__(self) -> None: ...
-
-else:
-    HandleMembers = object
+# The base of `KeyValue` and `Coordinator`, whose stored source imports this name.
+HandleMembers = object
 
 
-class Replicated(HandleMembers):
+class Replicated:
     """An optional base class that tells type checkers that your object's handle is also a `Handle`.
 
     With it, ``jobs.cluster``, ``jobs.options(...)``, ``jobs.batch()`` and ``with jobs:`` are typed. It adds nothing at

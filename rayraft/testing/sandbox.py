@@ -10,7 +10,7 @@ from math import inf
 from typing import TYPE_CHECKING, Any, cast, overload
 
 from rayraft.client.config import ClientConfig, check_timeout
-from rayraft.client.handle import DEFAULT_TIMEOUT_S, Handle, check_handle_class
+from rayraft.client.handle import DEFAULT_TIMEOUT_S, check_handle_class
 from rayraft.errors import BadCall, BadConfiguration, ClientClosed, GroupExists, NoSuchGroup
 from rayraft.machine.api.decorators import marked_methods
 from rayraft.machine.user_class import unwrap_user_class
@@ -26,6 +26,7 @@ from rayraft.util.parameters import CLOCK_ADVANCE, Duration, normalize_arguments
 
 if TYPE_CHECKING:
     from rayraft.machine.typed import Instance
+    from rayraft.ray import typed_handles
     from rayraft.ray.typed import ClassOf
 
 # The total that the clock can advance; below `rayraft.testing.node.SESSION_LIFETIME_SECONDS`.
@@ -104,7 +105,7 @@ class Sandbox:
     @overload
     def connect(
         self, name: str, *, timeout_s: Duration = ..., config: ClientConfig | None = ..., timeout: Duration = ...
-    ) -> Handle: ...
+    ) -> typed_handles.Handle: ...
     @overload
     def connect(
         self,

@@ -34,7 +34,6 @@ from rayraft.client.waiting import wait as take_steps
 from rayraft.coordination.features import features_of, other_python_of, require_lifecycle
 from rayraft.coordination.mailbox import check_handle, not_a_coordinator_message
 from rayraft.coordination.primitive import Primitive, check_delay, check_timeout, unsupported_error
-from rayraft.coordination.workflow_scope import CURRENT_WORKFLOW_SCOPE, Branch, current_run_name
 from rayraft.errors import BadCall, FlowStopped, FlowTimeout, LockLost, RayraftError
 from rayraft.machine.coordination.flows import DEATHS
 from rayraft.machine.coordination.holdings import FINISHED, HOLDING, removals
@@ -72,6 +71,7 @@ from rayraft.workflows.effects.children import (
     send_from_run,
     start_child,
 )
+from rayraft.workflows.engine.branch import CURRENT_WORKFLOW_SCOPE, Branch, current_run_name
 from rayraft.workflows.engine.execution import RunExecution
 from rayraft.workflows.engine.results import StepResult
 from rayraft.workflows.engine.runtime import backend_for, workflow_runtime

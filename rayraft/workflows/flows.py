@@ -10,13 +10,13 @@ from rayraft.client.handle import Handle
 from rayraft.client.waiting import wait
 from rayraft.coordination.features import features_of, other_python_of, require_lifecycle
 from rayraft.coordination.primitive import unsupported_error
-from rayraft.coordination.workflow_scope import CURRENT_WORKFLOW_SCOPE, Branch, current_run_name
 from rayraft.errors import BadCall
 from rayraft.machine.coordination.holdings import removals
 from rayraft.machine.coordination.runs import CANCELLED, DONE, FAILED, LEFT, RESTING, RUNS, WAITING, WORKING
 from rayraft.machine.coordination.schedules import RUN_PREFIX
 from rayraft.machine.paused_runs import describe_pause
 from rayraft.util.parameters import Duration, logged_duration
+from rayraft.workflows.engine.branch import CURRENT_WORKFLOW_SCOPE, Branch, current_run_name
 from rayraft.workflows.engine.runtime import backend_for
 from rayraft.workflows.flow import Flow, warn_of_deleted_work
 from rayraft.workflows.outcomes import remove_files, spilled_files

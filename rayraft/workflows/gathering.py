@@ -18,11 +18,11 @@ from rayraft.client.process.interrupts import wait_for
 from rayraft.client.references import ray_references
 from rayraft.client.results import Packet, Result, unlogged
 from rayraft.client.waiting import LAZY_CALL_SUFFIX
-from rayraft.coordination.workflow_scope import CURRENT_WORKFLOW_SCOPE, Branch
 from rayraft.errors import BadCall, BadConfiguration, CommandTimeout
 from rayraft.util.lazy import load_if_ray_is_imported
 from rayraft.util.parameters import NOT_NEGATIVE, Duration, normalize_arguments
 from rayraft.workflows.effects.batches import BatchedResult
+from rayraft.workflows.engine.branch import CURRENT_WORKFLOW_SCOPE, Branch
 from rayraft.workflows.engine.results import RecordedResult, StepResult, completion_order
 from rayraft.workflows.engine.runtime import workflow_runtime
 from rayraft.workflows.outcomes import Outcome

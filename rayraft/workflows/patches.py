@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from rayraft.coordination.workflow_scope import CURRENT_WORKFLOW_SCOPE, Branch
 from rayraft.errors import BadCall
+from rayraft.workflows.engine.branch import CURRENT_WORKFLOW_SCOPE, Branch
 from rayraft.workflows.engine.execution import RunExecution
 from rayraft.workflows.engine.history import PATCH_PREFIX, HistoryEntry
 from rayraft.workflows.engine.runtime import workflow_runtime

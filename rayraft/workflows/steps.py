@@ -15,10 +15,11 @@ from typing import Any, Final, Generic, ParamSpec, TypeVar, overload
 
 from rayraft.archive.urls import is_url, normalize_url
 from rayraft.coordination.primitive import check_timeout
-from rayraft.coordination.workflow_scope import CURRENT_WORKFLOW_SCOPE, Branch, ThisStep
+from rayraft.coordination.workflow_scope import ThisStep
 from rayraft.errors import BadCall, BadConfiguration
 from rayraft.util.parameters import Duration, logged_duration, merge_synonyms, normalize_arguments
 from rayraft.util.portability import IS_WINDOWS
+from rayraft.workflows.engine.branch import CURRENT_WORKFLOW_SCOPE, Branch
 from rayraft.workflows.engine.execution import HistorySlot
 from rayraft.workflows.engine.remote_steps import call_here
 from rayraft.workflows.engine.results import StepResult, completion_order

@@ -10,11 +10,11 @@ from datetime import datetime
 from typing import Any
 
 from rayraft.client.waiting import SyncAndAsyncMethod, SyncOrAsync, WaitGenerator
-from rayraft.coordination.workflow_scope import Branch
 from rayraft.errors import BadCall
 from rayraft.machine.pickling.arguments import pickle_value
 from rayraft.util.parameters import PAUSE, Duration, normalize_arguments, to_seconds
 from rayraft.workflows.engine.backend import WorkflowBackend
+from rayraft.workflows.engine.branch import Branch
 from rayraft.workflows.engine.execution import HistorySlot
 from rayraft.workflows.engine.history import HistoryEntry
 from rayraft.workflows.engine.recording import WAIT

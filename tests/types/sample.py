@@ -173,3 +173,23 @@ def in_a_test(sandbox: Sandbox) -> None:
     assert_type(sandbox.start(Jobs).add("a"), int)
     assert_type(sandbox.connect("Jobs", Jobs).count(), int)
     sandbox.start(Plain).add(1)  # wrong
+
+
+def handles_and_results_from_every_source(sandbox: Sandbox, jobs: Jobs, store: rayraft.KeyValue) -> None:
+    handles: list[rayraft.Handle] = [jobs, store, rayraft.connect("jobs"), sandbox.connect("jobs")]
+    handles.append(rayraft.restore("backup", name="jobs", data_dir="data").options(read="lease"))
+    handles.append(rayraft.start(rayraft.Coordinator, name="coord", data_dir="data"))
+    store = rayraft.start(rayraft.DiskKeyValue, name="kv", data_dir="data")
+    handles[0].cluster.scale("five")  # wrong
+    assert_type(store.contains.remote("a"), rayraft.Result[bool])
+    assert_type(handles[0].anything.remote(), rayraft.Result[Any])
+    with jobs.batch() as batch:
+        assert_type(batch.add("a"), rayraft.Result[Any])
+    results = [jobs.add.remote("a")]
+    assert_type(rayraft.get(results), list[int])
+    assert_type(results[0].done() or results[0].failed, bool)
+    rayraft.wait_ready(results)
+
+
+def is_result(value: object) -> bool:
+    return isinstance(value, rayraft.Result)

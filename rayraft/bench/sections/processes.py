@@ -11,7 +11,6 @@ from typing import Any, Final
 
 import ray
 
-import rayraft
 from rayraft.bench.load.barrier import TimedRun, in_event_loop, run_actors
 from rayraft.bench.load.baselines import start_baseline_actor
 from rayraft.bench.load.bottleneck import check_cpu, warn
@@ -26,12 +25,15 @@ from rayraft.bench.report.metrics import Latency, count_metric, rate_metric
 from rayraft.bench.report.results import Results, Row
 from rayraft.bench.report.wording import counted
 from rayraft.bench.session import node_reports
+from rayraft.client.config import ClientConfig
+from rayraft.connecting import connect
 from rayraft.lab.stats import clock
 from rayraft.links.descriptors import raise_open_files_limit
+from rayraft.ray.typed_handles import Handle
 
 MAX_CONCURRENT_CLIENTS: Final = 2_000
 CONNECTING_AT_ONCE: Final = 50  # each needs several Ray calls, and thousands of those can outlast a call's timeout
-UNPOOLED: Final = rayraft.ClientConfig(max_open_calls=1)  # a handle with its own limits has its own client
+UNPOOLED: Final = ClientConfig(max_open_calls=1)  # a handle with its own limits has its own client
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,11 +58,11 @@ class Clients:
     def __init__(self, group: str, verifier: WriteVerifier) -> None:
         raise_open_files_limit()  # each client has a link to every node
         self._group, self.verifier = group, verifier
-        self._handles: dict[int, rayraft.Handle] = {}
+        self._handles: dict[int, Handle] = {}
 
     def connect(self, keys: Sequence[int]) -> None:
         """Add one client per key."""
-        handles = {key: rayraft.connect(self._group, config=UNPOOLED) for key in keys}
+        handles = {key: connect(self._group, config=UNPOOLED) for key in keys}
         self._write(handles, 0.0)  # the first call opens the session and the links
         self._handles |= handles
 
@@ -68,10 +70,10 @@ class Clients:
         """Run every client for ``seconds``, and for at least one put. Return the latencies and the elapsed time."""
         return self._write(self._handles, seconds)
 
-    def _write(self, handles: Mapping[int, rayraft.Handle], seconds: float) -> tuple[Histogram, float]:
+    def _write(self, handles: Mapping[int, Handle], seconds: float) -> tuple[Histogram, float]:
         run, latencies = TimedRun(seconds), Histogram()
 
-        async def write(key: int, handle: rayraft.Handle) -> None:
+        async def write(key: int, handle: Handle) -> None:
             while True:
                 version, value = self.verifier.next_value(key)
                 begin = clock()
@@ -88,7 +90,7 @@ class LoadGeneratorActor:
     """An actor that serves as one client process. It writes its own keys and reads them back."""
 
     def __init__(self, group: str) -> None:
-        self._handle = rayraft.connect(group)
+        self._handle = connect(group)
 
     def host(self) -> str:
         return str(ray.get_runtime_context().get_node_id())

@@ -9,7 +9,6 @@ from contextlib import suppress
 from statistics import median
 from typing import Final
 
-from rayraft import Flow, Flows, receive, step, wait
 from rayraft.bench.progress import ProgressDisplay
 from rayraft.bench.report.metrics import count_metric, duration_metric, latency_ratio
 from rayraft.bench.report.results import Row
@@ -17,6 +16,10 @@ from rayraft.bench.session import call_on_node_host, node_reports
 from rayraft.client.handle import Handle
 from rayraft.lab.cpu import process_cpu_seconds
 from rayraft.lab.stats import clock
+from rayraft.workflows.flow import Flow
+from rayraft.workflows.flows import Flows
+from rayraft.workflows.steps import step, wait
+from rayraft.workflows.waits import receive
 
 GROWTH: Final = 10  # the ratio between the two sizes of each measurement
 AGENT_ROUNDS: Final = 3

@@ -12,7 +12,6 @@ from itertools import pairwise
 from statistics import median
 from typing import Final
 
-from rayraft import Coordinator, Flow, step, wait
 from rayraft.bench.harness.runner import alternate
 from rayraft.bench.load.loops import WARM_UP_CALLS
 from rayraft.bench.peers.dbos_peer import WorkflowEngine, start_dbos
@@ -33,6 +32,9 @@ from rayraft.bench.sections.workflow_scaling import measure_scaling
 from rayraft.client.handle import Handle
 from rayraft.errors import RayraftError
 from rayraft.lab.stats import clock
+from rayraft.ray.typed_handles import Coordinator
+from rayraft.workflows.flow import Flow
+from rayraft.workflows.steps import step, wait
 
 RAYRAFT, PEER = "rayraft", "DBOS"
 STEP_LATENCY_ROUNDS: Final = 10

@@ -11,9 +11,10 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
-import rayraft
 from rayraft.archive.inspection import find_chains
+from rayraft.archive.options import Archive
 from rayraft.archive.verification import verify_archive
+from rayraft.connecting import connect
 from rayraft.errors import DamagedArchive, MembershipRefused, RayraftError, StateDiverged, WrongArchive
 from rayraft.gateway.certificates import ServerCertificate
 from rayraft.gateway.server import GatewayConfig
@@ -30,6 +31,8 @@ from rayraft.ray.machines.placement import PlacementLike
 from rayraft.ray.settings import Settings
 from rayraft.ray.sharding.cluster import ShardedCluster, groups_of
 from rayraft.ray.spec import NodeReport
+from rayraft.ray.startup.restore import restore
+from rayraft.ray.startup.start import start
 from rayraft.sharding.handle import ShardedHandle
 
 OBJECT_NAME: Final = "chaos"
@@ -56,7 +59,7 @@ def start_group(
     on_disk: bool,
     archive: Path | None,
 ) -> None:
-    rayraft.start(
+    start(
         (DISK_STORE_CLASS_VERSIONS if on_disk else STORE_CLASS_VERSIONS)[0],
         name=OBJECT_NAME,
         nodes=nodes,
@@ -64,13 +67,13 @@ def start_group(
         data_dir=data,
         placement=placement,
         settings=settings,
-        archive=None if archive is None else rayraft.Archive(archive, retention_days=ARCHIVE_RETENTION_DAYS),
+        archive=None if archive is None else Archive(archive, retention_days=ARCHIVE_RETENTION_DAYS),
         start_timeout_s=300,
     ).close()
 
 
 def load_bulk_data() -> None:
-    with rayraft.connect(OBJECT_NAME, timeout_s=60) as handle:
+    with connect(OBJECT_NAME, timeout_s=60) as handle:
         load_blocks(handle.options(chunked=True) if isinstance(handle, ShardedHandle) else handle)
 
 
@@ -170,7 +173,7 @@ def digests() -> dict[int, dict[int, tuple[int, str]]]:
 
 def read_final_state(name: str = OBJECT_NAME) -> dict[str, Any]:
     """Return all items except the bulk data."""
-    with rayraft.connect(name, timeout_s=60) as handle:
+    with connect(name, timeout_s=60) as handle:
         return dict(handle.scan_range(end=BULK_PREFIX))
 
 
@@ -191,7 +194,7 @@ def find_damaged_blocks(replica: int) -> list[str]:
         node = voters[replica % len(voters)]
         wait_for(partial(_try_transfer, group, node), 60.0, f"node {node} of {group.name} did not become the leader")
         leaders.append(f"node {node} of {group.name}")
-    with rayraft.connect(OBJECT_NAME, timeout_s=60) as handle:
+    with connect(OBJECT_NAME, timeout_s=60) as handle:
         return [f"{block} is damaged on {' or '.join(leaders)}" for block in damaged_blocks(handle)]
 
 
@@ -206,7 +209,7 @@ def compare_restored_copy(archive: Path, data: Path, on_disk: bool) -> list[str]
     before = read_final_state()
     _find_cluster().flush_archive()
     try:
-        copy = rayraft.restore(
+        copy = restore(
             archive,
             name=RESTORED_NAME,
             nodes=1,

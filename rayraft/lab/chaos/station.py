@@ -17,7 +17,7 @@ from typing import Any, Final
 
 import ray
 
-import rayraft
+from rayraft.connecting import connect as connect_to_object
 from rayraft.errors import CommandTimeout, NoSuchGroup, Overloaded, TooStale
 from rayraft.lab.chaos.bulk import BLOCK_COUNT, block_items, block_register, read_block
 from rayraft.lab.chaos.load import Throttle
@@ -28,6 +28,7 @@ from rayraft.ray.admin.cluster import find_cluster
 from rayraft.ray.discovery.names import shard_number_of
 from rayraft.ray.sharding.cluster import groups_of
 from rayraft.ray.spec import NodeReport
+from rayraft.ray.typed_handles import Handle
 from rayraft.util.backoff import Backoff
 
 STOP_SIGNAL_FILE: Final = "stop"  # the clients stop when a file with this name exists
@@ -85,15 +86,15 @@ def gateway_for(gateway: GatewayAccess | None, machine: int, client: int = 0) ->
     return None if (machine + client) % 2 else gateway
 
 
-def connect(group: str, timeout_s: float, gateway: GatewayAccess | None = None) -> rayraft.Handle:
+def connect(group: str, timeout_s: float, gateway: GatewayAccess | None = None) -> Handle:
     """Connect to a group, retrying until the Ray head and the group respond."""
     backoff = Backoff(*GROUP_LOOKUP_BACKOFF)
     while True:
         try:
             if gateway is None:
-                return rayraft.connect(group, timeout_s=timeout_s)
+                return connect_to_object(group, timeout_s=timeout_s)
             url = f"rayraft://{gateway.address}/{group}"
-            return rayraft.connect(url, timeout_s=timeout_s, token=gateway.token, ca_file=gateway.ca_file)
+            return connect_to_object(url, timeout_s=timeout_s, token=gateway.token, ca_file=gateway.ca_file)
         except Exception:
             time.sleep(backoff.next_jittered())
 
@@ -232,7 +233,7 @@ def _to_observation(report: NodeReport, machine: int, group: int) -> NodeObserva
 
 
 def _choose_call(
-    handle: rayraft.Handle, writer: rayraft.Handle, token: str, rng: random.Random, reads: bool
+    handle: Handle, writer: Handle, token: str, rng: random.Random, reads: bool
 ) -> tuple[Kind, str, Any, Callable[[], Any]]:
     """Choose a random operation on one of the keys in use. All clients switch to fresh keys at the same time."""
     epoch = int(time.monotonic() / KEY_ROTATION_SECONDS)

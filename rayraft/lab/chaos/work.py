@@ -20,7 +20,10 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any, Final
 
-import rayraft
+from rayraft.connecting import connect as connect_to_object
+from rayraft.coordination.locks import Lock
+from rayraft.coordination.progress import Progress
+from rayraft.coordination.queues import Queue
 from rayraft.errors import CommandTimeout, RayraftError
 from rayraft.lab.chaos.load import Throttle
 from rayraft.lab.chaos.records import Journal, WorkRecord
@@ -33,7 +36,13 @@ from rayraft.lab.chaos.station import (
     start_on_each_machine,
 )
 from rayraft.lab.chaos.testbed.machines import selector
+from rayraft.ray.settings import Settings
+from rayraft.ray.startup.start import start
+from rayraft.ray.typed_handles import Coordinator, Handle
+from rayraft.workflows.flow import Flow
 from rayraft.workflows.run_states import state_label
+from rayraft.workflows.steps import step
+from rayraft.workflows.waits import sleep
 
 COORDINATOR_GROUP_NAME: Final = "chaos-coordinator"
 COORDINATOR_NODE_COUNT: Final = 3
@@ -55,7 +64,7 @@ ACTION_LABELS: Final = {
 }
 
 
-@rayraft.step
+@step
 def draw(_: int) -> int:
     """A workflow step that returns a new random number on each execution, and occasionally kills its process."""
     if random.random() < CRASH_PROBABILITY:
@@ -71,7 +80,7 @@ def _journal_in(directory: Path) -> Journal:
 def run_steps(name: str, directory: Path) -> None:
     for number in range(STEPS_PER_WORKFLOW):
         if number == STEPS_PER_WORKFLOW // 2:
-            rayraft.sleep(2)
+            sleep(2)
         drawn = draw(number)
         _journal_in(directory).write(WorkRecord(time.monotonic(), "", "saw", f"step {number} of {name}", drawn))
 
@@ -89,7 +98,7 @@ class Worker:
 
     def _work(self) -> None:
         coord = connect(COORDINATOR_GROUP_NAME, TIMEOUT_SECONDS, self._gateway)
-        deeds: list[Callable[[rayraft.Handle], None]] = [
+        deeds: list[Callable[[Handle], None]] = [
             self._acquire_and_release_lock,
             self._enqueue_job,
             self._do_job,
@@ -111,8 +120,8 @@ class Worker:
             self._record("died")
             os.kill(os.getpid(), signal.SIGKILL)
 
-    def _acquire_and_release_lock(self, coord: rayraft.Handle) -> None:
-        held = rayraft.Lock(coord, LOCK_NAME, ttl=LOCK_AND_JOB_TTL_SECONDS).acquire(timeout=TIMEOUT_SECONDS)
+    def _acquire_and_release_lock(self, coord: Handle) -> None:
+        held = Lock(coord, LOCK_NAME, ttl=LOCK_AND_JOB_TTL_SECONDS).acquire(timeout=TIMEOUT_SECONDS)
         if held is None:
             return
         with held:
@@ -122,21 +131,21 @@ class Worker:
             if not held.lost.is_set():
                 self._record("locked", LOCK_NAME, held.token, began)
 
-    def _enqueue_job(self, coord: rayraft.Handle) -> None:
+    def _enqueue_job(self, coord: Handle) -> None:
         self._job_and_run_counter += 1
         job = f"{self._name}.{self._job_and_run_counter}"
         self._record("puts", job)
-        rayraft.Queue(coord, QUEUE_NAME).put(job)
+        Queue(coord, QUEUE_NAME).put(job)
         self._record("put", job)
 
-    def _do_job(self, coord: rayraft.Handle) -> None:
-        job = rayraft.Queue(coord, QUEUE_NAME, ttl=LOCK_AND_JOB_TTL_SECONDS).take(timeout=1.0)
+    def _do_job(self, coord: Handle) -> None:
+        job = Queue(coord, QUEUE_NAME, ttl=LOCK_AND_JOB_TTL_SECONDS).take(timeout=1.0)
         self._maybe_crash()
         self._acknowledge_task(job, f"job {job.value}")
 
-    def _process_batch_part(self, coord: rayraft.Handle) -> None:
+    def _process_batch_part(self, coord: Handle) -> None:
         epoch = int(time.monotonic() / 5.0)
-        work = rayraft.Progress(
+        work = Progress(
             coord,
             BATCH_JOB_NAME,
             items=[f"{epoch}.{number}" for number in range(PARTS_PER_BATCH)],
@@ -146,12 +155,12 @@ class Worker:
             self._maybe_crash()
             self._acknowledge_task(part, f"part {part.key}")
 
-    def _start_workflow_run(self, coord: rayraft.Handle) -> None:
+    def _start_workflow_run(self, coord: Handle) -> None:
         if time.monotonic() >= self._next_workflow_start_at:
             self._job_and_run_counter += 1
             self._next_workflow_start_at = time.monotonic() + self._throttle.stretch(*WORKFLOW_START_INTERVAL_SECONDS)
             name = f"{self._name}.{self._job_and_run_counter}"
-            rayraft.Flow(coord, name, run_steps, name, self._stop_signal_file.parent).start()
+            Flow(coord, name, run_steps, name, self._stop_signal_file.parent).start()
             self._record("started", name)
 
     def _acknowledge_task(self, task: Any, what: str) -> None:
@@ -198,13 +207,13 @@ def find_worker_violations(records: Sequence[WorkRecord], remaining: Sequence[st
 
 
 def start_workers(machines: Sequence[int], data: Path, directory: Path, gateway: GatewayAccess | None) -> None:
-    rayraft.start(
-        rayraft.Coordinator,
+    start(
+        Coordinator,
         name=COORDINATOR_GROUP_NAME,
         nodes=COORDINATOR_NODE_COUNT,
         data_dir=data / COORDINATOR_GROUP_NAME,
         placement=selector(machines),
-        settings=rayraft.Settings(rebuild_after=2.0, snapshot_entries=1_000, snapshot_trailing=200),
+        settings=Settings(rebuild_after=2.0, snapshot_entries=1_000, snapshot_trailing=200),
         start_timeout_s=300,
     ).close()
     start_on_each_machine(machines, Worker, directory, gateway)
@@ -212,8 +221,8 @@ def start_workers(machines: Sequence[int], data: Path, directory: Path, gateway:
 
 def finish_work() -> list[str]:
     """Drain the remaining work, and return the jobs that were still queued. Raise RayraftError on timeout."""
-    coord = rayraft.connect(COORDINATOR_GROUP_NAME, timeout_s=60)
-    jobs, remaining = rayraft.Queue(coord, QUEUE_NAME), list[str]()
+    coord = connect_to_object(COORDINATOR_GROUP_NAME, timeout_s=60)
+    jobs, remaining = Queue(coord, QUEUE_NAME), list[str]()
     deadline = time.monotonic() + DRAIN_TIMEOUT_SECONDS
     while time.monotonic() < deadline:
         try:
@@ -222,7 +231,7 @@ def finish_work() -> list[str]:
         except queue.Empty:
             if not jobs.taken():
                 break
-    for part in rayraft.Progress(coord, BATCH_JOB_NAME):
+    for part in Progress(coord, BATCH_JOB_NAME):
         with part:
             pass
     while runs := {run: told["state"] for run, told in coord.runs(limit=0).items() if told["state"] != "done"}:
@@ -230,7 +239,7 @@ def finish_work() -> list[str]:
             states = {run: state_label(state) for run, state in runs.items()}
             raise RayraftError(f"some runs did not finish: {states}")
         time.sleep(1.0)
-    counts = rayraft.Progress(coord, BATCH_JOB_NAME).counts()
+    counts = Progress(coord, BATCH_JOB_NAME).counts()
     if jobs.qsize() or jobs.taken() or counts["todo"] or counts["doing"]:
         raise RayraftError(f"work remains: {jobs.qsize()} jobs queued, {jobs.taken()} in progress, parts {counts}")
     return remaining

@@ -51,7 +51,7 @@ from rayraft.machine.wire.requests import (
 from rayraft.raft.types import Entry, EntryKind
 
 if TYPE_CHECKING:
-    from rayraft.ray.typed import ClassOf
+    from rayraft.machine.typed import ActorClass
 
 STATE_DIGESTS_PER_REPLAY = 32  # each pass searches the segment of the log in which the previous pass found a difference
 QUERY_REPEATS = 10  # to recognize a query that samples, whose results cannot be compared
@@ -196,7 +196,7 @@ def _short_repr(value: Any, limit: int = 80) -> str:
 
 
 def check_determinism(
-    machine: ClassOf[Any],
+    machine: type | ActorClass,
     calls: Sequence[CallSpec],
     *,
     args: Sequence[Any] = (),

@@ -12,7 +12,7 @@ from dataclasses import replace
 from datetime import datetime
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 import cloudpickle
 
@@ -52,6 +52,7 @@ from rayraft.storage.guards.identity import cluster_creation_time, new_cluster_i
 from rayraft.util.parameters import Duration, normalize_arguments, to_seconds
 
 if TYPE_CHECKING:
+    from rayraft.ray import typed_handles
     from rayraft.ray.typed import ClassOf
 
 log = logging.getLogger("rayraft")
@@ -81,7 +82,7 @@ def restore(
     archive: str | Path | Archive | None = None,
     timeout: Duration = DEFAULT_TIMEOUT_S,
     start_timeout: Duration = 120.0,
-) -> Handle:
+) -> typed_handles.Handle:
     """Start a new object from the backup or archive at ``path``, and return a handle once it is serving.
 
     ``path`` is a local path or an ``s3://``, ``gs://`` or ``az://`` URL. An archive is restored to its latest state, or
@@ -118,11 +119,13 @@ def restore(
         else:
             options = options_for(machine, (), None)
         upgrade = machine is not None
-        return _restore_archive(replace(options, restore_from=url, restore_at=restore_at, upgrade=upgrade), shards)
+        handle = _restore_archive(replace(options, restore_from=url, restore_at=restore_at, upgrade=upgrade), shards)
+        return cast("typed_handles.Handle", handle)
     if at is not None:
         raise WrongArchive(f"{url} is not an archive, so it cannot be restored to a point in time. Check the location")
     with local_backup(path) as local:
-        return _restore_backup(Path(local).expanduser(), machine, args, kwargs, shards, options_for)
+        handle = _restore_backup(Path(local).expanduser(), machine, args, kwargs, shards, options_for)
+    return cast("typed_handles.Handle", handle)
 
 
 def _archived_class(url: str, time: float | None) -> bytes:

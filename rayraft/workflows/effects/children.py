@@ -12,10 +12,10 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from rayraft.client.handle import Handle, is_same_group
 from rayraft.client.waiting import SyncOrAsync, WaitGenerator, wait_async
 from rayraft.client.waiting import wait as take_steps
-from rayraft.coordination.workflow_scope import CURRENT_WORKFLOW_SCOPE, Branch
 from rayraft.errors import BadCall, CommandTimeout, Overloaded, SessionExpired
 from rayraft.machine.pickling.arguments import pickle_value
 from rayraft.util.parameters import Duration, normalize_arguments
+from rayraft.workflows.engine.branch import CURRENT_WORKFLOW_SCOPE, Branch
 from rayraft.workflows.engine.execution import HistorySlot, RunExecution
 from rayraft.workflows.engine.history import HistoryEntry
 from rayraft.workflows.engine.recording import EFFECT, WAIT

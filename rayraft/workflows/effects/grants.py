@@ -18,7 +18,6 @@ from rayraft.coordination.held import Holding, HoldingRequest
 from rayraft.coordination.mailbox import Mailbox
 from rayraft.coordination.mailbox import request as request_for_process
 from rayraft.coordination.payloads import warn_of_unreadable_job
-from rayraft.coordination.workflow_scope import CURRENT_WORKFLOW_SCOPE, Branch
 from rayraft.errors import Unreadable
 from rayraft.machine.coordination.holdings import (
     FINISHED,
@@ -33,6 +32,7 @@ from rayraft.machine.coordination.holdings import (
 from rayraft.machine.coordination.retries import MAX_ERROR
 from rayraft.machine.pickling.arguments import pickle_value
 from rayraft.workflows.effects.releases import IN_A_STEP
+from rayraft.workflows.engine.branch import CURRENT_WORKFLOW_SCOPE, Branch
 from rayraft.workflows.engine.results import RecordedResult
 
 if TYPE_CHECKING:

@@ -6,13 +6,13 @@ import queue
 import weakref
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final
 
 from rayraft.client.handle import is_same_group
 from rayraft.client.waiting import SyncOrAsync, WaitGenerator, wait_async
 from rayraft.client.waiting import wait as take_steps
-from rayraft.coordination.held import Holding, HoldingRequest, format_fence
-from rayraft.coordination.workflow_scope import Branch, StopExecution
+from rayraft.coordination.held import HoldingRequest, format_fence
+from rayraft.coordination.workflow_scope import HoldingT, StopExecution
 from rayraft.machine.coordination.holdings import (
     FINISHED,
     HOLDING,
@@ -25,6 +25,7 @@ from rayraft.machine.coordination.holdings import (
 from rayraft.machine.hashing.content import content_of
 from rayraft.workflows.effects.grants import RunGrant
 from rayraft.workflows.effects.releases import ReleaseTracker
+from rayraft.workflows.engine.branch import Branch
 from rayraft.workflows.engine.history import HistoryEntry
 from rayraft.workflows.engine.recording import WAIT
 from rayraft.workflows.engine.results import RecordedResult, entry_future
@@ -37,7 +38,6 @@ if TYPE_CHECKING:
     from rayraft.workflows.engine.execution import HistorySlot, RunExecution
 
 _REACQUIRE: Final = "reacquire"
-HoldingT = TypeVar("HoldingT", bound=Holding)
 
 
 def _job_hash(job: list[Any]) -> bytes:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import copy
 import logging
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -14,10 +14,12 @@ from rayraft.client.handle import Group, Handle, Method, is_same_group, is_waiti
 from rayraft.client.interception import CallKey, ObjectCall, as_operation
 from rayraft.client.unretrieved import ErrorTracker
 from rayraft.client.waiting import LazyCall, SyncOrAsync, Waitable, WaitableFuture, WaitGenerator, wait, wait_async
-from rayraft.coordination.workflow_scope import CURRENT_WORKFLOW_SCOPE, Branch
+from rayraft.coordination.held import HoldingRequest
+from rayraft.coordination.workflow_scope import HoldingT
 from rayraft.errors import CommandTimeout
 from rayraft.machine.coordination.runs import DEDUPLICATED_COMMANDS
 from rayraft.workflows.effects.batches import RecordedBatch
+from rayraft.workflows.engine.branch import CURRENT_WORKFLOW_SCOPE, Branch
 from rayraft.workflows.engine.history import HistoryEntry
 from rayraft.workflows.engine.recording import EFFECT, WAIT
 from rayraft.workflows.engine.results import RecordedResult
@@ -32,7 +34,7 @@ log = logging.getLogger("rayraft")
 
 
 class CallRecorder:
-    """The `Interceptor` of one thread or task."""
+    """The `Interceptor` and `RunRecorder` of one thread or task."""
 
     def __init__(self, scope: Branch) -> None:
         self._scope = scope
@@ -54,6 +56,19 @@ class CallRecorder:
 
     def batch(self, handle: Handle) -> RecordedBatch:
         return RecordedBatch(handle)
+
+    def acquire(
+        self, request: HoldingRequest, make: Callable[[str, Any], HoldingT | None]
+    ) -> WaitGenerator[HoldingT | None]:
+        return self._scope.run.holdings.acquire(self._scope, request, make)
+
+    def withdraw(self, place: str) -> None:
+        self._scope.run.holdings.withdraw(place)
+
+    def is_next_step_recorded(self) -> bool:
+        run = self._scope.run
+        branch = run.branches.find(self._scope)
+        return branch is not None and branch.upcoming_step_key in run.history.entries
 
     def latest_fence(self, fence: str) -> str:
         return self._scope.run.holdings.latest_fence(fence)

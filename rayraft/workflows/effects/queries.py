@@ -12,7 +12,7 @@ from zlib import crc32
 from rayraft.machine.coordination.runs import CANCELLATION, QUERY
 
 if TYPE_CHECKING:
-    from rayraft.coordination.workflow_scope import Branch
+    from rayraft.workflows.engine.branch import Branch
     from rayraft.workflows.engine.history import History
 
 log = logging.getLogger("rayraft")

@@ -7,8 +7,9 @@ import re
 import sys
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from rayraft.coordination.workflow_scope import CURRENT_WORKFLOW_SCOPE, Branch, StopExecution, ThisStep, event_counter
+from rayraft.coordination.workflow_scope import StopExecution, ThisStep
 from rayraft.machine.coordination.holdings import HOLDING, REQUEUED, UNLOCKED
+from rayraft.workflows.engine.branch import CURRENT_WORKFLOW_SCOPE, Branch, event_counter
 from rayraft.workflows.engine.failures import RetryPlan, causes_of
 from rayraft.workflows.engine.history import HistoryEntry
 

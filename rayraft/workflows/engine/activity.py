@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from rayraft.client.waiting import current_task_or_thread
-from rayraft.coordination.workflow_scope import CURRENT_WORKFLOW_SCOPE, THREAD_BRANCH_PREFIX, Branch
+from rayraft.workflows.engine.branch import CURRENT_WORKFLOW_SCOPE, THREAD_BRANCH_PREFIX, Branch
 
 if TYPE_CHECKING:
     from rayraft.workflows.engine.event_loop import ReplayLoop

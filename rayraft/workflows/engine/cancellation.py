@@ -8,8 +8,9 @@ from collections.abc import Awaitable
 from typing import TYPE_CHECKING, Any
 
 from rayraft.client.waiting import WaitableFuture
-from rayraft.coordination.workflow_scope import Branch, RunCancelled
+from rayraft.coordination.workflow_scope import RunCancelled
 from rayraft.machine.coordination.runs import CANCELLATION, TIMED_OUT
+from rayraft.workflows.engine.branch import Branch
 from rayraft.workflows.engine.failures import is_cleaning_up
 from rayraft.workflows.engine.history import HistoryEntry
 from rayraft.workflows.engine.recording import STEP

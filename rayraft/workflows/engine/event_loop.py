@@ -25,8 +25,9 @@ from functools import partial
 from types import FrameType
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from rayraft.coordination.workflow_scope import CURRENT_WORKFLOW_SCOPE, Branch, RunCancelled, StopExecution
+from rayraft.coordination.workflow_scope import RunCancelled, StopExecution
 from rayraft.machine.coordination.runs import CANCELLATION
+from rayraft.workflows.engine.branch import CURRENT_WORKFLOW_SCOPE, Branch
 from rayraft.workflows.engine.failures import DEADLINE_SUFFIX
 from rayraft.workflows.engine.history import HistoryEntry
 from rayraft.workflows.engine.replay_gate import POLL_SECONDS

@@ -22,13 +22,7 @@ from rayraft.client.waiting import wait as take_steps
 from rayraft.coordination.features import features_of
 from rayraft.coordination.held import NO_EXPIRY, Holding
 from rayraft.coordination.mailbox import Mailbox
-from rayraft.coordination.workflow_scope import (
-    CURRENT_WORKFLOW_SCOPE,
-    THREAD_BRANCH_PREFIX,
-    Branch,
-    StopExecution,
-    raising,
-)
+from rayraft.coordination.workflow_scope import StopExecution, raising
 from rayraft.errors import FlowStopped
 from rayraft.legacy.workflows_step_keys import LegacyStepKeys
 from rayraft.machine.coordination.runs import BACKOFF, CANCELLED, DISCARDED, MISMATCH
@@ -39,6 +33,7 @@ from rayraft.workflows.effects.inbox import Inbox
 from rayraft.workflows.effects.queries import QueryMatcher
 from rayraft.workflows.engine.activity import ActiveBranches, ActiveChildren, ActiveSteps
 from rayraft.workflows.engine.backend import CLOCK_CHECK_SECONDS
+from rayraft.workflows.engine.branch import CURRENT_WORKFLOW_SCOPE, THREAD_BRANCH_PREFIX, Branch
 from rayraft.workflows.engine.cancellation import Cancellation
 from rayraft.workflows.engine.failures import DEADLINE_SUFFIX, FailureTracker
 from rayraft.workflows.engine.history import (

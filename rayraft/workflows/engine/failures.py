@@ -11,8 +11,8 @@ from functools import lru_cache
 from types import CodeType, FrameType
 from typing import Final, NamedTuple
 
-from rayraft.coordination.workflow_scope import Branch, event_counter
 from rayraft.machine.coordination.runs import CANCELLATION
+from rayraft.workflows.engine.branch import Branch, event_counter
 from rayraft.workflows.engine.history import (
     DROPPED_STEP_PREFIX,
     FLAG_RECEIVED_MESSAGE,

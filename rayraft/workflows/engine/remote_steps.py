@@ -11,12 +11,13 @@ from types import FunctionType
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from rayraft.client.waiting import run_in_thread
-from rayraft.coordination.workflow_scope import CURRENT_WORKFLOW_SCOPE, Branch, StopExecution, ThisStep
+from rayraft.coordination.workflow_scope import StopExecution, ThisStep
 from rayraft.errors import BadCall, StepTimeout
 from rayraft.legacy.workflows_step_keys import LegacyStepKeys
 from rayraft.machine.pickling import cloudpickle_private
 from rayraft.machine.pickling.arguments import PLAIN_TYPES
 from rayraft.workflows.engine.backend import WorkflowBackend
+from rayraft.workflows.engine.branch import CURRENT_WORKFLOW_SCOPE, Branch
 from rayraft.workflows.engine.results import StepResult
 from rayraft.workflows.engine.runtime import workflow_runtime
 from rayraft.workflows.outcomes import Outcome, pack, pack_error, traceback_of, unpack, with_remote_traceback

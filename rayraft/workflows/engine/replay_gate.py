@@ -9,9 +9,10 @@ from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Final, Protocol
 
 from rayraft.client.waiting import WaitableFuture
-from rayraft.coordination.workflow_scope import THREAD_BRANCH_PREFIX, Branch, StopExecution
+from rayraft.coordination.workflow_scope import StopExecution
 from rayraft.machine.coordination.runs import QUERY
 from rayraft.workflows.engine.activity import ActiveBranches
+from rayraft.workflows.engine.branch import THREAD_BRANCH_PREFIX, Branch
 from rayraft.workflows.engine.history import DROPPED_STEP_PREFIX, History, HistoryEntry
 
 if TYPE_CHECKING:

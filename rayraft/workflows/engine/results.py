@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING, Any
 from rayraft.client.unretrieved import ErrorTracker
 from rayraft.client.waiting import WaitableFuture
 from rayraft.coordination.primitive import check_timeout
-from rayraft.coordination.workflow_scope import CURRENT_WORKFLOW_SCOPE, Branch
 from rayraft.errors import BadCall, Unreadable
 from rayraft.util.parameters import Duration, normalize_arguments, to_seconds
+from rayraft.workflows.engine.branch import CURRENT_WORKFLOW_SCOPE, Branch
 from rayraft.workflows.engine.history import FLAG_RECEIVED_MESSAGE, HistoryEntry
 from rayraft.workflows.engine.runtime import workflow_runtime
 from rayraft.workflows.outcomes import Outcome, read_spilled

@@ -13,11 +13,12 @@ from typing import TYPE_CHECKING, Any, Final
 
 from rayraft.client.waiting import SyncOrAsync, Waitable, WaitGenerator, run_in_thread, wait_async
 from rayraft.client.waiting import wait as take_steps
-from rayraft.coordination.workflow_scope import CURRENT_WORKFLOW_SCOPE, Branch, StopExecution, ThisStep
+from rayraft.coordination.workflow_scope import StopExecution, ThisStep
 from rayraft.errors import BadCall
 from rayraft.machine.pickling.arguments import PLAIN_TYPES
 from rayraft.machine.pickling.unpickling import LOADS_OVERRIDE
 from rayraft.workflows.engine.attempts import StepRetrier, stored_attempts
+from rayraft.workflows.engine.branch import CURRENT_WORKFLOW_SCOPE, Branch
 from rayraft.workflows.engine.execution import HistorySlot
 from rayraft.workflows.engine.history import (
     FLAG_CANCELLED_DURING_STEP,

@@ -14,13 +14,14 @@ from rayraft.client.waiting import WaitGenerator, current_task_or_thread, run_in
 from rayraft.client.waiting import wait as take_steps
 from rayraft.coordination.features import features_of
 from rayraft.coordination.mailbox import RELEASE_WORKER_SLOT, Mailbox, request, request_many
-from rayraft.coordination.workflow_scope import CURRENT_WORKFLOW_SCOPE, Branch, RunCancelled, StopExecution
+from rayraft.coordination.workflow_scope import RunCancelled, StopExecution
 from rayraft.errors import BadCall, FlowStopped, LockLost, Unreadable
 from rayraft.legacy.workflows_step_keys import LegacyStepKeys
 from rayraft.machine.coordination.retries import MAX_ERROR
 from rayraft.machine.coordination.runs import ARGUMENTS, NO_STORED_CODE, NOTIFIED, RECORDING, RUNS
 from rayraft.util.backoff import Backoff
 from rayraft.workflows.effects.object_calls import CallRecorder
+from rayraft.workflows.engine.branch import CURRENT_WORKFLOW_SCOPE, Branch
 from rayraft.workflows.engine.event_loop import replay_loops
 from rayraft.workflows.engine.execution import RunExecution, RunHost
 from rayraft.workflows.engine.failures import causes_of

@@ -11,10 +11,10 @@ import pytest
 
 import rayraft
 from rayraft import Flow, Latch, Queue
-from rayraft.coordination.workflow_scope import CURRENT_WORKFLOW_SCOPE
 from rayraft.machine.coordination.holdings import are_sequential
 from rayraft.machine.coordination.runs import QUERY
 from rayraft.workflows import outcomes
+from rayraft.workflows.engine.branch import CURRENT_WORKFLOW_SCOPE
 from rayraft.workflows.engine.history import WAIT_PREFIX
 from rayraft.workflows.engine.recording import Recorder
 from tests.workflows.effects.test_flow_object_calls import coord, crashed_after, kv, sandbox  # noqa: F401

@@ -12,9 +12,9 @@ import time
 from collections import deque
 from typing import Any
 
-import rayraft
 from rayraft.bench.load.ycsb import key_name
 from rayraft.bench.report.histogram import Histogram
+from rayraft.connecting import connect
 
 MIN_CALLS = 2  # a median needs this many
 
@@ -48,7 +48,7 @@ def main(*arguments: str) -> None:
         import ray
 
         ray.init(arguments[0], log_to_driver=False)
-    with rayraft.connect(arguments[-1]) as handle:
+    with connect(arguments[-1]) as handle:
         for line in sys.stdin:
             print(json.dumps(run_puts(handle, **json.loads(line))), file=replies, flush=True)
 

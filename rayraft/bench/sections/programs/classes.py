@@ -6,7 +6,7 @@ from collections import deque
 from dataclasses import dataclass
 from typing import Any
 
-import rayraft
+from rayraft.machine.api.decorators import command, query
 
 
 class ParameterServer:
@@ -15,11 +15,11 @@ class ParameterServer:
     def __init__(self) -> None:
         self.total: Any = 0
 
-    @rayraft.command
+    @command
     def push(self, update: Any) -> None:
         self.total += update
 
-    @rayraft.query
+    @query
     def pull(self) -> Any:
         return self.total
 
@@ -39,15 +39,15 @@ class JobTable:
         self.jobs: dict[str, Job] = {}
         self.heartbeats = 0
 
-    @rayraft.command
+    @command
     def submit(self, paths: list[str]) -> None:
         self.jobs.update((path, Job("pending", [])) for path in paths)
 
-    @rayraft.command
+    @command
     def heartbeat(self) -> None:
         self.heartbeats += 1
 
-    @rayraft.query
+    @query
     def counts(self) -> tuple[int, int]:
         return len(self.jobs), self.heartbeats
 
@@ -58,19 +58,19 @@ class Buffer:
     def __init__(self) -> None:
         self.items: deque[int] = deque()
 
-    @rayraft.command
+    @command
     def put(self, item: int) -> None:
         self.items.append(item)
 
-    @rayraft.command
+    @command
     def put_all(self, items: list[int]) -> None:
         self.items.extend(items)
 
-    @rayraft.command(when=lambda self: self.items)
+    @command(when=lambda self: self.items)
     def get(self) -> int:
         return self.items.popleft()
 
-    @rayraft.query
+    @query
     def size(self) -> int:
         return len(self.items)
 
@@ -83,16 +83,16 @@ class Board:
             f"job-{number}": {"tries": 0, "owner": f"worker-{number}"} for number in range(size)
         }
 
-    @rayraft.command
+    @command
     def retry(self) -> None:
         self.jobs["job-0"]["tries"] += 1
 
-    @rayraft.query
+    @query
     def tries(self) -> int:
         return int(self.jobs["job-0"]["tries"])
 
 
 class AsyncBoard(Board):
-    @rayraft.command
+    @command
     async def retry(self) -> None:  # type: ignore[override]
         self.jobs["job-0"]["tries"] += 1

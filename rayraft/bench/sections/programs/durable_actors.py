@@ -8,7 +8,6 @@ from typing import Any, Final
 
 import ray
 
-import rayraft
 from rayraft.bench.harness.runner import compare_in_rounds
 from rayraft.bench.harness.table import Figures, latency_figures, paired_results
 from rayraft.bench.load.baselines import start_baseline_actor
@@ -20,6 +19,8 @@ from rayraft.bench.report.metrics import rate_metric
 from rayraft.bench.report.results import Results
 from rayraft.bench.sections.programs.classes import AsyncBoard, Board
 from rayraft.lab.stats import clock
+from rayraft.ray.durable.decorator import durable as make_durable
+from rayraft.ray.front_actor import as_actor
 
 PLAIN_ACTOR: Final = "plain actor"
 AS_ACTOR: Final = "as_actor"
@@ -97,11 +98,11 @@ def durable(plan: Plan, stage: ProgressDisplay) -> Results:
             return stack.enter_context(start_baseline_actor(cls, size, threads=threads))
 
         def durable_actor(cls: type, size: int) -> Any:
-            decorate = rayraft.durable("jobs", store=store.name, key=f"{cls.__name__}-{size}")
+            decorate = make_durable("jobs", store=store.name, key=f"{cls.__name__}-{size}")
             return plain_actor(decorate(type(cls.__name__, (cls,), {})), size)
 
         def front_actor(cls: type, size: int) -> Any:
-            actor = rayraft.as_actor(stack.enter_context(plan.start_group(stage, cls, args=(size,))))
+            actor = as_actor(stack.enter_context(plan.start_group(stage, cls, args=(size,))))
             stack.callback(ray.kill, actor)
             return actor
 

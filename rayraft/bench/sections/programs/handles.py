@@ -8,7 +8,6 @@ from dataclasses import replace
 from functools import partial
 from typing import Final
 
-import rayraft
 from rayraft.bench.harness.group_loads import GroupLoads
 from rayraft.bench.harness.runner import compare_in_rounds
 from rayraft.bench.harness.table import Figures, failed_calls, paired_results
@@ -18,6 +17,7 @@ from rayraft.bench.plan import Plan
 from rayraft.bench.progress import ProgressDisplay
 from rayraft.bench.report.metrics import rate_metric
 from rayraft.bench.report.results import Results
+from rayraft.connecting import connect
 
 STYLES: Final = ("coroutines", "threads")
 OPERATIONS: Final = ("put", "get")
@@ -35,7 +35,7 @@ def handles(plan: Plan, stage: ProgressDisplay) -> Results:
         ExitStack() as stack,
     ):
         separate = [
-            stack.enter_context(closing(rayraft.connect(target.handle.name)))
+            stack.enter_context(closing(connect(target.handle.name)))
             for _ in stage.track("Connecting", range(plan.callers))
         ]
         ours = GroupLoads(target, separate)

@@ -10,7 +10,6 @@ from typing import Any, Final
 import ray
 from ray.util.queue import Queue
 
-import rayraft
 from rayraft.bench.harness.runner import compare_in_rounds
 from rayraft.bench.harness.table import Figures, paired_results
 from rayraft.bench.load.baselines import start_baseline_actor
@@ -21,6 +20,7 @@ from rayraft.bench.report.metrics import rate_metric
 from rayraft.bench.report.results import Results
 from rayraft.bench.sections.programs.classes import Buffer
 from rayraft.lab.stats import clock
+from rayraft.workflows.gathering import get
 
 RAY_QUEUE: Final = "Ray queue"
 PRODUCERS: Final = 4  # and as many consumers
@@ -105,7 +105,7 @@ def queue(plan: Plan, stage: ProgressDisplay) -> Results:
         queues = {RAYRAFT: ours, RAY_QUEUE: theirs}
         users = [stack.enter_context(start_baseline_actor(QueueUser, queues)) for _ in range(2 * PRODUCERS)]
         loads = [
-            QueueLoads(RAYRAFT, users, ours.put_all, ours.get.remote, rayraft.get, ours.size),
+            QueueLoads(RAYRAFT, users, ours.put_all, ours.get.remote, get, ours.size),
             QueueLoads(RAY_QUEUE, users, theirs.put_nowait_batch, theirs.actor.get.remote, ray.get, theirs.size),
         ]
         rounds = compare_in_rounds(plan, stage, "Measuring", {load.name: load.run for load in loads})

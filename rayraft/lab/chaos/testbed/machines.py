@@ -39,7 +39,6 @@ from typing import Any, Final, TypeVar
 
 import cloudpickle
 
-import rayraft
 from rayraft.lab import round_trip
 from rayraft.lab.chaos import sync_errors
 from rayraft.lab.chaos.testbed import certificates, cpu_limits
@@ -500,7 +499,7 @@ class Machines:
 
     def environment(self) -> dict[str, str]:
         """Return the environment for processes on the machines, including rayraft's path and the cluster token."""
-        root = str(Path(rayraft.__file__).resolve().parents[1])
+        root = str(Path(__file__).resolve().parents[4])
         path = [root, str(self._hidden_modules), *os.environ.get("PYTHONPATH", "").split(os.pathsep)]
         return {
             **os.environ,
