@@ -30,7 +30,6 @@ from rayraft.ray.settings import GROUP_SIZES, invalid_group_size_error
 from rayraft.ray.spec import NodeReport, NodeState
 from rayraft.replica import ReplicaStatus
 from rayraft.replica.administration import PreferLeaders
-from rayraft.util.lazy import load_everything
 
 log = logging.getLogger("rayraft")
 VOTER_RECOVERY_SECONDS = 10.0  # how long `scale` waits for a voter that may only be restarting
@@ -40,7 +39,6 @@ SNAPSHOT_TIME_SHARE = 0.1  # of the remaining time, so that slow snapshots do no
 RESTART_RECOVERY_TIMEOUT_SECONDS = 20.0
 RESTORE_PREFERRED_LEADERS_SECONDS = 60.0  # timeout for finding the leader and restoring the preferred leaders
 Progress: TypeAlias = Callable[[str], None]
-replace_supervisor: Any = None  # set by `rayraft.ray.control.supervisor`, which imports this module
 
 
 def ignore_progress(_: str) -> None:
@@ -290,7 +288,8 @@ def restart_supervisor(cluster: GroupActors, environment: NewEnvironment | None)
         )
         rules = status.rules if isinstance(status, Supervision) else Rules()
         spec = membership.spec_of(cluster, cluster.leader(seconds_left()))
-        load_everything()  # sets `replace_supervisor`
+        from rayraft.ray.control.supervisor import replace_supervisor  # that module is built on this one
+
         environment.call(spec, replace_supervisor, spec.group, rules)
 
 

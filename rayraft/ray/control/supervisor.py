@@ -20,7 +20,6 @@ from typing import Any
 import ray
 
 from rayraft.errors import NoQuorum, NoSuchGroup
-from rayraft.ray.admin import scale_and_restart
 from rayraft.ray.admin.actors import DETACHED_OPTIONS, actor_creation_lock
 from rayraft.ray.admin.cluster import Cluster
 from rayraft.ray.admin.deadlines import poll
@@ -356,6 +355,3 @@ def replace_supervisor(group: str, rules: Rules) -> None:
 @cache
 def _actor_class() -> Any:
     return ray.remote(num_cpus=0)(Supervisor)
-
-
-scale_and_restart.replace_supervisor = replace_supervisor
