@@ -37,7 +37,6 @@ nav:
       - guides/typing.md
       - guides/shell.md
       - guides/recipes.md
-      - guides/parameter-server.md
   - Operations:
       - operations/gateway.md
       - operations/members.md
