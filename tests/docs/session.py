@@ -33,6 +33,7 @@ NOT_HERE = (
 TOKEN = Path.home() / ".ray" / "auth_token"  # of the cluster of the tests: a page has another home
 _DEFAULT_SIZE = re.compile(r"^(?!.*nodes=).*rayraft\.(start|restore)\(.*(?=data_dir=)", re.MULTILINE)
 _PRINT = re.compile(r"^(?P<indent> *)print\((?P<what>.*)\)  # (?P<shown>.+)$")
+_compared_lines: set[int] = set()  # of the program that is running
 
 
 def program(page: Path, edit: Callable[[str], str] = str, skipped: tuple[str, ...] = NOT_HERE) -> str:
@@ -77,12 +78,15 @@ def run(script: Path, text: str, patch: pytest.MonkeyPatch) -> None:
     main.__file__ = str(script)
     patch.setitem(sys.modules, "__main__", main)
     before = set(sys.modules)
+    _compared_lines.clear()
     try:
         exec(compile(text, str(script), "exec"), vars(main))
     finally:
         for name in set(sys.modules) - before:
             if str(getattr(sys.modules[name], "__file__", "")).startswith(str(script.parent)):
                 del sys.modules[name]
+    showing = {number for number, line in enumerate(text.splitlines(), 1) if "_session.printed(" in line}
+    assert showing <= _compared_lines, f"these lines show output, but never ran: {sorted(showing - _compared_lines)}"
 
 
 def write(name: str, text: str) -> None:
@@ -90,8 +94,10 @@ def write(name: str, text: str) -> None:
 
 
 def printed(shown: str, *what: object) -> None:
+    """Stand in for a `print` whose comment shows its output. The whole output must match, so 1 does not pass for 10."""
+    _compared_lines.add(sys._getframe(1).f_lineno)
     text = " ".join(map(str, what))
-    assert matches(shown, text), f"the page shows {shown!r}, and this prints {text!r}"
+    assert _pattern(shown, numbers=True).fullmatch(text), f"the page shows {shown!r}, and this prints {text!r}"
 
 
 def shell(command: str, shown: str) -> None:

@@ -3,26 +3,41 @@
 from __future__ import annotations
 
 import ast
-from collections.abc import Callable
+import re
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
 
-from tests.docs.pages import PAGES, blocks
-from tests.docs.session import matches, on_one_node, program, run
+import rayraft
+from rayraft.testing import Sandbox
+from tests.docs.pages import PAGES, ROOT, Block, blocks, commands
+from tests.docs.session import NOT_HERE, matches, on_one_node, program, run
 
 EXAMPLES = {page.stem: page for page in PAGES if program(page).split("\n", 1)[1].strip()}
 TESTED_ELSEWHERE = {
     "README",  # tests/test_package.py
     *("benchmarks", "clients", "scaling"),  # each has a file here
     *("deploy", "deploy-reference", "gateway"),  # test_deploy.py and tests/gateway/
-    "applications",  # tests/ray/test_applications.py
 }
-WITHOUT_RAY = {"histories", "monitoring", "testing"}
+WITHOUT_RAY = {"applications", "classes", "histories", "monitoring", "testing", "typing", "waiting"}
 # These pages start many processes, or need three nodes. Their examples are only compiled.
-EXPENSIVE = {
-    *("archive", "backups", "class-upgrades", "disk", "failures"),
-    *("members", "parameter-server", "recipes", "shards"),
+EXPENSIVE = {"archive", "backups", "failures", "members"}
+
+# Every example on these pages must run. One that only illustrates goes in a `text` block.
+TUTORIALS = [page for page in PAGES if page.parent.name in ("getting-started", "guides")]
+# These commands install packages and manage the reader's machines. The tests' own environment and Ray replace them.
+SETUP = ("pip install", "ray get-auth-token", "ray stop", "ssh")
+# The files and commands that `program` leaves out, by their first words, and the test file that runs them instead.
+RUN_BY = {
+    ("applications", "web.py"): "tests/ray/test_applications.py",
+    ("applications", "serving.py"): "tests/ray/test_applications.py",
+    ("applications", "serve run"): "tests/ray/test_applications.py",
+    ("benchmarks", "rayraft bench"): "tests/docs/test_benchmarks.py",
+    ("clients", "rayraft gateway"): "tests/docs/test_clients.py",
+    ("clients", "laptop.py"): "tests/docs/test_clients.py",
+    ("clients", "admin.py"): "tests/docs/test_clients.py",
+    ("scaling", "ray start --address"): "tests/docs/test_scaling.py",
 }
 
 
@@ -40,7 +55,51 @@ def test_examples_on_each_docs_page_run_and_print_the_documented_output(
 def test_examples_that_need_no_ray_print_the_documented_output(
     page: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    run(tmp_path / f"{page}.py", program(EXAMPLES[page]), monkeypatch)
+    with Sandbox() as sandbox:
+        monkeypatch.setattr(rayraft, "start", sandbox.start)
+        monkeypatch.setattr(rayraft, "connect", sandbox.connect)
+        run(tmp_path / f"{page}.py", program(EXAMPLES[page]), monkeypatch)
+
+
+@pytest.mark.parametrize("page", TUTORIALS, ids=lambda page: page.stem)
+def test_every_example_of_a_tutorial_is_run(page: Path) -> None:
+    assert page.stem not in EXPENSIVE
+    others = {start: test for (stem, start), test in RUN_BY.items() if stem == page.stem}
+    left = [*left_out(page)]
+    assert not [each for each in left if not each.startswith((*SETUP, *others))], "run these, or use a `text` block"
+    for start, test in others.items():
+        assert any(each.startswith(start) for each in left), f"remove {start!r} from RUN_BY"
+        assert page.name in (ROOT / test).read_text()
+
+
+def left_out(page: Path) -> Iterator[str]:
+    """Yield the commands that `program` skips, and the Python files that it saves but nothing imports or runs."""
+    found = [*blocks(page)]
+    for position, block in enumerate(found):
+        if block.language == "console":
+            yield from (command.text for command in commands(block) if command.text.startswith(NOT_HERE))
+        elif block.language == "python" and block.title and not is_used(block.title, found[position + 1 :]):
+            yield block.title
+
+
+def is_used(file: str, later: list[Block]) -> bool:
+    """Return whether a later block imports or runs a file, before another one replaces it."""
+    module = file.removesuffix(".py")
+    argument = "pytest" if file == "conftest.py" else file
+    for block in later:
+        if block.title == file:
+            return False
+        if block.language == "python" and re.search(rf"^(from|import) {module}\b", block.text, re.MULTILINE):
+            return True
+        if block.language == "console" and any(argument in command.text for command in commands(block)):
+            return True
+    return False
+
+
+def test_unused_file_and_skipped_command_are_detected(tmp_path: Path) -> None:
+    file = '```python title="a.py"\nprint(1)\n```\n'
+    (page := tmp_path / "page.md").write_text(file + file + "```console\n$ python a.py\n$ rayraft demo\n```\n")
+    assert [*left_out(page)] == ["a.py", "rayraft demo"]
 
 
 def test_every_python_example_compiles() -> None:
@@ -73,6 +132,8 @@ def test_output_matcher_tolerates_whitespace_and_ellipses_but_not_reordering(
     ("text", "problem"),
     [
         ("```python\nprint(1 + 1)  # 3\n```", "shows '3', and this prints '2'"),
+        ("```python\nprint(10)  # 1\n```", "shows '1', and this prints '10'"),
+        ("```python\nif False:\n    print(1)  # 1\n```", "never ran"),
         ("```console\n$ python -c 'print(7)'\n8\n```", "the page shows for"),
         ("```console\n$ python -c 'exit(3)'\n```", "ended with 3"),
         ("```python title='a.py'\nprint('new')\n```\n```console\n$ python a.py\nold\n```", "the page shows for"),
