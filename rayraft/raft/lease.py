@@ -24,7 +24,8 @@ def lease_start(
     acknowledging, the follower promised not to vote for one election timeout on its own clock, so no other leader can
     exist before then.
     """
-    return committed_index(configuration, {**confirmed_at, leader: now})
+    confirmed_with_leader = {**confirmed_at, leader: now}
+    return committed_index(configuration, confirmed_with_leader)  # the quorum arithmetic works for times too
 
 
 class StalenessBound:
@@ -41,17 +42,19 @@ class StalenessBound:
 
     def __init__(self) -> None:
         self._fresh_as_of = NEVER
+        # A bound that waits for its entries: once this index is applied, the state is fresh as of this time.
         self._unapplied_commit_index = 0
         self._unapplied_commit_time = NEVER
 
     def record_commit(self, commit: int, moment: float, applied: int) -> None:
         """Record that nothing above ``commit`` was committed at time ``moment`` on this node's clock."""
-        self.fresh_as_of(applied)
+        self.fresh_as_of(applied)  # adopts the waiting bound if it is applied, before it is replaced below
         if commit <= applied:
             self._fresh_as_of = max(self._fresh_as_of, moment)
         elif self._unapplied_commit_index <= applied:
             # Replace only an applied bound: an earlier one that is still pending is closer to being applied.
-            self._unapplied_commit_index, self._unapplied_commit_time = commit, moment
+            self._unapplied_commit_index = commit
+            self._unapplied_commit_time = moment
 
     def fresh_as_of(self, applied: int) -> float:
         """Return the local time up to which the state contains every acknowledged write, or -inf if unknown."""

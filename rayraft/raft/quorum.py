@@ -53,9 +53,10 @@ def committed_index(configuration: Configuration, match: Mapping[NodeId, Number]
     committed: Number = UNBOUNDED_INDEX
     for voters in (configuration.voters, configuration.outgoing):
         if voters:
-            ascending = sorted(map(match.get, voters, repeat(0)))
-            held = ascending[len(voters) - majority(len(voters))]  # exactly a majority is at this position or above
-            committed = min(committed, held)
+            ascending = sorted(map(match.get, voters, repeat(0)))  # `match.get(voter, 0)` for each voter
+            # Without the minority that is furthest behind, the lowest value left is one that a majority has reached.
+            minority = len(voters) - majority(len(voters))
+            committed = min(committed, ascending[minority])
     return committed
 
 
@@ -71,9 +72,11 @@ def vote_result(configuration: Configuration, votes: Mapping[NodeId, bool]) -> V
 
 
 def _majority_vote(voters: Collection[NodeId], votes: Mapping[NodeId, bool]) -> VoteResult:
+    """Return the result within one half of a configuration. An empty half never blocks a win."""
     if not voters:
         return VoteResult.WON
-    granted = pending = 0
+    granted = 0
+    pending = 0
     for node in voters:
         vote = votes.get(node)
         if vote is None:
@@ -83,4 +86,6 @@ def _majority_vote(voters: Collection[NodeId], votes: Mapping[NodeId, bool]) -> 
     needed = majority(len(voters))
     if granted >= needed:
         return VoteResult.WON
-    return VoteResult.PENDING if granted + pending >= needed else VoteResult.LOST
+    if granted + pending >= needed:
+        return VoteResult.PENDING
+    return VoteResult.LOST

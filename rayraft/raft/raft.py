@@ -14,7 +14,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from rayraft.raft.elections import Elections
-from rayraft.raft.leader import LeaderRole
+from rayraft.raft.leader import NO_LOG_TIME, NO_SILENCE, LeaderRole
 from rayraft.raft.lease import NEVER, StalenessBound
 from rayraft.raft.log import HistoryForked, LogReader, RaftLog
 from rayraft.raft.membership import (
@@ -31,6 +31,7 @@ from rayraft.raft.reads import FOREVER, WAKE_LEADER_REQUEST_ID, FollowerReadToke
 from rayraft.raft.ready import LogClock, NotLeader, RaftConfig, Ready, Role
 from rayraft.raft.repairs import Hold, Repair, encode_repair
 from rayraft.raft.types import (
+    NO_INDEX,
     NO_NODE,
     AnyMessage,
     AppendEntries,
@@ -56,6 +57,9 @@ from rayraft.raft.types import (
 _COMMAND_ENTRY_KIND = EntryKind.COMMAND  # an enum member lookup costs a function call in Python 3.11
 _LEADER_MESSAGE_TYPES = (AppendEntries, Heartbeat, InstallSnapshot)
 _RESPONSE_MESSAGE_TYPES = (VoteResponse, AppendResponse, HeartbeatResponse, InstallSnapshotResponse)
+_ACCEPTED = True  # for `AppendResponse.success`, which is passed by position for speed
+_TIMESTAMP_BASE_LIMIT = 1 << 30  # small enough that a float holds a timestamp exactly
+_READ_REQUEST_ID_BITS = 48
 
 
 class Raft:
@@ -73,6 +77,7 @@ class Raft:
     """
 
     def __init__(self, config: RaftConfig, store: LogReader, rng: random.Random, now: float) -> None:
+        """Start as a follower, with the term, the vote and the log that ``store`` holds."""
         self.config = config
         self.id: NodeId = config.node_id
         self.store = store
@@ -83,26 +88,35 @@ class Raft:
         self.role = Role.FOLLOWER
         self.leader: NodeId = NO_NODE
         self.leading: LeaderRole | None = None
-        self.now = now
         self._notified_of_removal = False
+
+        # Time and reads. Random starting points keep a response to an earlier process from being mistaken for one to
+        # this process.
+        self.now = now
         self._started_at = round_down_to_timestamp(now)
-        # The random base keeps a stamp from an earlier process from being mistaken for one from this process.
-        self._timestamp_base = rng.randrange(1, 1 << 30) - math.floor(now)
-        self._forwarded_reads = ForwardedReads(rng.getrandbits(48))
+        self._timestamp_base = rng.randrange(1, _TIMESTAMP_BASE_LIMIT) - math.floor(now)
+        self._forwarded_reads = ForwardedReads(first_id=rng.getrandbits(_READ_REQUEST_ID_BITS))
         self._freshness = StalenessBound()
-        self._written_hard_state = hard_state
+
+        # Work for the next `ready`, and what earlier ones have handed out.
         self._outgoing_messages: list[AnyMessage] = []
         self._messages_after_persist: list[AnyMessage] = []
-        self.syncing = False  # true from `defer_sync` until `on_synced`
-        self.has_deferred_syncs = False  # whether followers can get ahead of this node's disk
-        self._held_acknowledgments: list[AppendResponse] = []
         self._confirmed_reads: list[ReadState] = []
         self._rejected_reads: list[Any] = []
         self._snapshot_to_install: SnapshotMeta | None = None
+        self._written_hard_state = hard_state
         self._last_index_sent_to_apply = self.log.applied  # the last committed index handed to the caller
-        self.apply_limit = UNBOUNDED_INDEX  # set by the caller to hold back the entries above this index
-        self.rules = 0  # the newest version of the state machine's rules that this node supports; set by the caller
-        self.log_time: LogClock | None = None  # optionally set by the caller
+
+        # Background syncs.
+        self.syncing = False  # true from `defer_sync` until `on_synced`
+        self.has_deferred_syncs = False  # whether followers can get ahead of this node's disk
+        self._held_acknowledgments: list[AppendResponse] = []
+
+        # Set by the caller.
+        self.apply_limit = UNBOUNDED_INDEX  # holds back the entries above this index
+        self.rules = 0  # the newest version of the state machine's rules that this node supports
+        self.log_time: LogClock | None = None
+
         self.elections = Elections(self, rng)
 
     # --- state, time and proposals ------------------------------------------------------------------------------------
@@ -135,8 +149,9 @@ class Raft:
     @property
     def removed(self) -> bool:
         """Return whether this node has been removed from the group, which is permanent."""
-        # A snapshot is installed first.
-        applied = self.log.applied if self._snapshot_to_install is None else self._snapshot_to_install.index
+        applied = self.log.applied
+        if self._snapshot_to_install is not None:  # it is installed before anything else is applied
+            applied = self._snapshot_to_install.index
         return self._notified_of_removal or self.log.configurations.has_removed(self.id, applied)
 
     @property
@@ -152,12 +167,16 @@ class Raft:
     @property
     def progress(self) -> dict[NodeId, FollowerProgress]:
         """Return the leader's progress record for each other node. It is empty unless this node is the leader."""
-        return self.leading.progress if self.leading else {}
+        if self.leading is None:
+            return {}
+        return self.leading.progress
 
     @property
     def responsive_peers(self) -> tuple[NodeId, ...]:
         """Return the peers that responded within the last election timeout. It is empty except on the leader."""
-        active = self.leading.responsiveness_by_node() if self.leading else {}
+        if self.leading is None:
+            return ()
+        active = self.leading.responsiveness_by_node()
         return tuple(node for node in sorted(active) if active[node] and node != self.id)
 
     @property
@@ -177,7 +196,7 @@ class Raft:
     def tick(self, now: float) -> None:
         """Advance the clock, which drives a leader's heartbeats and quorum check, or else the election timer."""
         if now > self.now:
-            if self.elections.just_quiesced:
+            if self.elections.just_quiesced:  # the leader's pause was counted from the old clock reading
                 self.elections.restart_quiescent_period(now - self.now)
             self.now = now
         if self.leading is not None:
@@ -201,7 +220,9 @@ class Raft:
     @property
     def quiesced(self) -> bool:
         """Return whether the group is idle and its leader sends heartbeats at the longer interval."""
-        return self.elections.quiesced if self.leading is None else self.leading.quiesced
+        if self.leading is not None:
+            return self.leading.quiesced
+        return self.elections.quiesced
 
     def wake(self) -> None:
         """Make an idle leader send a heartbeat soon, to prove that it is alive or to refresh a follower's state."""
@@ -243,6 +264,7 @@ class Raft:
         return self._require_leader_role().propose([b""], EntryKind.NOOP)
 
     def _require_leader_role(self) -> LeaderRole:
+        """Return the leader's state, or raise NotLeader."""
         if self.leading is None:
             raise NotLeader(self.leader)
         return self.leading
@@ -256,11 +278,14 @@ class Raft:
         ``careful``, reject new voters that have not caught up, and configurations with no responsive quorum. Raise
         NotLeader, ChangeRefused or TransferInProgress.
         """
-        leader, current = self._require_leader_role(), self.configuration
+        leader = self._require_leader_role()
+        current = self.configuration
         check_ids_not_reused(current, changes)
-        is_joint = needs_joint(current, changes)
-        after = enter_joint(current, changes, auto_leave=True) if is_joint else apply_simple_change(current, changes)
-        return leader.propose_configuration(after, careful=careful)
+        if needs_joint(current, changes):
+            proposed = enter_joint(current, changes, auto_leave=True)
+        else:
+            proposed = apply_simple_change(current, changes)
+        return leader.propose_configuration(proposed, careful=careful)
 
     def propose_preferred_leaders(self, nodes: Sequence[NodeId]) -> int:
         """Append the list of preferred leaders, most preferred first, and return the entry's index.
@@ -268,9 +293,9 @@ class Raft:
         Leadership moves to a preferred node whenever it is healthy. Raise the same exceptions as
         `propose_membership_changes`.
         """
-        return self._require_leader_role().propose_configuration(
-            with_preferred_leaders(self.configuration, nodes), careful=False
-        )
+        leader = self._require_leader_role()
+        proposed = with_preferred_leaders(self.configuration, nodes)
+        return leader.propose_configuration(proposed, careful=False)  # the voters stay the same
 
     def transfer_leadership(self, target: NodeId) -> None:
         """Transfer leadership to ``target`` (thesis §3.10).
@@ -284,14 +309,14 @@ class Raft:
             leader.transfer_to(target)
 
     def transfer_to_best_follower(self, avoid: Collection[NodeId] = ()) -> NodeId:
-        """Transfer leadership to the most up-to-date follower not in ``avoid``. Return its ID, or 0 if none.
+        """Transfer leadership to the most up-to-date follower not in ``avoid``. Return its ID, or `NO_NODE`.
 
         A leader uses this when its disk or machine stalls, or when it has no usable state.
         """
         if self.leading is None or self.leading.transfer is not None:
             return NO_NODE
         target = self.leading.best_transfer_target(avoid)
-        if target:
+        if target != NO_NODE:
             self.leading.transfer_to(target)
         return target
 
@@ -318,7 +343,7 @@ class Raft:
         leading = self.leading
         if leading is None or self.log.applied < self.log.commit or not leading.holds_lease(now):
             return False
-        leading.last_active_at = now
+        leading.last_active_at = now  # the read keeps the group from quiescing, which would let the lease expire
         return True
 
     def follower_read(self, token: Any) -> None:
@@ -378,7 +403,7 @@ class Raft:
         progress = self.progress.get(node)
         if progress is not None and progress.state is ProgressState.SNAPSHOT:
             if not delivered:
-                progress.snapshot_index = 0
+                progress.snapshot_index = NO_INDEX  # so that probing resumes after `match`, not after the snapshot
             progress.become_probe()
             progress.probe_sent = True  # wait for an append or heartbeat response before sending entries
 
@@ -386,32 +411,48 @@ class Raft:
 
     def ready(self) -> Ready | None:
         """Return the pending work, or None. Process it in the order given in `Ready`, then call `advance`."""
+        # Produce the messages that are batched per `ready`.
         if self.elections.no_vote_promise_renewed:
             self.elections.start_no_vote_promise()
         if self.leading is not None:
             self.leading.replicate()
         elif self._forwarded_reads.unsent_reads or self._forwarded_reads.in_flight:
             self._forward_reads()
-        written, snapshot, log = self._written_hard_state, self._snapshot_to_install, self.log
-        if not self.syncing:
-            entries = log.take_unwritten_entries() if log.write_issued_index < log.last else []
-        elif self.is_blocked_by_sync:
-            return None
-        else:
-            entries, self._messages_after_persist = [], self._hold_acknowledgments(self._messages_after_persist)
-        committed = self._next_entries_to_apply() if self._last_index_sent_to_apply < log.commit else []
-        messages, messages_after = self._outgoing_messages, self._messages_after_persist
-        reads, refused_reads = self._confirmed_reads, self._rejected_reads
-        new_vote = self.term != written.term or self.vote != written.vote
-        must_write = new_vote or entries or snapshot is not None
+
+        # Collect the work. Nothing is written during a background sync (invariant 6).
+        log = self.log
+        if self.syncing:
+            if self.is_blocked_by_sync:
+                return None
+            self._messages_after_persist = self._hold_acknowledgments(self._messages_after_persist)
+        has_entries_to_write = not self.syncing and log.write_issued_index < log.last
+        entries = log.take_unwritten_entries() if has_entries_to_write else []
+        has_entries_to_apply = self._last_index_sent_to_apply < log.commit
+        committed = self._next_entries_to_apply() if has_entries_to_apply else []
+        snapshot = self._snapshot_to_install
+        messages = self._outgoing_messages
+        messages_after = self._messages_after_persist
+        reads = self._confirmed_reads
+        refused_reads = self._rejected_reads
+        written = self._written_hard_state
+        has_new_term_or_vote = self.term != written.term or self.vote != written.vote
+        must_sync = has_new_term_or_vote or bool(entries)
+        must_write = must_sync or snapshot is not None
         if not (must_write or committed or messages or messages_after or reads or refused_reads):
             return None
-        hard_state, may_defer = None, True
+
+        # Decide what is written, and what has to wait for the write.
+        hard_state = None
         if must_write:
-            hard_state = self._written_hard_state = HardState(self.term, self.vote, log.commit)
-        if new_vote or snapshot is not None:  # no message may reveal a term that is not yet persisted
-            messages, messages_after, may_defer = [], messages + messages_after, False
-        must_sync = new_vote or bool(entries)
+            hard_state = HardState(self.term, self.vote, log.commit)
+            self._written_hard_state = hard_state
+        may_defer_sync = True
+        if has_new_term_or_vote or snapshot is not None:  # no message may reveal a term that is not yet persisted
+            messages_after = messages + messages_after
+            messages = []
+            may_defer_sync = False
+
+        # The work now belongs to the caller.
         self._outgoing_messages = []
         self._messages_after_persist = []
         self._confirmed_reads = []
@@ -427,15 +468,16 @@ class Raft:
             committed,
             reads,
             refused_reads,
-            may_defer,
+            may_defer_sync,
         )
 
     def advance(self, ready: Ready) -> bool:
         """Record that ``ready`` has been fully processed. Return whether there is more work."""
-        log, leading, written = self.log, self.leading, self._written_hard_state
+        log = self.log
+        leading = self.leading
         if ready.snapshot is not None:
             log.applied_to(ready.snapshot.index)
-        if ready.entries and not self.syncing:
+        if ready.entries and not self.syncing:  # after a deferred sync, `on_synced` marks them as durable instead
             last = ready.entries[-1]
             log.stable_to(last.index, last.term)
             if leading is not None:
@@ -444,29 +486,28 @@ class Raft:
                     leading.replicate()
         if ready.committed:
             log.applied_to(ready.committed[-1].index)
-        return bool(
-            self._outgoing_messages
-            or self._messages_after_persist
-            or self._confirmed_reads
-            or self._rejected_reads
-            or self._snapshot_to_install is not None
-            or (log.write_issued_index < log.last and not self.syncing)
-            or (
-                self._last_index_sent_to_apply < log.commit
-                and self._last_index_sent_to_apply < self._last_applicable_index()
-            )
-            or self.term != written.term
-            or self.vote != written.vote
-        )
+
+        # Is there more to send, serve, write or apply?
+        if self._outgoing_messages or self._messages_after_persist or self._confirmed_reads or self._rejected_reads:
+            return True
+        written = self._written_hard_state
+        if self.term != written.term or self.vote != written.vote or self._snapshot_to_install is not None:
+            return True
+        if log.write_issued_index < log.last and not self.syncing:
+            return True
+        if self._last_index_sent_to_apply >= log.commit:  # the usual case, which saves the call below
+            return False
+        return self._last_index_sent_to_apply < self._last_applicable_index()
 
     def _last_applicable_index(self) -> int:
         """Return the last index that may be applied. An entry and any operator repairs of it must be committed."""
-        log, commit = self.log, self.log.commit
-        return min(
-            commit if commit < log.repairs.lowest_target_index else log.repairs.safe_commit_index(commit, commit),
-            self.apply_limit,
-            log.durable_index if self.syncing else commit,
-        )
+        log = self.log
+        last = log.commit
+        if last >= log.repairs.lowest_target_index:
+            last = log.repairs.safe_commit_index(log.commit, last=log.commit)
+        if self.syncing and last > log.durable_index:  # invariant 6
+            last = log.durable_index
+        return min(last, self.apply_limit)
 
     def _next_entries_to_apply(self) -> list[Entry]:
         """Return the next committed entries to apply.
@@ -476,8 +517,10 @@ class Raft:
         last = self._last_applicable_index()
         if self._snapshot_to_install is not None or self._last_index_sent_to_apply >= last:
             return []
-        entries = self.log.entries(self._last_index_sent_to_apply + 1, self.config.max_apply_bytes, last + 1)
+        first = self._last_index_sent_to_apply + 1
+        entries = self.log.entries(first, self.config.max_apply_bytes, last + 1)
         for count, entry in enumerate(entries, 1):
+            # Comparing the kind first saves a property call for every command.
             if entry.kind is not _COMMAND_ENTRY_KIND and entry.is_digest_point:
                 del entries[count:]
                 break
@@ -488,10 +531,13 @@ class Raft:
 
     def defer_sync(self, ready: Ready) -> None:
         """Record that the entries of ``ready`` are being synced, and take back the work that depends on them."""
-        self.syncing = self.has_deferred_syncs = True
-        ready.must_sync, ready.messages_after = False, self._hold_acknowledgments(ready.messages_after)
+        self.syncing = True
+        self.has_deferred_syncs = True
+        ready.must_sync = False
+        ready.messages_after = self._hold_acknowledgments(ready.messages_after)
         while ready.committed and ready.committed[-1].index > self.log.durable_index:
-            self._last_index_sent_to_apply = ready.committed.pop().index - 1
+            taken_back = ready.committed.pop()
+            self._last_index_sent_to_apply = taken_back.index - 1
 
     @property
     def is_blocked_by_sync(self) -> bool:
@@ -501,14 +547,21 @@ class Raft:
 
     def on_synced(self) -> list[AnyMessage]:
         """Record that the deferred sync has finished. Return the messages to send now."""
-        log, held = self.log, self._held_acknowledgments
+        log = self.log
+        held = self._held_acknowledgments
         # No write was issued during the sync, and a truncation lowers this index, so replaced entries do not count.
         log.durable_index = log.write_issued_index
-        self.syncing, self._held_acknowledgments = False, []
+        self.syncing = False
+        self._held_acknowledgments = []
         if self.leading is not None:
             self.leading.maybe_commit()
-        durable = log.durable_index if self._snapshot_to_install is None else 0  # the snapshot is not installed yet
-        self._messages_after_persist[:0] = [message for message in held if message.index > durable]
+
+        # Release the held acknowledgments of durable entries. The others wait for the next write.
+        durable = log.durable_index
+        if self._snapshot_to_install is not None:
+            durable = NO_INDEX  # the log's index already counts the snapshot, which is not on disk yet
+        still_waiting = [message for message in held if message.index > durable]
+        self._messages_after_persist[:0] = still_waiting  # at the front, because they are older
         return [message for message in held if message.index <= durable]
 
     def _hold_acknowledgments(self, messages: list[AnyMessage]) -> list[AnyMessage]:
@@ -518,6 +571,7 @@ class Raft:
             if type(message) is AppendResponse and message.success and message.index > self.log.durable_index:
                 self._held_acknowledgments.append(message)
             elif type(message) is HeartbeatResponse and self._held_acknowledgments:
+                # It overtakes the held acknowledgments. The flag keeps the leader from taking them for lost.
                 others.append(replace(message, syncing=True))
             else:
                 others.append(message)
@@ -526,23 +580,26 @@ class Raft:
     # --- roles --------------------------------------------------------------------------------------------------------
 
     def become_follower(self, term: int, leader: NodeId) -> None:
-        stepped_down = self.leading
+        """Follow ``leader`` (`NO_NODE` if unknown), and adopt ``term`` if it is newer. A leader steps down."""
+        former_leadership = self.leading
         if term > self.term:
-            self.term, self.vote = term, NO_NODE
+            self.term = term
+            self.vote = NO_NODE
             self.elections.on_new_term()
             # The new leader may replace entries that are not yet written, so their acknowledgments must not be sent.
             self._messages_after_persist = [
-                m for m in self._messages_after_persist if not isinstance(m, AppendResponse)
+                message for message in self._messages_after_persist if not isinstance(message, AppendResponse)
             ]
             self._held_acknowledgments.clear()
-        self.role, self.leading = Role.FOLLOWER, None
+        self.role = Role.FOLLOWER
+        self.leading = None
         self.set_leader(leader)
         self.elections.on_became_follower(leader)
-        if stepped_down is not None:
+        if former_leadership is not None:
             self.elections.reset_timer()
-            self._rejected_reads.extend(stepped_down.drop_reads())
-            if stepped_down.noop_committed:  # carry the lease over as the staleness bound for stale reads
-                self._freshness.record_commit(self.log.commit, stepped_down.lease_start(), self.log.applied)
+            self._rejected_reads.extend(former_leadership.drop_reads())
+            if former_leadership.noop_committed:  # carry the lease over as the staleness bound for stale reads
+                self._freshness.record_commit(self.log.commit, former_leadership.lease_start(), self.log.applied)
 
     def set_leader(self, leader: NodeId) -> None:
         """Set the known leader (`NO_NODE` if none), and reject reads that were forwarded to a different one."""
@@ -559,7 +616,8 @@ class Raft:
         """Start a new term and vote for this node (§5.2)."""
         self.role = Role.CANDIDATE
         self.set_leader(NO_NODE)
-        self.term, self.vote = self.term + 1, self.id
+        self.term = self.term + 1
+        self.vote = self.id
         self._held_acknowledgments.clear()
 
     def become_leaderless_follower(self) -> None:
@@ -594,7 +652,7 @@ class Raft:
             self.send_after_persist(Removed(self.term, self.id, message.src))
         elif isinstance(message, RequestVote):
             self.elections.on_request_vote(message)
-            self.wake()
+            self.wake()  # the candidate misses the leader, which may only be idle
         elif isinstance(message, VoteResponse):
             self.elections.on_vote_response(message)
         elif isinstance(message, Removed):
@@ -610,15 +668,18 @@ class Raft:
         It may do neither (thesis §4.2.3). Messages from a leader are accepted, because it may be committing its own
         removal.
         """
-        disturbs = isinstance(message, RequestVote) or (
-            message.term > self.term and isinstance(message, _RESPONSE_MESSAGE_TYPES)
-        )
-        return disturbs and self.log.configurations.has_removed(message.src, self.log.commit)
+        is_vote_request = isinstance(message, RequestVote)
+        is_response_with_higher_term = message.term > self.term and isinstance(message, _RESPONSE_MESSAGE_TYPES)
+        if not is_vote_request and not is_response_with_higher_term:
+            return False
+        return self.log.configurations.has_removed(message.src, self.log.commit)
 
     def _step_in_current_term(self, message: AnyMessage) -> None:
+        """Adopt the message's term if it is newer (§5.1), then pass the message to its handler."""
         from_leader = isinstance(message, _LEADER_MESSAGE_TYPES)
         if message.term > self.term:
-            self.become_follower(message.term, message.src if from_leader else NO_NODE)
+            leader = message.src if from_leader else NO_NODE
+            self.become_follower(message.term, leader)
         if from_leader:
             self._on_leader_contact(message.src)
         if isinstance(message, AppendEntries):
@@ -643,9 +704,10 @@ class Raft:
         This response also lets a node rejoin after its term ran ahead during a partition.
         """
         if isinstance(message, _LEADER_MESSAGE_TYPES):
-            self.send_after_persist(AppendResponse(self.term, self.id, message.src, False, 0))
+            self.send_after_persist(AppendResponse(self.term, self.id, message.src, success=False, index=NO_INDEX))
 
     def _on_leader_contact(self, leader: NodeId) -> None:
+        """Follow ``leader``, which has sent a message in this term, and postpone the next election."""
         if self.is_leader:
             raise HistoryForked(f"two leaders in term {self.term}: {self.id} and {leader}")
         if self.role is not Role.FOLLOWER or self.leader != leader:
@@ -653,6 +715,7 @@ class Raft:
         self.elections.on_leader_contact()
 
     def _on_removed(self) -> None:
+        """Accept a peer's notice of this node's removal. A leader ignores it, and steps down by its own log."""
         if not self.is_leader:
             self._notified_of_removal = True
             self.become_follower(self.term, NO_NODE)
@@ -660,64 +723,82 @@ class Raft:
     # --- follower log (§5.3) ------------------------------------------------------------------------------------------
 
     def _on_append(self, message: AppendEntries) -> None:
-        log, prev_index, prev_term, entries = self.log, message.prev_index, message.prev_term, message.entries
+        """Append and acknowledge the leader's entries if they continue this log. Otherwise reject them with a hint."""
+        log = self.log
+        prev_index = message.prev_index
+        prev_term = message.prev_term
+        entries = message.entries
         if prev_index < log.commit:
             # The message is delayed or predates a snapshot. Skip the committed entries: by log matching (§5.3), they
             # are all the leader's if the last one is.
-            skipped, entries = entries[: log.commit - prev_index], entries[log.commit - prev_index :]
+            committed_count = log.commit - prev_index
+            skipped = entries[:committed_count]
+            entries = entries[committed_count:]
             if skipped:
-                prev_index, prev_term = skipped[-1].index, skipped[-1].term
-            if prev_index < log.commit:
+                prev_index = skipped[-1].index
+                prev_term = skipped[-1].term
+            if prev_index < log.commit:  # the whole message lies below the commit index
                 self._acknowledge_committed(message.src, prev_index, prev_term)
                 return
-        matched = log.accept_from_leader(prev_index, prev_term, entries)
-        if matched is None:
-            if prev_index == log.commit:
-                log.verify_committed(prev_index, prev_term)
-            self.send_after_persist(
-                AppendResponse(self.term, self.id, message.src, False, prev_index, *log.conflict_hint(prev_index))
-            )
-        else:
-            self._acknowledge_append(message.src, matched)
-            self._adopt_leader_commit(message.commit, matched)
+
+        last_matched = log.accept_from_leader(prev_index, prev_term, entries)
+        if last_matched is not None:
+            self._acknowledge_append(message.src, last_matched)
+            self._adopt_leader_commit(message.commit, last_matched)
+            return
+
+        if prev_index == log.commit:  # a mismatch at a committed entry means that the history has forked
+            log.verify_committed(prev_index, prev_term)
+        conflict_term, conflict_index = log.conflict_hint(prev_index)
+        rejection = AppendResponse(
+            self.term,
+            self.id,
+            message.src,
+            success=False,
+            index=prev_index,
+            conflict_term=conflict_term,
+            conflict_index=conflict_index,
+        )
+        self.send_after_persist(rejection)
 
     def _acknowledge_append(self, leader: NodeId, index: int) -> None:
-        self._messages_after_persist.append(AppendResponse(self.term, self.id, leader, True, index))
+        """Tell ``leader`` that this log matches up to ``index``, once that is persisted."""
+        self._messages_after_persist.append(AppendResponse(self.term, self.id, leader, _ACCEPTED, index))
 
     def _acknowledge_committed(self, leader: NodeId, index: int, term: int) -> None:
         """Acknowledge the leader's entry at ``index <= commit``, and later ones only if this leader wrote them."""
         log = self.log
         log.verify_committed(index, term)
-        self._acknowledge_append(leader, log.commit if log.term(log.commit) == self.term else index)
+        is_commit_from_this_leader = log.term(log.commit) == self.term
+        last_matched = log.commit if is_commit_from_this_leader else index
+        self._acknowledge_append(leader, last_matched)
 
     def _adopt_leader_commit(self, leader_commit: int, verified: int) -> None:
         """Adopt the leader's commit index, but only as far as this log is known to match (figure 2)."""
         self.log.commit_to(min(leader_commit, verified))
 
     def _on_heartbeat(self, message: Heartbeat) -> None:
+        """Adopt the commit index, staleness bound, pause and log time that a heartbeat carries, and respond."""
         self.log.commit_to(message.commit)  # the leader caps this at the follower's match index
-        if message.age < FOREVER:
-            age = message.age / (1 - (self.config.max_clock_drift or 0.0))  # the leader's clock may run slower
-            self._freshness.record_commit(
-                message.newest, self.timestamp_to_local_time(message.echo) - age, self.log.applied
-            )
-        if message.silence:
+        if message.age < FOREVER:  # `message.newest` was the leader's commit index that long before sending
+            age = message.age
+            if self.config.max_clock_drift is not None:
+                age /= 1 - self.config.max_clock_drift  # the leader's clock may run slower
+            earliest_send_time = self.timestamp_to_local_time(message.echo)
+            self._freshness.record_commit(message.newest, earliest_send_time - age, self.log.applied)
+        if message.silence != NO_SILENCE:
             self.elections.quiesce(message.silence)
-        if message.time and self.log_time is not None:
+        if message.time != NO_LOG_TIME and self.log_time is not None:
             self.log_time.on_heartbeat(message.time)
-        answer = HeartbeatResponse(
-            self.term,
-            self.id,
-            message.src,
-            message.read_id,
-            self.new_timestamp(),
-            message.stamp,
-            message.silence,
-            self.rules,
+        stamp = self.new_timestamp()
+        echo = message.stamp
+        response = HeartbeatResponse(
+            self.term, self.id, message.src, message.read_id, stamp, echo, message.silence, self.rules
         )
-        self.send_after_persist(answer)
+        self.send_after_persist(response)
 
     def _on_snapshot(self, message: InstallSnapshot) -> None:
+        """Replace the log with a fully received snapshot, unless the log already covers it, and acknowledge it (§7)."""
         snapshot = message.snapshot
         if snapshot.index > self.log.commit and not self.log.matches(snapshot.index, snapshot.term):
             self.log.restore(snapshot)
@@ -732,13 +813,15 @@ class Raft:
     # --- follower reads (thesis §6.4) ---------------------------------------------------------------------------------
 
     def _forward_reads(self) -> None:
+        """Ask the leader for a read index for this follower's waiting reads, if a request is due."""
         if self.leader == NO_NODE:
             return
-        id = self._forwarded_reads.request_id_to_send(self.now, self.config.heartbeat_interval)
-        if id is not None:
-            self.send(ReadIndexRequest(self.term, self.id, self.leader, id))
+        request_id = self._forwarded_reads.request_id_to_send(self.now, self.config.heartbeat_interval)
+        if request_id is not None:
+            self.send(ReadIndexRequest(self.term, self.id, self.leader, request_id))
 
     def _on_read_index_response(self, message: ReadIndexResponse) -> None:
+        """Queue the forwarded reads that the leader's response confirms."""
         state = self._forwarded_reads.on_response(message.id, message.index)
         if state is not None:
             self._confirmed_reads.append(state)
@@ -760,7 +843,9 @@ class Raft:
     def timestamp_to_local_time(self, echo: float) -> float:
         """Convert a timestamp that a peer echoed back to local time. Return -inf if this process did not issue it."""
         moment = echo - self._timestamp_base
-        return moment if self._started_at <= moment <= self.now else NEVER
+        if self._started_at <= moment <= self.now:
+            return moment
+        return NEVER
 
     def check(self) -> None:
         """Verify the class invariants that can be checked locally."""
@@ -770,7 +855,8 @@ class Raft:
         assert (self.leading is not None) == (self.role is Role.LEADER), "3: leading is set exactly on a leader"
         assert not self.syncing or self.log.applied <= self.log.durable_index, "6: only durable entries are applied"
         for held in self._held_acknowledgments:
-            assert (self.syncing, held.term) == (True, self.term), "6: an acknowledgment outlived its sync or term"
+            assert self.syncing, "6: an acknowledgment outlived its sync or term"
+            assert held.term == self.term, "6: an acknowledgment outlived its sync or term"
         self.log.check()
         self.elections.check()
         if self.leading is not None:
@@ -782,4 +868,5 @@ TIMESTAMP_TICKS_PER_SECOND = 1 << 20
 
 
 def round_down_to_timestamp(moment: float) -> float:
+    """Round ``moment`` down to a whole number of timestamp ticks."""
     return math.floor(moment * TIMESTAMP_TICKS_PER_SECOND) / TIMESTAMP_TICKS_PER_SECOND

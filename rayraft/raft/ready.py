@@ -1,4 +1,7 @@
-"""The contract between the Raft core and its caller: `RaftConfig` goes in, and `Ready` comes out."""
+"""The contract between the Raft core and its caller: `RaftConfig` goes in, and `Ready` comes out.
+
+The design of the ready/advance loop, which leaves all I/O to the caller, comes from etcd-io/raft.
+"""
 
 from __future__ import annotations
 
@@ -69,6 +72,7 @@ class RaftConfig:
     crash_stagger: float = 0.015
 
     def __post_init__(self) -> None:
+        """Raise BadConfiguration if a setting is out of range."""
         if self.node_id < 1:
             raise BadConfiguration(f"node_id must be at least 1, not {self.node_id}")
         if not 0 < self.heartbeat_interval < self.election_timeout:
@@ -92,15 +96,19 @@ class RaftConfig:
     @property
     def lease_duration(self) -> float:
         """Return how long a leader may rely on a quorum's promise, on its own clock. It is 0 without leases."""
-        return 0.0 if self.max_clock_drift is None else self.election_timeout * (1 - self.max_clock_drift)
+        if self.max_clock_drift is None:
+            return 0.0
+        return self.election_timeout * (1 - self.max_clock_drift)
 
 
 class LogClock(Protocol):
     """The source of log time: the leader's timestamps in entries and heartbeats, which drive TTLs and timers."""
 
-    def read(self, now: float) -> int: ...
+    def read(self, now: float) -> int:
+        """Return the log time at the local time ``now``."""
 
-    def on_heartbeat(self, time: int) -> None: ...
+    def on_heartbeat(self, time: int) -> None:
+        """Record the log time that the leader's heartbeat carried."""
 
 
 class Ready(msgspec.Struct):

@@ -14,16 +14,18 @@ from typing import TYPE_CHECKING
 from rayraft.raft.progress import REPLICATE, FollowerProgress
 from rayraft.raft.quorum import VoteResult, vote_result
 from rayraft.raft.reads import FOREVER
-from rayraft.raft.types import NodeId
+from rayraft.raft.types import NO_INDEX, NodeId
 
 if TYPE_CHECKING:
     from rayraft.raft.raft import Raft
 
 NO_STANDBYS: frozenset[NodeId] = frozenset()
 # A follower is distant if its round trip exceeds that of the nearest quorum by this factor and this margin.
-DISTANT_FACTOR, DISTANT_MARGIN_SECONDS = 1.25, 0.0005
+DISTANT_FACTOR = 1.25
+DISTANT_MARGIN_SECONDS = 0.0005
 _VOTE_WON = VoteResult.WON
-_get_node_id = itemgetter(-1)
+_get_node_id = itemgetter(-1)  # of a rank in `Standbys.choose_standbys`
+SILENT_AFTER_HEARTBEATS = 2  # a follower that has not responded for this many heartbeat intervals is silent
 
 
 class Standbys:
@@ -37,8 +39,8 @@ class Standbys:
 
     __slots__ = (
         "_distant_above",
-        "_last_active",
-        "_last_active_since",
+        "_last_quorum",
+        "_last_quorum_since",
         "_raft",
         "confirm_reads_at",
         "nodes",
@@ -51,21 +53,32 @@ class Standbys:
         self.send_entries_at = FOREVER
         self.confirm_reads_at = FOREVER
         self._distant_above = FOREVER  # the round trip beyond which a follower is distant; `FOREVER` if none is
-        self._last_active: Collection[NodeId] = ()  # the nodes in the quorum that was chosen last
-        self._last_active_since = raft.now
+        self._last_quorum: Collection[NodeId] = ()  # the nodes in the quorum that was chosen last
+        self._last_quorum_since = raft.now
 
     def update_distances(self, followers: Collection[FollowerProgress]) -> float:
         """Recompute which followers are distant. Return the round trip to the nearest quorum."""
         raft = self._raft
-        nearest, round_trip = {raft.id: True}, 0.0
-        recently = raft.now - 2 * raft.config.heartbeat_interval
-        for p in sorted(followers, key=lambda p: (p.last_response < recently, p.witness, p.round_trip)):
-            if vote_result(raft.configuration, nearest) is _VOTE_WON:
+        recently = raft.now - SILENT_AFTER_HEARTBEATS * raft.config.heartbeat_interval
+
+        def rank(follower: FollowerProgress) -> tuple[bool, bool, float]:
+            """Sort silent followers last and witnesses before them, and otherwise the nearest first."""
+            is_silent = follower.last_response < recently
+            return is_silent, follower.witness, follower.round_trip.seconds
+
+        # Add followers in that order until they would win a vote, which means that they form a quorum.
+        quorum = {raft.id: True}
+        quorum_round_trip = 0.0
+        for follower in sorted(followers, key=rank):
+            if vote_result(raft.configuration, quorum) is _VOTE_WON:
                 break
-            nearest[p.node], round_trip = True, max(round_trip, p.round_trip)
-        limit = round_trip * DISTANT_FACTOR + DISTANT_MARGIN_SECONDS
-        self._distant_above = limit if any(p.round_trip > limit for p in followers) else FOREVER
-        return round_trip
+            quorum[follower.node] = True
+            quorum_round_trip = max(quorum_round_trip, follower.round_trip.seconds)
+
+        limit = quorum_round_trip * DISTANT_FACTOR + DISTANT_MARGIN_SECONDS
+        has_distant_follower = any(follower.round_trip.seconds > limit for follower in followers)
+        self._distant_above = limit if has_distant_follower else FOREVER
+        return quorum_round_trip
 
     def choose_standbys(self, followers: Collection[FollowerProgress]) -> frozenset[NodeId]:
         """Return the followers that the quorum does not need.
@@ -77,40 +90,52 @@ class Standbys:
         raft = self._raft
         if not raft.config.standby_delay:
             return NO_STANDBYS
-        recently = raft.now - 2 * raft.config.heartbeat_interval
-        if self._distant_above != FOREVER:
+        if self._distant_above != FOREVER:  # some follower is distant
             self._flag_overtaken(followers)
-        matching = []
-        for p in followers:
-            if p.state is REPLICATE:
-                is_distant = p.round_trip > self._distant_above or raft.now < p.overtaken_until
-                matching.append((p.last_response < recently, p.witness, is_distant, -p.match, p.node))
-        matching.sort()
-        needed = {raft.id: True}
-        while matching:
-            is_silent, _, _, _, node = matching.pop(0)
+
+        # Rank the followers whose logs match, best first. False sorts before True.
+        recently = raft.now - SILENT_AFTER_HEARTBEATS * raft.config.heartbeat_interval
+        ranks = []
+        for follower in followers:
+            if follower.state is REPLICATE:
+                round_trip = follower.round_trip
+                is_silent = follower.last_response < recently
+                is_distant = round_trip.seconds > self._distant_above or raft.now < round_trip.overtaken_until
+                ranks.append((is_silent, follower.witness, is_distant, -follower.match, follower.node))
+        ranks.sort()
+
+        # Take the best ones until they would win a vote, which means that they form a quorum. The rest are standbys.
+        quorum = {raft.id: True}
+        while ranks:
+            is_silent, _is_witness, _is_distant, _negated_match, node = ranks.pop(0)
             if is_silent:
                 break
-            needed[node] = True
-            if vote_result(raft.log.configurations.newest, needed) is _VOTE_WON:
-                if needed != self._last_active:
-                    self._last_active, self._last_active_since = needed, raft.now
-                return frozenset(map(_get_node_id, matching))
+            quorum[node] = True
+            if vote_result(raft.log.configurations.newest, quorum) is _VOTE_WON:
+                if quorum != self._last_quorum:
+                    self._last_quorum = quorum
+                    self._last_quorum_since = raft.now
+                return frozenset(map(_get_node_id, ranks))
         return NO_STANDBYS
 
     def _flag_overtaken(self, followers: Collection[FollowerProgress]) -> None:
         """Treat a near follower as distant for a while if it was in the quorum and still fell behind a distant one."""
-        if self._raft.now - self._last_active_since < self._raft.config.standby_delay:
+        raft = self._raft
+        if raft.now - self._last_quorum_since < raft.config.standby_delay:
             return  # a former standby is still catching up
-        distant_match = max((p.match for p in followers if p.round_trip > self._distant_above), default=0)
-        for p in followers:
-            if p.match < distant_match and p.node in self._last_active:
-                p.overtaken_until = self._raft.now + self._raft.config.election_timeout
+        distant_matches = (each.match for each in followers if each.round_trip.seconds > self._distant_above)
+        best_distant_match = max(distant_matches, default=NO_INDEX)
+        for follower in followers:
+            if follower.match < best_distant_match and follower.node in self._last_quorum:
+                follower.round_trip.overtaken_until = raft.now + raft.config.election_timeout
 
     def delay_entries(self, nodes: frozenset[NodeId]) -> None:
         """Delay entries for ``nodes`` by `RaftConfig.standby_delay`. An empty set ends the delay."""
         self.nodes = nodes
-        self.send_entries_at = self._raft.now + self._raft.config.standby_delay if nodes else FOREVER
+        if nodes:
+            self.send_entries_at = self._raft.now + self._raft.config.standby_delay
+        else:
+            self.send_entries_at = FOREVER
 
     def delay_reads(self) -> None:
         """Give the other followers `RaftConfig.standby_delay` to confirm reads before contacting the standbys."""

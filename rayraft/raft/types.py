@@ -15,6 +15,8 @@ import msgspec
 
 NodeId: TypeAlias = int
 NO_NODE: NodeId = 0
+NO_INDEX = 0
+NO_TERM = 0
 
 
 class EntryKind(enum.IntEnum):
@@ -84,6 +86,7 @@ class Configuration(msgspec.Struct, frozen=True, array_like=True):
         return bool(self.outgoing)
 
     def all_voters(self) -> frozenset[NodeId]:
+        """Return the voters of both halves of a joint configuration, or simply the voters."""
         return frozenset(self.voters) | frozenset(self.outgoing)
 
     def has_member(self, node: NodeId) -> bool:

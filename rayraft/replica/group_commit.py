@@ -32,7 +32,7 @@ def is_quorum_near(raft: Raft, link_round_trips: RoundTrips) -> bool:
     near = {
         node: link_round_trips.get(node, 0.0)
         for node in raft.responsive_peers
-        if raft.progress[node].round_trip <= MAX_HEARTBEAT_ROUND_TRIP_SECONDS
+        if raft.progress[node].round_trip.seconds <= MAX_HEARTBEAT_ROUND_TRIP_SECONDS
     }
     return quorum_round_trip(raft.id, near, raft.configuration.voters) <= MAX_LINK_ROUND_TRIP_SECONDS
 

@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 import pytest
 
 from rayraft.raft import leader, reads
-from rayraft.raft.progress import FollowerProgress
+from rayraft.raft.progress import RoundTrip
 from rayraft.raft.standbys import Standbys
 from rayraft.raft.types import AppendEntries, NodeId
 from tests.harness import Group
@@ -136,7 +136,7 @@ def test_write_latency_returns_to_one_round_trip_after_a_lost_append() -> None:
     for _ in range(60):
         group.write()
         group.advance()
-    assert group[1].progress[2].max_extra_depth <= 3
+    assert group[1].progress[2].round_trip.max_extra_depth <= 3
     group.advance(1000)
     assert max(group.latencies(group.write)) == 50
 
@@ -156,7 +156,7 @@ def test_quorum_switches_to_the_faster_follower_when_a_link_slows() -> None:
         (reads, "FORWARD_INTERVAL_SECONDS", 1.0, check_follower_reads_take_two_round_trips),
         (Standbys, "update_distances", lambda *_: 0.0, check_nearest_followers_form_the_quorum),
         (Standbys, "_flag_overtaken", lambda *_: None, check_a_near_but_slow_follower_is_passed_over),
-        (FollowerProgress, "record_round_trip", lambda *_: None, check_a_long_round_trip_is_not_taken_for_loss),
+        (RoundTrip, "record_sample", lambda *_: None, check_a_long_round_trip_is_not_taken_for_loss),
     ],
 )
 def test_latency_checks_catch_each_planted_bug(

@@ -48,7 +48,7 @@ def held_acknowledgments_survive_a_new_term(patch: Patch) -> None:
 @detected(slow_disks, "durable before ack")
 def a_vote_is_synced_in_the_background(patch: Patch) -> None:
     """A node answers in a new term while that term and its vote are still being synced."""
-    edit_method(patch, Raft, "ready", "messages + messages_after, False", "messages + messages_after, True")
+    edit_method(patch, Raft, "ready", "may_defer_sync = False", "may_defer_sync = True")
 
 
 @detected(slow_disks, "commit rule", first_seed=1)
