@@ -130,42 +130,59 @@ def _list_bundles(chain: Chain, directory: str) -> Iterator[Bundle]:
 
 
 def _plan_spans(chain: Chain, first: int, last: int) -> Iterator[tuple[range, Bundle | None]]:
-    """Split the records into consecutive spans. Each is the end of a bundle, or else a single record."""
-    directories = range(first // _RECORDS_PER_DIRECTORY, last // _RECORDS_PER_DIRECTORY + 1) if first < last else ()
-    for directory in directories:
-        for bundle in _list_bundles(chain, f"{BUNDLE_DIRECTORY}/{directory:07d}"):
-            if first < bundle.last <= last:
-                yield from ((range(number, number + 1), None) for number in range(first, bundle.first))
-                yield range(max(first, bundle.first), bundle.last + 1), bundle
-                first = bundle.last + 1
-    yield from ((range(number, number + 1), None) for number in range(first, last + 1))
+    """Split the records into consecutive spans. Each is the end of a bundle, or else a single record with None."""
+    next_record = first  # the first one that is in no span yet
+    if first < last:  # a bundle saves nothing for a single record
+        for directory in range(first // _RECORDS_PER_DIRECTORY, last // _RECORDS_PER_DIRECTORY + 1):
+            for bundle in _list_bundles(chain, f"{BUNDLE_DIRECTORY}/{directory:07d}"):
+                if next_record < bundle.last <= last:
+                    yield from _single_record_spans(range(next_record, bundle.first))
+                    yield range(max(next_record, bundle.first), bundle.last + 1), bundle
+                    next_record = bundle.last + 1
+    yield from _single_record_spans(range(next_record, last + 1))
+
+
+def _single_record_spans(numbers: range) -> Iterator[tuple[range, None]]:
+    for number in numbers:
+        yield range(number, number + 1), None
 
 
 def _read_spans(chain: Chain, first: int, last: int) -> Iterator[tuple[int, RecordHeader, list[Entry]]]:
-    """Yield each span's first record number, last header and entries."""
+    """Download the records ``first`` to ``last``. Yield each span's first record number, last header and entries."""
     spans = list(_plan_spans(chain, first, last))
 
     def names() -> Iterator[str]:
+        """Yield what to download, in the order of use: each span's last record, then its bundle if it has one."""
         for numbers, bundle in spans:
             yield record_name(numbers[-1])  # it proves that the bundle belongs to this chain
             if bundle is not None:
                 yield bundle.name
 
     def read(name: str) -> bytes:
+        """Return an object's data. A missing record is an error, and a missing bundle reads as a damaged one."""
         data = chain.bucket.read(name)
-        if data is None and parse_bundle_name(name) is None:
+        if data is not None:
+            return data
+        is_record = parse_bundle_name(name) is None
+        if is_record:
             raise damaged_error(chain.url, name, "is missing")
-        return data or b""
+        return b""
 
     downloads = chain.download(read, names())
     for numbers, bundle in spans:
-        header, entries = decode_record(chain.url, *next(downloads))
-        if bundle is None:
+        name, record_data = next(downloads)
+        header, entries = decode_record(chain.url, name, record_data)
+        if bundle is None:  # the span is this one record
             yield header.number, header, entries
-        elif (run := _unpack(chain.url, bundle, header, next(downloads)[1])) is not None:
-            yield numbers[0], header, [entry for record in run[-len(numbers) :] for entry in record]
+            continue
+        _, bundle_data = next(downloads)
+        bundled_records = _unpack(chain.url, bundle, header, bundle_data)
+        if bundled_records is None:  # the bundle is unusable, so read its records one by one
+            for record_header, record_entries in chain.records(numbers):
+                yield record_header.number, record_header, record_entries
         else:
-            yield from ((each.number, each, content) for each, content in chain.records(numbers))
+            needed_records = bundled_records[-len(numbers) :]  # the bundle may begin before the span
+            yield numbers[0], header, [entry for record in needed_records for entry in record]
 
 
 def _unpack(url: str, bundle: Bundle, last: RecordHeader, data: bytes) -> list[list[Entry]] | None:

@@ -14,7 +14,7 @@ from rayraft.raft.failover import Failover
 from rayraft.raft.lease import NEVER
 from rayraft.raft.quorum import VoteResult, vote_result
 from rayraft.raft.ready import Role
-from rayraft.raft.types import NO_NODE, NodeId, RequestVote, VoteResponse
+from rayraft.raft.types import NO_INDEX, NO_NODE, NO_TERM, NodeId, RequestVote, VoteResponse
 
 if TYPE_CHECKING:
     from rayraft.raft.raft import Raft
@@ -36,14 +36,17 @@ class Elections:
     """
 
     def __init__(self, raft: Raft, rng: random.Random) -> None:
+        """Start the election timer. After a restart, also assume a promise not to vote (invariant 3)."""
         self._raft = raft
         self._rng = rng
         self._votes: dict[NodeId, bool] = {}
         self._vote_request: RequestVote | None = None  # the most recent vote request sent
         self._last_leader_contact = NEVER  # time of the last contact with this term's leader
         self.just_quiesced = False  # whether the leader has announced quiescence since the last tick
-        # A restarted node may have made a promise to a leader, so it waits for one full promise period.
-        self._no_vote_until = raft.now + raft.config.election_timeout if raft.term else NEVER
+        self._no_vote_until = NEVER  # when the promise to the leader ends
+        has_run_before = raft.term != NO_TERM
+        if has_run_before:  # it may have made a promise, so it waits for one full promise period
+            self._no_vote_until = raft.now + raft.config.election_timeout
         self.no_vote_promise_renewed = False  # whether the leader has made contact since the last `Raft.ready`
         self.is_suspended = False  # set by the caller to keep this node from campaigning
         self._failover = Failover(self, raft)
@@ -69,56 +72,65 @@ class Elections:
             self._become_pre_candidate()
 
     def _may_campaign(self) -> bool:
+        """Return whether this node's membership allows it to campaign (invariant 2)."""
         raft = self._raft
+        if raft.removed:
+            return False
         if raft.id in raft.configuration.all_voters():
-            return not raft.is_witness and not raft.removed
-        # The newest configuration removes this node but is not committed. If no other node has that entry, only this
-        # node can win (thesis §4.2.2).
-        known = raft.log.configurations.in_effect_at(raft.log.commit)
-        return raft.id in known.all_voters() and raft.id not in known.witnesses and not raft.removed
+            return not raft.is_witness
+        # The newest configuration may remove this node without being committed. If no other node has that entry, only
+        # this node can win (thesis §4.2.2).
+        committed = raft.log.configurations.in_effect_at(raft.log.commit)
+        return raft.id in committed.all_voters() and raft.id not in committed.witnesses
 
     def _check_if_removed(self) -> None:
         """Request a pre-vote for term 0. It is never granted, but the response may be `Removed`."""
         raft = self._raft
         for node in raft.configuration.all_voters() - {raft.id}:
-            raft.send_after_persist(RequestVote(0, raft.id, node, 0, 0, pre_vote=True))
+            request = RequestVote(NO_TERM, raft.id, node, last_index=NO_INDEX, last_term=NO_TERM, pre_vote=True)
+            raft.send_after_persist(request)
 
     def _become_pre_candidate(self) -> None:
+        """Ask the voters whether they would vote for this node in the next term."""
         raft = self._raft
         raft.become_pre_candidate()
         self._failover.pre_vote_rounds += 1
         self._request_votes(raft.term + 1, pre_vote=True)
 
     def _become_candidate(self, *, transfer: bool = False) -> None:
+        """Start a new term and request real votes. ``transfer`` means that the leader asked for this election."""
         raft = self._raft
         raft.become_candidate()
         self._request_votes(raft.term, pre_vote=False, transfer=transfer)
 
     def _request_votes(self, term: int, *, pre_vote: bool, transfer: bool = False) -> None:
+        """Start a round of votes or pre-votes for ``term``, and ask every voter whose answer is not known yet."""
         raft = self._raft
         self.reset_timer()
         self._votes = {raft.id: True}
-        if pre_vote and self._failover.active:
-            self._votes |= {
-                offer.src: True
-                for offer in self._failover.unsolicited_pre_votes.values()
-                if self._is_valid_pre_vote(offer)
-            }
+        if pre_vote and self._failover.active:  # after a crash, other nodes offer their pre-votes unasked
+            for offer in self._failover.unsolicited_pre_votes.values():
+                if self._is_valid_pre_vote(offer):
+                    self._votes[offer.src] = True
+        # Each copy of this request gets its receiver when it is sent.
         self._vote_request = RequestVote(
             term, raft.id, NO_NODE, raft.log.last_index(), raft.log.last_term(), pre_vote, transfer
         )
-        for node in raft.configuration.all_voters() - self._votes.keys() - {self._failover.crashed_node_to_skip}:
+        voters_to_ask = raft.configuration.all_voters() - self._votes.keys() - {self._failover.crashed_node_to_skip}
+        for node in voters_to_ask:
             raft.send_after_persist(msgspec.structs.replace(self._vote_request, dst=node))
-        self._count_votes()
+        self._count_votes()  # the votes so far may already be a quorum
 
     def on_reachable(self, node: NodeId) -> None:
         """Resend the vote request that ``node`` may have missed while it was unreachable."""
         raft = self._raft
-        asking = raft.role in (Role.PRE_CANDIDATE, Role.CANDIDATE) and node in raft.configuration.all_voters()
-        if asking and node not in self._votes and self._vote_request is not None:
+        is_campaigning = raft.role in (Role.PRE_CANDIDATE, Role.CANDIDATE)
+        is_vote_outstanding = node in raft.configuration.all_voters() and node not in self._votes
+        if is_campaigning and is_vote_outstanding and self._vote_request is not None:
             raft.send_after_persist(msgspec.structs.replace(self._vote_request, dst=node))
 
     def _count_votes(self) -> None:
+        """Act on a decided round: a won pre-vote starts the election, a won election leads, and a loss ends both."""
         raft = self._raft
         result = vote_result(raft.configuration, self._votes)
         if result is VoteResult.WON and raft.role is Role.PRE_CANDIDATE:
@@ -134,7 +146,9 @@ class Elections:
         return self._vote_request is not None and self._vote_request.transfer
 
     def _win_election(self) -> None:
-        self._votes, tails = {}, self._failover.peer_log_tails
+        """Become the leader, and pass on what a fast failover has learned about the other logs."""
+        self._votes = {}
+        tails = self._failover.peer_log_tails  # taken first, because ending the failover discards them
         self._failover.end()
         self._raft.become_leader(tails)
 
@@ -145,12 +159,16 @@ class Elections:
 
     def reset_timer(self) -> None:
         """Draw a new randomized election timeout (§5.2). It is much shorter during a fast failover."""
-        raft, timeout = self._raft, self._raft.config.election_timeout
-        least, most = timeout, 2 * timeout
-        if raft.now < self._failover.expires_at:
-            least = self._failover.campaign_backoff_slots() * raft.config.crash_stagger
-            most = 3 * least
-        self.election_deadline = raft.now + (least + (most - least) * self._rng.random())
+        raft = self._raft
+        is_failing_over = raft.now < self._failover.expires_at
+        if is_failing_over:
+            shortest = self._failover.campaign_backoff_slots() * raft.config.crash_stagger
+            longest = 3 * shortest
+        else:
+            shortest = raft.config.election_timeout
+            longest = 2 * shortest
+        timeout = shortest + (longest - shortest) * self._rng.random()
+        self.election_deadline = raft.now + timeout
 
     def campaign_on_next_tick(self) -> None:
         """Campaign at the next tick, if this node is allowed to."""
@@ -161,24 +179,30 @@ class Elections:
 
     def on_request_vote(self, message: RequestVote) -> None:
         """Grant the vote or pre-vote if it is available and the candidate's log is up to date (§5.4.1)."""
-        raft, failover = self._raft, self._failover
+        raft = self._raft
+        failover = self._failover
         failover.record_log_tail(message)
-        if message.term > raft.term and not message.transfer and self._has_live_leader():
+        has_newer_term = message.term > raft.term
+        if has_newer_term and not message.transfer and self._has_live_leader():
+            # Ignore the request and its term, so that a removed or partitioned node causes no disruption. Keep a
+            # pre-vote request, because its sender may have noticed a crash that this node is about to learn of.
             failover.early_vote_request = message if message.pre_vote else None
-            return  # the term is unchanged too, so a removed or partitioned node causes no disruption
-        if message.term > raft.term and not message.pre_vote:
+            return
+        if has_newer_term and not message.pre_vote:
             raft.become_follower(message.term, NO_NODE)
-        free = self._vote_is_available(message)
-        granted = free and raft.log.is_up_to_date(message.last_index, message.last_term)
+
+        is_available = self._vote_is_available(message)
+        granted = is_available and raft.log.is_up_to_date(message.last_index, message.last_term)
         if granted and message.pre_vote:
-            granted = failover.yield_to_rival_candidate(message)
+            granted = failover.yield_to_rival_candidate(message)  # in a failover, this node's campaign may come first
         elif granted:
             raft.grant_vote(message.src)
             self.reset_timer()  # only when granting, so a rejected candidate cannot delay a viable one
-        self.send_vote_response(
-            message.src, message.term if granted else raft.term, granted=granted, pre_vote=message.pre_vote
-        )
-        if free and not granted:
+
+        # A grant repeats the requested term, which in a pre-vote is not this node's. A rejection tells the current one.
+        response_term = message.term if granted else raft.term
+        self.send_vote_response(message.src, response_term, granted=granted, pre_vote=message.pre_vote)
+        if is_available and not granted:
             failover.on_rival_rejected(message)
 
     def _vote_is_available(self, message: RequestVote) -> bool:
@@ -186,30 +210,40 @@ class Elections:
         raft = self._raft
         if message.pre_vote:
             return message.term > raft.term
-        # The promise to the leader holds even if another message has already raised this node's term.
-        if message.term != raft.term or (self.has_promised_not_to_vote() and not message.transfer):
+        if message.term != raft.term:
             return False
-        return raft.vote == message.src or (raft.vote == NO_NODE and raft.leader == NO_NODE)
+        # The promise to the leader holds even if another message has already raised this node's term.
+        if self.has_promised_not_to_vote() and not message.transfer:
+            return False
+        if raft.vote == message.src:  # a repeated request gets the same answer
+            return True
+        return raft.vote == NO_NODE and raft.leader == NO_NODE
 
     def send_vote_response(self, candidate: NodeId, term: int, *, granted: bool, pre_vote: bool) -> None:
         """Send ``candidate`` a response that grants or rejects its request."""
         raft = self._raft
-        last_index, last_term = raft.log.last_index(), raft.log.last_term()
+        last_index = raft.log.last_index()
+        last_term = raft.log.last_term()
         raft.send_after_persist(VoteResponse(term, raft.id, candidate, granted, pre_vote, last_index, last_term))
 
     def on_vote_response(self, message: VoteResponse) -> None:
+        """Count a response that belongs to this node's current campaign, or follow the newer term that it reveals."""
         raft = self._raft
-        pre_granted = message.pre_vote and message.granted
-        if message.term > raft.term and not pre_granted:
+        # A granted pre-vote carries the proposed term, which no node has entered yet.
+        is_granted_pre_vote = message.pre_vote and message.granted
+        if message.term > raft.term and not is_granted_pre_vote:
             raft.become_follower(message.term, NO_NODE)
             return
-        if message.pre_vote:
-            if pre_granted and raft.role is Role.FOLLOWER:
-                self._failover.unsolicited_pre_votes[message.src] = message
-            expected = raft.role is Role.PRE_CANDIDATE and (not message.granted or self._is_valid_pre_vote(message))
+        if is_granted_pre_vote and raft.role is Role.FOLLOWER:  # keep it for a campaign after a crash
+            self._failover.unsolicited_pre_votes[message.src] = message
+
+        if is_granted_pre_vote:
+            is_for_this_campaign = raft.role is Role.PRE_CANDIDATE and self._is_valid_pre_vote(message)
+        elif message.pre_vote:
+            is_for_this_campaign = raft.role is Role.PRE_CANDIDATE
         else:
-            expected = raft.role is Role.CANDIDATE and message.term == raft.term
-        if expected:
+            is_for_this_campaign = raft.role is Role.CANDIDATE and message.term == raft.term
+        if is_for_this_campaign:
             self._failover.record_log_tail(message)
             self.record_vote(message.src, granted=message.granted)
 
@@ -221,7 +255,8 @@ class Elections:
     def _is_valid_pre_vote(self, grant: VoteResponse) -> bool:
         """Return whether a granted pre-vote, solicited or not, is valid for this node's term and log (§5.4.1)."""
         own_tail = (self._raft.log.last_term(), self._raft.log.last_index())
-        return grant.term == self._raft.term + 1 and (grant.last_term, grant.last_index) <= own_tail
+        voter_tail = (grant.last_term, grant.last_index)
+        return grant.term == self._raft.term + 1 and voter_tail <= own_tail
 
     # --- contact with the leader (thesis §4.2.3, §6.4.1) --------------------------------------------------------------
 
@@ -229,8 +264,11 @@ class Elections:
         """Record contact with this term's leader, and renew the promise not to vote for one election timeout."""
         raft = self._raft
         self._last_leader_contact = raft.now
-        self._no_vote_until, self.no_vote_promise_renewed = raft.now + raft.config.election_timeout, True
-        self._failover.early_vote_request, self._failover.unsolicited_pre_votes = None, {}
+        self._no_vote_until = raft.now + raft.config.election_timeout
+        self.no_vote_promise_renewed = True
+        # The leader is alive, so the nodes that took it for crashed were wrong.
+        self._failover.early_vote_request = None
+        self._failover.unsolicited_pre_votes = {}
         self.reset_timer()
 
     def restart_quiescent_period(self, elapsed: float) -> None:
@@ -261,14 +299,15 @@ class Elections:
         The clock may have been read well before the leader's message arrived. A promise counted from that reading would
         expire too early.
         """
-        self._no_vote_until, self.no_vote_promise_renewed = self._raft.now + self._raft.config.election_timeout, False
+        self._no_vote_until = self._raft.now + self._raft.config.election_timeout
+        self.no_vote_promise_renewed = False
 
     def has_promised_not_to_vote(self) -> bool:
         """Return whether a leader's lease may depend on this node staying out of elections."""
         raft = self._raft
-        return raft.config.max_clock_drift is not None and (
-            self.no_vote_promise_renewed or raft.now < self._no_vote_until
-        )
+        if raft.config.max_clock_drift is None:  # leases are disabled
+            return False
+        return self.no_vote_promise_renewed or raft.now < self._no_vote_until
 
     def _has_live_leader(self) -> bool:
         """Return whether a leader made contact within the minimum election timeout, so no election is needed."""
@@ -279,17 +318,19 @@ class Elections:
     def on_leader_down(self, leader: NodeId) -> None:
         """Schedule an early election because ``leader`` appears to have crashed, but respect its lease."""
         self._last_leader_contact = NEVER
-        self._failover.begin(leader, self._no_vote_until if self.has_promised_not_to_vote() else self._raft.now)
+        earliest_election = self._no_vote_until if self.has_promised_not_to_vote() else self._raft.now
+        self._failover.begin(leader, earliest_election)
 
     # --- other transitions --------------------------------------------------------------------------------------------
 
     def on_new_term(self) -> None:
+        """Discard the pre-votes that were offered for an earlier term."""
         self._failover.unsolicited_pre_votes = {}
 
     def on_became_follower(self, leader: NodeId) -> None:
         """Discard the votes, because this node is now a follower. ``leader`` may be `NO_NODE`."""
         self._votes = {}
-        if leader:
+        if leader != NO_NODE:
             self._failover.end()
 
     def check(self) -> None:

@@ -55,22 +55,26 @@ class Failover:
 
     def begin(self, crashed: NodeId, start: float) -> None:
         """Schedule this node's campaign relative to ``start``, and offer a pre-vote to the first candidate."""
-        raft, elections = self._raft, self._elections
+        raft = self._raft
+        elections = self._elections
         self.expires_at = start + raft.config.election_timeout
         self.crashed_leader = crashed
         self.crashed_leader_term = raft.term
-        self.pre_vote_rounds, self.peer_log_tails = 0, {}
+        self.pre_vote_rounds = 0
+        self.peer_log_tails = {}
         rivals = raft.configuration.all_voters() - frozenset(raft.configuration.witnesses) - {crashed}
-        rank = sum(voter < raft.id for voter in rivals)
-        elections.election_deadline = start + rank * raft.config.crash_stagger
+        rivals_ahead = sum(rival < raft.id for rival in rivals)  # nodes campaign in order of ID
+        elections.election_deadline = start + rivals_ahead * raft.config.crash_stagger
         if self.early_vote_request is not None:  # another node noticed the crash first
             elections.on_request_vote(self.early_vote_request)
-        elif rank and not elections.has_promised_not_to_vote():
-            elections.send_vote_response(min(rivals), raft.term + 1, granted=True, pre_vote=True)
+        elif rivals_ahead > 0 and not elections.has_promised_not_to_vote():
+            first_candidate = min(rivals)
+            elections.send_vote_response(first_candidate, raft.term + 1, granted=True, pre_vote=True)
 
     def end(self) -> None:
         """End the failover, because a leader has been elected."""
-        self.expires_at, self.peer_log_tails = NEVER, {}
+        self.expires_at = NEVER
+        self.peer_log_tails = {}
 
     # --- as a candidate -----------------------------------------------------------------------------------------------
 
@@ -82,7 +86,9 @@ class Failover:
         """
         if self._raft.term > self.crashed_leader_term:
             return ELECTION_GRACE_SLOTS
-        return 1 << min(max(self.pre_vote_rounds - 1, 0), MAX_BACKOFF_DOUBLINGS)
+        failed_rounds = max(self.pre_vote_rounds - 1, 0)  # all but the current one
+        doublings = min(failed_rounds, MAX_BACKOFF_DOUBLINGS)
+        return 1 << doublings
 
     @property
     def crashed_node_to_skip(self) -> NodeId:
@@ -90,6 +96,7 @@ class Failover:
         return self.crashed_leader if self.active else NO_NODE
 
     def record_log_tail(self, message: RequestVote | VoteResponse) -> None:
+        """During a failover, remember where the sender's log ends, so that a new leader need not probe it."""
         if self.expires_at != NEVER:
             self.peer_log_tails[message.src] = (message.last_index, message.last_term)
 
@@ -101,10 +108,12 @@ class Failover:
         When the logs are equal, the node with the lowest ID goes first.
         """
         raft = self._raft
-        if not self.active or raft.role is Role.CANDIDATE:
+        if not self.active:
             return True
-        equal = (rival.last_term, rival.last_index) == (raft.log.last_term(), raft.log.last_index())
-        if raft.role is Role.PRE_CANDIDATE and equal and raft.id < rival.src:
+        if raft.role is Role.CANDIDATE:  # a real election is not abandoned for a pre-vote
+            return True
+        has_equal_log = rival.last_term == raft.log.last_term() and rival.last_index == raft.log.last_index()
+        if raft.role is Role.PRE_CANDIDATE and has_equal_log and raft.id < rival.src:
             return False
         raft.become_leaderless_follower()
         self._elections.reset_timer()

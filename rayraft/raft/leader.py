@@ -22,7 +22,9 @@ from rayraft.raft.ready import TooMuchUncommitted, TransferInProgress
 from rayraft.raft.standbys import NO_STANDBYS, Standbys
 from rayraft.raft.types import (
     NO_INDEX,
+    NO_LOG_TIME,
     NO_NODE,
+    NO_SILENCE,
     NO_TERM,
     AppendEntries,
     AppendResponse,
@@ -45,8 +47,6 @@ if TYPE_CHECKING:
 PIPELINE_INTERVAL_SECONDS = 0.00025
 LOCAL_ROUND_TRIP_SECONDS = 0.0005  # about the time that a follower on the same machine takes to respond
 UNLIMITED_MESSAGES = 1 << 62  # for a window that only its bytes limit
-NO_SILENCE = 0.0  # the `Heartbeat.silence` that does not request quiescence
-NO_LOG_TIME = 0  # the `Heartbeat.time` of a leader that does not know the log time
 SUCCESSOR_SILENCE_HEARTBEATS = 3  # a node that is silent for more heartbeat intervals is not ready to lead
 PREFERRED_LEADER_RETRY_TIMEOUTS = 5  # election timeouts between transfers to a preferred leader, which pause proposals
 

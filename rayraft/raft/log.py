@@ -10,6 +10,7 @@ from rayraft.raft.membership import decode_configuration
 from rayraft.raft.repairs import Repairs
 from rayraft.raft.types import (
     ENTRY_OVERHEAD_BYTES,
+    NO_TERM,
     Configuration,
     Entry,
     EntryKind,
@@ -67,8 +68,8 @@ class RaftLog:
     Invariants (`check` verifies them):
 
     1. ``applied <= commit <= last_index`` and ``first_index - 1 <= commit``.
-    2. ``stable <= offered <= last_index``. Entries up to ``durable_index`` are durable, and entries up to
-       ``write_issued_index`` have been handed to the caller for writing.
+    2. ``durable_index <= write_issued_index <= last_index``. Entries up to ``durable_index`` are durable, and entries
+       up to ``write_issued_index`` have been handed to the caller for writing.
     3. The tail is contiguous, ends at ``last`` (the `last_index`), and holds at least every entry above
        ``durable_index``.
     4. Terms never decrease along the log.
@@ -77,6 +78,7 @@ class RaftLog:
     """
 
     def __init__(self, store: LogReader, *, cache_bytes: int = 16 << 20) -> None:
+        """Continue from what ``store`` holds, all of which is durable. The tail in memory starts empty."""
         self._store = store
         self._cache_bytes = cache_bytes
         last = store.last_index()
@@ -87,20 +89,25 @@ class RaftLog:
         self._term_before_tail = store.term(last)  # term of the entry just before the tail
         self.durable_index = last
         self.write_issued_index = last
-        start = store.snapshot().index
-        stored = [store.entries(index, index + 1, 0)[0] for index in store.configuration_indexes()]
-        self.configurations = Configurations(start, store.snapshot().configuration, stored)
-        self.repairs = Repairs(store.entries(index, index + 1, 0)[0] for index in store.repair_indexes())
-        self.commit = max(start, min(store.hard_state().commit, last))
-        self.applied = start
+        snapshot = store.snapshot()
+        configuration_entries = [self._read_stored_entry(index) for index in store.configuration_indexes()]
+        self.configurations = Configurations(snapshot.index, snapshot.configuration, configuration_entries)
+        self.repairs = Repairs(self._read_stored_entry(index) for index in store.repair_indexes())
+        stored_commit = min(store.hard_state().commit, last)
+        self.commit = max(snapshot.index, stored_commit)  # a snapshot covers only committed entries
+        self.applied = snapshot.index
         self._load_holds()
+
+    def _read_stored_entry(self, index: int) -> Entry:
+        max_bytes = 0  # the store returns one entry whatever the limit
+        return self._store.entries(index, index + 1, max_bytes)[0]
 
     def _load_holds(self) -> None:
         """Find the holds that may still be in effect. The store has no index of them, but none precedes ``commit``."""
         index = max(self.commit, self.first_index())
         while index <= self.last:
             for entry in self._store.entries(index, self.last + 1, self._cache_bytes):
-                if entry.kind is EntryKind.NOOP:
+                if entry.kind is EntryKind.NOOP:  # a hold is a no-op with data, and `Repairs` ignores the others
                     self.repairs.append(entry)
                 index += 1
 
@@ -119,7 +126,9 @@ class RaftLog:
         """Return the term at ``index``, or None if that entry was compacted or does not exist yet."""
         if index >= self._tail_start_index:
             position = index - self._tail_start_index
-            return self._tail[position].term if position < len(self._tail) else None
+            if position >= len(self._tail):
+                return None
+            return self._tail[position].term
         if index == self._tail_start_index - 1:
             return self._term_before_tail
         try:
@@ -127,34 +136,51 @@ class RaftLog:
         except KeyError:
             return None
 
+    def _term_or_zero(self, index: int) -> int:
+        """Like `term`, but return `NO_TERM`, which is below every term, instead of None."""
+        term = self.term(index)
+        return NO_TERM if term is None else term
+
     def matches(self, index: int, term: int) -> bool:
+        """Return whether the entry at ``index`` is known to have ``term``."""
         return self.term(index) == term
 
     def verify_committed(self, index: int, term: int) -> None:
         """Raise HistoryForked if a leader's entry of ``term`` at ``index <= commit`` is not the committed one."""
-        own = self.term(index)
+        own_term = self.term(index)
+        if own_term == term:
+            return
         # The term of a compacted entry is unknown, but it cannot exceed that of a later entry.
-        if own != term and (own is not None or term > (self.term(self.commit) or 0)):
-            raise HistoryForked(f"the leader's entry {index} has term {term}, which conflicts with a committed entry")
+        if own_term is None and term <= self._term_or_zero(self.commit):
+            return
+        raise HistoryForked(f"the leader's entry {index} has term {term}, which conflicts with a committed entry")
 
     def is_up_to_date(self, last_index: int, last_term: int) -> bool:
         """Return whether a log with this last entry is at least as up to date as this node's (§5.4.1)."""
         return (last_term, last_index) >= (self.last_term(), self.last_index())
 
     def entries(self, low: int, max_bytes: int, high: int | None = None) -> list[Entry]:
-        """Return the entries in ``[low, high)``, limited to ``max_bytes`` but at least one."""
-        high = self.last_index() + 1 if high is None else high
+        """Return the entries in ``[low, high)``, limited to ``max_bytes`` but at least one.
+
+        ``high`` defaults to the end of the log. Entries come either from the store or from the tail, so a range that
+        spans both is cut short.
+        """
+        if high is None:
+            high = self.last_index() + 1
         if low >= high:
             return []
         if low < self._tail_start_index:
             return self._store.entries(low, min(high, self._tail_start_index), max_bytes)
-        start = end = low - self._tail_start_index
-        remaining = max_bytes
+
+        # `start`, `end` and `limit` are positions in the tail.
         tail = self._tail
+        start = low - self._tail_start_index
         limit = high - self._tail_start_index
+        end = start
+        remaining_bytes = max_bytes
         while end < limit:
-            remaining -= len(tail[end].data) + ENTRY_OVERHEAD_BYTES
-            if remaining < 0 and end > start:
+            remaining_bytes -= len(tail[end].data) + ENTRY_OVERHEAD_BYTES  # `Entry.size`, without the call
+            if remaining_bytes < 0 and end > start:
                 break
             end += 1
         return tail[start:end]
@@ -165,13 +191,17 @@ class RaftLog:
         return index if self.term(index) == term else None
 
     def conflict_hint(self, prev_index: int) -> tuple[int, int]:
-        """Return the hint for a rejection at ``prev_index``: the conflicting term and its first index."""
+        """Return the hint for a rejection at ``prev_index``: the conflicting term and its first uncommitted index.
+
+        If no entry conflicts, return `NO_TERM` and the index at which the leader should continue.
+        """
         if prev_index > self.last_index():
-            return 0, self.last_index() + 1
+            return NO_TERM, self.last_index() + 1
         term = self.term(prev_index)
         if term is None:  # a compacted entry is committed, so the leader can continue after the commit index
-            return 0, self.commit + 1
-        return term, max(self._last_index_below_term(term, prev_index), self.commit) + 1
+            return NO_TERM, self.commit + 1
+        first_index_of_term = self._last_index_below_term(term, prev_index) + 1
+        return term, max(first_index_of_term, self.commit + 1)
 
     def _last_index_below_term(self, term: int, upto: int) -> int:
         """Return the last index ``<= upto`` whose term is below ``term``, or ``first_index - 1`` if there is none.
@@ -179,7 +209,8 @@ class RaftLog:
         Bisection works because of invariant 4.
         """
         first = self.first_index()
-        return first - 1 + bisect_left(range(first, upto + 1), term, key=lambda index: self.term(index) or 0)
+        count_below_term = bisect_left(range(first, upto + 1), term, key=self._term_or_zero)
+        return first + count_below_term - 1
 
     # --- appending ----------------------------------------------------------------------------------------------------
 
@@ -190,7 +221,7 @@ class RaftLog:
         size = ENTRY_OVERHEAD_BYTES * len(entries)
         for entry in entries:
             size += len(entry.data)
-            if entry.kind is not _COMMAND_ENTRY_KIND:
+            if entry.kind is not _COMMAND_ENTRY_KIND:  # each of these ignores the kinds that it does not track
                 self.configurations.append(entry)
                 self.repairs.append(entry)
         self._tail_bytes += size
@@ -203,7 +234,7 @@ class RaftLog:
         """
         if self.term(prev_index) != prev_term:
             return None
-        if prev_index == self.last:
+        if prev_index == self.last:  # the usual case: nothing overlaps
             self.append(entries)
             return self.last
         for position, entry in enumerate(entries):
@@ -213,12 +244,15 @@ class RaftLog:
         return prev_index + len(entries)
 
     def _replace_entries_from(self, entries: Sequence[Entry]) -> None:
+        """Drop the entries at and after the first index of ``entries``, then append ``entries`` (§5.3)."""
         first = entries[0].index
         if first <= self.commit:
             raise HistoryForked(f"entry {first} conflicts with a committed entry (commit index {self.commit})")
-        if first < self._tail_start_index:
-            self._term_before_tail = self.term(first - 1) or 0
-            self._tail, self._tail_bytes, self._tail_start_index = [], 0, first
+        if first < self._tail_start_index:  # the whole tail goes, and the next write replaces the stored entries
+            self._term_before_tail = self._term_or_zero(first - 1)
+            self._tail = []
+            self._tail_bytes = 0
+            self._tail_start_index = first
         elif first <= self.last:
             del self._tail[first - self._tail_start_index :]
             self._tail_bytes = total_entry_size(self._tail)
@@ -242,44 +276,55 @@ class RaftLog:
 
     def take_unwritten_entries(self) -> list[Entry]:
         """Return the entries not yet handed out for writing, and record that they have been."""
-        fresh = self._tail[self.write_issued_index + 1 - self._tail_start_index :]
+        first_position = self.write_issued_index + 1 - self._tail_start_index
         self.write_issued_index = self.last
-        return fresh
+        return self._tail[first_position:]
 
     def stable_to(self, index: int, term: int) -> None:
         """Record that the write ending at (``index``, ``term``) is durable, unless that entry has been replaced."""
-        if self.durable_index < index <= self.last and self._tail[index - self._tail_start_index].term == term:
+        if not self.durable_index < index <= self.last:
+            return
+        entry = self._tail[index - self._tail_start_index]
+        if entry.term == term:
             self.durable_index = index
 
     def applied_to(self, index: int) -> None:
+        """Record that the entries up to ``index`` are applied, and free the memory that this makes unnecessary."""
         if not self.applied <= index <= self.commit:
             raise AssertionError(f"applied {index} is outside [{self.applied}, {self.commit}]")
         self.applied = index
-        if len(self.configurations.entry_indexes) > 1:
+        if len(self.configurations.entry_indexes) > 1:  # a lone configuration is still in effect
             self.configurations.drop_before(index)
         if self._tail_bytes > self._cache_bytes:
             self._evict_cached_entries()
 
     def _evict_cached_entries(self) -> None:
         """Evict the older half of the tail from memory, but only entries that are durable and applied."""
-        droppable = min(self.durable_index, self.applied) + 1 - self._tail_start_index
-        goal, dropped = self._cache_bytes // 2, 0
-        while dropped < droppable and self._tail_bytes > goal:
-            self._tail_bytes -= self._tail[dropped].size
-            dropped += 1
-        if dropped:
-            self._term_before_tail = self._tail[dropped - 1].term
-            del self._tail[:dropped]
-            self._tail_start_index += dropped
+        last_evictable_index = min(self.durable_index, self.applied)
+        evictable_count = last_evictable_index + 1 - self._tail_start_index
+        target_bytes = self._cache_bytes // 2
+        evicted_count = 0
+        while evicted_count < evictable_count and self._tail_bytes > target_bytes:
+            self._tail_bytes -= self._tail[evicted_count].size
+            evicted_count += 1
+        if evicted_count > 0:
+            self._term_before_tail = self._tail[evicted_count - 1].term
+            del self._tail[:evicted_count]
+            self._tail_start_index += evicted_count
 
     def restore(self, snapshot: SnapshotMeta) -> None:
         """Reset the log to a snapshot received from the leader (§7).
 
         The caller must install the snapshot in the store before the store is read again.
         """
-        self._tail, self._tail_bytes, self._tail_start_index = [], 0, snapshot.index + 1
+        self._tail = []
+        self._tail_bytes = 0
+        self._tail_start_index = snapshot.index + 1
         self._term_before_tail = snapshot.term
-        self.last = self.durable_index = self.write_issued_index = self.commit = snapshot.index
+        self.last = snapshot.index
+        self.durable_index = snapshot.index
+        self.write_issued_index = snapshot.index
+        self.commit = snapshot.index
         self.configurations = Configurations(snapshot.index, snapshot.configuration)
         self.repairs = Repairs()
 
@@ -289,17 +334,18 @@ class RaftLog:
         assert self.applied <= self.commit <= last, "1: applied <= commit <= last"
         assert last == self._tail_start_index + len(self._tail) - 1, "3: the tail ends at the last entry"
         assert self.first_index() - 1 <= self.commit, "1: compacted past the commit index"
-        assert self.durable_index <= self.write_issued_index <= last, "2: stable <= offered <= last"
+        assert self.durable_index <= self.write_issued_index <= last, "2: durable <= write issued <= last"
         assert self._tail_start_index <= self.durable_index + 1, "3: an entry that is not durable left the tail"
         for position, entry in enumerate(self._tail):
             assert entry.index == self._tail_start_index + position, "3: the tail is contiguous"
         terms = [entry.term for entry in self._tail]
         assert terms == sorted(terms), "4: terms never decrease"
         self.configurations.check()
-        held = [entry.index for entry in self._tail if entry.kind is EntryKind.CONFIGURATION]
-        oldest = max(self._tail_start_index, self.configurations.entry_indexes[0] + 1)
-        known = [index for index in self.configurations.entry_indexes if index >= oldest]
-        assert [index for index in held if index >= oldest] == known, "6: configurations match the log"
+        # Compare where both have records: in the tail, and after the oldest configuration, which may be a snapshot's.
+        first = max(self._tail_start_index, self.configurations.entry_indexes[0] + 1)
+        in_log = [entry.index for entry in self._tail if entry.kind is EntryKind.CONFIGURATION and entry.index >= first]
+        tracked = [index for index in self.configurations.entry_indexes if index >= first]
+        assert in_log == tracked, "6: configurations match the log"
 
 
 class Configurations:
@@ -314,6 +360,7 @@ class Configurations:
     __slots__ = ("_configurations", "entry_indexes", "newest")
 
     def __init__(self, index: int, configuration: Configuration, entries: Iterable[Entry] = ()) -> None:
+        """Start with a snapshot's ``index`` and ``configuration``, followed by those in ``entries``."""
         self.entry_indexes = [index]
         self._configurations = [configuration]
         self.newest = configuration
@@ -326,9 +373,11 @@ class Configurations:
 
     def in_effect_at(self, index: int) -> Configuration:
         """Return the configuration in effect at ``index``, which must not precede the first known index."""
-        return self._configurations[max(0, bisect_right(self.entry_indexes, index) - 1)]
+        position = bisect_right(self.entry_indexes, index) - 1  # the last one at or before `index`
+        return self._configurations[max(0, position)]
 
     def append(self, entry: Entry) -> None:
+        """Let the configuration in ``entry`` take effect. Ignore other kinds of entry."""
         if entry.kind is EntryKind.CONFIGURATION:
             self.entry_indexes.append(entry.index)
             self.newest = decode_configuration(entry.data)
@@ -344,15 +393,19 @@ class Configurations:
     def drop_before(self, index: int) -> None:
         """Drop the configurations that were superseded at or before ``index``."""
         while len(self.entry_indexes) > 1 and self.entry_indexes[1] <= index:
-            del self.entry_indexes[0], self._configurations[0]
+            del self.entry_indexes[0]
+            del self._configurations[0]
 
     def has_removed(self, node: NodeId, upto: int) -> bool:
         """Return whether ``node`` has been removed as of the committed index ``upto``.
 
         Removal is permanent, because node IDs are never reused.
         """
-        settled = self.newest if len(self.entry_indexes) == 1 else self.in_effect_at(upto)
-        return node <= settled.highest_id and not settled.has_member(node)
+        committed = self.newest
+        if len(self.entry_indexes) > 1:  # usually there is only one, which saves the search
+            committed = self.in_effect_at(upto)
+        was_ever_added = node <= committed.highest_id
+        return was_ever_added and not committed.has_member(node)
 
     def check(self) -> None:
         assert self.entry_indexes == sorted(set(self.entry_indexes)), "1: indexes are strictly increasing"

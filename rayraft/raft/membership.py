@@ -60,7 +60,8 @@ def apply_simple_change(configuration: Configuration, changes: Iterable[Membersh
     draft = _ConfigurationDraft(configuration)
     draft.apply(changes)
     after = draft.to_configuration()
-    if len(set(configuration.voters) ^ set(after.voters)) > 1:
+    changed_voters = set(configuration.voters) ^ set(after.voters)
+    if len(changed_voters) > 1:
         raise ChangeRefused(
             "more than one voter would change at once. Use joint consensus, or make one change at a time"
         )
@@ -103,25 +104,29 @@ def with_preferred_leaders(configuration: Configuration, nodes: Sequence[NodeId]
             raise ChangeRefused(f"node {node} is not a member, so it cannot be preferred. Add it first")
         if node in configuration.witnesses:
             raise ChangeRefused(f"node {node} is a witness and never leads. Prefer a node that stores data")
-    return msgspec.structs.replace(configuration, preferred=tuple(dict.fromkeys(nodes)))
+    without_duplicates = tuple(dict.fromkeys(nodes))
+    return msgspec.structs.replace(configuration, preferred=without_duplicates)
 
 
 def needs_joint(configuration: Configuration, changes: Iterable[MembershipChange]) -> bool:
     """Return whether more than one voter would change, which requires joint consensus."""
     draft = _ConfigurationDraft(configuration)
     draft.apply(changes)
-    return len(set(configuration.voters) ^ draft.voters) > 1
+    changed_voters = set(configuration.voters) ^ draft.voters
+    return len(changed_voters) > 1
 
 
 def check_ids_not_reused(configuration: Configuration, changes: Iterable[MembershipChange]) -> None:
     """Raise ChangeRefused if a node ID would be reused. Votes cast under that ID may be on a lost disk."""
     members = set(configuration.members())
     highest = max([configuration.highest_id, *members])
-    removed: set[NodeId] = set()
+    removed_now: set[NodeId] = set()
     for change in changes:
         if change.kind is ChangeKind.REMOVE:
-            removed.add(change.node)
-        elif change.node in removed or (change.node not in members and NO_NODE < change.node <= highest):
+            removed_now.add(change.node)
+            continue
+        was_removed_earlier = change.node not in members and NO_NODE < change.node <= highest
+        if was_removed_earlier or change.node in removed_now:
             raise ChangeRefused(
                 f"node {change.node} was a member before, and IDs are never reused. Use {highest + 1} or higher"
             )
@@ -131,8 +136,10 @@ class _ConfigurationDraft:
     """A mutable configuration to which changes are applied."""
 
     def __init__(self, before: Configuration) -> None:
-        self.voters, self.outgoing = set(before.voters), set(before.outgoing)
-        self.learners, self.learners_next = set(before.learners), set(before.learners_next)
+        self.voters = set(before.voters)
+        self.outgoing = set(before.outgoing)
+        self.learners = set(before.learners)
+        self.learners_next = set(before.learners_next)
         self.auto_leave = before.auto_leave
         self.witnesses = set(before.witnesses)  # includes witnesses that these changes remove
         # The other members, also including removed ones.
@@ -141,6 +148,7 @@ class _ConfigurationDraft:
         self.highest_id = max([before.highest_id, *before.members()])
 
     def apply(self, changes: Iterable[MembershipChange]) -> None:
+        """Take each changed node out of its current role, then give it the new one unless it is removed."""
         for change in changes:
             node = change.node
             if node == NO_NODE:
@@ -151,23 +159,28 @@ class _ConfigurationDraft:
                 self.preferred = [other for other in self.preferred if other != node]
                 continue
             self._record_witness_status(node, witness=change.kind is ChangeKind.ADD_WITNESS)
-            if change.kind is not ChangeKind.ADD_LEARNER:
+            if change.kind is not ChangeKind.ADD_LEARNER:  # a witness is a voter too
                 self.voters.add(node)
-            elif node in self.outgoing:
+            elif node in self.outgoing:  # a demoted voter votes until joint consensus ends (invariant 3)
                 self.learners_next.add(node)
             else:
                 self.learners.add(node)
 
     def _record_witness_status(self, node: NodeId, *, witness: bool) -> None:
-        if node in (self.non_witness_nodes if witness else self.witnesses):
-            raise ChangeRefused(
-                f"node {node} is {'not a witness' if witness else 'a witness'}, and that cannot change. "
-                "Remove it and add a node with a new ID"
-            )
-        (self.witnesses if witness else self.non_witness_nodes).add(node)
+        """Record an added node, and whether it is a witness. Raise ChangeRefused if that would change for a member."""
+        remedy = "Remove it and add a node with a new ID"
+        if witness:
+            if node in self.non_witness_nodes:
+                raise ChangeRefused(f"node {node} is not a witness, and that cannot change. {remedy}")
+            self.witnesses.add(node)
+        else:
+            if node in self.witnesses:
+                raise ChangeRefused(f"node {node} is a witness, and that cannot change. {remedy}")
+            self.non_witness_nodes.add(node)
         self.highest_id = max(self.highest_id, node)
 
     def to_configuration(self) -> Configuration:
+        """Return the finished configuration. Raise ChangeRefused if a quorum could lack a voter that stores data."""
         if not self.voters:
             raise ChangeRefused("no voter would be left. Add another voter first")
         if self.voters <= self.witnesses:
@@ -179,13 +192,14 @@ class _ConfigurationDraft:
                 "witnesses alone would be a majority and could commit entries that no node stores. Add a voter that "
                 "stores data first"
             )
+        remaining_witnesses = self.witnesses & (self.voters | self.outgoing)
         return Configuration(
             voters=tuple(sorted(self.voters)),
             outgoing=tuple(sorted(self.outgoing)),
             learners=tuple(sorted(self.learners)),
             learners_next=tuple(sorted(self.learners_next)),
             auto_leave=self.auto_leave,
-            witnesses=tuple(sorted(self.witnesses & (self.voters | self.outgoing))),
+            witnesses=tuple(sorted(remaining_witnesses)),
             highest_id=self.highest_id,
             preferred=tuple(self.preferred),
         )
@@ -223,22 +237,41 @@ def decode_configuration(data: bytes) -> Configuration:
 
 def check(configuration: Configuration) -> None:
     """Verify the module's invariants. The AssertionError names the violated one."""
-    c = configuration
-    for ids in (c.voters, c.outgoing, c.learners, c.learners_next, c.witnesses):
+    for ids in (
+        configuration.voters,
+        configuration.outgoing,
+        configuration.learners,
+        configuration.learners_next,
+        configuration.witnesses,
+    ):
         assert list(ids) == sorted(set(ids)), "1: IDs are strictly increasing"
         assert NO_NODE not in ids, "1: no ID is NO_NODE"
-    voters, outgoing, witnesses = set(c.voters), set(c.outgoing), set(c.witnesses)
-    assert not set(c.learners) & (voters | outgoing), "2: no learner votes"
-    assert not set(c.learners_next) & (voters | set(c.learners)), "2: a node that will become a learner is not one yet"
-    assert set(c.learners_next) <= outgoing, "3: a node that will become a learner votes until then"
-    assert c.is_joint or not (c.learners_next or c.auto_leave), "4: nothing is pending outside joint consensus"
+
+    voters = set(configuration.voters)
+    outgoing = set(configuration.outgoing)
+    learners = set(configuration.learners)
+    learners_next = set(configuration.learners_next)
+    assert learners.isdisjoint(voters | outgoing), "2: no learner votes"
+    assert learners_next.isdisjoint(voters | learners), "2: a node that will become a learner is not one yet"
+    assert learners_next <= outgoing, "3: a node that will become a learner votes until then"
+    if not configuration.is_joint:
+        assert not learners_next, "4: nothing is pending outside joint consensus"
+        assert not configuration.auto_leave, "4: nothing is pending outside joint consensus"
+
+    witnesses = set(configuration.witnesses)
     assert witnesses <= voters | outgoing, "5: witnesses vote"
-    assert not voters or voters - witnesses, "5: some voter can lead"
-    assert not outgoing or outgoing - witnesses, "5: some voter in the outgoing half can lead"
+    if voters:
+        assert voters - witnesses, "5: some voter can lead"
+    if outgoing:
+        assert outgoing - witnesses, "5: some voter in the outgoing half can lead"
     assert not witnesses_are_majority(voters, witnesses), "5: every majority holds the data"
     assert not witnesses_are_majority(outgoing, witnesses), "5: every majority of the outgoing half holds the data"
-    members = set(c.members())
-    assert not c.highest_id or c.highest_id >= max(members, default=NO_NODE), "6: no member above highest_id"
-    assert len(set(c.preferred)) == len(c.preferred), "7: preferred nodes are unique"
-    assert set(c.preferred) <= members - witnesses, "7: only members that can lead are preferred"
-    assert voters or not members, "8: a group has voters"
+
+    members = set(configuration.members())
+    if configuration.highest_id != NO_NODE:  # it is unset until the first change
+        assert configuration.highest_id >= max(members, default=NO_NODE), "6: no member above highest_id"
+    preferred = set(configuration.preferred)
+    assert len(preferred) == len(configuration.preferred), "7: preferred nodes are unique"
+    assert preferred <= members - witnesses, "7: only members that can lead are preferred"
+    if members:
+        assert voters, "8: a group has voters"

@@ -14,7 +14,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from rayraft.raft.elections import Elections
-from rayraft.raft.leader import NO_LOG_TIME, NO_SILENCE, LeaderRole
+from rayraft.raft.leader import LeaderRole
 from rayraft.raft.lease import NEVER, StalenessBound
 from rayraft.raft.log import HistoryForked, LogReader, RaftLog
 from rayraft.raft.membership import (
@@ -32,7 +32,9 @@ from rayraft.raft.ready import LogClock, NotLeader, RaftConfig, Ready, Role
 from rayraft.raft.repairs import Hold, Repair, encode_repair
 from rayraft.raft.types import (
     NO_INDEX,
+    NO_LOG_TIME,
     NO_NODE,
+    NO_SILENCE,
     AnyMessage,
     AppendEntries,
     AppendResponse,

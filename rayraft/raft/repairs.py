@@ -71,40 +71,48 @@ class Repairs:
             self.append(entry)
 
     def append(self, entry: Entry) -> None:
+        """Track ``entry`` if it is a repair or a hold, which is a no-op with data. Ignore any other entry."""
         if not entry.data:  # witnesses store both kinds without data
             return
         if entry.kind is EntryKind.REPAIR:
-            target = self._target_by_repair_index[entry.index] = decode_repair(entry.data).index
+            target = decode_repair(entry.data).index
+            self._target_by_repair_index[entry.index] = target
         elif entry.kind is EntryKind.NOOP:
-            hold = self.holds[entry.index] = _hold_decoder.decode(entry.data)
+            hold = _hold_decoder.decode(entry.data)
             target = hold.index
+            self.holds[entry.index] = hold
         else:
             return
         self.lowest_target_index = min(self.lowest_target_index, target)
 
     def truncate(self, first: int) -> None:
         """Drop the repairs and holds at index ``first`` and later, whose entries have been truncated."""
-        self._target_by_repair_index = {at: entry for at, entry in self._target_by_repair_index.items() if at < first}
+        self._target_by_repair_index = {at: target for at, target in self._target_by_repair_index.items() if at < first}
         self.holds = {at: hold for at, hold in self.holds.items() if at < first}
-        targets = [*self._target_by_repair_index.values(), *(hold.index for hold in self.holds.values())]
+        targets = list(self._target_by_repair_index.values())
+        targets += [hold.index for hold in self.holds.values()]
         self.lowest_target_index = min(targets, default=UNBOUNDED_INDEX)
 
     def is_undecided(self, index: int, commit: int) -> bool:
         """Return whether the entry at ``index`` must wait, because it is held or its repair is not committed."""
-        return any(hold.index == index and at >= commit for at, hold in self.holds.items()) or any(
-            target == index and at > commit for at, target in self._target_by_repair_index.items()
-        )
+        for hold_index, hold in self.holds.items():
+            if hold.index == index and hold_index >= commit:  # a hold lasts until the entry after it is committed
+                return True
+        return any(target == index and at > commit for at, target in self._target_by_repair_index.items())
 
     def committed_repair_indexes(self, index: int, commit: int) -> list[int]:
         """Return the indexes of the committed repairs of the entry at ``index``."""
-        return [at for at, entry in self._target_by_repair_index.items() if entry == index and at <= commit]
+        return [at for at, target in self._target_by_repair_index.items() if target == index and at <= commit]
 
     def last_repair_up_to(self, index: int) -> int:
         """Return the index of the last repair that targets any entry up to ``index``, or 0."""
-        return max((at for at, entry in self._target_by_repair_index.items() if entry <= index), default=0)
+        return max((at for at, target in self._target_by_repair_index.items() if target <= index), default=0)
 
     def safe_commit_index(self, commit: int, last: int) -> int:
         """Cap ``commit`` for a node whose log ends at ``last``, so it applies no entry without its repairs."""
         if commit < self.lowest_target_index:
             return commit
-        return min([commit, *(entry - 1 for at, entry in self._target_by_repair_index.items() if at > last)])
+        for repair_index, target in self._target_by_repair_index.items():
+            if repair_index > last:  # the node lacks this repair, so it must stop before the target
+                commit = min(commit, target - 1)
+        return commit

@@ -17,6 +17,8 @@ NodeId: TypeAlias = int
 NO_NODE: NodeId = 0
 NO_INDEX = 0
 NO_TERM = 0
+NO_SILENCE = 0.0  # the `Heartbeat.silence` that does not request quiescence
+NO_LOG_TIME = 0  # the `Heartbeat.time` of a leader that does not know the log time
 
 
 class EntryKind(enum.IntEnum):

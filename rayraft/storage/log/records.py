@@ -41,9 +41,9 @@ class LogStartRecord(msgspec.Struct, frozen=True, array_like=True):
 class HardStateRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The `HardState` plus the sequence number of its write. Every write ends with this record.
 
-    ``synced`` is the last write known to be synced before this one (see `tail`). ``log`` is the `log_id_for_disk`,
-    needed because blocks of a deleted log can reappear in another log's files. Older versions of rayraft neither write
-    nor read these three numbers.
+    ``synced`` is the last write known to be synced before this one (see `torn_tail`). ``log`` is the
+    `log_id_for_disk`, needed because blocks of a deleted log can reappear in another log's files. Older versions of
+    rayraft neither write nor read these three numbers.
     """
 
     term: int
@@ -84,12 +84,14 @@ def log_id_for_disk(owner: str) -> int:
 def pack(key: bytes, record: Any) -> bytes:
     """Return the bytes to store under ``key``."""
     payload = _encode(record)
-    return zlib.crc32(payload, zlib.crc32(key)).to_bytes(_CRC_BYTES, "big") + payload
+    checksum = zlib.crc32(payload, zlib.crc32(key))  # of the key followed by the payload
+    return checksum.to_bytes(_CRC_BYTES, "big") + payload
 
 
 def unpack(key: bytes, value: bytes) -> memoryview:
     """Return the payload stored under ``key`` without copying it. Raises BadRecord."""
     payload = memoryview(value)[_CRC_BYTES:]
-    if zlib.crc32(payload, zlib.crc32(key)) != int.from_bytes(value[:_CRC_BYTES], "big"):
+    stored_checksum = int.from_bytes(value[:_CRC_BYTES], "big")
+    if zlib.crc32(payload, zlib.crc32(key)) != stored_checksum:
         raise BadRecord(f"the record at key {key.hex()} fails its checksum")
     return payload

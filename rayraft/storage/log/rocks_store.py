@@ -45,6 +45,8 @@ from rayraft.storage.space import disk_failed_error, path_exists, translate_disk
 T = TypeVar("T")
 _STORE_CLOSED_MESSAGE = "the store is closed"
 WAL_CHECK_INTERVAL = 128  # writes between checks for a new write-ahead log (`preallocate_wal`)
+_WHOLE_LOG = 1  # the index that DamagedLog reports if no entry can be trusted
+_UNNUMBERED = 0  # the `HardStateRecord.number` of a write by an older version
 
 
 class RocksLogStore:
@@ -94,25 +96,35 @@ class RocksLogStore:
         DiskFailed.
         """
         self._path = Path(path)
-        self._fsync, self._check_directory_ownership = fsync, fence
-        self._failure: str | None = None
+        self._fsync = fsync
+        self._check_directory_ownership = fence
+        self._failure: str | None = None  # why the store accepts no more writes
         self._log_id = records.log_id_for_disk(owner)
-        self._log_start = LogStartRecord(records.LOG_FORMAT_VERSION, owner, SnapshotMeta(configuration=initial), 1, 0)
+
+        # The state of an empty log. `_load` replaces it with what is stored.
+        empty_snapshot = SnapshotMeta(configuration=initial)
+        self._log_start = LogStartRecord(records.LOG_FORMAT_VERSION, owner, empty_snapshot, first=1, base_term=0)
         self._last_index = 0
         self._hard_state = HardState()
         # (index, kind) of entries of `CONFIGURATION_AND_REPAIR_KINDS`, including old ones.
         self._configuration_and_repair_entries: list[tuple[int, int]] = []
-        self._last_written_point = self._last_synced_point = SyncPoint(0, 1, 0)
+        self._last_written_point = SyncPoint(sequence_number=0, lowest_written_index=1, last_index=0)
+        self._last_synced_point = self._last_written_point
         # RocksDB's latest sequence number; may exceed ``_last_written_point`` after a power loss.
         self._rocksdb_sequence = 0
         self._write_count = 0
+
+        # Syncs.
         self._wake = wake
         self._sync_thread: SyncThread | None = None
         self._has_unfinished_sync = False
         self._background_sync_seconds = 0.0
         # Its first item gets `sequence_number` after each sync, before anything is acknowledged (`host_watermark`).
         self.host_watermark: MutableSequence[int] = [0]
-        watermark_path, database = self._path / "acknowledged", self._path / "rocksdb"
+
+        # Open the lock, the watermark and the database. If one fails, `undo` releases the earlier ones.
+        watermark_path = self._path / "acknowledged"
+        database = self._path / "rocksdb"
         with ExitStack() as undo:
             with translate_disk_errors(watermark_path):
                 self._lock = self._lock_directory(create)  # lock before reading: another store may be writing
@@ -121,7 +133,8 @@ class RocksLogStore:
                 undo.callback(self._sync_watermark.close)
             with translate_disk_errors(self._path):
                 watermark = self._sync_watermark.read()
-                fresh = create and watermark is not None and watermark.sequence_number == 0
+                has_never_synced = watermark is not None and watermark.sequence_number == 0
+                fresh = create and has_never_synced  # the log is new, or a crash has interrupted its creation
                 if fresh:
                     make_directory(database)
                 self._db: Rdict = open_database(database, owner, watermark, create=fresh)
@@ -167,10 +180,13 @@ class RocksLogStore:
         """See `LogStore`. Raises DamagedLog if a record is corrupt, or DiskFailed if one cannot be read."""
         if low >= high:
             return []
-        if low < self._log_start.first or high - 1 > self._last_index:
-            raise KeyError(low if low < self._log_start.first else high - 1)
+        if low < self._log_start.first:
+            raise KeyError(low)
+        if high - 1 > self._last_index:
+            raise KeyError(high - 1)
         entries: list[Entry] = []
-        index, total = low, 0
+        index = low
+        total_bytes = 0
         cursor = None
         try:
             cursor = self._db.iter()
@@ -178,11 +194,11 @@ class RocksLogStore:
             while index < high:
                 key = entry_key(index)
                 if not cursor.valid() or cursor.key() != key:
-                    cursor.status()
+                    cursor.status()  # raises if a read error has stopped the cursor
                     raise BadRecord(f"entry {index} is missing")
                 entry = records.decode_entry(unpack(key, cursor.value()))
-                total += entry.size
-                if total > max_bytes and entries:
+                total_bytes += entry.size
+                if total_bytes > max_bytes and entries:  # the first entry is returned whatever its size
                     break
                 entries.append(entry)
                 index += 1
@@ -200,53 +216,64 @@ class RocksLogStore:
         return self._indexes_of_entry_kind(EntryKind.REPAIR)
 
     def _indexes_of_entry_kind(self, entry_kind: EntryKind) -> list[int]:
-        return [
-            index
-            for index, kind in self._entries_above_snapshot(self._configuration_and_repair_entries)
-            if kind == entry_kind
-        ]
+        """Return the indexes of the configurations, or of the repairs, after the snapshot."""
+        above_snapshot = self._entries_above_snapshot(self._configuration_and_repair_entries)
+        return [index for index, kind in above_snapshot if kind == entry_kind]
 
     def _entries_above_snapshot(self, indexed: list[tuple[int, int]]) -> list[tuple[int, int]]:
-        return [item for item in indexed if item[0] > self._log_start.snapshot.index]
+        """Return the (index, kind) pairs of ``indexed`` that the snapshot does not cover."""
+        return [(index, kind) for index, kind in indexed if index > self._log_start.snapshot.index]
 
     # --- writing ------------------------------------------------------------------------------------------------------
 
     def write(self, hard_state: HardState | None, entries: Sequence[Entry]) -> None:
-        """See `LogStore`. Raises DiskFailed, or ValueError before writing anything that violates an invariant."""
-        low = entries[0].index if entries else self._last_index + 1
-        if not self._log_start.snapshot.index < low <= self._last_index + 1:
+        """Write ``hard_state`` and ``entries`` in one batch, without a sync. The log then ends with ``entries``.
+
+        See `LogStore`. Raises DiskFailed, or ValueError before writing anything that violates an invariant.
+        """
+        first = entries[0].index if entries else self._last_index + 1
+        if not self._log_start.snapshot.index < first <= self._last_index + 1:
             raise ValueError(
-                f"entry {low} does not continue the log after {self._log_start.snapshot.index}..{self._last_index}"
+                f"entry {first} does not continue the log after {self._log_start.snapshot.index}..{self._last_index}"
             )
         if hard_state is None and not entries:
             return
+
+        # The configurations and repairs that the log has after this write. Most logs have none to filter.
+        tracked = self._configuration_and_repair_entries
+        if tracked:
+            tracked = [(index, kind) for index, kind in tracked if index < first]
+
         batch = WriteBatch(raw_mode=True)
-        last = low - 1
-        indexed = self._configuration_and_repair_entries and [
-            item for item in self._configuration_and_repair_entries if item[0] < low
-        ]
+        last = first - 1
         for entry in entries:
             last += 1
             if entry.kind in CONFIGURATION_AND_REPAIR_KINDS:
-                indexed.append((last, entry.kind))
+                tracked.append((last, entry.kind))
             if entry.index != last:
                 raise ValueError(f"expected entry {last}, got {entry.index}")
             key = entry_key(last)
             batch.put(key, pack(key, entry))
-        if last < self._last_index:
+        if last < self._last_index:  # the entries replace a longer suffix, whose rest must go
             batch.delete_range(entry_key(last + 1), entry_key(self._last_index + 1))
+
         state = self._hard_state if hard_state is None else hard_state
-        if state.commit > last or (entries and entries[-1].term > state.term):
-            raise ValueError(f"{state} does not allow a log that ends at {entries[-1:] or last}")
-        self._put(batch, state, low, last)
-        self._last_index, self._configuration_and_repair_entries = last, indexed
+        has_entry_of_later_term = bool(entries) and entries[-1].term > state.term
+        if state.commit > last or has_entry_of_later_term:  # invariant 2
+            log_end = entries[-1:] if entries else last
+            raise ValueError(f"{state} does not allow a log that ends at {log_end}")
+        self._put(batch, state, first, last)
+        self._last_index = last
+        self._configuration_and_repair_entries = tracked
 
     def sync(self, then: Callable[[], None] | None = None) -> None:
+        """Make all earlier writes durable, call ``then``, and record the sync in the watermark. Raises DiskFailed."""
         if self._failure is not None:
             self._raise_failure()
         written = self._last_written_point
         try:
-            if self._has_unfinished_sync and self._sync_thread is not None:  # it covers all writes (7)
+            if self._has_unfinished_sync and self._sync_thread is not None:
+                # The background sync covers all writes (invariant 7), so waiting for it is enough.
                 self._has_unfinished_sync = False
                 self._background_sync_seconds = self._sync_thread.wait()
             elif self._fsync:
@@ -255,7 +282,7 @@ class RocksLogStore:
             raise self._record_disk_failure("sync", error) from error
         if self._check_directory_ownership is not None:
             self._check_directory_ownership()
-        self.host_watermark[0] = written.sequence_number
+        self.host_watermark[0] = written.sequence_number  # a one-item buffer that the store's owner supplies
         if then is not None:  # callers wait only for the log sync, not for the watermark
             then()
         try:
@@ -277,6 +304,7 @@ class RocksLogStore:
         return self._has_unfinished_sync and self._sync_thread is not None and not self._sync_thread.is_done
 
     def finish_sync(self) -> float:
+        """Wait for the background sync, if any. Return the duration of the last one in seconds. Raises DiskFailed."""
         if self._failure is not None:
             self._raise_failure()
         if self._has_unfinished_sync:
@@ -302,11 +330,12 @@ class RocksLogStore:
         if drop_below > self._log_start.first:
             batch.delete_range(entry_key(self._log_start.first), entry_key(drop_below))
         batch.put(LOG_START_KEY, pack(LOG_START_KEY, anchor))
-        self._put(batch, state, min(last, self._last_index) + 1, last)
-        self._log_start, self._last_index = anchor, last
-        self._configuration_and_repair_entries = [
-            item for item in self._entries_above_snapshot(self._configuration_and_repair_entries) if item[0] <= last
-        ]
+        lowest_written_index = min(last, self._last_index) + 1  # no entry is written, so the one after those that stay
+        self._put(batch, state, lowest_written_index, last)
+        self._log_start = anchor
+        self._last_index = last
+        above_snapshot = self._entries_above_snapshot(self._configuration_and_repair_entries)
+        self._configuration_and_repair_entries = [(index, kind) for index, kind in above_snapshot if index <= last]
         self.sync()
 
     def close(self) -> None:
@@ -317,56 +346,63 @@ class RocksLogStore:
             with suppress(Exception):  # nothing that this sync covers has been acknowledged
                 self.finish_sync()
             self._sync_thread.close()
-        failed, self._failure = self._failure, _STORE_CLOSED_MESSAGE
+        had_failed = self._failure is not None
+        self._failure = _STORE_CLOSED_MESSAGE
         self._sync_watermark.close()
         try:
             self._db.close()
         except Exception as error:
-            if failed is None:
+            if not had_failed:  # otherwise the caller already knows the first error
                 raise DiskFailed(f"{self._path}: close failed: {error}") from error
         finally:
             self._lock.release()
 
     def check(self) -> None:
         """Raise AssertionError or DamagedLog unless the invariants hold. Reads the whole log."""
-        result = self._scan()
-        assert result.last_index == self._last_index, (
-            f"the log ends at {result.last_index}, not at {self._last_index} (3)"
+        scanned = self._scan()
+        assert scanned.last_index == self._last_index, (
+            f"the log ends at {scanned.last_index}, not at {self._last_index} (3)"
         )
-        known = self._entries_above_snapshot(self._configuration_and_repair_entries)
-        assert self._entries_above_snapshot(result.configuration_and_repair_entries) == known, (
-            "the configurations or repairs differ (3)"
-        )
-        assert self._get(LOG_START_KEY, records.decode_log_start, 1) == self._log_start, "the anchor differs (3)"
-        stored = self._get(HARD_STATE, records.decode_hard_state_record, 1)
+        tracked = self._entries_above_snapshot(self._configuration_and_repair_entries)
+        found = self._entries_above_snapshot(scanned.configuration_and_repair_entries)
+        assert found == tracked, "the configurations or repairs differ (3)"
+
+        anchor = self._get(LOG_START_KEY, records.decode_log_start, _WHOLE_LOG)
+        assert anchor == self._log_start, "the anchor differs (3)"
+
+        last_write = self._last_written_point.sequence_number
+        stored = self._get(HARD_STATE, records.decode_hard_state_record, _WHOLE_LOG)
         assert stored is not None, "the hard state is missing (3)"
         assert stored.hard_state == self._hard_state, f"the hard state is {stored}, not {self._hard_state} (3)"
-        assert stored.number in (0, self._last_written_point.sequence_number), (
+        assert stored.number in (_UNNUMBERED, last_write), (
             f"the last write is {stored.number}, not {self._last_written_point} (3)"
         )
+
         watermark = self._sync_watermark.read()
         assert self._rocksdb_sequence == self._db.latest_sequence_number(), "RocksDB's sequence number differs (3)"
         assert watermark is not None, "the watermark is damaged (4)"
-        assert watermark.sequence_number <= self._last_written_point.sequence_number, (
-            "the watermark is ahead of the log (4)"
-        )
-        check_bounds(self, result.last_term)
+        assert watermark.sequence_number <= last_write, "the watermark is ahead of the log (4)"
+        check_bounds(self, scanned.last_term)
 
     def verify_metadata(self) -> None:
         """Reread the log start, hard state and sync watermark. Raises DamagedLog if they have changed on disk."""
-        if (anchor := self._get(LOG_START_KEY, records.decode_log_start, 1)) != self._log_start:
-            raise self._damage_error(1, f"the record of where the log begins is {anchor} instead of {self._log_start}")
-        state = self._get(HARD_STATE, records.decode_hard_state_record, self._last_index + 1)
+        anchor = self._get(LOG_START_KEY, records.decode_log_start, _WHOLE_LOG)
+        if anchor != self._log_start:
+            reason = f"the record of where the log begins is {anchor} instead of {self._log_start}"
+            raise self._damage_error(_WHOLE_LOG, reason)
+        past_end = self._last_index + 1  # the index to report for damage that spares the entries
+        state = self._get(HARD_STATE, records.decode_hard_state_record, past_end)
         if state is None or state.hard_state != self._hard_state:
-            raise self._damage_error(self._last_index + 1, f"term and vote are {state} instead of {self._hard_state}")
+            raise self._damage_error(past_end, f"term and vote are {state} instead of {self._hard_state}")
         with translate_disk_errors(self._path, "reading the watermark file"):
             watermark = self._sync_watermark.read()
         if watermark is None:
-            raise self._damage_error(self._last_index + 1, "the watermark file fails its checksum")
+            raise self._damage_error(past_end, "the watermark file fails its checksum")
 
     # --- opening ------------------------------------------------------------------------------------------------------
 
     def _lock_directory(self, create: bool) -> DirectoryLock:
+        """Lock the log's directory. If it is missing, make it with ``create``, or else raise LostDisk."""
         if not path_exists(self._path):
             if not create:
                 raise self._lost_disk_error()
@@ -378,7 +414,7 @@ class RocksLogStore:
         if path_exists(path):
             return SyncWatermark(path)
         if path_exists(database):
-            raise self._damage_error(1, f"the watermark file {path.name} is missing")
+            raise self._damage_error(_WHOLE_LOG, f"the watermark file {path.name} is missing")
         if not create:
             raise self._lost_disk_error()
         return SyncWatermark.create(path)
@@ -390,13 +426,41 @@ class RocksLogStore:
         )
 
     def _load(self, watermark: SyncPoint | None, fresh: bool) -> None:
+        """Read and verify the stored log. If there is none and ``fresh`` allows it, write an empty one."""
         self._rocksdb_sequence = self._db.latest_sequence_number()
-        anchor = self._get(LOG_START_KEY, records.decode_log_start, 1)
+        anchor = self._get(LOG_START_KEY, records.decode_log_start, _WHOLE_LOG)
         if anchor is None:
             if not fresh:
-                raise self._damage_error(1, "the record of where the log begins is missing")
+                raise self._damage_error(_WHOLE_LOG, "the record of where the log begins is missing")
             self._write_log_bounds(self._log_start, self._hard_state, drop_below=1, last=0)
             return
+        self._check_format_and_owner(anchor)
+        self._log_start = anchor
+
+        scanned = self._scan()
+        self._last_index = scanned.last_index
+        self._configuration_and_repair_entries = scanned.configuration_and_repair_entries
+
+        past_end = self._last_index + 1  # the index to report for damage that spares the entries
+        stored = self._get(HARD_STATE, records.decode_hard_state_record, past_end)
+        if stored is None:
+            raise self._damage_error(past_end, "the record of term and vote is missing")
+        self._hard_state = stored.hard_state
+
+        last_write = stored.number
+        if last_write == _UNNUMBERED:
+            last_write = self._rocksdb_sequence
+        self._check_watermark(watermark, last_write)
+        try:
+            check_bounds(self, scanned.last_term)
+        except AssertionError as error:
+            raise self._damage_error(past_end, str(error)) from error
+        # RocksDB flushes recovered writes to a synced table while opening, so everything read is durable.
+        self._last_written_point = SyncPoint(last_write, lowest_written_index=past_end, last_index=self._last_index)
+        self.sync()
+
+    def _check_format_and_owner(self, anchor: LogStartRecord) -> None:
+        """Raise StorageError if the stored log has another format, or WrongDirectory if it is another disk's."""
         if anchor.format != records.LOG_FORMAT_VERSION:
             raise StorageError(
                 f"{self._path} has format {anchor.format}, but this version of rayraft reads format "
@@ -407,23 +471,6 @@ class RocksLogStore:
                 f"{self._path} holds the log of disk {anchor.owner!r}, not {self._log_start.owner!r}, so it came from "
                 "another data directory. Move it back"
             )
-        self._log_start = anchor
-        result = self._scan()
-        self._last_index = result.last_index
-        self._configuration_and_repair_entries = result.configuration_and_repair_entries
-        stored = self._get(HARD_STATE, records.decode_hard_state_record, self._last_index + 1)
-        if stored is None:
-            raise self._damage_error(self._last_index + 1, "the record of term and vote is missing")
-        self._hard_state = stored.hard_state
-        last_write = stored.number or self._rocksdb_sequence
-        self._check_watermark(watermark, last_write)
-        try:
-            check_bounds(self, result.last_term)
-        except AssertionError as error:
-            raise self._damage_error(self._last_index + 1, str(error)) from error
-        # RocksDB flushes recovered writes to a synced table while opening, so everything read is durable.
-        self._last_written_point = SyncPoint(last_write, self._last_index + 1, self._last_index)
-        self.sync()
 
     def _check_watermark(self, watermark: SyncPoint | None, last_write: int) -> None:
         """Raise DamagedLog if a synced write is missing."""
@@ -432,13 +479,15 @@ class RocksLogStore:
                 self._last_index + 1, "the watermark file fails its checksum: synced entries may be missing"
             )
         if last_write < watermark.sequence_number:
+            first_suspect_index = min(watermark.lowest_written_index, self._last_index + 1)
             raise self._damage_error(
-                min(watermark.lowest_written_index, self._last_index + 1),
+                first_suspect_index,
                 f"writes {last_write + 1}..{watermark.sequence_number} had been synced but are missing; the log was "
                 f"acknowledged up to index {watermark.last_index} but ends at {self._last_index}",
             )
 
     def _scan(self) -> ScanResult:
+        """Read and verify every entry. Raises DamagedLog or DiskFailed."""
         try:
             return scan(self._db, self._log_start)
         except DamagedEntry as bad:
@@ -449,44 +498,52 @@ class RocksLogStore:
     # --- disk access --------------------------------------------------------------------------------------------------
 
     def _get(self, key: bytes, decode: Callable[[memoryview], T], index: int) -> T | None:
-        """Return the record at ``key``. Raises DamagedLog, reporting ``index``, if it is corrupt."""
+        """Return the record at ``key``, or None. Raises DamagedLog, reporting ``index``, if it is corrupt."""
         try:
             value: bytes | None = self._db.get(key)
-            return None if value is None else decode(unpack(key, value))
+            if value is None:
+                return None
+            return decode(unpack(key, value))
         except Exception as error:
             raise self._read_error(index, error) from error
 
-    def _put(self, batch: WriteBatch, state: HardState, low: int, last: int) -> None:
-        """Write ``batch`` with the hard state as its last record, which crash recovery (`tail`) searches for."""
-        if self._has_unfinished_sync:
+    def _put(self, batch: WriteBatch, state: HardState, lowest_written_index: int, last_index: int) -> None:
+        """Write ``batch`` with the hard state as its last record, which crash recovery (`torn_tail`) searches for.
+
+        The batch changes the log from ``lowest_written_index`` on, and leaves it ending at ``last_index``.
+        """
+        if self._has_unfinished_sync:  # invariant 7
             self.finish_sync()
         if self._failure is not None:
             self._raise_failure()
         if self._check_directory_ownership is not None:
             self._check_directory_ownership()
-        written = self._last_written_point
-        number = self._rocksdb_sequence + len(batch) + 1
-        stored = HardStateRecord(
-            state.term, state.vote, state.commit, number, self._last_synced_point.sequence_number, self._log_id
-        )
-        batch.put(HARD_STATE, pack(HARD_STATE, stored))
+
+        # RocksDB numbers every operation in a batch, and the hard state is one more.
+        sequence_number = self._rocksdb_sequence + len(batch) + 1
+        last_synced = self._last_synced_point.sequence_number
+        record = HardStateRecord(state.term, state.vote, state.commit, sequence_number, last_synced, self._log_id)
+        batch.put(HARD_STATE, pack(HARD_STATE, record))
         try:
             self._db.write(batch)
         except Exception as error:
             raise self._record_disk_failure("write", error) from error
-        self._rocksdb_sequence = number
-        self._last_written_point = SyncPoint(
-            number, low if written is self._last_synced_point else min(low, written.lowest_written_index), last
-        )
+
+        self._rocksdb_sequence = sequence_number
+        previous = self._last_written_point
+        if previous is not self._last_synced_point:  # the next sync covers the previous write too
+            lowest_written_index = min(lowest_written_index, previous.lowest_written_index)
+        self._last_written_point = SyncPoint(sequence_number, lowest_written_index, last_index)
         self._hard_state = state
         self._write_count += 1
-        if not self._write_count % WAL_CHECK_INTERVAL:
+        if self._write_count % WAL_CHECK_INTERVAL == 0:
             preallocate_wal(self._path / "rocksdb")
 
     def _raise_failure(self) -> NoReturn:
         raise DiskFailed(f"{self._path}: {self._failure}; no further writes are accepted")
 
     def _record_disk_failure(self, operation: str, error: Exception) -> DiskFailed:
+        """Refuse all further writes (invariant 5), and return the exception to raise for ``error``."""
         self._failure = f"{operation} failed: {error}"
         return disk_failed_error(self._path, error, operation)
 
@@ -494,14 +551,16 @@ class RocksLogStore:
         """Return the exception to raise for an ``error`` that occurred while reading ``index``."""
         if self._failure == _STORE_CLOSED_MESSAGE:
             return StorageError(f"{self._path}: {_STORE_CLOSED_MESSAGE}")
-        return (
-            self._damage_error(index, str(error))
-            if is_corruption_error(error)
-            else disk_failed_error(self._path, error, "reading")
-        )
+        if is_corruption_error(error):
+            return self._damage_error(index, str(error))
+        return disk_failed_error(self._path, error, "reading")
 
     def _damage_error(self, index: int, reason: str) -> DamagedLog:
         return damaged_log_error(self._path, index, reason)
+
+
+_SYNC = True
+_STOP = False
 
 
 class SyncThread:
@@ -511,13 +570,15 @@ class SyncThread:
     """
 
     def __init__(self, sync: Callable[[], None], on_done: Callable[[], None]) -> None:
-        self._sync, self._on_done = sync, on_done
-        self._requests: SimpleQueue[bool] = SimpleQueue()  # False ends the thread
-        self._started: SimpleQueue[None] = SimpleQueue()
-        self._outcomes: SimpleQueue[float | BaseException] = SimpleQueue()
+        self._sync = sync
+        self._on_done = on_done
+        self._requests: SimpleQueue[bool] = SimpleQueue()  # `_SYNC` or `_STOP`
+        self._started: SimpleQueue[None] = SimpleQueue()  # one item for each sync that the thread has begun
+        self._outcomes: SimpleQueue[float | BaseException] = SimpleQueue()  # each sync's duration or exception
         self._has_thread = False
 
     def start(self) -> None:
+        """Start a sync in the thread. If no thread can be started, sync in the caller's instead."""
         if not self._has_thread:
             try:
                 threading.Thread(target=self._main, name="rayraft-sync", daemon=True).start()
@@ -525,7 +586,7 @@ class SyncThread:
                 self._run()
                 return
             self._has_thread = True
-        self._requests.put(True)
+        self._requests.put(_SYNC)
         self._started.get()  # hands over the GIL, or a busy caller would delay the sync by a switch interval
 
     @property
@@ -540,14 +601,15 @@ class SyncThread:
         return outcome
 
     def close(self) -> None:
-        self._requests.put(False)
+        self._requests.put(_STOP)
 
     def _main(self) -> None:
-        while self._requests.get():
+        while self._requests.get() is not _STOP:
             self._started.put(None)
             self._run()
 
     def _run(self) -> None:
+        """Sync once, queue the duration or the exception for `wait`, and announce that it is there."""
         begin = time.perf_counter()
         try:
             self._sync()

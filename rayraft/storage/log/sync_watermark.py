@@ -7,7 +7,7 @@ exceptions:
 
 1. The file is never ahead of the log on disk: it is written after the sync returns, and need not be synced itself.
 2. If the log ends at a lower number than the file records, synced data is missing.
-3. After a power loss the file may hold an older number. See `tail` for other evidence of how far the log was synced.
+3. After a power loss the file may hold an older number. `torn_tail` finds other evidence of how far the log was synced.
 """
 
 from __future__ import annotations
@@ -23,6 +23,8 @@ from rayraft.storage.files import write_file
 
 _SYNC_POINT_STRUCT = struct.Struct(">QQQ")
 _CRC = struct.Struct(">I")
+_FILE_BYTES = _SYNC_POINT_STRUCT.size + _CRC.size
+_CLOSED_FD = -1
 
 
 class SyncPoint(msgspec.Struct, frozen=True):
@@ -31,6 +33,9 @@ class SyncPoint(msgspec.Struct, frozen=True):
     sequence_number: int  # RocksDB's sequence number of the last operation in the last write
     lowest_written_index: int  # the lowest index written since the previous sync point
     last_index: int  # the last index of the log
+
+
+_NOTHING_SYNCED = SyncPoint(sequence_number=0, lowest_written_index=0, last_index=0)
 
 
 class SyncWatermark:
@@ -43,29 +48,32 @@ class SyncWatermark:
     @staticmethod
     def create(path: Path) -> SyncWatermark:
         """Create a watermark file that records no synced writes. Raises OSError."""
-        write_file(path, _pack(SyncPoint(0, 0, 0)))
+        write_file(path, _pack(_NOTHING_SYNCED))
         return SyncWatermark(path)
 
     def read(self) -> SyncPoint | None:
         """Return the sync point, or None if the file is damaged. An all-zero file records no synced writes."""
-        data = os.pread(self._fd, _SYNC_POINT_STRUCT.size + _CRC.size, 0)
+        data = os.pread(self._fd, _FILE_BYTES, 0)
         if not any(data):
-            return SyncPoint(0, 0, 0)
-        if len(data) < _SYNC_POINT_STRUCT.size + _CRC.size:
+            return _NOTHING_SYNCED
+        if len(data) < _FILE_BYTES:
             return None
         point = SyncPoint(*_SYNC_POINT_STRUCT.unpack_from(data))
-        return point if data == _pack(point) else None
+        if data != _pack(point):  # packing it again recomputes the checksum
+            return None
+        return point
 
     def store(self, point: SyncPoint) -> None:
         """Store ``point``. The log must already be durable up to that point. Raises OSError."""
         os.pwrite(self._fd, _pack(point), 0)
 
     def close(self) -> None:
-        if self._fd >= 0:
+        if self._fd != _CLOSED_FD:
             os.close(self._fd)
-            self._fd = -1
+            self._fd = _CLOSED_FD
 
 
 def _pack(point: SyncPoint) -> bytes:
+    """Return the contents of the file: the point, followed by its checksum."""
     data = _SYNC_POINT_STRUCT.pack(point.sequence_number, point.lowest_written_index, point.last_index)
     return data + _CRC.pack(zlib.crc32(data))

@@ -1,6 +1,6 @@
 """The format of a snapshot that consists of files: a manifest, followed on the wire by the files in its order.
 
-One file is a plain snapshot (`snapshot_format`) of the state in memory. The others are a RocksDB checkpoint.
+One file is a plain snapshot (`file_format`) of the state in memory. The others are a RocksDB checkpoint.
 """
 
 from __future__ import annotations

@@ -135,31 +135,49 @@ class RowReader:
         return list(map(self.get, keys))
 
     def scan(self, low: bytes, high: bytes, reverse: bool, limit: int, with_values: bool = True) -> Page:
+        """Return the first page of the rows in ``[low, high)``, and whether more may follow.
+
+        A page ends at ``limit`` rows or `MAX_PAGE_BYTES`. This reader returns the values even without ``with_values``.
+        """
         if self._source is None:
             return [], False
-        rows, size, bounds, cursor = list[tuple[bytes, bytes]](), 0, ReadOptions(), None
+        rows: list[tuple[bytes, bytes]] = []
+        page_bytes = 0
+        bounds = ReadOptions()
         bounds.set_iterate_upper_bound(high)  # rocksdict ignores a lower bound
+        cursor = None
         try:
-            cursor = self._source.iter(bounds) if self._cursor is None or self._is_forked else self._cursor
+            needs_new_cursor = self._cursor is None or self._is_forked
+            cursor = self._source.iter(bounds) if needs_new_cursor else self._cursor
             edge = high if reverse else low  # where the unread keys begin
             while True:
-                start, began_at = self._empty_ranges.skip(edge, reverse), time.perf_counter()
-                if start <= low if reverse else start >= high:
+                start = self._empty_ranges.skip(edge, reverse)
+                began_at = time.perf_counter()
+                is_past_end = (start <= low) if reverse else (start >= high)
+                if is_past_end:
                     break
-                if rows and start == edge:
-                    cursor.prev() if reverse else cursor.next()
-                else:
+
+                # Move to the next row. A step is enough, except at the first row and across an empty range.
+                if not rows or start != edge:
                     _seek(cursor, start, reverse)
+                elif reverse:
+                    cursor.prev()
+                else:
+                    cursor.next()
                 seconds = time.perf_counter() - began_at
                 row = cursor.value() if cursor.valid() else b""
-                if seconds >= SLOW_STEP_SECONDS * (1 + len(row) // SLOW_STEP_BYTES):
+                allowed_seconds = SLOW_STEP_SECONDS * (1 + len(row) // SLOW_STEP_BYTES)
+                if seconds >= allowed_seconds:  # the cursor has probably passed over many deleted rows
                     self._on_slow_step(start)
-                if not (cursor.valid() and low <= (key := cursor.key()) < high):
-                    cursor.status()
+
+                key = cursor.key() if cursor.valid() else None
+                if key is None or not low <= key < high:
+                    cursor.status()  # raises if a read error has stopped the cursor
                     break
                 rows.append((key, row))
-                size, edge = size + len(row), key if reverse else key + b"\0"
-                if len(rows) >= limit or size >= MAX_PAGE_BYTES:
+                page_bytes += len(row)
+                edge = key if reverse else key + b"\0"  # appending a zero byte gives the next possible key
+                if len(rows) >= limit or page_bytes >= MAX_PAGE_BYTES:
                     return rows, True
         except Exception as error:
             raise self._error(error) from None
