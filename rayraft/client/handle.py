@@ -109,6 +109,7 @@ class Handle:
         self._key = key
 
     def _arguments(self) -> HandleSettings:
+        """Return the arguments from which an equivalent handle can be built."""
         return HandleSettings(
             self._access, self._group, self._timeout_s, self._reads, self._fence, self._trace, self._chunked, self._key
         )
@@ -182,17 +183,22 @@ class Handle:
         """
         timeout_s = self._timeout_s if timeout_s is None else to_seconds(timeout_s)
         check_timeout(timeout_s)
+
         if read is None and max_staleness_s is not None:
             read = "stale"
         reads = self._reads if read is None else Reads.of(read, to_seconds(max_staleness_s))
         fence = self._fence if fence is None else _fence_string(fence)
         on_trace = self._trace if trace is None else trace_callback(trace)
+
         access = self._access
-        if durability is not None or access.durability != QUORUM:
-            durability = access.durability if durability is None else durability
+        if durability is None and access.durability != QUORUM:
+            durability = access.durability  # unchanged, but it may conflict with the new read mode
+        if durability is not None:
             check_durability(durability, reads)
             access = access.with_durability(durability)
-        chunked = self._chunked if chunked is None else chunked
+
+        if chunked is None:
+            chunked = self._chunked
         key = self._key if idempotency_key is None else IdempotencyKey.of(idempotency_key)
         check_not_chunked(key, chunked)
         return type(self)(access, self._group, timeout_s, reads, fence, on_trace, chunked, key)
@@ -200,7 +206,9 @@ class Handle:
     def _shards(self) -> list[Handle]:
         """Return a handle for each group that stores a part of the object."""
         sharded = self._arguments().redirected()
-        return [self] if sharded is None else sharded._shards()
+        if sharded is None:
+            return [self]
+        return sharded._shards()
 
     def _handle_for_topic(self, topic: str, *, exact: bool, again: bool = False) -> Handle:
         """Return the handle for the group that publishes changes to a key or key prefix.
@@ -211,16 +219,21 @@ class Handle:
             return self
         settings = self._arguments()
         client = settings.client()
-        if client.redirect is not None:
-            return client.redirect.handle(client, settings)._handle_for_topic(topic, exact=exact, again=True)
-        raise BadCall(WRONG_SHARD_MESSAGE)
+        if client.redirect is None:
+            raise BadCall(WRONG_SHARD_MESSAGE)
+        sharded = client.redirect.handle(client, settings)
+        return sharded._handle_for_topic(topic, exact=exact, again=True)
 
     def batch(self) -> Batch:
         """Return a `Batch`, which collects commands in a ``with`` block and sends them together on exit."""
-        if workflow := caller_interceptor():
+        workflow = caller_interceptor()
+        if workflow:
             return workflow.batch(self)  # type: ignore[no-any-return]
         settings = self._arguments()
-        return Batch(settings) if (sharded := settings.redirected()) is None else sharded.batch()
+        sharded = settings.redirected()
+        if sharded is not None:
+            return sharded.batch()
+        return Batch(settings)
 
     def close(self) -> None:
         """Disconnect from the group, which keeps running. Pending and later calls raise ClientClosed.
@@ -248,10 +261,12 @@ class Handle:
     def __getattr__(self, name: str) -> Method:
         if name.startswith("_"):
             raise AttributeError(name)
-        method = self.__dict__[name] = self._method(name)  # cached, so later lookups skip `__getattr__`
+        method = self._method(name)
+        self.__dict__[name] = method  # cached, so later lookups skip `__getattr__`
         return method
 
     def _method(self, name: str) -> Method:
+        """Return the object that calls the command or query ``name``. Raise AttributeError if there is none."""
         is_command = _is_command(self._group, name)
         if is_waiting(self._group, name):
             return WaitingMethod(self, name, is_command=is_command)
@@ -277,14 +292,22 @@ class Handle:
         return f"<rayraft handle of {self.name!r}>"
 
     def __reduce__(self) -> tuple[Any, ...]:
-        # Defaults are omitted, so that earlier releases can load the pickle.
-        optional: tuple[Any, ...] = (self._fence,) if self._fence else ()
-        if self._access.durability != QUORUM:
-            optional = self._fence, self._access.durability
+        """Pickle the handle as a call to `_rebuild`. Trailing defaults are omitted, so earlier releases can load it."""
+        optional: tuple[Any, ...]
         if self._key is not None:
-            optional = self._fence, self._access.durability, tuple(self._key)
-        arguments = self._group.passed(self._access.config), self._timeout_s, self._reads, *optional
-        return (_rebuild, arguments, {"_chunked": True}) if self._chunked else (_rebuild, arguments)
+            optional = (self._fence, self._access.durability, tuple(self._key))
+        elif self._access.durability != QUORUM:
+            optional = (self._fence, self._access.durability)
+        elif self._fence:
+            optional = (self._fence,)
+        else:
+            optional = ()
+        group = self._group.passed(self._access.config)
+        arguments = (group, self._timeout_s, self._reads, *optional)
+        if self._chunked:
+            state = {"_chunked": True}  # pickle sets these attributes on the rebuilt handle
+            return _rebuild, arguments, state
+        return _rebuild, arguments
 
 
 class PartHandle(Handle):
@@ -301,8 +324,10 @@ def _rebuild(
     durability: str = QUORUM,
     key: tuple[int, str] | None = None,
 ) -> Handle:
+    """Recreate a pickled handle in this process (`Handle.__reduce__`)."""
     access = group.access().with_durability(durability)
-    return Handle(access, group, timeout_s, reads, fence, key=key and IdempotencyKey(*key))
+    idempotency_key = None if key is None else IdempotencyKey(*key)
+    return Handle(access, group, timeout_s, reads, fence, key=idempotency_key)
 
 
 # A handle's public names belong to the user's class, so other modules inspect it with these functions.
@@ -333,18 +358,22 @@ def key_of(handle: Handle) -> IdempotencyKey | None:
 
 def keyed(handle: Handle, key: IdempotencyKey) -> Handle:
     """Return a handle with one of rayraft's own keys, unless it has the user's or splits its commands."""
-    return handle if handle._key is not None or handle._chunked else handle.options(idempotency_key=cast(str, key))
+    if handle._key is not None or handle._chunked:
+        return handle
+    return handle.options(idempotency_key=cast(str, key))
 
 
 def accepts_keys(handle: Handle) -> bool:
     """Return whether every node supports idempotency keys. Until one has succeeded, this logs a command per shard."""
     for shard in handle._shards():
-        if not (client := client_of(shard)).accepts_keys:
-            try:
-                client.call(KEY_PROBE, shard._timeout_s, None, shard._access.owner)
-            except (BadCall, Elsewhere):
-                return False
-            client.accepts_keys = True
+        client = client_of(shard)
+        if client.accepts_keys:  # an earlier probe has succeeded
+            continue
+        try:
+            client.call(KEY_PROBE, shard._timeout_s, reads=None, owner=shard._access.owner)
+        except (BadCall, Elsewhere):
+            return False
+        client.accepts_keys = True
     return True
 
 
@@ -355,7 +384,10 @@ def provider_of(handle: Handle | Method | Batch) -> ClientProvider:
 
 def client_of(handle: Handle | Batch, timeout_s: float | None = None) -> Client:
     """Return the client, connecting first if necessary. ``timeout_s`` defaults to the handle's timeout."""
-    return handle._access.client(handle._timeout_s if timeout_s is None else timeout_s)[0]
+    if timeout_s is None:
+        timeout_s = handle._timeout_s
+    client, _ = handle._access.client(timeout_s)
+    return client
 
 
 def waits_for_archive(handle: Handle) -> bool:
@@ -365,7 +397,8 @@ def waits_for_archive(handle: Handle) -> bool:
 
 def with_new_client(handle: Handle) -> Handle:
     """Return a handle with the same settings, to replace one whose client was drained."""
-    return Handle(*handle._arguments()._replace(access=handle._access.with_new_client()))
+    settings = handle._arguments()._replace(access=handle._access.with_new_client())
+    return Handle(*settings)
 
 
 def check_handle_class(cls: type | None, handle: Handle) -> Handle:
@@ -388,28 +421,42 @@ def is_same_group(first: Handle, second: Handle) -> bool:
 
 
 def _remote_cluster_id(handle: Handle) -> str:
+    """Return the cluster ID of a group behind a gateway, or an empty string for any other group."""
     find: Callable[[Handle], str] | None = getattr(handle._group, "remote_cluster_id", None)
-    return "" if find is None else find(handle)
+    if find is None:
+        return ""
+    return find(handle)
 
 
 def _fence_string(lock: Any) -> str:
     """Return a lock's name and fencing token as a string. Raise BadConfiguration if ``lock`` is not a lock."""
-    fence = getattr(lock, "fence", lock)
-    if not isinstance(fence, str) or not fence.rpartition(":")[2].isdecimal():
+    fence = getattr(lock, "fence", lock)  # ``lock`` may be the string itself
+    if not isinstance(fence, str) or not _ends_with_token(fence):
         raise BadConfiguration(f"fence must be a lock that this process holds, or its fence string, not {lock!r}")
     workflow = current_interceptor()
-    return fence if workflow is None else workflow.latest_fence(fence)
+    if workflow is not None:
+        return workflow.latest_fence(fence)
+    return fence
+
+
+def _ends_with_token(fence: str) -> bool:
+    _lock_name, _, token = fence.rpartition(":")
+    return token.isdecimal()
 
 
 def _call_encoder(fence: str, key: IdempotencyKey | None = None) -> Callable[..., bytes]:
     """Return the function that encodes calls: `encode_call`, wrapped with the fence and the key if there are any."""
     if key is not None:
         encode = _call_encoder(fence)
-        return lambda *call: key.wrap(encode(*call), *call[:3])
+
+        def encode_with_key(name: str, args: tuple[Any, ...], kwargs: dict[str, Any], sealed: Any) -> bytes:
+            return key.wrap(encode(name, args, kwargs, sealed), name, args, kwargs)
+
+        return encode_with_key
     if not fence:
         return encode_call
-    name, _, token = fence.rpartition(":")
-    return lambda *call: encode_fenced(name, int(token), encode_call(*call))
+    lock_name, _, token = fence.rpartition(":")
+    return lambda *call: encode_fenced(lock_name, int(token), encode_call(*call))
 
 
 def _encode_single_shard(*call: Any) -> bytes:
@@ -418,7 +465,9 @@ def _encode_single_shard(*call: Any) -> bytes:
 
 def _resolve_owned_argument(kwargs: dict[str, Any]) -> dict[str, Any]:
     """Replace an ``owned=True`` argument with this process's name, so the object knows the key's owner."""
-    return {**kwargs, "owned": this_process()} if kwargs.get("owned") is True else kwargs
+    if kwargs.get("owned") is True:
+        return {**kwargs, "owned": this_process()}
+    return kwargs
 
 
 def is_waiting(group: Group, name: str) -> bool:
@@ -446,24 +495,35 @@ class Method:
     __slots__ = ("_access", "_call_parameters", "_can_redirect", "_name", "_send_parameters", "_settings", "_target")
 
     def __init__(self, handle: Handle, name: str, *, is_command: bool) -> None:
+        """Choose the encoder and look up the handle's settings once, so that each call has little to do."""
         self._access = handle._access  # keeps the client open
-        self._name, self._settings = name, handle._arguments()
+        self._name = name
+        self._settings = handle._arguments()
         self._can_redirect = self._settings.client().redirect is not None
+        # The method that takes this one's calls after a redirect, and the client for which it was found.
         self._target: tuple[Client, Method] | None = None
-        send: Callable[..., Result] = handle._access.bind_client_method("send", handle._timeout_s)
+        timeout_s = handle._timeout_s
+        send: Callable[..., Result] = handle._access.bind_client_method("send", timeout_s)
         if is_command:
-            encode, reads = _call_encoder(handle._fence, handle._key), None
+            reads = None  # tells the client that this is a command
+            encode = _call_encoder(handle._fence, handle._key)
             if handle._chunked:  # the group may be sharded while the call is in flight
                 encode = splittable(encode)
         else:
-            encode, reads = _encode_single_shard if handle._single_shard else encode_call, handle._reads
-        # Packed into one attribute, because lookups are several times slower on a class with ``__getattr__``.
-        shared = encode, name, handle._group.sealed.get(name, {}), handle._timeout_s, reads, handle._access.owner
-        self._send_parameters = send, *shared
-        self._call_parameters = handle._access.bind_call(handle._timeout_s), *shared
+            reads = handle._reads
+            encode = _encode_single_shard if handle._single_shard else encode_call
+        sealed = handle._group.sealed.get(name, {})  # the arguments that are pickled separately
+        owner = handle._access.owner
+        call = handle._access.bind_call(timeout_s)
+        # All that `remote` and `__call__` need is packed into one attribute each, because lookups are several times
+        # slower on a class with ``__getattr__``.
+        self._send_parameters = (send, encode, name, sealed, timeout_s, reads, owner)
+        self._call_parameters = (call, encode, name, sealed, timeout_s, reads, owner)
 
     def _with_key(self, key: IdempotencyKey) -> Method:
-        return keyed(Handle(*self._settings), key)._method(self._name)
+        """Return this method of a `keyed` handle."""
+        handle = keyed(Handle(*self._settings), key)
+        return handle._method(self._name)
 
     def _accepts_keys(self) -> bool:
         return accepts_keys(Handle(*self._settings))
@@ -473,15 +533,23 @@ class Method:
         if not self._can_redirect:
             raise Elsewhere
         client = self._settings.client()
-        if (target := self._target) is not None and target[0] is client:
-            return target[1]
-        if (handle := self._settings.redirected()) is None:
+        target = self._target
+        if target is not None:
+            target_client, method = target
+            if target_client is client:
+                return method
+        handle = self._settings.redirected()
+        if handle is None:
             if target is None:
                 raise Elsewhere
             handle = Handle(*self._settings)  # a fork or a restart has replaced the client
-        self._target = client, (method := handle._method(self._name))
-        self._send_parameters = self._send_parameters[0], reject_call, *self._send_parameters[2:]
-        self._call_parameters = self._call_parameters[0], reject_call, *self._call_parameters[2:]
+        method = handle._method(self._name)
+        self._target = (client, method)
+        # Replace the encoder with one that raises Elsewhere, so that later calls come straight here.
+        send, _, name, sealed, timeout_s, reads, owner = self._send_parameters
+        call, *_ = self._call_parameters
+        self._send_parameters = (send, reject_call, name, sealed, timeout_s, reads, owner)
+        self._call_parameters = (call, reject_call, name, sealed, timeout_s, reads, owner)
         return method
 
     def remote(self, *args: Any, **kwargs: Any) -> Result:
@@ -493,12 +561,15 @@ class Method:
         A process or Ray task does not exit until its commands have completed or timed out. Methods of an asyncio actor
         run concurrently and do not wait for this, so await the results there.
         """
-        if workflow_scope() is not None and (workflow := caller_interceptor()):
-            return workflow.send_method(self, self._settings.group, args, kwargs)  # type: ignore[no-any-return]
+        if workflow_scope() is not None:  # a workflow makes the call itself, so that it can record it
+            workflow = caller_interceptor()
+            if workflow:
+                return workflow.send_method(self, self._settings.group, args, kwargs)  # type: ignore[no-any-return]
         send, encode, name, sealed, timeout_s, reads, owner = self._send_parameters
         try:
-            return send(encode(name, args, kwargs and _resolve_owned_argument(kwargs), sealed), timeout_s, reads, owner)
-        except Elsewhere:
+            resolved_kwargs = _resolve_owned_argument(kwargs) if kwargs else kwargs
+            return send(encode(name, args, resolved_kwargs, sealed), timeout_s, reads, owner)
+        except Elsewhere:  # the object has been sharded
             method = self._redirected()
         return method.remote(*args, **kwargs)
 
@@ -510,27 +581,31 @@ class Method:
         ``waits`` means that the caller will block on the result immediately.
         """
         send, encode, name, sealed, timeout_s, reads, owner = self._send_parameters
-        return send(
-            mark(encode(name, args, _resolve_owned_argument(kwargs), sealed)), timeout_s, reads, owner, waits=waits
-        )
+        call = mark(encode(name, args, _resolve_owned_argument(kwargs), sealed))
+        return send(call, timeout_s, reads, owner, waits=waits)
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
         """Send the call, wait for the reply, and return the method's return value.
 
         Raise the same exceptions as `remote` and `Result.result`.
         """
-        if running_loop() is not None:
-            reject_await(sys._getframe(1), self._name)
-        if workflow_scope() is not None and (workflow := caller_interceptor()):
-            return workflow.call_method(self, self._settings.group, args, kwargs)
+        if running_loop() is not None:  # a coroutine may have written ``await handle.method(...)`` by mistake
+            caller_frame = sys._getframe(1)
+            reject_await(caller_frame, self._name)
+        if workflow_scope() is not None:  # a workflow makes the call itself, so that it can record it
+            workflow = caller_interceptor()
+            if workflow:
+                return workflow.call_method(self, self._settings.group, args, kwargs)
         call, encode, name, sealed, timeout_s, reads, owner = self._call_parameters
         try:
-            return call(encode(name, args, kwargs and _resolve_owned_argument(kwargs), sealed), timeout_s, reads, owner)
-        except Elsewhere:
+            resolved_kwargs = _resolve_owned_argument(kwargs) if kwargs else kwargs
+            return call(encode(name, args, resolved_kwargs, sealed), timeout_s, reads, owner)
+        except Elsewhere:  # the object has been sharded
             method = self._redirected()
         return method(*args, **kwargs)
 
     def __getattr__(self, name: str) -> NoReturn:
+        """Raise an AttributeError that explains how to call a method."""
         if name.startswith("_"):
             raise AttributeError(name)
         call = f"handle.{self._name}"
@@ -553,23 +628,31 @@ class TracedCommand(Method):
         self._on_trace = on_trace
 
     def remote(self, *args: Any, **kwargs: Any) -> Result:
-        if workflow_scope() is not None and (workflow := caller_interceptor()):
-            return workflow.send_method(self, self._settings.group, args, kwargs)  # type: ignore[no-any-return]
+        """Like `Method.remote`, with a trace of the call."""
+        if workflow_scope() is not None:  # a workflow makes the call itself, so that it can record it
+            workflow = caller_interceptor()
+            if workflow:
+                return workflow.send_method(self, self._settings.group, args, kwargs)  # type: ignore[no-any-return]
+        tracing = CommandTrace(self._name, self._on_trace, waits=False)
         try:
-            return self._send_traced(CommandTrace(self._name, self._on_trace, waits=False), args, kwargs)
-        except Elsewhere:
+            return self._send_traced(tracing, args, kwargs)
+        except Elsewhere:  # the object has been sharded
             method = self._redirected()
         return method.remote(*args, **kwargs)
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        if running_loop() is not None:
-            reject_await(sys._getframe(1), self._name)
-        if workflow_scope() is not None and (workflow := caller_interceptor()):
-            return workflow.call_method(self, self._settings.group, args, kwargs)
+        """Like `Method.__call__`, with a trace that ends when the caller stops waiting."""
+        if running_loop() is not None:  # a coroutine may have written ``await handle.method(...)`` by mistake
+            caller_frame = sys._getframe(1)
+            reject_await(caller_frame, self._name)
+        if workflow_scope() is not None:  # a workflow makes the call itself, so that it can record it
+            workflow = caller_interceptor()
+            if workflow:
+                return workflow.call_method(self, self._settings.group, args, kwargs)
         tracing = CommandTrace(self._name, self._on_trace, waits=True)
         try:
             return self._send_traced(tracing, args, kwargs).result()
-        except Elsewhere:
+        except Elsewhere:  # the object has been sharded
             method = self._redirected()
         finally:
             tracing.end()
@@ -588,34 +671,48 @@ class WaitingMethod(Method):
     __slots__ = ()
 
     def remote(self, *args: Any, **kwargs: Any) -> Result:
-        if workflow_scope() is not None and (workflow := caller_interceptor()):
-            return workflow.send_method(self, self._settings.group, args, kwargs)  # type: ignore[no-any-return]
+        if workflow_scope() is not None:  # a workflow makes the call itself, so that it can record it
+            workflow = caller_interceptor()
+            if workflow:
+                return workflow.send_method(self, self._settings.group, args, kwargs)  # type: ignore[no-any-return]
         return start_waiting_call(self._locate, args, kwargs)
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        if running_loop() is not None:
-            reject_await(sys._getframe(1), self._name)
-        if workflow_scope() is not None and (workflow := caller_interceptor()):
-            return workflow.call_method(self, self._settings.group, args, kwargs)
+        """Block until the guard has let the call run, and return the method's return value."""
+        if running_loop() is not None:  # a coroutine may have written ``await handle.method(...)`` by mistake
+            caller_frame = sys._getframe(1)
+            reject_await(caller_frame, self._name)
+        if workflow_scope() is not None:  # a workflow makes the call itself, so that it can record it
+            workflow = caller_interceptor()
+            if workflow:
+                return workflow.call_method(self, self._settings.group, args, kwargs)
         return start_waiting_call(self._locate, args, kwargs)._block()
 
     def _locate(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Method:
+        """Return this method of the group that currently owns the call's key."""
         if not self._settings.client().has_lost_keys:
             return self
-        if (sharded := self._settings.redirected()) is None:
+        sharded = self._settings.redirected()
+        if sharded is None:
             raise BadCall(WRONG_SHARD_MESSAGE)
-        return cast(WaitingMethod, sharded._method(self._name))._locate(args, kwargs)
+        sharded_method = cast(WaitingMethod, sharded._method(self._name))
+        return sharded_method._locate(args, kwargs)
 
 
 def start_waiting_call(locate: Callable[..., Method], args: tuple[Any, ...], kwargs: dict[str, Any]) -> WaitingResult:
     """Call a waiting method. ``locate(args, kwargs)`` returns it for the group that currently owns the call's key."""
+
+    def locate_settings() -> HandleSettings:
+        return locate(args, kwargs)._settings
+
     while True:
         method = locate(args, kwargs)
         _, encode, name, sealed, timeout_s, reads, _ = method._send_parameters
-        encoded, deadline = encode(name, args, _resolve_owned_argument(kwargs), sealed), time.monotonic() + timeout_s
-        call = WaitingCall(name, encoded, reads, method._settings, lambda: locate(args, kwargs)._settings, deadline)
+        encoded = encode(name, args, _resolve_owned_argument(kwargs), sealed)
+        deadline = time.monotonic() + timeout_s
+        call = WaitingCall(name, encoded, reads, method._settings, locate_settings, deadline)
         result = WaitingResult(call)
-        with suppress(Elsewhere):
+        with suppress(Elsewhere):  # the key has just moved, so locate it again
             room_of(call).enter(call)
             return result
 
@@ -637,16 +734,17 @@ class Batch:
 
     def __init__(self, settings: HandleSettings) -> None:
         self._settings = settings
-        access, group, timeout_s, _, fence, _, chunked, self._key = settings
+        self._access = settings.access
+        self._group = settings.group
+        self._timeout_s = settings.timeout_s
+        self._fence = settings.fence
+        self._key = settings.key
         self._positions = itertools.count()  # for the keys of the commands; the parts of a sharded batch share it
         self._was_entered = False
-        self._fence = fence
         self._packet = Packet()
-        self._packet.collecting, self._packet.whole = True, not chunked
-        self._access = access
-        self._send = access.bind_client_method("batch", timeout_s)
-        self._group = group
-        self._timeout_s = timeout_s
+        self._packet.collecting = True
+        self._packet.whole = not settings.chunked
+        self._send = self._access.bind_client_method("batch", self._timeout_s)
 
     def __enter__(self) -> Batch:
         """Start collecting commands and return the batch."""
@@ -669,27 +767,31 @@ class Batch:
             return
         try:
             self._send(self._packet, self._timeout_s, self._access.owner)
-        except Elsewhere:
+        except Elsewhere:  # the object has been sharded
             client = self._access.with_durability(QUORUM).current_client
             if client is None or client.redirect is None:
                 raise
             client.redirect.send_batch(client, self._settings, self._packet)
         self._wait()
-        if self._packet.error is not None:  # code for an unsharded group has no reason to check ``results`` for this
+        if self._packet.error is not None:
+            # Raise here if sharding caused the failure. Code for an unsharded group may never read ``results``.
             client = self._access.with_durability(QUORUM).current_client
             if client is not None and client.redirect is not None and client.has_lost_keys:
                 self._raise_if_split()
 
     def _wait(self) -> None:
-        if not self._packet.wait(self._timeout_s):
+        """Wait for the reply, or raise CommandTimeout."""
+        arrived = self._packet.wait(self._timeout_s)
+        if not arrived:
             self._packet.time_out(range(len(self)), self._timeout_s)
 
     def _raise_if_split(self) -> None:
         """Raise BadCall if the batch had no effect because a reshard has separated its keys."""
         if isinstance(self._packet.error, BadCall):
-            self._packet.outcomes()
+            self._packet.outcomes()  # raises the packet's error
 
     def __getattr__(self, name: str) -> Callable[..., typed.Result]:
+        """Return a function that adds a call of the command ``name`` to the batch."""
         if name.startswith("_"):
             raise AttributeError(name)
         if not _is_command(self._group, name):
@@ -697,20 +799,30 @@ class Batch:
         if is_waiting(self._group, name):
             raise BadCall(f"{name} has a guard (when=), but a batch cannot wait: call it on the handle instead")
 
-        packet, timeout_s, encode = self._packet, self._timeout_s, _call_encoder(self._fence)
-        sealed, owner = self._group.sealed.get(name, {}), self._access.owner
-        if (key := self._key) is not None:
-            fence, positions = self._fence, self._positions
+        # The functions below do not refer to ``self``, because a reference cycle would delay `__del__`.
+        packet = self._packet
+        timeout_s = self._timeout_s
+        owner = self._access.owner
+        sealed = self._group.sealed.get(name, {})
+        key = self._key
+        if key is None:
+            encode = _call_encoder(self._fence)
+        else:
+            fence = self._fence
+            positions = self._positions
 
             def encode(*call: Any) -> bytes:
-                return _call_encoder(fence, key.in_batch(next(positions)))(*call)
+                command_key = key.in_batch(next(positions))  # each command gets its own key
+                return _call_encoder(fence, command_key)(*call)
 
         def add(*args: Any, **kwargs: Any) -> Result:
             if packet.sealed:
                 raise BadCall("this batch was already sent: start another with `with handle.batch() as batch:`")
-            return packet.add(encode(name, args, kwargs and _resolve_owned_argument(kwargs), sealed), timeout_s, owner)
+            if kwargs:
+                kwargs = _resolve_owned_argument(kwargs)
+            return packet.add(encode(name, args, kwargs, sealed), timeout_s, owner)
 
-        self.__dict__[name] = add
+        self.__dict__[name] = add  # cached, so later lookups skip `__getattr__`
         return add
 
     def __len__(self) -> int:

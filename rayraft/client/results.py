@@ -38,6 +38,8 @@ else:
 WITHDRAWN_CALL = b""  # placeholder for a call withdrawn before sending; an encoded call is never empty
 MAX_SCANNED_BYTES = 4096  # searching a larger reply for errors costs more than an `ErrorTracker`
 _LATE_RETRY_WARNING = LATE_RETRY_WARNING.encode()
+_PICKLE_FIRST_BYTE = 0x80  # any other reply is MessagePack
+NO_POSITION = -1  # matches no call in a packet
 _allocate = object.__new__
 TIMER_SLACK_SECONDS = 0.005  # seconds that a timeout may fire late, so that coroutines can share a timer
 
@@ -56,16 +58,21 @@ class Reply(Struct, eq=False):
         The warning about forgotten keys counts as one, so that it reaches a caller who never reads its results.
         """
         data = self._encoded
-        if not data or data[0] != 0x80:
-            return not data
+        if not data:  # already decoded, so there are no bytes left to search
+            return True
+        if data[0] != _PICKLE_FIRST_BYTE:
+            return False
         return len(data) > MAX_SCANNED_BYTES or b"Raised" in data or _LATE_RETRY_WARNING in data
 
     def results(self) -> list[Any]:
+        """Return the results. The first caller decodes them, and frees the encoded form."""
         if self.decoded is None:
             with self._lock:
                 if self.decoded is None:
                     results = decode_results(self._encoded, warn_once)
-                    self.decoded = results if self.make_safe is None else [*map(self.make_safe, results)]
+                    if self.make_safe is not None:
+                        results = list(map(self.make_safe, results))
+                    self.decoded = results
                     self._encoded = b""
         return self.decoded
 
@@ -82,18 +89,25 @@ class Awaiters:
     __slots__ = ("_timer", "earliest", "futures", "latest", "loop")
 
     def __init__(self, future: asyncio.Future[bool], position: int, deadline: float) -> None:
-        self.loop, self.earliest, self.latest = future.get_loop(), deadline, deadline + TIMER_SLACK_SECONDS
+        self.loop = future.get_loop()
+        self.earliest = deadline
+        self.latest = deadline + TIMER_SLACK_SECONDS
         self.futures = {future: position}  # and the position of each one's call in the packet
-        self._timer = self.loop.call_later(self.latest - time.monotonic(), self.resolve, False)
+        answered = False  # if the timer fires, the calls have timed out
+        self._timer = self.loop.call_later(self.latest - time.monotonic(), self.resolve, answered)
 
     def resolve(self, answered: bool, positions: Container[int] | None = None) -> None:
-        """Wake the coroutines that wait for these calls, by default all."""
+        """Wake the coroutines that wait for these calls, by default all. Each one's future gets ``answered``."""
         futures = self.futures
-        self.futures = kept = {} if positions is None else {f: at for f, at in futures.items() if at not in positions}
+        still_waiting = {}
+        if positions is not None:
+            still_waiting = {future: position for future, position in futures.items() if position not in positions}
+        self.futures = still_waiting
         for future in futures:
-            if not future.done() and future not in kept:  # a future is already done if its caller was cancelled
+            # A future is already done if its caller was cancelled.
+            if not future.done() and future not in still_waiting:
                 future.set_result(answered)
-        if not kept:
+        if not still_waiting:
             self._timer.cancel()
 
     def discard(self, future: asyncio.Future[bool]) -> None:
@@ -148,6 +162,7 @@ class Packet(Struct, eq=False, weakref=True):
     _waiter_positions: dict[threading.Lock, int] = {}
 
     def add(self, call: bytes, timeout_s: float, owner: CallOwner | None = None) -> Result:
+        """Append an encoded call, and return the `Result` through which its caller gets the outcome."""
         calls = self.calls
         position = len(calls)
         self.owners[position] = owner
@@ -157,7 +172,9 @@ class Packet(Struct, eq=False, weakref=True):
         if timeout_s > self.max_timeout:
             self.max_timeout = timeout_s
         result = _allocate(Result)  # calling the class would enter the interpreter again, on every call
-        result._packet, result._position, result._call_timeout_s = self, position, timeout_s
+        result._packet = self
+        result._position = position
+        result._call_timeout_s = timeout_s
         return result
 
     def close(self) -> None:
@@ -181,8 +198,9 @@ class Packet(Struct, eq=False, weakref=True):
             if self.sealed or self.done:
                 return False
             for position in positions:
-                self.sent_call_count -= self.calls[position] is not WITHDRAWN_CALL
-                self.calls[position] = WITHDRAWN_CALL
+                if self.calls[position] is not WITHDRAWN_CALL:
+                    self.sent_call_count -= 1
+                    self.calls[position] = WITHDRAWN_CALL
             return True
 
     def time_out(self, positions: Sequence[int], timeout_s: float) -> None:
@@ -191,10 +209,13 @@ class Packet(Struct, eq=False, weakref=True):
         With empty ``positions``, the caller only stops waiting and the calls continue.
         """
         self.mark_retrieved(positions)
-        if positions and self.withdraw(positions):
-            raise self.withdrawn_error()
+        if positions:
+            is_withdrawn = self.withdraw(positions)
+            if is_withdrawn:
+                raise self.withdrawn_error()
         if not self.done:
-            span = f" within {timeout_s} s" if self.stop_waiting_at == inf else ""
+            is_shut_down = self.stop_waiting_at != inf  # the wait may then have ended before the timeout
+            span = "" if is_shut_down else f" within {timeout_s} s"
             raise self._timeout(
                 f"no reply{span}",
                 "A command may still take effect, at most once: call result() again to keep waiting, or read the "
@@ -208,7 +229,8 @@ class Packet(Struct, eq=False, weakref=True):
         )
 
     def _timeout(self, message: str, advice: str, *, outcome_known: bool) -> CommandTimeout:
-        return (self.node_errors or NodeErrors()).timeout_error(message, advice, outcome_known=outcome_known)
+        node_errors = self.node_errors or NodeErrors()
+        return node_errors.timeout_error(message, advice, outcome_known=outcome_known)
 
     def check_sent(self) -> None:
         """Raise BadCall if the packet is an unsent batch, which cannot get a reply."""
@@ -222,7 +244,9 @@ class Packet(Struct, eq=False, weakref=True):
         """Complete with the results in ``reply`` beginning at position ``start``, or with ``error``."""
         with self._lock:
             if not self.done:
-                self._reply, self._first_result_index, self.error = reply, start, error
+                self._reply = reply
+                self._first_result_index = start
+                self.error = error
                 if error is not None or self.aborted or (reply is not None and reply.may_have_errors()):
                     self._track_errors()
                 self.done = True
@@ -238,15 +262,17 @@ class Packet(Struct, eq=False, weakref=True):
         if self.awaiters:
             self._wake_coroutines(answered=True)
         if self.on_complete is not None:
-            then, self.on_complete = self.on_complete, None
-            then()
+            # Taken and cleared in one statement, so that completing the packet again does not repeat it.
+            on_complete, self.on_complete = self.on_complete, None
+            on_complete()
 
     def complete_plain(self, results: list[Any]) -> None:
         """Do the same as `complete` for a direct call, which only threads wait for, with results that are no errors."""
         with self._lock:
             if not self.done:
-                self._decoded, self.done = results, True
-            if self._waiters and self._waiters[0].locked():
+                self._decoded = results
+                self.done = True
+            if self._waiters and self._waiters[0].locked():  # the first waiter wakes the next (invariant 4)
                 self._waiters[0].release()
 
     def abort(self, positions: Sequence[int], error: BaseException) -> None:
@@ -254,16 +280,19 @@ class Packet(Struct, eq=False, weakref=True):
         with self._lock:
             if self.done:
                 return
-            self.aborted = {**self.aborted, **{position: (self.calls[position], error) for position in positions}}
+            newly_aborted = {position: (self.calls[position], error) for position in positions}
+            self.aborted = {**self.aborted, **newly_aborted}  # a new mapping, because it is read without the lock
         self.withdraw(positions)
         if len(self.aborted) == len(self.calls):
             self.fail(error)
             return
+        # Wake the callers of the aborted calls, however they wait.
         with self._lock:
             for waiter in self._waiters:
                 if self._waiter_positions[waiter] in self.aborted and waiter.locked():
                     waiter.release()
-            unread, self.pending_reply = self.pending_reply, None
+            unread = self.pending_reply
+            self.pending_reply = None
         if unread is not None:  # the caller that was to receive the reply may not wait now
             unread.detach()
         self._interrupt_reader()
@@ -272,36 +301,48 @@ class Packet(Struct, eq=False, weakref=True):
         self._wake_coroutines(answered=True, positions=self.aborted)
 
     def _interrupt_reader(self) -> None:
-        if (interrupt := getattr(self.reader, "interrupt", None)) is not None:
+        """Wake the waiter that is receiving the reply itself, if its kind of call can be interrupted."""
+        interrupt = getattr(self.reader, "interrupt", None)
+        if interrupt is not None:
             interrupt()
 
     def _track_errors(self) -> None:
+        """Attach an `ErrorTracker`, which logs the errors that nobody has retrieved when the packet is freed."""
         # A twin decodes the reply, because a reference to this packet would keep the tracker alive.
         twin = Packet(calls=self.calls, sent_call_count=self.sent_call_count, error=self.error, aborted=self.aborted)
-        twin._reply, twin._first_result_index = self._reply, self._first_result_index
+        twin._reply = self._reply
+        twin._first_result_index = self._first_result_index
         if self._retrieved is None:
             self._retrieved = set()
-        self._tracker = self._tracker or ErrorTracker(range(len(self.calls)), self._retrieved, twin._call_and_outcome)
+        if self._tracker is None:
+            self._tracker = ErrorTracker(range(len(self.calls)), self._retrieved, twin._call_and_outcome)
 
     def _call_and_outcome(self, position: int) -> tuple[bytes, object]:
+        """Return an encoded call with its error or raw result, for the `ErrorTracker`. A withdrawn call has neither."""
         if position in self.aborted:
             return self.aborted[position]
         call = self.calls[position]
-        return call, None if call is WITHDRAWN_CALL else self.error or self.results()[position]
+        if call is WITHDRAWN_CALL:
+            return call, None
+        if self.error:
+            return call, self.error
+        return call, self.results()[position]
 
     def mark_retrieved(self, positions: Iterable[int] | None = None) -> None:
         """Keep the errors of these calls, by default all, from being logged as unretrieved."""
         if self._retrieved is None:
-            if self.done and self._tracker is None:
+            if self.done and self._tracker is None:  # no call has failed
                 return
             with self._lock:
                 if self._retrieved is None:
                     self._retrieved = set()
-        self._retrieved.update(range(len(self.calls)) if positions is None else positions)
+        if positions is None:
+            positions = range(len(self.calls))
+        self._retrieved.update(positions)
 
     def subscribe(self, completed: SimpleQueue[Packet]) -> None:
         """Put this packet in the queue, at least once, as soon as it is complete, and whenever calls are aborted."""
-        current_process()
+        current_process()  # fails the packet if it was inherited through a fork
         with self._lock:
             if not self.done:
                 self._subscribers += (completed,)
@@ -316,7 +357,8 @@ class Packet(Struct, eq=False, weakref=True):
     def release_waiters(self) -> None:
         """Release all waiters because no reply is expected. One may still arrive later."""
         with self._lock:
-            waiters, self._waiters = self._waiters, []
+            waiters = self._waiters
+            self._waiters = []
             for waiter in waiters:
                 if waiter.locked():
                     waiter.release()
@@ -330,8 +372,12 @@ class Packet(Struct, eq=False, weakref=True):
     def abandon(self, error: BaseException) -> None:
         """Fail in a forked child, which lacks the waiting threads and may have inherited a held lock."""
         self._lock = threading.Lock()
-        self._waiters, self.awaiters, self.pending_reply, self.reader = [], (), None, None
-        self.error, self.done = error, True
+        self._waiters = []
+        self.awaiters = ()
+        self.pending_reply = None
+        self.reader = None
+        self.error = error
+        self.done = True
 
     @property
     def waiter_count(self) -> int:
@@ -339,14 +385,21 @@ class Packet(Struct, eq=False, weakref=True):
         with self._lock:
             if self.done:
                 return 0
-            threads = len(self._waiters) or int(self.reader is not None)
-            return threads + sum(len(each.futures) for each in self.awaiters) if self.awaiters else threads
+            count = len(self._waiters)
+            if not count and self.reader is not None:  # a caller on the direct path reads without a waiter
+                count = 1
+            for group in self.awaiters:
+                count += len(group.futures)
+            return count
 
-    def wait(self, timeout_s: float, position: int = -1) -> bool:
-        """Return whether the packet completes, or the call at ``position`` is aborted, within ``timeout_s`` seconds."""
+    def wait(self, timeout_s: float, position: int = NO_POSITION) -> bool:
+        """Return whether the packet completes, or the call at ``position`` is aborted, within ``timeout_s`` seconds.
+
+        The first waiter takes ``pending_reply``, if any, and receives the reply itself, which saves a thread switch.
+        """
         current_process()  # fails the packet if it was inherited through a fork
         deadline = time.monotonic() + timeout_s
-        waiter = threading.Lock()
+        waiter = threading.Lock()  # held from the start; another thread releases it to wake this one
         waiter.acquire()
         call: PendingReply | None = None
         try:
@@ -355,13 +408,15 @@ class Packet(Struct, eq=False, weakref=True):
                     return True
                 self._waiter_positions[waiter] = position
                 self._waiters.append(waiter)
+                # One statement, so that after Ctrl-C either the packet or the handler below has the call.
                 call, self.pending_reply = self.pending_reply, None
                 if call is not None:
                     self.reader = call
             if call is not None:
                 call.wait(max(0.0, deadline - time.monotonic()))
                 self.reader = None
-            if not waiter.acquire(False):
+            is_woken = waiter.acquire(False)
+            if not is_woken:
                 wait_for(lambda seconds: waiter.acquire(timeout=seconds), deadline - time.monotonic())
             self._stop_waiting(waiter)
         except BaseException:  # Ctrl-C
@@ -384,13 +439,15 @@ class Packet(Struct, eq=False, weakref=True):
     def add_awaiters(self, future: asyncio.Future[bool], position: int, deadline: float) -> Awaiters:
         """Resolve ``future`` to True once the call is complete, or to False if its caller should stop waiting."""
         self.check_sent()
-        current_process()
+        current_process()  # fails the packet if it was inherited through a fork
         added = Awaiters(future, position, deadline)
         with self._lock:
             earlier = self.awaiters
-            self.awaiters = (added, *(earlier[1:] if earlier and not earlier[0].futures else earlier))
-        if self.done or position in self.aborted:
-            added.resolve(True)
+            if earlier and not earlier[0].futures:  # drop the most recent group if all its coroutines have left
+                earlier = earlier[1:]
+            self.awaiters = (added, *earlier)
+        if self.done or position in self.aborted:  # it may have completed too early to see the new group
+            added.resolve(answered=True)
         return added
 
     def outcome(self, position: int) -> Any:
@@ -399,16 +456,23 @@ class Packet(Struct, eq=False, weakref=True):
             self._retrieved.add(position)
         if self.aborted and position in self.aborted:
             self.mark_retrieved((position,))
-            raise copy_error(self.aborted[position][1])
+            _, error = self.aborted[position]
+            raise copy_error(error)
         if self.calls[position] is WITHDRAWN_CALL:
             raise self.withdrawn_error()
-        result = (self._decoded or self.results())[position]
-        return result if type(result) in PLAIN_TYPES else unwrap_result(result)
+        results = self._decoded
+        if not results:
+            results = self.results()
+        result = results[position]
+        if type(result) in PLAIN_TYPES:
+            return result
+        return unwrap_result(result)  # raises if the method did
 
     def outcomes(self) -> list[Any]:
         """Return the results of all calls in order, or raise the first exception among them."""
         self.mark_retrieved()
-        if self.sent_call_count < len(self.calls) and not self.aborted:
+        has_withdrawn_calls = self.sent_call_count < len(self.calls)
+        if has_withdrawn_calls and not self.aborted:
             raise self.withdrawn_error()
         return [result if type(result) in PLAIN_TYPES else unwrap_result(result) for result in self.results()]
 
@@ -416,20 +480,31 @@ class Packet(Struct, eq=False, weakref=True):
         """Return the raw results, or raise the error that the packet failed with."""
         if self.error is not None:
             raise copy_error(self.error)
-        if self._decoded is None:
-            assert self._reply is not None
-            results = self._reply.results()
-            if self.sent_call_count < len(self.calls):
-                given = iter(results[self._first_result_index :])
-                results = [None if call is WITHDRAWN_CALL else next(given) for call in self.calls]
-            elif self._first_result_index or len(results) > len(self.calls):
-                results = results[self._first_result_index : self._first_result_index + len(self.calls)]
-            self._decoded, self._reply = results, None
-            is_complete = self.sent_call_count == len(results) and not self.aborted and self._retrieved is None
-            if self.awaiters and is_complete and PLAIN_TYPES.issuperset(map(type, results)):
-                self.plain_results = results
-            if (tracker := self._tracker) is not None and not self.aborted and Raised not in map(type, results):
-                tracker.positions, self._tracker = (), None
+        if self._decoded is not None:
+            return self._decoded
+
+        # The reply covers a whole request. Take this packet's part, with one result per position.
+        assert self._reply is not None
+        results = self._reply.results()
+        start = self._first_result_index
+        if self.sent_call_count < len(self.calls):  # a withdrawn call has no result in the reply
+            received = iter(results[start:])
+            results = [None if call is WITHDRAWN_CALL else next(received) for call in self.calls]
+        elif start > 0 or len(results) > len(self.calls):
+            results = results[start : start + len(self.calls)]
+        # One statement, so that other threads find either the reply or its results.
+        self._decoded, self._reply = results, None
+
+        # Let coroutines skip `outcome` if it would only return each result.
+        is_complete = self.sent_call_count == len(results) and not self.aborted and self._retrieved is None
+        if self.awaiters and is_complete and PLAIN_TYPES.issuperset(map(type, results)):
+            self.plain_results = results
+
+        # Drop the tracker if it turns out that no call has failed.
+        tracker = self._tracker
+        if tracker is not None and not self.aborted and Raised not in map(type, results):
+            tracker.positions = ()
+            self._tracker = None
         return self._decoded
 
 
@@ -449,11 +524,12 @@ class Result(DeclaredResult[Value], metaclass=UsageHintMeta):
         self._call_timeout_s = timeout_s
 
     def _longest_wait(self) -> float:
+        """Return how many seconds `result` may block by default."""
         return 0.0 if self.done() else self._call_timeout_s
 
     def done(self) -> bool:
         """Return True if the call has completed, so that `result` returns or raises immediately."""
-        current_process()
+        current_process()  # fails the packet if it was inherited through a fork
         return self._packet.done or self._position in self._packet.aborted
 
     def _parts(self) -> Sequence[Result]:
@@ -495,18 +571,24 @@ class Result(DeclaredResult[Value], metaclass=UsageHintMeta):
                 packet.mark_retrieved((self._position,))
                 raise
             if not arrived:
-                packet.time_out((self._position,) if timeout_s >= self._call_timeout_s else (), timeout_s)
+                # After a wait shorter than the call's own timeout, the call continues.
+                expired_positions = (self._position,) if timeout_s >= self._call_timeout_s else ()
+                packet.time_out(expired_positions, timeout_s)
         return packet.outcome(self._position)  # type: ignore[no-any-return]
 
     def __await__(self) -> Generator[Any, None, Value]:
         """Return or raise the same as `result`, without blocking the event loop."""
-        packet, position = self._packet, self._position
+        packet = self._packet
+        position = self._position
         if not packet.done:
-            loop, deadline = asyncio.get_running_loop(), time.monotonic() + self._call_timeout_s
+            loop = asyncio.get_running_loop()
+            deadline = time.monotonic() + self._call_timeout_s
             future: asyncio.Future[bool] = asyncio.Future(loop=loop)
+            # Join the most recent group of coroutines if its timer suits this one. Otherwise start a new group.
+            group = packet.awaiters[0] if packet.awaiters else None
             if (
-                packet.awaiters
-                and (group := packet.awaiters[0]).loop is loop
+                group is not None
+                and group.loop is loop
                 and group.futures
                 and group.earliest <= deadline <= group.latest
                 and not packet.aborted
@@ -516,14 +598,15 @@ class Result(DeclaredResult[Value], metaclass=UsageHintMeta):
                 group = packet.add_awaiters(future, position, deadline)
             try:
                 arrived = yield from future
-            except BaseException:
+            except BaseException:  # cancelled: the caller has given up on this call
                 group.discard(future)
                 packet.mark_retrieved((position,))
                 raise
             if not arrived:
                 packet.time_out((position,), self._call_timeout_s)
-        if (plain := packet.plain_results) is not None:
-            return plain[position]  # type: ignore[no-any-return]
+        plain_results = packet.plain_results
+        if plain_results is not None:
+            return plain_results[position]  # type: ignore[no-any-return]
         return packet.outcome(position)  # type: ignore[no-any-return]
 
     # --- helpful errors for common mistakes ---------------------------------------------------------------------------
@@ -554,4 +637,5 @@ def unlogged(result: Result[Value]) -> Result[Value]:
 
 
 def is_retrieved(result: Result) -> bool:
-    return result._position in (result._packet._retrieved or ())
+    retrieved = result._packet._retrieved
+    return retrieved is not None and result._position in retrieved

@@ -46,7 +46,11 @@ class Kind(enum.IntEnum):
     PIECES_RECEIVED = 16  # its number is their count
 
 
-_LARGE, _PIECE, _PIECES_RECEIVED = map(int, (Kind.LARGE, Kind.PIECE, Kind.PIECES_RECEIVED))
+# Plain integers, because looking up an enum member is too slow to do for every frame.
+_LARGE = int(Kind.LARGE)
+_PIECE = int(Kind.PIECE)
+_PIECES_RECEIVED = int(Kind.PIECES_RECEIVED)
+NO_NUMBER = 0  # the number of a frame that belongs to no call
 
 
 class Frame(NamedTuple):
@@ -101,10 +105,13 @@ class FrameReader:
     def read_burst(self, sock: AnySocket, scratch: memoryview) -> list[Frame]:
         """Continue a partially received large frame, if any, for about `MAX_BURST_BYTES`. Raise like `read`."""
         frames: list[Frame] = []
-        stop = self._large_bytes_read + MAX_BURST_BYTES
-        while not frames and (self._large_frame is not None or self.pieces.lanes) and self._large_bytes_read < stop:
+        limit = self._large_bytes_read + MAX_BURST_BYTES
+        while not frames and self._large_bytes_read < limit:
             if self._large_frame is None:
-                stop -= READ_BUFFER_BYTES
+                if not self.pieces.lanes:  # no frame is arriving in pieces either
+                    break
+                # The next read goes into ``scratch``, which ``_large_bytes_read`` does not count. Assume a full one.
+                limit -= READ_BUFFER_BYTES
             frames = self.read(sock, scratch)
         return frames
 
@@ -123,80 +130,123 @@ class FrameReader:
         """
         if self._large_frame is not None:
             return self._read_large_frame(sock, self._large_frame)
+
+        # Receive into ``scratch``, behind the incomplete frame that the last read left.
         buffered = len(self._partial_frame)
+        unfilled = scratch
         if buffered:
             scratch[:buffered] = self._partial_frame
-        received = sock.recv_into(scratch[buffered:] if buffered else scratch)
-        if received >= _HEADER_BYTES and not buffered:  # usually exactly one frame
-            size, kind, number = _HEADER.unpack_from(scratch)
-            if size + _HEADER_BYTES == received and kind < _LARGE:
-                return [_new_tuple(Frame, (kind, number, scratch[_HEADER_BYTES:received].tobytes()))]
+            unfilled = scratch[buffered:]
+        received = sock.recv_into(unfilled)
         if not received:
             raise EOFError
+
+        # A shortcut for the usual case: exactly one ordinary frame.
+        if received >= _HEADER_BYTES and not buffered:
+            size, kind, number = _HEADER.unpack_from(scratch)
+            if size + _HEADER_BYTES == received and kind < _LARGE:
+                body = scratch[_HEADER_BYTES:received].tobytes()
+                return [_new_tuple(Frame, (kind, number, body))]
+
+        # Take each complete frame from ``scratch[start:end]``, and keep the rest for the next read.
         frames: list[Frame] = []
-        start, end, header = 0, buffered + received, _HEADER.size
-        while end - start >= header:
+        start = 0
+        end = buffered + received
+        while end - start >= _HEADER_BYTES:
             size, kind, number = _HEADER.unpack_from(scratch, start)
             if size > MAX_BODY_BYTES:
                 raise BrokenFrame(
                     f"the remote process announced a frame of {size} bytes, but at most {MAX_BODY_BYTES} are allowed"
                 )
-            stop = start + header + size
-            if stop > end:
+            body_start = start + _HEADER_BYTES
+            body_end = body_start + size
+            if body_end > end:  # the frame is incomplete
                 if size > LARGE_FRAME_BYTES:
-                    self._begin_large_frame(kind, number, size, scratch[start + header : end])
+                    self._begin_large_frame(kind, number, size, scratch[body_start:end])
                     start = end
                 break
-            if kind < _LARGE or kind > _PIECES_RECEIVED:
-                frames.append(_new_tuple(Frame, (kind, number, bytes(scratch[start + header : stop]))))
+            if _LARGE <= kind <= _PIECES_RECEIVED:
+                frames += self._consume(kind, number, scratch[body_start:body_end])
             else:
-                frames += self._consume(kind, number, scratch[start + header : stop])
-            start = stop
+                body = bytes(scratch[body_start:body_end])
+                frames.append(_new_tuple(Frame, (kind, number, body)))
+            start = body_end
         self._partial_frame = bytes(scratch[start:end])
         return frames
 
     def _consume(self, kind: int, number: int, body: memoryview) -> list[Frame]:
         """Process a frame of `rayraft.links.pieces`, and return the frame that it completes, if any."""
         if kind == _PIECE:
-            self._body_for_piece(number, len(body)).write(body)
-            return self._end_piece(number)
+            lane = number
+            self._body_for_piece(lane, len(body)).write(body)
+            return self._end_piece(lane)
         if kind == _PIECES_RECEIVED:
-            self.delivered_pieces, self.has_piece_counts = number, True
+            self.delivered_pieces = number
+            self.has_piece_counts = True
             return []
-        kind, size = ANNOUNCEMENT.unpack(body) if len(body) == ANNOUNCEMENT.size else (0, 0)
-        if not (0 < size <= MAX_BODY_BYTES and self.pieces.announce(AnnouncedFrame(kind, number, size))):
+        self._record_announcement(number, body)
+        return []
+
+    def _record_announcement(self, number: int, announcement: memoryview) -> None:
+        """Expect the pieces of the frame that a `Kind.LARGE` frame announces. Raise BrokenFrame if it is invalid."""
+        size = 0  # what the error reports for a malformed announcement
+        is_accepted = False
+        if len(announcement) == ANNOUNCEMENT.size:
+            kind, size = ANNOUNCEMENT.unpack(announcement)
+            if 0 < size <= MAX_BODY_BYTES:
+                is_accepted = self.pieces.announce(AnnouncedFrame(kind, number, size))
+        if not is_accepted:
             raise BrokenFrame(
                 f"the remote process announced too many frames, or one of {size} bytes, where at most {MAX_BODY_BYTES} "
                 "are allowed"
             )
-        return []
 
     def _body_for_piece(self, lane: int, size: int) -> io.BytesIO:
-        if (body := self.pieces.body_for_piece(lane, size)) is None:
+        """Return the buffer to which the lane's next piece must be written. Raise BrokenFrame if there is none."""
+        body = self.pieces.body_for_piece(lane, size)
+        if body is None:
             raise BrokenFrame(f"the remote process sent a piece of {size} bytes that fits no announced frame")
         return body
 
     def _end_piece(self, lane: int) -> list[Frame]:
+        """Record that a piece has arrived, and return the frame that it completes, if any."""
         self.has_piece_counts = True
-        return [] if (whole := self.pieces.end_piece(lane)) is None else [Frame(*whole)]
+        whole = self.pieces.end_piece(lane)
+        if whole is None:
+            return []
+        return [Frame(*whole)]
 
     def _begin_large_frame(self, kind: int, number: int, size: int, begun: memoryview) -> None:
+        """Have the next reads go straight into this frame's buffer. ``begun`` is the part that has already arrived."""
         body = self._body_for_piece(number, size) if kind == _PIECE else allocate(size)
-        self._large_frame, self._large_body, self._large_end = (kind, number), body, body.tell() + size
+        self._large_frame = (kind, number)
+        self._large_body = body
+        self._large_end = body.tell() + size
         body.write(begun)
 
     def _read_large_frame(self, sock: AnySocket, large: tuple[int, int]) -> list[Frame]:
-        body, end = self._large_body, self._large_end
+        """Read once into the buffer of the incomplete large frame, and return the frame that is now complete, if any.
+
+        ``large`` is its kind and number. It may be a piece of a still larger frame.
+        """
+        kind, number = large
+        body = self._large_body
         filled = body.tell()
-        with body.getbuffer() as whole, whole[filled : min(end, filled + MAX_BURST_BYTES)] as unfilled:
+        read_end = min(self._large_end, filled + MAX_BURST_BYTES)
+        with body.getbuffer() as whole, whole[filled:read_end] as unfilled:
             received = sock.recv_into(unfilled)
         if not received:
             raise EOFError
         self._large_bytes_read += received
-        if body.seek(filled + received) < end:
+        filled += received
+        body.seek(filled)
+        if filled < self._large_end:
             return []
-        self._large_frame, self._large_body = None, io.BytesIO()
-        return self._end_piece(large[1]) if large[0] == _PIECE else [Frame(*large, body.getvalue())]
+        self._large_frame = None
+        self._large_body = io.BytesIO()
+        if kind == _PIECE:
+            return self._end_piece(lane=number)
+        return [Frame(kind, number, body.getvalue())]
 
 
 class TlsFrameReader(FrameReader):
@@ -205,6 +255,7 @@ class TlsFrameReader(FrameReader):
     __slots__ = ()
 
     def read(self, sock: AnySocket, scratch: memoryview) -> list[Frame]:
+        """Like `FrameReader.read`, but continue until TLS has no buffered bytes left."""
         frames = FrameReader.read(self, sock, scratch)
         try:
             while sock.has_unread:  # type: ignore[union-attr]
@@ -222,7 +273,8 @@ def _send_joined(sock: Any, parts: Iterable[bytes | memoryview]) -> int:
     """Emulate ``sendmsg``, which Windows lacks."""
     joined = bytearray()
     for part in parts:
-        joined += memoryview(part)[: MAX_JOINED_BYTES - len(joined)]
+        room = MAX_JOINED_BYTES - len(joined)
+        joined += memoryview(part)[:room]
     return int(sock.send(joined))
 
 
@@ -250,12 +302,14 @@ class FrameWriter:
         self._buffers: deque[memoryview] = deque()
         self.buffered_bytes = 0  # buffered and not yet sent, without the frames that wait in ``pieces``
         self.pieces = OutgoingPieces()
-        self._max_whole_bytes, self._sends_pieces = MAX_BURST_BYTES, False
-        self._reported_pieces = 0
+        self._max_whole_bytes = MAX_BURST_BYTES  # a larger body goes through `_put_large`
+        self._sends_pieces = False
+        self._reported_pieces = 0  # the count of received pieces that the other side was last told
 
     def enable_pieces(self) -> None:
         """Call this only if the other side can read pieces, and does not depend on the order of the frames."""
-        self._max_whole_bytes, self._sends_pieces = self.pieces.window.piece_bytes, True
+        self._max_whole_bytes = self.pieces.window.piece_bytes
+        self._sends_pieces = True
 
     def exchange_piece_counts(self, reader: FrameReader) -> None:
         """Report the pieces that ``reader`` has received, and send as many as have been delivered. Raise OSError."""
@@ -269,8 +323,13 @@ class FrameWriter:
             self._send_pieces()
 
     def _send_pieces(self) -> None:
-        while not self._buffers and (piece := self.pieces.take()) is not None:
-            self._put_parts(_PIECE, *piece)
+        """Send waiting pieces until the socket or the window is full."""
+        while not self._buffers:
+            taken = self.pieces.take()
+            if taken is None:
+                return
+            lane, piece = taken
+            self._put_parts(_PIECE, lane, piece)
 
     def put(self, kind: int, number: int, body: bytes) -> None:
         """Send a frame, or as much of it as the socket accepts now. Raise OSError."""
@@ -278,19 +337,21 @@ class FrameWriter:
             self._put_large(kind, number, body)
             return
         header = _HEADER.pack(len(body), kind, number)
-        if self._buffers:
-            self._buffer(header, 0)
-            self._buffer(body, 0)
+        if self._buffers:  # the frame must not overtake them
+            self._buffer(header)
+            self._buffer(body)
             return
         try:
             sent = self._send((header, body))
         except BlockingIOError:
             sent = 0
-        if sent < len(header) + len(body):
+        if sent < _HEADER_BYTES + len(body):  # keep the rest for `flush`
             self._buffer(header, sent)
-            self._buffer(body, max(0, sent - len(header)))
+            sent_of_body = max(0, sent - _HEADER_BYTES)
+            self._buffer(body, sent_of_body)
 
     def _put_large(self, kind: int, number: int, body: bytes | Unjoined) -> None:
+        """Send a large frame: in pieces after an announcement if they are enabled, and otherwise whole."""
         parts = body if isinstance(body, Unjoined) else Unjoined([body])
         if self._sends_pieces:
             self.put(_LARGE, number, ANNOUNCEMENT.pack(kind, len(parts)))
@@ -300,14 +361,16 @@ class FrameWriter:
             self._put_parts(kind, number, parts)
 
     def _put_parts(self, kind: int, number: int, body: Unjoined) -> None:
+        """Buffer a frame without joining its parts, and start to send it unless earlier bytes are waiting."""
         was_empty = not self._buffers
-        self._buffer(_HEADER.pack(len(body), kind, number), 0)
+        self._buffer(_HEADER.pack(len(body), kind, number))
         for part in body.parts:
-            self._buffer(part, 0)
+            self._buffer(part)
         if was_empty:
             self._send_buffered(_HEADER_BYTES + MAX_BURST_BYTES)
 
-    def _buffer(self, data: bytes | memoryview, sent: int) -> None:
+    def _buffer(self, data: bytes | memoryview, sent: int = 0) -> None:
+        """Buffer what follows the first ``sent`` bytes of ``data``."""
         if sent < len(data):
             self._buffers.append(memoryview(data)[sent:])
             self.buffered_bytes += len(data) - sent
@@ -319,17 +382,23 @@ class FrameWriter:
         return not self._buffers
 
     def _send_buffered(self, burst_bytes: int) -> None:
-        buffers, stop = self._buffers, self.buffered_bytes - burst_bytes
-        while buffers and self.buffered_bytes > stop:
-            parts, room = [], burst_bytes
+        """Send buffered bytes until none are left, the socket is full, or about ``burst_bytes`` have been sent."""
+        buffers = self._buffers
+        bytes_left_after_burst = self.buffered_bytes - burst_bytes
+        while buffers and self.buffered_bytes > bytes_left_after_burst:
+            # Gather the buffers for one system call.
+            parts = []
+            room = burst_bytes
             for buffer in islice(buffers, MAX_SEND_BUFFERS):
                 parts.append(buffer[:room])
-                if (room := room - len(buffer)) <= 0:
+                room -= len(buffer)
+                if room <= 0:
                     break
             try:
                 sent = self._send(parts)
             except BlockingIOError:
                 return
+            # Remove what the socket has accepted.
             self.buffered_bytes -= sent
             while sent:
                 first = buffers[0]

@@ -10,12 +10,13 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterator
 from functools import partial
+from math import inf
 from typing import Any
 
 from rayraft.links import descriptors
 from rayraft.links.credentials import TlsCredentials
 from rayraft.links.eviction import warn_descriptor_limit
-from rayraft.links.frames import BrokenFrame, Frame, FrameWriter, Kind, new_frame_reader, new_read_buffer
+from rayraft.links.frames import NO_NUMBER, BrokenFrame, Frame, FrameWriter, Kind, new_frame_reader, new_read_buffer
 from rayraft.links.handshake import (
     ACCEPT_PAUSE_SECONDS,
     HANDSHAKE_TIMEOUT_SECONDS,
@@ -35,7 +36,11 @@ BACKLOG = 256  # connections that the kernel queues until they are accepted
 # While data arrives at least every `BUSY_SECONDS` on average, the thread spins for `SPIN_SECONDS` before sleeping.
 # Waking a CPU takes longer than most replies do, especially on a virtual machine, whose CPU runs other guests
 # meanwhile.
-SPIN_SECONDS, BUSY_SECONDS, MAX_GAP_SECONDS = 0.0003, 0.002, 0.01
+SPIN_SECONDS = 0.0003
+BUSY_SECONDS = 0.002
+MAX_GAP_SECONDS = 0.01  # a longer gap between arrivals counts as this long, so that the average recovers quickly
+GAP_SMOOTHING = 8  # roughly how many recent gaps the average covers
+_NOT_PAUSED = 0.0  # the value of ``Hub._resume_accepting_at`` while connections are accepted
 
 
 def listen(host: str, ports: range = range(1)) -> socket.socket:
@@ -56,8 +61,10 @@ class Connection:
     __slots__ = ("_hub", "closed", "node", "peer", "reader", "sock", "version", "writer")
 
     def __init__(self, hub: Hub, sock: AnySocket, node: int, version: int) -> None:
-        self._hub, self.sock = hub, sock
-        self.reader, self.writer = new_frame_reader(sock), FrameWriter(sock)
+        self._hub = hub
+        self.sock = sock
+        self.reader = new_frame_reader(sock)
+        self.writer = FrameWriter(sock)
         self.node = node  # 0 for a client
         self.peer: Any = None  # per-node state, owned by the hub's user
         self.version = version
@@ -76,6 +83,7 @@ class Connection:
             self._hub.flush_when_writable(self)
 
     def exchange_piece_counts(self) -> None:
+        """Acknowledge the pieces received, and send more of this side's. If the connection is broken, drop it."""
         try:
             self.writer.exchange_piece_counts(self.reader)
         except OSError:
@@ -88,7 +96,7 @@ class Connection:
         return min_round_trip(self.sock)
 
     def request_round_trips(self) -> None:
-        self.send(Kind.ROUND_TRIPS_REQUEST, 0, b"")
+        self.send(Kind.ROUND_TRIPS_REQUEST, NO_NUMBER, b"")
 
     def drop(self) -> None:
         """Close the connection. The next `Hub.poll` calls ``on_end``."""
@@ -117,7 +125,9 @@ class Hub:
     ) -> None:
         """``on_partial_frame`` is called when bytes have arrived that complete no frame."""
         self._on_partial_frame = on_partial_frame
-        self._on_open, self._on_frames, self._on_close = on_open, on_frames, on_end
+        self._on_open = on_open
+        self._on_frames = on_frames
+        self._on_close = on_end
         self._poller = new_poller()
         self._handlers: dict[int, Connection | Callable[[], None]] = {}  # by file descriptor
         self._read_buffer = new_read_buffer()
@@ -130,8 +140,11 @@ class Hub:
         self._tls_acceptor: TlsAcceptor | None = None
         self._secured: deque[tuple[TlsSocket, bytes]] = deque()  # from the `TlsAcceptor`, with this side's certificate
         self._unread: list[Connection] = []  # new connections whose first frames arrived with the handshake
-        self._resume_accepting_at = 0.0  # when to resume accepting; 0 if not paused
-        self._key, self._local_party = b"", LinkParty(0, 0)
+        self._resume_accepting_at = _NOT_PAUSED
+        # Placeholders until `accept_at`.
+        self._key = b""
+        self._local_party = LinkParty(oldest_version=0, newest_version=0)
+        # Other threads interrupt `poll` by writing to this pair.
         self._wakeup_sender, self._wakeup_receiver = socket.socketpair()
         self._wakeup_pending = False
         # Time of the last arrival, and the average gap.
@@ -146,7 +159,8 @@ class Hub:
     ) -> None:
         """Accept connections from processes that have ``key``. With ``credentials``, require mutual TLS."""
         listener.setblocking(False)
-        self._key, self._local_party = key, party
+        self._key = key
+        self._local_party = party
         if credentials is None:
             self._listener = listener
             self._register(listener, self._accept)
@@ -173,7 +187,7 @@ class Hub:
             self._clients.add(connection)
         self._register(sock, connection)
         self._on_open(connection)
-        if isinstance(sock, TlsSocket) and sock.has_unread:
+        if isinstance(sock, TlsSocket) and sock.has_unread:  # the poller reports no event for bytes that TLS holds
             self._unread.append(connection)
             self.wake()
 
@@ -185,11 +199,17 @@ class Hub:
                 self._wakeup_sender.send(b"!")
 
     def _drain_wakeups(self) -> None:
+        """Consume the pending wakeups, and take up the connections that were queued for this thread."""
         with contextlib.suppress(BlockingIOError):
             self._wakeup_receiver.recv(4096)
         self._wakeup_pending = False  # only after reading, so that the next wakeup is sent
-        while self._secured and (secured := self._take_secured()):
-            self._begin_handshake(*secured)()  # the hello may have arrived with the TLS handshake
+        while self._secured:
+            secured = self._take_secured()
+            if secured is None:
+                break
+            sock, certificate = secured
+            advance_handshake = self._begin_handshake(sock, certificate)
+            advance_handshake()  # the hello may have arrived with the TLS handshake
         while self._unread:
             self._handle_events(self._unread.pop(), READABLE)
 
@@ -200,22 +220,30 @@ class Hub:
         """
         if self.connections_to_close:
             timeout_s = 0.0
-        if self._handshakes or self._resume_accepting_at:
-            timeout_s = min(timeout_s, self._expire_handshakes())
+        if self._handshakes or self._resume_accepting_at != _NOT_PAUSED:
+            seconds_to_next_expiry = self._expire_handshakes()
+            timeout_s = min(timeout_s, seconds_to_next_expiry)
+
+        # Check without waiting, then spin briefly if traffic is heavy, and only then sleep.
         poll = self._poller.poll
         ready = poll(0)
         if not ready and timeout_s > 0:
             if spins and self._average_arrival_gap < BUSY_SECONDS:
-                until = time.perf_counter() + min(timeout_s, SPIN_SECONDS)
-                while not ready and time.perf_counter() < until:
+                spin_until = time.perf_counter() + min(timeout_s, SPIN_SECONDS)
+                while not ready and time.perf_counter() < spin_until:
                     os.sched_yield()  # let runnable processes go first
                     ready = poll(0)
-            ready = ready or poll(timeout_s)
+            if not ready:
+                ready = poll(timeout_s)
+
+        # Update the moving average that tells whether traffic is heavy.
         now = time.perf_counter()
-        self._average_arrival_gap += (min(now - self._last_arrival_at, MAX_GAP_SECONDS) - self._average_arrival_gap) / 8
+        gap = min(now - self._last_arrival_at, MAX_GAP_SECONDS)
+        self._average_arrival_gap += (gap - self._average_arrival_gap) / GAP_SMOOTHING
         self._last_arrival_at = now
-        for number, events in ready:
-            handler = self._handlers.get(number)
+
+        for descriptor, events in ready:
+            handler = self._handlers.get(descriptor)
             if isinstance(handler, Connection):
                 self._handle_events(handler, events)
             elif handler is not None:  # None if it has closed since
@@ -224,15 +252,22 @@ class Hub:
             self._close_connection(self.connections_to_close.pop())
 
     def _handle_events(self, connection: Connection, events: int) -> None:
+        """Write and read as ``events`` allow, and pass on what has arrived. Close the connection if it is broken."""
         if connection.closed:
             return
-        reader, sock = connection.reader, connection.sock
+        reader = connection.reader
+        sock = connection.sock
+        should_read = events & ~WRITABLE  # also after an error or a hangup, which the read reveals
         frames: list[Frame] = []
         try:
-            if events & WRITABLE and connection.writer.flush():
-                self._poller.modify(connection.sock.fileno(), READABLE)
-            if events & ~WRITABLE:
-                frames = reader.read(sock, self._read_buffer) or reader.read_burst(sock, self._read_buffer)
+            if events & WRITABLE:
+                is_flushed = connection.writer.flush()
+                if is_flushed:
+                    self._poller.modify(sock.fileno(), READABLE)
+            if should_read:
+                frames = reader.read(sock, self._read_buffer)
+                if not frames:  # a large frame may be arriving
+                    frames = reader.read_burst(sock, self._read_buffer)
         except BlockingIOError:
             pass
         except (EOFError, OSError) as error:
@@ -244,7 +279,7 @@ class Hub:
             connection.exchange_piece_counts()
         if frames:
             self._on_frames(connection, frames)
-        elif events & ~WRITABLE:
+        elif should_read:
             self._on_partial_frame(connection)
 
     def flush_when_writable(self, connection: Connection) -> None:
@@ -252,6 +287,7 @@ class Hub:
         self._poller.modify(connection.sock.fileno(), READABLE | WRITABLE)
 
     def _close_connection(self, connection: Connection) -> None:
+        """Close a connection and call ``on_end``, unless that has been done already."""
         if connection in self._connections:
             self._connections.remove(connection)
             self._clients.discard(connection)
@@ -263,31 +299,44 @@ class Hub:
     # --- new connections ----------------------------------------------------------------------------------------------
 
     def _accept(self) -> None:
+        """Accept one connection, if any is waiting, and begin its handshake."""
         assert self._listener is not None
-        if accepted := accept_socket(self._listener, partial(self._pause_accepting, self._listener)):
-            self._begin_handshake(accepted[0])
+        accepted = accept_socket(self._listener, partial(self._pause_accepting, self._listener))
+        if accepted is not None:
+            sock, _host = accepted
+            self._begin_handshake(sock)
 
     def _pause_accepting(self, listener: socket.socket) -> None:
+        """Ignore the listener for a while, because the process is out of file descriptors."""
         self._unregister(listener)
         self._resume_accepting_at = time.monotonic() + ACCEPT_PAUSE_SECONDS
 
     def _queue_secured(self, sock: TlsSocket, certificate: bytes) -> None:
         """Pass a connection to the hub's thread. Runs on the thread of the `TlsAcceptor`."""
-        if len(self._secured) >= MAX_HANDSHAKES and (oldest := self._take_secured()):
-            oldest[0].close()
+        if len(self._secured) >= MAX_HANDSHAKES:
+            self._close_oldest_secured()
         self._secured.append((sock, certificate))
         self.wake()
 
+    def _close_oldest_secured(self) -> None:
+        oldest = self._take_secured()
+        if oldest is not None:
+            sock, _certificate = oldest
+            sock.close()
+
     def _take_secured(self) -> tuple[TlsSocket, bytes] | None:
+        """Remove and return the oldest secured connection, or None if another thread has taken the last one."""
         try:
             return self._secured.popleft()
         except IndexError:
             return None
 
     def _begin_handshake(self, sock: AnySocket, certificate: bytes = b"") -> Callable[[], None]:
-        """Return the function that advances the handshake, which `poll` calls whenever data arrives."""
+        """Start a key handshake. Return the function that advances it, which `poll` calls whenever data arrives."""
         if len(self._handshakes) >= MAX_HANDSHAKES:
-            self._abort_handshake(min(self._handshakes, key=self._peer_handshakes.__contains__))
+            # Make room by dropping the oldest handshake, but a peer's only if there is no other (False sorts first).
+            evicted = min(self._handshakes, key=lambda each: each in self._peer_handshakes)
+            self._abort_handshake(evicted)
         self._handshakes[sock] = time.monotonic() + HANDSHAKE_TIMEOUT_SECONDS
         handshake = accept(sock, self._key, self._local_party, partial(self._admit, sock), certificate)
         advance = partial(self._advance_handshake, sock, handshake)
@@ -295,20 +344,23 @@ class Hub:
         return advance
 
     def _admit(self, sock: AnySocket, is_peer: bool) -> bool:
+        """Return whether a handshake may continue: always for a peer, and for a client if descriptors are to spare."""
         if is_peer:
             self._peer_handshakes.add(sock)
             return True
         # A new descriptor is the lowest free one, so a high number means that something else has taken the rest.
-        is_short = sock.fileno() > (descriptors.high_watermark() + descriptors.open_files_limit()) // 2
-        if is_short or len(self._clients) + len(self._handshakes) > descriptors.max_client_links():
+        highest_allowed = (descriptors.high_watermark() + descriptors.open_files_limit()) // 2
+        client_count = len(self._clients) + len(self._handshakes)
+        if sock.fileno() > highest_allowed or client_count > descriptors.max_client_links():
             warn_descriptor_limit()
             return False
         return True
 
     def _advance_handshake(self, sock: AnySocket, handshake: Iterator[None]) -> None:
+        """Run a handshake until it needs more data. Add the connection once it succeeds, or close it if it fails."""
         try:
             next(handshake)
-        except StopIteration as end:
+        except StopIteration as end:  # the generator has returned its result
             self._remove_handshake(sock)
             party, version = end.value
             self.add(sock, party.node, version, is_client=not party.is_peer)
@@ -329,28 +381,29 @@ class Hub:
     def _expire_handshakes(self) -> float:
         """Drop expired handshakes and resume accepting after a pause. Return the seconds until the next check."""
         now = time.monotonic()
-        for sock in [sock for sock, until in self._handshakes.items() if until <= now]:
+        expired = [sock for sock, deadline in self._handshakes.items() if deadline <= now]
+        for sock in expired:
             self._abort_handshake(sock)
-        if self._resume_accepting_at and self._resume_accepting_at <= now and self._listener is not None:
-            self._resume_accepting_at = 0.0
+        is_paused = self._resume_accepting_at != _NOT_PAUSED
+        if is_paused and self._resume_accepting_at <= now and self._listener is not None:
+            self._resume_accepting_at = _NOT_PAUSED
             self._register(self._listener, self._accept)
-        due = [*self._handshakes.values(), self._resume_accepting_at or float("inf")]
-        return max(0.0, min(due) - now)
+        next_check_at = min(self._handshakes.values(), default=inf)
+        if self._resume_accepting_at != _NOT_PAUSED:
+            next_check_at = min(next_check_at, self._resume_accepting_at)
+        return max(0.0, next_check_at - now)
 
     def close(self) -> None:
         """Close all connections without calling ``on_end``."""
         if self._tls_acceptor is not None:
             self._tls_acceptor.close()
-        while secured := self._take_secured():
-            secured[0].close()
+        while self._secured:
+            self._close_oldest_secured()
         for connection in self._connections:
             connection.closed = True
             connection.sock.close()
-        for sock in (
-            *self._handshakes,
-            self._wakeup_sender,
-            self._wakeup_receiver,
-            *([self._listener] if self._listener else []),
-        ):
+        for sock in (*self._handshakes, self._wakeup_sender, self._wakeup_receiver):
             sock.close()
+        if self._listener is not None:
+            self._listener.close()
         self._poller.close()

@@ -33,7 +33,14 @@ EXCLUSIVE_READ_SECONDS = 0.1
 SMALL_REPLY_BYTES = 4096  # a read that returns only such a reply has not filled any buffer, so it emptied the socket
 MAX_BUFFERED_BYTES = 64 << 20  # above this, the remote process is stalled and gets no more calls
 _REPLY = int(Kind.REPLY)
-NO_EVENTS, READ, READ_WRITE = 0, READABLE, READABLE | WRITABLE  # the events that the `LinkThread` handles for a link
+_NO_CALL = 0  # calls are numbered from 1
+_PINGS_PER_PROBE = 2  # see `Link._is_ping_pending`
+_EXCLUSIVE_WAIT_DESCRIPTORS = 2  # an `ExclusiveWait` polls the socket and its own wakeups
+# The events that the `LinkThread` handles for a link.
+NO_EVENTS = 0
+READ = READABLE
+READ_WRITE = READABLE | WRITABLE
+# The flag that an `ExclusiveWait` needs, or 0 if this platform cannot support one.
 EXCLUSIVE: Final = select.EPOLLEXCLUSIVE if hasattr(select, "EPOLLEXCLUSIVE") and hasattr(os, "eventfd") else 0
 
 
@@ -72,15 +79,18 @@ class Link:
         the remote process answers at once. The owner of such a link must close it when it falls silent.
         ``sends_pieces`` requires a remote process that can read them (`rayraft.links.pieces`).
         """
-        self._sock, self._on_close, self._make_close_error = sock, on_end, explain
+        self._sock = sock
+        self._on_close = on_end
+        self._make_close_error = explain
         self._on_frame = on_frame
         self.was_active = False  # set whenever bytes arrive
         self._ping = ping
         self._progress_at = -inf  # when part of a reply last arrived, or part of a buffered request left
-        self._last_reply_number = 0
+        self._last_reply_number = _NO_CALL
         self._write_error: LinkLost | None = None
         self.fd = sock.fileno()
-        self._reader, self._writer = new_frame_reader(sock), FrameWriter(sock)
+        self._reader = new_frame_reader(sock)
+        self._writer = FrameWriter(sock)
         if sends_pieces:
             self._writer.enable_pieces()
         self._read_buffer = new_read_buffer()
@@ -93,7 +103,7 @@ class Link:
         self._thread = link_thread()
         self._exclusive_wait: ExclusiveWait | None = None  # created on first use, because it takes two descriptors
         self._wait_lock: Any = threading.RLock()  # held by the caller that uses it
-        self._awaited_number = 0  # that caller's call
+        self._awaited_number = _NO_CALL  # that caller's call
         self.is_exclusive = False  # whether the `LinkThread` registers the socket with ``EPOLLEXCLUSIVE``
         self.lost = False
         self._thread.add(self)
@@ -109,7 +119,8 @@ class Link:
         with self._write_lock:
             if self.lost or self._write_error is not None or self._writer.buffered_bytes > MAX_BUFFERED_BYTES:
                 return None
-            if self._writer.pieces.lanes and not self._writer.pieces.has_room(len(data), MAX_BUFFERED_BYTES):
+            pieces = self._writer.pieces
+            if pieces.lanes and not pieces.has_room(len(data), MAX_BUFFERED_BYTES):  # too many large frames are waiting
                 return None
             try:
                 self._calls[call.number] = done
@@ -150,13 +161,16 @@ class Link:
         return self._writer.buffered_bytes + self._writer.pieces.unsent_bytes
 
     def flush(self) -> None:
-        """Send more of the buffered bytes."""
+        """Send more of the buffered bytes, or close the link if a write has failed. The `LinkThread` calls this."""
         try:
             with self._write_lock:
                 if self._write_error is not None:
                     raise self._write_error
                 self._progress_at = time.monotonic()
-                if self.lost or self._writer.flush():
+                if self.lost:
+                    return
+                is_flushed = self._writer.flush()
+                if is_flushed:
                     self._thread.watch(self, READ)
         except OSError as error:
             self.close(LinkLost(str(error)))
@@ -170,93 +184,125 @@ class Link:
         """Return whether a late call's request, its reply or a reply ahead of it may still be on the network."""
         if call.number not in self._calls:
             return False
-        is_arriving, now = self._reader.is_receiving(_REPLY, call.number), time.monotonic()
+        is_arriving = self._reader.is_receiving(_REPLY, call.number)
+        now = time.monotonic()
+
+        # A large request may still be leaving in pieces, or may have arrived only just now.
         with self._write_lock:
             if self._writer.pieces.may_be_forwarding(call.number, now):
                 return True
             is_leaving = self._writer.pieces.has_frame_up_to(call.number)  # a command waits for its predecessors
-        if is_leaving and (self._ping is not None or now - self._progress_at < timeout_s):
-            return True
+
+        # If the remote process answers pings, they show what is still on the way.
         if self._ping is not None:
-            return is_arriving or self._is_ping_pending(call, self._ping, now - timeout_s)
+            if is_leaving or is_arriving:
+                return True
+            return self._is_ping_pending(call, self._ping, timed_out_before=now - timeout_s)
+
+        # Otherwise the call counts as in transit while the link makes progress.
+        if is_leaving and now - self._progress_at < timeout_s:
+            return True
         if is_kernel_sending(self._sock, timeout_s):
             self._progress_at = now
         # A reply to a later call proves that the link is not the cause, however busy it is.
-        call.first_later_number = call.first_later_number or next(self._call_numbers)
+        if call.first_later_number == _NO_CALL:
+            call.first_later_number = next(self._call_numbers)
         is_overtaken = self._last_reply_number > call.first_later_number and not is_arriving
-        return not is_overtaken and now - self._progress_at < timeout_s
+        if is_overtaken:
+            return False
+        return now - self._progress_at < timeout_s
 
     def _is_ping_pending(self, call: LinkCall, ping: bytes, timed_out_before: float) -> bool:
-        """Probe with two pings, because tunnels and proxies hide what they have buffered.
+        """Probe with two pings, sending the next one if it is due. Return False once both have returned.
 
-        No ping overtakes a whole frame. So the first returns once the request has arrived, which starts the node's
-        timeout. The second is sent after that timeout, and returns after any reply that was begun in time.
+        Tunnels and proxies hide what they have buffered, but no ping overtakes a whole frame. So the first returns once
+        the request has arrived, which starts the node's timeout. The second is sent after that timeout, and returns
+        after any reply that was begun in time.
         """
-        if len(call.pongs_at) == 2:
+        if len(call.pongs_at) == _PINGS_PER_PROBE:
             return False
-        if call.pings == len(call.pongs_at) and all(at <= timed_out_before for at in call.pongs_at):
-            call.pings += self.call(Kind.CONTROL, ping, call.record_pong) is not None
+        is_ping_in_flight = call.pings != len(call.pongs_at)
+        if not is_ping_in_flight and all(pong_at <= timed_out_before for pong_at in call.pongs_at):
+            sent = self.call(Kind.CONTROL, ping, call.record_pong)
+            if sent is not None:
+                call.pings += 1
         return True
 
     # --- replies ------------------------------------------------------------------------------------------------------
 
     def read_until_reply(self, call: LinkCall, timeout_s: float) -> None:
         """Read replies on this thread until the call completes, unless another thread does or it takes too long."""
-        lock, number, is_drained = self._wait_lock, call.number, True
-        if lock._is_owned() or self._read_lock._is_owned():  # a callback or a signal handler is making a call
+        wait_lock = self._wait_lock
+        number = call.number
+        if wait_lock._is_owned() or self._read_lock._is_owned():  # a callback or a signal handler is making a call
             return
-        # gevent removes epoll, possibly after this link was opened.
-        if not hasattr(select, "epoll") or (wait := self._exclusive_wait or self._open_exclusive_wait()) is None:
+        wait = None
+        if hasattr(select, "epoll"):  # gevent removes epoll, possibly after this link was opened
+            wait = self._exclusive_wait
+            if wait is None:
+                wait = self._open_exclusive_wait()
+        if wait is None:
             self._read_instead_of_thread(number, time.monotonic() + min(timeout_s, INLINE_READ_SECONDS))
             return
-        seconds = timeout_s if timeout_s < EXCLUSIVE_READ_SECONDS else EXCLUSIVE_READ_SECONDS
-        deadline = time.monotonic() + seconds
+        seconds_left = timeout_s if timeout_s < EXCLUSIVE_READ_SECONDS else EXCLUSIVE_READ_SECONDS  # `min` is slower
+        deadline = time.monotonic() + seconds_left
+        is_drained = True  # False while bytes that woke this thread may be unread
         try:
-            if not lock.acquire(False):
+            if not wait_lock.acquire(False):  # another caller is waiting on the socket
                 return
             self._awaited_number = number
-            while number in self._calls and not call.is_interrupted and seconds > 0:
+            while number in self._calls and not call.is_interrupted and seconds_left > 0:
                 is_drained = False
-                if not wait.poll(seconds, 2) or not self._read_lock.acquire(False):
+                events = wait.poll(seconds_left, _EXCLUSIVE_WAIT_DESCRIPTORS)
+                if not events:
+                    break
+                if not self._read_lock.acquire(False):  # the `LinkThread` is reading
                     break
                 is_drained = self._read()
                 self._read_lock.release()
-                seconds = deadline - time.monotonic()
-            self._awaited_number = 0
+                seconds_left = deadline - time.monotonic()
+            self._awaited_number = _NO_CALL
             if not is_drained:
                 self._register_again()
-            lock.release()
+            wait_lock.release()
         except BaseException:  # unlike ``finally``, this also covers Ctrl-C during the cleanup above
             if self._read_lock._is_owned():
                 self._read_lock.release()
-            if lock._is_owned():
-                self._awaited_number = 0
-                lock.release()
+            if wait_lock._is_owned():
+                self._awaited_number = _NO_CALL
+                wait_lock.release()
                 self._register_again()
             raise
 
     def _open_exclusive_wait(self) -> ExclusiveWait | None:
+        """Create the link's `ExclusiveWait`. Return None if that is unsupported or fails, or if the link has closed."""
         if not self._thread.supports_exclusive:
             return None
         try:
             with self._write_lock:
                 if self._exclusive_wait is None and not self.lost:
+                    # One statement, so that Ctrl-C cannot separate the two.
                     self._exclusive_wait, self.is_exclusive = ExclusiveWait(self.fd), True
-            self._register_again()  # behind the caller's registration
-        except OSError:
+            self._register_again()  # behind the caller's registration, so that Linux wakes the caller first
+        except OSError:  # out of file descriptors
             return None
-        except BaseException:
+        except BaseException:  # Ctrl-C must not leave the socket unregistered
             self._register_again()
             raise
         return self._exclusive_wait
 
     def _register_again(self) -> None:
+        """Renew the socket's registration with the `LinkThread`, so that it is told about any unread bytes."""
         with self._write_lock:
-            self._thread.watch(self, READ_WRITE if self._writer.buffered_bytes or self._write_error else READ)
+            needs_flush = self._writer.buffered_bytes or self._write_error
+            self._thread.watch(self, READ_WRITE if needs_flush else READ)
 
     def wake_caller(self, number: int) -> None:
         """Wake the other thread, if any, that is in `read_until_reply` for this call."""
-        if self._awaited_number == number and not self._wait_lock._is_owned() and (wait := self._exclusive_wait):
+        if self._awaited_number != number or self._wait_lock._is_owned():
+            return
+        wait = self._exclusive_wait  # read once, because `close` may clear it
+        if wait is not None:
             wait.wake()
 
     def _read_instead_of_thread(self, number: int, deadline: float) -> None:
@@ -265,11 +311,14 @@ class Link:
         if self.is_exclusive:  # its registration changes only under the write lock
             return
         try:
-            if not lock.acquire(False):
+            if not lock.acquire(False):  # another thread is reading
                 return
             self._thread.watch(self, NO_EVENTS)
-            while number in self._calls and not self.lost and (seconds := deadline - time.monotonic()) > 0:
-                if self._readable.poll(seconds * 1000):
+            while number in self._calls and not self.lost:
+                milliseconds_left = (deadline - time.monotonic()) * 1000
+                if milliseconds_left <= 0:
+                    break
+                if self._readable.poll(milliseconds_left):
                     self._read()
             self._thread.watch(self, READ_WRITE if self._writer.buffered_bytes else READ)
             lock.release()
@@ -286,29 +335,36 @@ class Link:
                 self._read()
             finally:
                 self._read_lock.release()
-            if (number := self._awaited_number) and number not in self._calls:
+            number = self._awaited_number
+            if number != _NO_CALL and number not in self._calls:  # this thread has read the reply that a caller awaits
                 self.wake_caller(number)
 
     def _read(self) -> bool:
         """Read once and deliver the replies. Return True only if that has certainly emptied the socket."""
-        self.was_active, done = True, None
+        self.was_active = True
+        done = None  # the callback being delivered, for the Ctrl-C handler below
         try:
             frames = self._reader.read(self._sock, self._read_buffer)
             if not frames or frames[0].kind == _REPLY:
                 self._progress_at = time.monotonic()
-            if has_piece_counts := self._reader.has_piece_counts:
+            had_piece_counts = self._reader.has_piece_counts
+            if had_piece_counts:
                 self._exchange_piece_counts()
             for frame in frames:
                 if frame.kind != _REPLY:
                     self._on_frame(self, frame)
                     continue
-                number = self._last_reply_number = frame.number
-                done = self._calls.get(number)  # Ctrl-C could discard the result of ``pop``
-                if done is not None and self._calls.pop(number, None) is not None:
-                    _deliver(done, frame.body)
+                number = frame.number
+                self._last_reply_number = number
+                done = self._calls.get(number)  # before ``pop``, whose result Ctrl-C could discard
+                if done is not None:
+                    is_claimed = self._calls.pop(number, None) is not None  # False if `close` has taken the call
+                    if is_claimed:
+                        _deliver(done, frame.body)
                 done = None
-            is_small = len(frames) == 1 and len(frames[0].body) <= SMALL_REPLY_BYTES
-            return is_small and not (has_piece_counts or self._reader.has_partial_large_frame)
+            is_one_small_frame = len(frames) == 1 and len(frames[0].body) <= SMALL_REPLY_BYTES
+            more_may_follow = had_piece_counts or self._reader.has_partial_large_frame
+            return is_one_small_frame and not more_may_follow
         except BlockingIOError:
             pass
         except EOFError:
@@ -316,13 +372,14 @@ class Link:
         except OSError as error:
             self.close(LinkLost(str(error)))
         except BaseException:  # Ctrl-C: replies that were read but not delivered are lost
-            if done is not None:
+            if done is not None:  # put it back, so that `close` calls it with LinkLost
                 self._calls[self._last_reply_number] = done
             self.close(LinkLost("interrupted while reading a reply"))
             raise
         return False
 
     def _exchange_piece_counts(self) -> None:
+        """Acknowledge the pieces received, and send more of this side's (`rayraft.links.pieces`)."""
         self._progress_at = time.monotonic()
         with self._write_lock:
             if self.lost or self._write_error is not None:
@@ -343,7 +400,7 @@ class Link:
             if self.lost:
                 return
             self.lost = True
-            calls, self._calls = self._calls, {}
+            calls, self._calls = self._calls, {}  # one statement, because a reading thread takes calls without the lock
             self._thread.remove(self)
             with contextlib.suppress(OSError):
                 self._sock.shutdown(socket.SHUT_RDWR)  # wakes a thread that is reading
@@ -356,7 +413,9 @@ class Link:
 
     def close_in_child(self) -> None:
         """Close the inherited socket in a forked child. The parent's connection stays open."""
-        self.lost, self._write_lock, self._exclusive_wait = True, threading.Lock(), None
+        self.lost = True
+        self._write_lock = threading.Lock()  # a thread of the parent may have held it at the fork
+        self._exclusive_wait = None
         with contextlib.suppress(OSError):
             self._sock.close()
 
@@ -375,9 +434,9 @@ class LinkCall(Struct):
     number: int
     is_interrupted: bool = False
     # The state of `Link.is_in_transit`.
-    first_later_number: int = 0
-    pings: int = 0
-    pongs_at: tuple[float, ...] = ()
+    first_later_number: int = _NO_CALL  # calls with higher numbers were sent after this one was found to be late
+    pings: int = 0  # the number sent
+    pongs_at: tuple[float, ...] = ()  # when each of them returned
 
     def is_in_transit(self, timeout_s: float) -> bool:
         return self.link.is_in_transit(self, timeout_s)
@@ -411,7 +470,8 @@ class LinkThread:
 
     def _close_in_child(self) -> None:
         while self.links:
-            self.links.popitem()[1].close_in_child()
+            _, link = self.links.popitem()
+            link.close_in_child()
         with contextlib.suppress(OSError):
             self._poller.close()
 
@@ -440,14 +500,18 @@ class LinkThread:
             return
 
     def _run(self) -> None:
-        while self.process.flag[0]:
-            for number, events in self._poller.poll():
-                link = self.links.get(number)
+        """Flush and read the links as their sockets become ready.
+
+        Under gevent this thread survives a fork, and must then leave the parent's sockets alone.
+        """
+        while self.process.flag[0]:  # false in a forked child
+            for descriptor, events in self._poller.poll():
+                link = self.links.get(descriptor)
                 if link is None or not self.process.flag[0]:
                     continue
                 if events & WRITABLE:
                     link.flush()
-                if events & ~WRITABLE:
+                if events & ~WRITABLE:  # data, or an error or a hangup, which the read reveals
                     link.read()
         self.process.park_if_inherited()
 
@@ -464,7 +528,7 @@ class ExclusiveWait:
     Its descriptors close with the last reference, so a thread that still uses it cannot touch a reused descriptor.
     """
 
-    _wakeups = -1
+    _wakeups = -1  # the eventfd; negative if `__init__` failed before opening it
 
     def __init__(self, descriptor: int) -> None:
         """Raise OSError if the process is out of descriptors."""

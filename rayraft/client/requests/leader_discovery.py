@@ -25,6 +25,8 @@ WATCH_RETRY_SECONDS = 0.1  # seconds before an unresponsive node is watched agai
 IMMEDIATE_RESPONSE_SECONDS = 1.0
 MAX_WATCH_BACKOFF = 5.0  # seconds before retrying a node that is at its watch limit, or whose group was shut down
 REFRESH_DELAY_SECONDS = 0.5  # seconds before looking up a lost node, so that the election and pending calls go first
+_DUE_NOW = 0.0  # a time that has always passed
+_AWAITING_RESPONSE = inf  # the due time of a node's next watch while one is pending
 
 
 class View(NamedTuple):
@@ -35,7 +37,8 @@ class View(NamedTuple):
     members: tuple[NodeId, ...] = ()
 
     def encode(self) -> bytes:
-        return struct.pack(f"<{2 + len(self.members)}Q", self.term, self.leader, *self.members)
+        numbers = (self.term, self.leader, *self.members)
+        return struct.pack(f"<{len(numbers)}Q", *numbers)
 
     @classmethod
     def decode(cls, data: bytes) -> View:
@@ -70,7 +73,8 @@ class LeaderTracker:
         retained = {node: due for node, due in self._watch_due.items() if node in self._nodes}
         others = [node for node in self._nodes if node not in retained]
         self._rng.shuffle(others)
-        self._watch_due = retained | dict.fromkeys(others[: MAX_WATCHED_NODES - len(retained)], 0.0)
+        added = others[: MAX_WATCHED_NODES - len(retained)]
+        self._watch_due = retained | dict.fromkeys(added, _DUE_NOW)
 
     def _update_leader(self, term: int, leader: NodeId) -> bool:
         """Record the leader that a node reported. Return whether the known leader changed."""
@@ -82,7 +86,9 @@ class LeaderTracker:
         if term == self.term and self.leader == leader:
             self._suspected_node = NO_NODE  # another node confirms this leader, so try it again
             return False
-        self.term, self.leader, self._suspected_node = term, leader, NO_NODE
+        # One statement, so that Ctrl-C cannot leave the new term with the old leader.
+        self.term, self.leader = term, leader
+        self._suspected_node = NO_NODE
         return True
 
     def record_success(self, node: NodeId) -> None:
@@ -110,7 +116,8 @@ class LeaderTracker:
                 self._endpoints.refresh(REFRESH_DELAY_SECONDS)
             return False
         self._avoid_until.pop(node, None)
-        if reply[0] != Status.NOT_LEADER:
+        status = reply[0]
+        if status != Status.NOT_LEADER:
             return False
         self.suspect_node(node)
         leader, term = decode_leader_hint(reply[1:])
@@ -132,12 +139,11 @@ class LeaderTracker:
         """Pick nodes round-robin, avoiding those in ``exclude`` and those that failed recently if possible."""
         known = self._endpoints.nodes
         answering = [node for node in known if self._avoid_until.get(node, 0.0) <= now]
-        nodes = (
-            [node for node in answering if node not in exclude]
-            or [node for node in known if node not in exclude]
-            or answering
-            or known
-        )
+        nodes: Sequence[NodeId] = [node for node in answering if node not in exclude]
+        if not nodes:
+            nodes = [node for node in known if node not in exclude]
+        if not nodes:  # all are excluded
+            nodes = answering or known
         self._round_robin += 1
         return nodes[self._round_robin % len(nodes)]
 
@@ -145,16 +151,20 @@ class LeaderTracker:
         """Send the due watches and return when the next is due. ``done`` must forward to `on_watch_response`."""
         if self._endpoints.nodes is not self._nodes:
             self._choose_watched_nodes()
-        for node in [node for node, due in self._watch_due.items() if due <= now]:
-            self._watch_due[node], self._watched_since[node] = inf, now
+        due_nodes = [node for node, due in self._watch_due.items() if due <= now]
+        for node in due_nodes:
+            self._watch_due[node] = _AWAITING_RESPONSE
+            self._watched_since[node] = now
             self._endpoints.watch(node, self.term, self.leader, partial(done, node))
         return min(self._watch_due.values(), default=inf)
 
     def on_watch_response(self, node: NodeId, response: bytes | BaseException, now: float) -> bool:
         """Record the response to a watch. Return whether the known leader changed."""
         if isinstance(response, BaseException):
-            is_running = self._endpoints.shutdown_error is None  # otherwise the failures may never end
-            self._schedule_watch(node, now + (WATCH_RETRY_SECONDS if is_running else self._next_watch_delay(node)))
+            if self._endpoints.shutdown_error is None:
+                self._schedule_watch(node, now + WATCH_RETRY_SECONDS)
+            else:  # the group was shut down, so the failures may never end
+                self._schedule_watch(node, now + self._next_watch_delay(node))
             self.record_failure(node, now)
             self._endpoints.refresh(REFRESH_DELAY_SECONDS)
             return False
@@ -163,8 +173,10 @@ class LeaderTracker:
         if not set(view.members).issubset(self._endpoints.nodes):
             self._endpoints.refresh()
         changed = self._update_leader(view.term, view.leader)
-        # A node that responds with no change may be at its watch limit, so retry after a delay.
-        self._schedule_watch(node, now if changed else now + self._watch_backoff(node, now))
+        if changed:
+            self._schedule_watch(node, now)
+        else:  # the node may be at its watch limit, so retry after a delay
+            self._schedule_watch(node, now + self._watch_backoff(node, now))
         return changed
 
     def _watch_backoff(self, node: NodeId, now: float) -> float:
@@ -175,7 +187,8 @@ class LeaderTracker:
         return self._next_watch_delay(node)
 
     def _next_watch_delay(self, node: NodeId) -> float:
-        return self._watch_backoffs.setdefault(node, Backoff(2 * WATCH_RETRY_SECONDS, MAX_WATCH_BACKOFF)).next_delay()
+        backoff = self._watch_backoffs.setdefault(node, Backoff(2 * WATCH_RETRY_SECONDS, MAX_WATCH_BACKOFF))
+        return backoff.next_delay()
 
     def _schedule_watch(self, node: NodeId, due: float) -> None:
         if node in self._watch_due:  # otherwise the membership has changed

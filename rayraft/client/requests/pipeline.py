@@ -38,6 +38,8 @@ from rayraft.util.per_process import current_process
 MAX_DIRECT_BYTES = 32 << 10  # for a call or a reply; the cost of a larger one is in its bytes
 _PLAIN_REPLY = bytes([Status.OK, 0x91])  # success, and a MessagePack list of one result
 _UNUSED_LOCK: Any = None  # a decoded `Reply` needs none
+_ONLY_CALL = 0  # the position of a direct call in its packet
+_FIRST_ATTEMPT = 1
 
 
 class Pipeline(ABC):
@@ -54,16 +56,26 @@ class Pipeline(ABC):
     def __init__(
         self, endpoints: Endpoints, config: ClientConfig, clock: Callable[[], float], lock: threading.RLock
     ) -> None:
-        self.endpoints, self.gateway, self.config = endpoints, endpoints.gateway, config
+        self.endpoints = endpoints
+        self.gateway = endpoints.gateway
+        self.config = config
         self.process = current_process()
         self.lock = lock  # reentrant, because a reply may arrive within the call that sends the request
-        self.node_errors = errors = NodeErrors()
-        self.backlog = backlog = Backlog(config, errors, lock)
-        self.session = session = ClientSession(backlog.commands, clock)
-        self.query_order = order = QueryOrder()
-        self.thread = thread = ClientThread(lock, self._run_due_work, after_callback=order.wake_clients)
+        self.node_errors = NodeErrors()
+        self.backlog = Backlog(config, self.node_errors, lock)
+        self.session = ClientSession(self.backlog.commands, clock)
+        self.query_order = QueryOrder()
+        self.thread = ClientThread(lock, self._run_due_work, after_callback=self.query_order.wake_clients)
         self.sender = RequestSender(
-            endpoints, config, errors, backlog, session, order, thread, self._on_wrong_shard, self._on_ray_shutdown
+            endpoints,
+            config,
+            self.node_errors,
+            self.backlog,
+            self.session,
+            self.query_order,
+            self.thread,
+            self._on_wrong_shard,
+            self._on_ray_shutdown,
         )
 
     @abstractmethod
@@ -99,7 +111,8 @@ class Pipeline(ABC):
 
     def check_calls(self, calls: list[bytes]) -> None:
         """Raise BadCall if any of the encoded calls contains code that the cluster's Python cannot load."""
-        if (other := self.other_python) is not None:
+        other = self.other_python
+        if other is not None:
             for call in calls:
                 other.check_call(call)
 
@@ -119,70 +132,82 @@ class Pipeline(ABC):
 
         ``waits`` means that the caller will block on the result immediately, so its thread can receive the reply
         itself. Raise BadCall if the call is too large or has code for another Python, Overloaded or ClientClosed.
+
+        This runs for every call, so its three steps are not separate functions.
         """
-        if not self.process.flag[0]:
+        if not self.process.flag[0]:  # in a forked child
             return self._replacement(timeout_s, owner).send(call, timeout_s, reads, owner, waits=waits, tracing=tracing)
-        size, config, backlog = len(call), self.config, self.backlog
+        size = len(call)
+        config = self.config
+        backlog = self.backlog
         if size > config.max_call_bytes:
             raise call_too_large_error(size, config.max_call_bytes)
         if self.gateway is not None and self.gateway.python != THIS_PYTHON:
             self.check_calls([call])
         if self.lock._is_owned():  # type: ignore[attr-defined]
+            # This thread is already inside the client: in a signal handler, a finalizer or a callback.
             reject_in_signal_handler()
             if is_in_finalizer():
                 return self._send_from_finalizer(call, timeout_s, reads, waits=waits)
-        with self.lock:  # this runs for every call, so per-packet work is done elsewhere
+        with self.lock:
+            # 1. Admit the call. `Backlog.admit` waits for room or raises, so it is skipped if neither can be needed.
             is_full = backlog.size + size > config.max_open_bytes or backlog.calls >= config.max_open_calls
-            if is_full or backlog.new_call_error is not None or self.thread.started is None or (owner and owner.error):
+            may_be_refused = backlog.new_call_error is not None or (owner and owner.error)
+            if is_full or may_be_refused or self.thread.started is None:
                 backlog.admit(size, timeout_s, owner)
                 if self.thread.started is None:
                     self.thread.start()
-            lane = backlog.commands if reads is None else backlog.queries.get(reads) or backlog.lane(reads)
+            lane = backlog.commands if reads is None else backlog.queries.get(reads)
+            if lane is None:  # the first query in this read mode
+                lane = backlog.lane(reads)
             try:
+                # 2. Add it to the lane's current packet, unless it is a query that must wait for earlier commands.
                 backlog.size += size
                 backlog.calls += 1
-                packet, coalescer = lane.current_packet, lane.coalescer
+                packet = lane.current_packet
+                coalescer = lane.coalescer
                 if reads is None:
                     backlog.command_count += 1
-                    if not waits:
-                        track_command(packet, self.query_order.scopes[0], timeout_s)
+                    if not waits:  # the caller's later queries must see this command
+                        own_scope = self.query_order.scopes[0]
+                        track_command(packet, own_scope, timeout_s)
                 else:
                     backlog.query_count += 1
-                    if (tracked_commands() or self.query_order.rerouted_commands) and (
-                        commands := self.query_order.commands_before(reads)
-                    ):
-                        return self._hold_query(lane.packet_behind(commands, config), call, timeout_s, owner)
+                    if tracked_commands() or self.query_order.rerouted_commands:
+                        commands = self.query_order.commands_before(reads)
+                        if commands:
+                            return self._hold_query(lane.packet_behind(commands, config), call, timeout_s, owner)
                 result = packet.add(call, timeout_s, owner)
                 if tracing is not None:
                     packet.traces += (tracing,)
-                if (
-                    coalescer.expected_callers > 1
-                    and packet.size * lane.round_trip_size_ratio < config.packet_bytes
-                    and packet.sent_call_count < config.packet_calls
-                ):  # the last expected caller sends the packet
-                    coalescer.expected_callers -= 1
+
+                # 3. Send the packet now, or leave it for more calls to join.
+                has_spare_bytes = packet.size * lane.round_trip_size_ratio < config.packet_bytes
+                if coalescer.expected_callers > 1 and has_spare_bytes and packet.sent_call_count < config.packet_calls:
+                    coalescer.expected_callers -= 1  # the last expected caller sends the packet
                     return result
-                at_once = coalescer.count_call() if coalescer.expected_callers else not coalescer.pipelined
-                if (
-                    packet.size * lane.round_trip_size_ratio >= config.packet_bytes
-                    or len(packet.calls) >= config.packet_calls
-                ):
+                expects_more_calls = coalescer.pipelined
+                if coalescer.expected_callers:
+                    is_last_caller = coalescer.count_call()
+                    expects_more_calls = not is_last_caller
+                call_count = len(packet.calls)
+                awaited = packet if waits else None
+                if not has_spare_bytes or call_count >= config.packet_calls:  # the packet is full
                     lane.close_current_packet()
-                    self.sender.send_queued(lane, packet if waits else None)
-                elif lane.pacer.interval:
+                    self.sender.send_queued(lane, awaited)
+                elif lane.pacer.interval:  # requests are spaced out in time
                     if lane.has_free_slot(config):
-                        self.sender.send_queued(lane, packet if waits else None)
-                    elif len(packet.calls) == 1:
+                        self.sender.send_queued(lane, awaited)
+                    elif call_count == 1:  # the client thread sends the new packet when it is due
                         self.thread.wake()
-                elif (
-                    len(lane.sent_requests) - lane.deferred_request_count < config.window
-                    and not coalescer.expected_callers
-                ):
-                    if at_once:
-                        self.sender.send_queued(lane, packet if waits else None)
-                    elif len(packet.calls) == 1:  # the client thread runs once this one blocks, or after 5 ms
-                        self.thread.wake()
-            except BaseException:
+                elif not coalescer.expected_callers:
+                    requests_in_flight = len(lane.sent_requests) - lane.deferred_request_count
+                    if requests_in_flight < config.window:  # otherwise the next reply sends the packet
+                        if not expects_more_calls:
+                            self.sender.send_queued(lane, awaited)
+                        elif call_count == 1:  # the client thread runs once this one blocks, or after 5 ms
+                            self.thread.wake()
+            except BaseException:  # Ctrl-C
                 self.sender.repair_after_interrupt()
                 raise
         return result
@@ -195,7 +220,7 @@ class Pipeline(ABC):
 
     def batch(self, packet: Packet, timeout_s: float, owner: CallOwner | None = None) -> None:
         """Send a packet of commands as one request. The caller must block on it immediately."""
-        if not self.process.flag[0]:
+        if not self.process.flag[0]:  # in a forked child
             self._replacement(timeout_s, owner).batch(packet, timeout_s, owner)
             return
         if self.gateway is not None and self.gateway.python != THIS_PYTHON:
@@ -215,22 +240,30 @@ class Pipeline(ABC):
             self._send_packet(self.backlog.commands, packet, awaited=packet)
 
     def _send_packet(self, lane: CallLane, packet: Packet, awaited: Packet | None = None) -> None:
+        """Queue a finished packet behind the lane's other calls, and send what may be sent. Hold the lock.
+
+        ``awaited`` is a packet on which the caller is about to block, so that its thread can receive the reply.
+        """
         try:
             lane.close_current_packet()  # earlier calls must be sent first
             self.backlog.size += packet.size
             self.backlog.calls += len(packet.calls)
             packet.node_errors = self.node_errors
             packet.close()
-            if lane.reads is not None and (commands := self.query_order.commands_before(lane.reads)):
-                lane.held_queries.append(HeldQueries(packet, commands))
+            earlier_commands = None  # those that a packet of queries must wait for
+            if lane.reads is not None:
+                earlier_commands = self.query_order.commands_before(lane.reads)
+            if earlier_commands:
+                lane.held_queries.append(HeldQueries(packet, earlier_commands))
             else:
                 lane.queued_packets.append(packet)
             self.sender.send_queued(lane, awaited)
-        except BaseException:
+        except BaseException:  # Ctrl-C
             self.sender.repair_after_interrupt()
             raise
 
     def _hold_query(self, packet: Packet, call: bytes, timeout_s: float, owner: CallOwner | None) -> Result:
+        """Add a query to a packet that the client thread sends once the caller's earlier commands have completed."""
         result = packet.add(call, timeout_s, owner)
         packet.deadline = monotonic() + packet.max_timeout
         if len(packet.calls) == 1:
@@ -257,74 +290,105 @@ class Pipeline(ABC):
 
         Such a caller sleeps between calls, so its code runs with cold CPU caches and every step counts.
         """
+        # The general path handles concurrent calls, a forked child, and a call from inside the client.
         if self.backlog.calls or not self.process.flag[0] or self.lock._is_owned():  # type: ignore[attr-defined]
             return self.send(call, timeout_s, reads, owner, waits=True).result()
-        now, size = monotonic(), len(call)
-        packet = Packet(self.node_errors, [call], 1, size, True, timeout_s, now + timeout_s, {0: owner}, {0})
+        now = monotonic()
+        size = len(call)
+        deadline = now + timeout_s
+        packet = Packet(  # by position, which is faster than by keyword
+            self.node_errors,
+            [call],
+            1,  # sent_call_count
+            size,
+            True,  # sealed
+            timeout_s,
+            deadline,
+            {_ONLY_CALL: owner},
+            {_ONLY_CALL},  # retrieved: this caller gets any error, so it is not logged
+        )
+        sent = None
         try:
             with self.lock:
-                sent = self._send_directly(packet, call, size, reads, now) if not (owner and owner.error) else None
-            if (reader := packet.reader) is not None:
+                is_owner_closed = owner and owner.error
+                if not is_owner_closed:
+                    sent = self._send_directly(packet, call, size, reads, now)
+            reader = packet.reader
+            if reader is not None:  # receive the reply on this thread
                 if not packet.done:
                     reader.wait(timeout_s)
                 packet.reader = None
-        except BaseException:  # Ctrl-C
-            if (reader := packet.reader) is not None:
+        except BaseException:  # Ctrl-C: leave the reply to a background thread
+            reader = packet.reader
+            if reader is not None:
                 packet.reader = None
                 reader.detach()
             raise
         if sent is None:
             return self.send(call, timeout_s, reads, owner, waits=True).result()
-        if not packet.done and not packet.wait(max(0.0, now + timeout_s - monotonic())):
-            packet.time_out((0,), timeout_s)
-        return packet.outcome(0)
+        if not packet.done:  # the reply is slow, or the request is being retried
+            arrived = packet.wait(max(0.0, deadline - monotonic()))
+            if not arrived:
+                packet.time_out((_ONLY_CALL,), timeout_s)
+        return packet.outcome(_ONLY_CALL)
 
     def _send_directly(
         self, packet: Packet, call: bytes, size: int, reads: Reads | None, now: float
     ) -> SentRequest | None:
         """Send the packet to the leader. Return None, and change nothing, if it needs the general path."""
-        config, backlog, session = self.config, self.backlog, self.session
+        config = self.config
+        backlog = self.backlog
+        session = self.session
         lane = backlog.commands if reads is None else backlog.queries.get(reads)
-        if (
-            lane is None
-            or backlog.calls
-            or backlog.new_call_error is not None
-            or size > MAX_DIRECT_BYTES
-            or size > config.max_call_bytes
-            or lane.coalescer.expected_callers
-            or lane.coalescer.pipelined
-            or lane.coalescer.cooldown_rounds
-            or lane.pacer.interval
-            or (self.gateway is not None and self.gateway.python != THIS_PYTHON)
-        ):
+        if lane is None or backlog.calls or backlog.new_call_error is not None:
+            return None  # the lane is new, or the client is busy or refuses calls
+        if size > MAX_DIRECT_BYTES or size > config.max_call_bytes:
             return None
-        number, node = lane.last_request_number + 1, self.sender.leader_tracker.target_node(now)
+        coalescer = lane.coalescer
+        if coalescer.expected_callers or coalescer.pipelined or coalescer.cooldown_rounds or lane.pacer.interval:
+            return None  # the lane has recently carried concurrent calls
+        if self.gateway is not None and self.gateway.python != THIS_PYTHON:
+            return None  # the call needs `check_calls`
+
+        # Build the request.
+        number = lane.last_request_number + 1
+        node = self.sender.leader_tracker.target_node(now)
         send: Callable[..., PendingReply | None]
         if reads is None:
-            sent_at = session.clock()
-            if session.id == NEW_SESSION or sent_at - session.used_at > config.session_ttl / 2:
-                return None
-            send, data = self.endpoints.submit, encode_request(session.id, number, number - 1, packet.calls)
-            sent = SentRequest(number, [packet], data, sent_at, now)
+            first_sent_at = session.clock()
+            if session.id == NEW_SESSION or first_sent_at - session.used_at > config.session_ttl / 2:
+                return None  # the session is not open yet, or may expire soon
+            last_answered = number - 1  # no other call is pending
+            send = self.endpoints.submit
+            data = encode_request(session.id, number, last_answered, packet.calls)
+            sent = SentRequest(number, [packet], data, first_sent_at, now)
             backlog.command_count += 1
-        elif not lane.direct_prefix or tracked_commands():
-            return None
         else:
-            send, data = self.endpoints.query, lane.direct_prefix + call
-            sent = SentRequest(number, [packet], data, 0.0, now)
-            sent.running_attempts = ((1, node),)
+            if not lane.direct_prefix or tracked_commands():
+                return None  # the query may go to any node, or may have to wait for commands
+            first_sent_at = 0.0  # matters only for commands
+            send = self.endpoints.query
+            data = lane.direct_prefix + call
+            sent = SentRequest(number, [packet], data, first_sent_at, now)
+            sent.running_attempts = ((_FIRST_ATTEMPT, node),)
             backlog.query_count += 1
-        sent.node, sent.attempt = node, 1
+        sent.node = node
+        sent.attempt = _FIRST_ATTEMPT
+
+        # Record it as the only pending call, send it, and schedule its retry.
         try:
             lane.sent_requests[number] = sent
-            lane.last_request_number, backlog.calls, backlog.size = number, 1, size
+            lane.last_request_number = number
+            backlog.calls = 1
+            backlog.size = size
             packet.reader = reader = send(node, data, partial(self._on_direct_reply, lane, sent))
-            if sent.attempt == 1 and sent.node != NO_NODE:  # otherwise a rejection has already arrived
-                sent.next_attempt_at, sent.call = now + config.attempt_timeout, reader
+            if sent.attempt == _FIRST_ATTEMPT and sent.node != NO_NODE:  # otherwise a rejection has already arrived
+                sent.next_attempt_at = now + config.attempt_timeout
+                sent.call = reader
             if sent.next_attempt_at < self.thread.next_wakeup_at:
                 self.thread.next_wakeup_at = sent.next_attempt_at
                 self.thread.wake()
-        except BaseException:
+        except BaseException:  # Ctrl-C
             self.sender.repair_after_interrupt()
             raise
         return sent
@@ -335,25 +399,29 @@ class Pipeline(ABC):
             if type(answer) is bytes and answer[:2] == _PLAIN_REPLY and len(answer) <= MAX_DIRECT_BYTES:
                 results = decode_calls(answer[1:])
                 with self.lock:
-                    if (
-                        self.backlog.calls == 1
-                        and sent.attempt == 1
-                        and lane.sent_requests.get(sent.number) is sent
-                        and not (
-                            self.backlog.blocked_callers or self.sender.wake_on_every_reply or self.node_errors.reasons
-                        )
-                    ):
-                        sent.outcome, sent.call = Reply(b"", results, _UNUSED_LOCK), None
+                    backlog = self.backlog
+                    is_only_call = backlog.calls == 1 and lane.sent_requests.get(sent.number) is sent
+                    # Only the sender wakes other threads after a reply, and clears the recorded node errors.
+                    needs_sender = (
+                        backlog.blocked_callers or self.sender.wake_on_every_reply or self.node_errors.reasons
+                    )
+                    if is_only_call and sent.attempt == _FIRST_ATTEMPT and not needs_sender:
+                        # The outcome is set first, so that the repair after Ctrl-C can deliver it.
+                        sent.outcome = Reply(b"", results, _UNUSED_LOCK)
+                        sent.call = None
                         del lane.sent_requests[sent.number]
-                        self.backlog.calls = self.backlog.size = 0
+                        backlog.calls = 0
+                        backlog.size = 0
                         self.sender.leader_tracker.record_success(sent.node)
                         if lane.reads is None:
+                            # One statement, so that Ctrl-C cannot separate the two.
                             self.session.used_at, self.session.is_renewed = sent.first_sent_at, False
                         else:
                             lane.record_reply_size(len(sent.data), len(answer))
-                        sent.packets[0].complete_plain(results)  # it runs no callback
+                        packet = sent.packets[0]  # its only one
+                        packet.complete_plain(results)  # it runs no callback, so the lock may be held
                         return
-            self.sender.on_reply(lane, sent, 1, answer)
-        except BaseException:
+            self.sender.on_reply(lane, sent, _FIRST_ATTEMPT, answer)
+        except BaseException:  # Ctrl-C
             self.sender.repair_after_interrupt(sent)
             raise

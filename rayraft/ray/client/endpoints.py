@@ -14,7 +14,7 @@ from rayraft.client.endpoints import PendingReply, ReplyCallback
 from rayraft.client.process.interrupts import SafeEvent, try_acquire
 from rayraft.client.requests.leader_discovery import REFRESH_DELAY_SECONDS, View
 from rayraft.errors import NoSuchGroup, WrongGroup
-from rayraft.links.frames import Frame, Kind
+from rayraft.links.frames import NO_NUMBER, Frame, Kind
 from rayraft.links.link import Link
 from rayraft.links.round_trips import encode_round_trips
 from rayraft.machine.wire.spans import LeaderSteps, split_spans
@@ -42,13 +42,16 @@ class RayEndpoints:
     gateway = None
 
     def __init__(self, group: str, handles: Mapping[NodeId, Any], binding: Binding | None = None) -> None:
-        self._group, self._binding = group, binding or Binding(group)
+        """``handles`` has the actor of each node. Without a ``binding``, a new one is made from these actors."""
+        self._group = group
+        self._binding = binding or Binding(group)
         self._binding.accept(handles.values())
         self.ray_client = current_connection()
         self.nodes: Sequence[NodeId] = tuple(sorted(handles))
         self.shutdown_error: NoSuchGroup | None = None
-        self.submit, self.query = partial(self._call, Kind.SUBMIT), partial(self._call, Kind.QUERY)
-        for handle in handles.values():
+        self.submit = partial(self._call, Kind.SUBMIT)
+        self.query = partial(self._call, Kind.QUERY)
+        for handle in handles.values():  # have Ray locate each actor now, while its head is up
             if self.ray_client is None:
                 prefetch_address(handle)
             else:
@@ -62,10 +65,14 @@ class RayEndpoints:
         install_drain_hooks()
 
     def _call(self, kind: Kind, node: NodeId, data: bytes, done: ReplyCallback) -> PendingReply | None:
+        """Send a call over the node's link if possible, and otherwise through Ray. ``done`` gets the reply or error."""
         try:
             caller = self._callers[node]
-            if (link := caller.link) is not None and (sent := link.call(kind, data, done)) is not None:
-                return sent
+            link = caller.link
+            if link is not None:
+                sent = link.call(kind, data, done)
+                if sent is not None:
+                    return sent
             return caller.call_through_ray(kind, data, done)
         except Exception as error:  # Ray is shutting down or has a new session, where old watches never complete
             self.refresh()
@@ -77,6 +84,8 @@ class RayEndpoints:
     def submit_traced(
         self, node: NodeId, request: bytes, done: ReplyCallback, on_steps: Callable[[LeaderSteps], None]
     ) -> PendingReply | None:
+        """Like ``submit``, but first pass the leader's latency spans to ``on_steps``, if the node can report them."""
+
         def cut_steps_off(answer: bytes | BaseException) -> None:
             if isinstance(answer, bytes):
                 steps, answer = split_spans(answer)
@@ -84,34 +93,56 @@ class RayEndpoints:
             done(answer)
 
         link = self._callers[node].link  # nodes report latency spans only over a link
-        return (link and link.call(Kind.TRACED, request, cut_steps_off)) or self.submit(node, request, done)
+        if link is not None:
+            sent = link.call(Kind.TRACED, request, cut_steps_off)
+            if sent is not None:
+                return sent
+        return self.submit(node, request, done)
 
     def round_trips(self) -> dict[NodeId, float]:
-        links = ((node, self._callers[node].link) for node in self.nodes)
-        return {node: seconds for node, link in links if link and (seconds := link.round_trip()) is not None}
+        """Return the network round trip to each node, in seconds. A node is omitted if no link has measured it."""
+        round_trips = {}
+        for node in self.nodes:
+            link = self._callers[node].link
+            if link is None:
+                continue
+            seconds = link.round_trip()
+            if seconds is not None:
+                round_trips[node] = seconds
+        return round_trips
 
     def poll(self, node: NodeId, poll: bytes, done: ReplyCallback) -> PendingReply | None:
-        if call := self._call(Kind.POLL, node, poll, done):
+        """Send a long poll for feed events. A background thread receives its reply."""
+        call = self._call(Kind.POLL, node, poll, done)
+        if call is not None:
             call.detach()
         return call
 
     def watch(self, node: NodeId, term: int, leader: NodeId, done: ReplyCallback) -> None:
+        """Ask ``node`` to reply with its `View` once the term, the leader or the membership changes."""
+
         def end(answer: bytes | BaseException) -> None:
-            if self._pending_leader_watches.pop(end, None):  # it may be sent over several routes; the first reply wins
+            # The watch may be sent over several routes. The first reply wins.
+            pending = self._pending_leader_watches.pop(end, None)
+            if pending is not None:
                 done(answer)
 
-        known = View(term, leader).encode()
-        self._pending_leader_watches[end] = node, known
-        if call := self._call(Kind.WATCH, node, known, end):
-            call.detach()
+        known_view = View(term, leader).encode()
+        self._pending_leader_watches[end] = (node, known_view)
+        call = self._call(Kind.WATCH, node, known_view, end)
+        if call is not None:
+            call.detach()  # a background thread receives the reply
 
     def refresh(self, delay_s: float = 0.0) -> None:
-        """Look up the group's nodes again in the background, because the Ray head may be slow or down."""
+        """Look up the group's nodes again in the background, because the Ray head may be slow or down.
+
+        Only one lookup runs at a time. A call without a delay also ends the delay of one that is waiting.
+        """
         if not delay_s:
             self._refresh_now.set()
-        acquired: list[bool] = []
+        acquired: list[bool] = []  # nonempty once the lock is held, even if Ctrl-C discards the return value
         try:
-            if try_acquire(self._refreshing, 0.0, acquired):
+            if try_acquire(self._refreshing, timeout_s=0.0, acquired=acquired):  # `_refresh_nodes` releases it
                 look_up = self._refresh_nodes
                 if self.ray_client is not None:
                     look_up = self.ray_client.bind(look_up, may_block=True)
@@ -124,6 +155,7 @@ class RayEndpoints:
                 raise
 
     def _refresh_nodes(self, delay_s: float) -> None:
+        """Look up the nodes and update their callers. Runs on its own thread, and releases ``_refreshing``."""
         try:
             self._refresh_now.wait(delay_s)
             self._refresh_now.clear()
@@ -139,7 +171,8 @@ class RayEndpoints:
                 self._callers[node] = self._new_caller(node, handle)
                 if known is not None:  # the node has moved; closing the old link resends its calls at once
                     known.close()
-            self.nodes, self.shutdown_error = tuple(sorted(handles)), None
+            self.nodes = tuple(sorted(handles))
+            self.shutdown_error = None
             lifelines.lifelines().add_nodes(self._group, handles)
             install_drain_hooks()  # Ray may have a new session
         except Exception as error:  # the next failed call triggers another lookup
@@ -154,7 +187,8 @@ class RayEndpoints:
         A group that still has a supervisor was not shut down, because the supervisor will restart its nodes.
         """
         try:
-            return self._binding.check(self._group, find_nodes(running_name(self._group)))
+            handles = find_nodes(running_name(self._group))
+            return self._binding.check(self._group, handles)
         except NoSuchGroup as error:
             if isinstance(error, WrongGroup) or find_supervisor(self._group) is None:
                 self.shutdown_error = type(error)(*error.args)  # drop the traceback; callers see this as the cause
@@ -170,17 +204,18 @@ class RayEndpoints:
         """Tell the leader how far each node is, so that it can follow the workload (`replica.leader_locality`)."""
         if frame.kind != Kind.ROUND_TRIPS_REQUEST:
             return
-        link.send(Kind.ROUND_TRIPS, 0, encode_round_trips(self.round_trips()))
-        for caller in [self._callers[node] for node in self.nodes]:
+        link.send(Kind.ROUND_TRIPS, NO_NUMBER, encode_round_trips(self.round_trips()))
+        callers = [self._callers[node] for node in self.nodes]
+        for caller in callers:
             if caller.link is None or caller.link.lost:  # in a large group, the nearest node may not have one yet
                 with contextlib.suppress(Exception):  # Ray is shutting down
                     caller.open_link()
 
     def _resend_watches(self, node: NodeId, link: Link) -> None:
         """Resend pending leader-change long polls over the new link to ``node``, which is faster than Ray calls."""
-        for end, (asked, known) in self._pending_leader_watches.copy().items():
-            if asked == node:
-                link.call(Kind.WATCH, known, end)
+        for end, (watched_node, known_view) in self._pending_leader_watches.copy().items():
+            if watched_node == node:
+                link.call(Kind.WATCH, known_view, end)
 
     def close(self) -> None:
         for caller in list(self._callers.values()):

@@ -22,7 +22,7 @@ from rayraft.client.process.identity import boot_id
 from rayraft.client.process.uptime import uptime as raft_time
 from rayraft.client.requests.leader_discovery import View
 from rayraft.errors import RayraftError, StorageError
-from rayraft.links.frames import Frame, Kind
+from rayraft.links.frames import NO_NUMBER, Frame, Kind
 from rayraft.links.hub import Connection, Hub
 from rayraft.links.round_trips import decode_round_trips, encode_round_trips
 from rayraft.links.tls import AnySocket
@@ -72,13 +72,17 @@ from rayraft.util.ticks import seconds_to_next_tick
 REPLY_TIMEOUT_SECONDS = 60.0  # a waiting call returns without a reply after this long, whatever its outcome
 EXIT_AFTER_FAILURE_SECONDS = 3.0  # how long a failed node reports its error before it exits and Ray restarts it
 QUIESCED_INTERVAL_MULTIPLIER = 3  # multiplies the interval of periodic checks while the group is quiesced
+STOP_TIMEOUT_SECONDS = 10  # how long `RaftLoop.stop` waits for the loop to end
 _CLIENT_REQUESTS = (Kind.SUBMIT, Kind.TRACED, Kind.QUERY, Kind.POLL)
+_NO_LINK = None  # the key under which `LeaderLocality` counts the requests that arrive in remote calls
 LATENCY_SAMPLE_INTERVAL_SECONDS = 0.1  # interval between requests whose latency spans are sampled for the status
 
 
 def _as_exception(error: BaseException) -> Exception:
     """Wrap SystemExit and similar exceptions, which would terminate the calling thread."""
-    return error if isinstance(error, Exception) else StorageError("".join(traceback.format_exception(error)))
+    if isinstance(error, Exception):
+        return error
+    return StorageError("".join(traceback.format_exception(error)))
 
 
 class LeaderChange(NamedTuple):
@@ -126,9 +130,17 @@ class RaftLoop:
         runtime: Runtime,
         fence: Callable[[], None] | None = None,
     ) -> None:
-        self._on_removed, self._fence = on_removed, fence
+        """Open the node's disk and build its replica. The loop runs only after `start`.
+
+        ``create`` means that the disk is new. ``fence`` returns only while the node holds its directory lease.
+        """
+        self._on_removed = on_removed
+        self._fence = fence
         self._runtime = runtime
-        self._spec, self._group, self._node = spec, spec.group, spec.node_id
+        self._spec = spec
+        self._group = spec.group
+        self._node = spec.node_id
+        # Posted work, each with the function that rejects it.
         self._inbox: deque[tuple[Callable[[Replica], object], Callable[[Exception], object]]] = deque()
         self._stop_reason: Exception = RayraftError("")  # the reason, once the loop has stopped
         self._on_failure = on_failure
@@ -138,12 +150,16 @@ class RaftLoop:
         self.stopped = threading.Event()
         self._stopping = False  # mirrors ``stopped``, for the node thread
         self._closed = threading.Event()
+
+        # The network.
         self._hub = Hub(self._on_frames, self._on_link_closed, self._on_link, self._on_partial_frame)
         self.offer = self._listen(spec, identity.cluster_id)
         self._transport = RayTransport(spec.group, spec.node_id, self.offer, runtime, self)
         self._watched_leader: NodeId = NO_NODE  # the leader with a pending presence call
-        self._liveness_poll_epoch = 0
+        self._liveness_poll_epoch = 0  # counts those calls, so that the end of an outdated one is ignored
         self._next_network_check = 0.0
+
+        # The disk and the replica.
         directory = Path(spec.directory)
         self.recovery_seconds: float | None = None  # seconds taken to reapply the committed entries on disk
         self._opened_at = time.monotonic()
@@ -157,11 +173,12 @@ class RaftLoop:
             wake=self._hub.wake,
         )
         try:
-            if not store.snapshot().index and (identity.voters or store.last_index()):
+            has_snapshot = store.snapshot().index > 0
+            if not has_snapshot and (identity.voters or store.last_index()):
                 machine.construct()  # this log does not start from a stored state
             self.scrub = Scrubber(store)
-            self.snapshots = snapshots = FileSnapshotStore(directory / "snapshots")
-            self.database = database = StateDatabase(directory / STATE_DIRECTORY)
+            self.snapshots = FileSnapshotStore(directory / "snapshots")
+            self.database = StateDatabase(directory / STATE_DIRECTORY)
             crash_marker = CrashMarker.open_file(directory / "log" / "applying")
             crash_marker.begin_boot(boot_id(), store.last_index())
             machine.record_outcomes(_prepare_for_user_class)
@@ -170,8 +187,8 @@ class RaftLoop:
             self._replica = Replica(
                 spec.config,
                 store,
-                snapshots,
-                Checkpointer(snapshots, database, is_urgent=self._is_snapshot_awaited),
+                self.snapshots,
+                Checkpointer(self.snapshots, self.database, is_urgent=self._is_snapshot_awaited),
                 machine,
                 self._transport,
                 rng=random.Random(),
@@ -183,7 +200,7 @@ class RaftLoop:
                 deaths=crash_marker,
                 cluster_id=identity.cluster_id,
                 fork_queries=True,
-                disk=DiskState(machine.rows, database, snapshots),
+                disk=DiskState(machine.rows, self.database, self.snapshots),
                 background_store=store,
             )
             if os.environ.get(FORCE_BACKGROUND_ENV_VAR):
@@ -201,6 +218,8 @@ class RaftLoop:
         if not spec.links:
             self._replica.command_collector.time_scale = RAY_CALL_TIME_SCALE
         self._replica.query_runner.run_event_loop = self._main
+
+        # The parts that observe the replica.
         self._failure_detector = FailureDetector(
             self._replica, machine.services, self._query_machines, self._query_shards
         )
@@ -227,6 +246,7 @@ class RaftLoop:
     def _guard_disk(self, identity: Identity, store: RocksLogStore, *, is_new_disk: bool) -> DiskGuard:
         """Put the guard between the replica and the transport. Raises LostDisk if the disk is out of date."""
         watermark = self._host_watermark
+        is_ahead_of_log = watermark.sequence_number > store.sequence_number
         try:
             guard = DiskGuard(
                 self._replica.raft,
@@ -239,20 +259,24 @@ class RaftLoop:
                 is_new_disk=is_new_disk,
                 highest_node_id=self._spec.highest_node_id,
                 cold_start=ColdStart(self._spec.launch, self._spec.found_nodes, self._spec.start_timeout_s),
-                host=HostMemory(watermark.incarnation, watermark.sequence_number > store.sequence_number),
+                host=HostMemory(watermark.incarnation, is_ahead_of_log),
                 on_active=watermark.record_incarnation,
             )
         except BaseException:
             self._replica.close()
             raise
-        self._transport.stamp, store.host_watermark = guard.stamp, watermark.counters
+        self._transport.stamp = guard.stamp
+        store.host_watermark = watermark.counters
         return guard
 
     def _listen(self, spec: NodeSpec, cluster_id: str) -> Offer | None:
-        made = listen_for_links(self._runtime.address(), spec.link_ports, cluster_id) if spec.links else None
-        if made is None:
+        """Start to accept links. Return the address and key that others need, or None if this node accepts none."""
+        if not spec.links:
             return None
-        offer, listener = made
+        listening = listen_for_links(self._runtime.address(), spec.link_ports, cluster_id)
+        if listening is None:
+            return None
+        offer, listener = listening
         self._hub.accept_at(listener, offer.key, local_link_party(spec.node_id), ray_credentials())
         return offer
 
@@ -269,8 +293,9 @@ class RaftLoop:
     # --- called from other threads ------------------------------------------------------------------------------------
 
     def post(self, work: Callable[[Replica], object], reject: Callable[[Exception], object] = lambda _: None) -> None:
-        """Run ``work`` on the node thread between iterations. If the loop has stopped, pass the reason to
-        ``reject``.
+        """Run ``work`` on the node thread between iterations.
+
+        If the loop has stopped, pass the reason to ``reject`` instead.
         """
         self._inbox.append((work, reject))
         if self.stopped.is_set():
@@ -280,7 +305,7 @@ class RaftLoop:
 
     def add_link(self, node: NodeId, sock: AnySocket, version: int) -> None:
         """Adopt a new connection to ``node``."""
-        self.post(lambda _: self._hub.add(sock, node, version), lambda _: sock.close())
+        self.post(lambda _: self._hub.add(sock, node, version), reject=lambda _: sock.close())
 
     def deliver(self, data: bytes) -> bytes:
         """Process messages that arrived in a remote call, and return the messages for their sender."""
@@ -290,28 +315,35 @@ class RaftLoop:
             return b""
 
         def receive(_: Replica) -> None:
-            self._transport.open_reply_slot(messages[0].src, slot)
+            sender = messages[0].src  # the same for all
+            self._transport.open_reply_slot(sender, slot)
             self.guard.receive(messages)
 
-        self.post(receive, lambda _: slot.put(b""))
+        self.post(receive, reject=lambda _: slot.put(b""))
         return _wait_for_reply(slot)
 
     def request(self, kind: str, data: bytes) -> bytes:
-        """Handle an encoded client or admin request, and return the encoded reply."""
+        """Pass an encoded client or admin request to the `Replica` method ``kind``, and return the encoded reply."""
         slot: SimpleQueue[bytes] = SimpleQueue()
 
         def refuse(error: Exception) -> None:
             slot.put(reply(Status.FAILED, encode_node_error(error)))
 
         def handle(replica: Replica) -> None:
-            self._locality.requests[None] += kind in ("submit", "query")
+            """Count the request for `LeaderLocality`, and serve it unless the disk guard reports an error."""
+            is_call = kind in ("submit", "query")
+            self._locality.requests[_NO_LINK] += int(is_call)
             if self.guard.error is None:
-                getattr(replica, kind)(data, slot.put)
+                serve = getattr(replica, kind)
+                serve(data, slot.put)
             else:
                 refuse(self.guard.error)
 
         self.post(handle, refuse)
-        return _wait_for_reply(slot) or reply(Status.BUSY)
+        answer = _wait_for_reply(slot)
+        if not answer:  # timed out
+            return reply(Status.BUSY)
+        return answer
 
     def on_greeting(self, node: NodeId, offer: Offer | None) -> Offer | None:
         """Record that ``node`` has restarted or is disconnected, and return this node's TCP address and key."""
@@ -321,18 +353,23 @@ class RaftLoop:
         return self.offer
 
     def run(self, function: Callable[[Replica], Any], wait: Callable[..., Any] = SimpleQueue.get) -> Any:
-        """Run ``function`` on the replica between iterations. Return its result or raise its exception."""
-        done: SimpleQueue[tuple[Any, BaseException | None]] = SimpleQueue()
+        """Run ``function`` on the replica between iterations. Return its result or raise its exception.
+
+        ``wait`` takes the outcome from a queue, like `SimpleQueue.get`.
+        """
+        done: SimpleQueue[tuple[Any, BaseException | None]] = SimpleQueue()  # gets the result and the error
 
         def work(replica: Replica) -> None:
+            """Run ``function`` on the node thread, and pass its outcome to the waiting thread."""
             try:
-                done.put((function(replica), None))
+                result = function(replica)
+                done.put((result, None))
             except BaseException as error:
                 done.put((None, _as_exception(error)))
                 if not isinstance(error, Exception):  # not an ordinary error: the iteration was interrupted
                     raise
 
-        self.post(work, lambda error: done.put((None, error)))
+        self.post(work, reject=lambda error: done.put((None, error)))
         try:
             result, error = wait(done, timeout=REPLY_TIMEOUT_SECONDS)
         except Empty:
@@ -345,9 +382,9 @@ class RaftLoop:
 
     def status(self, methods: Collection[str]) -> ReplicaStatus:
         """Like `run` for the replica's status, but raise `slow_command_error` if a command keeps the thread busy."""
-        status: ReplicaStatus = self.run(
-            Replica.status, partial(self._slow_command_watch.wait, thread=self._thread.ident or 0, methods=methods)
-        )
+        thread_id = self._thread.ident or 0  # a thread has no ID until it starts
+        wait = partial(self._slow_command_watch.wait, thread=thread_id, methods=methods)
+        status: ReplicaStatus = self.run(Replica.status, wait)
         return status
 
     @property
@@ -368,7 +405,12 @@ class RaftLoop:
     def wait_for_view(self, term: int, leader: NodeId, timeout: float) -> View:
         """Wait until the leader or term differs from the given one, or the membership changes."""
         slot: SimpleQueue[bytes] = SimpleQueue()
-        self.post(lambda _: self._leader_watchers.add(slot.put, term, leader, slot, self.view), lambda _: slot.put(b""))
+
+        def add_watcher(_: Replica) -> None:
+            # A remote call has no link, so the slot identifies the watcher.
+            self._leader_watchers.add(slot.put, term, leader, link=slot, view=self.view)
+
+        self.post(add_watcher, reject=lambda _: slot.put(b""))
         try:
             slot.get(timeout=timeout)
         except Empty:
@@ -391,11 +433,13 @@ class RaftLoop:
         Safe to read from any thread.
         """
         raft = self._replica.raft
-        return (raft.term, raft.leader, raft.log.last_index(), raft.log.applied) if raft.quiesced else None
+        if not raft.quiesced:
+            return None
+        return raft.term, raft.leader, raft.log.last_index(), raft.log.applied
 
     def stop(self) -> None:
         self.post(lambda _: self._shut_down("the node was stopped"))
-        self._closed.wait(10)
+        self._closed.wait(STOP_TIMEOUT_SECONDS)
 
     def fail(self, error: Exception) -> None:
         """Fail the node with ``error``, as if the node thread had hit a disk failure."""
@@ -411,46 +455,63 @@ class RaftLoop:
         """Run the event loop until the node stops, or on the standby thread until ``query`` has ended."""
         try:
             request_short_time_slices()
-            replica, transport, hub, raft = self._replica, self._transport, self._hub, self._replica.raft
-            fence, guard = self._fence, self.guard
-            commands, reads = replica.command_collector, replica.read_collector
+            # Local names, and no function per step, because every request passes through this loop.
+            replica = self._replica
+            raft = replica.raft
+            transport = self._transport
+            hub = self._hub
+            fence = self._fence
+            guard = self.guard
+            commands = replica.command_collector
+            reads = replica.read_collector
             while not self._stopping:
                 if query is not None and query.has_ended():
                     return
+
+                # 1. Wait for input until the next deadline. The hub passes it to `_on_frames`.
                 due = min(replica.next_deadline, transport.next_reconnect, guard.next_deadline)
                 if self._failure_detector.suspects:
                     due = min(due, self._failure_detector.next_probe)
-                if raft.syncing or raft.now < commands.shared_until or raft.now < reads.shared_until:
-                    if commands.awaits_crowd or reads.awaits_crowd:
-                        time.sleep(min(max(due - raft_time(), 0), STEP_SECONDS))
-                    hub.poll(due - raft_time(), False)  # spinning would hold up the sync thread or the other callers
+                has_concurrent_callers = raft.now < commands.shared_until or raft.now < reads.shared_until
+                if raft.syncing or has_concurrent_callers:
+                    if commands.awaits_crowd or reads.awaits_crowd:  # let more requests arrive, to read them together
+                        seconds_left = max(due - raft_time(), 0)
+                        time.sleep(min(seconds_left, STEP_SECONDS))
+                    spins = False  # spinning would hold up the sync thread or the other callers
                 else:  # a follower that has just stored an entry yields the CPU to the leader and its client
-                    hub.poll(due - raft_time(), raft.leading is not None or raft.log.commit == raft.log.last)
+                    spins = raft.leading is not None or raft.log.commit == raft.log.last
+                hub.poll(due - raft_time(), spins)
+
+                # 2. Run the work that other threads have posted.
                 while self._inbox and not self._stopping:
                     if fence is not None:
                         fence()
-                    work, _ = self._inbox.popleft()
+                    work, _reject = self._inbox.popleft()
                     work(replica)
-                if not self._stopping:
-                    if fence is not None:
-                        fence()
-                    if raft.leader != self.view.leader or raft.term != self.view.term:
-                        self._announce_leader_and_members()  # before any disk I/O, so clients can switch leaders sooner
-                    replica.turn(raft_time())
-                    if raft.now >= guard.next_tick:
-                        guard.tick(raft.now)
-                    if transport.reply_slots:
-                        transport.close_reply_slots()
-                    self._after_turn()
+                if self._stopping:
+                    break
+
+                # 3. Let the replica write, send and apply.
+                if fence is not None:
+                    fence()
+                if raft.leader != self.view.leader or raft.term != self.view.term:
+                    self._announce_leader_and_members()  # before any disk I/O, so clients can switch leaders sooner
+                replica.turn(raft_time())
+                if raft.now >= guard.next_tick:
+                    guard.tick(raft.now)
+                if transport.reply_slots:
+                    transport.close_reply_slots()
+                self._after_turn()
         except BaseException as error:  # user code may raise anything, leaving the iteration half done
             self._fail_and_exit(_as_exception(error))
         self._hub.close()
         self._reject_queued_work()
         self._closed.set()
         if query is not None:  # the node thread must not resume its iteration on a closed replica
-            threading.Event().wait()
+            threading.Event().wait()  # forever
 
     def _on_frames(self, link: Connection, frames: list[Frame]) -> None:
+        """Pass each frame to the part that handles its kind. Drop the link if a frame cannot be decoded."""
         replica = self._replica
         if self._fence is not None:
             self._fence()
@@ -458,10 +519,11 @@ class RaftLoop:
             try:
                 if kind == Kind.MESSAGES:
                     if link.peer is not None:
-                        link.peer.unanswered_since = FOREVER
+                        link.peer.unanswered_since = FOREVER  # the peer has answered
                     self.guard.receive(decode_messages(body))
                 elif self.guard.error is not None and kind in _CLIENT_REQUESTS:
-                    link.send(Kind.REPLY, number, reply(Status.FAILED, encode_node_error(self.guard.error)))
+                    refusal = reply(Status.FAILED, encode_node_error(self.guard.error))
+                    link.send(Kind.REPLY, number, refusal)
                 elif kind == Kind.SUBMIT:
                     self._locality.requests[link] += 1
                     replica.submit(body, partial(link.send, Kind.REPLY, number))
@@ -478,11 +540,12 @@ class RaftLoop:
                 elif kind == Kind.POLL:
                     replica.watch(body, partial(link.send, Kind.REPLY, number), link)
                 elif kind == Kind.DEADMAN:
-                    self._transport.register_deadman(number, link)
+                    self._transport.register_deadman(node=number, link=link)
                 elif kind == Kind.LIFELINE:
-                    self._failure_detector.connected(link, body.decode())
+                    process_name = body.decode()
+                    self._failure_detector.connected(link, process_name)
                 elif kind == Kind.ROUND_TRIPS_REQUEST and self._locality.is_available:
-                    link.send(Kind.ROUND_TRIPS, 0, encode_round_trips(self._locality.round_trips()))
+                    link.send(Kind.ROUND_TRIPS, NO_NUMBER, encode_round_trips(self._locality.round_trips()))
                 elif kind == Kind.ROUND_TRIPS:
                     self._locality.on_report(link, decode_round_trips(body))
             except (msgspec.DecodeError, UnicodeDecodeError, struct.error):
@@ -490,7 +553,7 @@ class RaftLoop:
                 return
 
     def _on_partial_frame(self, link: Connection) -> None:
-        """A peer whose message is still arriving is not silent."""
+        """Count part of a message as a sign of life from a peer, so that a large one does not look like silence."""
         if link.peer is not None:
             link.peer.unanswered_since = FOREVER
             if self._fence is not None:
@@ -499,7 +562,9 @@ class RaftLoop:
                 self._replica.on_partial_message(link.node)
 
     def _on_link(self, link: Connection) -> None:
-        if link.node:
+        """Start to use a new link to a peer or a client."""
+        is_peer = link.node != NO_NODE
+        if is_peer:
             if link.node == self._replica.raft.leader:
                 self._leader_loss_reason = ""  # still the leader
             self._transport.add_link(link)
@@ -509,16 +574,21 @@ class RaftLoop:
 
     def _on_link_closed(self, link: Connection) -> None:
         """Handle a closed link: the remote process has exited or is unreachable."""
-        if not link.node:
+        is_client = link.node == NO_NODE
+        if is_client:
             self._leader_watchers.drop_link(link)
             self._replica.drop_polls_for_link(link)
             self._failure_detector.disconnected(link)
-        elif self._transport.remove_link(link, now := raft_time()):
+            return
+        now = raft_time()
+        is_peer_lost = self._transport.remove_link(link, now)
+        if is_peer_lost:
             if link.node == self._replica.raft.leader:
                 self._leader_loss_reason = f"lost its connection to the leader, node {link.node}"
             self._replica.raft.report_down(link.node, now)
 
     def _shut_down(self, reason: str) -> None:
+        """End the loop in an orderly way: reject all pending requests with ``reason``, and close the node's parts."""
         self._stop_reason = RayraftError(reason)
         self._stopping = True
         self.stopped.set()
@@ -532,6 +602,7 @@ class RaftLoop:
         self._leader_watchers.reply_to_all(self.view)
 
     def _after_turn(self) -> None:
+        """Do the housekeeping that ends an iteration: react to changes in Raft's state, and run the due checks."""
         raft = self._replica.raft
         if self.recovery_seconds is None and raft.log.applied >= self._stored_commit:
             self.recovery_seconds = time.monotonic() - self._opened_at
@@ -544,9 +615,11 @@ class RaftLoop:
             self._announce_leader_and_members()
         if raft.now >= self._transport.next_reconnect:
             self._transport.reconnect_missing_peers(raft.now)
-        if raft.now >= self._locality.window_ends_at and (move := self._locality.end_window()):
-            self.events.append((time.time(), str(move)))
-            self._hub.wake()  # the next iteration sends the transfer's messages
+        if raft.now >= self._locality.window_ends_at:
+            move = self._locality.end_window()
+            if move:  # the leadership is moving closer to the callers
+                self.events.append((time.time(), str(move)))
+                self._hub.wake()  # the next iteration sends the transfer's messages
         if raft.leader != self._watched_leader:
             self._watch_leader_liveness(raft.leader)
         if raft.leading is not None:
@@ -556,7 +629,7 @@ class RaftLoop:
                 self._next_network_check = raft.now + raft.config.heartbeat_interval
                 self._replica.set_group_commit(is_quorum_near(raft, self._locality.round_trips()))
             return  # a removed leader transfers leadership first
-        if self._failure_detector.suspects:
+        if self._failure_detector.suspects:  # only the leader probes them
             self._failure_detector.suspects.clear()
         if raft.removed:
             self._shut_down("the node was removed from its group")
@@ -571,25 +644,33 @@ class RaftLoop:
             self.new_leaders.append(LeaderChange(time.time(), raft.term, raft.leader, self._leader_loss_reason))
             self._leader_loss_reason = ""
         elif raft.leader not in (self.view.leader, NO_NODE):
-            self._leader_loss_reason = ""  # still the leader
+            self._leader_loss_reason = ""  # the leader of an announced term is back, so it was not lost
         self._locality.on_leader_change()
         self._configuration = raft.configuration
         members = raft.configuration.members()
         self.view = View(raft.term, raft.leader, tuple(members))
         self._leader_watchers.publish(self.view)
-        self._transport.set_members(set(members) - {raft.id}, raft.now)
+        peers = set(members) - {raft.id}
+        self._transport.set_members(peers, raft.now)
 
     # --- slow work on background threads ------------------------------------------------------------------------------
 
     def _tick_cycle_collector(self) -> None:
-        idle_state = None
-        while not self.wait(TICK_SECONDS):
-            previous, idle_state = idle_state, self.idle_state
-            if idle_state is None or idle_state != previous or self._cycle_collector.has_work:
+        """Tick the `CycleCollector` on the node thread until the node stops, without waking an idle node needlessly."""
+        previous_state = None
+        while True:
+            has_stopped = self.wait(TICK_SECONDS)
+            if has_stopped:
+                return
+            state = self.idle_state
+            has_stayed_idle = state is not None and state == previous_state
+            previous_state = state
+            if not has_stayed_idle or self._cycle_collector.has_work:
                 with contextlib.suppress(RayraftError):  # the node has stopped or its disk hangs
                     self.run(lambda _: self._cycle_collector.tick())
 
     def _query_machines(self, processes: Collection[str]) -> None:
+        """Ask in the background whether these client processes have exited, and tell the failure detector."""
         others = [node for node in self._replica.raft.configuration.members() if node != self._node]
 
         def ask() -> None:
@@ -599,6 +680,8 @@ class RaftLoop:
         threading.Thread(target=ask, name="rayraft-ends", daemon=True).start()
 
     def _query_shards(self, processes: Collection[str]) -> None:
+        """Ask in the background which of these client processes no shard hears from, and tell the failure detector."""
+
         def ask() -> None:
             timed_out: Collection[str] = ()
             with contextlib.suppress(Exception):  # a shard or the Ray head is down, so the processes may be alive
@@ -612,10 +695,13 @@ class RaftLoop:
         return self.run(lambda _: self._failure_detector.report_timeouts(processes, raft_time()))
 
     def _find_divergence_cause(self, evidence: Evidence) -> None:
+        """Start the search for what made the replicas diverge, and record the cause if one is found."""
         check = self._replica.divergence_check
-        search_for_cause(
-            self._spec, str(check.divergence), evidence, lambda name: self.post(lambda _: check.record_cause(name))
-        )
+
+        def record_cause(description: str) -> None:
+            self.post(lambda _: check.record_cause(description))
+
+        search_for_cause(self._spec, str(check.divergence), evidence, record_cause)
 
     # --- the presence call to a leader without a link -----------------------------------------------------------------
 
@@ -630,22 +716,26 @@ class RaftLoop:
         def on_end(broke: bool) -> None:
             self.post(lambda _: self._on_liveness_poll_end(epoch, broke))
 
-        if not self._transport.watch_peer_liveness(leader, on_end):
+        is_watching = self._transport.watch_peer_liveness(leader, on_end)
+        if not is_watching:
             self._watched_leader = NO_NODE  # retry in the next iteration
 
     def _on_liveness_poll_end(self, epoch: int, broke: bool) -> None:
-        if epoch != self._liveness_poll_epoch:
+        """Handle the end of a presence call. If the call ``broke``, tell Raft that the leader is down."""
+        if epoch != self._liveness_poll_epoch:  # a later call has replaced this one
             return
-        lost, self._watched_leader = self._watched_leader, NO_NODE
+        leader = self._watched_leader
+        self._watched_leader = NO_NODE  # so that `_after_turn` starts the next call
         if broke:
-            self._replica.raft.report_down(lost, raft_time())
+            self._replica.raft.report_down(leader, raft_time())
 
     # --- failure ------------------------------------------------------------------------------------------------------
 
     def _fail_and_exit(self, error: Exception) -> None:
         """Report a disk or code failure, reject all work, and exit so that Ray restarts the process."""
         try:
-            self._stop_reason, self._stopping = error, True
+            self._stop_reason = error
+            self._stopping = True
             self.stopped.set()
             self._on_failure(error)
             with contextlib.suppress(Exception):
@@ -667,10 +757,10 @@ class RaftLoop:
 
         This may run on any thread, because `post` also calls it after the node has stopped.
         """
-        with contextlib.suppress(IndexError):  # another thread is also draining the inbox
+        with contextlib.suppress(IndexError):  # ends the loop; checking first would race with other threads
             while True:
-                _, refuse = self._inbox.popleft()
-                refuse(self._stop_reason)
+                _work, reject = self._inbox.popleft()
+                reject(self._stop_reason)
 
 
 def _wait_for_reply(slot: SimpleQueue[bytes]) -> bytes:

@@ -12,7 +12,7 @@ from queue import SimpleQueue
 from typing import TYPE_CHECKING, Any
 
 from rayraft.links.deadman import DeadManSwitch
-from rayraft.links.frames import FrameWriter, Kind
+from rayraft.links.frames import NO_NUMBER, FrameWriter, Kind
 from rayraft.links.hub import Connection
 from rayraft.raft.types import AnyMessage, AppendEntries, Extension, NodeId, total_entry_size
 from rayraft.ray.discovery.link_offers import Offer
@@ -28,10 +28,14 @@ if TYPE_CHECKING:
 
 MAX_CALLS_IN_FLIGHT = 32  # in-flight calls per peer; Ray's own queue to a hung peer is unbounded
 MAX_PROBE_INTERVAL_SECONDS = 60.0  # the longest interval between calls to an unresponsive peer
+PROBE_INTERVAL_DIVISOR = 8  # that interval is the age of the oldest pending call, divided by this
 CALL_OVERDUE_SECONDS = 5.0  # seconds after which a pending call may never complete
 MAX_BUFFERED_BYTES = 32 << 20  # send buffer per link; messages beyond this are dropped
-FULL_BATCH_BYTES = 256 << 10
-INITIAL_BACKOFF, MAX_BACKOFF = 0.05, 5.0  # seconds between attempts to reach a peer
+FULL_BATCH_BYTES = 256 << 10  # a message with this many bytes of entries is the last in its frame
+# Seconds between attempts to reach a peer.
+INITIAL_BACKOFF = 0.05
+MAX_BACKOFF = 5.0
+RECONNECT_DELAY_DIVISOR = 50  # the delay between reconnects grows by the time spent so far, divided by this
 # Seconds without a response from a peer before new connections are tried. After a partition heals, an old TCP
 # connection is still in exponential backoff, so a new one works sooner.
 PEER_UNRESPONSIVE_SECONDS = 0.4
@@ -65,8 +69,8 @@ class Peer:
         self.last_sent_at = 0.0  # when the last message was sent to it
         # When the oldest unanswered message was sent. Reset to `FOREVER` by any message from the peer.
         self.unanswered_since = FOREVER
-        self.pending_calls: dict[int, float] = {}
-        self.connecting = False
+        self.pending_calls: dict[int, float] = {}  # when each remote call in flight was started, by its number
+        self.connecting = False  # whether a thread is running `RayTransport._reconnect`
 
     def record_send_and_check_overdue(self, now: float) -> bool:
         """Record a send at ``now``, and return whether the peer's response to earlier messages is overdue."""
@@ -81,10 +85,13 @@ class Peer:
         With `MAX_CALLS_IN_FLIGHT` in flight, one more is allowed after `CALL_OVERDUE_SECONDS`, then at growing
         intervals, because Ray retains every pending call.
         """
-        opened = list(self.pending_calls.values())
-        if len(opened) < MAX_CALLS_IN_FLIGHT:
+        start_times = list(self.pending_calls.values())  # a copy, because Ray's threads remove calls
+        if len(start_times) < MAX_CALLS_IN_FLIGHT:
             return True
-        return now - max(opened) > max(CALL_OVERDUE_SECONDS, min((now - min(opened)) / 8, MAX_PROBE_INTERVAL_SECONDS))
+        oldest_age = now - min(start_times)
+        newest_age = now - max(start_times)
+        probe_interval = min(oldest_age / PROBE_INTERVAL_DIVISOR, MAX_PROBE_INTERVAL_SECONDS)
+        return newest_age > max(CALL_OVERDUE_SECONDS, probe_interval)
 
     def drop_overdue_calls(self, now: float) -> None:
         """Drop overdue calls. The peer has just called this node, so they will never complete."""
@@ -104,8 +111,11 @@ class RayTransport:
     """
 
     def __init__(self, group: str, node: NodeId, offer: Offer | None, runtime: Runtime, loop: RaftLoop) -> None:
-        self._group, self._node, self._offer = group, node, offer
-        self._runtime, self._loop = runtime, loop
+        self._group = group
+        self._node = node
+        self._offer = offer  # this node's listening address and key, or None if it uses no links
+        self._runtime = runtime
+        self._loop = loop
         self._peers: dict[NodeId, Peer] = {}
         self._members: frozenset[NodeId] = frozenset()
         self.reply_slots: dict[NodeId, list[SimpleQueue[bytes]]] = {}  # reply slots for incoming remote calls
@@ -124,12 +134,15 @@ class RayTransport:
             self._deadman_switch.close()
 
     def _peer(self, node: NodeId) -> Peer:
+        """Return the record of ``node``, creating it on first use."""
         if node not in self._peers:
             find = partial(self._runtime.find, self._group, node)
             self._peers[node] = Peer(ActorResolver(find, partial(self._on_new_actor, node)))
         return self._peers[node]
 
     def _on_new_actor(self, node: NodeId) -> None:
+        """Resume sending to ``node``, whose actor has just been resolved. Safe on any thread."""
+
         def resume(replica: Replica) -> None:
             self._peers[node].pending_calls.clear()  # calls to the previous actor must not throttle this one
             replica.raft.report_reachable(node)
@@ -137,37 +150,53 @@ class RayTransport:
         self._loop.post(resume)
 
     def send(self, messages: list[AnyMessage]) -> None:
-        by_peer: dict[NodeId, list[AnyMessage]] = {}
+        """Send each message to its destination, in as few batches as possible.
+
+        A batch travels over a link if there is one, else in the reply to a remote call from that peer, else in a new
+        remote call.
+        """
         batches: list[tuple[NodeId, list[AnyMessage]]] = []
+        last_batches: dict[NodeId, list[AnyMessage]] = {}  # the one that each peer's next message may join
         for message in messages:
-            if type(message) is Extension and not self.supports(message.dst, EXTENSION_PROTOCOL):
+            node = message.dst
+            if type(message) is Extension and not self.supports(node, EXTENSION_PROTOCOL):
                 continue  # an older peer would fail to decode the whole batch
-            if message.dst in by_peer and not self._ends_batch(by_peer[message.dst][-1]):
-                by_peer[message.dst].append(message)
+            if node in last_batches and not self._ends_batch(last_batches[node][-1]):
+                last_batches[node].append(message)
             else:
-                by_peer[message.dst] = batch = [message]
-                batches.append((message.dst, batch))
-        for node, unstamped in batches:
-            peer = self._peers.get(node) or self._find_peer(node)
-            if not (theirs := self.stamp(node, unstamped)):
+                batch = [message]
+                last_batches[node] = batch
+                batches.append((node, batch))
+
+        for node, batch in batches:
+            peer = self._peers.get(node)
+            if peer is None:
+                peer = self._find_peer(node)
+            stamped = self.stamp(node, batch)
+            if not stamped:  # the disk guard has withheld the batch
                 continue
             if peer.links:
-                link = peer.links[-1]
+                link = peer.links[-1]  # the newest
                 if link.writer.buffered_bytes < MAX_BUFFERED_BYTES:
-                    link.send(Kind.MESSAGES, 0, encode_messages(theirs))
-                if peer.record_send_and_check_overdue(time.monotonic()):
-                    if is_keepalive(unstamped[0]):
+                    link.send(Kind.MESSAGES, NO_NUMBER, encode_messages(stamped))
+                is_overdue = peer.record_send_and_check_overdue(time.monotonic())
+                if is_overdue:
+                    if is_keepalive(batch[0]):
                         # This node reads no responses now, and new links would make the peer drop the one in use.
                         peer.unanswered_since = FOREVER
                     else:
-                        self._find_peer(node)
-            elif slots := self.reply_slots.get(node):
-                slots.pop().put(encode_messages(theirs))
+                        self._find_peer(node)  # tries a new connection
+            elif self.reply_slots.get(node):
+                slot = self.reply_slots[node].pop()
+                slot.put(encode_messages(stamped))
             else:
-                self._call(node, peer, theirs)
+                self._call(node, peer, stamped)
 
     def _ends_batch(self, message: AnyMessage) -> bool:
-        """A peer hears nothing until a whole frame has arrived. Remote calls are not split, as Ray may reorder them."""
+        """Return whether ``message`` is so large that the next one should start a new batch.
+
+        A peer hears nothing until a whole frame has arrived. Remote calls are not split, as Ray may reorder them.
+        """
         is_large = type(message) is AppendEntries and total_entry_size(message.entries) >= FULL_BATCH_BYTES
         return is_large and self.is_linked(message.dst)
 
@@ -186,16 +215,19 @@ class RayTransport:
         return {node: peer.links[-1] for node, peer in self._peers.items() if peer.links and node in self._members}
 
     def add_link(self, link: Connection) -> None:
-        link.peer = peer = self._peer(link.node)
-        links = peer.links
-        links.append(link)
-        if len(links) > MAX_LINKS_PER_PEER:
-            links[0].drop()
-        try:
-            self._deadman_switch = self._deadman_switch or DeadManSwitch()
-        except OSError:  # out of file descriptors; the link itself reveals a crash a few ms later
-            return
-        arguments = link.node, peer, link, self._deadman_switch
+        """Use a new link for the messages to its peer, and open a deadman link to that peer in the background."""
+        peer = self._peer(link.node)
+        link.peer = peer
+        peer.links.append(link)
+        if len(peer.links) > MAX_LINKS_PER_PEER:
+            oldest = peer.links[0]
+            oldest.drop()
+        if self._deadman_switch is None:
+            try:
+                self._deadman_switch = DeadManSwitch()
+            except OSError:  # out of file descriptors; the link itself reveals a crash a few ms later
+                return
+        arguments = (link.node, peer, link, self._deadman_switch)
         threading.Thread(target=self._open_deadman, args=arguments, name="rayraft-deadman-link", daemon=True).start()
 
     def _open_deadman(self, node: NodeId, peer: Peer, link: Connection, switch: DeadManSwitch) -> None:
@@ -207,12 +239,16 @@ class RayTransport:
         backoff = Backoff(INITIAL_BACKOFF, MAX_BACKOFF)
         while link in peer.links and backoff.attempts < MAX_DEADMAN_ATTEMPTS:
             with contextlib.suppress(Exception):  # the peer or the Ray head is unreachable
-                if (offer := self._request_offer(node, peer) if backoff.attempts else peer.offer) is not None:
-                    sock, _ = offer.connect(is_peer=True)
+                offer = peer.offer
+                if backoff.attempts > 0:
+                    offer = self._request_offer(node, peer)
+                if offer is not None:
+                    sock, _version = offer.connect(is_peer=True)
                     FrameWriter(sock).put(Kind.DEADMAN, self._node, b"")
                     switch.adopt(node, sock)
                     return
-            if self._closed.wait(backoff.next_delay()):
+            is_closed = self._closed.wait(backoff.next_delay())
+            if is_closed:
                 return
             if backoff.attempts > 1:  # the previous actor may still be answering
                 peer.actor.on_call_failed()
@@ -239,7 +275,8 @@ class RayTransport:
         """Resolve new ``members`` now, because the Ray head may be down when an election needs them."""
         self._members = frozenset(members)
         unresolved = self._members - self._peers.keys()
-        self.next_reconnect = min(self.next_reconnect, now if unresolved else now + INITIAL_BACKOFF)
+        due = now if unresolved else now + INITIAL_BACKOFF
+        self.next_reconnect = min(self.next_reconnect, due)
 
     def reconnect_missing_peers(self, now: float) -> None:
         """Reconnect to missing peers if an attempt is due."""
@@ -250,7 +287,9 @@ class RayTransport:
 
     def is_foreign(self, offer: Offer | None) -> bool:
         """Return whether ``offer`` comes from another group. Older versions do not say. Safe on any thread."""
-        return offer is not None and self._offer is not None and offer.cluster_id not in ("", self._offer.cluster_id)
+        if offer is None or self._offer is None:
+            return False
+        return offer.cluster_id not in ("", self._offer.cluster_id)
 
     def on_greeting(self, node: NodeId, offer: Offer | None) -> None:
         """Record that ``node`` has restarted or has lost its link to this node."""
@@ -260,7 +299,10 @@ class RayTransport:
         peer.offer = offer
 
     def _find_peer(self, node: NodeId) -> Peer:
-        """Resolve the peer's actor and connect in the background, because the Ray head or the peer may be down."""
+        """Return the peer. If it is disconnected, start to resolve its actor and connect to it.
+
+        That happens in the background, because the Ray head or the peer may be down.
+        """
         peer = self._peer(node)
         if not peer.connecting and self._is_peer_disconnected(node, peer):
             peer.connecting = True
@@ -270,23 +312,34 @@ class RayTransport:
         return peer
 
     def _is_peer_disconnected(self, node: NodeId, peer: Peer) -> bool:
-        is_reached = bool(peer.links) and time.monotonic() - peer.unanswered_since <= PEER_UNRESPONSIVE_SECONDS
-        return not is_reached and (node in self._members or peer.actor.handle is None)
+        """Return whether the peer has no responsive link and should get one.
+
+        A node that is not a member is sought only until its actor is known.
+        """
+        if peer.links and time.monotonic() - peer.unanswered_since <= PEER_UNRESPONSIVE_SECONDS:
+            return False
+        return node in self._members or peer.actor.handle is None
 
     def _reconnect(self, node: NodeId, peer: Peer) -> None:
-        began, attempts = time.monotonic(), 0
+        """Try to connect at growing intervals, until the peer is reached or needs no link. Runs on its own thread."""
+        began = time.monotonic()
+        attempts = 0
         try:
             while self._is_peer_disconnected(node, peer):
                 attempts += 1
+                force_lookup = attempts % RECONNECTS_PER_ACTOR_LOOKUP == 0
                 with contextlib.suppress(Exception):  # the peer or the Ray head is unreachable
-                    if (
-                        self._connect(node, peer, force_lookup=attempts % RECONNECTS_PER_ACTOR_LOOKUP == 0)
-                        or self._offer is None
-                        # Older versions have no TLS links. Once the peer has them, it connects to this node.
-                        or (self._offer.tls and peer.offer is None)
-                    ):
+                    is_connected = self._connect(node, peer, force_lookup=force_lookup)
+                    if is_connected:
                         return
-                if self._closed.wait(min(INITIAL_BACKOFF + (time.monotonic() - began) / 50, MAX_BACKOFF)):
+                    if self._offer is None:  # this node uses no links, so resolving the actor was enough
+                        return
+                    if self._offer.tls and peer.offer is None:
+                        return  # older versions have no TLS links; once the peer has them, it connects to this node
+                elapsed = time.monotonic() - began
+                delay = min(INITIAL_BACKOFF + elapsed / RECONNECT_DELAY_DIVISOR, MAX_BACKOFF)
+                is_closed = self._closed.wait(delay)
+                if is_closed:
                     return
         finally:
             peer.connecting = False
@@ -298,7 +351,8 @@ class RayTransport:
         """
         if self._offer is not None and peer.offer is not None:
             try:
-                self._loop.add_link(node, *peer.offer.connect(self._node, RECONNECT_TIMEOUT_SECONDS))
+                sock, version = peer.offer.connect(self._node, RECONNECT_TIMEOUT_SECONDS)
+                self._loop.add_link(node, sock, version)
                 return True
             except OSError as error:
                 cut_off = isinstance(error, TimeoutError) or error.errno in (errno.EHOSTUNREACH, errno.ENETUNREACH)
@@ -307,7 +361,8 @@ class RayTransport:
         offer = self._request_offer(node, peer)
         if self._offer is None or offer is None or peer.links:  # the greeting may have made the peer connect
             return False
-        self._loop.add_link(node, *offer.connect(self._node))
+        sock, version = offer.connect(self._node)
+        self._loop.add_link(node, sock, version)
         return True
 
     def _request_offer(self, node: NodeId, peer: Peer) -> Offer | None:
@@ -344,6 +399,7 @@ class RayTransport:
         self.reply_slots.clear()
 
     def _call(self, node: NodeId, peer: Peer, messages: list[AnyMessage]) -> None:
+        """Send messages in a remote call. Drop them if the peer's actor is unknown or has too many calls pending."""
         now = time.monotonic()
         if peer.actor.handle is None or not peer.can_start_remote_call(now):
             peer.actor.on_call_failed()
@@ -376,7 +432,8 @@ class RayTransport:
             return False
 
         def ended(answer: Any) -> None:
-            if broke := isinstance(answer, BaseException):
+            broke = isinstance(answer, BaseException)
+            if broke:
                 actor.on_call_failed()
             on_end(broke)
 
