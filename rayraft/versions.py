@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
-__version__ = "1.2.0"
+__version__ = "1.3.0"
 Record = TypeVar("Record", bound=type)
 Named = TypeVar("Named")
 

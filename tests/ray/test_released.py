@@ -103,6 +103,7 @@ class Upgrade(NamedTuple):
 
 # Add each release here.
 UPGRADES = {
+    "1.2.0": Upgrade("5fb69ca7", shards=2),
     "1.1.0": Upgrade("84ad2dc3", shards=2),
     "1.0.0": Upgrade("7b1cd879"),  # its digests have no tags
     "0.2.0": Upgrade("68145007", has_own_class=False, shards=1, uses_tls=True),  # it has no manifest and no TLS links
