@@ -46,7 +46,7 @@ def fetch_status(name: str, address: str | None) -> ObjectStatus:
             by_shard = {group: each for group, each in answers.items() if isinstance(each, Supervision)}
             located = {group: locate_group(clusters[group].name, statuses[group], answers[group]) for group in groups}
             machines = _machine_status(name, located, shards)
-            warnings = _zone_failure_warnings(statuses)
+            warnings = _zone_failure_warnings(statuses) + machines.colocation_warnings()
             return ObjectStatus(name, statuses, shards, answers[groups[0]], warnings, machines, by_shard)
         cluster = find_cluster(groups[0])
         statuses = {name: GroupStatus(cluster.status())}
@@ -55,6 +55,7 @@ def fetch_status(name: str, address: str | None) -> ObjectStatus:
         if shards > 1:
             warnings.append(f"only the first of the {shards} shards of {name} is running")
         machines = _machine_status(name, {name: locate_group(cluster.name, statuses[name], supervision)}, shards)
+        warnings += machines.colocation_warnings()
         return ObjectStatus(name, statuses, 1, supervision, warnings, machines)
 
 

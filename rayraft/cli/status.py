@@ -31,6 +31,7 @@ from rayraft.ray.admin.group_status import (
 from rayraft.ray.admin.machine_status import GroupOnMachines, MachineStatus, ObjectStatus, SupervisorAnswer
 from rayraft.ray.control.policy import Supervision
 from rayraft.ray.reports import node_locations
+from rayraft.ray.spec import SUPERVISOR_EXITED, explain_no_reply
 from rayraft.sharding.handle import ShardedHandle
 from rayraft.util.console import make_console
 
@@ -187,7 +188,7 @@ def _supervisor_activity_lines(supervision: SupervisorAnswer, omitted: Collectio
     if supervision is None:
         return ["not running, so lost nodes are not replaced; rayraft.start starts one"]
     if isinstance(supervision, Exception):
-        return [f"unreachable: {supervision}"]
+        return [f"unreachable: {explain_no_reply(supervision, SUPERVISOR_EXITED)}"]
     if isinstance(supervision, str):
         return [supervision]
     about = [*supervision.about, *[0] * len(supervision.notes)]

@@ -51,13 +51,16 @@ class MachineNews:
 def describe_machine_changes(history: Iterable[str], view: MachineView) -> Iterator[str]:
     """Yield what ``view`` adds to ``history``, the group-wide events so far.
 
-    A machine matters while it has a node of the group. Once it has been reported, so is its return.
+    A machine matters while it has a node of the group. Once it has been reported, so is its return. The
+    ``view`` may still list a node that has been removed, and a drained machine leaves as soon as it is empty.
     """
     latest = {subject_of(what): what for what in history}
+    events = {*latest.values()}
     for machine in view.machines:
+        nodes = [node for node in machine.nodes if _describe_role(node, machine.name, _REMOVED) not in events]
         what = _describe_machine(machine)
         before = latest.get(subject_of(what))
-        is_relevant = before is not None if machine.condition is Condition.UP else bool(machine.nodes)
+        is_relevant = before is not None if machine.condition is Condition.UP else bool(nodes)
         if is_relevant and what != before:
             yield what
 
@@ -79,7 +82,13 @@ def describe_moves(old: Mapping[NodeId, Place], new: Mapping[NodeId, Place]) -> 
 
 
 def describe_role_changes(
-    old: Configuration, new: Configuration, homes: Mapping[NodeId, Place], observer: NodeId, replaces: NodeId
+    old: Configuration,
+    new: Configuration,
+    homes: Mapping[NodeId, Place],
+    observer: NodeId,
+    replaces: NodeId,
+    *,
+    replaces_learner: bool = False,
 ) -> Iterator[str]:
     """Yield what the node ``observer``, which was started to replace ``replaces``, records about a membership change.
 
@@ -90,12 +99,17 @@ def describe_role_changes(
     nodes = {*before, *after} if observer in before else {observer}
     for node in sorted(nodes & homes.keys(), reverse=True):  # newer nodes come before those that they succeed
         if before.get(node) != after.get(node):
-            yield f"node {node} on machine {homes[node]} {after.get(node, _REMOVED)}"
+            yield _describe_role(node, homes[node].value, after.get(node, _REMOVED))
     was_pending = observer not in before or replaces in before
-    has_its_role = observer in after and after[observer] == before.get(replaces, after[observer])
+    was_learner = before[replaces] == _LEARNER if replaces in before else replaces_learner
+    has_its_role = observer in after and (after[observer] == _LEARNER) == was_learner
     if was_pending and has_its_role and replaces not in after and homes.keys() >= {observer, replaces}:
         successor = f"node {observer} on machine {homes[observer]}"
         yield f"node {replaces} on machine {homes[replaces]} was replaced by {successor}"
+
+
+def _describe_role(node: NodeId, machine: str, role: str) -> str:
+    return f"node {node} on machine {machine} {role}"
 
 
 def _roles(configuration: Configuration) -> dict[NodeId, str]:

@@ -19,6 +19,9 @@ from rayraft.replica import ReplicaConfig, ReplicaStatus
 from rayraft.storage.guards.identity import Identity
 from rayraft.versions import between_versions
 
+NODE_EXITED = "its process has exited; Ray restarts it once its machine is up, or it moves with its disk"
+SUPERVISOR_EXITED = "its process has exited; Ray restarts it, on another machine if its own is lost"
+
 
 class NodeState(enum.Enum):
     """The lifecycle state of a node. Each value is the name in lowercase."""
@@ -49,12 +52,12 @@ class ArchiveSeed(NamedTuple):
     closing: Entry
 
 
-def explain_no_reply(error: Exception) -> str:
-    """Explain to an operator why a node did not report."""
+def explain_no_reply(error: Exception, if_exited: str = NODE_EXITED) -> str:
+    """Explain to an operator why an actor did not report."""
     if isinstance(error, TimeoutError):
         return f"{error}: check that its machine is up and reachable"
     if isinstance(error, getattr(sys.modules.get("ray.exceptions"), "RayError", ())):  # clients may not have Ray
-        return "its process has exited; Ray restarts it once its machine is up, or it moves with its disk"
+        return if_exited
     return str(error)
 
 

@@ -8,7 +8,7 @@
 | 13 | `call_node`, the `Extension` message, snapshots before a stop, and bootstrap from one node's initial state |
 | 14 | The manifest of a sharded object, and shard IDs |
 | 15 | Async and waiting methods, idempotency keys, locks in the state, and large frames in pieces |
-| 16 | Events that the supervisor records on the nodes |
+| 16 | Events that the supervisor records on the nodes, and the `Basis` of a membership change |
 
 To extend the protocol, raise `PROTOCOL_VERSION`, add a threshold below, and use one of these:
 

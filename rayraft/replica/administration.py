@@ -15,10 +15,23 @@ from rayraft.raft.membership import ChangePending, MembershipChange, decode_conf
 from rayraft.raft.raft import Raft
 from rayraft.raft.ready import NotLeader, ProposalRefused, TransferInProgress
 from rayraft.raft.repairs import Hold, Repair
-from rayraft.raft.types import NodeId
+from rayraft.raft.types import Configuration, NodeId
 from rayraft.replica.admission import ReplyCallback
 from rayraft.replica.applying import EntryApplier
 from rayraft.replica.faults.health import StateHealth
+
+STALE_BASIS_MESSAGE = "the membership has changed since this request was made"  # clients recognise this text
+
+
+class Basis(msgspec.Struct, frozen=True):
+    """The membership for which a client has decided on a change."""
+
+    voters: tuple[NodeId, ...]
+    members: tuple[NodeId, ...]
+
+    @classmethod
+    def of(cls, configuration: Configuration) -> Basis:
+        return cls(configuration.voters, tuple(configuration.members()))
 
 
 class ChangeMembers(msgspec.Struct, frozen=True, tag=1):
@@ -26,6 +39,16 @@ class ChangeMembers(msgspec.Struct, frozen=True, tag=1):
 
     changes: list[MembershipChange]
     members: list[NodeId] = []  # the request is rejected unless all of these nodes are members
+    basis: Basis | None = None  # it is rejected unless this is the membership; leaders before protocol 16 ignore this
+
+    def check_conditions(self, configuration: Configuration) -> None:
+        """Raise ProposalRefused unless this request may change ``configuration``, the newest in the leader's log."""
+        if self.basis not in (None, Basis.of(configuration)):
+            raise ProposalRefused(STALE_BASIS_MESSAGE)
+        if missing := set(self.members) - set(configuration.members()):
+            raise ProposalRefused(
+                f"nodes {sorted(missing)} are not members, so the group was changed concurrently. Check its membership"
+            )
 
 
 class PreferLeaders(msgspec.Struct, frozen=True, tag=2):
@@ -116,11 +139,7 @@ class AdminRequestHandler:
 
     def _start_request(self, request: AdminRequest) -> int:
         if isinstance(request, ChangeMembers):
-            if missing := set(request.members) - set(self._raft.log.configurations.newest.members()):
-                raise ProposalRefused(
-                    f"nodes {sorted(missing)} are not members, so the group was changed concurrently. Check its "
-                    "membership"
-                )
+            request.check_conditions(self._raft.log.configurations.newest)
             return self._raft.propose_membership_changes(request.changes)
         if isinstance(request, PreferLeaders):
             return self._raft.propose_preferred_leaders(request.nodes)

@@ -11,9 +11,11 @@ from itertools import combinations
 from typing import Any
 
 import pytest
+from ray.exceptions import ActorUnavailableError
 
 from rayraft import cli
 from rayraft.cli.reshard import PhaseDisplay
+from rayraft.cli.status import _supervisor_activity_lines
 from rayraft.cli.ui.machines import machine_fields
 from rayraft.machine.sharding.reshard_request import ReshardRequest
 from rayraft.raft.types import Configuration
@@ -102,10 +104,28 @@ def test_machine_with_the_only_copy_or_a_majority_must_stay() -> None:
     assert answers(group(reports(homes={2: "m1"})), "m1 m3")[0] == "m1: no, kv would lose its majority"
 
 
+def test_voters_that_share_a_machine_against_the_placement_cause_a_warning() -> None:
+    def warnings(configuration: Configuration, placement: Placement | None) -> list[str]:
+        found = group(reports(configuration, homes={3: "m1"}), placement=placement)
+        return MachineStatus("kv", {"kv": found}, live("m1 m2")).colocation_warnings()
+
+    [warning] = warnings(THREE, Placement())
+    assert warning.startswith("machine m1 holds voters 1, 3 of kv")
+    assert warning.endswith("`rayraft replace kv 3`")
+    assert not warnings(THREE, Placement(allow_colocated=True))
+    assert not warnings(THREE, None)
+    assert not warnings(Configuration(voters=(1, 2), learners=(3,)), Placement())
+
+
+def test_supervisor_that_has_crashed_is_reported_without_rays_error() -> None:
+    [line] = _supervisor_activity_lines(ActorUnavailableError("RpcError: rpc_code: 14", None), ())
+    assert line.startswith("unreachable: its process has exited; Ray restarts it")
+
+
 def test_with_a_node_down_only_its_own_machine_may_go() -> None:
     assert answers(group(reports(down={3})), "m1 m2 m3") == [
         "m1, m2: no, kv would lose its majority",
-        "m3: yes, kv tolerates no further failure with or without it",
+        "m3: yes, and kv then tolerates as many failures as now (0)",
     ]
 
 
@@ -148,7 +168,7 @@ def test_witness_is_no_copy_and_neither_is_a_follower_that_is_behind_it() -> Non
 def test_learner_is_not_needed_and_stands_in_for_no_voter() -> None:
     assert answers(group(reports(Configuration(voters=(1,), learners=(2,)))), "m1 m2") == [
         "m1: no, kv would lose its only running copy",
-        "m2: yes, kv tolerates no further failure with or without it",
+        "m2: yes, and kv then tolerates as many failures as now (0)",
     ]
 
 

@@ -66,6 +66,12 @@ def test_replacement_that_lost_to_another_claims_nothing() -> None:
     assert seen_by(4, LEARNING, overtaken, replaces=3) == ["node 5 on machine m5 was promoted to voter", REMOVED]
 
 
+def test_replacement_that_joins_after_its_predecessor_has_left_claims_nothing() -> None:
+    late = Configuration(voters=(1, 2, 5), learners=(4,))
+    assert seen_by(4, Configuration(), late, replaces=3) == [LEARNER]
+    assert list(describe_role_changes(Configuration(), late, HOMES, 4, 3, replaces_learner=True)) == [LEARNER, REPLACED]
+
+
 def test_witness_is_replaced_only_when_the_old_one_has_left() -> None:
     both = Configuration(voters=(1, 2, 3, 4), witnesses=(3, 4))
     assert seen_by(4, Configuration(), both, replaces=3) == ["node 4 on machine m4 became a witness"]

@@ -412,8 +412,9 @@ class Cluster(GroupActors):
 
         New nodes catch up first, and then the membership changes atomically. Learners are promoted before new nodes are
         started. When scaling down, unreachable nodes are removed first, then nodes on draining machines, then nodes
-        that share a machine. The leader is kept if possible. A remaining voter that is down or on a draining machine is
-        replaced; if no machine is free, a warning says so. If scaling is interrupted, call this again.
+        that share a machine. The leader is kept if possible. A remaining voter that is down, is on a draining machine,
+        or shares a machine against the placement is replaced; if no machine is free, a warning says so. If scaling is
+        interrupted, call this again.
 
         Raises BadConfiguration, NoQuorum, NotEnoughMachines, or MembershipRefused if a majority of the new voters would
         be unreachable, or if scaling down would leave no majority outside the draining machines.

@@ -151,6 +151,20 @@ class MachineStatus:
             lines.append((f"missing: {machines} that the placement of {self._name} allows", "warn"))
         return lines
 
+    def colocation_warnings(self) -> list[str]:
+        """Return a warning for each machine that holds several voters of a group whose placement forbids that."""
+        warnings = []
+        for part, group in self._groups.items():
+            if group.placement is None or group.status.configuration is None:
+                continue
+            voters = group.status.configuration.voters
+            for machine, nodes in self._views[part].shared_machines(voters).items():
+                warnings.append(
+                    f"machine {machine} holds voters {', '.join(map(str, nodes))} of {part}, so losing it costs "
+                    f"{len(nodes)} votes: once a machine is free, move one with `rayraft replace {part} {nodes[-1]}`"
+                )
+        return warnings
+
     def headlines(self, now: float) -> list[str]:
         return [self._headline(machine, now) for machine in self.leaving]
 

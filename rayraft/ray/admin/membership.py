@@ -2,6 +2,9 @@
 
 Each change either returns once it is committed or raises. All changes can be retried after an error: completed work is
 not repeated.
+
+The supervisor and any number of clients may change a group at the same time. A change that depends on the membership
+therefore goes through `change_members`, which commits it only on top of the membership that it was decided for.
 """
 
 from __future__ import annotations
@@ -12,6 +15,7 @@ import itertools
 import logging
 import re
 from collections.abc import Callable, Collection, Sequence
+from functools import partial
 from pathlib import Path
 
 import msgspec
@@ -36,7 +40,14 @@ from rayraft.ray.machines.view import MachineView, view_machines
 from rayraft.ray.reports import received_reports, running_replicas
 from rayraft.ray.spec import NodeReport, NodeSpec, NodeState
 from rayraft.replica import ReplicaStatus
-from rayraft.replica.administration import AdminRequest, ChangeMembers, TransferLeadership, encode_admin_request
+from rayraft.replica.administration import (
+    STALE_BASIS_MESSAGE,
+    AdminRequest,
+    Basis,
+    ChangeMembers,
+    TransferLeadership,
+    encode_admin_request,
+)
 
 log = logging.getLogger("rayraft")
 LEADER_RECHECK_SECONDS = 2.0  # wait for a response this long before checking for a new leader
@@ -50,6 +61,10 @@ DIRECTORY_RELEASE_TIMEOUT_SECONDS = 5.0  # timeout for a running node to notice 
 USED_IDS_SURVEY_SECONDS = 10.0  # timeout for the other machines to report which node IDs are used
 # Finds the nodes in a leader's refusal that are silent or lagging. Leaders of all versions send only this text.
 _NOT_READY_PATTERN = re.compile(r"\(unreachable: \[([\d, ]+)\]\)|node (\d+) is \d+ entries behind")
+
+
+class MembershipChanged(MembershipRefused):
+    """Another process has changed the membership, so that a decision no longer holds. The caller may decide again."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -69,26 +84,28 @@ class NewNode:
 def add_member(cluster: GroupActors, new: NewNode, *, witness: bool = False, learner: bool = False) -> NodeId:
     """Start a node with an unused ID, let it catch up, and promote it to voter. Return the ID.
 
-    If another client adds a node with a higher ID in the meantime, this node is terminated and a new one is started.
+    If another client meanwhile adds a node with a higher ID, or on the same machine, this node is terminated and a new
+    one is started. If that client's node replaces the same member, its ID is returned instead.
     """
     swapped = [new.replaces] if witness and new.replaces else []
     while True:
+        before = _require_member(cluster, new.replaces) if new.replaces else cluster.configuration()
         spec, cluster_id = _start_node(cluster, new)
         node, may_vote = spec.node_id, witness
         try:
-            send_admin_request(cluster, _request_to_add(node, witness, swapped))
+            request = _request_to_add(node, witness, swapped)
+            change_members(cluster, partial(_check_addition, cluster, request, spec, new, before))
             if not witness and not learner:
                 wait_until_caught_up(cluster, node)
                 may_vote = True
-                _promote(cluster, ChangeMembers([MembershipChange(ChangeKind.ADD_VOTER, node)], []), [node])
+                _promote(cluster, partial(_request_to_promote, node), [node])
             record_members(cluster)
             return node
         except BaseException as error:
-            again = (
-                isinstance(error, MembershipRefused)
-                and _higher_id_joined_first(cluster, node)
-                and not deadline_expired()
+            has_lost_race = isinstance(error, MembershipChanged) or (
+                isinstance(error, MembershipRefused) and _higher_id_joined_first(cluster, node)
             )
+            again = has_lost_race and not deadline_expired()
             _abort_join(cluster, spec, cluster_id, may_vote, swapped)
             if not again:
                 raise
@@ -97,6 +114,34 @@ def add_member(cluster: GroupActors, new: NewNode, *, witness: bool = False, lea
                 f"node {node} was not added because another client added a node at the same time: retry with a "
                 f"different directory, because this one now belongs to node {node}"
             )
+        if new.replaces and not witness and (other := _existing_replacement(cluster, new, cluster.configuration())):
+            return other
+
+
+def _check_addition(
+    cluster: GroupActors,
+    request: ChangeMembers,
+    spec: NodeSpec,
+    new: NewNode,
+    before: Configuration,
+    now: Configuration,
+) -> ChangeMembers:
+    """Return the request that adds a node to ``now``. Its machine was chosen for ``before``, or a later membership."""
+    node = spec.node_id
+    if now.has_member(node):  # the reply was lost, and the supervisor may have promoted the node since
+        return ChangeMembers([MembershipChange(ChangeKind.REMOVE, NO_NODE)])  # only waits for the commit
+    if new.replaces and not now.has_member(new.replaces):
+        raise MembershipChanged(f"another client has already replaced or removed node {new.replaces}")
+    newcomers = {*now.members()} - {*before.members()}
+    if newcomers and new.machine is None and not spec.placement.allow_colocated:
+        homes = _member_locations(cluster, now)
+        if any(homes.get(other, spec.home) == spec.home for other in newcomers):  # an unknown home may be this one
+            raise MembershipChanged(f"another client has added a node on machine {spec.home} first: try again")
+    return request
+
+
+def _request_to_promote(node: NodeId, now: Configuration) -> ChangeMembers:
+    return ChangeMembers([MembershipChange(ChangeKind.ADD_VOTER, node)])
 
 
 def _request_to_add(node: NodeId, witness: bool, swapped: list[NodeId]) -> ChangeMembers:
@@ -108,12 +153,38 @@ def _request_to_add(node: NodeId, witness: bool, swapped: list[NodeId]) -> Chang
     return ChangeMembers([addition, *(MembershipChange(ChangeKind.REMOVE, old) for old in swapped)], swapped)
 
 
-def remove_member(cluster: GroupActors, node: NodeId, timeout_s: float = FOREVER) -> None:
-    """Remove ``node`` from the group within ``timeout_s`` and terminate its actor. Its directory is kept."""
-    _require_member(cluster, node)
+def remove_member(
+    cluster: GroupActors, node: NodeId, timeout_s: float = FOREVER, *, decided_for: Configuration | None = None
+) -> None:
+    """Remove ``node`` from the group within ``timeout_s`` and terminate its actor. Its directory is kept.
+
+    Raises MembershipChanged if ``decided_for`` is given and is no longer the membership.
+    """
+
+    def decide(now: Configuration) -> ChangeMembers:
+        if decided_for is not None and now.has_member(node) and Basis.of(now) != Basis.of(decided_for):
+            raise MembershipChanged(f"node {node} was not removed, because another client changed the membership")
+        return ChangeMembers([MembershipChange(ChangeKind.REMOVE, node)])
+
+    if decided_for is None:
+        _require_member(cluster, node)
     with deadline(timeout_s):
-        send_admin_request(cluster, ChangeMembers([MembershipChange(ChangeKind.REMOVE, node)], []))
+        change_members(cluster, decide)
     _terminate_removed(cluster, node)
+
+
+def _remove_learner(cluster: GroupActors, node: NodeId) -> None:
+    """Roll back the addition of a learner, unless another process has promoted it."""
+    with contextlib.suppress(MembershipChanged):
+        with deadline(ROLLBACK_SECONDS):
+            change_members(cluster, partial(_request_to_withdraw, node))
+        _terminate_removed(cluster, node)
+
+
+def _request_to_withdraw(learner: NodeId, now: Configuration) -> ChangeMembers:
+    if learner in now.all_voters():
+        raise MembershipChanged(f"node {learner} was not removed, because it has become a voter")
+    return ChangeMembers([MembershipChange(ChangeKind.REMOVE, learner)])
 
 
 def replace(cluster: GroupActors, new: NewNode) -> NodeId:
@@ -134,7 +205,7 @@ def replace(cluster: GroupActors, new: NewNode) -> NodeId:
             raise
         if old in before.voters and node not in configuration.voters:  # a different node replaced it
             with contextlib.suppress(Exception):
-                remove_member(cluster, node, ROLLBACK_SECONDS)
+                _remove_learner(cluster, node)
             raise MembershipRefused(
                 f"another client has already replaced node {old} of {cluster.name!r} (voters: "
                 f"{', '.join(map(str, configuration.voters))}), so the redundant replacement, node {node}, was "
@@ -168,13 +239,16 @@ def finish_replacement(cluster: GroupActors, old: NodeId, new: NodeId) -> None:
 
     The change is rejected unless ``old`` is still a member, so only one of two concurrent replacements succeeds.
     """
-    configuration = _require_member(cluster, old)
-    changes = [MembershipChange(ChangeKind.REMOVE, old)]
-    if new not in configuration.witnesses:
+
+    def decide(now: Configuration) -> ChangeMembers:
+        changes = [MembershipChange(ChangeKind.REMOVE, old)]
+        if old in now.voters and new not in now.voters:
+            changes.insert(0, MembershipChange(ChangeKind.ADD_VOTER, new))
+        return ChangeMembers(changes, [old, new])
+
+    if new not in _require_member(cluster, old).witnesses:
         wait_until_caught_up(cluster, new)
-    if old in configuration.voters and new not in configuration.voters:
-        changes.insert(0, MembershipChange(ChangeKind.ADD_VOTER, new))
-    _promote(cluster, ChangeMembers(changes, [old, new]), [new])
+    _promote(cluster, decide, [new])
     _terminate_removed(cluster, old)
 
 
@@ -184,7 +258,7 @@ def remove_learners(cluster: GroupActors, added: Sequence[NodeId]) -> None:
     if added:
         cluster.leader(ROLLBACK_SECONDS)
         for node in set(added) & set(cluster.configuration().learners):
-            remove_member(cluster, node, ROLLBACK_SECONDS)
+            _remove_learner(cluster, node)
 
 
 def set_members(cluster: GroupActors, voters: Sequence[NodeId], learners: Sequence[NodeId]) -> None:
@@ -202,9 +276,48 @@ def set_members(cluster: GroupActors, voters: Sequence[NodeId], learners: Sequen
     promoted = set(voters) - set(configuration.voters)
     for node in promoted:
         wait_until_caught_up(cluster, node)
-    _promote(cluster, ChangeMembers(changes, []), promoted)
+    _promote(cluster, lambda _: ChangeMembers(changes), promoted)
     for node in removed:
         _terminate_removed(cluster, node)
+
+
+def change_voters(
+    cluster: GroupActors, choose: Callable[[Configuration], Collection[NodeId]], promoted: Collection[NodeId] = ()
+) -> None:
+    """Set the voters to those that ``choose`` returns for the membership. Other voters are removed, and learners stay.
+
+    ``promoted`` are the learners that it may choose. Like the function of `change_members`, it may be called again.
+    """
+    removed: set[NodeId] = set()
+
+    def decide(now: Configuration) -> ChangeMembers:
+        voters = {*choose(now)}
+        leaving = {*now.voters} - voters
+        removed.update(leaving)
+        changes = [MembershipChange(ChangeKind.ADD_VOTER, node) for node in sorted(voters - {*now.witnesses})]
+        changes += [MembershipChange(ChangeKind.REMOVE, node) for node in sorted(leaving)]
+        return ChangeMembers(changes, sorted(voters))
+
+    for node in promoted:
+        wait_until_caught_up(cluster, node)
+    _promote(cluster, decide, promoted)
+    for node in sorted(removed - {*cluster.configuration().members()}):
+        _terminate_removed(cluster, node)
+
+
+def promote_learners(cluster: GroupActors, learners: Collection[NodeId], size: int) -> None:
+    """Promote ``learners`` in one change, if the group then has ``size`` voters. Some may have been replaced."""
+
+    def choose(now: Configuration) -> set[NodeId]:
+        voters = {*now.voters, *learners}
+        if len(voters) != size:
+            raise MembershipChanged(
+                f"another client changed the voters to {', '.join(map(str, now.voters))} in the meantime: if that is "
+                "not what you want, try again"
+            )
+        return voters
+
+    change_voters(cluster, choose, learners)
 
 
 def transfer_leadership(cluster: GroupActors, to: NodeId) -> None:
@@ -402,6 +515,8 @@ def _require_not_draining(name: str, machines: Sequence[Machine]) -> None:
 
 def _member_locations(cluster: GroupActors, configuration: Configuration) -> dict[NodeId, Place]:
     known = known_locations(cluster.name, cluster.quick_reports())
+    if not known.keys() >= {*configuration.members()}:  # another client has just added a node
+        known |= known_locations(cluster.name, cluster.reports())
     return {node: place for node, place in known.items() if configuration.has_member(node)}
 
 
@@ -421,17 +536,21 @@ def wait_until_caught_up(cluster: GroupActors, node: NodeId) -> None:
         _, status = cluster.leader_report()
         if _is_caught_up(status, node):
             return
+        if not status.configuration.has_member(node):
+            raise MembershipChanged(f"another client removed node {node} before it had caught up: try again")
     match = status.match.get(node, 0)
     raise MembershipRefused(
         f"node {node} did not catch up in time ({match} of {status.commit} log entries): retry with a larger timeout_s"
     )
 
 
-def _promote(cluster: GroupActors, request: ChangeMembers, learners: Collection[NodeId]) -> None:
-    """Send ``request``, and retry until the deadline while one of ``learners`` is silent or has fallen behind again."""
+def _promote(
+    cluster: GroupActors, decide: Callable[[Configuration], ChangeMembers], learners: Collection[NodeId]
+) -> None:
+    """Call `change_members` until the deadline while one of ``learners`` is silent or has fallen behind again."""
     for _ in poll():
         try:
-            return send_admin_request(cluster, request)
+            return change_members(cluster, decide)
         except MembershipRefused as error:
             refusal, match = error, _NOT_READY_PATTERN.search(str(error))
             if match is None or not any(int(node) in learners for node in (match[1] or match[2]).split(",")):
@@ -456,11 +575,17 @@ def _abort_join(cluster: GroupActors, spec: NodeSpec, cluster_id: str, may_vote:
 
     If no leader confirms the removal, the node may still be a member. In that case it is terminated only if it cannot
     vote and the group has a supervisor, which finishes the removal when it sees the flagged disk. Otherwise the node
-    keeps running. A witness that has already taken the place of the one in ``swapped`` stays.
+    keeps running. A node that has already taken the place of its predecessor stays.
     """
     node, may_end = spec.node_id, False
     with contextlib.suppress(Exception), deadline(ROLLBACK_SECONDS):
-        send_admin_request(cluster, ChangeMembers([MembershipChange(ChangeKind.REMOVE, node)], swapped))
+        if may_vote:
+            change_members(cluster, partial(_request_to_abort, node, swapped))
+        else:
+            try:
+                change_members(cluster, partial(_request_to_withdraw, node))
+            except MembershipChanged:
+                return
         may_end = True
     with contextlib.suppress(Exception):  # Ray's head is down
         may_end = may_end or (not may_vote and cluster._find_supervisor() is not None)
@@ -469,6 +594,11 @@ def _abort_join(cluster: GroupActors, spec: NodeSpec, cluster_id: str, may_vote:
     else:
         text = "%r: node %d was left running because it may have become a member. If configuration() lists it, "
         log.warning(text + "remove it with `rayraft remove` or remove_node(%d)", cluster.name, node, node)
+
+
+def _request_to_abort(node: NodeId, swapped: list[NodeId], now: Configuration) -> ChangeMembers:
+    """Return the request that removes ``node``. If it is a member, those in ``swapped`` must be members too."""
+    return ChangeMembers([MembershipChange(ChangeKind.REMOVE, node)], swapped if now.has_member(node) else [])
 
 
 @independent_deadline()
@@ -514,6 +644,26 @@ def terminate_node(cluster: GroupActors, node: NodeId, *, graceful: bool = True)
 
 
 # --- admin requests ---------------------------------------------------------------------------------------------------
+
+
+def change_members(cluster: GroupActors, decide: Callable[[Configuration], ChangeMembers]) -> None:
+    """Commit the change that ``decide`` returns for the current membership, as a compare-and-swap.
+
+    If the membership changes first, ``decide`` is called again. After a lost reply, it sees the result of its own
+    request. It refuses by raising. An older leader does not compare, which leaves a race of one round trip.
+    """
+    for _ in poll():
+        now = cluster.configuration()
+        request = msgspec.structs.replace(decide(now), basis=Basis.of(now))
+        try:
+            return send_admin_request(cluster, request)
+        except MembershipRefused as error:
+            if str(error) != STALE_BASIS_MESSAGE:
+                raise
+    raise MembershipRefused(
+        f"the membership of {cluster.name!r} kept changing until the timeout: check it with `rayraft status`, and "
+        "try again"
+    )
 
 
 def send_admin_request(cluster: GroupActors, request: AdminRequest) -> None:

@@ -38,6 +38,7 @@ MAX_SNAPSHOT_SECONDS = 30.0
 SNAPSHOT_TIME_SHARE = 0.1  # of the remaining time, so that slow snapshots do not make the restart time out
 RESTART_RECOVERY_TIMEOUT_SECONDS = 20.0
 RESTORE_PREFERRED_LEADERS_SECONDS = 60.0  # timeout for finding the leader and restoring the preferred leaders
+SHARES_MACHINE = "shares its machine with another voter"
 Progress: TypeAlias = Callable[[str], None]
 
 
@@ -56,7 +57,7 @@ def _healthy_replicas(reports: Reports) -> dict[NodeId, ReplicaStatus]:
 
 
 def scale(cluster: GroupActors, nodes: int, on_progress: Progress) -> Configuration:
-    """Change the number of voters, and replace those that are down or on draining machines.
+    """Change the number of voters, and replace those that are down, on draining machines, or on a shared machine.
 
     Invariants:
 
@@ -66,6 +67,7 @@ def scale(cluster: GroupActors, nodes: int, on_progress: Progress) -> Configurat
        first, a retry promotes those learners to voters.
     3. The group shrinks last, so that it gives up no copy before the voters that stay have been replaced, and only if
        it keeps a majority without the draining machines.
+    4. It returns only a configuration with ``nodes`` voters.
     """
     if nodes not in GROUP_SIZES:
         raise invalid_group_size_error(nodes)
@@ -80,10 +82,16 @@ def scale(cluster: GroupActors, nodes: int, on_progress: Progress) -> Configurat
     unfit = _replace_unfit_voters(cluster, nodes, on_progress)
     _shrink(cluster, nodes, on_progress)
     _terminate_leftover_actors(cluster)
+    configuration = cluster.configuration()
+    if len(configuration.voters) != nodes:
+        raise MembershipRefused(
+            f"{cluster.name!r} has {len(configuration.voters)} voters and not {nodes}, because another client changed "
+            "them in the meantime: if that is not what you want, scale again"
+        )
     for node, problem in unfit.items():
         text = "node %d of %r %s, and no machine is free to replace it. Add one, and scale again"
         log.warning(text, node, cluster.name, problem)
-    return cluster.configuration()
+    return configuration
 
 
 def _grow(cluster: GroupActors, before: Configuration, nodes: int, on_progress: Progress) -> None:
@@ -102,10 +110,8 @@ def _grow(cluster: GroupActors, before: Configuration, nodes: int, on_progress: 
         while len(learners) + len(added) < coming:
             on_progress(f"starting node {len(before.voters) + len(learners) + len(added) + 1} of {nodes}")
             added.append(membership.add_member(cluster, membership.NewNode(), learner=True))
-        now = cluster.configuration()
-        if len(now.voters) == len(before.voters):  # the supervisor may have replaced some
-            before = now
-        _set_voters(cluster, before, sorted({*before.voters, *learners, *added}), on_progress)
+        on_progress(f"promoting nodes {', '.join(map(str, [*learners, *added]))}")
+        membership.promote_learners(cluster, [*learners, *added], nodes)
     except BaseException:
         with suppress(Exception):
             membership.remove_learners(cluster, added)
@@ -114,15 +120,19 @@ def _grow(cluster: GroupActors, before: Configuration, nodes: int, on_progress: 
 
 def _shrink(cluster: GroupActors, nodes: int, on_progress: Progress) -> None:
     """Remove the voters beyond ``nodes``. A leader that is removed hands over its leadership."""
+
+    def choose(now: Configuration) -> list[NodeId]:
+        healthy, machines = _healthy_replicas(cluster.reports()), membership.machine_view(cluster)
+        stay = _voters_to_keep(now, healthy, nodes, cluster.leader(seconds_left()), machines)
+        _require_reachable_majority(stay, healthy, nodes)
+        if leaving := [str(node) for node in now.voters if node not in stay]:
+            membership.check_majority_stays(stay, healthy, machines)
+            on_progress(f"removing nodes {', '.join(leaving)}")
+        return stay
+
     before = cluster.configuration()
-    if len(before.voters) <= nodes and not before.is_joint:
-        return
-    healthy, machines = _healthy_replicas(cluster.reports()), membership.machine_view(cluster)
-    stay = _voters_to_keep(before, healthy, nodes, cluster.leader(seconds_left()), machines)
-    _require_reachable_majority(stay, healthy, nodes)
-    if len(stay) < len(before.voters):
-        membership.check_majority_stays(stay, healthy, machines)
-    _set_voters(cluster, before, stay, on_progress)
+    if len(before.voters) > nodes or before.is_joint:
+        membership.change_voters(cluster, choose)
 
 
 def _replace_unfit_voters(cluster: GroupActors, nodes: int, on_progress: Progress) -> dict[NodeId, str]:
@@ -133,36 +143,44 @@ def _replace_unfit_voters(cluster: GroupActors, nodes: int, on_progress: Progres
     for _ in poll():
         before, reports, machines = cluster.configuration(), cluster.reports(), membership.machine_view(cluster)
         healthy = _healthy_replicas(reports)
-        stay = _voters_to_keep(before, healthy, nodes, cluster.leader(seconds_left()), machines)
-        unfit = _unfit_voters(stay, healthy, machines)
+        leader = cluster.leader(seconds_left())
+        unfit = _unfit_voters(_voters_to_keep(before, healthy, nodes, leader, machines), healthy, leader, machines)
         todo = [node for node in unfit if node not in homeless]
         if not todo:
             return unfit
         node = todo[0]
-        if machines.condition_of(node) is Condition.UP and time.monotonic() < recovery_ends:
+        may_recover = machines.condition_of(node) is Condition.UP and unfit[node] != SHARES_MACHINE
+        if may_recover and time.monotonic() < recovery_ends:
             continue
         on_progress(f"node {node} {unfit[node]}: looking for a machine to replace it")
         try:
             on_progress(f"replaced node {node} with node {_replace(cluster, node, reports)}")
+        except membership.MembershipChanged:  # the supervisor has withdrawn the replacement
+            continue
         except (NotEnoughMachines, MembershipRefused) as error:
             if cluster.configuration().has_member(node) and not _is_being_replaced(cluster, node):
                 if isinstance(error, MembershipRefused):
                     raise
                 homeless.add(node)
     raise MembershipRefused(
-        f"nodes {', '.join(map(str, unfit))} are down or on draining machines, and were not replaced in time: retry "
-        "with a larger timeout_s"
+        f"nodes {', '.join(map(str, unfit))} are down, or on draining or shared machines, and were not replaced in "
+        "time: retry with a larger timeout_s"
     )
 
 
-def _unfit_voters(voters: list[NodeId], healthy: Collection[NodeId], machines: MachineView) -> dict[NodeId, str]:
+def _unfit_voters(
+    voters: list[NodeId], healthy: Collection[NodeId], leader: NodeId, machines: MachineView
+) -> dict[NodeId, str]:
     """Return the voters that need a replacement, each with the reason. Drains come first, by deadline."""
     draining = machines.removal_order(machines.on_draining_machines(voters), voters)
     # A process can outlive its machine in Ray by seconds. A node of an old version names no machine.
     gone = [machine for machine in machines.leaving if machine.condition is Condition.LOST and machine.name]
     lost = {node for machine in gone for node in machine.nodes}
     down = [node for node in voters if (node in lost or node not in healthy) and node not in draining]
-    return dict.fromkeys(draining, "is on a draining machine") | dict.fromkeys(down, "is down")
+    unfit = dict.fromkeys(draining, "is on a draining machine") | dict.fromkeys(down, "is down")
+    for together in machines.shared_machines({*voters} - unfit.keys()).values():
+        unfit |= dict.fromkeys(machines.removal_order(together, healthy, leader)[:-1], SHARES_MACHINE)
+    return unfit
 
 
 def _replace(cluster: GroupActors, node: NodeId, reports: Reports) -> NodeId:
@@ -188,18 +206,6 @@ def _require_reachable_majority(stay: Collection[NodeId], healthy: Collection[No
         )
 
 
-def _set_voters(cluster: GroupActors, before: Configuration, voters: list[NodeId], on_progress: Progress) -> None:
-    """Change the voters, unless another client has done so since ``before``: its change must not be undone."""
-    on_progress(_describe_change(before, voters))
-    now = cluster.configuration()
-    if set(now.voters) != set(before.voters):
-        raise MembershipRefused(
-            f"another client changed the voters to {', '.join(map(str, now.voters))} in the meantime: if that is not "
-            "what you want, try again"
-        )
-    membership.set_members(cluster, voters, [node for node in now.learners if node not in voters])
-
-
 def _terminate_leftover_actors(cluster: GroupActors) -> None:
     """Terminate actors left over from an interrupted operation. A node with an ID below the highest can never join."""
     configuration = cluster.configuration()
@@ -207,13 +213,6 @@ def _terminate_leftover_actors(cluster: GroupActors) -> None:
     for node in set(cluster.nodes) - set(configuration.members()):
         if node <= configuration.highest_id:
             membership.terminate_node(cluster, node)
-
-
-def _describe_change(configuration: Configuration, target: list[NodeId]) -> str:
-    come = [str(node) for node in target if node not in configuration.voters]
-    go = [str(node) for node in configuration.voters if node not in target]
-    parts = [f"promoting nodes {', '.join(come)}"] * bool(come) + [f"removing nodes {', '.join(go)}"] * bool(go)
-    return " and ".join(parts)
 
 
 def _voters_to_keep(

@@ -134,7 +134,7 @@ class StopSnapshots:
         upload = upload and leader.archive is not None and not leader.archive.fenced
         targets = (wanted & healthy) | ({leader.leader} if upload else set())
         if not targets:
-            return format_node_reasons(failed)
+            return format_node_reasons(self._of_members(failed))
         involved = targets | {leader.leader}
         current = {node for node, each in received_reports(reports).items() if each.protocol >= STOP_SNAPSHOT_PROTOCOL}
         if self._hold_s:
@@ -146,10 +146,19 @@ class StopSnapshots:
             failed |= self._record_on_older_nodes(
                 involved, leader.commit, MIXED_VERSIONS_SECONDS if current else timeout_s
             )
-        problems = [format_node_reasons(failed)] if failed else []
+        skipped = self._of_members(failed)
+        problems = [format_node_reasons(skipped)] if skipped else []
         if upload and (reason := self._upload(targets - failed.keys())):
             problems.append(f"its archive: {reason}")
         return "; ".join(problems)
+
+    def _of_members(self, failed: dict[NodeId, str]) -> dict[NodeId, str]:
+        """Leave out the nodes that have been removed meanwhile, as in a drain. They never replay their logs."""
+        if failed:
+            with suppress(RayraftError), independent_deadline(STALL_SECONDS):
+                configuration = self._group.configuration()
+                return {node: reason for node, reason in failed.items() if configuration.has_member(node)}
+        return failed
 
     def _wait_for_leader(self) -> tuple[Reports, ReplicaStatus]:
         """Raises NoQuorum, at once if too few nodes are healthy to verify a snapshot."""

@@ -42,7 +42,7 @@ def switch_off(name: str, groups: Mapping[str, GroupStatus], nodes: Mapping[str,
     failures = f"{tolerance} more failure{'s' * (tolerance != 1)}" if tolerance else "no further failure"
     if any(_tolerance(group, stopped) < _tolerance(group, set()) for group, stopped in affected.values()):
         return Answer(Outcome.SURVIVES, f"but {name} then tolerates {failures}", tolerance)
-    return Answer(Outcome.SURVIVES, f"{name} tolerates {failures} with or without it", tolerance)
+    return Answer(Outcome.SURVIVES, f"and {name} then tolerates as many failures as now ({tolerance})", tolerance)
 
 
 def _reason_for_failure(name: str, group: GroupStatus, stopped: Set[NodeId]) -> str:

@@ -39,6 +39,10 @@ class Roster(NamedTuple):
     reports: Mapping[NodeId, NodeReport]
 
 
+def _names_of(view: MachineView, condition: Condition) -> set[str]:
+    return {machine.name for machine in view.machines if machine.condition is condition}
+
+
 class MachineMonitor:
     """Records drains and lost machines in the nodes' event logs, and exports the number of nodes that they affect.
 
@@ -55,6 +59,7 @@ class MachineMonitor:
         self._viewed: tuple[Any, ...] = ()  # what `_view` was made from
         self._recorded: tuple[Any, ...] = ()  # the situation when the event logs were last updated
         self._recheck_at = math.inf
+        self._paused_until = -math.inf  # no event is recorded before this
         self._wakeup, self._stopped = threading.Event(), threading.Event()
 
     def start(self) -> None:
@@ -93,9 +98,15 @@ class MachineMonitor:
         # The cache only says when to look. It may be older than the roster, and so lack a new node's machine.
         viewed = (self._ray_nodes(), roster.homes)
         if viewed != self._viewed or self._view.leaving:
+            before = self._view
             self._view = view_machines(alive_machines(roster.placement.label), roster.placement, roster.homes)
+            if _names_of(before, Condition.DRAINING) & _names_of(self._view, Condition.LOST):
+                # A drained machine leaves once it is empty, possibly before the removal of its nodes is recorded.
+                self._paused_until = now + RECHECK_SECONDS
             self._viewed = viewed
         self._export(self._view)
+        if now < self._paused_until:
+            return
         processes = {
             node: report.pid
             for node, report in roster.reports.items()

@@ -390,7 +390,8 @@ class ReconcilePass:
             case Action.FINISH_REPLACEMENT:
                 self._finish_replacement(node, operation.successor_node)
             case Action.WITHDRAW_REPLACEMENT | Action.REMOVE_LEARNER:
-                membership.remove_member(cluster, node, OPERATION_TIMEOUT_SECONDS)
+                with contextlib.suppress(membership.MembershipChanged):  # a client may have promoted the node
+                    membership.remove_member(cluster, node, OPERATION_TIMEOUT_SECONDS, decided_for=self.configuration)
             case Action.STOP_NON_MEMBER:
                 membership.retire(cluster, node, graceful=node in self._reports)
             case Action.RETIRE_DISK:

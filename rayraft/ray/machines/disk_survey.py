@@ -197,7 +197,8 @@ def _disks_under_other_machine_names(
 
 def alive_machines(label: str) -> list[Machine]:
     """Return the live machines in the Ray cluster, named by their ``label`` or else by their address."""
-    return machines_of(ray.nodes(), label, draining_ray_nodes())
+    draining = draining_ray_nodes()  # first, or a machine that leaves between the calls would appear to be up
+    return machines_of(ray.nodes(), label, draining)
 
 
 def directory_of(data_dir: str, place: Place, node: NodeId) -> str:

@@ -43,6 +43,7 @@ class MachineView:
     """The machines of a Ray cluster at one moment, as one group sees them."""
 
     machines: tuple[MachineState, ...]  # the live and the lost machines, by name
+    allow_colocated: bool = False  # from the group's placement
 
     @property
     def free(self) -> list[MachineState]:
@@ -65,6 +66,14 @@ class MachineView:
 
     def on_draining_machines(self, nodes: Iterable[NodeId]) -> list[NodeId]:
         return [node for node in nodes if self.condition_of(node) is Condition.DRAINING]
+
+    def shared_machines(self, voters: Collection[NodeId]) -> dict[str, list[NodeId]]:
+        """Return the machines that are up and hold several ``voters`` against the placement, with those voters."""
+        if self.allow_colocated:
+            return {}
+        up = [machine for machine in self.machines if machine.condition is Condition.UP]
+        held = {machine.name: [node for node in machine.nodes if node in voters] for machine in up}
+        return {name: nodes for name, nodes in held.items() if len(nodes) > 1}
 
     def removal_order(
         self, nodes: Iterable[NodeId], serving: Collection[NodeId], leader: NodeId = NO_NODE
@@ -117,4 +126,4 @@ def view_machines(machines: Iterable[Machine], rules: Placement, homes: Mapping[
     for place in dict.fromkeys(unplaced.values()):
         nodes = tuple(node for node, home in unplaced.items() if home == place)
         states.append(MachineState(place.value, Condition.LOST, nodes=nodes))
-    return MachineView(tuple(sorted(states, key=lambda state: state.name)))
+    return MachineView(tuple(sorted(states, key=lambda state: state.name)), rules.allow_colocated)

@@ -49,6 +49,7 @@ class Observer:
         self._loop, self._disk = loop, disk
         # As of the last poll. A joining node can be a voter by its first poll, so it starts from no membership.
         self._configuration = Configuration() if is_joining else None
+        self._awaits_first_leader = is_joining  # that leader was elected before the node joined, so it is no news
         self._event_log = event_log
         self._warning = warning  # returns the current disk warning
         self._last_warning = ""
@@ -72,6 +73,9 @@ class Observer:
             self._event_log.record(what, at=at)
         while self._loop.new_leaders:
             change = self._loop.new_leaders.popleft()
+            if self._awaits_first_leader:
+                self._awaits_first_leader = False
+                continue
             if change.reason:
                 self._event_log.record(change.reason, at=change.at)
             self._event_log.record(str(change), at=change.at, of_group=True)
@@ -111,7 +115,10 @@ class Observer:
         old, self._configuration = self._configuration, new
         if old is not None and old != new:
             spec = self._disk.spec
-            for what in describe_role_changes(old, new, self._disk.locations, spec.node_id, spec.replaces):
+            changes = describe_role_changes(
+                old, new, self._disk.locations, spec.node_id, spec.replaces, replaces_learner=spec.replaces_learner
+            )
+            for what in changes:
                 self._event_log.record(what, of_group=True)
 
 

@@ -358,14 +358,14 @@ def _change_one_member(shard: GroupActors, configuration: Configuration, size: G
     """Surplus nodes go first, to free their machines. Witnesses go first and come last, to remain a minority."""
     own = GroupSize.of(configuration)
     if own.witnesses > size.witnesses:
-        membership.remove_member(shard, _first_to_leave(shard, configuration.witnesses))
+        membership.remove_member(shard, _first_to_leave(shard, configuration.witnesses), decided_for=configuration)
     elif own.replicas > size.replicas:
-        membership.remove_member(shard, _first_to_leave(shard, {*configuration.voters} - {*configuration.witnesses}))
+        surplus = _first_to_leave(shard, {*configuration.voters} - {*configuration.witnesses})
+        membership.remove_member(shard, surplus, decided_for=configuration)
     elif own.replicas == size.replicas:
         membership.add_member(shard, membership.NewNode(), witness=True)
     elif ready := _promotable_learners(shard, configuration):
-        learners = [node for node in configuration.learners if node != min(ready)]
-        membership.set_members(shard, [*configuration.voters, min(ready)], learners)
+        membership.promote_learners(shard, [min(ready)], len(configuration.voters) + 1)
     else:
         membership.add_member(shard, membership.NewNode(), learner=True)
 

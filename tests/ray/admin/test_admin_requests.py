@@ -119,8 +119,7 @@ class ScriptedGroup:
             if self.refusals and (refusal := self.refusals.pop(0)):
                 raise ProposalRefused(refusal)
             if isinstance(order, ChangeMembers):
-                if gone := set(order.members) - set(self.now.members()):
-                    raise ProposalRefused(f"nodes {sorted(gone)} are not members")
+                order.check_conditions(self.now)
                 check_ids_not_reused(self.now, order.changes)
                 self.now = leave_joint(enter_joint(self.now, order.changes, auto_leave=True))
             elif isinstance(order, PreferLeaders):
@@ -128,6 +127,9 @@ class ScriptedGroup:
         except ProposalRefused as error:
             return reply(Status.REFUSED, str(error).encode())
         return reply(Status.OK)
+
+    def member_homes(self) -> dict[NodeId, Place]:
+        return {node: Place("", f"m{node}") for node in self.now.members()}
 
     def look_again(self) -> None: ...
 
@@ -154,6 +156,7 @@ def group(monkeypatch: pytest.MonkeyPatch) -> Iterator[Any]:
     monkeypatch.setattr(scale_and_restart.ray, "kill", lambda actor, no_restart: None)  # all modules have the same
     monkeypatch.setattr(membership, "machine_view", lambda _: MachineView(()))
     monkeypatch.setattr(membership, "accepts_tasks", lambda _: False)
+    monkeypatch.setattr(membership, "_member_locations", lambda cluster, _: cluster.member_homes())
     with deadlines.deadline(20.0):
         yield ScriptedGroup()
 

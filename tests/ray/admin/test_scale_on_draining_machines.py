@@ -56,10 +56,10 @@ class PlacedGroup(ScriptedGroup):
         plan(self.name, range(count), self.machines, Placement(), self.member_homes())
 
     def start_node(self, new: NewNode) -> tuple[NodeSpec, str]:
-        node = self.now.highest_id + 1
+        node = max(self.now.highest_id, *self.homes) + 1
         self.homes |= plan(self.name, [node], self.machines, Placement(), self.member_homes())
         self.admit(node, Actor(self, node, new.replaces))
-        return replace(pattern(), node_id=node), "c"
+        return replace(pattern(), node_id=node, home=self.homes[node]), "c"
 
 
 Placed = Callable[..., Any]

@@ -10,7 +10,7 @@ import pytest
 
 import rayraft
 from rayraft.machine.calls import warn_once
-from rayraft.raft.types import EntryKind, NodeId
+from rayraft.raft.types import Configuration, EntryKind, NodeId
 from rayraft.ray.admin import stop_snapshots
 from rayraft.ray.admin.deadlines import FOREVER
 from rayraft.ray.admin.stop_snapshots import IDLE_SECONDS, STALL_SECONDS, StopSnapshots
@@ -41,6 +41,7 @@ class Operated(Group):
         super().__init__(Ticking, digest_entries=1000)
         self.caller = Caller(self, self.elect())
         self.limit = LIMIT
+        self.membership = Configuration(voters=self.nodes)
         self.meanwhile: Callable[[], object] = lambda: None
         write(self, self.caller, 2)
 
@@ -53,6 +54,9 @@ class Operated(Group):
             node: NodeReport(node, NodeState.RUNNING, None, None, 0, "", {}, "", 0, 0, replica.status())
             for node, replica in self.replicas.items()
         }
+
+    def configuration(self) -> Configuration:
+        return self.membership
 
     def poll(self, timeout_s: float = FOREVER, pause: float = 0.05) -> Iterator[None]:
         end = self.now + min(timeout_s, self.limit)
@@ -173,6 +177,15 @@ def test_faulty_node_is_skipped_by_name(group: Operated, fault: str, caplog: pyt
     assert group.take() < 0.5 + STALL_SECONDS * (fault == "partitioned")
     assert group.with_nothing_to_replay() == {1, 2, 3} - {node}
     assert f"skipped (node {node}" in caplog.text
+
+
+def test_node_that_is_removed_meanwhile_causes_no_warning(group: Operated, caplog: pytest.LogCaptureFixture) -> None:
+    node = group.followers()[0].raft.id
+    group.kill(node)
+    group.membership = Configuration(voters=tuple({*group.nodes} - {node}))
+    group.take([node])
+    assert group.is_taken
+    assert "skipped" not in caplog.text
 
 
 def test_states_without_a_majority_are_not_recorded(group: Operated, caplog: pytest.LogCaptureFixture) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import time
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -103,6 +104,18 @@ def test_drain_and_loss_are_seen_between_passes_and_the_metrics_return_to_zero(w
     world.wait()
     assert world.counts() == (0, 0)
     assert [world.log_of(node) for node in (1, 2, 3)] == [[DRAINING, LOST, BACK]] * 3
+
+
+def test_machine_that_leaves_after_its_nodes_is_not_reported_as_lost(world: World) -> None:
+    """The supervisor is still busy with the replacement, so its roster lists the node."""
+    removed = "node 3 on machine m3 was removed from the group"
+    world.deadlines[3] = math.inf
+    world.wait()
+    del world.deadlines[3]
+    world.monitor.check(world.now)
+    world.call(1, "record_events", [(time.time(), removed)])
+    world.wait()
+    assert world.log_of(2) == [DRAINING, removed]
 
 
 def test_new_supervisor_repeats_nothing_and_reports_what_happened_without_one(world: World) -> None:

@@ -12,6 +12,7 @@ import pytest
 from ray.exceptions import WorkerCrashedError
 
 from rayraft.errors import BadConfiguration, DirectoryInUse, NoQuorum, WrongDirectory
+from rayraft.ray.machines import disk_survey
 from rayraft.ray.machines import survey_tasks as survey_module
 from rayraft.ray.machines.disk_survey import (
     Answer,
@@ -329,3 +330,15 @@ def test_strict_disk_scan_raises_only_if_an_unresponsive_machine_is_up(monkeypat
     assert survey("/data", [M1], 0.0, strict=False).results_by_machine == {}
     workers.up = False
     assert survey("/data", [M1], 60.0).results_by_machine == {}
+
+
+def test_machine_that_leaves_during_the_lookup_does_not_appear_to_be_up(monkeypatch: pytest.MonkeyPatch) -> None:
+    listed = [{"Alive": True, "NodeID": "a", "NodeManagerAddress": "m1", "NodeManagerHostname": "m1"}]
+
+    def end_drain() -> dict[str, float]:
+        listed.clear()
+        return {}
+
+    monkeypatch.setattr(disk_survey.ray, "nodes", listed.copy)
+    monkeypatch.setattr(disk_survey, "draining_ray_nodes", end_drain)
+    assert disk_survey.alive_machines("label") == []

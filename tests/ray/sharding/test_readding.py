@@ -106,17 +106,19 @@ class Group:
         for nodes in [self.learners] if learner else [self.voters, self.witnesses] if witness else [self.voters]:
             nodes.add(self.highest)
 
-    def remove_member(self, node: int) -> None:
+    def remove_member(self, node: int, decided_for: object = None) -> None:
         self.voters.remove(node)
         self.witnesses.discard(node)
 
-    def set_members(self, voters: Sequence[int], learners: Sequence[int]) -> None:
-        self.voters, self.learners = {*voters}, {*learners}
+    def promote_learners(self, learners: Sequence[int], size: int) -> None:
+        self.voters |= {*learners}
+        self.learners -= {*learners}
+        assert len(self.voters) == size
 
 
 @pytest.fixture
 def group(monkeypatch: pytest.MonkeyPatch) -> Callable[..., Any]:
-    for name in ("add_member", "remove_member", "set_members"):
+    for name in ("add_member", "remove_member", "promote_learners"):
         monkeypatch.setattr(resharding.membership, name, getattr(Group, name))
     monkeypatch.setattr(resharding, "running_replicas", dict)
     monkeypatch.setattr(resharding.membership, "machine_view", lambda shard: shard.view)
