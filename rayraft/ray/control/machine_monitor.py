@@ -100,7 +100,8 @@ class MachineMonitor:
         if viewed != self._viewed or self._view.leaving:
             before = self._view
             self._view = view_machines(alive_machines(roster.placement.label), roster.placement, roster.homes)
-            if _names_of(before, Condition.DRAINING) & _names_of(self._view, Condition.LOST):
+            not_draining = _names_of(before, Condition.UP) | _names_of(before, Condition.LOST)
+            if _names_of(self._view, Condition.LOST) - not_draining:
                 # A drained machine leaves once it is empty, possibly before the removal of its nodes is recorded.
                 self._paused_until = now + RECHECK_SECONDS
             self._viewed = viewed

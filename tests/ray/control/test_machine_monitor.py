@@ -118,6 +118,17 @@ def test_machine_that_leaves_after_its_nodes_is_not_reported_as_lost(world: Worl
     assert world.log_of(2) == [DRAINING, removed]
 
 
+def test_new_supervisor_does_not_report_a_machine_that_has_just_left_after_its_nodes(world: World) -> None:
+    removed, roster = "node 3 on machine m3 was removed from the group", world.monitor._roster
+    del world.deadlines[3]
+    world.restart_supervisor()
+    world.monitor.follow(roster)
+    world.monitor.check(world.now)
+    world.call(1, "record_events", [(time.time(), removed)])
+    world.wait()
+    assert world.log_of(2) == [removed]
+
+
 def test_new_supervisor_repeats_nothing_and_reports_what_happened_without_one(world: World) -> None:
     del world.deadlines[3]
     world.run_pass()
