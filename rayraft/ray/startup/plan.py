@@ -200,9 +200,16 @@ def _is_shard(options: StartOptions, disk_survey: DiskSurvey) -> bool:
 
 
 def _expected_size(options: StartOptions, disk_survey: DiskSurvey) -> int:
-    """Estimate the size of a group whose logs have not been opened yet."""
-    recorded = disk_survey.recorded_locations()
-    return len(recorded) if recorded and _is_shard(options, disk_survey) else options.nodes
+    """Estimate the size of a group whose logs have not been opened yet.
+
+    The newest node's list of locations is the best guide, because an initial voter keeps listing the others.
+    """
+    if not _is_shard(options, disk_survey):
+        return options.nodes
+    newest = max(disk_survey.preferred_disks_of_kind(DiskKind.MEMBER), key=lambda disk: disk.node, default=None)
+    listed = newest.places if newest is not None and newest.places else disk_survey.recorded_locations()
+    removed = {disk.node for disk in disk_survey.preferred_disks_of_kind(DiskKind.REMOVED)}
+    return len(listed.keys() - removed) or options.nodes
 
 
 def _down_machines(places: Iterable[Place], disk_survey: DiskSurvey) -> list[Place]:

@@ -71,6 +71,24 @@ def test_shard_whose_machines_have_all_changed_needs_no_more_machines_in_a_new_r
     assert plan._machine_shortfall(options, DiskSurvey(answers, machines)).desired_count == 0
 
 
+def test_shard_counts_neither_replaced_initial_voters_nor_a_node_that_failed_to_join(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    monkeypatch.setattr(plan, "find_record", lambda *_: None)
+    places = homes(1, 2, 3, 4, 5) | {6: Place("", "m5")}
+    for node in (3, 4, 5, 6):
+        disk = new_disk(tmp_path / str(places[node]) / f"node-{node}", node, (1, 2, 3) if node == 3 else ())
+        disk.identity = seal(disk.path)
+        disk.record_locations(places)
+        disk.forget_removed_nodes(Configuration(voters=(3, 4, 5), highest_id=5))
+    disk.record_removal()
+    answers = {home: examine_machine(str(tmp_path / str(home)), str(home)) for home in homes(3, 4, 5).values()}
+    machines = [Machine(home, str(home), str(home), {}, (str(home),)) for home in answers]
+    options = Mock(spec_template=disk.spec, nodes=3)
+    options.name = "kv#1"
+    assert plan._machine_shortfall(options, DiskSurvey(answers, machines)).desired_count == 0
+
+
 def test_cold_start_does_not_ask_the_host_of_a_removed_node_whose_machine_is_down(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
