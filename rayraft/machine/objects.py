@@ -128,6 +128,7 @@ class ObjectMachine:
         self._commands: dict[str, Callable[..., Any]] = {}
         self._queries: dict[str, Callable[..., Any]] = {}
         self.guard: QueryGuard | None = None
+        self.has_user_class = False
         self.recorder: OutcomeRecorder | None = None
         self.query_clock: Callable[[], int] | None = None
         self.slow_query: UserCall | None = None
@@ -162,6 +163,7 @@ class ObjectMachine:
     def _bind_class(self) -> None:
         instance = self.instance
         self.has_bulk_commands = is_coordinator(instance.cls)
+        self.has_user_class = not instance.is_built_in
         self._key_argument_positions = {
             name: route.key_position for name, route in instance.routes.items() if route.key
         }

@@ -43,6 +43,7 @@ class QueryTarget(Protocol):
     slow_query: UserCall | None  # the last query that ran beside the event loop; saving and hashing wait for it
     query_clock: Callable[[], int] | None  # the current log time in ms, for `rayraft.now`
     guard: QueryGuard | None  # None if the queries are known to be read-only
+    has_user_class: bool  # False for rayraft's own classes, such as `KeyValue`
     guarded_calls: GuardedCalls
 
     def query(self, packet: bytes, budget: ResultSizeBudget | None = None) -> bytes:

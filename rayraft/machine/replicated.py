@@ -111,7 +111,7 @@ class ReplicatedMachine:
         self._start_recording()
 
     def _start_recording(self) -> None:
-        if self._read_environment is not None and self.machine.guard is not None:
+        if self._read_environment is not None and self.machine.has_user_class:
             self.environment, self._read_environment = self._read_environment(), None
             self._used_packages = UsedPackages()
             self.recorder = self.machine.recorder = OutcomeRecorder()
@@ -179,14 +179,14 @@ class ReplicatedMachine:
             self.recorder.record = record
             if record.versions is not None:
                 self.leader_versions, self._changes = (entry.term, record.versions), None
-        if self.machine.guard is not None:
+        if self.machine.has_user_class:
             self.observer.begin_entry(entry.index, entry.term)
         requests: Any = batch.requests
         if type(requests) is not list:
             requests = [] if (whole := self.fragments.add(entry.term, requests)) is None else [whole]
         set_recursion_headroom()
         replies = list(map(self._apply_request, repeat(entry.index), count(), requests))
-        if self._read_environment is not None and self.machine.guard is not None:  # upgraded to a user's class
+        if self._read_environment is not None and self.machine.has_user_class:  # upgraded to a user's class
             self._start_recording()
         return replies
 
@@ -323,7 +323,7 @@ class ReplicatedMachine:
         return self._with_sessions(self.machine.digest(content)) + bytes([content.flags])
 
     def _content(self) -> UnchangedContent:
-        return UnchangedContent() if self.machine.guard is None else TaggedContent(self.digest_tag)
+        return TaggedContent(self.digest_tag) if self.machine.has_user_class else UnchangedContent()
 
     def digest(self) -> bytes:
         """Return a hash of the state and the sessions, both of which are replicated."""

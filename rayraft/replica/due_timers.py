@@ -5,7 +5,7 @@ from __future__ import annotations
 from rayraft.machine.api.timers import Timers
 from rayraft.machine.disk.rows import RowFault
 from rayraft.machine.protocol import StateMachine
-from rayraft.machine.wire.requests import encode_batch, encode_timer_request
+from rayraft.machine.wire.requests import encode_timer_request, encode_trimmed_batch
 from rayraft.raft.raft import Raft
 from rayraft.raft.reads import FOREVER
 from rayraft.replica.client_liveness import Liveness
@@ -88,10 +88,11 @@ class ScheduledCallProposer:
         calls = list(map(self._machine.encode_timer_call, numbers))
         self._rows.raise_fault()  # otherwise a call that only this node cannot read would be refused on all of them
         requests = [encode_timer_request(calls)] if calls else []
-        fields: tuple[object, ...] = self._log_time.batch_fields(now)
+        execution = None
         if self._machine.recorder is not None:
-            fields = self._replay_check.with_record(fields)
-        self._last_proposed_index = raft.propose([encode_batch((time, requests, *fields))])
+            execution = self._replay_check.take_record()
+        batch = self._log_time.new_batch(now, requests, execution)
+        self._last_proposed_index = raft.propose([encode_trimmed_batch(batch)])
 
     def _due_exit_callbacks(self, timers: Timers) -> list[int]:
         over = self._liveness.dead_processes

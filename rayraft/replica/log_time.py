@@ -5,13 +5,15 @@ from __future__ import annotations
 import os
 from collections.abc import Callable
 
+from rayraft.machine.outcomes import ExecutionRecord
 from rayraft.machine.protocol import StateMachine
-from rayraft.machine.wire.requests import LATEST_RULES
+from rayraft.machine.wire.requests import LATEST_RULES, CommandBatch, Fragment
 from rayraft.raft.raft import Raft
 from rayraft.raft.types import EntryKind
 from rayraft.replica.faults.health import StateHealth
 
 SEED_BYTES = 16
+_UNKNOWN = 0  # in place of a log time
 
 
 class LogTime:
@@ -37,15 +39,16 @@ class LogTime:
         time_of_day: Callable[[], float],
         founded: int,
     ) -> None:
+        """``clock`` is the node's monotonic clock, and ``time_of_day`` its wall clock. Both are in seconds."""
         self._raft, self._machine, self._health, self._clock = raft, machine, health, clock
         # The bootstrap time (see `cluster_creation_time`), stored next to the time in each entry.
         self.bootstrap_time = founded
         self._wall_clock = time_of_day
         self._term = 0  # the term in which the log time was ``_base_log_time``
-        self._base_log_time = 0
+        self._base_log_time = _UNKNOWN
         self._base_local_time = 0.0  # the local clock reading that corresponds to ``_base_log_time``
-        self.last_query_time = 0
-        self._recheck_rules_at = 0.0
+        self.last_query_time = 0  # the log time that a query last saw
+        self._recheck_rules_at = 0.0  # when a leader next works out `shared_rules` for a built-in class
         self.has_work = False  # `ScheduledCallProposer.propose` must run even without timers
         machine.queries.query_clock = self._read_for_query
 
@@ -55,9 +58,14 @@ class LogTime:
 
     def _read_for_query(self) -> int:
         """Return the current log time on any node. This may run off the node thread."""
-        elapsed = int((self._clock() - self._base_local_time) * 1000)
-        estimate = self._base_log_time and self._base_log_time + elapsed
-        self.last_query_time = time = max(estimate, self._machine.time) or int(self._wall_clock() * 1000)
+        elapsed_ms = int((self._clock() - self._base_local_time) * 1000)
+        estimate = _UNKNOWN
+        if self._base_log_time != _UNKNOWN:
+            estimate = self._base_log_time + elapsed_ms
+        time = max(estimate, self._machine.time)
+        if time == _UNKNOWN:  # a new group, whose log time will start at the wall-clock time
+            time = int(self._wall_clock() * 1000)
+        self.last_query_time = time
         self.has_work = True
         return time
 
@@ -68,37 +76,65 @@ class LogTime:
         """
         if self._raft.term != self._term:
             if self._health.halted is not None:
-                return 0
+                return _UNKNOWN
             self._begin_term(now)
-        return self._base_log_time + int((now - self._base_local_time) * 1000)
+        elapsed_ms = int((now - self._base_local_time) * 1000)
+        return self._base_log_time + elapsed_ms
 
-    def batch_fields(self, now: float) -> tuple[object, ...]:
-        """Return the fields that follow the requests in a `CommandBatch` for local time ``now``, without defaults."""
-        # Built-in classes behave the same under all rules, which are logged only to inform the next leader.
-        rules, is_user_class = self._machine.sessions.rules, self._machine.queries.guard is not None
-        if rules != self._raft.rules or now >= self._recheck_rules_at or is_user_class:
-            rules, self._recheck_rules_at = self.shared_rules(), now + self._raft.config.heartbeat_interval
+    def new_batch(
+        self, now: float, requests: list[bytes] | Fragment, execution: ExecutionRecord | None
+    ) -> CommandBatch:
+        """Return the batch that this leader logs for ``requests`` at local time ``now``.
+
+        It holds every input that commands may use besides their arguments, so that all nodes use the same ones.
+        """
+        machine = self._machine
+        has_user_class = machine.queries.has_user_class
+        time = self.read(now)
+
+        # Built-in classes behave the same under all rules, which are logged only to inform the next leader. So once
+        # the log has the latest rules, an occasional check is enough for them.
+        rules = machine.sessions.rules
+        if has_user_class or rules != self._raft.rules or now >= self._recheck_rules_at:
+            rules = self.shared_rules()
+            self._recheck_rules_at = now + self._raft.config.heartbeat_interval
+
         wall_time = 0
-        if (is_archived := self._machine.archive.attachment is not None) or is_user_class:
-            wall_time = int((self._wall_clock() - (self._clock() - now)) * 1000)
-        triggers = self._machine.reload_triggers() if self._machine.services.shard.is_resharding else None
-        if is_user_class:
+        if has_user_class or machine.archive.attachment is not None:
+            wall_seconds = self._wall_clock()
+            seconds_since_now = self._clock() - now
+            wall_time = int((wall_seconds - seconds_since_now) * 1000)
+        reload_triggers = None
+        if machine.services.shard.is_resharding:
+            reload_triggers = machine.reload_triggers()
+        seed = b""
+        if has_user_class:
             seed = os.urandom(SEED_BYTES)
-            return self.bootstrap_time, True, not self._machine.is_in_memory, wall_time, rules, None, triggers, seed
-        if triggers is not None:
-            return self.bootstrap_time, True, not self._machine.is_in_memory, wall_time, rules, None, triggers
-        if rules:
-            return self.bootstrap_time, True, not self._machine.is_in_memory, wall_time, rules
-        if is_archived:
-            return self.bootstrap_time, True, not self._machine.is_in_memory, wall_time
-        return (self.bootstrap_time, True) if self._machine.is_in_memory else (self.bootstrap_time, True, True)
+
+        return CommandBatch(
+            time=time,
+            requests=requests,
+            founded=self.bootstrap_time,
+            opened=True,
+            limits_iteration=not machine.is_in_memory,
+            wall_time=wall_time,
+            rules=rules,
+            execution=execution,
+            reload_triggers=reload_triggers,
+            seed=seed,
+        )
 
     def shared_rules(self) -> int:
         """Return the newest rules that every member supports. One that has not answered supports those in the log."""
-        rules, logged = self._raft.rules, self._machine.sessions.rules
+        rules = self._raft.rules
+        logged_rules = self._machine.sessions.rules
         for node, progress in self._raft.progress.items():
-            if node != self._raft.id:
-                rules = min(rules, logged if progress.rules is None else progress.rules)
+            if node == self._raft.id:
+                continue
+            member_rules = progress.rules
+            if member_rules is None:
+                member_rules = logged_rules
+            rules = min(rules, member_rules)
         return rules
 
     def are_rules_unknown(self) -> bool:
@@ -107,14 +143,19 @@ class LogTime:
         return any(progress.rules is None for progress in others)
 
     def _begin_term(self, now: float) -> None:
-        continued = (
-            self._base_log_time + int((now - self._base_local_time) * 1000)
-            if self._base_log_time and self._has_latest_leader_time()
-            else 0
-        )
+        """Choose the log time from which this new leader continues (invariants 1 to 3)."""
+        continued = _UNKNOWN  # the previous leader's time, advanced to ``now``
+        if self._base_log_time != _UNKNOWN and self._has_latest_leader_time():
+            continued = self._base_log_time + int((now - self._base_local_time) * 1000)
         self._term = self._raft.term
-        if continued < self._machine.time or not continued:  # otherwise keep the base, to avoid rounding again
-            self._base_log_time, self._base_local_time = self._machine.time or int(self._wall_clock() * 1000), now
+        logged_time = self._machine.time
+        if continued != _UNKNOWN and continued >= logged_time:
+            return  # keep the base, to avoid rounding again
+        if logged_time == _UNKNOWN:  # a new group
+            self._base_log_time = int(self._wall_clock() * 1000)
+        else:
+            self._base_log_time = logged_time
+        self._base_local_time = now
 
     def _has_latest_leader_time(self) -> bool:
         """Return whether this log has no time from a leader later than the one whose heartbeat was last received.
@@ -123,10 +164,16 @@ class LogTime:
         """
         log = self._raft.log
         index = log.last_index()
-        while (term := log.term(index)) is not None and term > self._term:
-            if index < log.first_index() or log.entries(index, 0, index + 1)[0].kind is EntryKind.COMMAND:
+        term = log.term(index)
+        # Walk back over the entries of later leaders. Only a COMMAND entry holds a time.
+        while term is not None and term > self._term:
+            if index < log.first_index():  # compacted, so it may have held one
+                return False
+            (entry,) = log.entries(index, max_bytes=0, high=index + 1)
+            if entry.kind is EntryKind.COMMAND:
                 return False
             index -= 1
+            term = log.term(index)
         return term == self._term
 
     def on_heartbeat(self, time: int) -> None:

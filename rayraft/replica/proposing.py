@@ -5,9 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
+from msgspec.structs import replace
+
 from rayraft.machine.calls import KEY_PROBE, KEYED_CALL_METHOD, PICKLE_PREFIX
 from rayraft.machine.protocol import StateMachine
-from rayraft.machine.wire.requests import Fragment, Status, encode_batch, not_leader_reply, reply
+from rayraft.machine.wire.requests import Fragment, Status, encode_trimmed_batch, not_leader_reply, reply
 from rayraft.raft.raft import Raft
 from rayraft.replica.admission import Admission, ReplyCallback
 from rayraft.replica.archiving import Archiving
@@ -140,25 +142,16 @@ class Proposer:
                     self._machine.upgrade_proposed, self._last_class_upgrade_index = False, index
 
     def batch_requests(self, requests: list[bytes] | Fragment) -> list[bytes]:
-        """Pack the requests into as few entries as the size limit allows."""
+        """Pack the requests into as few entries as the size limit allows, and return the data of each entry."""
         now = self._clock()
-        time = self._log_time.read(now)
-        fields: tuple[object, ...] = self._log_time.batch_fields(now)
+        execution = None
         if self._machine.recorder is not None:
-            fields = self._replay_check.with_record(fields)
-        if not isinstance(requests, list):
-            return [encode_batch((time, requests, *fields))]
-        batches: list[bytes] = []
-        batch: list[bytes] = []
-        size = 0
-        for request in requests:
-            if batch and size + len(request) > self._config.max_entry_bytes:
-                batches.append(encode_batch((time, batch, *fields)))
-                batch, size = [], 0
-            batch.append(request)
-            size += len(request)
-        batches.append(encode_batch((time, batch, *fields)))
-        return batches
+            execution = self._replay_check.take_record()
+        batch = self._log_time.new_batch(now, requests, execution)
+        max_bytes = self._config.max_entry_bytes
+        if not isinstance(requests, list) or len(requests) <= 1 or sum(map(len, requests)) <= max_bytes:
+            return [encode_trimmed_batch(batch)]
+        return [encode_trimmed_batch(replace(batch, requests=part)) for part in _split_by_size(requests, max_bytes)]
 
     def _hold_or_reject_requests(self) -> None:
         if self.must_hold_requests():
@@ -179,6 +172,22 @@ class Proposer:
         self.last_batch_index = 0
         for _, answer in requests:
             answer(data)
+
+
+def _split_by_size(requests: list[bytes], max_bytes: int) -> list[list[bytes]]:
+    """Split ``requests`` into consecutive parts of at most ``max_bytes``. A larger request is a part by itself."""
+    parts: list[list[bytes]] = []
+    part: list[bytes] = []
+    size = 0
+    for request in requests:
+        if part and size + len(request) > max_bytes:
+            parts.append(part)
+            part = []
+            size = 0
+        part.append(request)
+        size += len(request)
+    parts.append(part)
+    return parts
 
 
 def _has_idempotency_key(request: bytes) -> bool:

@@ -16,7 +16,7 @@ from rayraft.machine.wire.requests import (
     ReloadTriggers,
     decode_batch,
     encode_batch,
-    with_execution_record,
+    encode_trimmed_batch,
 )
 from rayraft.raft.types import Entry, EntryKind
 from tests.releases.reload_triggers import FILE, Numbering, log_of_a_move, replay
@@ -68,6 +68,5 @@ def test_leader_survives_a_class_that_it_cannot_scan(monkeypatch: pytest.MonkeyP
 
 
 def test_entry_holds_both_the_triggers_and_an_execution_record() -> None:
-    batch, record = CommandBatch(1, [], rules=2, reload_triggers=NO_TRIGGERS), ExecutionRecord(1, 2, {})
-    fields = with_execution_record(msgspec.structs.astuple(batch)[2:], record)
-    assert decode_batch(encode_batch((1, [], *fields))) == replace(batch, execution=record)
+    batch = CommandBatch(1, [], rules=2, execution=ExecutionRecord(1, 2, {}), reload_triggers=NO_TRIGGERS)
+    assert decode_batch(encode_trimmed_batch(batch)) == batch

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, BinaryIO, cast
+from typing import TYPE_CHECKING, Any, BinaryIO
 
 from rayraft.errors import ClassNotLoadable, DiskFailed, LostDisk, StorageError
 from rayraft.lab.simulation.checks.invariants import InvariantViolated
@@ -77,10 +77,11 @@ class CheckedMachine(ReplicatedMachine):
         super().__init__(machine)
         self._node = node
         if node.world.plan.records_outcomes:
-            # Only a user's class, which is one with a guard, is recorded. The simulator's classes count as built in.
-            guard, machine.guard = machine.guard, cast(Any, object())
+            # Only a user's class is recorded, and the simulator's classes count as built in.
+            had_user_class = machine.has_user_class
+            machine.has_user_class = True
             self.record_outcomes(lambda: packages)
-            machine.guard = guard
+            machine.has_user_class = had_user_class
 
     def apply(self, entry: Entry) -> Replies:
         node = self._node

@@ -231,20 +231,27 @@ class QueryGuard:
         self._schedule_full_checks(self._remaining_checks)
 
     def _run_sampling(self, name: str, is_thorough: bool, /, *args: Any, **kwargs: Any) -> Any:
-        """Run a query that may draw random numbers, and restore the generators."""
-        is_sampling, generators = name in self._sampling_queries, self._watched_generators
-        if is_thorough or is_sampling:
+        """Run a query that may draw random numbers, and restore the state's generators afterward.
+
+        A query that is known to draw gets reseeded generators, or it would return the same numbers on every call.
+        """
+        is_known_to_draw = name in self._sampling_queries
+        if is_thorough or is_known_to_draw:
             if self._all_generators is None:
                 self._all_generators = find_generators([*self._attributes.values(), self._object])
             generators = self._all_generators
-        saved = [generator.save() for generator in generators]
+        else:
+            generators = self._watched_generators
+        saved_states = [generator.save() for generator in generators]
         try:
-            for generator in generators if is_sampling else ():
-                generator.reseed()
-            return bind_query(self._object, name, self._guards)(*args, **kwargs)
+            if is_known_to_draw:
+                for generator in generators:
+                    generator.reseed()
+            query = bind_query(self._object, name, self._guards)
+            return query(*args, **kwargs)
         finally:
-            for generator, state in zip(generators, saved, strict=True):
-                if generator.save() != state:
+            for generator, state in zip(generators, saved_states, strict=True):
+                if generator.save() != state:  # the query has drawn from it
                     generator.restore(state)
                     self._sampling_queries.add(name)
 

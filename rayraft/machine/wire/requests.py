@@ -12,6 +12,7 @@ from operator import itemgetter
 from typing import Any, Final, NamedTuple, TypeAlias
 
 import msgspec
+from msgspec.structs import astuple
 
 from rayraft.machine.outcomes import ExecutionRecord
 from rayraft.util.buffers import LARGE_BYTES, join
@@ -53,10 +54,10 @@ _packet_decoder = msgspec.msgpack.Decoder(list[msgspec.Raw])
 class RequestHeader(NamedTuple):
     """Identifies a request. A session's requests are numbered 1, 2, 3, … and applied exactly once, in order.
 
-    The client has received all replies up to number ``answered``, so the group can discard them.
+    The client has received all replies up to number ``last_reply_received``, so the group can discard them.
 
-    A request in session `NEW_SESSION` opens a session. Its number is a random nonce, and ``answered`` is the session's
-    idle TTL in milliseconds of log time (0 means one hour). The number `CLOSE_SESSION` closes a session.
+    A request in session `NEW_SESSION` opens a session. Its number is a random nonce, and ``last_reply_received`` is the
+    session's idle TTL in milliseconds of log time (0 means one hour). The number `CLOSE_SESSION` closes a session.
     """
 
     session: int
@@ -85,15 +86,18 @@ def view_calls(packet: bytes | memoryview) -> Iterator[memoryview]:
 
 def count_calls(request: bytes) -> int:
     """Return the number of calls that a request from `encode_request` announces."""
-    return int.from_bytes(request[_REQUEST_HEADER.size + 1 : _REQUEST_HEADER.size + _MSGPACK_LIST_HEADER.size], "big")
+    start = _REQUEST_HEADER.size + 1  # after the list's one-byte tag
+    end = _REQUEST_HEADER.size + _MSGPACK_LIST_HEADER.size
+    return int.from_bytes(request[start:end], "big")
 
 
 def encode_request(session: int, number: int, answered: int, commands: Sequence[bytes]) -> bytes:
+    """Encode a `RequestHeader` and a packet of ``commands``. ``answered`` is its ``last_reply_received``."""
     header = _REQUEST_HEADER.pack(session, number, answered)
-    packet = _MSGPACK_LIST_HEADER.pack(_MSGPACK_ARRAY32_TAG, len(commands))
+    list_header = _MSGPACK_LIST_HEADER.pack(_MSGPACK_ARRAY32_TAG, len(commands))
     if commands and len(commands[-1]) > LARGE_BYTES:
-        return join((header, packet, *commands))
-    return b"".join((header, packet, *commands))
+        return join((header, list_header, *commands))
+    return b"".join((header, list_header, *commands))
 
 
 def encode_open_session(nonce: int, ttl_ms: int) -> bytes:
@@ -118,8 +122,10 @@ def session_id(nonce: int, index: int, position: int) -> int:
     repeat in every new group, so a client with a session in an earlier group of the same name could be mistaken for a
     client of the new one. A nonce without `_UNIQUE_SESSION_ID_BIT` comes from a log of an older version.
     """
-    unique_here = index << _BATCH_POSITION_BITS | position
-    return nonce ^ unique_here if nonce & _UNIQUE_SESSION_ID_BIT else unique_here
+    unique_in_group = (index << _BATCH_POSITION_BITS) | position
+    if nonce & _UNIQUE_SESSION_ID_BIT:
+        return nonce ^ unique_in_group
+    return unique_in_group
 
 
 def request_header(request: bytes) -> RequestHeader:
@@ -160,7 +166,7 @@ class QueryHeader(NamedTuple):
 
 
 def encode_queries(packet: bytes, consistency: Consistency = Consistency.LINEARIZABLE, max_age: float = 0.0) -> bytes:
-    """Encode a packet of queries (`pack`) with its consistency level."""
+    """Encode a packet of queries (`pack_calls`) with its consistency level."""
     return _QUERY_HEADER.pack(consistency, max_age) + packet
 
 
@@ -247,13 +253,17 @@ class CommandBatch(msgspec.Struct, frozen=True, array_like=True):
         return [] if isinstance(self.requests, Fragment) else self.requests
 
 
-def with_execution_record(fields: tuple[object, ...], record: ExecutionRecord) -> tuple[object, ...]:
-    """Put ``record`` among the fields that follow a batch's requests, filling in any omitted ones before it."""
-    return (*fields[:_RECORD_POSITION], *_BATCH_DEFAULTS[len(fields) :], record, *fields[_RECORD_POSITION + 1 :])
+_NO_DEFAULT: Any = object()
+_BATCH_DEFAULTS = astuple(CommandBatch(time=_NO_DEFAULT, requests=_NO_DEFAULT))
 
 
-_BATCH_DEFAULTS = msgspec.structs.astuple(CommandBatch(0, []))[2:-3]  # between ``requests`` and ``execution``
-_RECORD_POSITION = len(_BATCH_DEFAULTS)
+def encode_trimmed_batch(batch: CommandBatch) -> bytes:
+    """Encode ``batch`` without the fields at its end that have their default values. Decoding restores them."""
+    values = astuple(batch)
+    last = len(values) - 1
+    while values[last] == _BATCH_DEFAULTS[last]:
+        last -= 1
+    return _encoder.encode(values[: last + 1])
 
 
 # A tuple of the fields may leave out the last ones.

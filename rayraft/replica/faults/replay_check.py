@@ -26,7 +26,6 @@ from rayraft.machine.wire.requests import (
     request_commands,
     request_header,
     request_packet,
-    with_execution_record,
 )
 from rayraft.raft.quorum import UNBOUNDED_INDEX
 from rayraft.raft.raft import Raft
@@ -115,16 +114,19 @@ class ReplayCheck:
 
     # --- recording ----------------------------------------------------------------------------------------------------
 
-    def with_record(self, fields: tuple[object, ...]) -> tuple[object, ...]:
-        """Append the outcomes that the log lacks to the fields of a batch that this leader is about to propose."""
+    def take_record(self) -> ExecutionRecord:
+        """Return the outcomes that the log lacks, for a batch that this leader is about to propose."""
         term, reported = self._reported
         versions = None
-        if term != self._raft.term and (environment := self._machine.environment) is not None:
+        environment = self._machine.environment
+        if term != self._raft.term and environment is not None:  # a term's first record lists the packages
             self.on_leader_contact(self._raft.term, self._raft.log.commit)
-            reported, versions = 0, dict(environment.versions)
-        after, self._reported = max(reported, self._confirmed), (self._raft.term, self._executed)
+            reported = 0
+            versions = dict(environment.versions)
+        after = max(reported, self._confirmed)
+        self._reported = (self._raft.term, self._executed)
         outcomes = {index: outcome for index, (outcome, _) in self._unconfirmed.items() if index > after}
-        return with_execution_record(fields, ExecutionRecord(after, self._executed, outcomes, versions))
+        return ExecutionRecord(after, self._executed, outcomes, versions)
 
     def take_due_report(self) -> bool:
         """Return whether the leader must propose an entry only for its record.

@@ -259,7 +259,7 @@ class QueryRunner:
     def _may_be_slow(self, job: DeferredQuery) -> bool:
         if not self._slow_methods.isdisjoint(job.method_names) or self._stalls.has_stalled_a_peer(job.method_names):
             return True
-        if not (job.resent_by_client and self._may_fork) or self._machine.queries.guard is None:
+        if not (job.resent_by_client and self._may_fork and self._machine.queries.has_user_class):
             return False
         now = self._clock.read()
         methods = job.method_names.intersection(self._machine.description.methods)
@@ -271,7 +271,7 @@ class QueryRunner:
     def _can_fork(self, job: DeferredQuery, *, runs_queries: bool) -> bool:
         is_safe = (
             not runs_queries
-            or self._machine.queries.guard is None
+            or not self._machine.queries.has_user_class
             or sys.modules.keys().isdisjoint(FORK_UNSAFE_MODULES)
         )
         is_allowed = self._may_fork and is_safe and self._machine.is_in_memory
@@ -318,30 +318,42 @@ class QueryRunner:
         call: UserCall | None,
         stream: BinaryIO,
     ) -> bytes:
-        """Write the next segment of the reply body, and return a `SegmentReport`. Any thread or child may run it."""
-        queries, seconds = self._machine.queries, None
+        """Write the next segment of the reply body, and return a `SegmentReport`. Any thread or child may run it.
+
+        ``results`` is None if the queries have yet to run. They then run as ``call`` in a thread, and without one in a
+        forked child.
+        """
+        queries = self._machine.queries
+        envelope = question.reply_prefix_and_suffix  # only for a single call, so there is a single segment
+        seconds = None
         with UserCall():  # pickling a result calls its own methods
             with call or nullcontext():
                 calls = unpack_calls(question.packet)[job.earlier_calls :]
                 if results is None:
-                    if call is None and queries.guard is not None:  # in a forked child
+                    is_forked = call is None
+                    if is_forked and queries.has_user_class:
                         reseed_global_generators(self._machine.description.cls)
-                    began, budget = time.monotonic(), ResultSizeBudget() if job.fetched_in_chunks else None
+                    began = time.monotonic()
+                    budget = ResultSizeBudget() if job.fetched_in_chunks else None
                     results = queries.query_results(pack_calls(calls), budget)
                     seconds = time.monotonic() - began
-            envelope = question.reply_prefix_and_suffix  # only for a single call, so there is a single segment
-            start = stream.write(b"" if envelope is None else envelope[0] + _LENGTH_PREFIX.pack(0))
-            stream.write(b"" if job.earlier_calls else RESULTS_START)
+            if envelope is not None:
+                prefix, suffix = envelope
+                body_start = stream.write(prefix + _LENGTH_PREFIX.pack(0))  # the length is filled in below
+            if not job.earlier_calls:
+                stream.write(RESULTS_START)
             written = write_results(results, queries.tracebacks, stream, may_stop=job.fetched_in_chunks)
-            stream.write(RESULTS_END if written == len(calls) else b"")
-            if written == len(calls) and queries.guard is not None and queries.guard.warnings:
-                stream.write(encode_warnings({}, queries.guard.warnings.values()))
+            is_last = written == len(calls)
+            if is_last:
+                stream.write(RESULTS_END)
+                if queries.guard is not None and queries.guard.warnings:
+                    stream.write(encode_warnings({}, queries.guard.warnings.values()))
         if envelope is not None:
-            size = stream.tell() - start
-            stream.write(envelope[1])
-            stream.seek(len(envelope[0]))
-            stream.write(_LENGTH_PREFIX.pack(size))
-        return msgspec.msgpack.encode(SegmentReport(written, written == len(calls), seconds))
+            body_size = stream.tell() - body_start
+            stream.write(suffix)
+            stream.seek(len(prefix))
+            stream.write(_LENGTH_PREFIX.pack(body_size))
+        return msgspec.msgpack.encode(SegmentReport(written, is_last, seconds))
 
     # --- slow queries in this process ---------------------------------------------------------------------------------
 

@@ -30,7 +30,7 @@ _STATE_ERRORS = (AssertionError, AttributeError, LookupError, RecursionError, Ty
 
 def save_with_trial_load(machine: StateMachine, save: SaveStateCallback) -> SaveStateCallback:
     """Return a function like ``save`` that, in a forked child, also tests the state of a user's class."""
-    if machine.queries.guard is None:
+    if not machine.queries.has_user_class:
         return save
     node = os.getpid()
 

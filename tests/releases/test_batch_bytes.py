@@ -1,0 +1,33 @@
+"""A leader logs the same bytes for a batch as earlier releases did."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+import pytest
+
+from rayraft.machine.outcomes import ExecutionRecord
+from rayraft.machine.wire.requests import CommandBatch, ReloadTriggers, decode_batch, encode_trimmed_batch
+
+RECORD = ExecutionRecord(1, 2, {})
+TRIGGERS = ReloadTriggers((), ())
+
+
+@pytest.mark.parametrize(
+    ("fields", "stored"),
+    [
+        ({}, ()),
+        ({"limits_iteration": True}, (True,)),
+        ({"wall_time": 9}, (False, 9)),
+        ({"rules": 4}, (False, 0, 4)),
+        ({"execution": RECORD}, (False, 0, 0, RECORD)),
+        ({"reload_triggers": TRIGGERS}, (False, 0, 0, None, TRIGGERS)),
+        ({"seed": b"seed"}, (False, 0, 0, None, None, b"seed")),
+    ],
+)
+def test_batch_ends_with_the_last_field_that_is_set(fields: dict[str, Any], stored: tuple[object, ...]) -> None:
+    batch = CommandBatch(time=7, requests=[b"request"], founded=5, opened=True, **fields)
+    data = encode_trimmed_batch(batch)
+    assert data == msgspec.msgpack.encode((7, [b"request"], 5, True, *stored))
+    assert decode_batch(data) == batch
