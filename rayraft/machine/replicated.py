@@ -29,6 +29,7 @@ from rayraft.machine.wire.requests import (
     ARCHIVE_SESSION,
     CLOSE_SESSION,
     NEW_SESSION,
+    SESSION_ID_BYTES,
     TIMER_SESSION,
     ReloadTriggers,
     RequestKey,
@@ -53,10 +54,12 @@ _FRAGMENTS_FOLLOW = _LENGTH_PREFIX.pack(0)  # older versions fail on it, as an e
 def _read_preamble(stream: BinaryIO) -> tuple[Reassembly, bytes]:
     """Read what precedes the object in a snapshot: any incomplete request, and the encoded session table."""
     fragments = Reassembly()
-    if (prefix := stream.read(_LENGTH_PREFIX.size)) == _FRAGMENTS_FOLLOW:
+    prefix = stream.read(_LENGTH_PREFIX.size)
+    if prefix == _FRAGMENTS_FOLLOW:
         fragments.load(stream)
         prefix = stream.read(_LENGTH_PREFIX.size)
-    return fragments, stream.read(*_LENGTH_PREFIX.unpack(prefix))
+    (sessions_size,) = _LENGTH_PREFIX.unpack(prefix)
+    return fragments, stream.read(sessions_size)
 
 
 class ReplicatedMachine:
@@ -83,19 +86,23 @@ class ReplicatedMachine:
     )
 
     def __init__(self, machine: ObjectMachine, sessions: SessionTable | None = None) -> None:
-        self.machine, self.services, self.rows = machine, machine.services, machine.rows
-        self.sessions = SessionTable() if sessions is None else sessions
+        self.machine = machine
+        self.services = machine.services
+        self.rows = machine.rows
         self.observer = machine.observer
+        self.queries: QueryTarget = machine
+        self._commands: CommandTarget = machine  # replaced during `apply_through`
+        self.sessions = SessionTable() if sessions is None else sessions
         self.archive = ArchiveState()
         self.fragments = Reassembly()
-        self.queries: QueryTarget = machine
-        self._commands: CommandTarget = machine
         self.upgrade_proposed = False  # a class upgrade has been proposed
+        self._has_foreign_rows = False  # whether the rows on disk were hashed under another digest tag
+
+        # These are used only for a user's class; see `record_outcomes`.
         self.environment: InstalledPackages | None = None
-        self._has_foreign_rows = False
         self.recorder: OutcomeRecorder | None = None
-        self._read_environment: Callable[[], InstalledPackages] | None = None
-        self.leader_versions: tuple[int, dict[str, str]] | None = None  # with the leader's term
+        self._read_environment: Callable[[], InstalledPackages] | None = None  # set until recording starts
+        self.leader_versions: tuple[int, dict[str, str]] | None = None  # a term, and its leader's package versions
         self._changes: dict[str, str] | None = None  # a cache of how ``environment`` differs from those
 
     @property
@@ -112,16 +119,26 @@ class ReplicatedMachine:
 
     def _start_recording(self) -> None:
         if self._read_environment is not None and self.machine.has_user_class:
-            self.environment, self._read_environment = self._read_environment(), None
+            self.environment = self._read_environment()
+            self._read_environment = None
             self._used_packages = UsedPackages()
             self.recorder = self.machine.recorder = OutcomeRecorder()
 
     def changed_packages(self, term: int) -> str:
-        if self.environment is None or self.leader_versions is None or self.leader_versions[0] != term:
+        """Describe the packages that the class uses whose versions differ from those of the leader of ``term``.
+
+        Return an empty string if there are none, or if that leader's versions are unknown.
+        """
+        if self.environment is None or self.leader_versions is None:
+            return ""
+        leader_term, versions = self.leader_versions
+        if leader_term != term:
             return ""
         if self._changes is None:
-            self._changes = self.environment.changes_since(self.leader_versions[1])
-        used = self.used_packages() if self._changes else ()
+            self._changes = self.environment.changes_since(versions)
+        if not self._changes:
+            return ""
+        used = self.used_packages()
         return ", ".join(change for package, change in self._changes.items() if package in used)
 
     def used_packages(self) -> set[str]:
@@ -145,6 +162,7 @@ class ReplicatedMachine:
         self.rows.raise_fault()
 
     def check(self) -> None:
+        """Raise AssertionError if the invariants of a part of the state are violated."""
         self.sessions.check()
         self.fragments.check()
         self.services.check()
@@ -162,35 +180,49 @@ class ReplicatedMachine:
             self.fragments.release_unused(entry.term)
             return []
         batch = decode_batch(entry.data)
+
+        # Give the commands the inputs that the leader logged, so that they do the same on every node.
         self.sessions.advance_time(batch.time)
+        self.sessions.rules = batch.rules
         APPLY_CONTEXT.time = self.sessions.time
         APPLY_CONTEXT.bootstrap_time = batch.founded
-        APPLY_CONTEXT.index, APPLY_CONTEXT.uuid_count = entry.index, 0
-        APPLY_CONTEXT.seed, APPLY_CONTEXT.wall_time = batch.seed, batch.wall_time
+        APPLY_CONTEXT.index = entry.index
+        APPLY_CONTEXT.uuid_count = 0
+        APPLY_CONTEXT.seed = batch.seed
+        APPLY_CONTEXT.wall_time = batch.wall_time
         APPLY_CONTEXT.leader_validated_calls = batch.opened
-        APPLY_CONTEXT.rules = self.sessions.rules = batch.rules
+        APPLY_CONTEXT.rules = batch.rules
         self.rows.limits_iteration = batch.limits_iteration
         self.machine.reloader.logged_triggers = batch.reload_triggers
+
+        # Tell the archive, the replay check and the observer about the entry.
         if self.archive.attachment is not None:
             self.archive.log_bytes += len(entry.data)
             if entry.term != self.archive.command_term:
                 self.archive.record_branch_point(entry)
-        if (record := batch.execution) is not None and self.recorder is not None:
+        record = batch.execution
+        if record is not None and self.recorder is not None:
             self.recorder.record = record
             if record.versions is not None:
-                self.leader_versions, self._changes = (entry.term, record.versions), None
+                self.leader_versions = (entry.term, record.versions)
+                self._changes = None
         if self.machine.has_user_class:
             self.observer.begin_entry(entry.index, entry.term)
+
         requests: Any = batch.requests
-        if type(requests) is not list:
-            requests = [] if (whole := self.fragments.add(entry.term, requests)) is None else [whole]
+        if type(requests) is not list:  # a `Fragment`, whose request is applied once it is complete
+            whole_request = self.fragments.add(entry.term, requests)
+            requests = [] if whole_request is None else [whole_request]
         set_recursion_headroom()
-        replies = list(map(self._apply_request, repeat(entry.index), count(), requests))
-        if self._read_environment is not None and self.machine.has_user_class:  # upgraded to a user's class
+        # `map` adds no frame below the commands, whose stack depth must be the same in every version.
+        positions = count()
+        replies = list(map(self._apply_request, repeat(entry.index), positions, requests))
+        if self._read_environment is not None and self.machine.has_user_class:  # the entry upgraded a built-in class
             self._start_recording()
         return replies
 
     def apply_through(self, target: CommandTarget, entry: Entry) -> list[tuple[RequestKey, bytes]]:
+        """Like `apply`, but let ``target`` run the commands."""
         self._commands = target
         try:
             return self.apply(entry)
@@ -201,39 +233,51 @@ class ReplicatedMachine:
         return self.machine.apply(packet), self.machine.tracebacks
 
     def _apply_request(self, index: int, position: int, request: bytes) -> tuple[RequestKey, bytes]:
+        """Apply the request at ``position`` in the entry at ``index``, unless it is a repeat. Return key and reply."""
         header = request_header(request)
-        if header.session == NEW_SESSION:
-            session = session_id(header.number, index, position)
+        key: RequestKey = header[:2]  # `RequestHeader.key`, without a call on the hot path
+        if header.session == NEW_SESSION:  # the header's other fields hold a nonce and a TTL
+            session = session_id(nonce=header.number, index=index, position=position)
             self.sessions.open(session, ttl=header.last_reply_received)
-            return header[:2], reply(Status.OK, session.to_bytes(8, "little"))
-        if header.session == TIMER_SESSION:
+            return key, reply(Status.OK, session.to_bytes(SESSION_ID_BYTES, "little"))
+        if header.session == TIMER_SESSION:  # no client waits for the results
             self._commands.apply(request_packet(request))
-            return header[:2], reply(Status.OK)
+            return key, _OK_REPLY
         if header.number == CLOSE_SESSION:
-            return header[:2], reply(Status.OK if self.sessions.close(header.session) else Status.SESSION_EXPIRED)
+            was_open = self.sessions.close(header.session)
+            return key, reply(Status.OK if was_open else Status.SESSION_EXPIRED)
         answer = self.sessions.reply_without_applying(header)
         if answer is not None:
-            return header[:2], self._control_archive(request) if header.session == ARCHIVE_SESSION else answer
+            if header.session == ARCHIVE_SESSION:  # a pseudo-session, so the table does not know it
+                return key, self._control_archive(request)
+            return key, answer
+
         tracebacks: dict[int, str] = {}
         try:
             results = self._commands.apply(request_packet(request))
             if len(results) <= LARGE_BYTES:
                 answer = _OK_REPLY + results
             else:
-                self.machine.on_result(True)
+                self.machine.on_result(True)  # it is large, so the keepalive runs during the copy
                 answer = join((_OK_REPLY, results))
             tracebacks = self._commands.tracebacks
-        except Elsewhere:
-            return header[:2], self.sessions.reject_wrong_shard(header.session)
+        except Elsewhere:  # another shard owns the keys
+            return key, self.sessions.reject_wrong_shard(header.session)
         # The entry is committed, so raising would crash every node on every restart.
         except msgspec.DecodeError as error:
             answer = reply(Status.FAILED, f"malformed request: {error}".encode())
         self.sessions.cache_reply(header, answer)
-        if (warnings := self.observer.warnings) and answer[0] == Status.OK and len(answer) <= LARGE_BYTES:
-            return header[:2], _OK_REPLY + as_pickled_results(results) + encode_warnings(tracebacks, warnings.values())
-        return header[:2], answer + encode_tracebacks(tracebacks) if tracebacks else answer
+
+        # Warnings and tracebacks may differ between nodes, so they are added only after the reply has been cached.
+        warnings = self.observer.warnings
+        if warnings and answer.startswith(_OK_REPLY) and len(answer) <= LARGE_BYTES:
+            return key, _OK_REPLY + as_pickled_results(results) + encode_warnings(tracebacks, warnings.values())
+        if tracebacks:
+            return key, answer + encode_tracebacks(tracebacks)
+        return key, answer
 
     def _control_archive(self, request: bytes) -> bytes:
+        """Apply a request that changes the `ArchiveState`, and return the reply."""
         try:
             control = decode_control(request)
         except (msgspec.DecodeError, IndexError) as error:
@@ -250,10 +294,13 @@ class ReplicatedMachine:
 
         Only requests that contain `PICKLE_PREFIX` need this.
         """
-        self.upgrade_proposed = self.upgrade_proposed or contains_bytes(request, UPGRADE_COMMAND.encode())
+        if not self.upgrade_proposed:
+            self.upgrade_proposed = contains_bytes(request, UPGRADE_COMMAND.encode())
         packet = request_packet(view_if_large(request))
-        checked = self.machine.reject_unloadable_calls(packet)
-        return request if checked is packet else replace_request_commands(request, checked)
+        checked_packet = self.machine.reject_unloadable_calls(packet)
+        if checked_packet is packet:  # nothing was rejected
+            return request
+        return replace_request_commands(request, checked_packet)
 
     def reload_triggers(self) -> ReloadTriggers | None:
         return triggers_to_log(self.machine.cls)
@@ -265,6 +312,7 @@ class ReplicatedMachine:
         self.rows.drop_unused_tables()
 
     def save(self, stream: BinaryIO) -> None:
+        """Write a snapshot: any incomplete request, the session table, and then the object."""
         if self.fragments.received:
             stream.write(_FRAGMENTS_FOLLOW)
             self.fragments.save(stream)
@@ -274,6 +322,7 @@ class ReplicatedMachine:
         self.machine.save(stream)
 
     def backup_view(self) -> Callable[[BinaryIO], None]:
+        """Return a function like `save` that leaves out the sessions and the archive's state."""
         sessions = SessionTable()
         sessions.advance_time(self.time)
         sessions.rules = self.sessions.rules
@@ -286,9 +335,12 @@ class ReplicatedMachine:
         self.machine.instance.discard_state()
 
     def restore(self, stream: BinaryIO) -> None:
-        self.fragments, sessions = _read_preamble(stream)
-        saved = self.sessions.load(sessions)
-        self.archive, self.leader_versions, self._changes = ArchiveState.load(saved.archive), saved.environment, None
+        """Replace the whole state with a snapshot that `save` wrote."""
+        self.fragments, encoded_sessions = _read_preamble(stream)
+        saved = self.sessions.load(encoded_sessions)
+        self.archive = ArchiveState.load(saved.archive)
+        self.leader_versions = saved.environment
+        self._changes = None
         APPLY_CONTEXT.time = self.sessions.time
         self.machine.restore(stream)
         self._start_recording()
@@ -304,11 +356,16 @@ class ReplicatedMachine:
 
         With ``exact``, only the key equal to ``prefix`` is needed. In a `KeyValue` that key comes first.
         """
-        if self.machine.methods.get("scan", True):
+        methods = self.machine.methods  # name -> whether it is a command
+        if "scan" not in methods or methods["scan"]:
             return b""
         is_sorted = self.machine.cls.__module__ in (KEYVALUE_MODULE, DISK_KEYVALUE_MODULE)
-        args = (prefix, 1) if exact and is_sorted else (prefix,)
-        return pack_calls([encode_broadcast(encode_call("scan", args, {}), self.services.shard.last_move)])
+        if exact and is_sorted:
+            limit = 1
+            call = encode_call("scan", (prefix, limit), {})
+        else:
+            call = encode_call("scan", (prefix,), {})
+        return pack_calls([encode_broadcast(call, self.services.shard.last_move)])
 
     @property
     def digest_tag(self) -> str:
@@ -316,9 +373,12 @@ class ReplicatedMachine:
         return tag + FOREIGN_ROWS if tag and self._has_foreign_rows else tag
 
     def object_digest(self) -> bytes:
-        return self.machine.digest(self._content()) if self.digest_tag else self.machine.digest()
+        if self.digest_tag:
+            return self.machine.digest(self._content())
+        return self.machine.digest()
 
     def tagged_digest(self) -> bytes:
+        """Return the digest that replicas compare, followed by one byte of flags (`rayraft.machine.hashing.tags`)."""
         content = self._content()
         return self._with_sessions(self.machine.digest(content)) + bytes([content.flags])
 

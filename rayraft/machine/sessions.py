@@ -7,13 +7,13 @@ from __future__ import annotations
 
 import hashlib
 from heapq import heapify, heappop, heappush, heapreplace
-from typing import Any
 
 import msgspec
 
 from rayraft.machine.wire.requests import RequestHeader, Status, reply
 
 DEFAULT_TTL_MS = 3_600_000  # part of the protocol, so it must never be a per-replica setting
+_NOT_SAVED = -1  # in place of a field that an older version did not save
 
 
 class Session(msgspec.Struct, array_like=True):
@@ -21,7 +21,7 @@ class Session(msgspec.Struct, array_like=True):
     replies: dict[int, bytes] = msgspec.field(default_factory=dict)
     last_used: int = 0  # the log time of its creation or its last applied request
     ttl: int = DEFAULT_TTL_MS
-    last_reply_confirmed: int = -1  # the client has all replies up to this number; -1 if saved by an older version
+    last_reply_confirmed: int = _NOT_SAVED  # the client has all replies up to this number
     hit_wrong_shard: bool = False  # a request went to the wrong shard, so all later ones are rejected too
 
     @property
@@ -84,26 +84,28 @@ class SessionTable:
     def advance_time(self, time: int) -> None:
         """Advance log time, which never moves backward, and expire idle sessions."""
         self.time = max(self.time, time)
-        while self._expiry_heap and self._expiry_heap[0][0] < self.time:
-            session = self._expiry_heap[0][1]
+        while self._expiry_heap:
+            earliest_deadline, session = self._expiry_heap[0]
+            if earliest_deadline >= self.time:
+                break
             known = self._sessions.get(session)
             if known is not None and known.deadline >= self.time:  # used since its heap entry was added
                 heapreplace(self._expiry_heap, (known.deadline, session))
-                continue
-            heappop(self._expiry_heap)
-            self.close(session)
+            else:
+                heappop(self._expiry_heap)
+                self.close(session)
 
     def open(self, session: int, ttl: int = 0) -> None:
         """Open a session with a new ID (`session_id`).
 
         It expires ``ttl`` ms of log time after its last use. 0 means `DEFAULT_TTL_MS`.
         """
-        opened = self._sessions[session] = Session(
-            last_used=self.time, ttl=ttl or DEFAULT_TTL_MS, last_reply_confirmed=0
-        )
+        opened = Session(last_used=self.time, ttl=ttl or DEFAULT_TTL_MS, last_reply_confirmed=0)
+        self._sessions[session] = opened
         heappush(self._expiry_heap, (opened.deadline, session))
         while len(self._sessions) > self._max_sessions:
-            self.close(next(iter(self._sessions)))
+            least_recently_used = next(iter(self._sessions))
+            self.close(least_recently_used)
         if len(self._expiry_heap) > 2 * self._max_sessions:  # most entries belong to closed sessions
             self._rebuild_expiry_heap()
 
@@ -132,8 +134,10 @@ class SessionTable:
             return None
         if header.number > known.last_applied_request:
             return reply(Status.OUT_OF_ORDER)
-        # The reply is missing if it was evicted, or if the client confirmed it and this is a late duplicate.
-        return known.replies.get(header.number) or reply(Status.SESSION_EXPIRED)
+        cached = known.replies.get(header.number)
+        if not cached:  # it was evicted, or the client confirmed it and this is a late duplicate
+            return reply(Status.SESSION_EXPIRED)
+        return cached
 
     def reject_wrong_shard(self, session: int) -> bytes:
         """Reject a request for another shard's keys, and all later requests in its session. Return the reply.
@@ -148,14 +152,22 @@ class SessionTable:
         """Cache the reply to an applied request, and drop the replies that the client has confirmed."""
         session = self._sessions.pop(header.session)
         self._sessions[header.session] = session  # move it to the most recently used end
-        session.last_applied_request, session.last_used = header.number, self.time
+        session.last_applied_request = header.number
+        session.last_used = self.time
         session.last_reply_confirmed = max(session.last_reply_confirmed, header.last_reply_received)
-        replies, size = session.replies, len(answer)
-        while replies and (first := next(iter(replies))) <= header.last_reply_received:  # replies are in request order
-            size -= len(replies.pop(first))
+
+        replies = session.replies  # in request order
+        added_bytes = len(answer)
+        while replies:
+            oldest = next(iter(replies))
+            if oldest > header.last_reply_received:
+                break
+            added_bytes -= len(replies.pop(oldest))
         replies[header.number] = answer
-        self._reply_sizes[header.session] = self._reply_sizes.pop(header.session, 0) + size
-        self._total_reply_bytes += size
+
+        previous_bytes = self._reply_sizes.pop(header.session, 0)  # popped, so that it moves to the end here too
+        self._reply_sizes[header.session] = previous_bytes + added_bytes
+        self._total_reply_bytes += added_bytes
         if self._total_reply_bytes > self._max_reply_bytes:
             self._evict_replies()
 
@@ -169,20 +181,23 @@ class SessionTable:
     def dump(
         self, archive: bytes = b"", environment: tuple[int, dict[str, str]] | None = None, digest_tag: str = ""
     ) -> bytes:
-        fields = self.time, list(self._sessions.items()), archive
-        return msgspec.msgpack.encode(
-            SessionTableSnapshot(*fields, environment, digest_tag, self.rules)
-            if environment or digest_tag or self.rules
-            else fields
-        )
+        """Encode the table for a snapshot. The arguments are stored beside it (`SessionTableSnapshot`)."""
+        sessions = list(self._sessions.items())
+        if not (environment or digest_tag or self.rules):  # leave out the later fields, as older versions do
+            return msgspec.msgpack.encode((self.time, sessions, archive))
+        snapshot = SessionTableSnapshot(self.time, sessions, archive, environment, digest_tag, self.rules)
+        return msgspec.msgpack.encode(snapshot)
 
     def load(self, data: bytes) -> SessionTableSnapshot:
         """Replace the sessions with the result of `dump`, and return it decoded."""
         dump = msgspec.msgpack.decode(data, type=SessionTableSnapshot)
-        self.time, self.rules, self._sessions = dump.time, dump.rules, dict(dump.sessions)
+        self.time = dump.time
+        self.rules = dump.rules
+        self._sessions = dict(dump.sessions)
         for _, known in dump.sessions:
-            if known.last_reply_confirmed < 0:
-                known.last_reply_confirmed = min(known.replies, default=known.last_applied_request + 1) - 1
+            if known.last_reply_confirmed == _NOT_SAVED:  # the replies that are no longer cached count as confirmed
+                first_cached = min(known.replies, default=known.last_applied_request + 1)
+                known.last_reply_confirmed = first_cached - 1
         self._reply_sizes = {session: _reply_bytes(known) for session, known in dump.sessions if known.replies}
         self._total_reply_bytes = sum(self._reply_sizes.values())
         self._evict_replies()
@@ -199,44 +214,40 @@ class SessionTable:
         Equal results may pickle to different bytes and sizes. Do not change this format: logs contain digests, and a
         node replaying an older log would conclude that it has diverged.
         """
-        known = [
-            (
-                session,
-                state.last_applied_request,
-                list(range(state.last_reply_confirmed + 1, state.last_applied_request + 1)),
-                state.last_used,
-                state.ttl,
-            )
-            for session, state in self._sessions.items()
-        ]
-        return hashlib.blake2b(msgspec.msgpack.encode((self.time, known)), digest_size=16).digest()
+        summaries = []
+        for session, state in self._sessions.items():
+            unconfirmed = list(range(state.last_reply_confirmed + 1, state.last_applied_request + 1))
+            summaries.append((session, state.last_applied_request, unconfirmed, state.last_used, state.ttl))
+        encoded = msgspec.msgpack.encode((self.time, summaries))
+        return hashlib.blake2b(encoded, digest_size=16).digest()
 
     def check(self) -> None:
+        """Raise AssertionError unless the invariants hold."""
         assert len(self._sessions) <= self._max_sessions, "3: the number of sessions is bounded"
-        alarms = {session: time for time, session in self._expiry_heap}
-        reply_sizes = {number: _reply_bytes(session) for number, session in self._sessions.items() if session.replies}
-        assert list(reply_sizes.items()) == list(self._reply_sizes.items()), (
-            "2: reply sizes are tracked in order of use"
-        )
-        assert sum(reply_sizes.values()) == self._total_reply_bytes, "2: the total reply size is accurate"
-        assert self._total_reply_bytes <= self._max_reply_bytes or len(reply_sizes) == 1, (
-            "2: the reply cache is bounded"
-        )
-        assert len(alarms) == len(self._expiry_heap) <= 2 * self._max_sessions + 1, "4: one heap entry per session"
-        for number, session in self._sessions.items():
-            assert session.last_used <= self.time <= session.deadline, "4: no session outlives its TTL"
-            assert alarms[number] <= session.deadline, "4: no heap entry is later than its deadline"
-            assert 0 <= session.last_reply_confirmed <= session.last_applied_request, (
-                "2: only applied requests are confirmed"
-            )
-            numbers: list[Any] = sorted(session.replies)
-            assert not numbers or numbers[0] == session.last_reply_confirmed + 1, (
-                "2: all unconfirmed replies or none are cached"
-            )
-            assert not numbers or numbers[-1] == session.last_applied_request, "2: the last reply is cached"
-            assert numbers == list(
-                range(session.last_applied_request - len(numbers) + 1, session.last_applied_request + 1)
-            ), "2: no gaps"
+
+        sizes = {session: _reply_bytes(known) for session, known in self._sessions.items() if known.replies}
+        assert list(sizes.items()) == list(self._reply_sizes.items()), "2: reply sizes are tracked in order of use"
+        assert sum(sizes.values()) == self._total_reply_bytes, "2: the total reply size is accurate"
+        assert self._total_reply_bytes <= self._max_reply_bytes or len(sizes) == 1, "2: the reply cache is bounded"
+
+        heap_times = {session: time for time, session in self._expiry_heap}
+        assert len(heap_times) == len(self._expiry_heap) <= 2 * self._max_sessions + 1, "4: one heap entry per session"
+        for session, known in self._sessions.items():
+            assert known.last_used <= self.time <= known.deadline, "4: no session outlives its TTL"
+            assert heap_times[session] <= known.deadline, "4: no heap entry is later than its deadline"
+            _check_cached_replies(known)
+
+
+def _check_cached_replies(session: Session) -> None:
+    """Raise AssertionError unless the session caches exactly its unconfirmed replies, or none."""
+    confirmed = session.last_reply_confirmed
+    applied = session.last_applied_request
+    assert 0 <= confirmed <= applied, "2: only applied requests are confirmed"
+    cached = sorted(session.replies)
+    if cached:
+        assert cached[0] == confirmed + 1, "2: all unconfirmed replies or none are cached"
+        assert cached[-1] == applied, "2: the last reply is cached"
+        assert len(cached) == applied - confirmed, "2: no gaps"
 
 
 def _reply_bytes(session: Session) -> int:

@@ -35,6 +35,7 @@ class Admission:
         self._sessions = sessions
         self.reply_callbacks: dict[RequestKey, list[ReplyCallback]] = {}  # empty on a follower
         self._last_proposed_by_session: dict[int, int] = {}  # session -> highest sequence number proposed in this term
+        # Session -> request number -> a request that arrived before its predecessor, and its caller.
         self._out_of_order_requests: dict[int, dict[int, tuple[bytes, ReplyCallback]]] = {}
 
     @property
@@ -62,28 +63,32 @@ class Admission:
             # sessions.
             self.reply_callbacks[session, number] = [answer]
             return [request]
-        last = max(applied, self._last_proposed_by_session.get(session, 0))  # the highest number known to be in the log
-        if number <= last:
-            answer(self._sessions.reply_without_applying(header) or reply(Status.BUSY))
+        last_logged = max(applied, self._last_proposed_by_session.get(session, 0))
+        if number <= last_logged:  # a retry of a request that is in the log already
+            known_reply = self._sessions.reply_without_applying(header)
+            if known_reply is None:  # it has not been applied yet
+                known_reply = reply(Status.BUSY)
+            answer(known_reply)
             return []
-        if number > last + 1:
+        if number > last_logged + 1:
             self._hold_out_of_order_request(header, request, answer)
             return []
         self.reply_callbacks[session, number] = [answer]
         self._last_proposed_by_session[session] = number
-        return (
-            [request, *self._admit_successors(session, number)] if session in self._out_of_order_requests else [request]
-        )
+        if session in self._out_of_order_requests:
+            return [request, *self._admit_successors(session, number)]
+        return [request]
 
     def _hold_out_of_order_request(self, header: RequestHeader, request: bytes, answer: ReplyCallback) -> None:
-        early = self._out_of_order_requests.setdefault(header.session, {})
-        if len(early) >= MAX_REQUESTS_IN_FLIGHT:
+        """Keep a request until its predecessors arrive. A retry replaces the copy that is held."""
+        held = self._out_of_order_requests.setdefault(header.session, {})
+        if len(held) >= MAX_REQUESTS_IN_FLIGHT:
             answer(reply(Status.BUSY))
             return
-        replaced = early.get(header.number)
-        if replaced is not None:
-            replaced[1](reply(Status.BUSY))
-        early[header.number] = (request, answer)
+        if header.number in held:
+            _, earlier_answer = held[header.number]
+            earlier_answer(reply(Status.BUSY))
+        held[header.number] = (request, answer)
 
     def _admit_successors(self, session: int, number: int) -> Iterator[bytes]:
         """Admit the held requests that directly follow request ``number``."""
@@ -104,12 +109,16 @@ class Admission:
 
     def reject_all(self, data: bytes) -> None:
         """Reply with ``data`` to all waiting callers, who must retry because leadership has changed."""
-        waiting, early = self.reply_callbacks, self._out_of_order_requests
-        self.reply_callbacks, self._out_of_order_requests, self._last_proposed_by_session = {}, {}, {}
-        for answers in waiting.values():
+        # Start afresh before replying, because a callback may submit another request.
+        admitted = self.reply_callbacks
+        out_of_order = self._out_of_order_requests
+        self.reply_callbacks = {}
+        self._out_of_order_requests = {}
+        self._last_proposed_by_session = {}
+        for answers in admitted.values():
             for answer in answers:
                 answer(data)
-        for held in early.values():
+        for held in out_of_order.values():
             for _, answer in held.values():
                 answer(data)
 
@@ -118,15 +127,17 @@ class Admission:
 
         Held requests are rejected if their session has expired.
         """
-        done = [
-            session
-            for session, number in self._last_proposed_by_session.items()
-            if self._sessions.last_applied_request(session) in (None, number)
-        ]
-        for session in done:
-            del self._last_proposed_by_session[session]
-        gone = [
-            session for session in self._out_of_order_requests if self._sessions.last_applied_request(session) is None
-        ]
-        for _, answer in [held for session in gone for held in self._out_of_order_requests.pop(session).values()]:
+        for session, last_proposed in list(self._last_proposed_by_session.items()):
+            last_applied = self._sessions.last_applied_request(session)
+            has_expired = last_applied is None
+            if has_expired or last_applied == last_proposed:
+                del self._last_proposed_by_session[session]
+
+        orphaned: list[tuple[bytes, ReplyCallback]] = []
+        for session in list(self._out_of_order_requests):
+            has_expired = self._sessions.last_applied_request(session) is None
+            if has_expired:
+                held = self._out_of_order_requests.pop(session)
+                orphaned.extend(held.values())
+        for _, answer in orphaned:
             answer(reply(Status.BUSY))

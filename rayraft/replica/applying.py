@@ -49,9 +49,13 @@ class EntryApplier:
     ) -> None:
         self._keepalive = keepalive
         machine.watch_results(keepalive.watch_result)
-        self._log, self._machine, self._health = log, machine, health
-        self._divergence_check, self._halt = state_check, halt
-        self._crash_marker, self._replay_check = crash_marker, replay_check
+        self._log = log
+        self._machine = machine
+        self._health = health
+        self._divergence_check = state_check
+        self._halt = halt
+        self._crash_marker = crash_marker
+        self._replay_check = replay_check
         self._applied_repairs: set[Repair] = set()  # repairs applied since the state was restored
 
     def restore(self, state: BinaryIO, index: int) -> None:
@@ -61,14 +65,18 @@ class EntryApplier:
         self._replay_check.on_restored(index)
         if self._health.halted is not None:
             self._replay_check.on_state_replaced()
-        self._health.stuck, self._health.replay_refusal = None, ""
+        self._health.stuck = None
+        self._health.replay_refusal = ""
         self._crash_marker.record_restore(index)
-        if 0 < self._crash_marker.crashed_entry_index <= index:
+        crashed_index = self._crash_marker.crashed_entry_index  # 0 if no entry has crashed the process
+        if crashed_index and crashed_index <= index:  # the snapshot covers it, so it will not run again
             self._crash_marker.clear_crashed_entry()
 
     def apply(self, entry: Entry) -> Replies:
         """Process the next committed entry, even on a halted node. Return the replies to its requests."""
-        replies = self.execute(entry) if self._health.halted is None else []
+        replies: Replies = []
+        if self._health.halted is None:
+            replies = self.execute(entry)
         if entry.kind is _DIGEST_ENTRY_KIND:
             self._divergence_check.on_digest_entry(entry)
         elif self._machine.observer.samples:
@@ -77,15 +85,20 @@ class EntryApplier:
 
     def execute(self, entry: Entry) -> Replies:
         """Apply the next entry to the state, or halt the node if the entry must not be applied."""
-        index, notes = entry.index, self._crash_marker.record
-        notes.applying = index
+        index = entry.index
+        # This record outlives the process. If ``applying`` is ahead of ``applied`` at a restart, this entry crashed it.
+        crash_record = self._crash_marker.record
+        crash_record.applying = index
         try:
-            usual = index != notes.suspect and index < self._log.repairs.lowest_target_index
-            apply = self._machine.apply if usual else self._apply_crashed_or_repaired_entry
+            is_ordinary = index != crash_record.suspect and index < self._log.repairs.lowest_target_index
+            apply = self._machine.apply if is_ordinary else self._apply_crashed_or_repaired_entry
+            # An entry that may take long runs under the keepalive, so that the other nodes still hear from this one.
             if self._machine.fragments.received:
                 outcome = self._keepalive.run(apply, entry)
+            elif self._machine.has_bulk_commands:
+                outcome = self._keepalive.watch(apply, entry)
             else:
-                outcome = self._keepalive.watch(apply, entry) if self._machine.has_bulk_commands else apply(entry)
+                outcome = apply(entry)
         except Exception:  # the process survived, so this does not count as a crash
             self._crash_marker.record_handled_error()
             raise
@@ -96,31 +109,38 @@ class EntryApplier:
             self._crash_marker.record_handled_error()
             self._halt(outcome, index)
             return []
-        notes.applied = index
-        if not usual and index == notes.suspect:
+        crash_record.applied = index
+        if not is_ordinary and index == crash_record.suspect:
             self._crash_marker.record_survival()
-        if (recorder := self._machine.recorder) is not None and (
-            refusal := self._replay_check.refusal(entry, recorder)
-        ):
-            self._health.replay_refusal = refusal
-            self._halt(HaltReason.REFUSED, index)
-            return []
+
+        # Halt if the entry's commands had other outcomes than when they first ran.
+        recorder = self._machine.recorder
+        if recorder is not None:
+            refusal = self._replay_check.refusal(entry, recorder)
+            if refusal:
+                self._health.replay_refusal = refusal
+                self._halt(HaltReason.REFUSED, index)
+                return []
         return outcome
 
     def _apply_crashed_or_repaired_entry(self, entry: Entry) -> Replies | HaltReason:
+        """Apply an entry that has crashed the process, or that a repair may concern. Return replies, or why to halt."""
         if entry.kind is EntryKind.REPAIR and entry.data:
-            if decode_repair(entry.data) not in self._applied_repairs:
+            if decode_repair(entry.data) not in self._applied_repairs:  # its target ran without it (invariant 3)
                 return HaltReason.OVERRULED
             return self._machine.apply(entry)
-        repairs, is_suspect = self.repairs_for_entry(entry.index), entry.index == self._crash_marker.crashed_entry_index
+        repairs = self.repairs_for_entry(entry.index)
+        has_crashed = entry.index == self._crash_marker.crashed_entry_index
         if entry.kind is not EntryKind.COMMAND or not entry.data:
             return self._machine.apply(entry)
         if self._is_blocked(entry.index):
             self._health.stuck = self._describe_poison_entry(entry)
             return HaltReason.STUCK
-        if not (repairs or is_suspect):
+        if not (repairs or has_crashed):
             return self._machine.apply(entry)
-        if is_suspect:
+
+        # Run the calls one by one, to leave out the skipped ones and to learn which one crashes.
+        if has_crashed:
             self._crash_marker.record_repairs(len(repairs))
         for repair in repairs:
             if repair.upgrade:
@@ -133,17 +153,23 @@ class EntryApplier:
 
     def _is_blocked(self, index: int) -> bool:
         """Return whether the entry at ``index`` awaits a decision, or has crashed too often since its last repair."""
+        if self._log.repairs.is_undecided(index, self._log.commit):
+            return True
         marker = self._crash_marker
-        return self._log.repairs.is_undecided(index, self._log.commit) or (
-            index == marker.crashed_entry_index
-            and marker.crash_count >= MAX_CRASHES_PER_ENTRY
-            and not marker.has_new_repair(len(self.repairs_for_entry(index)))
-        )
+        if index != marker.crashed_entry_index or marker.crash_count < MAX_CRASHES_PER_ENTRY:
+            return False
+        repair_count = len(self.repairs_for_entry(index))
+        return not marker.has_new_repair(repair_count)
 
     def repairs_for_entry(self, index: int) -> list[Repair]:
         """Return the operator's repairs of the entry at ``index``, without duplicates from repeated requests."""
-        indexes = self._log.repairs.committed_repair_indexes(index, self._log.commit)
-        return list(dict.fromkeys(decode_repair(self._log.entries(at, 0, at + 1)[0].data) for at in indexes))
+        repairs: list[Repair] = []
+        for repair_index in self._log.repairs.committed_repair_indexes(index, self._log.commit):
+            (entry,) = self._log.entries(repair_index, max_bytes=0, high=repair_index + 1)
+            repair = decode_repair(entry.data)
+            if repair not in repairs:
+                repairs.append(repair)
+        return repairs
 
     def running_index(self) -> int:
         """Return the index of the entry that is being applied, or 0. Safe to call from any thread."""
@@ -159,15 +185,24 @@ class EntryApplier:
     def highest_applied(self) -> int:
         """The last entry that any process of this node has applied, or that a snapshot it received covers."""
         halt = self._health.halted
-        received = 0 if halt is None or halt.rebuild_snapshot is None else halt.rebuild_snapshot.index
-        return max(self._crash_marker.highest_applied, self._crash_marker.record.applied, received)
+        received_index = 0
+        if halt is not None and halt.rebuild_snapshot is not None:
+            received_index = halt.rebuild_snapshot.index
+        return max(self._crash_marker.highest_applied, self._crash_marker.record.applied, received_index)
 
     def _describe_poison_entry(self, entry: Entry) -> Stuck:
+        """Return what the status says about the entry that this node is stuck on."""
         marker = self._crash_marker
-        is_suspect = entry.index == marker.crashed_entry_index  # otherwise it is only held
-        position, crashes = (marker.crashed_call_position, marker.crash_count) if is_suspect else (None, 0)
+        if entry.index == marker.crashed_entry_index:
+            position = marker.crashed_call_position
+            crashes = marker.crash_count
+        else:  # the entry is only held
+            position = None
+            crashes = 0
         entry = self._machine.fragments.whole_entry(entry)
-        command = "an unidentified command" if position is None else format_call(encoded_call_at(entry, position))
+        command = "an unidentified command"
+        if position is not None:
+            command = format_call(encoded_call_at(entry, position))
         return Stuck(entry.index, position, command, crashes, marker.highest_applied)
 
     # --- resuming -----------------------------------------------------------------------------------------------------
@@ -201,6 +236,5 @@ class EntryApplier:
             return False
         if not self._applied_repairs:
             return True
-        return self._log.applied >= self._log.repairs.last_repair_up_to(
-            max(repair.index for repair in self._applied_repairs)
-        )
+        last_repaired_index = max(repair.index for repair in self._applied_repairs)
+        return self._log.applied >= self._log.repairs.last_repair_up_to(last_repaired_index)

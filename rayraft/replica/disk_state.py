@@ -19,7 +19,9 @@ class DiskState:
     """
 
     def __init__(self, rows: RowStore, database: StateDatabase, snapshots: FileSnapshotStore) -> None:
-        self.rows, self.database, self._snapshots = rows, database, snapshots
+        self.rows = rows
+        self.database = database
+        self._snapshots = snapshots
         rows.engine = database
 
     @property
@@ -29,7 +31,8 @@ class DiskState:
 
     def load(self, snapshot: SnapshotMeta) -> None:
         """Switch to a snapshot's files. Call this before restoring its memory. Raises a StorageError."""
-        if is_suspect := self.database.is_suspect:
+        is_suspect = self.database.is_suspect  # of damage; if so, everything is verified
+        if is_suspect:
             self._snapshots.verify_files(snapshot)
         self.database.reset(*self._snapshots.files(snapshot))
         if is_suspect:
@@ -37,8 +40,14 @@ class DiskState:
             self.database.clear_suspicion()
 
     def throttle(self, pause: ApplyPause, applied: int) -> None:
-        """Call this after entry ``applied`` while the buffer is over its limit. Raises a StorageError."""
-        if not pause.readers and not self.rows.flush():
+        """Flush the buffered rows, or pause applying after entry ``applied`` if the database is busy.
+
+        Call this while the buffer is over its limit. Raises a StorageError.
+        """
+        if pause.readers:  # already paused
+            return
+        has_flushed = self.rows.flush()
+        if not has_flushed:
             pause.pause_for_reader(StateReaderThread(self._wait_until_idle), applied)
 
     def _wait_until_idle(self) -> bytes:

@@ -14,7 +14,9 @@ from rayraft.replica.leader_locality import RoundTrips, quorum_round_trip
 
 # Collecting lasts half as long as a batch, within these bounds. Each caller that joins extends it by less than a batch
 # of its own would cost, so callers that pause between their calls cannot prolong it.
-MIN_COLLECT_SECONDS, MAX_COLLECT_SECONDS, SECONDS_PER_CALLER = 0.001, 0.003, 0.0003
+MIN_COLLECT_SECONDS = 0.001
+MAX_COLLECT_SECONDS = 0.003
+SECONDS_PER_CALLER = 0.0003
 MIN_GAINED_CALLERS = 3  # fewer do not repay a wait
 # A batch of this size has spread its cost. Waiting for more would leave all callers idle while it commits.
 MAX_COLLECTED_CALLERS = 20
@@ -22,19 +24,21 @@ RAY_CALL_TIME_SCALE = 12  # without links, everything takes about this much long
 MAX_HOLD_SECONDS = 0.03
 MAX_HELD_BYTES = 128 << 10  # a larger batch gains more from pipelining than from growing
 MAX_BACKOFF_BATCHES = 64
-CROWD, STEP_SECONDS = 8, 0.001  # with more callers to come, the leader sleeps in steps instead of waking for each
+CROWD = 8  # with more callers to come, the leader sleeps in steps instead of waking for each
+STEP_SECONDS = 0.001
 MAX_LINK_ROUND_TRIP_SECONDS = 0.0008  # as the kernel measures it, whatever the load
 MAX_HEARTBEAT_ROUND_TRIP_SECONDS = 0.02  # this includes waits for a CPU, and without links, for Ray
 
 
 def is_quorum_near(raft: Raft, link_round_trips: RoundTrips) -> bool:
     """Return whether a leader should keep one batch in flight. A slow network needs its pipeline instead."""
-    near = {
-        node: link_round_trips.get(node, 0.0)
+    responsive_round_trips = {
+        node: link_round_trips.get(node, 0.0)  # without a link, only the heartbeat's round trip counts
         for node in raft.responsive_peers
         if raft.progress[node].round_trip.seconds <= MAX_HEARTBEAT_ROUND_TRIP_SECONDS
     }
-    return quorum_round_trip(raft.id, near, raft.configuration.voters) <= MAX_LINK_ROUND_TRIP_SECONDS
+    round_trip = quorum_round_trip(raft.id, responsive_round_trips, raft.configuration.voters)
+    return round_trip <= MAX_LINK_ROUND_TRIP_SECONDS
 
 
 class Collector:
@@ -47,58 +51,84 @@ class Collector:
     """
 
     def __init__(self) -> None:
-        self.is_enabled, self.time_scale = False, 1
+        self.is_enabled = False
+        self.time_scale = 1  # multiplies the time limits; see `RAY_CALL_TIME_SCALE`
         self.callers: set[Hashable] = set()  # those with a queued request
         self.sibling: Collector | None = None  # for the other kind, with which a caller may return instead
         self.size = 0  # the bytes queued
         self.due_at = FOREVER  # when to call `holds` again, if nothing arrives
-        self.awaits_crowd = False
+        self.awaits_crowd = False  # whether more than `CROWD` callers are still expected
         self.shared_until = 0.0  # in the future while there are concurrent callers
-        self._last: set[Hashable] = set()  # the callers of the last batch
+
+        # The callers of the last three batches.
+        self._last: set[Hashable] = set()
         self._second_last: set[Hashable] = set()
         self._third_last: set[Hashable] = set()
-        self._released_at = 0.0
-        self._held_since = FOREVER
-        self._collect_deadline = self._batch_seconds = 0.0
-        self._awaited: set[Hashable] = set()
-        self._initial_callers = 0  # when collecting began; 0 until then
-        self._backoff = self._batches_to_skip = 0
+        self._released_at = 0.0  # when the last batch was released
+        self._batch_seconds = 0.0  # how long a recent batch was in flight
+        self._held_since = FOREVER  # when the queued requests began to wait, if they have
+
+        # Collecting: the wait for the last batch's callers, which begins when that batch has completed.
+        self._collect_deadline = 0.0  # before any extension
+        self._awaited: set[Hashable] = set()  # the callers that are not back yet
+        self._initial_callers = 0  # how many there were when collecting began; 0 until then
+        self._backoff = 0  # grows while collecting gains too little
+        self._batches_to_skip = 0  # before collecting is tried again
 
     def holds(self, now: float, is_in_flight: bool) -> bool:
-        """Return whether the queued requests should wait. Otherwise they are the next batch."""
-        if (is_in_flight or len(self._last) > 1 or self.due_at != FOREVER) and self._should_wait(now, is_in_flight):
+        """Return whether the queued requests should wait. Otherwise record them as the next batch.
+
+        ``is_in_flight`` is whether the last batch has yet to complete.
+        """
+        is_holding = self.due_at != FOREVER
+        may_wait = is_in_flight or len(self._last) > 1 or is_holding  # this spares a lone caller the call below
+        if may_wait and self._should_wait(now, is_in_flight):
             return True
-        self._third_last, self._second_last, self._last = self._second_last, self._last, self.callers
-        self.callers, self.size, self._released_at = set(), 0, now
+        self._third_last = self._second_last
+        self._second_last = self._last
+        self._last = self.callers
+        self.callers = set()
+        self.size = 0
+        self._released_at = now
         return False
 
     def _should_wait(self, now: float, is_in_flight: bool) -> bool:
-        is_lone = len(self._last) <= 1 and len(self.callers | self._last) <= 1
-        limit = min(self._held_since, now) + MAX_HOLD_SECONDS * self.time_scale
-        if self.is_enabled and not is_lone and self.size < MAX_HELD_BYTES and now < limit:
-            until = limit if is_in_flight else self._collect_until(now)
-            if now < until:
-                self._held_since, self.due_at = min(self._held_since, now), min(until, limit)
-                self.shared_until = limit
+        """Start, extend or end the hold on the queued requests. Return whether they are held."""
+        is_lone_caller = len(self._last) <= 1 and len(self.callers | self._last) <= 1
+        held_since = min(self._held_since, now)
+        latest_release = held_since + MAX_HOLD_SECONDS * self.time_scale
+        may_hold = self.is_enabled and not is_lone_caller and self.size < MAX_HELD_BYTES and now < latest_release
+        if may_hold:
+            hold_until = latest_release
+            if not is_in_flight:
+                hold_until = self._collect_until(now)
+            if now < hold_until:
+                self._held_since = held_since
+                self.due_at = min(hold_until, latest_release)
+                self.shared_until = latest_release
                 return True
         self._stop_holding()
         return False
 
     def _collect_until(self, now: float) -> float:
         """Return when collecting ends unless more callers join, or ``now`` if it is over."""
-        if not self._initial_callers and not self._begin_collecting(now):
-            return now
+        if not self._initial_callers:  # collecting has not begun
+            is_worthwhile = self._begin_collecting(now)
+            if not is_worthwhile:
+                return now
         self._awaited -= self.callers
         if self._awaited and self.sibling is not None and len(self._awaited) <= len(self.sibling.callers):
             self._awaited.clear()  # each would otherwise wait for the callers that the other one holds
             self.sibling._awaited.clear()
-        gained = len(self.callers) - self._initial_callers
-        until = self._collect_deadline + gained * SECONDS_PER_CALLER * self.time_scale
-        missing = min(len(self._awaited), MAX_COLLECTED_CALLERS - len(self.callers))
-        if missing > 0 and now < until:
-            self.awaits_crowd = missing > CROWD
-            return until
-        if missing > 0 and gained < MIN_GAINED_CALLERS:
+        gained_callers = len(self.callers) - self._initial_callers
+        deadline = self._collect_deadline + gained_callers * SECONDS_PER_CALLER * self.time_scale
+        missing_callers = min(len(self._awaited), MAX_COLLECTED_CALLERS - len(self.callers))
+        if missing_callers > 0 and now < deadline:
+            self.awaits_crowd = missing_callers > CROWD
+            return deadline
+
+        # Collecting is over. Back off if it timed out with little gain, and otherwise recover (invariant 4).
+        if missing_callers > 0 and gained_callers < MIN_GAINED_CALLERS:
             self._backoff = min(2 * self._backoff + 1, MAX_BACKOFF_BATCHES)
             self._batches_to_skip = self._backoff // 2
         else:
@@ -106,26 +136,39 @@ class Collector:
         return now
 
     def _begin_collecting(self, now: float) -> bool:
-        """Return whether any caller of the last batch is worth waiting for."""
-        if self._batches_to_skip or now - self._released_at > 2 * MAX_HOLD_SECONDS * self.time_scale:
-            self._batches_to_skip = max(self._batches_to_skip - 1, 0)
+        """Choose which callers of the last batch to wait for, and how long. Return whether any is worth it."""
+        if self._batches_to_skip:
+            self._batches_to_skip -= 1
             return False
-        if self._held_since != FOREVER:  # the batch has only just completed
-            self._batch_seconds = now - self._released_at
-        seconds = max(min(self._batch_seconds / 2, MAX_COLLECT_SECONDS), MIN_COLLECT_SECONDS * self.time_scale)
-        self._collect_deadline, self._initial_callers = now + seconds, len(self.callers)
-        # One call from elsewhere must not slow down an otherwise lone caller.
-        earlier = self._second_last | self._third_last
-        self._awaited = (self._last if len(earlier) > 2 else self._last & earlier) - self.callers
+        since_last_batch = now - self._released_at
+        if since_last_batch > 2 * MAX_HOLD_SECONDS * self.time_scale:  # its callers would be back by now
+            return False
+        if self._held_since != FOREVER:  # requests were waiting for the batch, so it has only just completed
+            self._batch_seconds = since_last_batch
+        seconds = min(self._batch_seconds / 2, MAX_COLLECT_SECONDS)
+        seconds = max(seconds, MIN_COLLECT_SECONDS * self.time_scale)
+        self._collect_deadline = now + seconds
+        self._initial_callers = len(self.callers)
+
+        # One call from elsewhere must not slow down an otherwise lone caller. So if there have been few callers,
+        # only those that have called repeatedly are expected back.
+        earlier_callers = self._second_last | self._third_last
+        expected = self._last
+        if len(earlier_callers) <= 2:
+            expected = expected & earlier_callers
+        self._awaited = expected - self.callers
         return bool(self._awaited and self.callers)
 
     def _stop_holding(self) -> None:
         self._held_since = self.due_at = FOREVER
-        self._initial_callers, self.awaits_crowd = 0, False
+        self._initial_callers = 0
+        self.awaits_crowd = False
 
     def clear(self) -> None:
         """Forget the queued requests, which have been rejected."""
-        self.callers, self.size, self._last = set(), 0, set()
+        self.callers = set()
+        self.size = 0
+        self._last = set()
         self._stop_holding()
 
     def check(self) -> None:

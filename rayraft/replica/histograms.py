@@ -30,13 +30,15 @@ class LatencyHistogram:
 
 def quantile(counts: Sequence[int], share: float) -> float:
     """Estimate the ``share`` quantile in seconds from the bucket counts. Return NaN if they are all zero."""
-    rank = share * sum(counts)
-    below = 0.0
-    for bound, count in zip((*BUCKET_BOUNDS_SECONDS, BUCKET_BOUNDS_SECONDS[-1]), counts, strict=True):
+    rank = share * sum(counts)  # of the wanted duration, among those in the remaining buckets
+    # The overflow bucket has no upper bound, so its durations count as the highest bound.
+    upper_bounds = (*BUCKET_BOUNDS_SECONDS, BUCKET_BOUNDS_SECONDS[-1])
+    lower = 0.0
+    for upper, count in zip(upper_bounds, counts, strict=True):
         if count and rank <= count:
-            return below + (bound - below) * rank / count
+            return lower + (upper - lower) * rank / count  # interpolate within the bucket
         rank -= count
-        below = bound
+        lower = upper
     return nan
 
 
@@ -51,7 +53,9 @@ class ReplicaLatencies:
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
-        self.commit, self.sync, self.apply = LatencyHistogram(), LatencyHistogram(), LatencyHistogram()
+        self.commit = LatencyHistogram()
+        self.sync = LatencyHistogram()
+        self.apply = LatencyHistogram()
         # Proposals that are not applied yet, as (last index, time proposed, request count).
         self.in_flight_proposals: deque[tuple[int, float, int]] = deque()
 
@@ -59,10 +63,13 @@ class ReplicaLatencies:
         """Record that the entries up to ``index`` have been applied since time ``begin``."""
         now = self._clock()
         self.apply.add(now - begin)
-        waiting = self.in_flight_proposals
-        while waiting and waiting[0][0] <= index:
-            _, since, requests = waiting.popleft()
-            self.commit.add(now - since, requests)
+        proposals = self.in_flight_proposals
+        while proposals:
+            last_index, proposed_at, request_count = proposals[0]
+            if last_index > index:
+                break
+            proposals.popleft()
+            self.commit.add(now - proposed_at, request_count)
 
     def drop_in_flight(self) -> None:
         """Discard the in-flight requests."""

@@ -40,7 +40,10 @@ class LogTime:
         founded: int,
     ) -> None:
         """``clock`` is the node's monotonic clock, and ``time_of_day`` its wall clock. Both are in seconds."""
-        self._raft, self._machine, self._health, self._clock = raft, machine, health, clock
+        self._raft = raft
+        self._machine = machine
+        self._health = health
+        self._clock = clock
         # The bootstrap time (see `cluster_creation_time`), stored next to the time in each entry.
         self.bootstrap_time = founded
         self._wall_clock = time_of_day
@@ -54,7 +57,8 @@ class LogTime:
 
     def start(self) -> None:
         """Announce the latest rules, and let time run even on a leader that has no follower to send heartbeats to."""
-        self._raft.rules, self.has_work = LATEST_RULES, True
+        self._raft.rules = LATEST_RULES
+        self.has_work = True
 
     def _read_for_query(self) -> int:
         """Return the current log time on any node. This may run off the node thread."""
@@ -179,4 +183,6 @@ class LogTime:
     def on_heartbeat(self, time: int) -> None:
         """Adopt the time from the leader's heartbeat, if this log is known to be a prefix of the leader's."""
         if self._raft.log.last_term() == self._raft.term:
-            self._term, self._base_log_time, self._base_local_time = self._raft.term, time, self._clock()
+            self._term = self._raft.term
+            self._base_log_time = time
+            self._base_local_time = self._clock()

@@ -63,18 +63,16 @@ class Proposer:
     def may_propose(self) -> bool:
         """Whether this node can append to the log now."""
         leading = self._raft.leading
-        return leading is not None and not (
-            leading.uncommitted_window.full or self._health.halted is not None or self.must_hold_requests()
-        )
+        if leading is None or leading.uncommitted_window.full or self._health.halted is not None:
+            return False
+        return not self.must_hold_requests()
 
     def may_propose_digest(self) -> bool:
         """Like `may_propose`, but also before a planned stop, whose snapshots must be verified."""
         leading = self._raft.leading
-        return leading is not None and not (
-            leading.uncommitted_window.full
-            or self._health.halted is not None
-            or self.must_hold_requests(for_stop=False)
-        )
+        if leading is None or leading.uncommitted_window.full or self._health.halted is not None:
+            return False
+        return not self.must_hold_requests(for_stop=False)
 
     def must_hold_requests(self, *, for_stop: bool = True) -> bool:
         """Return whether requests must wait.
@@ -85,50 +83,61 @@ class Proposer:
         unpickle. After a release, the archive must stay complete until the group has shut down. Unpickling an
         argument runs user code, which must wait for a slow query. No command may follow the snapshot for a stop.
         """
-        leading, log = self._raft.leading, self._raft.log
-        return leading is not None and (
-            log.applied < leading.noop_index
+        leading = self._raft.leading
+        if leading is None:
+            return False
+        log = self._raft.log
+        return (
+            log.applied < leading.noop_index  # a new leader
             or leading.transfer is not None
-            or log.applied < self._last_class_upgrade_index <= log.last
+            or log.applied < self._last_class_upgrade_index <= log.last  # a class upgrade is in flight
             or (self._archiving.is_draining and not self._archiving.release_awaits_verdict)
-            or self._apply_pause.query is not None
+            or self._apply_pause.query is not None  # a slow query is running
             or (self._planned_snapshots.holds_commands and for_stop)
         )
 
     def propose_requests(self) -> None:
-        """Propose the queued requests."""
+        """Admit the queued requests, and propose them together. Large ones go to the `Fragmenter` instead."""
         leading = self._raft.leading
         if leading is None or not self.may_propose:
             self._hold_or_reject_requests()
             return
-        requests, self.queued_requests = self.queued_requests, []
-        if self._waiters.methods:
+        requests = self.queued_requests
+        self.queued_requests = []
+        if self._waiters.methods:  # some callers wait for a guard, and take turns
             requests = self._turn_order.arrange(requests, self._raft.now)
+
         admitted: list[bytes] = []
-        large = self._fragmenter
-        defers_keys = not self._machine.sessions.rules and self._log_time.are_rules_unknown()
-        for taken, (request, answer) in enumerate(requests, 1):
-            if (large.queue and not large.has_room_for(request)) or (defers_keys and _has_idempotency_key(request)):
+        fragmenter = self._fragmenter
+        must_defer_keys = not self._machine.sessions.rules and self._log_time.are_rules_unknown()
+        for taken_count, (request, answer) in enumerate(requests, 1):
+            lacks_room = fragmenter.queue and not fragmenter.has_room_for(request)
+            if lacks_room or (must_defer_keys and _has_idempotency_key(request)):
                 answer(reply(Status.BUSY))
                 continue
-            for entering in self._admission.admit(request, answer):
-                size = len(entering)
-                if (large.queue or size > large.max_whole_bytes or size > large.window_bytes) and large.take(entering):
-                    continue
-                admitted.append(
-                    self._machine.reject_unloadable_calls(entering) if PICKLE_PREFIX in entering else entering
-                )
-            if self._machine.upgrade_proposed:
-                self.queued_requests = requests[taken:]
+            for next_request in self._admission.admit(request, answer):
+                size = len(next_request)
+                if fragmenter.queue or size > fragmenter.max_whole_bytes or size > fragmenter.window_bytes:
+                    is_taken = fragmenter.take(next_request)  # if it is large, or must stay behind a large one
+                    if is_taken:
+                        continue
+                if PICKLE_PREFIX in next_request:
+                    next_request = self._machine.reject_unloadable_calls(next_request)
+                admitted.append(next_request)
+            if self._machine.upgrade_proposed:  # the rest must wait for the new class (invariant 2)
+                self.queued_requests = requests[taken_count:]
                 break
-        if admitted:
-            if self._waiters.methods:
-                admitted = self._turn_order.hold_back(admitted)
-            leading.propose(self.batch_requests(admitted))
-            self.last_batch_index = self._raft.log.last
-            self._latencies.in_flight_proposals.append((self.last_batch_index, self._clock(), len(admitted)))
-            if self._machine.upgrade_proposed:
-                self._machine.upgrade_proposed, self._last_class_upgrade_index = False, self._raft.log.last
+        if not admitted:
+            return
+
+        if self._waiters.methods:
+            admitted = self._turn_order.hold_back(admitted)
+        leading.propose(self.batch_requests(admitted))
+        self.last_batch_index = self._raft.log.last
+        self._latencies.in_flight_proposals.append((self.last_batch_index, self._clock(), len(admitted)))
+        if self._machine.upgrade_proposed:
+            self._machine.upgrade_proposed = False
+            self._last_class_upgrade_index = self._raft.log.last
 
     def propose_fragments(self) -> None:
         """Propose as much of the large requests as flow control allows."""
@@ -136,10 +145,12 @@ class Proposer:
         while self._fragmenter.is_ready and self.may_propose:
             requests = self._fragmenter.next_requests()
             index = self._raft.propose(self.batch_requests(requests))
-            if isinstance(requests, list) or requests.is_last:
+            completes_request = isinstance(requests, list) or requests.is_last  # a list holds a whole request
+            if completes_request:
                 self._latencies.in_flight_proposals.append((index, self._clock(), 1))
                 if self._machine.upgrade_proposed:
-                    self._machine.upgrade_proposed, self._last_class_upgrade_index = False, index
+                    self._machine.upgrade_proposed = False
+                    self._last_class_upgrade_index = index
 
     def batch_requests(self, requests: list[bytes] | Fragment) -> list[bytes]:
         """Pack the requests into as few entries as the size limit allows, and return the data of each entry."""
@@ -154,18 +165,21 @@ class Proposer:
         return [encode_trimmed_batch(replace(batch, requests=part)) for part in _split_by_size(requests, max_bytes)]
 
     def _hold_or_reject_requests(self) -> None:
+        """Handle the queued requests when this node cannot propose: keep them, or tell their callers why not."""
         if self.must_hold_requests():
             return
+        halt = self._health.halted
         if self._raft.leading is None:
-            self._raft.wake()
+            self._raft.wake()  # an idle follower may not have noticed that its leader is gone
             refusal = not_leader_reply(self._raft.leader, self._raft.term)
-        elif self._health.halted is not None and self._health.halted.reason in (HaltReason.STUCK, HaltReason.REFUSED):
+        elif halt is not None and halt.reason in (HaltReason.STUCK, HaltReason.REFUSED):  # these need an operator
             refusal = self._health.rejection_reply()
         else:
             refusal = reply(Status.BUSY)
         self.reject_all(refusal)
 
     def reject_all(self, data: bytes) -> None:
+        """Reply with ``data`` to every request that has not been admitted yet."""
         requests = self._turn_order.take_delayed() + self.queued_requests
         self.queued_requests = []
         self.collector.clear()

@@ -76,6 +76,9 @@ from rayraft.storage.crash_marker import CrashMarker
 from rayraft.storage.guards.identity import cluster_creation_time
 from rayraft.storage.protocol import BackgroundSyncStore, LogStore, SnapshotStore
 
+BACKGROUND_POLL_SECONDS = 0.02  # how often a node checks on a digest or a snapshot that is in progress
+WATCHDOG_WINDOW_ELECTION_TIMEOUTS = 10  # the period over which a leader counts its slow turns
+
 
 class Transport(Protocol):
     def send(self, messages: list[AnyMessage]) -> None:
@@ -129,31 +132,61 @@ class Replica:
         node's identity. With ``fork_queries``, slow or large queries run in forked children. Without ``disk``, the rows
         of DiskDicts stay in memory. ``background_store`` is ``store`` again; without it, every sync is inline.
         """
+        raft = Raft(config.raft, store, rng, now)
+        turn_clock = TurnClock(clock, now)
+        health = StateHealth(raft.id)
+        counters = Counters()
+        pause = ApplyPause(raft)
+        admission = Admission(machine.sessions)
+        send = transport.send
+
         self.config = config
-        self.raft = raft = Raft(config.raft, store, rng, now)
+        self.raft = raft
         self.machine = machine
         self.transport = transport
         self.clock = clock
-        self._turn_clock = turn_clock = TurnClock(clock, now)
-        self._health = health = StateHealth(raft.id)
-        self.counters = counters = Counters()
+        self.counters = counters
         self.latencies = ReplicaLatencies(clock)
-        self._store, self.disk = store, disk
-        self._was_leader = False
+        self.disk = disk
+        self.apply_pause = pause
+        self.admission = admission
+        self._turn_clock = turn_clock
+        self._health = health
+        self._store = store
+        self._was_leader = False  # at the end of the last turn
 
-        self.apply_pause = pause = ApplyPause(raft)
-        self.admission = admission = Admission(machine.sessions)
-        self.snapshot_sender = sender = SnapshotSender(snapshots, bytes_per_second=config.snapshot_bytes_per_second)
-        reader, send = digester or InlineReader(), transport.send
-        self.divergence_check = check = DivergenceCheck(
-            config, raft, machine, store, snapshots, reader, health, pause, counters, send, self.halt, on_divergence
+        # Applying entries, and checking the resulting state.
+        state_reader = digester or InlineReader()
+        crash_marker = deaths or CrashMarker()
+        self.divergence_check = DivergenceCheck(
+            config,
+            raft,
+            machine,
+            store,
+            snapshots,
+            state_reader,
+            health,
+            pause,
+            counters,
+            send,
+            self.halt,
+            on_divergence,
         )
-        marker = deaths or CrashMarker()
-        self._replay_check = replay_check = ReplayCheck(config.replay_check, raft, machine, marker)
-        self._keepalive = keepalive = Keepalive(raft, clock, send, has_thread=fork_queries)
-        self.applier = applying = EntryApplier(
-            raft.log, machine, marker, health, check, replay_check, self.halt, keepalive
+        self._replay_check = ReplayCheck(config.replay_check, raft, machine, crash_marker)
+        self._keepalive = Keepalive(raft, clock, send, has_thread=fork_queries)
+        self.applier = EntryApplier(
+            raft.log,
+            machine,
+            crash_marker,
+            health,
+            self.divergence_check,
+            self._replay_check,
+            self.halt,
+            self._keepalive,
         )
+
+        # Snapshots, and the recovery of a halted node.
+        self.snapshot_sender = SnapshotSender(snapshots, bytes_per_second=config.snapshot_bytes_per_second)
         self.compaction = Compaction(
             config,
             raft,
@@ -163,24 +196,26 @@ class Replica:
             snapshotter,
             health,
             pause,
-            applying,
-            check,
-            sender,
+            self.applier,
+            self.divergence_check,
+            self.snapshot_sender,
             admission,
             counters,
             disk,
         )
-        self.planned_snapshots = PlannedSnapshots(config, raft, store, self.compaction, check, replay_check, health)
+        self.planned_snapshots = PlannedSnapshots(
+            config, raft, store, self.compaction, self.divergence_check, self._replay_check, health
+        )
         self._snapshot_exchange = SnapshotExchange(
-            raft, sender, self.compaction, store, snapshots, health, counters, send
+            raft, self.snapshot_sender, self.compaction, store, snapshots, health, counters, send
         )
-        self._recovery = HaltedNodeRecovery(raft, health, applying, self.compaction, send)
-        self._admin_handler = AdminRequestHandler(raft, applying, health)
+        self._recovery = HaltedNodeRecovery(raft, health, self.applier, self.compaction, send)
 
-        self.log_time = raft.log_time = LogTime(
-            raft, machine, health, clock, wall_clock, cluster_creation_time(cluster_id)
-        )
-        self.fragmenter = Fragmenter(raft, machine, self.log_time, keepalive)
+        # What a leader logs besides ordinary commands.
+        self._admin_handler = AdminRequestHandler(raft, self.applier, health)
+        self.log_time = LogTime(raft, machine, health, clock, wall_clock, cluster_creation_time(cluster_id))
+        raft.log_time = self.log_time
+        self.fragmenter = Fragmenter(raft, machine, self.log_time, self._keepalive)
         self.archiving = Archiving(
             raft,
             machine,
@@ -197,8 +232,10 @@ class Replica:
         )
         self.liveness = Liveness(config.silence)
         self._scheduled_call_proposer = ScheduledCallProposer(
-            raft, machine, turn_clock, self.log_time, self.liveness, replay_check
+            raft, machine, turn_clock, self.log_time, self.liveness, self._replay_check
         )
+
+        # Clients' queries, commands and watches.
         self._query_stalls = QueryStalls(raft, turn_clock, send)
         self.query_runner = QueryRunner(
             raft, machine, turn_clock, health, pause, self._query_stalls, forks=fork_queries
@@ -216,29 +253,33 @@ class Replica:
             admission,
             self.fragmenter,
             self.log_time,
-            replay_check,
+            self._replay_check,
             self.archiving,
             self.planned_snapshots,
             self.latencies,
             self.waiters,
             self._turn_order,
         )
-        self.command_collector, self.read_collector = self.proposer.collector, self._read_handler.collector
-        self.command_collector.sibling, self.read_collector.sibling = self.read_collector, self.command_collector
+        self.command_collector = self.proposer.collector
+        self.read_collector = self._read_handler.collector
+        self.command_collector.sibling = self.read_collector
+        self.read_collector.sibling = self.command_collector
         self._watch_handler = WatchHandler(
             raft, machine, turn_clock, self.query_runner, self._scheduled_call_proposer, self.liveness, cluster_id
         )
+
+        # Syncing the log, and noticing when this node is slow.
         self._tracing = Tracing(raft, store, clock, send)
         self.sync_policy = SyncPolicy()
-        self._background_sync = (
-            None
-            if background_store is None
-            else BackgroundSync(
+        self._background_sync: BackgroundSync | None = None
+        if background_store is not None:
+            self._background_sync = BackgroundSync(
                 raft, background_store, clock, self._tracing, self.sync_policy, self.latencies.sync, send
             )
-        )
         timeout = config.raft.election_timeout
-        self._watchdog = SlowLeaderWatchdog(slow=config.slow_turn * timeout, window=10 * timeout)
+        self._watchdog = SlowLeaderWatchdog(
+            slow=config.slow_turn * timeout, window=WATCHDOG_WINDOW_ELECTION_TIMEOUTS * timeout
+        )
         self._stall_monitor = StallMonitor(
             self._watchdog,
             timeout,
@@ -247,11 +288,13 @@ class Replica:
             turn_clock,
             self._background_sync,
             self.fragmenter,
-            keepalive,
-            sender,
+            self._keepalive,
+            self.snapshot_sender,
             disk,
             counters,
         )
+
+        # Messages from other nodes. Those without a handler go to the Raft core.
         self.extension_handlers: dict[str, Callable[[Extension], None]] = {}  # by kind
         self._message_handlers: dict[type, Callable[[Any], None]] = {
             Extension: self._on_extension,
@@ -270,10 +313,12 @@ class Replica:
     @property
     def next_deadline(self) -> float:
         """Return when the next `turn` is due if there is no input, on the clock that `turn` uses."""
-        raft, leading, compaction = self.raft, self.raft.leading, self.compaction
-        deadline = raft.next_deadline if leading is None else leading.next_deadline
+        raft = self.raft
+        leading = raft.leading
+        this_turn = self._turn_clock.turn_start  # as a deadline, it means at once
+        raft_deadline = raft.next_deadline if leading is None else leading.next_deadline
         deadline = min(
-            deadline,
+            raft_deadline,
             self._scheduled_call_proposer.next_proposal_at,
             self._watch_handler.next_expiry,
             self.waiters.next_due,
@@ -282,20 +327,30 @@ class Replica:
             self.command_collector.due_at,
             self.read_collector.due_at,
         )
-        compares = self.divergence_check.digester.busy or raft.apply_limit < UNBOUNDED_INDEX
-        if compares or (compaction.has_work and compaction.busy) or self.snapshot_sender.transfers_by_follower:
-            deadline = min(deadline, self._turn_clock.turn_start + 0.02, self.snapshot_sender.next_chunk_due_at)
+        has_background_work = (
+            self.divergence_check.digester.busy
+            or raft.apply_limit < UNBOUNDED_INDEX  # applying waits for a digest or another reader of the state
+            or (self.compaction.has_work and self.compaction.busy)
+            or self.snapshot_sender.transfers_by_follower
+        )
+        if has_background_work:
+            deadline = min(deadline, this_turn + BACKGROUND_POLL_SECONDS, self.snapshot_sender.next_chunk_due_at)
         if self.query_runner.deferred_queries:
             deadline = min(deadline, self.query_runner.next_due)
         if self.fragmenter.queue and self.fragmenter.is_ready and self.proposer.may_propose:
-            return self._turn_clock.turn_start
+            return this_turn  # the next fragment of a large request can be proposed
         halt = self._health.halted
-        behind = halt is not None and halt.reason is HaltReason.BEHIND and not self.apply_pause.readers
-        return self._turn_clock.turn_start if behind else deadline
+        if halt is not None and halt.reason is HaltReason.BEHIND and not self.apply_pause.readers:
+            return this_turn  # a rebuilt state catches up by one batch of entries per turn
+        return deadline
 
     def status(self) -> ReplicaStatus:
-        raft, stuck = self.raft, self.stuck
-        hold = raft.log.repairs.holds.get(raft.log.commit) if raft.log.commit <= raft.log.durable_index else None
+        """Return this node's state as operators and the supervisor see it."""
+        raft = self.raft
+        stuck = self.stuck
+        hold = None  # an operator's hold on an entry, if that is the last thing that was committed
+        if raft.log.commit <= raft.log.durable_index:
+            hold = raft.log.repairs.holds.get(raft.log.commit)
         self.counters.commits = tuple(self.latencies.commit.counts)
         return ReplicaStatus(
             role=raft.role.value,
@@ -348,15 +403,21 @@ class Replica:
     @property
     def is_settled(self) -> bool:
         """Whether this node is healthy and has no work that a leadership transfer would interrupt or wait for."""
+        if self._health.halted is not None:
+            return False
         is_busy = (
-            self.snapshot_sender.transfers_by_follower or self._admin_handler.pending_requests or self.fragmenter.queue
+            self.snapshot_sender.transfers_by_follower
+            or self._admin_handler.pending_requests
+            or self.fragmenter.queue
+            or self.apply_pause.readers
         )
         is_stopping = self.archiving.is_draining or self.planned_snapshots.holds_commands
-        return self._health.halted is None and not (is_busy or self.apply_pause.readers or is_stopping)
+        return not (is_busy or is_stopping)
 
     def enable_latency_sampling(self, every_s: float) -> None:
         """Trace one request every ``every_s`` seconds while leading, for the latency spans in the status."""
-        self._tracing.sample_interval, self._tracing.next_sample_at = every_s, 0.0
+        self._tracing.sample_interval = every_s
+        self._tracing.next_sample_at = 0.0
 
     def set_group_commit(self, is_enabled: bool) -> None:
         """Set whether the leader holds requests for those of other callers (`rayraft.replica.group_commit`)."""
@@ -386,36 +447,42 @@ class Replica:
 
         With a ``link``, a large chunk of a reply is `rayraft.util.buffers.Unjoined`.
         """
-        if is_chunk_request(queries):
+        if is_chunk_request(queries):  # for the next part of an earlier query's large reply
             self.query_runner.fetch(queries, answer, is_over_link=link is not None)
         elif self._read_handler.can_serve_now(queries, max(self._turn_clock.turn_start, self.clock())):
             self._read_handler.run(queries, answer)
-        elif queries[:1] == ENVELOPE_PREFIX:
+        elif queries[:1] == ENVELOPE_PREFIX:  # the reply must wait for the archive
             self._accept_archived_call(queries, answer)
         else:
             self._read_handler.submit(queries, answer, link)
 
     def _accept_archived_call(self, envelope: bytes, answer: ReplyCallback, link: object = None) -> None:
         """Accept a call whose reply waits for the archive (`rayraft.machine.wire.archived_calls`)."""
-        kind, call = int.from_bytes(envelope[1:2], "big"), envelope[2:]
+        # The envelope is a one-byte prefix, a one-byte `ArchivedCall`, and an ordinary encoded call.
+        kind = int.from_bytes(envelope[1:2], "big")
+        call = envelope[2:]
         if self._health.halted is not None:
             answer(self._health.rejection_reply())
-        elif kind == ArchivedCall.RELEASE:
-            self.archiving.release(answer)
-        elif (hold := self.archiving.hold_reply(answer)) is None:
             return
-        elif kind == ArchivedCall.COMMAND:
-            self.submit(call, hold)
+        if kind == ArchivedCall.RELEASE:
+            self.archiving.release(answer)
+            return
+        answer_once_archived = self.archiving.hold_reply(answer)
+        if answer_once_archived is None:  # the call was rejected, and has its reply
+            return
+        if kind == ArchivedCall.COMMAND:
+            self.submit(call, answer_once_archived)
         elif kind == ArchivedCall.POLL:
-            self.watch(call, hold, link)
+            self.watch(call, answer_once_archived, link)
         else:
-            self.query(call, hold)
+            self.query(call, answer_once_archived)
 
     def watch(self, poll: bytes, answer: ReplyCallback, link: object = None) -> None:
-        """Accept a client's encoded long poll for events. ``link`` identifies its connection for
-        `drop_polls_for_link`.
+        """Accept a client's encoded long poll for events. Only a leader that serves clients holds one.
+
+        ``link`` identifies the poll's connection for `drop_polls_for_link`.
         """
-        if poll[:1] == ENVELOPE_PREFIX:
+        if poll[:1] == ENVELOPE_PREFIX:  # the reply must wait for the archive
             self._accept_archived_call(poll, answer, link)
         elif self.proposer.must_hold_requests():
             answer(reply(Status.BUSY))
@@ -425,17 +492,19 @@ class Replica:
             answer(self._health.rejection_reply())
         elif self.machine.archive.fenced:
             answer(self.archiving.fenced_reply())
-        elif poll[:1] == WAIT_POLL_PREFIX:
+        elif poll[:1] == WAIT_POLL_PREFIX:  # it waits for a guard (``when=``), not for events
             self.waiters.subscribe(poll, answer, link)
         else:
             self._watch_handler.subscribe(poll, answer, link)
 
     def watch_without_waiting(self, poll: bytes, answer: ReplyCallback) -> None:
         """Like `watch`, but reply BUSY if there are no events yet and no lease is due for renewal."""
-        self.watch(poll, answer, token := object())
-        self.waiters.release_polls(token)
-        for watcher in self._watch_handler.drop_polls_for_link(token):
-            if not self._watch_handler.renew_lease_if_due(watcher):
+        link = object()  # only this poll has it, so it can be withdrawn if it gets no reply at once
+        self.watch(poll, answer, link)
+        self.waiters.release_polls(link)
+        for watcher in self._watch_handler.drop_polls_for_link(link):
+            is_answered = self._watch_handler.renew_lease_if_due(watcher)
+            if not is_answered:
                 answer(reply(Status.BUSY))
 
     def drop_polls_for_link(self, link: object) -> None:
@@ -472,7 +541,8 @@ class Replica:
 
     def receive(self, message: AnyMessage) -> None:
         """Process a message from another node. Most messages go to the Raft core."""
-        self._message_handlers.get(type(message), self.raft.step)(message)
+        handler = self._message_handlers.get(type(message), self.raft.step)
+        handler(message)
 
     def on_partial_message(self, node: NodeId) -> None:
         """Record that part of a message has arrived from ``node``. Its heartbeats are queued behind the rest."""
@@ -480,14 +550,16 @@ class Replica:
             self._keepalive.on_leader_sending()
 
     def _on_first_append(self, message: AppendEntries) -> None:
+        """Tell the replay check how far a current leader has committed. Later appends go straight to the core."""
         if message.term >= self.raft.term:
             self._replay_check.on_leader_contact(message.term, message.commit)
             del self._message_handlers[AppendEntries]
         self.raft.step(message)
 
     def _on_extension(self, message: Extension) -> None:
-        if (handle := self.extension_handlers.get(message.kind)) is not None:
-            handle(message)
+        handler = self.extension_handlers.get(message.kind)
+        if handler is not None:
+            handler(message)
 
     def _on_state_digest(self, message: StateDigest) -> None:
         if message.index == STALL_REPORT_INDEX:
@@ -499,7 +571,12 @@ class Replica:
 
     def turn(self, now: float) -> None:
         """Run one event-loop iteration: propose, write, send, apply and reply. Raise DiskFailed if the disk fails."""
-        raft, proposer, due_calls, clock = self.raft, self.proposer, self._scheduled_call_proposer, self._turn_clock
+        raft = self.raft
+        proposer = self.proposer
+        scheduled_calls = self._scheduled_call_proposer
+        clock = self._turn_clock
+
+        # Advance time, which never moves backward.
         if now > clock.turn_start:
             clock.turn_start = now
         raft.tick(clock.turn_start)
@@ -507,77 +584,90 @@ class Replica:
             self._stall_monitor.poll_background_sync()
         if now >= self.planned_snapshots.next_tick:
             self.planned_snapshots.tick()
-        due_calls.next_proposal_at = FOREVER  # a leader has a turn at every heartbeat anyway
-        if (
-            raft.leading is not None
-            and (due_calls.timers.pending_calls or self.log_time.has_work)
-            and proposer.may_propose
-        ):
-            due_calls.propose()
-        if self._replay_check.report_due_at <= now and proposer.may_propose and self._replay_check.take_due_report():
-            raft.propose(proposer.batch_requests([]))
+
+        # Propose the leader's own entries: due timers, the outcomes of commands, and fragments of large requests.
+        scheduled_calls.next_proposal_at = FOREVER  # a leader has a turn at every heartbeat anyway
+        if raft.leading is not None:
+            has_timed_work = scheduled_calls.timers.pending_calls or self.log_time.has_work
+            if has_timed_work and proposer.may_propose:
+                scheduled_calls.propose()
+        if self._replay_check.report_due_at <= now and proposer.may_propose:
+            must_report = self._replay_check.take_due_report()
+            if must_report:
+                raft.propose(proposer.batch_requests([]))  # even an empty batch carries the outcomes
         if self.fragmenter.queue or self.fragmenter.window.in_flight:
             proposer.propose_fragments()
+
         self._process_pending_work()
         self._housekeeping()
         if self._keepalive.has_run:
             self._keepalive.end_turn(clock.turn_start)
 
     def _process_pending_work(self) -> None:
-        """Process all pending requests, queries and messages."""
-        proposer, reading, more = self.proposer, self._read_handler, True
-        while more or proposer.queued_requests or reading.new_reads:
-            if proposer.queued_requests and not self.command_collector.holds(
-                self.clock(), proposer.last_batch_index > self.raft.log.applied
-            ):
-                proposer.propose_requests()
-            if reading.new_reads:
-                reading.start_new_reads()
+        """Pass the queued requests and reads to the core, and carry out each `Ready` until it has no more."""
+        proposer = self.proposer
+        read_handler = self._read_handler
+        core_has_work = True
+        while core_has_work or proposer.queued_requests or read_handler.new_reads:
+            if proposer.queued_requests:
+                is_batch_in_flight = proposer.last_batch_index > self.raft.log.applied
+                if not self.command_collector.holds(self.clock(), is_batch_in_flight):
+                    proposer.propose_requests()
+            if read_handler.new_reads:
+                read_handler.start_new_reads()
             ready = self.raft.ready()
             if ready is None:
                 return
-            usual = ready.snapshot is None and not self._tracing.active
-            more = self._process_ready(ready, self._store) if usual else self._process_ready_slow_path(ready)
+            if ready.snapshot is None and not self._tracing.active:
+                core_has_work = self._process_ready(ready, self._store)
+            else:
+                core_has_work = self._process_ready_slow_path(ready)
 
     def _process_ready(self, ready: Ready, store: LogStore | Tracing) -> bool:
-        """Carry out ``ready`` in order. Return whether the core has more work."""
-        if ready.messages:
+        """Carry out ``ready`` in order: send, write, sync, apply and serve reads. Return whether the core has more."""
+        if ready.messages:  # these do not depend on the write, so they travel while it is in progress
             self._send(ready.messages)
         if ready.hard_state is not None or ready.entries:
             store.write(ready.hard_state, ready.entries)
+
+        # A sync that is likely to be slow runs in the background. Starting it takes the sync out of ``ready``.
         if ready.must_sync and ready.may_defer_sync and self._background_sync is not None:
-            size = 0
+            written_bytes = 0
             for entry in ready.entries:
-                size += len(entry.data)
-            if size >= LARGE_WRITE_BYTES or self.sync_policy.prefers_background:
+                written_bytes += len(entry.data)
+            if written_bytes >= LARGE_WRITE_BYTES or self.sync_policy.prefers_background:
                 self._background_sync.start(ready)
                 self.counters.syncs += 1
         if ready.must_sync:
-            begin = self.clock()
+            sync_began = self.clock()
 
-            def synced() -> None:
-                self.latencies.sync.add(seconds := self.clock() - begin)
-                if ready.messages_after:
+            def on_synced() -> None:
+                seconds = self.clock() - sync_began
+                self.latencies.sync.add(seconds)
+                if ready.messages_after:  # these promise that the write is durable (invariant 1)
                     self._send(ready.messages_after)
-                if seconds > SLOW_SYNC_SECONDS or self.sync_policy.score:
+                if seconds > SLOW_SYNC_SECONDS or self.sync_policy.score:  # this sync or a recent one was slow
                     self.sync_policy.record(seconds)
                     self._stall_monitor.record_sync_wait(seconds)
 
-            store.sync(synced)
+            store.sync(on_synced)
             self.counters.syncs += 1
         elif ready.messages_after:
             self._send(ready.messages_after)
+
         if ready.committed:
             self._apply(ready.committed)
-        more = self.raft.advance(ready)
+        core_has_work = self.raft.advance(ready)
+
         self._read_handler.confirmed_reads += ready.reads
         if self._read_handler.confirmed_reads:
             self._read_handler.serve_confirmed()
         if ready.refused_reads:
             self._read_handler.reject_reads(ready.refused_reads)
-        return more
+        return core_has_work
 
     def _send(self, messages: list[AnyMessage]) -> None:
+        """Send the core's messages. Its `InstallSnapshot` has no data, and starts a transfer in chunks instead."""
         if InstallSnapshot in map(type, messages):
             messages = self._snapshot_exchange.start_requested_transfers(messages)
         if messages:
@@ -585,23 +675,25 @@ class Replica:
 
     def _apply(self, entries: list[Entry]) -> None:
         """Apply committed entries and reply to their callers."""
-        begin, replay_seconds = self.clock(), 0.0
+        began = self.clock()
+        replay_seconds = 0.0  # how long a restart would take to apply them again; measured only for a state on disk
         for entry in entries:
             if self.disk is not None and self.disk.has_rows:
                 replies, seconds = apply_and_time(self.applier.apply, entry)
                 replay_seconds += seconds
             else:
                 replies = self.applier.apply(entry)
-            if self.admission.reply_callbacks:
+            if self.admission.reply_callbacks:  # a follower has no callers
                 for key, data in replies:
                     self.admission.deliver_reply(key, data)
             self.counters.requests += len(replies)
         self.counters.entries += len(entries)
         if self._watch_handler.waiting_polls:
             self._watch_handler.publish()
-        self.latencies.on_applied(entries[-1].index, begin)
+        last_index = entries[-1].index
+        self.latencies.on_applied(last_index, began)
         self.compaction.on_applied(entries, replay_seconds)
-        self._throttle(entries[-1].index)
+        self._throttle(last_index)
 
     # --- slow paths ---------------------------------------------------------------------------------------------------
 
@@ -622,8 +714,10 @@ class Replica:
         """Resume with a state rebuilt from a verified snapshot at ``index`` and the entries after it."""
         self.divergence_check.reset(index)
         self.compaction.on_state_replaced(index)
-        if self._health.halted is not None:
-            self.counters.rebuilt += not self._health.halted.keeps_existing_state
+        halt = self._health.halted
+        if halt is not None:
+            if not halt.keeps_existing_state:
+                self.counters.rebuilt += 1
             self._health.halted = None
 
     # --- housekeeping -------------------------------------------------------------------------------------------------
@@ -633,57 +727,100 @@ class Replica:
 
         Idle components are not called at all, because each call costs about 0.1% of a command's latency.
         """
-        raft, check, compaction = self.raft, self.divergence_check, self.compaction
-        if self.apply_pause.readers and self.apply_pause.resume_if_readers_done(check.apply_limit):
-            self._read_handler.serve_confirmed()
-            self._throttle(raft.log.applied)
-            self._process_pending_work()
+        raft = self.raft
+        divergence_check = self.divergence_check
+        compaction = self.compaction
+        turn_clock = self._turn_clock
+
+        # Resume applying once nothing reads the state in the background, and continue the slow queries.
+        if self.apply_pause.readers:
+            has_resumed = self.apply_pause.resume_if_readers_done(divergence_check.apply_limit)
+            if has_resumed:
+                self._read_handler.serve_confirmed()
+                self._throttle(raft.log.applied)
+                self._process_pending_work()
         if self.query_runner.deferred_queries:
             self.query_runner.advance()
-        compares = (
-            check.has_work
-            or raft.log.applied >= check.next_check_index
-            or self._turn_clock.turn_start >= check.next_check_time
+
+        # Compare the replicas' states.
+        is_comparing = (
+            divergence_check.has_work
+            or raft.log.applied >= divergence_check.next_check_index
+            or turn_clock.turn_start >= divergence_check.next_check_time
+            or (compaction.has_work and compaction.unverified_snapshot_index > 0)
         )
-        compares = compares or (compaction.has_work and compaction.unverified_snapshot_index > 0)
-        if compares:
-            check.compare()
-            unverified = max(compaction.unverified_snapshot_index, self.planned_snapshots.index_to_verify)
-            if self.proposer.may_propose_digest() and check.propose(unverified):
-                self._process_pending_work()
+        if is_comparing:
+            self._compare_states()
+
+        # React to what the applied entries and the messages have changed.
         if self._admin_handler.pending_requests:
             self._admin_handler.reply_to_finished()
-        if (raft.leading is not None) is not self._was_leader:
+        is_leader = raft.leading is not None
+        if is_leader != self._was_leader:
             self._on_role_change()
         if self.machine.archive.attachment is not self.archiving.attachment:
-            self.archiving.on_attachment_changed()
-            if self.machine.archive.fenced:
-                self._watch_handler.reject_all(self.archiving.fenced_reply())
-                self.waiters.reject_all(self.archiving.fenced_reply())
-        if compares:
-            check.send_digest()
-        if (halt := self._health.halted) is not None:
-            self._throttle(raft.log.applied)
-            if not self.apply_pause.readers and self._recovery.advance(halt):
-                self.on_state_replaced(
-                    check.verified_index if halt.rebuild_snapshot is None else halt.rebuild_snapshot.index
-                )
-        if (compaction.has_work or self.snapshot_sender.transfers_by_follower) and self.applier.may_snapshot:
+            self._on_archive_change()
+        if is_comparing:
+            divergence_check.send_digest()
+        if self._health.halted is not None:
+            self._recover(self._health.halted)
+
+        # Take and send snapshots.
+        has_snapshot_work = compaction.has_work or self.snapshot_sender.transfers_by_follower
+        if has_snapshot_work and self.applier.may_snapshot:
             compaction.compact_if_due()
         if self.snapshot_sender.transfers_by_follower:
-            self._snapshot_exchange.send_chunks(self._turn_clock.turn_start)
+            self._snapshot_exchange.send_chunks(turn_clock.turn_start)
+
+        # Serve the callers that wait for a guard or for events.
         if self.waiters.clients:
             self.waiters.advance()
-        while self._turn_order.delayed and self._turn_order.has_due_request(raft.now):
+        if self._turn_order.delayed:
+            self._submit_delayed_requests()
+        if self._watch_handler.next_expiry <= turn_clock.turn_start:
+            self._watch_handler.expire_polls(turn_clock.turn_start)
+
+        turn_seconds = self.clock() - turn_clock.turn_start
+        if turn_seconds > self._watchdog.slow_turn_seconds or self._watchdog.slow_turns:
+            self._stall_monitor.end_turn(was_leader=self._was_leader)
+
+    def _compare_states(self) -> None:
+        """Collect this node's digest. On the leader, also log the next digest point or verdict if one is due."""
+        self.divergence_check.compare()
+        unverified_index = max(self.compaction.unverified_snapshot_index, self.planned_snapshots.index_to_verify)
+        if self.proposer.may_propose_digest():
+            has_proposed = self.divergence_check.propose(unverified_index)
+            if has_proposed:
+                self._process_pending_work()
+
+    def _on_archive_change(self) -> None:
+        """Follow the log's new archive attachment. A fenced group applies no more commands, so nobody may wait."""
+        self.archiving.on_attachment_changed()
+        if self.machine.archive.fenced:
+            self._watch_handler.reject_all(self.archiving.fenced_reply())
+            self.waiters.reject_all(self.archiving.fenced_reply())
+
+    def _recover(self, halt: Halt) -> None:
+        """Continue the recovery of this halted node, and resume serving once its state has caught up."""
+        self._throttle(self.raft.log.applied)
+        if self.apply_pause.readers:
+            return
+        has_caught_up = self._recovery.advance(halt)
+        if not has_caught_up:
+            return
+        if halt.rebuild_snapshot is None:  # the node has kept its own state
+            self.on_state_replaced(self.divergence_check.verified_index)
+        else:
+            self.on_state_replaced(halt.rebuild_snapshot.index)
+
+    def _submit_delayed_requests(self) -> None:
+        """Submit the requests that `TurnOrder` delayed behind waiting callers, for as long as one is due."""
+        while self._turn_order.delayed and self._turn_order.has_due_request(self.raft.now):
             for request, answer in self._turn_order.take_delayed():
                 self.submit(request, answer)
             self._process_pending_work()
             if self.waiters.clients:
                 self.waiters.advance()
-        if self._watch_handler.next_expiry <= self._turn_clock.turn_start:
-            self._watch_handler.expire_polls(self._turn_clock.turn_start)
-        if self.clock() - self._turn_clock.turn_start > self._watchdog.slow_turn_seconds or self._watchdog.slow_turns:
-            self._stall_monitor.end_turn(was_leader=self._was_leader)
 
     def _throttle(self, applied: int) -> None:
         """Pause applying entries if too many rows are waiting for the disk."""
@@ -692,10 +829,11 @@ class Replica:
 
     def _on_role_change(self) -> None:
         """Handle a role change. Losing leadership rejects all callers, though their entries may still commit."""
-        self._was_leader = self.raft.is_leader
+        is_leader = self.raft.is_leader
+        self._was_leader = is_leader
         self.archiving.on_role_change()
-        if self._was_leader:
-            if self._health.halted is not None:
+        if is_leader:
+            if self._health.halted is not None:  # a halted leader's wait before it hands over starts now
                 self._health.halted.halted_since = self.raft.now
             self._watchdog.on_became_leader(self.clock(), handed_over=self.raft.elections.last_campaign_was_transfer)
         else:
@@ -728,9 +866,9 @@ class Replica:
         self.read_collector.check()
         self._replay_check.check()
         self.divergence_check.early.check()
-        assert self._health.halted is None or not (self.pending_requests or self.pending_polls), (
-            "5: a caller is waiting at a halted node"
-        )
+        if self._health.halted is not None:
+            waiting_callers = self.pending_requests + self.pending_polls
+            assert waiting_callers == 0, "5: a caller is waiting at a halted node"
 
     def close(self) -> None:
         """Stop all background work and release the disk."""

@@ -36,6 +36,12 @@ UNKNOWN_PEER_ELECTION_TIMEOUTS = 15  # how long a sole voter waits for nodes tha
 GOSSIP_ELECTION_TIMEOUTS = 2  # the interval at which a node announces and saves new positions
 MAX_LINEAGES = 32  # those of the oldest former members are forgotten
 _RECOVERY_ADVICE = "shut the group down if it is running, and run `rayraft recover` on"
+_NO_ENTRY = (0, 0)  # a term and an index that precede those of every entry
+_NO_INCARNATION = 0
+_NOTHING_MERGED = (_NO_INCARNATION, 0)  # an incarnation and a revision
+_NOT_ANNOUNCED = Position(term=-1)  # differs from every real position
+_AT_ONCE = -math.inf  # as a deadline
+_NOT_SCHEDULED = math.inf
 
 
 class Report(msgspec.Struct, frozen=True, array_like=True):
@@ -117,48 +123,81 @@ class DiskGuard:
         ``receive`` is the replica's. ``send`` is the transport's, which must pass each batch through `stamp`.
         ``on_active`` gets the ID of this incarnation when probation ends. ``highest_node_id`` is what Ray knows.
         """
-        self._raft, self._receive, self._send, self._store = raft, receive, send, store
-        self._cluster_id, self._directory, self._on_active = cluster_id, directory, on_active
-        self._record = store.load(cluster_id)
+        self._raft = raft
+        self._receive = receive
+        self._send = send
+        self._store = store
+        self._cluster_id = cluster_id
+        self._directory = directory
+        self._on_active = on_active
+        self._launch = cold_start.launch
+
+        # What this node knows about the disks.
+        self._record = store.load(cluster_id)  # as last saved
         self._lineages = dict(self._record.lineages)
-        self._incarnation, self._revision = rng.getrandbits(62) + 1, 0
-        self.is_active = False
+        self._incarnation = rng.getrandbits(62) + 1  # the ID of this process; never `_NO_INCARNATION`
+        self._revision = 0  # see `Stamp`
+        self._acknowledgments: dict[NodeId, tuple[int, int]] = {}  # terms and indexes, not yet in the lineages
+        self._last_leader = (NO_NODE, 0)  # and its term; Raft forgets a leader that has crashed
+        self._distrusted: set[NodeId] = set()  # peers whose disks are older than this node remembers
         self.error: LostDisk | None = None  # why this node must not serve clients
-        self.next_tick = raft.now  # `tick` is due in the first turn after this
-        self.next_deadline = raft.now  # when it needs such a turn
-        self._next_gossip, self._grace_ends = -math.inf, math.inf
-        self._announced = Position()
+
+        # What it has exchanged with each peer.
         self._stamps: dict[NodeId, StateDigest] = {}  # for the peers that were sent the current revision
         self._admitted: dict[NodeId, bytes] = {}  # the stamp with which each peer's batches skip all checks
         self._merged: dict[NodeId, tuple[int, int]] = {}  # the incarnation and revision of each peer's last report
-        self._acknowledgments: dict[NodeId, tuple[int, int]] = {}  # terms and indexes, not yet in the lineages
-        self._last_leader = NO_NODE, 0  # and its term; Raft forgets a leader that has crashed
-        self._reports_due: dict[NodeId, bool] = {}  # for each recipient, whether to ask for an answer
-        self._answered: set[NodeId] = set()
         self._last_heard: dict[NodeId, int] = {}  # the incarnation that sent each peer's latest stamp
-        self._distrusted: set[NodeId] = set()  # peers whose disks are older than this node remembers
-        self._best_log_tail = (0, 0)  # among the peers that answered during probation, until there is a leader
+        self._reports_due: dict[NodeId, bool] = {}  # for each recipient, whether to ask for an answer
+        self._announced = Position()  # this disk's position in the last gossip
+        self._next_gossip = _AT_ONCE
+        self.next_tick = raft.now  # `tick` is due in the first turn after this
+        self.next_deadline = raft.now  # when it needs such a turn
 
-        own, position = self._lineages.get(raft.id, DiskLineage()), self._durable_position()
+        # Probation.
+        self.is_active = False
+        self._answered: set[NodeId] = set()
+        self._best_log_tail = _NO_ENTRY  # among the peers that answered during probation, until there is a leader
+        self._grace_ends = _NOT_SCHEDULED  # when probation stops waiting for the remaining voters
+        self._cold_start_ends = raft.now + cold_start.timeout_s
+
+        own = self._verify_own_disk(host)
+        # The disk's last process ran on this machine, which has just confirmed that none of its writes is missing.
+        self._host_vouches = host.incarnation != _NO_INCARNATION and host.incarnation == own.current
+        self._grace = 0.0 if self._host_vouches else GRACE_ELECTION_TIMEOUTS * raft.config.election_timeout
+        self._update_error()
+        self._begin_probation(is_new_disk, highest_node_id, cold_start)
+
+    def _verify_own_disk(self, host: HostMemory) -> DiskLineage:
+        """Raise LostDisk if this machine alone can tell that the disk is stale. Return the disk's stored lineage."""
+        own = self._lineage_of(self._raft.id)
+        position = self._durable_position()
         if self._record.stale:
             raise self._stale_error(self._record.stale)
         if position < own.position:
             self._refuse_own_disk(f"its log is older than the rest of the directory ({own.describe()})")
-        if host.is_ahead_of_log or (host.incarnation and not own.includes(host.incarnation)):
+        lacks_last_process = host.incarnation != _NO_INCARNATION and not own.includes(host.incarnation)
+        if host.is_ahead_of_log or lacks_last_process:
             self._refuse_own_disk("an earlier process on this machine made writes that it no longer has")
-        self._lineages[raft.id] = own.advanced(position)
-        self._host_vouches = host.incarnation == own.current != 0
-        self._grace = 0.0 if self._host_vouches else GRACE_ELECTION_TIMEOUTS * raft.config.election_timeout
-        self._update_error()
-        configuration = raft.configuration
-        is_sole_voter = configuration.all_voters() == {raft.id}
-        unknown_peers = range(max(configuration.highest_id, raft.id) + 1, highest_node_id + 1)[-MAX_LINEAGES:]
-        self._unknown_peers = unknown_peers if is_sole_voter else ()
-        self._launch, self._cold_start_ends = cold_start.launch, raft.now + cold_start.timeout_s
-        found = () if is_new_disk or self._record.launch == cold_start.launch else cold_start.found_nodes
-        # Immutable, because other threads read it.
-        self.awaited_peers = frozenset(node for node in found if node != raft.id and not self._is_former_member(node))
-        needs_no_answer = is_sole_voter and (self._host_vouches or not unknown_peers)
+        self._lineages[self._raft.id] = own.advanced(position)
+        return own
+
+    def _begin_probation(self, is_new_disk: bool, highest_node_id: NodeId, cold_start: ColdStart) -> None:
+        """Decide whose answers this node waits for, and end probation at once if it needs none."""
+        raft = self._raft
+        is_sole_voter = raft.configuration.all_voters() == {raft.id}
+        self._unknown_peers: Sequence[NodeId] = ()  # nodes that Ray knows of, but this log does not
+        if is_sole_voter:
+            first_unknown = max(raft.configuration.highest_id, raft.id) + 1
+            self._unknown_peers = range(first_unknown, highest_node_id + 1)[-MAX_LINEAGES:]
+
+        self.awaited_peers: frozenset[NodeId] = frozenset()  # immutable, because other threads read it
+        is_first_probation = self._record.launch != cold_start.launch
+        if is_first_probation and not is_new_disk:
+            self.awaited_peers = frozenset(
+                node for node in cold_start.found_nodes if node != raft.id and not self._is_former_member(node)
+            )
+
+        needs_no_answer = is_sole_voter and (self._host_vouches or not self._unknown_peers)
         if is_new_disk or (needs_no_answer and not self.awaited_peers):
             self._activate()
         elif is_sole_voter:  # the disk may predate the other nodes, and needs no vote to serve its old state
@@ -173,32 +212,34 @@ class DiskGuard:
         stamp = self._stamps.get(node)
         if stamp is not None:
             return [stamp, *messages]
-        if type(messages[0]) is StateDigest and messages[0].index == STAMP_INDEX:
+        first = messages[0]
+        if type(first) is StateDigest and first.index == STAMP_INDEX:  # one of this guard's own reports
             return messages
         if not self._takes_part:
             return []
-        self._stamps[node] = self._stamp_message(node, None)
+        # The peer lacks the current revision, so this batch begins with a full report. Later ones need only a stamp.
+        self._stamps[node] = self._stamp_message(node, report=None)
         return [self._report_message(node, wants_answer=False), *messages]
 
     def receive(self, batch: Sequence[AnyMessage]) -> None:
         """Pass a batch from one peer on to the replica, if its sender checks out. Raise LostDisk or DiskFailed."""
         if not batch:
             return
-        first, messages = batch[0], batch[1:]
-        if type(first) is not StateDigest or first.digest != self._admitted.get(first.src):
+        first = batch[0]
+        has_admitted_stamp = type(first) is StateDigest and first.digest == self._admitted.get(first.src)
+        messages = batch[1:]
+        if not has_admitted_stamp:
             messages = self._screen(batch)
         raft = self._raft
         try:
             for message in messages:
-                if (
-                    type(message) is AppendResponse
-                    and (leading := raft.leading) is not None
-                    and message.success
-                    and message.term == raft.term
-                    and message.index >= leading.noop_index
-                    and (position := (message.term, message.index)) > self._acknowledgments.get(message.src, (0, 0))
-                ):
-                    self._acknowledgments[message.src] = position
+                if type(message) is AppendResponse and message.success and message.term == raft.term:
+                    # An acknowledged entry of this leader's own term proves how far the follower's disk has come.
+                    leading = raft.leading
+                    if leading is not None and message.index >= leading.noop_index:
+                        acknowledged = (message.term, message.index)
+                        if acknowledged > self._acknowledgments.get(message.src, _NO_ENTRY):
+                            self._acknowledgments[message.src] = acknowledged
                 self._receive(message)
         except LogRegressed:
             self._refuse_own_disk(f"it lacks entries that it had acknowledged to node {first.src}")
@@ -209,35 +250,45 @@ class DiskGuard:
 
     def _screen(self, batch: Sequence[AnyMessage]) -> Sequence[AnyMessage]:
         """Merge the sender's report, if any, and return the messages that may reach Raft."""
-        first, node = batch[0], batch[0].src
+        first = batch[0]
+        node = first.src
         self._fold_acknowledgments()
         if not isinstance(first, StateDigest) or first.index != STAMP_INDEX:  # from a version without stamps
             self._admitted.pop(node, None)
             self._note_answer(node)
-            return batch if self._takes_part and not self._lineage_of(node).forked else ()
+            if not self._takes_part or self._lineage_of(node).forked:
+                return ()
+            return batch
+
         stamp = _decode_stamp(first.digest)
-        if stamp.cluster_id != self._cluster_id or first.dst != self._raft.id or node == self._raft.id:
+        messages = batch[1:]
+        is_misdirected = stamp.cluster_id != self._cluster_id or first.dst != self._raft.id or node == self._raft.id
+        if is_misdirected:
             return ()
         self._last_heard[node] = stamp.incarnation
         if stamp.report is not None:
             self._on_report(node, stamp, stamp.report)
-        if not self._takes_part or len(batch) == 1:
+        if not self._takes_part or not messages:
             return ()
         if not self._is_current(node, stamp):
             self._report_to(node, wants_answer=True)
             return ()
-        self._set_distrusted(node, False)
-        if self._best_log_tail > (0, 0):
-            return [message for message in batch[1:] if not self._elects_shorter_log(message)]
-        if stamp.report is None:
+        self._set_distrusted(node, distrusted=False)
+        if self._best_log_tail > _NO_ENTRY:  # there has been no leader since probation
+            return [message for message in messages if not self._elects_shorter_log(message)]
+        if stamp.report is None:  # later batches begin with the same bytes, and need no screening
             self._admitted[node] = first.digest
-        return batch[1:]
+        return messages
 
     def _is_current(self, node: NodeId, stamp: Stamp) -> bool:
+        """Return whether ``stamp`` is from the latest process of ``node``, and its report is merged (invariant 2)."""
         if self._is_former_member(node):
-            return True  # Raft tells it so
-        lineage, (incarnation, revision) = self._lineage_of(node), self._merged.get(node, (0, 0))
-        return not lineage.forked and stamp.incarnation == lineage.current == incarnation and stamp.revision <= revision
+            return True  # let its messages through, so that Raft tells it of its removal
+        lineage = self._lineage_of(node)
+        if lineage.forked or stamp.incarnation != lineage.current:
+            return False
+        merged_incarnation, merged_revision = self._merged.get(node, _NOTHING_MERGED)
+        return stamp.incarnation == merged_incarnation and stamp.revision <= merged_revision
 
     def _elects_shorter_log(self, message: AnyMessage) -> bool:
         """Return whether ``message`` helps to elect a node whose log is behind one that was seen during probation.
@@ -245,26 +296,33 @@ class DiskGuard:
         Positions are gossiped every few seconds, so nobody may remember this disk's last acknowledgments. The longest
         log has those entries.
         """
-        log = self._raft.log
         if isinstance(message, RequestVote):
-            return (0, 0) < (message.last_term, message.last_index) < self._best_log_tail
-        return isinstance(message, VoteResponse) and (log.last_term(), log.last) < self._best_log_tail
+            candidate_tail = (message.last_term, message.last_index)
+            return _NO_ENTRY < candidate_tail < self._best_log_tail
+        if isinstance(message, VoteResponse):  # this node is the candidate
+            own_tail = (self._raft.log.last_term(), self._raft.log.last)
+            return own_tail < self._best_log_tail
+        return False
 
     def _on_report(self, node: NodeId, stamp: Stamp, report: Report) -> None:
+        """Judge the sender's disk by its report. If it is current, judge this disk too, and learn what it knows."""
         if report.wants_answer:
             self._report_to(node, wants_answer=False)
         if self._is_former_member(node):
             return
-        claimed, known = report.lineages[node], self._lineage_of(node)
-        if report.is_active and claimed.conflicts_with(known):
+
+        claimed = report.lineages[node]
+        known = self._lineage_of(node)
+        if report.is_active and claimed.conflicts_with(known):  # two copies of its disk have taken part
             self._merge(node, claimed, report.term)
         if not report.is_active and known.includes(stamp.incarnation):
             return  # delayed: that process has left probation
         is_credible = not known.forked and (claimed.extends(known) or stamp.incarnation == known.current)
-        self._set_distrusted(node, not is_credible)
-        if not is_credible:
+        self._set_distrusted(node, distrusted=not is_credible)
+        if not is_credible:  # invariant 6
             self.stop_awaiting([node])
             return
+
         if report.split:
             self._split(report.split)
         if self._record.split:
@@ -272,42 +330,62 @@ class DiskGuard:
         self._compare_own_disk(node, report)
         if self.is_active and not report.is_active and self._is_superseded(report):
             return  # its disk comes from a copy of the whole group, which ran elsewhere
-        for other, lineage in report.lineages.items():
-            if other != self._raft.id and (other != node or report.is_active):
-                self._merge(other, lineage, report.term)
-        if report.is_active:
-            incarnation, revision = self._merged.get(node, (0, 0))
-            if incarnation != stamp.incarnation:
-                revision = 0
-                self._raft.report_reachable(node)  # it has dropped any vote request
-            self._merged[node] = stamp.incarnation, max(revision, stamp.revision)
-        configuration = self._raft.configuration
-        can_lead = node in configuration.all_voters() and node not in configuration.witnesses
-        if can_lead and not self.is_active and not self._host_vouches:
-            self._best_log_tail = max(self._best_log_tail, report.log_tail)
-        if report.in_reply_to in (self._incarnation, None):
+        self._merge_report(node, stamp, report)
+        self._note_log_tail(node, report)
+
+        # Invariant 7. A version that does not say whom it answers is taken to answer this process.
+        answers_this_process = report.in_reply_to in (self._incarnation, None)
+        if answers_this_process:
             self._note_answer(node)
             if report.is_active:  # it has heard from the others, and its report includes what they remember
                 self.stop_awaiting(self.awaited_peers)
         elif not self.is_active and node not in self._answered:
             self._report_to(node, wants_answer=True)
 
+    def _merge_report(self, node: NodeId, stamp: Stamp, report: Report) -> None:
+        """Merge what ``node`` knows about the other disks. Its own counts only after its probation (invariant 4)."""
+        for other, lineage in report.lineages.items():
+            is_on_probation = other == node and not report.is_active
+            if other != self._raft.id and not is_on_probation:
+                self._merge(other, lineage, report.term)
+        if not report.is_active:
+            return
+        merged_incarnation, merged_revision = self._merged.get(node, _NOTHING_MERGED)
+        if merged_incarnation != stamp.incarnation:  # a new process, which counts its revisions afresh
+            merged_revision = 0
+            self._raft.report_reachable(node)  # it has dropped any vote request
+        self._merged[node] = (stamp.incarnation, max(merged_revision, stamp.revision))
+
+    def _note_log_tail(self, node: NodeId, report: Report) -> None:
+        """During probation, remember the longest log of a node that can lead (see `_elects_shorter_log`)."""
+        configuration = self._raft.configuration
+        can_lead = node in configuration.all_voters() and node not in configuration.witnesses
+        if can_lead and not self.is_active and not self._host_vouches:
+            self._best_log_tail = max(self._best_log_tail, report.log_tail)
+
     def _compare_own_disk(self, node: NodeId, report: Report) -> None:
-        own, remembered = self._own_lineage_now(), report.lineages.get(self._raft.id, DiskLineage())
-        if self.is_active and remembered.current == self._incarnation and not remembered.forked:
-            return  # the peer may know a newer position than the last one announced
-        if own.extends(remembered) and not remembered.forked:
+        """Raise LostDisk if ``node`` remembers more of this disk than it has, or has seen a copy of it in use."""
+        own = self._own_lineage_now()
+        remembered = report.lineages.get(self._raft.id, DiskLineage())
+        # If the peer knows this very process, it may know a newer position than the last one announced.
+        knows_this_process = self.is_active and remembered.current == self._incarnation
+        if (knows_this_process or own.extends(remembered)) and not remembered.forked:
             return
         if not self.is_active:
-            self._refuse_own_disk(
-                f"it is at {own.describe()}, but node {node} has seen it at {remembered.describe()}"
-                + (", and two copies of it have been in use" if remembered.forked else "")
-            )
-        # Otherwise the peers have excluded this disk. They judge the fork, because any majority of them includes a
-        # voter of each election that this disk took part in.
+            reason = f"it is at {own.describe()}, but node {node} has seen it at {remembered.describe()}"
+            if remembered.forked:
+                reason += ", and two copies of it have been in use"
+            self._refuse_own_disk(reason)
+
+        # This process and a copy have both taken part. If the lineage is marked as forked, the peers have already
+        # excluded this disk. They judge the fork, because any majority of them includes a voter of each election that
+        # this disk took part in.
         if not remembered.forked:
             self._check_fork(self._raft.id, own, remembered, report.term)
-        if not self._record.split and (report.is_active or not self._is_superseded(report)):
+        if self._record.split:
+            return
+        is_from_copy_of_group = not report.is_active and self._is_superseded(report)
+        if not is_from_copy_of_group:
             self._refuse_own_disk(f"node {node} has seen another copy of it in use, at {remembered.describe()}")
 
     def _is_superseded(self, report: Report) -> bool:
@@ -321,16 +399,25 @@ class DiskGuard:
         A lineage may be seconds old, so the terms of its holders count too. One that is marked as forked has passed
         this check.
         """
-        is_conflict = heard.conflicts_with(known)
-        is_news = not known.forked and (is_conflict or heard.forked)
-        if self._is_former_member(node) or not (is_news or (is_conflict and not heard.forked)):
+        if self._is_former_member(node):
             return
-        terms = [] if known.forked else [self._raft.term, known.position.term]
-        terms += [] if heard.forked else [sender_term]
-        if max(terms) > heard.position.term or (is_conflict and heard.fork_spans_election(known)):
+        is_conflict = heard.conflicts_with(known)
+        is_new_fork = not known.forked and (is_conflict or heard.forked)
+        is_unchecked_copy = is_conflict and not heard.forked  # it matters even if the fork is known
+        if not (is_new_fork or is_unchecked_copy):
+            return
+
+        unchecked_terms: list[int] = []
+        if not known.forked:
+            unchecked_terms += [self._raft.term, known.position.term]
+        if not heard.forked:
+            unchecked_terms.append(sender_term)
+        has_later_term = max(unchecked_terms) > heard.position.term
+        if has_later_term or (is_conflict and heard.fork_spans_election(known)):
             self._split(f"two copies of node {node}'s disk have taken part ({known.describe()}; {heard.describe()})")
 
     def _merge(self, node: NodeId, heard: DiskLineage, sender_term: int) -> None:
+        """Combine a lineage of ``node``'s disk that a peer has sent with the known one. A conflict marks a fork."""
         known = self._lineage_of(node)
         self._check_fork(node, known, heard, sender_term)
         if heard.conflicts_with(known):
@@ -338,36 +425,49 @@ class DiskGuard:
         elif known.forked:
             return
         else:
-            merged = replace(heard if heard.extends(known) else known, forked=heard.forked)
+            newer = heard if heard.extends(known) else known
+            merged = replace(newer, forked=heard.forked)
         self._lineages[node] = merged
         if len(self._lineages) > MAX_LINEAGES:
-            del self._lineages[min(self._lineages, key=lambda other: (not self._is_former_member(other), other))]
-        if node in self._lineages and (merged.current, merged.forked) != (known.current, known.forked):
+            self._forget_oldest_lineage()
+
+        # A new position can wait for the next gossip, but a new process or a fork cannot.
+        is_urgent = merged.current != known.current or merged.forked != known.forked
+        if is_urgent and node in self._lineages:
             self._admitted.pop(node, None)
             self._revise()
             if merged.forked:  # a fork that is heard of again, after an election, would stop the group
                 self._save(sync=True)
 
+    def _forget_oldest_lineage(self) -> None:
+        """Drop the lineage of the former member with the lowest ID or, if there is none, of any node."""
+        former_members = [node for node in self._lineages if self._is_former_member(node)]
+        oldest = min(former_members or self._lineages)
+        del self._lineages[oldest]
+
     def _fold_acknowledgments(self) -> None:
         """Add what Raft's messages prove: followers have what they acknowledged, and a leader what it committed."""
         raft = self._raft
         if raft.leader not in (NO_NODE, raft.id):
-            self._last_leader = raft.leader, raft.term
-        leader, term = self._last_leader
-        if leader != NO_NODE and raft.log.term(raft.log.commit) == term:
-            self._acknowledgments[leader] = max(self._acknowledgments.get(leader, (0, 0)), (term, raft.log.commit))
-        for node, acknowledgment in self._acknowledgments.items():
+            self._last_leader = (raft.leader, raft.term)
+        leader, leader_term = self._last_leader
+        if leader != NO_NODE and raft.log.term(raft.log.commit) == leader_term:
+            committed = (leader_term, raft.log.commit)
+            self._acknowledgments[leader] = max(self._acknowledgments.get(leader, _NO_ENTRY), committed)
+        for node, (term, index) in self._acknowledgments.items():
+            lineage = self._lineage_of(node)
             # A former member's messages pass unchecked, so they may come from a later process than the known one.
-            if not (lineage := self._lineage_of(node)).forked and not self._is_former_member(node):
-                self._lineages[node] = lineage.advanced(Position(*acknowledgment))
+            if not lineage.forked and not self._is_former_member(node):
+                self._lineages[node] = lineage.advanced(Position(term, index))
         self._acknowledgments.clear()
 
     def _note_answer(self, node: NodeId) -> None:
+        """Count ``node``'s answer toward the end of probation. The first answer starts the grace period."""
         if not self.is_active and node not in self._answered:
             self._answered.add(node)
             self.stop_awaiting([node])
             self._grace_ends = min(self._grace_ends, self._raft.now + self._grace)
-            self.next_tick = -math.inf
+            self.next_tick = _AT_ONCE
 
     def stop_awaiting(self, nodes: Iterable[NodeId]) -> None:
         """Let probation end without further answers from ``nodes``."""
@@ -382,41 +482,57 @@ class DiskGuard:
         raft = self._raft
         peers = [node for node in raft.configuration.members() if node != raft.id]
         # A new member's log may not list anyone yet, so it also asks the nodes that contact it.
-        silent = [
-            node for node in (*peers, *self._last_heard, *sorted(self.awaited_peers)) if node not in self._answered
-        ]
+        nodes_to_ask = (*peers, *self._last_heard, *sorted(self.awaited_peers))
         self._fold_acknowledgments()
-        awaited = {*raft.configuration.all_voters(), *self._unknown_peers} - {raft.id}
-        is_vetted = now >= self._grace_ends or (self._answered and awaited <= self._answered)
-        if now >= self._cold_start_ends or self._record.split:
-            self.stop_awaiting(self.awaited_peers)
-        if is_vetted and not self.awaited_peers and not self.is_active and not self._record.split:
-            self._activate()
+        self._end_probation_if_due(now)
         if self.is_active:
             self._lineages[raft.id] = self._own_lineage_now()
             if raft.leader != NO_NODE or now >= self._grace_ends + self._grace:
-                self._best_log_tail = (0, 0)
-        if not self.is_active and not self._record.split:
-            self._reports_due |= dict.fromkeys([*silent, *self._unknown_peers], True)
+                self._best_log_tail = _NO_ENTRY  # stop holding out for the node with the longest log
+
+        is_on_probation = not self.is_active and not self._record.split
+        if is_on_probation:
+            silent = [node for node in nodes_to_ask if node not in self._answered]
+            for node in (*silent, *self._unknown_peers):
+                self._report_to(node, wants_answer=True)
             self.next_tick = now + raft.config.heartbeat_interval
         else:
             if now >= self._next_gossip:
                 self._gossip(peers, now)
             self.next_tick = self._next_gossip
         # An idle group has no new positions, and its heartbeats bring a turn anyway.
-        self.next_deadline = math.inf if self._takes_part and raft.quiesced else self.next_tick
-        due, self._reports_due = self._reports_due, {}
-        for node, wants_answer in due.items():
-            self._stamps.pop(node, None)
-            self._send([self._report_message(node, wants_answer=wants_answer)])
-            if self._takes_part:
-                self._stamps[node] = self._stamp_message(node, None)
+        is_idle = self._takes_part and raft.quiesced
+        self.next_deadline = _NOT_SCHEDULED if is_idle else self.next_tick
+        self._send_due_reports()
         self._update_error()
 
+    def _end_probation_if_due(self, now: float) -> None:
+        """Activate this node once all voters have answered or the grace period is over, and no peer is awaited."""
+        expected = {*self._raft.configuration.all_voters(), *self._unknown_peers} - {self._raft.id}
+        have_all_answered = bool(self._answered) and expected <= self._answered
+        is_vetted = have_all_answered or now >= self._grace_ends
+        if now >= self._cold_start_ends or self._record.split:
+            self.stop_awaiting(self.awaited_peers)
+        is_on_probation = not self.is_active and not self._record.split
+        if is_on_probation and is_vetted and not self.awaited_peers:
+            self._activate()
+
+    def _send_due_reports(self) -> None:
+        """Send each report that is due, in a batch of its own. Later batches to its recipient need only a stamp."""
+        due = self._reports_due
+        self._reports_due = {}
+        for node, wants_answer in due.items():
+            self._stamps.pop(node, None)  # so that `stamp` lets the report pass as it is
+            self._send([self._report_message(node, wants_answer=wants_answer)])
+            if self._takes_part:
+                self._stamps[node] = self._stamp_message(node, report=None)
+
     def _gossip(self, peers: list[NodeId], now: float) -> None:
+        """Announce this disk's new position or a split to ``peers``, and save what has been learned."""
         position = self._lineages[self._raft.id].position
         if position != self._announced or self._record.split:
             self._announced = position
+            # These reports need no answer, unless one that is already due asks for it.
             self._reports_due = dict.fromkeys(peers, False) | self._reports_due
         if self._lineages != self._record.lineages:
             self._save(sync=False)
@@ -431,6 +547,7 @@ class DiskGuard:
     # --- transitions --------------------------------------------------------------------------------------------------
 
     def _activate(self) -> None:
+        """End probation: durably add this process to the disk's lineage, and begin to take part in Raft."""
         raft = self._raft
         self._lineages[raft.id] = self._lineages[raft.id].started(self._incarnation)
         self._record = replace(self._record, launch=self._launch)
@@ -440,7 +557,9 @@ class DiskGuard:
         self._revise()
         for node in self._answered:
             raft.report_reachable(node)  # any vote request was dropped
-        if raft.elections.is_suspended or (raft.log.last_term(), raft.log.last) > self._best_log_tail > (0, 0):
+        own_tail = (raft.log.last_term(), raft.log.last)
+        has_longest_log = self._best_log_tail > _NO_ENTRY and own_tail > self._best_log_tail
+        if raft.elections.is_suspended or has_longest_log:
             raft.elections.is_suspended = False
             raft.elections.campaign_on_next_tick()  # the others wait for this node
 
@@ -448,14 +567,18 @@ class DiskGuard:
         """Make every peer merge this node's knowledge before it accepts further messages."""
         self._revision += 1
         self._stamps.clear()
-        self._announced, self._next_gossip, self.next_tick = Position(-1), -math.inf, -math.inf
+        self._announced = _NOT_ANNOUNCED
+        self._next_gossip = _AT_ONCE
+        self.next_tick = _AT_ONCE
 
     def _refuse_own_disk(self, reason: str) -> NoReturn:
+        """Mark this disk as stale for good (invariant 5), and raise LostDisk."""
         self._record = replace(self._record, stale=reason)
         self._save(sync=True)
         raise self._stale_error(reason)
 
     def _split(self, reason: str) -> None:
+        """Stop this node for good because the group may have two histories. Its reports then stop the others."""
         if not self._record.split:
             self._record = replace(self._record, split=reason)
             self._save(sync=True)
@@ -465,21 +588,29 @@ class DiskGuard:
             self._update_error()
 
     def _set_distrusted(self, node: NodeId, distrusted: bool) -> None:
+        """Record whether ``node``'s disk is older than this node remembers it."""
+        was_distrusted = node in self._distrusted
         if distrusted:
             self._admitted.pop(node, None)  # so that a batch from the rightful process reverses this
-        if distrusted != (node in self._distrusted):
-            self._distrusted ^= {node}
+            self._distrusted.add(node)
+        else:
+            self._distrusted.discard(node)
+        if distrusted != was_distrusted:
             self._update_error()
 
     def _update_error(self) -> None:
-        node, others = self._raft.id, sorted(self._distrusted & self._raft.configuration.all_voters())
+        """Set ``error`` after a split, or if the voters that this node trusts are too few for a quorum."""
         if self._record.split:
             self.error = self._split_error()
-        elif others and vote_result(self._raft.configuration, dict.fromkeys(others, False)) is VoteResult.LOST:
+            return
+        configuration = self._raft.configuration
+        distrusted = sorted(self._distrusted & configuration.all_voters())
+        votes_against = dict.fromkeys(distrusted, False)
+        if distrusted and vote_result(configuration, votes_against) is VoteResult.LOST:
             self.error = LostDisk(
-                f"node {node} has seen newer disks for nodes {others}, so either their disks were rolled back, or "
-                f"{self._directory} comes from a copy of the group. Attach the current disks. If they are lost, "
-                f"{_RECOVERY_ADVICE} all directories, including {self._directory}"
+                f"node {self._raft.id} has seen newer disks for nodes {distrusted}, so either their disks were rolled "
+                f"back, or {self._directory} comes from a copy of the group. Attach the current disks. If they are "
+                f"lost, {_RECOVERY_ADVICE} all directories, including {self._directory}"
             )
         else:
             self.error = None
@@ -515,14 +646,21 @@ class DiskGuard:
         return log.term(index) or 0, index
 
     def _report_to(self, node: NodeId, *, wants_answer: bool) -> None:
+        """Schedule a report to ``node`` for the end of this turn."""
         self._reports_due[node] = self._reports_due.get(node, False) or wants_answer
-        self.next_tick = -math.inf
+        self.next_tick = _AT_ONCE
 
     def _report_message(self, node: NodeId, *, wants_answer: bool) -> StateDigest:
-        raft = self._raft
-        tail = self._durable_tail()
-        split, heard = self._record.split, self._last_heard.get(node, 0)
-        report = Report(self._lineages, self.is_active, raft.term, tail, wants_answer, split, heard)
+        """Return a stamp for ``node`` that carries everything this node knows about the disks."""
+        report = Report(
+            lineages=self._lineages,
+            is_active=self.is_active,
+            term=self._raft.term,
+            log_tail=self._durable_tail(),
+            wants_answer=wants_answer,
+            split=self._record.split,
+            in_reply_to=self._last_heard.get(node, _NO_INCARNATION),
+        )
         return self._stamp_message(node, report)
 
     def _stamp_message(self, node: NodeId, report: Report | None) -> StateDigest:

@@ -42,6 +42,7 @@ MAX_DIGEST_TIME_SHARE = 0.002  # maximum fraction of a node's time spent on dige
 # Maximum fraction of its time that a leader with no headroom to fork pauses for digests triggered by entry count.
 MAX_PAUSED_TIME_SHARE = 0.1
 MUTATING_QUERY_SEARCH_ID = 0  # a pseudo-index that identifies the search for queries that modify the state
+_NO_DIGEST = b""  # in a report or a result
 
 
 _encoder = msgspec.msgpack.Encoder()
@@ -94,10 +95,17 @@ class DivergenceCheck:
         halt: Callable[[HaltReason, int], None],
         on_divergence: Callable[[Evidence], None] | None,
     ) -> None:
-        self._raft, self._machine, self._store, self._snapshots = raft, machine, store, snapshots
-        self._health, self._apply_pause, self._counters = health, pause, counters
-        self._send, self._halt = send, halt
-        self.digester, self._digested_index = digester, 0
+        self._raft = raft
+        self._machine = machine
+        self._store = store
+        self._snapshots = snapshots
+        self._health = health
+        self._apply_pause = pause
+        self._counters = counters
+        self._send = send
+        self._halt = halt
+        self.digester = digester
+        self._digested_index = 0  # the digest point that ``digester`` works on, or `MUTATING_QUERY_SEARCH_ID`
         self._on_divergence = on_divergence
         self.early = EarlyCheck(raft, machine, send)
         self._interval_entries = config.digest_entries  # entries between digest points; 0 disables them
@@ -141,11 +149,12 @@ class DivergenceCheck:
     def send_digest(self) -> None:
         """Start or report this node's digest, and update ``has_work``."""
         self._start_digest_if_due()
-        if (report := self._due_digest_report()) is not None:
+        report = self._due_digest_report()
+        if report is not None:
             self._send([report])
-        # For this node's slot or for the verdict.
-        waits = self._comparison.digest_start_at is not None or self.latest_digest_index > self.last_decided_index
-        self.has_work = waits or self.digester.busy or self._health.divergence is not None
+        awaits_turn = self._comparison.digest_start_at is not None
+        awaits_verdict = self.latest_digest_index > self.last_decided_index
+        self.has_work = awaits_turn or awaits_verdict or self.digester.busy or self._health.divergence is not None
 
     def _schedule_next_check(self, index: int) -> None:
         """Schedule the next state comparison, counting from the last DIGEST entry at ``index``.
@@ -153,147 +162,206 @@ class DivergenceCheck:
         A new group compares early, because one with few commands could take months to reach `_interval_entries`
         entries.
         """
-        early = EARLY_CHECK_GROWTH_FACTOR ** len(str(index))  # the next power of ten
         self._interval_start_index = index
-        if self._interval_entries:
-            self.next_check_index = min(
-                index + self._interval_entries, early if early < self._interval_entries else UNBOUNDED_INDEX
-            )
-            self.next_check_time = self._comparison.started_at + max(
-                CHECK_INTERVAL_SECONDS, self._last_digest_seconds / MAX_DIGEST_TIME_SHARE
-            )
+        if not self._interval_entries:  # comparisons are disabled
+            return
+        digit_count = len(str(index))
+        early_index = EARLY_CHECK_GROWTH_FACTOR**digit_count  # the next power of ten
+        if early_index < self._interval_entries:
+            self.next_check_index = early_index
+        else:
+            self.next_check_index = min(index + self._interval_entries, UNBOUNDED_INDEX)
+        interval_seconds = max(CHECK_INTERVAL_SECONDS, self._last_digest_seconds / MAX_DIGEST_TIME_SHARE)
+        self.next_check_time = self._comparison.started_at + interval_seconds
 
     # --- log entries --------------------------------------------------------------------------------------------------
 
     def on_digest_entry(self, entry: Entry) -> None:
-        """Process a committed DIGEST entry."""
+        """Process a committed DIGEST entry, which is a verdict if it has data and otherwise a digest point."""
         if self._raft.is_witness:
             return
         self.has_work = True
         if entry.data:
-            self._schedule_next_check(entry.index)
-            verdict = _decoder.decode(entry.data)
-            # Otherwise a second leader has appended a verdict for the same point.
-            if verdict.index > self.last_decided_index:
-                self.last_decided_index = verdict.index
-                self._evaluate_verdict(entry.index, verdict)
-            return
-        self._comparison = DigestComparison(entry.index, self._raft.now)
-        self._schedule_next_check(entry.index)
-        # A node that paused at every digest point in a backlog might never catch up.
-        skips = self._raft.log.commit - entry.index > self._interval_entries and self.digester.would_pause()
-        if self._health.halted is None and not skips:
-            self._delay_digest(self._digest_start_position() * DIGEST_STAGGER_SECONDS)
-            self._start_digest_if_due()
+            self._on_verdict_entry(entry)
         else:
+            self._on_digest_point(entry.index)
+
+    def _on_verdict_entry(self, entry: Entry) -> None:
+        """Evaluate a verdict, unless another leader has already logged one for the same digest point."""
+        self._schedule_next_check(entry.index)
+        verdict = _decoder.decode(entry.data)
+        if verdict.index > self.last_decided_index:
+            self.last_decided_index = verdict.index
+            self._evaluate_verdict(entry.index, verdict)
+
+    def _on_digest_point(self, index: int) -> None:
+        """Begin a comparison at ``index``, and schedule this node's digest if it can take part."""
+        self._comparison = DigestComparison(index, self._raft.now)
+        self._schedule_next_check(index)
+        # A node that paused at every digest point in a backlog might never catch up.
+        has_backlog = self._raft.log.commit - index > self._interval_entries
+        skips = has_backlog and self.digester.would_pause()
+        if skips or self._health.halted is not None:
             self._comparison.digests[self._raft.id] = None
+            return
+        self._delay_digest(self._digest_start_position() * DIGEST_STAGGER_SECONDS)
+        self._start_digest_if_due()
 
     def _digest_start_position(self) -> int:
-        """Return this node's position in the order in which the nodes start computing their state digests."""
-        raft, configuration = self._raft, self._raft.configuration
+        """Return this node's position in the order in which the nodes start computing their state digests.
+
+        Starting one stalls a node briefly. So the leader goes first, at position 0, and the followers go in groups
+        that are small enough to leave a majority running.
+        """
+        raft = self._raft
+        configuration = raft.configuration
         if raft.leader in (NO_NODE, raft.id) or raft.id not in configuration.members():
             return 0
-        if not self.staggers or raft.log.commit - self.latest_digest_index > FAR_BEHIND_ENTRIES:
+        is_far_behind = raft.log.commit - self.latest_digest_index > FAR_BEHIND_ENTRIES
+        if not self.staggers or is_far_behind:
             return 0
         followers = sorted(configuration.all_voters() - {raft.leader, *configuration.witnesses})
-        halves = [len(half) for half in (configuration.voters, configuration.outgoing) if half]
-        at_once = max(1, min(half - majority(half) for half in halves))
-        return 1 + (followers.index(raft.id) // at_once if raft.id in followers else 0)
+        if raft.id not in followers:  # no quorum needs this node
+            return 1
+        voter_counts = [len(voters) for voters in (configuration.voters, configuration.outgoing) if voters]
+        spare_voters = min(count - majority(count) for count in voter_counts)
+        group_size = max(1, spare_voters)
+        return 1 + followers.index(raft.id) // group_size
 
     def _delay_digest(self, seconds: float) -> None:
-        self._comparison.digest_start_at, self._raft.apply_limit = self._raft.now + seconds, self.latest_digest_index
+        """Start the digest in ``seconds``. Until then, apply nothing after the digest point (invariant 1)."""
+        self._comparison.digest_start_at = self._raft.now + seconds
+        self._raft.apply_limit = self.latest_digest_index
 
     def _lift_apply_limit(self) -> None:
-        self._comparison.digest_start_at, self._raft.apply_limit = None, self._apply_pause.last_applicable_index
+        self._comparison.digest_start_at = None
+        self._raft.apply_limit = self._apply_pause.last_applicable_index
 
     def _start_digest_if_due(self) -> None:
         """Start the state digest once this node's start time has come. A newly elected leader does not wait."""
-        turn = self._comparison.digest_start_at
-        if turn is not None and (self._raft.now >= turn or self._raft.is_leader):
-            self._lift_apply_limit()
-            self._digested_index, pauses = self.latest_digest_index, self._apply_pause.pause_count
-            if tag := self._machine.digest_tag:
-                self._comparison.tags[self._raft.id] = tag
-            self.digester.start(self._machine.tagged_digest, self._apply_pause.at(self._digested_index))
-            self._paused_for_last_digest = self._apply_pause.pause_count > pauses
+        start_at = self._comparison.digest_start_at
+        if start_at is None:  # no digest is waiting to start
+            return
+        if self._raft.now < start_at and not self._raft.is_leader:
+            return
+        self._lift_apply_limit()
+        self._digested_index = self.latest_digest_index
+        pauses_before = self._apply_pause.pause_count
+        tag = self._machine.digest_tag
+        if tag:
+            self._comparison.tags[self._raft.id] = tag
+        self.digester.start(self._machine.tagged_digest, self._apply_pause.at(self._digested_index))
+        self._paused_for_last_digest = self._apply_pause.pause_count > pauses_before
 
     def _poll_digester(self) -> None:
         """Collect this node's finished state digest, and compare it with the other digests if they have arrived."""
         try:
-            if (digest := self.digester.poll()) is None:
-                return
+            result = self.digester.poll()
         except ChildFailed:  # the state has moved on, so this index gets no digest
-            digest = b""
-        index = self._digested_index
-        if index == MUTATING_QUERY_SEARCH_ID:
-            self._on_mutating_query_search_done(digest)
+            result = _NO_DIGEST
+        if result is None:  # nothing has finished
             return
-        self._counters.digests += bool(digest)
-        newest = self._comparison
-        if index == newest.index:
-            if digest:
-                digest, flags = digest[:-1], digest[-1]
-                newest.is_portable = bool(flags & IS_PORTABLE)
-                if flags & HAS_ENUMS:
-                    newest.tags.setdefault(self._raft.id, ENUMS_TAG)
-            newest.digests[self._raft.id] = digest or None
-            waiting, newest.early_verdict = newest.early_verdict, None
-            if waiting is not None:
-                self._evaluate_verdict(*waiting)
+        if self._digested_index == MUTATING_QUERY_SEARCH_ID:
+            self._on_mutating_query_search_done(result)
+            return
+        if result != _NO_DIGEST:
+            self._counters.digests += 1
+        comparison = self._comparison
+        if self._digested_index != comparison.index:  # a later comparison has begun
+            return
+
+        digest = _NO_DIGEST
+        if result != _NO_DIGEST:  # the digest, followed by one byte of flags
+            digest = result[:-1]
+            flags = result[-1]
+            comparison.is_portable = bool(flags & IS_PORTABLE)
+            if flags & HAS_ENUMS:
+                comparison.tags.setdefault(self._raft.id, ENUMS_TAG)
+        comparison.digests[self._raft.id] = digest or None
+        if comparison.early_verdict is not None:
+            verdict_index, verdict = comparison.early_verdict
+            comparison.early_verdict = None
+            self._evaluate_verdict(verdict_index, verdict)
 
     def _on_mutating_query_search_done(self, result: bytes) -> None:
+        """Blame the divergence on the queries that were found to modify the state, if any were."""
         guard = self._machine.queries.guard
-        cause = guard.flag_mutating_queries(result) if result and guard is not None else ""
+        if not result or guard is None:
+            return
+        cause = guard.flag_mutating_queries(result)
         if cause and self._health.divergence is not None:
             self._health.divergence = replace(self._health.divergence, culprit=cause, by_query=True)
 
     def _evaluate_verdict(self, index: int, verdict: Verdict) -> None:
-        """Compare this node's state digest with those in ``verdict``, and stop serving if its state is incorrect."""
-        newest, id, trusted = self._comparison, self._raft.id, self._health.halted is None
-        own = None
-        if verdict.index == newest.index and id in self._raft.configuration.members():
-            if id not in newest.digests and self.digester.busy:
-                newest.early_verdict = (index, verdict)
+        """Compare this node's digest with the ``verdict`` logged at ``index``, and halt if its state is incorrect."""
+        comparison = self._comparison
+        node = self._raft.id
+        was_healthy = self._health.halted is None
+        own_digest = None
+        if verdict.index == comparison.index and node in self._raft.configuration.members():
+            if node not in comparison.digests and self.digester.busy:  # evaluate it once the digest is ready
+                comparison.early_verdict = (index, verdict)
                 return
-            own = newest.digests.get(id)
-        verdict, is_partial = comparable_part(verdict, newest.tags.get(id, self._machine.digest_tag), own)
-        agreed = verdict.majority_digest()
-        suspects = verdict.suspects() if len(set(verdict.digests.values())) > 1 else ()
-        is_wrong = own is not None and agreed is not None and own != agreed
-        if (is_wrong or suspects) and self._machine.queries.guard is not None:
-            self._machine.queries.guard.check_upcoming_calls(CHECKS_AFTER_DIVERGENCE)
-        if is_wrong:
-            self._health.divergence = Divergence(verdict.index, tuple(sorted({*suspects, id})), True)
+            own_digest = comparison.digests.get(node)
+
+        own_tag = comparison.tags.get(node, self._machine.digest_tag)
+        verdict, omits_nodes = comparable_part(verdict, own_tag, own_digest)  # invariant 5
+        majority_digest = verdict.majority_digest()
+        distinct_digests = set(verdict.digests.values())
+        suspects = verdict.suspects() if len(distinct_digests) > 1 else ()
+        is_outvoted = own_digest is not None and majority_digest is not None and own_digest != majority_digest
+
+        query_guard = self._machine.queries.guard
+        if (is_outvoted or suspects) and query_guard is not None:  # a query may have modified the state
+            query_guard.check_upcoming_calls(CHECKS_AFTER_DIVERGENCE)
+        if is_outvoted:
+            self._health.divergence = Divergence(verdict.index, tuple(sorted({*suspects, node})), by_majority=True)
             self._halt(HaltReason.DIVERGED, index)
             self._investigate_divergence(self._health.divergence)
         elif suspects:
-            known, by_majority = self._health.divergence, agreed is not None
-            # That divergence was repaired, so this one has a new cause.
-            if known is None or known.over or known.by_majority:
-                known = Divergence(0, (), False)
-            self._health.divergence = replace(
-                known, index=verdict.index, nodes=suspects, by_majority=by_majority, over=False
-            )
-        elif agreed is not None and (known := self._health.divergence) is not None and trusted:
-            absent = set(self._raft.configuration.members()) - verdict.digests.keys()
-            self._health.divergence = replace(known, over=known.over or absent.isdisjoint(known.nodes))
-        is_undisputed = is_partial and set(verdict.digests.values()) <= {own}
-        if trusted and own is not None and (own == agreed or is_undisputed):
-            self.verified_index = max(self.verified_index, verdict.index)
+            self._record_suspects(verdict.index, suspects, by_majority=majority_digest is not None)
+        elif majority_digest is not None and was_healthy:
+            self._record_agreement(verdict)
+
+        if was_healthy and own_digest is not None:  # invariant 3
+            is_undisputed = omits_nodes and distinct_digests <= {own_digest}
+            if own_digest == majority_digest or is_undisputed:
+                self.verified_index = max(self.verified_index, verdict.index)
+
+    def _record_suspects(self, index: int, suspects: tuple[NodeId, ...], *, by_majority: bool) -> None:
+        """Record that the states of ``suspects`` differed at ``index``. A lasting divergence keeps its known cause."""
+        known = self._health.divergence
+        if known is None or known.over or known.by_majority:  # an earlier one was repaired, so the cause is new
+            self._health.divergence = Divergence(index, suspects, by_majority)
+        else:
+            self._health.divergence = replace(known, index=index, nodes=suspects, by_majority=by_majority, over=False)
+
+    def _record_agreement(self, verdict: Verdict) -> None:
+        """Given a verdict whose digests all agree, end the known divergence if all of its nodes took part."""
+        known = self._health.divergence
+        if known is None:
+            return
+        absent = set(self._raft.configuration.members()) - verdict.digests.keys()
+        is_over = known.over or absent.isdisjoint(known.nodes)
+        self._health.divergence = replace(known, over=is_over)
 
     def reset(self, index: int) -> None:
         """Start over after the state was replaced from a snapshot at ``index`` that other nodes have verified."""
         self.digester.cancel()
         self._lift_apply_limit()
-        newest = self._comparison
-        if newest.index <= index:
-            self._comparison, self.last_decided_index = DigestComparison(index, newest.started_at), index
-        else:
-            newest.digests[self._raft.id] = newest.early_verdict = None
+        comparison = self._comparison
+        if comparison.index <= index:
+            self._comparison = DigestComparison(index, comparison.started_at)
+            self.last_decided_index = index
+        else:  # the comparison goes on, but this node's digest was of the old state (invariant 2)
+            comparison.digests[self._raft.id] = None
+            comparison.early_verdict = None
         self.verified_index = max(self.verified_index, index)
-        if self._health.halted is not None and self._machine.queries.guard is not None:
+        query_guard = self._machine.queries.guard
+        if self._health.halted is not None and query_guard is not None:
+            # Find out whether a query caused the halt. The search modifies the state, so only a child may run it.
             self._digested_index = MUTATING_QUERY_SEARCH_ID
-            self.digester.start(self._machine.queries.guard.find_mutating_queries, pause=None)  # it modifies the state
+            self.digester.start(query_guard.find_mutating_queries, pause=None)
         self.has_work = True
 
     # --- finding the cause --------------------------------------------------------------------------------------------
@@ -307,26 +375,32 @@ class DivergenceCheck:
         if self._on_divergence is None or divergence.index == self._last_investigated_index:
             return
         self._last_investigated_index = divergence.index
-        snapshots, snapshot = self._snapshots, self._store.snapshot()
-        stored = snapshots.size(snapshot) if snapshot.index else 0
-        if snapshot.index and snapshots.has_files(snapshot):
+        snapshot = self._store.snapshot()
+        has_snapshot = snapshot.index > 0
+        snapshot_bytes = self._snapshots.size(snapshot) if has_snapshot else 0
+        if has_snapshot and self._snapshots.has_files(snapshot):
             self.record_cause("a state on disk is not searched for the command. Try rayraft.check_determinism")
             return
-        if stored > MAX_REPLAY_ENTRY_BYTES:
+        if snapshot_bytes > MAX_REPLAY_ENTRY_BYTES:
             self.record_cause("the state is too large to search for the command")
             return
-        entries, size = list[Entry](), 0
-        while (low := snapshot.index + 1 + len(entries)) <= divergence.index and size < MAX_REPLAY_ENTRY_BYTES:
+
+        entries: list[Entry] = []
+        entry_bytes = 0
+        next_index = snapshot.index + 1
+        while next_index <= divergence.index and entry_bytes < MAX_REPLAY_ENTRY_BYTES:
             # Two processes replay the state. Each holds the evidence, and this process holds it twice.
-            if not self.digester.has_headroom(copies=2, extra=4 * (stored + size)):
+            if not self.digester.has_headroom(copies=2, extra=4 * (snapshot_bytes + entry_bytes)):
                 self.record_cause(
                     "there is not enough free memory to search for the command. Try rayraft.check_determinism"
                 )
                 return
-            more = self._raft.log.entries(low, self._raft.config.max_apply_bytes, divergence.index + 1)
+            more = self._raft.log.entries(next_index, self._raft.config.max_apply_bytes, divergence.index + 1)
             entries += more
-            size += total_entry_size(more)
-        self._on_divergence(Evidence(snapshots.load(snapshot).read() if snapshot.index else b"", entries))
+            entry_bytes += total_entry_size(more)
+            next_index += len(more)
+        state = self._snapshots.load(snapshot).read() if has_snapshot else b""
+        self._on_divergence(Evidence(state, entries))
 
     def record_cause(self, cause: str) -> None:
         """Record which command caused the divergence."""
@@ -341,98 +415,126 @@ class DivergenceCheck:
         Call this only on a leader that may propose. ``unchecked`` is the index of the snapshot that is waiting for a
         comparison, or 0.
         """
-        raft, newest = self._raft, self._comparison
-        term, index = self._last_proposed_digest_entry
-        if term == raft.term and index > raft.log.applied:  # the previous entry is still in flight
+        raft = self._raft
+        last_term, last_index = self._last_proposed_digest_entry
+        if last_term == raft.term and last_index > raft.log.applied:  # the previous entry is still in flight
             return False
-        if newest.index > self.last_decided_index:
+        awaits_verdict = self._comparison.index > self.last_decided_index
+        if awaits_verdict:
             if not self._has_enough_digests():
                 return False
-            voters = tuple(sorted(raft.configuration.all_voters() - set(raft.configuration.witnesses)))
-            known = {
-                node: (newest.tags.get(node, UNTAGGED), digest)
-                for node, digest in sorted(newest.digests.items())
-                if digest is not None
-            }
-            data = _encoder.encode(make_verdict(newest.index, voters, known))
+            data = self._encode_verdict()
         elif self._is_check_due(unchecked):
-            data = b""
+            data = b""  # a digest point
         else:
             return False
-        self._last_proposed_digest_entry = (raft.term, raft.propose_digest(data))
+        index = raft.propose_digest(data)
+        self._last_proposed_digest_entry = (raft.term, index)
         return True
 
+    def _encode_verdict(self) -> bytes:
+        """Return the data of the entry that ends the current comparison, with the digests reported so far."""
+        comparison = self._comparison
+        reports = {
+            node: (comparison.tags.get(node, UNTAGGED), digest)
+            for node, digest in sorted(comparison.digests.items())
+            if digest is not None
+        }
+        voters = tuple(sorted(self._voters_with_state()))
+        return _encoder.encode(make_verdict(comparison.index, voters, reports))
+
+    def _voters_with_state(self) -> set[NodeId]:
+        configuration = self._raft.configuration
+        return set(configuration.all_voters()) - set(configuration.witnesses)
+
     def _is_check_due(self, unchecked: int) -> bool:
-        if not self._interval_entries:
+        """Return whether to log a digest point: for the snapshot at ``unchecked``, or after enough entries or time."""
+        if not self._interval_entries:  # comparisons are disabled
             return False
         applied = self._raft.log.applied
         if unchecked > max(self.verified_index, self._comparison.index):
             return True
         if applied >= self.next_check_index:
-            return (
-                not self._paused_for_last_digest
-                or self._raft.now >= self._comparison.started_at + self._last_digest_seconds / MAX_PAUSED_TIME_SHARE
-            )
-        return self._raft.now >= self.next_check_time and applied > self._interval_start_index
+            if not self._paused_for_last_digest:
+                return True
+            min_interval_seconds = self._last_digest_seconds / MAX_PAUSED_TIME_SHARE
+            return self._raft.now >= self._comparison.started_at + min_interval_seconds
+        has_new_entries = applied > self._interval_start_index
+        return has_new_entries and self._raft.now >= self.next_check_time
 
     def _has_enough_digests(self) -> bool:
         """Return whether every responsive node has reported its state digest, or the grace period has passed."""
         raft = self._raft
-        now, timeout = raft.now, raft.config.election_timeout
-        newest = self._comparison
-        if newest.leader_digest_finished_at is None:
+        now = raft.now
+        timeout = raft.config.election_timeout
+        comparison = self._comparison
+        if comparison.leader_digest_finished_at is None:  # the grace period starts when the leader has its own digest
             if self.digester.busy:
                 return False
-            newest.leader_digest_finished_at = now
-            self._last_digest_seconds = now - newest.started_at
-        grace_period = max(
-            DIGEST_WAIT_ELECTION_TIMEOUTS * timeout, 2 * (newest.leader_digest_finished_at - newest.started_at)
-        )
-        if now - newest.leader_digest_finished_at >= grace_period:
+            comparison.leader_digest_finished_at = now
+            self._last_digest_seconds = now - comparison.started_at
+        leader_digest_seconds = comparison.leader_digest_finished_at - comparison.started_at
+        grace_period = max(DIGEST_WAIT_ELECTION_TIMEOUTS * timeout, 2 * leader_digest_seconds)
+        if now - comparison.leader_digest_finished_at >= grace_period:
             return True
-        witnesses = raft.configuration.witnesses
-        voters = raft.configuration.all_voters() - set(witnesses)
-        if sum(node in newest.digests for node in voters) < majority(len(voters)):
+
+        voters = self._voters_with_state()
+        reporting_voters = voters.intersection(comparison.digests)
+        if len(reporting_voters) < majority(len(voters)):
             return False
-        return not any(
-            progress.match >= newest.index and progress.last_response >= now - timeout and node not in newest.digests
-            for node, progress in raft.progress.items()
-            if node not in witnesses
-        )
+        for node, progress in raft.progress.items():
+            if node in raft.configuration.witnesses or node in comparison.digests:
+                continue
+            will_report = progress.match >= comparison.index and progress.last_response >= now - timeout
+            if will_report:
+                return False
+        return True
 
     def on_digest_report(self, message: StateDigest) -> None:
-        progress = self._raft.progress.get(message.src)
-        if message.tagged is not None and message.tagged[0] == SAMPLES_TAG:
-            self.early.on_samples(message.src, message.tagged[1])
-        elif message.index == self.latest_digest_index and progress is not None and not progress.witness:
-            self._comparison.tags[message.src], digest = message.tagged or (UNTAGGED, message.digest)
+        """Record a follower's digest for the current comparison, or pass a peer's samples to the early check."""
+        if message.tagged is None:
+            tag = UNTAGGED
+            digest = message.digest
+        else:
+            tag, digest = message.tagged
+        if tag == SAMPLES_TAG:
+            self.early.on_samples(message.src, digest)
+            return
+        progress = self._raft.progress.get(message.src)  # only a leader has any
+        if message.index == self.latest_digest_index and progress is not None and not progress.witness:
+            self._comparison.tags[message.src] = tag
             self._comparison.digests[message.src] = digest or None
 
     # --- follower -----------------------------------------------------------------------------------------------------
 
     def _due_digest_report(self) -> StateDigest | None:
         """Return this node's state digest message if it is due. It is resent until the comparison is decided."""
-        raft, newest = self._raft, self._comparison
-        if (
-            newest.index <= self.last_decided_index
-            or raft.leader in (NO_NODE, raft.id)
-            or raft.id not in newest.digests
-        ):
+        raft = self._raft
+        comparison = self._comparison
+        is_decided = comparison.index <= self.last_decided_index
+        if is_decided or raft.leader in (NO_NODE, raft.id) or raft.id not in comparison.digests:
             return None
-        if newest.last_report_sent is not None:
-            leader, at = newest.last_report_sent
-            if leader == raft.leader and raft.now - at < raft.config.election_timeout / 2:
+        if comparison.last_report_sent is not None:
+            recipient, sent_at = comparison.last_report_sent
+            if recipient == raft.leader and raft.now - sent_at < raft.config.election_timeout / 2:
                 return None
-        newest.last_report_sent = (raft.leader, raft.now)
-        digest, tag = newest.digests[raft.id] or b"", newest.tags.get(raft.id)
-        untagged = digest if not tag or self._may_report_untagged() else b""
-        return StateDigest(raft.term, raft.id, raft.leader, newest.index, untagged, (tag, digest) if tag else None)
+        comparison.last_report_sent = (raft.leader, raft.now)
+
+        digest = comparison.digests[raft.id] or _NO_DIGEST
+        tag = comparison.tags.get(raft.id)
+        if not tag:
+            return StateDigest(raft.term, raft.id, raft.leader, comparison.index, digest)
+        digest_for_old_leader = digest if self._may_report_untagged() else _NO_DIGEST
+        return StateDigest(raft.term, raft.id, raft.leader, comparison.index, digest_for_old_leader, (tag, digest))
 
     def _may_report_untagged(self) -> bool:
         """Return whether a leader that predates tags may count this node's digest.
 
         It gets enough digests to verify its snapshots, but too few to overrule anyone (invariant 5).
         """
-        raft = self._raft
-        voters = raft.configuration.all_voters() - set(raft.configuration.witnesses)
-        return self._comparison.is_portable and raft.id in sorted(voters - {raft.leader})[: majority(len(voters)) - 1]
+        if not self._comparison.is_portable:
+            return False
+        voters = self._voters_with_state()
+        followers = sorted(voters - {self._raft.leader})
+        counted_followers = followers[: majority(len(voters)) - 1]  # with the leader, they are a bare majority
+        return self._raft.id in counted_followers

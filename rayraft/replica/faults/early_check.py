@@ -12,6 +12,7 @@ from collections.abc import Callable
 import msgspec
 
 from rayraft.machine.checks.observer import Position, Sample
+from rayraft.machine.hashing.attributes import WHOLE_STATE
 from rayraft.machine.protocol import StateMachine
 from rayraft.raft.raft import Raft
 from rayraft.raft.types import AnyMessage, NodeId, StateDigest
@@ -40,27 +41,40 @@ class EarlyCheck:
     """
 
     def __init__(self, raft: Raft, machine: StateMachine, send: Callable[[list[AnyMessage]], None]) -> None:
-        self._raft, self._machine, self._observer, self._send = raft, machine, machine.observer, send
+        self._raft = raft
+        self._machine = machine
+        self._observer = machine.observer
+        self._send = send
         self._samples = defaultdict[NodeId, dict[Position, Sample]](dict)
         self._last_equal: dict[NodeId, Position] = {}
         self._reported_index = 0  # of the last `Divergence`
 
     def enable(self, *, compares: bool) -> None:
         """Start observing commands and warning callers. This reads real clocks, so the simulator leaves it off."""
-        self._observer.sampling_tag = self._sampling_tag if compares else lambda _: None
+        if compares:
+            self._observer.sampling_tag = self._sampling_tag
+        else:
+            self._observer.sampling_tag = lambda term: None  # observe, but take no samples
 
     def _peers(self) -> set[NodeId]:
         configuration = self._raft.configuration
         return {*configuration.members()} - {self._raft.id, *configuration.witnesses}
 
     def _sampling_tag(self, term: int) -> str | None:
-        is_useful = term == self._raft.term and DIVERGENCE_SUBJECT not in self._observer.warnings and self._peers()
-        return self._machine.digest_tag if is_useful else None
+        """Return the digest tag for samples of an entry from ``term``, or None if they would be of no use."""
+        has_warned = DIVERGENCE_SUBJECT in self._observer.warnings
+        if term != self._raft.term or has_warned or not self._peers():
+            return None
+        return self._machine.digest_tag
 
     def send_samples(self) -> None:
-        raft, samples, self._observer.samples = self._raft, self._observer.samples, []
-        index, tagged = samples[-1].position[0], (SAMPLES_TAG, msgspec.msgpack.encode(samples))
-        self._send([StateDigest(raft.term, raft.id, node, index, b"", tagged) for node in self._peers()])
+        """Take the observer's new samples, send them to the peers, and compare them with those already received."""
+        raft = self._raft
+        samples = self._observer.samples
+        self._observer.samples = []
+        last_index, _ = samples[-1].position
+        tagged = (SAMPLES_TAG, msgspec.msgpack.encode(samples))
+        self._send([StateDigest(raft.term, raft.id, node, last_index, b"", tagged) for node in self._peers()])
         self._add(raft.id, samples)
 
     def on_samples(self, node: NodeId, encoded: bytes) -> None:
@@ -73,33 +87,46 @@ class EarlyCheck:
             self._warn("their states were found to differ, and `rayraft status` shows what is known of the cause")
 
     def _add(self, source: NodeId, samples: list[Sample]) -> None:
-        kept, own = self._samples[source], self._samples[self._raft.id]
-        peers = self._peers() if kept is own else {source}
+        """Keep the samples of node ``source``, and compare each pair of an own and a peer's sample that is complete."""
+        kept = self._samples[source]
+        own = self._samples[self._raft.id]
+        peers = self._peers() if source == self._raft.id else {source}
         for sample in samples:
-            kept[position := sample.position] = sample
+            position = sample.position
+            kept[position] = sample
             if len(kept) > MAX_SAMPLES:
-                del kept[next(iter(kept))]
+                oldest = next(iter(kept))
+                del kept[oldest]
             for node in peers:
                 if position in own and position in self._samples[node]:
                     self._compare(node, own[position], self._samples[node][position])
 
     def _compare(self, node: NodeId, own: Sample, other: Sample) -> None:
+        """Warn if ``node``'s sample of a call differs from this node's, and name the commands that may be the cause."""
         if own.tag != other.tag or own.position < self._observer.upgraded_at:
             return
-        if attributes := _different(own.before, other.before):
-            if commands := self._commands_between(self._last_equal.get(node, own.position), own.position):
-                self._warn(f"{attributes} came to differ between them during calls of {commands}")
-        elif attributes := _different(own.after, other.after):
+        differed_before = _different(own.before, other.before)
+        if differed_before:  # so an earlier call is to blame (invariant 2)
+            last_equal = self._last_equal.get(node, own.position)
+            commands = self._commands_between(last_equal, own.position)
+            if commands:
+                self._warn(f"{differed_before} came to differ between them during calls of {commands}")
+            return
+        differed_after = _different(own.after, other.after)
+        if differed_after:
             command = f"{self._machine.description.cls.__name__}.{own.command}"
-            self._warn(f"{command} is not deterministic, and made {attributes} differ between them")
+            self._warn(f"{command} is not deterministic, and made {differed_after} differ between them")
         else:
             self._last_equal[node] = own.position
 
     def _commands_between(self, low: Position, high: Position) -> str:
+        """List the commands that ran after the call at ``low`` and before the one at ``high``."""
         names: set[str] = set()
         for position, sample in self._samples[self._raft.id].items():
             if low < position <= high:
-                names.update(sample.preceding, [sample.command] if position < high else [])
+                names.update(sample.preceding)
+            if low < position < high:
+                names.add(sample.command)
         return ", ".join(f"{self._machine.description.cls.__name__}.{name}" for name in sorted(names))
 
     def _warn(self, finding: str) -> None:
@@ -111,7 +138,12 @@ class EarlyCheck:
 
 
 def _different(own: dict[str, bytes | None], other: dict[str, bytes | None]) -> str:
-    """List the attributes that are known to differ."""
-    digests = {name: {own.get(name, b""), other.get(name, b"")} for name in sorted(own | other)}
-    names = [name for name, both in digests.items() if len(both - {None}) == 2]
-    return ", ".join(f"self.{name}" if name else "the state" for name in names[:MAX_NAMES])
+    """List the attributes that are known to differ, given their digests. None means that one was not hashed."""
+    missing = b""  # unequal to every digest
+    names: list[str] = []
+    for name in sorted(own | other):
+        own_digest = own.get(name, missing)
+        other_digest = other.get(name, missing)
+        if own_digest is not None and other_digest is not None and own_digest != other_digest:
+            names.append("the state" if name == WHOLE_STATE else f"self.{name}")
+    return ", ".join(names[:MAX_NAMES])

@@ -40,13 +40,15 @@ class StateReader:
     ) -> None:
         """``extra_bytes`` estimates what a child allocates besides its copy of the state."""
         self._is_urgent = is_urgent
-        self._time_limit, self._extra_bytes = MAX_LOCK_WAIT_SECONDS + timeout, extra_bytes
+        self._extra_bytes = extra_bytes
+        self._time_limit = MAX_LOCK_WAIT_SECONDS + timeout
         self.busy = False  # until `poll` reports the outcome; not a property, because every turn reads it
         self.worker: ForkedChild | StateReaderThread | None = None
-        self.skips_next_fork = self._last_fork_failed = False
-        self._last_thread: StateReaderThread | None = None
-        self._progress: int | None = None
-        self._progressed_at = 0.0
+        self.skips_next_fork = False  # invariant 2
+        self._last_fork_failed = False
+        self._last_thread: StateReaderThread | None = None  # it may outlive its work; see `join`
+        self._progress: int | None = None  # the last value given to `poll`
+        self._progressed_at = 0.0  # when that changed, or the work started
 
     def would_pause(self) -> bool:
         """Return whether work that started now would probably pause the node."""
@@ -59,26 +61,34 @@ class StateReader:
     def start(self, work: Work, pause: Pause | None, *, in_thread: Work | None = None) -> None:
         """Start ``work``, or ``in_thread`` if there is no child. Without ``pause``, only a child may run it."""
         goes_first = self._is_urgent() and self.has_headroom(URGENT_COPIES, URGENT_COPIES * self._extra_bytes())
-        if not self.try_fork(work, background=not goes_first) and pause is not None:
+        has_forked = self.try_fork(work, background=not goes_first)
+        if not has_forked and pause is not None:
             self.start_thread(in_thread or work, pause)
 
     def try_fork(self, work: Work, *, keep: int | None = None, background: bool = True) -> bool:
         """Start ``work`` in a child, and return whether that was possible. See `fork` for the options."""
         self.cancel()
-        if not (self.skips_next_fork or is_user_code_running()) and has_memory_to_fork(self._extra_bytes()):
-            with suppress(OSError):
-                self._watch(fork(work, keep=keep, background=background))
-            self._last_fork_failed = not self.busy
+        if self.skips_next_fork or is_user_code_running() or not has_memory_to_fork(self._extra_bytes()):
+            return False
+        with suppress(OSError):
+            child = fork(work, keep=keep, background=background)
+            self._watch(child)
+        self._last_fork_failed = not self.busy
         return self.busy
 
     def start_thread(self, work: Work, pause: Pause) -> None:
+        """Start ``work`` in a thread, and pause the node so that the state does not change meanwhile."""
         self.cancel()
-        self._last_thread, self.skips_next_fork = StateReaderThread(work), False
+        self._last_thread = StateReaderThread(work)
+        self.skips_next_fork = False
         self._watch(self._last_thread)
         pause(self._last_thread)
 
     def _watch(self, worker: ForkedChild | StateReaderThread) -> None:
-        self.busy, self.worker, self._progress, self._progressed_at = True, worker, None, time.monotonic()
+        self.busy = True
+        self.worker = worker
+        self._progress = None
+        self._progressed_at = time.monotonic()
 
     def poll(self, progress: int | None = None) -> bytes | None:
         """Return the result once, and otherwise None. Raise ChildFailed if the work failed or hung.
@@ -88,7 +98,8 @@ class StateReader:
         if self.worker is None:
             return None
         try:
-            if (result := self.worker.result()) is None:
+            result = self.worker.result()
+            if result is None:
                 self._raise_if_hung(progress)
                 return None
         except ChildFailed as error:
@@ -99,16 +110,25 @@ class StateReader:
         return result
 
     def _raise_if_hung(self, progress: int | None) -> None:
+        """Raise WorkHung if ``progress`` has stayed the same for too long. It is None if the work reports none."""
         if progress != self._progress:
-            self._progress, self._progressed_at = progress, time.monotonic()
-        elif (seconds := time.monotonic() - self._progressed_at) > self._time_limit and (
-            progress is not None or seconds > self._time_limit * (1 + state_bytes() // BYTES_PER_TIMEOUT)
-        ):
-            raise WorkHung(f"it hung for {seconds:.0f} s")
+            self._progress = progress
+            self._progressed_at = time.monotonic()
+            return
+        seconds = time.monotonic() - self._progressed_at
+        if seconds <= self._time_limit:
+            return
+        if progress is None:  # the work may only be slow, so a larger state gets longer
+            timeouts = 1 + state_bytes() // BYTES_PER_TIMEOUT
+            if seconds <= timeouts * self._time_limit:
+                return
+        raise WorkHung(f"it hung for {seconds:.0f} s")
 
     def cancel(self) -> None:
         """Kill the child, or abandon the thread."""
-        worker, self.worker, self.busy = self.worker, None, False
+        worker = self.worker
+        self.worker = None
+        self.busy = False
         if isinstance(worker, ForkedChild):
             worker.kill()
 
@@ -126,7 +146,8 @@ class InlineReader:
     """A `StateReader` that works synchronously, so it is deterministic. It suits the simulator and small states."""
 
     def __init__(self) -> None:
-        self.busy, self._result = False, b""
+        self.busy = False
+        self._result = b""
 
     def would_pause(self) -> bool:
         return False
@@ -135,11 +156,14 @@ class InlineReader:
         return True
 
     def start(self, work: Work, pause: Pause | None) -> None:
-        self.busy, self._result = True, work()
+        self._result = work()
+        self.busy = True
 
     def poll(self) -> bytes | None:
-        was_busy, self.busy = self.busy, False
-        return self._result if was_busy else None
+        if not self.busy:
+            return None
+        self.busy = False
+        return self._result
 
     def cancel(self) -> None:
         self.busy = False

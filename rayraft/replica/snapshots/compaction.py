@@ -63,16 +63,26 @@ class Compaction:
         counters: Counters,
         disk: DiskState | None = None,
     ) -> None:
-        self._config, self._raft, self._machine, self._disk = config, raft, machine, disk
-        self._store, self._snapshots, self._snapshotter = store, snapshots, snapshotter
-        self._health, self._apply_pause, self._applier = health, pause, applier
-        self._divergence_check, self._snapshot_sender = divergence_check, sender
-        self._admission, self._counters = admission, counters
+        self._config = config
+        self._raft = raft
+        self._machine = machine
+        self._disk = disk
+        self._store = store
+        self._snapshots = snapshots
+        self._snapshotter = snapshotter
+        self._health = health
+        self._apply_pause = pause
+        self._applier = applier
+        self._divergence_check = divergence_check
+        self._snapshot_sender = sender
+        self._admission = admission
+        self._counters = counters
         self._interval = policy.first_interval(config, raft.id, raft.configuration.members(), store.snapshot().index)
         # The log size between consecutive snapshots, by the index of the later one; only for snapshots with files.
         self._interval_bytes: dict[int, int] = {}
         self._recent_entry_sizes = deque[int](maxlen=config.snapshot_trailing)  # of applied entries, in log order
-        self._snapshot_began_at = self._last_snapshot_seconds = 0.0
+        self._snapshot_began_at = 0.0
+        self._last_snapshot_seconds = 0.0  # how long the last snapshot took to save
         self._snapshot_requested = False
         self._leadership_transfer_attempted = False  # for the snapshot that is due
         self._first_index_to_keep = 0  # the first log index to keep once the snapshot in progress is durable
@@ -90,29 +100,33 @@ class Compaction:
             size = len(entry.data) + ENTRY_OVERHEAD_BYTES
             interval.log_bytes += size
             self._recent_entry_sizes.append(size)
-        applied = entries[-1].index - interval.start_index  # `is_snapshot_due`, inlined because every put comes here
-        if applied >= interval.max_entries or interval.log_bytes >= self._config.snapshot_bytes:
+        # This is `is_snapshot_due`, inlined because every put comes here.
+        entry_count = entries[-1].index - interval.start_index
+        if entry_count >= interval.max_entries or interval.log_bytes >= self._config.snapshot_bytes:
             self.has_work = True
         if replay_seconds:
             interval.replay_seconds += replay_seconds
-            self.has_work = self.has_work or self._is_replay_too_long()
+            if not self.has_work:
+                self.has_work = self._is_replay_too_long()
 
     def on_state_replaced(self, index: int) -> None:
         """Record that the state was rebuilt from a snapshot at ``index`` and the entries after it."""
-        self._interval.start_index, self.has_work = max(self._interval.start_index, index), True
+        self._interval.start_index = max(self._interval.start_index, index)
+        self.has_work = True
 
     def drop_pending_snapshot(self) -> None:
         """Drop any snapshot that is requested or not yet recorded in the log store, because the state is incorrect."""
-        self._pending_snapshot, self._snapshot_requested = None, False
+        self._pending_snapshot = None
+        self._snapshot_requested = False
 
     # --- restoring from a snapshot ------------------------------------------------------------------------------------
 
     def load(self, snapshot: SnapshotMeta) -> None:
         """Restore the state from the recorded ``snapshot``, and delete all other snapshots."""
-        if snapshot.index:
+        if snapshot.index:  # 0 means that there is no snapshot yet
             state = self._snapshots.load(snapshot)
-            self._apply_pause.wait()
-            if self._snapshots.size(snapshot) >= LARGE_SNAPSHOT_BYTES:
+            self._apply_pause.wait()  # for any thread that still reads the old state
+            if self._snapshots.size(snapshot) >= LARGE_SNAPSHOT_BYTES:  # do not hold both states in memory
                 self._machine.discard_state()
                 collect_all()
             if self._disk is not None:
@@ -138,8 +152,10 @@ class Compaction:
             self._snapshots.discard_except(snapshot)
         else:
             self.load(snapshot)
-        self._pending_snapshot, self.last_snapshot_error = None, ""
-        self._interval.log_bytes, self._interval.replay_seconds = 0, 0.0
+        self._pending_snapshot = None
+        self.last_snapshot_error = ""
+        self._interval.log_bytes = 0
+        self._interval.replay_seconds = 0.0
         self._recent_entry_sizes.clear()
         self._counters.snapshots_installed += 1
 
@@ -171,7 +187,9 @@ class Compaction:
     def is_state_small(self, max_bytes: int) -> bool:
         """Return whether the last snapshot had at most ``max_bytes``, and the next one needs no long pause."""
         last = self._store.snapshot()
-        return (not last.index or self._snapshots.size(last) <= max_bytes) and not self._snapshotter.would_pause_long()
+        if last.index and self._snapshots.size(last) > max_bytes:
+            return False
+        return not self._snapshotter.would_pause_long()
 
     def _snapshot_due(self) -> bool:
         return policy.is_snapshot_due(self._config, self._interval, self._raft.log.applied)
@@ -179,12 +197,9 @@ class Compaction:
     def _is_replay_too_long(self) -> bool:
         """Return whether a state on disk should be saved early, because that is cheaper than replaying the log."""
         limit = self._config.max_replay_time
-        return (
-            limit is not None
-            and self._interval.replay_seconds >= max(limit, self._last_snapshot_seconds)
-            and self._pending_snapshot is None
-            and not self.is_snapshot_in_use
-        )
+        if limit is None or self._interval.replay_seconds < max(limit, self._last_snapshot_seconds):
+            return False
+        return self._pending_snapshot is None and not self.is_snapshot_in_use  # invariant 7
 
     def _needs_snapshot(self) -> bool:
         return self._health.halted is None and (
@@ -193,8 +208,13 @@ class Compaction:
 
     def _may_start_snapshot(self) -> bool:
         """Return whether a snapshot can start. A leader first hands over if the snapshot would pause it for long."""
-        free = not self._snapshotter.busy and self._raft.apply_limit == UNBOUNDED_INDEX
-        return free and not (self._raft.is_leader and self._transfer_leadership_before_pause())
+        is_applying_paused = self._raft.apply_limit != UNBOUNDED_INDEX
+        if self._snapshotter.busy or is_applying_paused:
+            return False
+        if not self._raft.is_leader:
+            return True
+        is_handing_over = self._transfer_leadership_before_pause()
+        return not is_handing_over
 
     def _transfer_leadership_before_pause(self) -> bool:
         """Transfer leadership before a long pause, once per snapshot. Return whether a transfer is in progress.
@@ -202,8 +222,8 @@ class Compaction:
         Requested snapshots are exempt, because a node may be waiting for the leader's snapshot, and every node may have
         received the same request.
         """
-        may = not (self._leadership_transfer_attempted or self._snapshot_requested)
-        if may and self._snapshotter.would_pause_long():
+        may_transfer = not (self._leadership_transfer_attempted or self._snapshot_requested)
+        if may_transfer and self._snapshotter.would_pause_long():
             self._leadership_transfer_attempted = True
             self._raft.transfer_to_best_follower()
         return self._leadership_transfer_attempted and bool(self._raft.transferring)
@@ -212,7 +232,8 @@ class Compaction:
 
     def request_snapshot(self) -> None:
         """Request a snapshot as soon as one can be taken."""
-        self._snapshot_requested, self.has_work = self._health.halted is None, True
+        self._snapshot_requested = self._health.halted is None
+        self.has_work = True
 
     def compact_if_due(self) -> None:
         """Take a snapshot if one is due, and compact the log once it is complete."""
@@ -223,8 +244,9 @@ class Compaction:
                 if self._snapshot_due():
                     self._record_snapshot_and_compact()  # there is still no verdict, and the log must not grow forever
                 self.begin_snapshot()
-        except RetryWithoutFork:
-            self._interval.start_index, self._interval.max_entries = self._store.snapshot().index, 1
+        except RetryWithoutFork:  # make the snapshot due again at once
+            self._interval.start_index = self._store.snapshot().index
+            self._interval.max_entries = 1
         except SnapshotNotSaved as error:  # the log is still complete, so retry when the next snapshot is due
             if not self.last_snapshot_error:
                 log.warning("node %d: %s", self._raft.id, error)
@@ -238,32 +260,42 @@ class Compaction:
 
     def begin_snapshot(self) -> None:
         """Start a snapshot of the current state. Raise SnapshotNotSaved on failure."""
-        self._snapshot_requested, self._leadership_transfer_attempted, self.has_work = False, False, True
-        self._interval.replay_seconds, self._snapshot_began_at = 0.0, self._raft.now
+        self._snapshot_requested = False
+        self._leadership_transfer_attempted = False
+        self.has_work = True
+        self._interval.replay_seconds = 0.0
+        self._snapshot_began_at = self._raft.now
+
         index = self._raft.log.applied
         term = self._raft.log.term(index)
-        members = self._raft.log.configurations.in_effect_at(index)
+        configuration = self._raft.log.configurations.in_effect_at(index)
         if self._snapshotter.busy or self._health.halted is not None:
             return
-        if term is None or index <= self._store.snapshot().index or index == self.unverified_snapshot_index:
+        is_already_saved = index <= self._store.snapshot().index or index == self.unverified_snapshot_index
+        if term is None or is_already_saved:
             return
-        if not members.voters:  # a node that has just joined must first learn the membership from the log
+        if not configuration.voters:  # a node that has just joined must first learn the membership from the log
             return
-        self._pending_snapshot = None
+
+        self._pending_snapshot = None  # the new one supersedes it
         if not self._machine.is_in_memory:
             self._interval_bytes[index] = self._interval.log_bytes
             self._machine.collect_garbage()
         self._interval = policy.Interval(index, self._config.snapshot_entries)
-        self._first_index_to_keep = index + 1 - policy.trailing_entry_count(self._config, self._recent_entry_sizes)
+        trailing_count = policy.trailing_entry_count(self._config, self._recent_entry_sizes)
+        self._first_index_to_keep = index + 1 - trailing_count
         save = save_with_trial_load(self._machine, self._machine.save)
-        self._snapshotter.begin(SnapshotMeta(index, term, members), save, self._apply_pause.at(index))
+        self._snapshotter.begin(SnapshotMeta(index, term, configuration), save, self._apply_pause.at(index))
 
     def _record_snapshot_if_verified(self) -> None:
         """Record the new snapshot in the log store once it is durable and matches the other replicas' state."""
-        done = self._snapshotter.poll() if self._snapshotter.busy else None
-        if done is not None and self._health.halted is None:
-            self._pending_snapshot, self._last_snapshot_seconds = done, self._raft.now - self._snapshot_began_at
-        if not self._config.digest_entries or self.unverified_snapshot_index <= self._divergence_check.verified_index:
+        if self._snapshotter.busy:
+            saved = self._snapshotter.poll()
+            if saved is not None and self._health.halted is None:
+                self._pending_snapshot = saved
+                self._last_snapshot_seconds = self._raft.now - self._snapshot_began_at
+        compares_states = bool(self._config.digest_entries)
+        if not compares_states or self.unverified_snapshot_index <= self._divergence_check.verified_index:
             self._record_snapshot_and_compact()
 
     def record_snapshot_for_halted_peer(self, index: int) -> None:
@@ -277,29 +309,35 @@ class Compaction:
 
     def _record_snapshot_and_compact(self) -> None:
         """Record the pending snapshot and compact the log."""
-        done, self._pending_snapshot = self._pending_snapshot, None
-        if done is None or done.index <= self._store.snapshot().index:
+        snapshot = self._pending_snapshot
+        self._pending_snapshot = None
+        if snapshot is None or snapshot.index <= self._store.snapshot().index:
             return
-        self._compact(done, min(self._first_index_to_keep, done.index + 1))
-        # Otherwise a slow follower might never receive a complete snapshot.
-        if not self.is_snapshot_in_use:
-            self._snapshots.discard_except(done)
+        keep_from = min(self._first_index_to_keep, snapshot.index + 1)
+        self._compact(snapshot, keep_from)
+        if not self.is_snapshot_in_use:  # otherwise a slow follower might never receive a complete snapshot
+            self._snapshots.discard_except(snapshot)
         self._counters.snapshots += 1
         self._admission.prune_idle_sessions()
         self.last_snapshot_error = ""
 
     def _compact(self, snapshot: SnapshotMeta, keep_from: int) -> None:
-        first = self._store.first_index()
+        """Record ``snapshot``, and delete the entries before ``keep_from`` that no archive or follower needs."""
+        first_index = self._store.first_index()
         if self._disk is not None:  # a new node that is sent entry 1 instead of a snapshot would run the constructor
             keep_from = max(keep_from, 2)
-        keep_from = min(keep_from, policy.first_index_for_archive(self._machine.archive, self.pinned_snapshot))
-        if self._snapshots.has_files(snapshot):
+        first_for_archive = policy.first_index_for_archive(self._machine.archive, self.pinned_snapshot)
+        keep_from = min(keep_from, first_for_archive)
+        if self._snapshots.has_files(snapshot):  # a state on disk (invariant 6)
             followers = {node: progress for node, progress in self._raft.progress.items() if node != self._raft.id}
-            transfers, limit = self._snapshot_sender.transfers_by_follower, self._snapshots.size(snapshot)
+            transfers = self._snapshot_sender.transfers_by_follower
             receiving = {node: transfer.request.snapshot.index for node, transfer in transfers.items()}
-            needed = policy.first_index_for_followers(followers, receiving, first, self._interval_bytes, limit)
-            keep_from = min(keep_from, needed)
-        self._store.compact(snapshot, max(first, keep_from))
+            max_log_bytes = self._snapshots.size(snapshot)
+            first_for_followers = policy.first_index_for_followers(
+                followers, receiving, first_index, self._interval_bytes, max_log_bytes
+            )
+            keep_from = min(keep_from, first_for_followers)
+        self._store.compact(snapshot, max(first_index, keep_from))
         self._interval_bytes = {index: size for index, size in self._interval_bytes.items() if index >= keep_from}
 
     def close(self) -> None:

@@ -62,9 +62,11 @@ class SnapshotSender:
         if message.offset >= outgoing.total_bytes:
             self._end_transfer(message.src)
             return True
-        if outgoing.window.on_response(message.offset):
+        has_progressed = outgoing.window.on_response(message.offset)
+        if has_progressed:
             outgoing.resends = 0
-        elif not message.offset and outgoing.window.next_offset >= outgoing.total_bytes:
+        elif message.offset == 0 and outgoing.window.next_offset >= outgoing.total_bytes:
+            # The follower has been sent everything and starts over, so the checksum did not match.
             outgoing.checksum_failures += 1
             if outgoing.checksum_failures >= MAX_CHECKSUM_FAILURES:
                 self._end_transfer(message.src)
@@ -75,8 +77,13 @@ class SnapshotSender:
 
     def tick(self, now: float) -> tuple[list[InstallSnapshot], list[NodeId]]:
         """Return the chunks to send now, and the followers whose transfers were aborted."""
+        aborted: list[NodeId] = []
+        for node in self.transfers_by_follower:
+            may_continue = self._resend_if_timed_out(node, now)
+            if not may_continue:
+                aborted.append(node)
+
         chunks: list[InstallSnapshot] = []
-        aborted = [node for node in list(self.transfers_by_follower) if not self._resend_if_timed_out(node, now)]
         while self._followers_ready_for_chunk and self._next_send_at <= now:
             node = next(iter(self._followers_ready_for_chunk))
             del self._followers_ready_for_chunk[node]
@@ -101,8 +108,10 @@ class SnapshotSender:
         return self._next_send_at if self._followers_ready_for_chunk else FOREVER
 
     def _charge_rate_limit(self, size: int, now: float) -> None:
+        """Delay the next chunk by the time that ``size`` bytes take at the allowed rate."""
         if self._bytes_per_second:
-            self._next_send_at = max(self._next_send_at, now - RATE_LIMIT_BURST_SECONDS) + size / self._bytes_per_second
+            start = max(self._next_send_at, now - RATE_LIMIT_BURST_SECONDS)
+            self._next_send_at = start + size / self._bytes_per_second
 
     def _resend_if_timed_out(self, node: NodeId, now: float) -> bool:
         """Rewind a transfer whose chunks have timed out. Return False if that has happened too often."""
@@ -130,7 +139,9 @@ class SnapshotSender:
         self._followers_ready_for_chunk.pop(node, None)
 
     def _build_chunk_message(self, outgoing: OutgoingSnapshot, now: float) -> InstallSnapshot | None:
-        request, offset = outgoing.request, outgoing.window.next_offset
+        """Read a transfer's next chunk and count it as sent. Return None if the snapshot no longer exists."""
+        request = outgoing.request
+        offset = outgoing.window.next_offset
         try:
             data = self._store.read(request.snapshot, offset, outgoing.window.chunk_bytes)
         except KeyError:  # replaced by a newer snapshot, which the core will request
@@ -154,16 +165,23 @@ class SnapshotReceiver:
 
     def receive(self, message: InstallSnapshot) -> tuple[int, SnapshotMeta | None]:
         """Like `receive_chunk`, but also store the early chunks that follow ``message``."""
-        early = self._early_chunks if self._source == (message.term, message.snapshot) else {}
-        self._source, self._early_chunks = (message.term, message.snapshot), {}  # an exception drops them
-        held, whole = receive_chunk(self._store, message)
-        if held < message.offset and len(early) < MAX_WINDOW_CHUNKS:
-            early[message.offset] = message
-        while whole is None and held in early:
-            held, whole = receive_chunk(self._store, early.pop(held))
-        if held:  # otherwise the transfer starts over
-            self._early_chunks = {offset: chunk for offset, chunk in early.items() if offset > held}
-        return held, whole
+        source = (message.term, message.snapshot)
+        early_chunks = self._early_chunks
+        if source != self._source:  # invariant 1
+            early_chunks = {}
+        self._source = source
+        self._early_chunks = {}  # until the end of this method, so that an exception drops them
+
+        stored_bytes, complete_snapshot = receive_chunk(self._store, message)
+        is_early = stored_bytes < message.offset
+        if is_early and len(early_chunks) < MAX_WINDOW_CHUNKS:
+            early_chunks[message.offset] = message
+        while complete_snapshot is None and stored_bytes in early_chunks:
+            next_chunk = early_chunks.pop(stored_bytes)
+            stored_bytes, complete_snapshot = receive_chunk(self._store, next_chunk)
+        if stored_bytes:  # otherwise the transfer starts over
+            self._early_chunks = {offset: chunk for offset, chunk in early_chunks.items() if offset > stored_bytes}
+        return stored_bytes, complete_snapshot
 
 
 def receive_chunk(store: SnapshotStore, message: InstallSnapshot) -> tuple[int, SnapshotMeta | None]:
@@ -171,9 +189,9 @@ def receive_chunk(store: SnapshotStore, message: InstallSnapshot) -> tuple[int, 
 
     Raise DiskFull if there is not enough free space.
     """
-    held = store.receive(message.snapshot, message.offset, message.data, message.total)
-    if held < message.total:
-        return held, None
+    stored_bytes = store.receive(message.snapshot, message.offset, message.data, message.total)
+    if stored_bytes < message.total:
+        return stored_bytes, None
     try:
         store.finish(message.snapshot)
     except DamagedSnapshot:  # corrupted in transit or at the source, so start over
