@@ -20,8 +20,7 @@ Decorated = TypeVar("Decorated")
 
 WORKFLOW_SCOPE: ContextVar[Any] = ContextVar("rayraft_scope", default=None)  # see `rayraft.workflows.engine.branch`
 workflow_scope = WORKFLOW_SCOPE.get  # None outside workflows, which is all that a hot path checks
-# These modules call the user's callables, as in ``asyncio.to_thread(handle.method)``.
-_TRAMPOLINES: Final = "rayraft.coordination.replay.loop", "rayraft.coordination.replay.remote"
+_TRAMPOLINES: Final[set[str]] = set()  # see `register_trampoline`
 # The calls behind a workflow's ``.remote`` coroutines, so that `rayraft.get` can start them.
 lazy_calls: WeakKeyDictionary[Any, ObjectCall] = WeakKeyDictionary()
 
@@ -68,6 +67,14 @@ class Interceptor(Protocol):
     def batch(self, handle: Any) -> Any: ...
 
     def latest_fence(self, fence: str) -> str: ...
+
+
+def register_trampoline(module_name: str) -> None:
+    """Count calls from one of rayraft's modules as the user's own.
+
+    Such a module calls the user's callables, as in ``asyncio.to_thread(handle.method)``.
+    """
+    _TRAMPOLINES.add(module_name)
 
 
 def current_interceptor() -> Interceptor | None:

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final
 from zlib import crc32
 
 from rayraft.machine.coordination.runs import CANCELLATION, QUERY
+from rayraft.workflows.engine.frames import ENTRY_POINTS
 
 if TYPE_CHECKING:
     from rayraft.workflows.engine.branch import Branch
@@ -85,7 +86,8 @@ def _call_site() -> tuple[str, str]:
     """Return checksums of the workflow's functions on the stack, and of the current line in each."""
     code = lines = 0
     frame: FrameType | None = sys._getframe(1)
-    while frame is not None and (function := frame.f_code).co_name != "call_here":
+    while frame is not None and frame.f_code.co_name not in ENTRY_POINTS:
+        function = frame.f_code
         if not frame.f_globals.get("__name__", "").startswith(("rayraft.", "asyncio.")):
             code = crc32(function.co_linetable, crc32(function.co_code, code))
             lines = crc32(b"%d," % ((frame.f_lineno or 0) - function.co_firstlineno), lines)

@@ -25,10 +25,12 @@ from functools import partial
 from types import FrameType
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from rayraft.client.interception import register_trampoline
 from rayraft.coordination.workflow_scope import RunCancelled, StopExecution
 from rayraft.machine.coordination.runs import CANCELLATION
 from rayraft.workflows.engine.branch import CURRENT_WORKFLOW_SCOPE, Branch
 from rayraft.workflows.engine.failures import DEADLINE_SUFFIX
+from rayraft.workflows.engine.frames import REPLAYED_WAIT_MODULES, STEP_WAITS
 from rayraft.workflows.engine.history import HistoryEntry
 from rayraft.workflows.engine.replay_gate import POLL_SECONDS
 from rayraft.workflows.engine.runtime import workflow_runtime
@@ -41,9 +43,9 @@ MAX_BUSY_ITERATIONS: Final = 200  # iterations after which a function that polls
 LONG_SLEEP_SECONDS: Final = 1.0  # a shorter ``asyncio.sleep`` never suspends the run
 _SLEEP: Final = "asyncio.tasks", "sleep"
 _ANYIO_DEADLINE_CHECK: Final = "anyio._backends._asyncio", "_timeout"
-_STEP_WAIT: Final = "rayraft.coordination.replay.calls", "call_async"
 _TASK_WAIT_FUNCTIONS: Final = frozenset({"_wait", "wait_for", "_cancel_and_wait", "__aexit__"})
-_REPLAYED_WAIT_MODULES: Final = frozenset({"asyncio.locks", "asyncio.queues", "rayraft.coordination.replay.calls"})
+
+register_trampoline(__name__)  # the loop calls the workflow's callbacks, and the functions that it hands to threads
 
 
 class _Waiter(NamedTuple):
@@ -273,7 +275,9 @@ class ReplayLoop(asyncio.SelectorEventLoop):
 
     def call_at(self, when: float, callback: Any, *args: Any, context: Any = None) -> asyncio.TimerHandle:  # type: ignore[override]
         frame = sys._getframe(1)
-        caller = (frame.f_back or frame) if frame.f_code.co_name == "call_later" else frame
+        caller = frame
+        if frame.f_code.co_name == asyncio.BaseEventLoop.call_later.__name__ and frame.f_back is not None:
+            caller = frame.f_back
         branch, run = self._calling_branch(), self._run
         if branch is None or caller.f_globals.get("__name__", "").startswith("rayraft."):
             return super().call_at(when - self._caller_skew(), callback, *args, context=context)
@@ -586,7 +590,7 @@ class ReplayLoop(asyncio.SelectorEventLoop):
         return self._run.gate.is_alone(self._branch) and all(
             getattr(task, "_fut_waiter", None) in self._keys_by_future
             or _waits_for_tasks(task)
-            or _waiting_frame(task)[0] in _REPLAYED_WAIT_MODULES
+            or _waiting_frame(task)[0] in REPLAYED_WAIT_MODULES
             or self._awaits_timer(task)
             for task in self._branches
         )
@@ -624,7 +628,7 @@ class ReplayLoop(asyncio.SelectorEventLoop):
             return self._keys_by_future[awaited] in self._run.suspender.waits
         if task in self.step_tasks:
             return self.step_tasks[task] in self._run.suspender.waits
-        return awaited in self._long_sleeps or _waiting_frame(task) == _STEP_WAIT or _waits_for_tasks(task)
+        return awaited in self._long_sleeps or _waiting_frame(task) in STEP_WAITS or _waits_for_tasks(task)
 
     def _abort(self) -> None:
         """Raise `StopExecution` in each task that waits for the history, and cancel those that wait for anything

@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 
 from rayraft.machine.coordination.runs import CANCELLATION
 from rayraft.workflows.engine.branch import Branch, event_counter
+from rayraft.workflows.engine.frames import ENTRY_POINTS
 from rayraft.workflows.engine.history import (
     DROPPED_STEP_PREFIX,
     FLAG_RECEIVED_MESSAGE,
@@ -216,7 +217,7 @@ def is_cleaning_up(outer: BaseException | None) -> bool:
     Only the workflow's own frames count. ``outer``, the error that the workflow's caller is handling, is ignored.
     """
     frame: FrameType | None = sys._getframe(1)
-    while frame is not None and frame.f_code.co_name != "call_here":
+    while frame is not None and frame.f_code.co_name not in ENTRY_POINTS:
         is_ours = frame.f_globals.get("__name__", "").startswith(("rayraft.", "asyncio.", "threading", "concurrent."))
         if not is_ours and (frame.f_code.co_name in _EXIT_METHODS or _is_finally(frame.f_code, frame.f_lasti)):
             return True

@@ -10,6 +10,7 @@ from functools import lru_cache
 from types import FunctionType
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from rayraft.client.interception import register_trampoline
 from rayraft.client.waiting import run_in_thread
 from rayraft.coordination.workflow_scope import StopExecution, ThisStep
 from rayraft.errors import BadCall, StepTimeout
@@ -18,6 +19,7 @@ from rayraft.machine.pickling import cloudpickle_private
 from rayraft.machine.pickling.arguments import PLAIN_TYPES
 from rayraft.workflows.engine.backend import WorkflowBackend
 from rayraft.workflows.engine.branch import CURRENT_WORKFLOW_SCOPE, Branch
+from rayraft.workflows.engine.frames import entry_point
 from rayraft.workflows.engine.results import StepResult
 from rayraft.workflows.engine.runtime import workflow_runtime
 from rayraft.workflows.outcomes import Outcome, pack, pack_error, traceback_of, unpack, with_remote_traceback
@@ -27,7 +29,10 @@ from rayraft.workflows.values.code import ModuleGlobals
 if TYPE_CHECKING:
     from rayraft.workflows.steps import StepFunction
 
+register_trampoline(__name__)  # the function that `call_here` calls may be a handle's method
 
+
+@entry_point
 def call_here(function: Callable[..., Any], args: Any, kwargs: Any, scope: Branch | ThisStep) -> Any:
     """Call a function or a coroutine function in this thread, as a run or as a step. Return its result."""
     before = CURRENT_WORKFLOW_SCOPE.set(scope)

@@ -20,6 +20,7 @@ from rayraft.machine.pickling.unpickling import LOADS_OVERRIDE
 from rayraft.workflows.engine.attempts import StepRetrier, stored_attempts
 from rayraft.workflows.engine.branch import CURRENT_WORKFLOW_SCOPE, Branch
 from rayraft.workflows.engine.execution import HistorySlot
+from rayraft.workflows.engine.frames import step_wait
 from rayraft.workflows.engine.history import (
     FLAG_CANCELLED_DURING_STEP,
     FLAG_CONCURRENT_MUTATIONS,
@@ -228,6 +229,7 @@ class InlineStepCall:
 
     # --- in an event loop ---------------------------------------------------------------------------------------------
 
+    @step_wait
     async def call_async(self) -> Any:
         """Run the step in its own task, and take its outcome from the history, even after a cancellation."""
         run, claim, scope = self._run, self._history_slot, CURRENT_WORKFLOW_SCOPE.get()
