@@ -57,7 +57,9 @@ REJECTED_CALL = "__rayraft_refused__"  # replaces a call whose arguments the lea
 _MAX_TRACEBACK_FRAMES = 20
 _MAX_TRACEBACK_CHARS = 4096
 _SUMMARY_SEPARATOR = "\n\n"  # between the frames of a traceback and the exception's type and text
-MAX_MSGPACK_BYTES, MAX_MSGPACK_ITEMS = 64 << 20, 1_000_000  # of a command's result; either takes about 0.1 s
+# The limits of a command's result in MessagePack. Encoding either takes about 0.1 s.
+MAX_MSGPACK_BYTES = 64 << 20
+MAX_MSGPACK_ITEMS = 1_000_000
 _SAMPLED_ITEMS = 100
 _PICKLE_FIRST_BYTE = 0x80
 PICKLE_PREFIX = b"\x80\x05\x95"  # the prefix of every pickle that is sent
@@ -66,7 +68,9 @@ _BINARY_HEADER = struct.Struct(">BI")  # of MessagePack bytes, from 64 KiB on
 _BINARY_TAG = 0xC6
 _MSGPACK_SHORT_LIST_TAGS = range(0x90, 0xA0)
 _ENVELOPE_NAMES = tuple(name.encode() for name in ENVELOPES)
+_METHOD_NAME_BYTES = slice(2, 32)  # of a MessagePack call: a short name follows the tags of the list and the string
 _SEALED_EXT_CODE = 1  # the MessagePack extension code for `Sealed`
+_MAX_PICKLING_PASSES = 2  # the second one follows a change by `resolve_namesakes`
 
 
 def _encode_sealed(value: Any) -> msgspec.msgpack.Ext:
@@ -76,7 +80,9 @@ def _encode_sealed(value: Any) -> msgspec.msgpack.Ext:
 
 
 def _decode_sealed(code: int, data: memoryview) -> Any:
-    return Sealed(bytes(data)) if code == _SEALED_EXT_CODE else msgspec.msgpack.Ext(code, bytes(data))
+    if code == _SEALED_EXT_CODE:
+        return Sealed(bytes(data))
+    return msgspec.msgpack.Ext(code, bytes(data))
 
 
 _encode_msgpack = msgspec.msgpack.Encoder(enc_hook=_encode_sealed).encode
@@ -105,6 +111,7 @@ class Raised:
 
     @classmethod
     def of(cls, error: BaseException) -> Raised:
+        """Pickle an exception. If it does not survive pickling, use a CommandFailed with its type name and text."""
         try:
             pickled = cloudpickle.dumps(error.with_traceback(None), PICKLE_PROTOCOL)
             # An exception may pickle but then fail to load, or load as something else.
@@ -120,13 +127,19 @@ class Raised:
 
     @property
     def frames(self) -> str:
-        return self.where.partition(_SUMMARY_SEPARATOR)[0]
+        """The traceback's lines, without the summary that may follow them."""
+        frames, _, _ = self.where.partition(_SUMMARY_SEPARATOR)
+        return frames
 
     def describe(self) -> str:
         """Return the type name and text of an exception that cannot be unpickled here."""
-        return self.where.partition(_SUMMARY_SEPARATOR)[2] or describe_pickled_error(self.pickled)
+        _, _, summary = self.where.partition(_SUMMARY_SEPARATOR)
+        if summary:
+            return summary
+        return describe_pickled_error(self.pickled)
 
     def error(self) -> BaseException:
+        """Return the exception for the caller to raise, or an UnreadableException if it cannot be unpickled here."""
         error: BaseException
         try:
             with without_fallback():  # the node has loaded it, so the caller's class is a different one
@@ -146,8 +159,9 @@ def format_summary(error: BaseException, raised: Raised) -> str:
     """
     kind: Any = type(error)
     try:
-        is_ordinary = kind.__str__ is BaseException.__str__ and kind.__reduce__ is BaseException.__reduce__
-        if (is_ordinary or kind.__module__ == "builtins") and all(type(each) in PLAIN_TYPES for each in error.args):
+        has_default_methods = kind.__str__ is BaseException.__str__ and kind.__reduce__ is BaseException.__reduce__
+        is_described_by_args = has_default_methods or kind.__module__ == "builtins"
+        if is_described_by_args and all(type(each) in PLAIN_TYPES for each in error.args):
             return ""
         duplicate = pickle.loads(raised.pickled)  # so that ``__str__`` cannot reach the replicated state
         return f"{_SUMMARY_SEPARATOR}{type(duplicate).__name__}: {duplicate!s:.{_MAX_TRACEBACK_CHARS}}"
@@ -168,7 +182,9 @@ def format_traceback(error: BaseException) -> str:
     Source lines are omitted: reading the files takes ten times as long, and nodes may not have them.
     """
     lines: deque[str] = deque(maxlen=_MAX_TRACEBACK_FRAMES)
-    trace = error.__traceback__.tb_next if error.__traceback__ is not None else None
+    trace = error.__traceback__
+    if trace is not None:
+        trace = trace.tb_next  # skips the frame that caught it
     while trace is not None:
         code = trace.tb_frame.f_code
         lines.append(f'  File "{code.co_filename}", line {trace.tb_lineno}, in {code.co_name}')
@@ -198,16 +214,25 @@ class PickledParts:
 
 
 class _ArgumentPartsPickler(ValuePickler):
+    """Pickles a call into a `PartList`, which refers to large buffers instead of copying them."""
+
     parts: PartList | None = None  # the output, while it refers to buffers
-    script_classes: dict[int, tuple[type, bool]]  # by ID; see `resolve_namesakes`
+    # The classes that were pickled by value, by ID, each with whether an earlier call has sent it.
+    script_classes: dict[int, tuple[type, bool]]
 
     def reducer_override(self, obj: Any) -> Any:
-        if self.parts is not None and not self.parts.before_reducing(type(obj)):
-            self.parts = None
+        """Stamp and collect the classes that are pickled by value. NotImplemented selects ordinary pickling."""
+        if self.parts is not None:
+            # The object's reducer may overwrite a buffer, in which case the output switches to copies.
+            still_refers_to_buffers = self.parts.before_reducing(type(obj))
+            if not still_refers_to_buffers:
+                self.parts = None
         if not issubclass(type(obj), (type, FunctionType)):
             return NotImplemented
         reduced = super().reducer_override(obj)
-        if type(reduced) is tuple and reduced[-1] is cloudpickle_private.class_setstate:
+        # The last item of a full reduce tuple is the function that sets the state.
+        is_class_by_value = type(reduced) is tuple and reduced[-1] is cloudpickle_private.class_setstate
+        if is_class_by_value:
             self.script_classes.setdefault(id(obj), (obj, was_sent(obj)))
             return with_stamp(obj, reduced)
         return reduced
@@ -216,7 +241,9 @@ class _ArgumentPartsPickler(ValuePickler):
 class _PlainScalarPickler(_ArgumentPartsPickler):
     def reducer_override(self, obj: Any) -> Any:
         reduced = reduce_to_plain_scalar(obj)
-        return super().reducer_override(obj) if reduced is NotImplemented else reduced
+        if reduced is NotImplemented:
+            return super().reducer_override(obj)
+        return reduced
 
 
 def _fits_msgpack(argument: Any) -> bool:
@@ -231,15 +258,25 @@ def ttl_seconds(ttl: Any) -> Any:
 def encode_call(
     method: str, args: tuple[Any, ...], kwargs: dict[str, Any], sealed: Mapping[int | str, bool] = {}
 ) -> bytes:
-    """Encode a method call, pre-pickling the arguments listed in ``sealed``. Raise BadCall if that fails."""
-    is_plain = not kwargs
-    for each in args:
-        is_plain = is_plain and (type(each) in PLAIN_TYPES or is_flat_container(each))
+    """Encode a method call, pre-pickling the arguments listed in ``sealed``. Raise BadCall if that fails.
+
+    Every call passes through here, so the steps are inline.
+    """
+    is_plain = not kwargs  # whether MessagePack can encode the call as it is
+    if is_plain:
+        for each in args:
+            if type(each) not in PLAIN_TYPES and not is_flat_container(each):
+                is_plain = False
+                break
+
+    # Seal the arguments that only clients unpickle. A method marked with PLAIN_SCALARS has none.
     if sealed and not is_plain and PLAIN_SCALARS not in sealed:
         args = tuple(seal_argument(method, position, argument, sealed) for position, argument in enumerate(args))
         kwargs = {name: seal_argument(method, name, argument, sealed) for name, argument in kwargs.items()}
         if kwargs.get("ttl") is not None:  # only a built-in store's methods have ``sealed``
             kwargs["ttl"] = ttl_seconds(kwargs["ttl"])
+
+    # Prefer MessagePack, which also carries sealed arguments.
     if is_plain or (not kwargs and all(map(_fits_msgpack, args))):
         try:
             return _encode_msgpack((method, *args))
@@ -249,17 +286,23 @@ def encode_call(
             raise BadCall(
                 f"an argument of {method}() is too large to send ({error}). Split it across several calls"
             ) from error
+
+    # Otherwise pickle the whole call, and send that as MessagePack bytes.
+    pickler_class = _PlainScalarPickler if PLAIN_SCALARS in sealed else _ArgumentPartsPickler
     try:
-        for _ in range(2):
+        for _ in range(_MAX_PICKLING_PASSES):
             parts = PartList()
-            pickler = (_PlainScalarPickler if PLAIN_SCALARS in sealed else _ArgumentPartsPickler)(
-                parts, PICKLE_PROTOCOL
-            )
-            pickler.parts, pickler.script_classes = parts, {}
+            pickler = pickler_class(parts, PICKLE_PROTOCOL)
+            pickler.parts = parts
+            pickler.script_classes = {}
             pickler.dump((method, args, kwargs))
-            if len(pickler.script_classes) < 2 or not resolve_namesakes([*pickler.script_classes.values()]):
+            if len(pickler.script_classes) <= 1:  # no two classes can have the same name
                 break
-        if (size := sum(map(len, parts))) > LARGE_CALL_BYTES:
+            is_pickle_outdated = resolve_namesakes([*pickler.script_classes.values()])
+            if not is_pickle_outdated:
+                break
+        size = sum(map(len, parts))
+        if size > LARGE_CALL_BYTES:  # writing the header here saves the encoder's copy
             return join([_BINARY_HEADER.pack(_BINARY_TAG, size), *parts])
     except Exception as error:
         raise serialization_error(method, [*enumerate(args, 1), *kwargs.items()], error) from error
@@ -281,29 +324,39 @@ KEY_PROBE = encode_keyed(0, "", b"", b"")  # does nothing, but fails unless ever
 
 def without_envelopes(call: bytes) -> bytes:
     """Return an encoded call without its idempotency key and its fence."""
-    return without_envelopes(decode_msgpack_call(call)[-1]) if _is_envelope(call) else call
+    if not _is_envelope(call):
+        return call
+    enclosed_call = decode_msgpack_call(call)[-1]
+    return without_envelopes(enclosed_call)
 
 
 def _is_envelope(call: bytes | memoryview) -> bool:
-    return bytes(call[2:32]).startswith(_ENVELOPE_NAMES) and call[0] in _MSGPACK_SHORT_LIST_TAGS
+    """Return whether an encoded call is one of the `ENVELOPES`, without decoding it."""
+    return bytes(call[_METHOD_NAME_BYTES]).startswith(_ENVELOPE_NAMES) and call[0] in _MSGPACK_SHORT_LIST_TAGS
 
 
 def view_if_large(data: bytes) -> bytes:
     """Return a large request as a view, which slicing does not copy. Packet decoders accept it, but ``in`` does not."""
-    return cast(bytes, memoryview(data)) if len(data) > LARGE_BYTES else data
+    if len(data) > LARGE_BYTES:
+        return cast(bytes, memoryview(data))
+    return data
 
 
 def decode_call_view(call: memoryview) -> Any:
     """Like `decode_msgpack_call`, but return a large pickle as a view."""
     is_large_pickle = len(call) > LARGE_CALL_BYTES and call[0] == _BINARY_TAG
-    return call[_BINARY_HEADER.size :] if is_large_pickle else decode_msgpack_call(call)
+    if is_large_pickle:
+        return call[_BINARY_HEADER.size :]
+    return decode_msgpack_call(call)
 
 
 def may_need_unpickling(call: memoryview) -> bool:
     """Return whether a node may have to unpickle something to run an encoded call."""
     if len(call) <= LARGE_CALL_BYTES:
         return PICKLE_PREFIX in bytes(call)
-    return call[0] == _BINARY_TAG or _is_envelope(call)
+    # Searching a large call would copy it, so only its start is examined.
+    is_pickle = call[0] == _BINARY_TAG
+    return is_pickle or _is_envelope(call)
 
 
 def load_call(
@@ -318,17 +371,21 @@ def load_call(
     """
     if type(item) is Call:
         return item
-    if type(item) is bytes or type(item) is memoryview:
+    if type(item) is bytes or type(item) is memoryview:  # a pickle of (method, args, kwargs)
         return Call._make(loads_call(item, names, purpose, unshipped))
     if type(item) is list and item and type(item[0]) is str:
-        return Call(item[0], tuple(item[1:]), {})
+        method = item[0]
+        args = tuple(item[1:])
+        return Call(method, args, {})
     raise BadCall("malformed call: expected [method, *args] or a pickled call")
 
 
 def decode_call(data: bytes) -> Call:
     """Decode the output of `encode_call` for inspection only. By-value classes are not mapped to local ones."""
     item = decode_msgpack_call(data)
-    return Call._make(loads_own_state(item)) if type(item) is bytes else load_call(item)
+    if type(item) is bytes:
+        return Call._make(loads_own_state(item))
+    return load_call(item)
 
 
 def freeze_result(result: Any) -> Any:
@@ -337,23 +394,30 @@ def freeze_result(result: Any) -> Any:
         return result
     if is_flat_container(result):
         return result.copy()
-    if type(result) is Sealed:
+    if type(result) is Sealed:  # it already holds a pickle
         return Pickled(result.data)
     return pickle_result(result)
 
 
 def is_too_large_for_msgpack(result: Any) -> bool:
     """Return whether encoding ``result`` would hold the GIL for too long. The pickler lets other threads run."""
-    if (kind := type(result)) is not list and kind is not dict:
+    kind = type(result)
+    if kind is not list and kind is not dict:
         return kind is bytes and len(result) > MAX_MSGPACK_BYTES
     if len(result) > MAX_MSGPACK_ITEMS:
         return True
-    sample = [*islice(result.values() if kind is dict else result, _SAMPLED_ITEMS)]
+    values = result.values() if kind is dict else result
+    sample = [*islice(values, _SAMPLED_ITEMS)]
     is_flat = PLAIN_TYPES.issuperset(map(type, sample))
-    return is_flat and sum(map(length_hint, sample)) * len(result) > MAX_MSGPACK_BYTES * len(sample)
+    if not is_flat:  # it is pickled in any case
+        return False
+    # Extrapolate from the sample. Both sides are multiplied by its length, which may be zero.
+    sample_bytes = sum(map(length_hint, sample))
+    return sample_bytes * len(result) > MAX_MSGPACK_BYTES * len(sample)
 
 
 def pickle_result(result: Any) -> Pickled:
+    """Pickle a method's result for the caller, copying its large buffers only when the parts are joined."""
     parts = PartList()
     try:
         pickler = ResultPickler(parts, PICKLE_PROTOCOL)
@@ -373,12 +437,19 @@ class ResultPickler(cloudpickle.Pickler):  # type: ignore[misc]
     parts: PartList | None = None  # the output, while it refers to buffers
 
     def reducer_override(self, obj: Any) -> Any:
+        """Handle code, and instances of a script's classes with slots. NotImplemented selects ordinary pickling."""
         kind = type(obj)
-        if self.parts is not None and not self.parts.before_reducing(kind):
-            self.parts = None
-        if kind.__module__ == "__main__" and hasattr(kind, "__slots__") and kind not in self.dispatch_table:
+        if self.parts is not None:
+            # The object's reducer may overwrite a buffer, in which case the output switches to copies.
+            still_refers_to_buffers = self.parts.before_reducing(kind)
+            if not still_refers_to_buffers:
+                self.parts = None
+        is_script_class_with_slots = kind.__module__ == "__main__" and hasattr(kind, "__slots__")
+        if is_script_class_with_slots and kind not in self.dispatch_table:
             return reduce_with_slots(obj)
-        return super().reducer_override(obj) if isinstance(obj, (type, FunctionType)) else NotImplemented
+        if isinstance(obj, (type, FunctionType)):
+            return super().reducer_override(obj)
+        return NotImplemented
 
 
 def encode_results(results: list[Any]) -> bytes:
@@ -390,9 +461,12 @@ def encode_results(results: list[Any]) -> bytes:
     try:
         return _encode_msgpack(results)
     except (TypeError, OverflowError, UnicodeEncodeError, msgspec.EncodeError):  # `Pickled`, `Raised`, or over 4 GiB
-        if type(last := results[-1]) is not Pickled or len(last.data) <= LARGE_BYTES:
+        last = results[-1]
+        ends_with_large_pickle = type(last) is Pickled and len(last.data) > LARGE_BYTES
+        if not ends_with_large_pickle:
             return pickle.dumps(results, PICKLE_PROTOCOL)
-        pickle.dump(results, parts := PartList(), PICKLE_PROTOCOL)  # the same bytes, copied more cheaply
+        parts = PartList()
+        pickle.dump(results, parts, PICKLE_PROTOCOL)  # the same bytes, copied more cheaply
         return join(parts)
 
 
@@ -401,7 +475,9 @@ def encode_tracebacks(tracebacks: Mapping[int, str]) -> bytes:
 
     Tracebacks are never stored, because file paths may differ between nodes.
     """
-    return pickle.dumps(dict(tracebacks), PICKLE_PROTOCOL) if tracebacks else b""
+    if not tracebacks:
+        return b""
+    return pickle.dumps(dict(tracebacks), PICKLE_PROTOCOL)
 
 
 def encode_warnings(tracebacks: Mapping[int, str], warnings: Iterable[str]) -> bytes:
@@ -411,7 +487,9 @@ def encode_warnings(tracebacks: Mapping[int, str], warnings: Iterable[str]) -> b
 
 def as_pickled_results(encoded: bytes) -> bytes:
     """Convert the output of `encode_results` to the format that `encode_warnings` may follow."""
-    return encoded if encoded[0] == _PICKLE_FIRST_BYTE else pickle.dumps(decode_calls(encoded), PICKLE_PROTOCOL)
+    if encoded[0] == _PICKLE_FIRST_BYTE:
+        return encoded
+    return pickle.dumps(decode_calls(encoded), PICKLE_PROTOCOL)
 
 
 node_warnings: deque[str] = deque(maxlen=16)  # the latest ones, which the actor of `as_actor` passes on to its callers
@@ -427,7 +505,8 @@ def warn_once(message: str) -> None:
 def decode_results(data: bytes, warn: Callable[[str], None] | None = None) -> list[Any]:
     """Return one item per command: a plain value, a flat container, a `Pickled` or a `Raised`. See `unwrap_result`."""
     if data[0] != _PICKLE_FIRST_BYTE:  # a MessagePack list never starts with this byte
-        return decode_calls(data)
+        return decode_calls(data)  # it decodes any MessagePack list
+    # Up to three pickles follow one another: the results, their tracebacks by index, and warnings for the caller.
     stream = gil_yielding_stream(data)
     results: list[Any] = pickle.load(stream)
     if stream.tell() < len(data):
@@ -447,7 +526,9 @@ def unwrap_result(result: Any) -> Any:
         raise result.error()
     if type(result) is PickledParts:
         return loads_result(result.parts)
-    return result.copy() if type(result) in (dict, list) else result
+    if type(result) in (dict, list):  # it is flat, so a shallow copy shares nothing mutable
+        return result.copy()
+    return result
 
 
 def encode_node_error(error: BaseException) -> bytes:
@@ -456,7 +537,7 @@ def encode_node_error(error: BaseException) -> bytes:
 
 
 def decode_node_error(body: bytes) -> tuple[str, RayraftError | None]:
-    """Return the node's message, and the exception if it is a rayraft error."""
+    """Decode the output of `encode_node_error`. Return the message, and the exception if it is a rayraft error."""
     text = body.decode(errors="replace")
     name, _, message = text.partition(": ")
     kind = getattr(errors, name, None)
@@ -472,20 +553,35 @@ class _StubOnlyUnpickler(pickle.Unpickler):
         return stub_for_class(module, name)
 
 
+def _load_with_only_stubs(data: bytes) -> Any:
+    return _StubOnlyUnpickler(io.BytesIO(data)).load()
+
+
 def describe_pickled_error(data: bytes) -> str:
     """Recover the type name and text of an exception that this process cannot unpickle.
 
     Return "Type: arguments", which is the exception's text unless its class defines ``__str__``.
     """
-    for load in (load_with_stubs, lambda data: _StubOnlyUnpickler(io.BytesIO(data)).load()):
+    # First replace only the missing classes with stubs. If that fails, replace all of them.
+    for load in (load_with_stubs, _load_with_only_stubs):
         with suppress(Exception):
             error = load(data)
             if type(error) is tuple:  # the class, message and attributes of an exception group
-                error = error[0](error[1])
-            name, args = (error.of[1], error.arguments) if is_stub(error) else (type(error).__name__, error.args)
+                group_class, message, *_ = error
+                error = group_class(message)
+            if is_stub(error):
+                _module, name = error.of
+                args = error.arguments
+            else:
+                name = type(error).__name__
+                args = error.args
             return f"{name}: {', '.join(map(_describe_error_argument, args))}"
-    return f"an exception was raised that cannot be unpickled here: {find_code(data) or first_string(data)}"
+    clue = find_code(data) or first_string(data)
+    return f"an exception was raised that cannot be unpickled here: {clue}"
 
 
 def _describe_error_argument(argument: Any) -> str:
-    return f"<{argument.of[1]}>" if isinstance(argument, PickleOutline) else str(argument)
+    if isinstance(argument, PickleOutline):
+        _module, class_name = argument.of
+        return f"<{class_name}>"
+    return str(argument)

@@ -76,6 +76,7 @@ from rayraft.util.buffers import LARGE_BYTES
 
 UPGRADE_COMMAND = "__rayraft_upgrade__"  # replaces the class; user commands cannot start with an underscore
 MAX_TRACEBACKS = 16  # errors per packet that include a traceback
+_CLOCK_NOT_READ = 0  # `QUERY_TIME.reading` until a query of the packet asks for the time
 
 
 class ObjectMachine:
@@ -102,11 +103,21 @@ class ObjectMachine:
         *,
         blank: bool = False,
     ) -> None:
+        """Prepare to run ``cls(*args, **kwargs)``, and construct it unless ``blank``.
+
+        ``names`` has the classes that were shipped with ``cls``.
+        """
         check_class_attributes(cls)
-        initial_class = LoadedClass(cls, ShippedClasses() if names is None else names)
+        if names is None:
+            names = ShippedClasses()
+        initial_class = LoadedClass(cls, names)
         constructor = partial(cls, *args, **(kwargs or {}))
-        self.instance = instance = Instance(initial_class, constructor, self._bind_class, self._bind_methods)
-        self.rows, self.services = instance.rows, instance.services
+        instance = Instance(initial_class, constructor, self._bind_class, self._bind_methods)
+        self.instance = instance
+        self.rows = instance.rows
+        self.services = instance.services
+
+        # The parts that act on the instance.
         self.reloader = ObjectReloader(instance.roll_back_to)
         self.mover = Mover(self.services, self.rows, instance.initial_rows, self.reloader)
         self.attributes = AttributeCommands(instance, self.mover)
@@ -123,17 +134,22 @@ class ObjectMachine:
             self._freeze_command_result,
         )
         self.snapshots = Snapshots(instance)
+
+        # The state of dispatching.
         self.tracebacks: dict[int, str] = {}  # by call index in the last packet; not stored, since they may differ
         self._object: Any = None  # the one that the commands and queries are bound to
         self._commands: dict[str, Callable[..., Any]] = {}
         self._queries: dict[str, Callable[..., Any]] = {}
-        self.guard: QueryGuard | None = None
+        self._fenced = ""  # why the object's own methods must not run, or empty if they may
+        self.guard: QueryGuard | None = None  # detects queries that mutate the object; None for rayraft's own classes
         self.has_user_class = False
-        self.recorder: OutcomeRecorder | None = None
-        self.query_clock: Callable[[], int] | None = None
-        self.slow_query: UserCall | None = None
+
+        # What the machine's owner may set.
+        self.recorder: OutcomeRecorder | None = None  # collects the errors of commands
+        self.query_clock: Callable[[], int] | None = None  # the time that queries see
+        self.slow_query: UserCall | None = None  # a query that may still be running in another thread
         self.on_result: Callable[[bool], None] = lambda is_large: None  # see `StateMachine.watch_results`
-        self._fenced = ""  # why the object's own methods must not run
+
         self._bind_class()
         if not blank:
             self.construct()
@@ -158,26 +174,38 @@ class ObjectMachine:
 
     @property
     def sealed(self) -> SealedArguments:
+        """Per method, what a client must know to encode its calls, such as which arguments to pre-pickle."""
         return call_metadata(self.cls, self.instance.marks)
 
     def _bind_class(self) -> None:
+        """Recompute what depends on the class. The instance calls this whenever its class changes."""
         instance = self.instance
         self.has_bulk_commands = is_coordinator(instance.cls)
         self.has_user_class = not instance.is_built_in
         self._key_argument_positions = {
             name: route.key_position for name, route in instance.routes.items() if route.key
         }
-        # rayraft's own queries never mutate the object.
-        self.guard = (
-            None if instance.is_built_in else QueryGuard(instance.loaded_class, self._queries, instance.undo_query)
-        )
+        if instance.is_built_in:
+            self.guard = None  # rayraft's own queries never mutate the object
+        else:
+            self.guard = QueryGuard(instance.loaded_class, self._queries, instance.undo_query)
 
     def _bind_methods(self) -> None:
         """Bind the command and query tables to the object in place, so calls after a rollback see the new object."""
-        self.services.owner = self._object = self.instance.obj
+        self._object = self.instance.obj
+        self.services.owner = self._object
         self._commands.clear()
         self._queries.clear()
         self._commands |= self.mover.bind(self._object, self.instance.loaded_class.names)
+        self._bind_marked_methods()
+        self._bind_internal_methods()
+        if self.guard is not None:
+            self.guard.bind(self._object)
+        if self._fenced:
+            self._fence_marked_methods()
+
+    def _bind_marked_methods(self) -> None:
+        """Add the object's own commands and queries to the tables."""
         for name, mark in self.instance.marks.items():
             if not mark.is_command:
                 self._queries[name] = bind_query(self._object, name, self.instance.guards)
@@ -185,10 +213,14 @@ class ObjectMachine:
                 self._commands[name] = partial(self._run_atomic, name)
             else:
                 self._commands[name] = self.mover.command(name, self.instance.routes.get(name))
+        # A ``when=`` condition is a query of its own, and a command that has one checks it before it runs.
         for name in self.instance.guards:
             self._queries[name + GUARD_SUFFIX] = bind_query(self._object, name + GUARD_SUFFIX, self.instance.guards)
             if name in self._commands:
                 self._commands[name] = partial(self.guarded_calls.run_command, name, self._commands[name])
+
+    def _bind_internal_methods(self) -> None:
+        """Add the queries and commands that rayraft provides for every object to the tables."""
         self._queries |= {
             STALE_BROADCAST_CALL: raise_wrong_shard,
             BROADCAST_CALL: self._run_broadcast_query,
@@ -209,12 +241,15 @@ class ObjectMachine:
             **self.attributes.commands,
             **bind_pause_commands(self._object),
         }
-        if self.guard is not None:
-            self.guard.bind(self._object)
-        if self._fenced:
-            self._commands[KEYED_CALL_METHOD] = self._raise_fenced
-            for name, mark in self.instance.marks.items():
-                (self._commands if mark.is_command else self._queries)[name] = self._raise_fenced
+
+    def _fence_marked_methods(self) -> None:
+        """Make the object's own methods raise ArchiveFenced, also when they are called with an idempotency key."""
+        self._commands[KEYED_CALL_METHOD] = self._raise_fenced
+        for name, mark in self.instance.marks.items():
+            if mark.is_command:
+                self._commands[name] = self._raise_fenced
+            else:
+                self._queries[name] = self._raise_fenced
 
     def reject_calls(self, fenced: str) -> None:
         """Make the object's commands and queries raise ArchiveFenced with this message, or with "" run again."""
@@ -226,37 +261,45 @@ class ObjectMachine:
         raise ArchiveFenced(self._fenced)
 
     def _run_atomic(self, name: str, /, *args: Any, **kwargs: Any) -> Any:
-        return self.instance.atomically(
-            partial(self.mover.command(name, self.instance.routes.get(name)), *args, **kwargs)
-        )
+        """Run a command, and roll its changes back if it raises."""
+        method = self.mover.command(name, self.instance.routes.get(name))
+        return self.instance.atomically(partial(method, *args, **kwargs))
 
     def apply(self, packet: bytes) -> bytes:
-        """Run a packet of commands and return the encoded results and errors. Raise msgspec.DecodeError if
-        malformed.
+        """Run a packet of commands and return the encoded results and errors.
+
+        Raise msgspec.DecodeError if the packet is malformed.
         """
         if self.guard is not None:
-            self.guard.invalidate()
+            self.guard.invalidate()  # what it remembers of the state is about to be outdated
             APPLY_CONTEXT.thread = threading.get_ident()
-        APPLY_CONTEXT.services = services = self.services
-        CURRENT.rows = rows = self.rows
+        services = self.services
+        rows = self.rows
+        # Let the commands reach the services and change their DiskDicts.
+        APPLY_CONTEXT.services = services
+        CURRENT.rows = rows
         rows.is_writable = True
         try:
             calls: Iterable[Any] = self.decode_packet_calls(packet)
             if self.guard is not None and self.observer.sampling_tag is not None:
-                calls = self.observer.watch(calls)
+                calls = self.observer.watch(calls)  # this packet is sampled for checks of the user's commands
             results = self._run(self._commands, calls, self._freeze_command_result, [])
             if self.recorder is not None:
                 if self.instance.guards and APPLY_CONTEXT.rules >= GUARD_RULES:
                     self.recorder.record_false_guards(results, NOT_READY)
                 self.recorder.commands += len(results)
-            if results and type(last := results[-1]) is bytes and len(last) > MAX_MSGPACK_BYTES:
-                results[-1] = self._freeze_command_result(last)
+            if results:
+                # `_run` passes bytes through at any size, but MessagePack would hold the GIL too long for huge ones.
+                last = results[-1]
+                if type(last) is bytes and len(last) > MAX_MSGPACK_BYTES:
+                    results[-1] = self._freeze_command_result(last)
             return encode_results(results)
         finally:
-            APPLY_CONTEXT.services, rows.is_writable = None, False
+            APPLY_CONTEXT.services = None
+            rows.is_writable = False
             if rows.open_values:  # from the arguments of a packet that was rejected
                 rows.open_values.clear()
-            if rows.fault is not None:
+            if rows.fault is not None:  # the engine has failed, so no result may leave (invariant 4)
                 raise rows.fault
             if services.feed.events:
                 services.feed.trim()
@@ -265,8 +308,11 @@ class ObjectMachine:
         """Like `freeze_result`, but let another thread send heartbeats meanwhile."""
         if result is None or type(result) is Pickled:
             return result
-        self.on_result(is_large := is_too_large_for_msgpack(result))
-        return pickle_result(result) if is_large else freeze_result(result)
+        is_large = is_too_large_for_msgpack(result)
+        self.on_result(is_large)
+        if is_large:
+            return pickle_result(result)  # unlike MessagePack, the pickler lets other threads run
+        return freeze_result(result)
 
     def query(self, packet: bytes, budget: ResultSizeBudget | None = None) -> bytes:
         """Run a packet of queries and return the encoded results. Raise ResultsTooLarge beyond the ``budget``."""
@@ -274,60 +320,84 @@ class ObjectMachine:
         if budget is not None:
             budget.check(results)
         if self.observer.warnings or (self.guard is not None and self.guard.warnings):
-            warnings = *self.observer.warnings.values(), *(self.guard.warnings.values() if self.guard else ())
+            warnings = [*self.observer.warnings.values()]
+            if self.guard is not None:
+                warnings.extend(self.guard.warnings.values())
+            # Warnings can follow only pickled results.
             return pickle.dumps(results, PICKLE_PROTOCOL) + encode_warnings(self.tracebacks, warnings)
         return encode_results(results) + encode_tracebacks(self.tracebacks)
 
     def query_results(
         self, packet: bytes, budget: ResultSizeBudget | None = None, keep: Callable[[Any], Any] = UncopiedResult
     ) -> list[Any]:
-        """Run a packet of queries until the ``budget`` is exhausted. Without one, ``keep`` gets non-plain results."""
-        CURRENT.rows = rows = self.rows
+        """Run a packet of queries until the ``budget`` is exhausted, and return their results without encoding them.
+
+        Without a budget, each result that is not plain is replaced with ``keep(result)``.
+        """
+        rows = self.rows
+        CURRENT.rows = rows
         try:
             if self.guard is None or self._fenced:  # the guard would bind the object's own methods again
                 return self._run_queries(budget, keep, packet)
-            QUERY_TIME.clock, QUERY_TIME.reading = self.query_clock, 0
+            QUERY_TIME.clock = self.query_clock
+            QUERY_TIME.reading = _CLOCK_NOT_READ
             try:
                 return self.guard.run_queries(partial(self._run_queries, budget, keep), packet)
             finally:
                 QUERY_TIME.clock = None
         finally:
-            if rows.fault is not None:
+            if rows.fault is not None:  # the engine has failed, so no result may leave (invariant 4)
                 raise rows.fault
 
     def _run_guards(self, calls: list[Call]) -> list[Any]:
-        """Like `query_results`, for calls that are decoded once and run many times."""
+        """Evaluate ``when=`` conditions. Like `query_results`, for calls that are decoded once and run many times."""
 
-        def run(_: bytes) -> list[Any]:
-            return self._run(self._queries, calls, bool, [])
+        def run(_packet: bytes) -> list[Any]:
+            return self._run(self._queries, calls, keep=bool, results=[])  # only the truth of a result matters
 
-        CURRENT.rows, QUERY_TIME.clock, QUERY_TIME.reading = self.rows, self.query_clock, 0
-        packet = msgspec.msgpack.encode([None] * len(calls))  # only its length matters
+        CURRENT.rows = self.rows
+        QUERY_TIME.clock = self.query_clock
+        QUERY_TIME.reading = _CLOCK_NOT_READ
+        # The query guard, which detects mutations, takes a packet. Only the number of its calls matters.
+        placeholder_packet = msgspec.msgpack.encode([None] * len(calls))
         try:
-            return run(packet) if self.guard is None or self._fenced else self.guard.run_queries(run, packet)
+            if self.guard is None or self._fenced:  # the guard would bind the object's own methods again
+                return run(placeholder_packet)
+            return self.guard.run_queries(run, placeholder_packet)
         finally:
             QUERY_TIME.clock = None
             self.rows.raise_fault()
 
     def _run_queries(self, budget: ResultSizeBudget | None, keep: Callable[[Any], Any], packet: bytes) -> list[Any]:
+        """Decode and run the queries for `query_results`, which has prepared this thread for them."""
         calls = self.decode_packet_calls(packet)
         results: list[Any] = []
         if budget is None:
             return self._run(self._queries, calls, keep, results)
-        affordable = calls if len(calls) <= CALLS_PER_SIZE_CHECK else budget.take(calls, results)
-        return self._run(self._queries, affordable, budget.freeze, results)
+        if len(calls) <= CALLS_PER_SIZE_CHECK:
+            return self._run(self._queries, calls, budget.freeze, results)
+        affordable_calls = budget.take(calls, results)  # lazy: it ends once the growing results exhaust the budget
+        return self._run(self._queries, affordable_calls, budget.freeze, results)
 
     def decode_packet_calls(self, packet: bytes) -> list[Any]:
         """Return the calls in a packet. Raise `Elsewhere` if another shard owns any of their keys."""
         try:
-            calls = decode_calls(packet) if len(packet) <= LARGE_BYTES else [*map(decode_call_view, view_calls(packet))]
+            if len(packet) <= LARGE_BYTES:
+                calls = decode_calls(packet)
+            else:
+                views = view_calls(packet)  # these avoid copying large pickles
+                calls = [*map(decode_call_view, views)]
         except (UnicodeDecodeError, RecursionError) as error:
             raise msgspec.DecodeError(str(error)) from error
-        if self.services.shard.owned_slots is not None:
-            held = keys() if (keys := getattr(self._object, "__rayraft_keys__", None)) is not None else ()
-            held = () if type(held) is DiskDict else held  # a lookup on disk is slower than hashing to slots
-            self.services.shard.check_ownership(
-                calls, self._key_argument_positions, self.instance.routes, self.instance.loaded_class.names, held
+        shard = self.services.shard
+        if shard.owned_slots is not None:  # None if no slots have been assigned to this group
+            # A key that the object already holds need not be hashed to its slot.
+            get_keys = getattr(self._object, "__rayraft_keys__", None)
+            held_keys = () if get_keys is None else get_keys()
+            if type(held_keys) is DiskDict:  # a lookup on disk is slower than hashing
+                held_keys = ()
+            shard.check_ownership(
+                calls, self._key_argument_positions, self.instance.routes, self.instance.loaded_class.names, held_keys
             )
         return calls
 
@@ -342,11 +412,15 @@ class ObjectMachine:
             try:
                 if may_need_unpickling(call):
                     name, args, _ = load_call(decode_call_view(call), self.instance.loaded_class.names)
+                    # An envelope's last argument is the call that it encloses. That of `KEY_PROBE` is empty.
                     while name in ENVELOPES and args[-1]:
                         name, args, _ = load_call(decode_msgpack_call(args[-1]), self.instance.loaded_class.names)
             except BaseException as error:  # unpickling may raise anything
-                calls[number], refused = encode_call(REJECTED_CALL, (rejection_reason(error),), {}), True
-        return pack_calls(calls) if refused else packet
+                calls[number] = encode_call(REJECTED_CALL, (rejection_reason(error),), {})
+                refused = True
+        if refused:
+            return pack_calls(calls)
+        return packet
 
     def _run(
         self,
@@ -355,31 +429,43 @@ class ObjectMachine:
         keep: Callable[[Any], Any],
         results: list[Any],
     ) -> list[Any]:
-        """Append the result of each call to ``results``, passing those that are not plain through ``keep``."""
-        tracebacks = self.tracebacks = {}
+        """Append the result of each call to ``results``, passing those that are not plain through ``keep``.
+
+        ``methods`` is the table of commands or that of queries. The result of a call that raises is a `Raised`.
+        """
+        tracebacks: dict[int, str] = {}
+        self.tracebacks = tracebacks
         open_values = self.rows.open_values
         for call in calls:  # the hot loop: keep per-packet work out of it
             try:
-                if type(call) is list and call and call[0] in methods:
-                    result = methods[call.pop(0)](*call)
+                if type(call) is list and call and call[0] in methods:  # the common form, [method, *args]
+                    name = call.pop(0)
+                    result = methods[name](*call)
                 else:
                     name, args, kwargs = self.instance.load_call(call)
                     if name not in methods:
                         raise BadCall(self._unknown_method_message(name))
                     result = methods[name](*args, **kwargs)
-                results.append(result if type(result) in PLAIN_TYPES else keep(result))
-            except (RowFault, RollbackFailed):
+                if type(result) in PLAIN_TYPES:
+                    results.append(result)
+                else:
+                    results.append(keep(result))
+            except (RowFault, RollbackFailed):  # the state is unreliable
                 raise
             except BaseException as error:  # a user's method may raise anything, and the caller receives it
-                if isinstance(error, ClassNotLoadable) and methods is self._commands:
+                is_command = methods is self._commands
+                if is_command and isinstance(error, ClassNotLoadable):  # only this node fails (invariant 2)
                     raise
-                where = format_traceback(error) if len(tracebacks) < MAX_TRACEBACKS else ""
-                if self.recorder is not None and methods is self._commands:
-                    self.recorder.errors.append((self.recorder.commands + len(results), error))
-                results.append(Raised.of(error))
-                if where:
-                    tracebacks[len(results) - 1] = where + format_summary(error, results[-1])
-            if open_values:
+                index = len(results)
+                # This comes first, because `Raised.of` removes the traceback.
+                frames = format_traceback(error) if len(tracebacks) < MAX_TRACEBACKS else ""
+                if is_command and self.recorder is not None:
+                    self.recorder.errors.append((self.recorder.commands + index, error))
+                raised = Raised.of(error)
+                results.append(raised)
+                if frames:
+                    tracebacks[index] = frames + format_summary(error, raised)
+            if open_values:  # values from DiskDicts, which the command may have changed in place
                 self._store_open_values(results)
         return results
 
@@ -391,12 +477,15 @@ class ObjectMachine:
             raise
         except BaseException as error:
             if self.recorder is not None:
-                self.recorder.errors.append((self.recorder.commands + len(results) - 1, error))
+                last_index = len(results) - 1
+                self.recorder.errors.append((self.recorder.commands + last_index, error))
             results[-1] = Raised.of(error)
 
     def _unknown_method_message(self, name: str) -> str:
+        """Explain that a method does not exist. After an upgrade, list those that do, since the handle may be old."""
         text = f"{self.cls.__name__} has no command or query {name!r}"
-        if self.version:
+        was_upgraded = self.version > 0
+        if was_upgraded:
             kinds = {True: "a command", False: "a query"}
             known = ", ".join(
                 f"{method} ({kinds[mark.is_command]})" for method, mark in sorted(self.instance.marks.items())
@@ -419,11 +508,17 @@ class ObjectMachine:
         return self._commands[name](*args, **kwargs)
 
     def _admit_enclosed_call(self, encoded: bytes, fence: tuple[str, int] | None = None) -> Call:
-        """Return the user's command in an envelope. Raise BadCall if there is none, or StaleFence."""
+        """Return the user's command in an envelope. Raise BadCall if there is none, or StaleFence.
+
+        ``fence`` is the lock's name and the fencing token, if the envelope is a fenced call.
+        """
         call = self.instance.load_call(decode_msgpack_call(encoded))
-        if call.method == FENCED_CALL_METHOD and fence is None:
-            return self._admit_enclosed_call(call.args[2], call.args[:2])
-        if call.method not in self.instance.marks or call.method not in self._commands:
+        if call.method == FENCED_CALL_METHOD and fence is None:  # a fenced call inside a keyed one
+            lock_and_token = call.args[:2]
+            enclosed_call = call.args[2]
+            return self._admit_enclosed_call(enclosed_call, lock_and_token)
+        is_users_command = call.method in self.instance.marks and call.method in self._commands
+        if not is_users_command:
             raise BadCall(self._unknown_method_message(call.method))
         if fence is not None:
             self.services.check_fence(*fence)
@@ -454,13 +549,24 @@ class ObjectMachine:
         self.snapshots.restore(stream)
 
     def attribute_digests(self) -> dict[str, bytes]:
-        return attribute_digests(getattr(self.cls, DIGEST_HOOK, object_state)(self.instance.obj))
+        """Return a hash of each attribute, which shows where two states differ."""
+        get_state = getattr(self.cls, DIGEST_HOOK, object_state)
+        return attribute_digests(get_state(self.instance.obj))
 
     def digest(self, stand_in: Callable[[Any], Any] | None = None) -> bytes:
         """Return a hash of the state. Logs contain these, and those of rayraft's own classes must never change."""
         with self._reading_state():
             self.rows.raise_fault()
-            state = None if self.instance.is_blank else getattr(self.cls, DIGEST_HOOK, object_state)(self.instance.obj)
-            used = self.services.summary()
-            hashed = (*self.instance.last_upgrade, *used, state) if self.version or used else state
-            return digest_of(hashed, stand_in or (None if self.guard is None else state_content))
+            state = None
+            if not self.instance.is_blank:
+                get_state = getattr(self.cls, DIGEST_HOOK, object_state)
+                state = get_state(self.instance.obj)
+            # Upgrades and services count only once they are used, which keeps the digests in older logs valid.
+            used_services = self.services.summary()
+            hashed = state
+            if self.version or used_services:
+                hashed = (*self.instance.last_upgrade, *used_services, state)
+            # ``stand_in`` chooses what is hashed in place of an object. Only a user's class has a default for it.
+            if stand_in is None and self.has_user_class:
+                stand_in = state_content
+            return digest_of(hashed, stand_in)

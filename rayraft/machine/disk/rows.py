@@ -12,7 +12,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from itertools import compress, groupby, islice
-from typing import Any, NamedTuple, Protocol, cast
+from typing import Any, Final, NamedTuple, Protocol, cast
 
 from sortedcontainers import SortedList
 
@@ -29,6 +29,10 @@ ROW_OVERHEAD_BYTES = 120
 TABLE_PREFIX_BYTES = 6
 _NOT_BUFFERED: Any = object()
 _LINKS = b""  # not a row: its entry in `RowStore.open_values` has the `_Links`, which therefore end with the command
+# The positions in an entry of `RowStore.open_values`.
+_VALUE: Final = 0
+_STORE: Final = 1
+_BYTES_PER_HELD_VALUE = 8 * ROW_OVERHEAD_BYTES  # by which each value that stays open delays the next release
 
 StoreValue = Callable[[bytes, Any], None]
 
@@ -89,16 +93,28 @@ class _Links:
         self._functions: dict[StoreValue, StoreValue] = {}  # one object for all equal bound methods
 
     def add(self, rows: dict[bytes, StoreValue]) -> None:
-        group = tuple(item for key, store in rows.items() for item in (key, self._functions.setdefault(store, store)))
+        """Remember that these rows had the same object. A flat tuple takes less memory than one of pairs."""
+        items: list[Any] = []
+        for key, store in rows.items():
+            shared_store = self._functions.setdefault(store, store)
+            items.append(key)
+            items.append(shared_store)
+        group = tuple(items)
         self.groups.update(dict.fromkeys(rows, group))
 
     def take(self, key: bytes) -> list[tuple[bytes, StoreValue]]:
         """Forget the group of ``key``, and return its other rows that have not been assigned or deleted since."""
         group = self.groups.pop(key, ())
-        rows = [row for row in zip(group[::2], group[1::2], strict=True) if self.groups.get(row[0]) is group]
+        keys = group[::2]
+        stores = group[1::2]
+        rows = [(other, store) for other, store in zip(keys, stores, strict=True) if self.groups.get(other) is group]
         for other, _ in rows:
             del self.groups[other]
         return rows
+
+
+def _store_nothing(key: bytes, links: _Links) -> None:
+    """The `StoreValue` of the `_LINKS` entry, which is not a row."""
 
 
 class _Current(threading.local):
@@ -111,7 +127,8 @@ CURRENT = _Current()  # the rows of the replica that this thread last ran
 @contextmanager
 def current_rows(rows: RowStore | None) -> Iterator[None]:
     """Bind the DiskDicts that this thread creates or unpickles to ``rows``. With None, they are in memory."""
-    before, CURRENT.rows = CURRENT.rows, rows
+    before = CURRENT.rows
+    CURRENT.rows = rows
     try:
         yield
     finally:
@@ -119,6 +136,7 @@ def current_rows(rows: RowStore | None) -> Iterator[None]:
 
 
 def table_prefix(number: int) -> bytes:
+    """Return the bytes that start the key of every row in a table. Prefixes sort like their numbers."""
     return number.to_bytes(TABLE_PREFIX_BYTES, "big")
 
 
@@ -148,32 +166,36 @@ class RowStore:
         self.on_write: Callable[[bytes, bytes | None, bytes | None], None] | None = None
         self.buffered_bytes = 0
         self.scanned_bytes = 0  # of all pages so far
-        self.next_table = 0
+        self.next_table = 0  # the highest table number so far; the first table gets 1
         self._buffer: dict[bytes, bytes | None] = {}
         self._sorted_keys: SortedList | None = None  # those of the buffer; built by the first scan after a flush
-        self._flush_at = FLUSH_BYTES
+        self._flush_at = FLUSH_BYTES  # the ``buffered_bytes`` at which to try the next flush
         self._freed_bytes = 0  # by the buffered changes; a few deletions can free much, so this also causes a flush
-        self._open_bytes_left = MAX_OPEN_BYTES
+        self._open_bytes_left = MAX_OPEN_BYTES  # until unreachable open values are released
         self._tables: set[int] = set()  # those that may have rows
         self._table_users: weakref.WeakKeyDictionary[object, int] = weakref.WeakKeyDictionary()
-        self._undo: dict[bytes, bytes | None] | None = None
-        self._undo_below = b""  # tables created since then need no undo
+        self._undo: dict[bytes, bytes | None] | None = None  # during a `transaction`: the rows as they were before it
+        self._undo_below = b""  # keys from here on are in tables that the transaction created, which need no undo
 
     @property
     def in_use(self) -> bool:
+        """Whether any table has ever been created."""
         return self.next_table > 0
 
     @contextmanager
     def writable(self) -> Iterator[None]:
         """Let this thread create and change DiskDicts outside a command. Raises a StorageError."""
-        before, was_writable = CURRENT.rows, self.is_writable
-        CURRENT.rows, self.is_writable = self, True
+        rows_before = CURRENT.rows
+        was_writable = self.is_writable
+        CURRENT.rows = self
+        self.is_writable = True
         try:
             yield
             self.store_open_values()
         finally:
             self.open_values.clear()
-            CURRENT.rows, self.is_writable = before, was_writable
+            CURRENT.rows = rows_before
+            self.is_writable = was_writable
             self.raise_fault()
 
     def raise_fault(self) -> None:
@@ -181,7 +203,9 @@ class RowStore:
             raise self.fault
 
     def _failed(self, error: StorageError) -> RowFault:
-        self.fault = self.fault or error
+        """Remember the engine's first failure, and return the exception that unwinds the running method."""
+        if self.fault is None:
+            self.fault = error
         return RowFault(str(error))
 
     # --- tables -------------------------------------------------------------------------------------------------------
@@ -202,46 +226,64 @@ class RowStore:
 
     def may_have_enum_names(self) -> bool:
         """Return whether any table may have a row whose enum members were hashed by name."""
-        return any(getattr(user, "may_have_enum_names", bool)() for user in list(self._table_users))
+        for user in list(self._table_users):
+            may_have_names = getattr(user, "may_have_enum_names", None)
+            if may_have_names is not None and may_have_names():
+                return True
+        return False
 
     def drop_unused_tables(self) -> None:
         """Delete the rows of DiskDicts that no longer exist. Call this between commands. Raises a StorageError."""
-        used, unused = set(self._table_users.values()), set[int]()
+        used = set(self._table_users.values())
+        unused: set[int] = set()
         ranges = []
         # Commands may create many temporary tables, and each range deletion slows reads down until it is compacted.
-        for is_used, group in groupby(sorted(self._tables), used.__contains__):
+        # So consecutive unused tables share one range.
+        for is_used, group in groupby(sorted(self._tables), key=used.__contains__):
             if not is_used:
                 numbers = list(group)
                 ranges.append((table_prefix(numbers[0]), table_prefix(numbers[-1] + 1)))
                 unused.update(numbers)
-        if ranges and (self.engine is None or self.engine.delete_ranges(ranges)):
-            prefixes = set(map(table_prefix, unused))
-            self._tables -= unused
-            self._replace_buffer({k: row for k, row in self._buffer.items() if k[:TABLE_PREFIX_BYTES] not in prefixes})
+        if not ranges:
+            return
+        if self.engine is not None:
+            is_deleted = self.engine.delete_ranges(ranges)
+            if not is_deleted:  # the engine is busy, so a later call tries again
+                return
+        self._tables -= unused
+        prefixes = set(map(table_prefix, unused))
+        kept_rows = {key: row for key, row in self._buffer.items() if key[:TABLE_PREFIX_BYTES] not in prefixes}
+        self._replace_buffer(kept_rows)
 
     # --- rows ---------------------------------------------------------------------------------------------------------
 
     def get(self, key: bytes) -> bytes | None:
+        """Return a row from the buffer or else from the engine, or None if it does not exist."""
         row: bytes | None = self._buffer.get(key, _NOT_BUFFERED)
         if row is not _NOT_BUFFERED:
             return row
+        if self.engine is None:
+            return None
         try:
-            return None if self.engine is None else self.engine.get(key)
+            return self.engine.get(key)
         except StorageError as error:
             raise self._failed(error) from error
 
     def get_many(self, keys: list[bytes]) -> Sequence[bytes | None]:
+        """Like `get` for each key, with one request to the engine."""
         if self.engine is None:
             return list(map(self._buffer.get, keys))
         try:
             stored = self.engine.get_many(keys)
         except StorageError as error:
             raise self._failed(error) from error
-        return list(map(self._buffer.get, keys, stored)) if self._buffer else stored
+        if not self._buffer:
+            return stored
+        return list(map(self._buffer.get, keys, stored))  # each stored row is the default for its key
 
     def put_many(self, rows: dict[bytes, bytes], old_rows: Sequence[bytes | None]) -> None:
-        """Like `put` for each row."""
-        if self._undo is not None:
+        """Like `put` for each row. ``old_rows`` has the rows that they replace, in order, with None for a new key."""
+        if self._undo is not None:  # a transaction needs the original rows of the tables that predate it
             for key, old in zip(rows, old_rows, strict=True):
                 if key < self._undo_below:
                     self._undo.setdefault(key, old)
@@ -249,31 +291,37 @@ class RowStore:
             for (key, row), old in zip(rows.items(), old_rows, strict=True):
                 self.on_write(key, row, old)
         if _LINKS in self.open_values:
+            links = self.open_values[_LINKS][_VALUE]
             for key in rows:
-                self.open_values[_LINKS][0].groups.pop(key, None)
+                links.groups.pop(key, None)  # the row no longer shares its object with others
         self.version += 1
         if self._sorted_keys is not None:
             self._sorted_keys.update([key for key in rows if key not in self._buffer])
         self._buffer.update(rows)
         if self.engine is not None:
-            self.buffered_bytes += sum(map(len, rows)) + sum(map(len, rows.values())) + len(rows) * ROW_OVERHEAD_BYTES
+            key_bytes = sum(map(len, rows))
+            row_bytes = sum(map(len, rows.values()))
+            self.buffered_bytes += key_bytes + row_bytes + len(rows) * ROW_OVERHEAD_BYTES
             if any(old_rows):
-                self._freed_bytes += sum(map(len, filter(None, old_rows)))
-                self._freed_bytes -= sum(map(len, compress(rows.values(), old_rows)))
+                replaced_rows = filter(None, old_rows)
+                replacements = compress(rows.values(), old_rows)  # the new rows that have an old one
+                self._freed_bytes += sum(map(len, replaced_rows)) - sum(map(len, replacements))
             if self.buffered_bytes >= self._flush_at or self._freed_bytes >= MAX_UNFLUSHED_FREED_BYTES:
                 self._flush_in_command()
 
     def put(self, key: bytes, row: bytes | None, old: bytes | None) -> None:
-        """Replace the row ``old`` with ``row``, or with None delete it."""
+        """Replace the row ``old`` with ``row``. A ``row`` of None deletes it, and ``old`` is None for a new key."""
         buffer = self._buffer
+        # A transaction needs the original rows of the tables that predate it.
         if self._undo is not None and key < self._undo_below:
             self._undo.setdefault(key, old)
         if self.on_write is not None:
             self.on_write(key, row, old)
         if _LINKS in self.open_values:
-            self.open_values[_LINKS][0].groups.pop(key, None)
+            links = self.open_values[_LINKS][_VALUE]
+            links.groups.pop(key, None)  # the row no longer shares its object with others
         self.version += 1
-        if row is None and self.engine is None:
+        if row is None and self.engine is None:  # there is no stored row that a None in the buffer would have to hide
             del buffer[key]
             if self._sorted_keys is not None:
                 self._sorted_keys.remove(key)
@@ -282,15 +330,20 @@ class RowStore:
             self._sorted_keys.add(key)
         buffer[key] = row
         if self.engine is not None:
-            self.buffered_bytes += len(key) + len(row or b"") + ROW_OVERHEAD_BYTES
+            row_bytes = 0 if row is None else len(row)
+            self.buffered_bytes += len(key) + row_bytes + ROW_OVERHEAD_BYTES
             if old is not None:
-                self._freed_bytes += len(old) + (len(key) if row is None else -len(row))
+                self._freed_bytes += len(old) - row_bytes
+                if row is None:  # a deletion frees the key too
+                    self._freed_bytes += len(key)
             if self.buffered_bytes >= self._flush_at or self._freed_bytes >= MAX_UNFLUSHED_FREED_BYTES:
                 self._flush_in_command()
 
     def _flush_in_command(self) -> None:
+        """Flush while a command runs. Wait for a busy engine only if the buffer has grown too large."""
         try:
-            if not self.flush() and self.buffered_bytes >= MAX_COMMAND_BUFFER_BYTES and self.engine is not None:
+            is_flushed = self.flush()
+            if not is_flushed and self.buffered_bytes >= MAX_COMMAND_BUFFER_BYTES and self.engine is not None:
                 self.engine.wait_until_idle(MAX_WAIT_SECONDS)
                 self.flush()
         except StorageError as error:
@@ -298,39 +351,66 @@ class RowStore:
 
     def flush(self) -> bool:
         """Move the buffer to the engine unless that is busy, and return whether it was moved. Raises a StorageError."""
-        if self.engine is None or not self.engine.write(self._buffer, self._freed_bytes):
-            self._flush_at = self.buffered_bytes + FLUSH_BYTES
+        is_written = False
+        if self.engine is not None:
+            is_written = self.engine.write(self._buffer, self._freed_bytes)
+        if not is_written:
+            self._flush_at = self.buffered_bytes + FLUSH_BYTES  # try again once the buffer has grown
             return False
         self._replace_buffer({})
         self._freed_bytes = 0
         return True
 
     def _replace_buffer(self, buffer: dict[bytes, bytes | None]) -> None:
-        self._buffer, self._sorted_keys, self._flush_at = buffer, None, FLUSH_BYTES
+        """Use another buffer, and reset what is derived from it."""
+        self._buffer = buffer
+        self._sorted_keys = None
+        self._flush_at = FLUSH_BYTES
         self.buffered_bytes = sum(len(key) + len(row or b"") + ROW_OVERHEAD_BYTES for key, row in buffer.items())
 
     def page(
         self, low: bytes, high: bytes, reverse: bool, limit: int, with_values: bool = True
     ) -> tuple[list[tuple[bytes, bytes]], bytes | None]:
-        """Return the rows from one end of ``[low, high)`` up to some key, and that key, or None if they are all.
+        """Return a page of rows from one end of ``[low, high)``, and the key at which the page ends.
 
-        Without ``with_values``, a row may be returned as empty.
+        That key is None if the page covers the whole range. The page merges up to ``limit`` rows from the engine with
+        up to ``limit`` from the buffer. Without ``with_values``, a row may be returned as empty.
         """
-        try:
-            engine = self.engine
-            stored, has_more = ([], False) if engine is None else engine.scan(low, high, reverse, limit, with_values)
-        except StorageError as error:
-            raise self._failed(error) from error
+        stored: list[tuple[bytes, bytes]] = []
+        engine_has_more = False
+        if self.engine is not None:
+            try:
+                stored, engine_has_more = self.engine.scan(low, high, reverse, limit, with_values)
+            except StorageError as error:
+                raise self._failed(error) from error
         if self._sorted_keys is None:
             self._sorted_keys = SortedList(self._buffer)
-        buffered = list(islice(self._sorted_keys.irange(low, high, (True, False), reverse), limit))
-        ends = ([stored[-1][0]] if has_more else []) + buffered[limit - 1 :]
-        end = (max if reverse else min)(ends, default=None)
-        merged = {**dict(stored), **{key: self._buffer[key] for key in buffered}}
-        keys = sorted(merged, reverse=reverse)
-        keys = keys if end is None else keys[: keys.index(end) + 1]
+        keys_in_range = self._sorted_keys.irange(low, high, inclusive=(True, False), reverse=reverse)
+        buffered_keys = list(islice(keys_in_range, limit))
+
+        # The page ends where the first of the two sources was cut off, because rows beyond that may be missing.
+        cutoffs = []
+        if engine_has_more:
+            last_stored_key, _ = stored[-1]
+            cutoffs.append(last_stored_key)
+        if buffered_keys and len(buffered_keys) == limit:
+            cutoffs.append(buffered_keys[-1])
+        earliest = max if reverse else min
+        end = earliest(cutoffs, default=None)
+
+        merged: dict[bytes, bytes | None] = dict(stored)
+        for key in buffered_keys:
+            merged[key] = self._buffer[key]
         self.scanned_bytes += sum(map(len, filter(None, merged.values())))
-        return [(key, row) for key in keys if (row := merged[key]) is not None], end
+        keys = sorted(merged, reverse=reverse)
+        if end is not None:
+            keys = keys[: keys.index(end) + 1]
+        rows = []
+        for key in keys:
+            row = merged[key]
+            if row is not None:  # None is a buffered deletion
+                rows.append((key, row))
+        return rows, end
 
     # --- commands -----------------------------------------------------------------------------------------------------
 
@@ -338,38 +418,56 @@ class RowStore:
         """Call ``store`` with a mutable value once the command can no longer change it."""
         self.open_values[key] = value, store
         if _LINKS in self.open_values:
-            for other, store_other in self.open_values[_LINKS][0].take(key):
+            # The rows that shared one object with this row before their release share this value now (invariant 3).
+            links = self.open_values[_LINKS][_VALUE]
+            for other, store_other in links.take(key):
                 self.open_values[other] = value, store_other
         self._open_bytes_left -= size + ROW_OVERHEAD_BYTES
         if self._open_bytes_left < 0:
             self._release_unreachable_values()
 
     def _release_unreachable_values(self) -> None:
-        """Let one command visit more values than fit in memory."""
+        """Store and forget the values that the command no longer refers to, so it can visit more than fit in memory.
+
+        `sharing` counts the references to a value, so no local variable here may hold one.
+        """
         self._open_bytes_left = MAX_OPEN_BYTES
-        opened, keys_by_object = self.open_values, defaultdict[int, list[bytes]](list)
+        opened = self.open_values
+        keys_by_object: defaultdict[int, list[bytes]] = defaultdict(list)  # several rows may have the same object
         for key in opened:
             if key != _LINKS:
-                keys_by_object[id(opened[key][0])].append(key)
+                object_id = id(opened[key][_VALUE])
+                keys_by_object[object_id].append(key)
         for keys in keys_by_object.values():
-            if keys[0] in opened and not sharing(opened[keys[0]], len(keys)):
+            first_key = keys[0]
+            if first_key not in opened:  # storing an earlier value has closed it
+                continue
+            is_reachable = sharing(opened[first_key], len(keys))
+            if not is_reachable:
                 with suppress(Exception):  # the command may still repair the value, and otherwise fails when it ends
                     self._release(keys)
-        self._open_bytes_left += 8 * ROW_OVERHEAD_BYTES * len(self.open_values)  # keeps the total time linear
+        # The more values stay open, the later they are examined again. This keeps the total time linear.
+        self._open_bytes_left += _BYTES_PER_HELD_VALUE * len(self.open_values)
 
     def _release(self, keys: list[bytes]) -> None:
+        """Store and close the rows that have one object. If storing any of them fails, they all stay open."""
         opened = self.open_values
         for key in keys:
-            opened[key][1](key, opened[key][0])
-        stores = {key: opened.pop(key)[1] for key in keys}
-        if len(keys) > 1:
+            store = opened[key][_STORE]
+            store(key, opened[key][_VALUE])
+        stores = {key: opened[key][_STORE] for key in keys}
+        for key in keys:
+            del opened[key]
+        if len(keys) > 1:  # they must share an object again if the command reopens one of them
             if _LINKS not in opened:
-                opened[_LINKS] = _Links(), lambda key, links: None
-            opened[_LINKS][0].add(stores)
+                opened[_LINKS] = _Links(), _store_nothing
+            links = opened[_LINKS][_VALUE]
+            links.add(stores)
 
     def store_open_values(self) -> None:
         """Store the values that the command may have changed in place. Raise the first error after storing the rest."""
-        opened, first_error = list(self.open_values.items()), None
+        opened = list(self.open_values.items())
+        first_error: BaseException | None = None
         self.open_values.clear()
         self._open_bytes_left = MAX_OPEN_BYTES
         for key, (value, store) in opened:
@@ -386,16 +484,19 @@ class RowStore:
     def transaction(self) -> Iterator[None]:
         """Undo the block's changes to the rows if it raises. The caller restores the DiskDicts themselves."""
         undo: dict[bytes, bytes | None] = {}
-        self._undo, self._undo_below = undo, table_prefix(self.next_table + 1)
+        self._undo = undo
+        self._undo_below = table_prefix(self.next_table + 1)  # the first table that the block may create
         try:
             yield
             self.store_open_values()
         except BaseException:
-            self._undo = None
+            self._undo = None  # the writes below must not be recorded
             self.open_values.clear()
-            for key, row in undo.items():
-                if (current := self.get(key)) is not None or row is not None:
-                    self.put(key, row, current)
+            for key, original in undo.items():
+                current = self.get(key)
+                if current is None and original is None:  # the block added the row and deleted it again
+                    continue
+                self.put(key, original, current)
             raise
         finally:
             self._undo = None
@@ -408,11 +509,15 @@ class RowStore:
 
     def restore(self, saved: SavedRows | None) -> None:
         """Continue from a snapshot. The engine must already have the rows of its checkpoint."""
-        saved = saved or SavedRows(0, [], {})
-        self.next_table, self._tables = max(self.next_table, saved.next_table), set(saved.tables)
+        if saved is None:  # the snapshot's object had never used a DiskDict
+            saved = SavedRows(next_table=0, tables=[], buffer={})
+        self.next_table = max(self.next_table, saved.next_table)  # a table's number is never reused
+        self._tables = set(saved.tables)
         self._replace_buffer(saved.buffer)
         self.version += 1
-        self.aliases, self.on_write = AliasWatch(), None
+        # Both of these tracked the rows that were just replaced.
+        self.aliases = AliasWatch()
+        self.on_write = None
 
     def detach_engine(self) -> None:
         """Make every use of the engine a fault. A forked child has neither its files nor its threads."""
@@ -421,10 +526,13 @@ class RowStore:
     def scratch_copy(self) -> RowStore:
         """Return a copy for another thread. Changes to it stay in memory."""
         copy = RowStore()
-        copy.engine = None if self.engine is None else self.engine.frozen_copy()
-        copy.restore(self.saved()._replace(buffer=dict(self._buffer)))
+        if self.engine is not None:
+            copy.engine = self.engine.frozen_copy()
+        saved = self.saved()._replace(buffer=dict(self._buffer))  # `restore` adopts the buffer without copying it
+        copy.restore(saved)
         return copy
 
     def check(self) -> None:
+        """Assert the invariants that can be checked from the current state."""
         assert self._sorted_keys is None or list(self._sorted_keys) == sorted(self._buffer), "1: the key index is stale"
         assert self.is_writable or not self.open_values, "3: a value is open between commands"

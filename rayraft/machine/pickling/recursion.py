@@ -44,7 +44,12 @@ _BUILTIN_DATA_TYPES = {bool, bytes, dict, float, int, list, set, str, tuple, typ
 _CODE_TYPES = (type, FunctionType, BuiltinFunctionType, ModuleType)
 _deep_stack_lock = per_process_lock()
 _thread_state = threading.local()
+# For `CompactMemo`.
 _HASH_MULTIPLIER = 0x9E3779B97F4A7C15  # Fibonacci hashing: consecutive addresses would cluster
+_HASH_SHIFT = 32  # drops the product's low bits, which are poorly mixed
+_INITIAL_SLOTS = 1024  # a power of two, so that a mask wraps a slot number around
+_EMPTY_SLOT = 0
+_NO_ID = 0  # no object has this address
 
 
 def is_recursion_error(error: BaseException) -> bool:
@@ -66,19 +71,27 @@ def with_deep_stack(work: Callable[[], Result]) -> Result:
         limit = sys.getrecursionlimit()
         try:
             for size in STACK_SIZES:
-                sys.setrecursionlimit(MAX_RECURSION_DEPTH if PYTHON_FRAMES_USE_HEAP else size // STACK_BYTES_PER_CALL)
-                with ThreadPoolExecutor(1, "rayraft-deep", setattr, (_thread_state, "has_deep_stack", True)) as thread:
-                    before = threading.stack_size(size)
+                deep_limit = MAX_RECURSION_DEPTH if PYTHON_FRAMES_USE_HEAP else size // STACK_BYTES_PER_CALL
+                sys.setrecursionlimit(deep_limit)
+                executor = ThreadPoolExecutor(
+                    max_workers=1, thread_name_prefix="rayraft-deep", initializer=_mark_deep_stack
+                )
+                with executor:
+                    size_before = threading.stack_size(size)  # applies to every new thread, so it is reset at once
                     try:
-                        done = thread.submit(work)
+                        future = executor.submit(work)  # starts the thread
                     except RuntimeError:  # not enough memory for a stack of this size
                         continue
                     finally:
-                        threading.stack_size(before)
-                    return done.result()
+                        threading.stack_size(size_before)
+                    return future.result()
         finally:
             sys.setrecursionlimit(limit)
     raise RecursionError("not enough memory for a thread stack that can traverse such deeply nested objects")
+
+
+def _mark_deep_stack() -> None:
+    _thread_state.has_deep_stack = True
 
 
 def has_deep_stack() -> bool:
@@ -103,9 +116,12 @@ def dump(value: Any, stream: BinaryIO, owners: Sequence[Any] = (), limit: int = 
     bytes, the search for shared memory gives up there too.
     """
     with dumping_state():
-        if not (added := owners and added_attributes(owners[0])) or APPLY_CONTEXT.predates(SUBCLASS_RULES):
+        # The first owner is the object itself. Its class may have added attributes that its base class does not save.
+        added = added_attributes(owners[0]) if owners else {}
+        if not added or APPLY_CONTEXT.predates(SUBCLASS_RULES):
             return dump_faithfully(value, stream, owners, limit)
-        # Failing, or saving a part, would break a subclass that creates a resource whenever its attribute is missing.
+        # Leave out each one that cannot be pickled. Failing, or saving a part of it, would break a subclass that
+        # creates a resource whenever its attribute is missing.
         kept = {name: each for name, each in added.items() if _is_picklable(each, owners, limit)}
         losses = dump_faithfully(with_added_attributes(value, kept), stream, owners, limit)
         for name in added.keys() - kept.keys():
@@ -114,12 +130,13 @@ def dump(value: Any, stream: BinaryIO, owners: Sequence[Any] = (), limit: int = 
 
 
 def _is_picklable(value: Any, owners: Sequence[Any], limit: int) -> bool:
+    """Pickle ``value`` as a trial, and return whether it can be part of the saved state."""
     try:
         dump_faithfully(value, cast(BinaryIO, _CountingSink(limit)), owners, limit)
-    except (MemoryError, _SizeLimitExceeded):
+    except (MemoryError, _SizeLimitExceeded):  # these say nothing about the value
         raise
     except Exception as error:
-        return is_recursion_error(error)
+        return is_recursion_error(error)  # a value that is only too deep is pickled by the retry with a large stack
     return True
 
 
@@ -134,26 +151,44 @@ def dump_faithfully(
     losses = Losses()
 
     def traverse(visit: Reduce) -> Callable[[bytearray], bool]:
-        sink, reduce_code = _CountingSink(limit), code_reducer()
-        pickler = _new_pickler(sink, wrap(lambda obj: reduce_code(obj) if isinstance(obj, _CODE_TYPES) else visit(obj)))
+        """Show the objects in ``value`` to ``visit``, in an extra pass whose output is discarded.
+
+        The state's reducer calls this to search for shared memory. Return a test of whether the pass met a bytearray.
+        """
+        sink = _CountingSink(limit)
+        reduce_code = code_reducer()
+
+        def reduce(obj: Any) -> Any:
+            if isinstance(obj, _CODE_TYPES):
+                return reduce_code(obj)
+            return visit(obj)
+
+        pickler = _new_pickler(sink, wrap(reduce))
         pickler.dump(value)
-        sink.limit = sys.maxsize
+        sink.limit = sys.maxsize  # the limit is for the state, not for the tests below
 
         def is_in_state(buffer: bytearray) -> bool:
+            # For an object that it has already met, the pickler writes only a short reference.
             sink.size = 0
             pickler.dump(buffer)
             return sink.size <= _MAX_MEMO_REFERENCE_BYTES
 
         return is_in_state
 
-    _new_pickler(stream, wrap(state_reducer(owners, traverse, losses))).dump(value)
+    reduce_state = wrap(state_reducer(owners, traverse, losses))
+    _new_pickler(stream, reduce_state).dump(value)
     return losses
 
 
 def _new_pickler(stream: Any, reduce: Reduce) -> Any:
-    compact = getattr(_thread_state, "compact", False)
+    """Return the C pickler, unless this thread needs what only the Python one allows.
+
+    That is substituting objects, replacing the memo, or nesting deeper than the C pickler's own limit.
+    """
+    compact = getattr(_thread_state, "compact", False)  # see `use_compact_pickle_memo`
+    substitute = getattr(_thread_state, "substitute", None)  # see `dump_with_substitutes`
     pickler: Any
-    if (substitute := getattr(_thread_state, "substitute", None)) is not None:
+    if substitute is not None:
         pickler = _SubstitutingPickler(stream, reduce, substitute)
     elif compact or (PYTHON_FRAMES_USE_HEAP and has_deep_stack()):
         pickler = _DeepPickler(stream, reduce)
@@ -170,8 +205,11 @@ class _SizeLimitExceeded(ValueError):
 
 
 class _CountingSink:
+    """A stream that discards its data, and raises once it has been given more than ``limit`` bytes."""
+
     def __init__(self, limit: int) -> None:
-        self.size, self.limit = 0, limit
+        self.size = 0
+        self.limit = limit
 
     def write(self, data: Any) -> None:
         self.size += memoryview(data).nbytes
@@ -182,7 +220,8 @@ class _CountingSink:
 @contextmanager
 def dumping_state() -> Iterator[None]:
     """Pickle each DiskDict in this thread as a reference to its rows, instead of with its items."""
-    before, _thread_state.is_dumping_state = is_dumping_state(), True
+    before = is_dumping_state()
+    _thread_state.is_dumping_state = True
     try:
         yield
     finally:
@@ -194,6 +233,7 @@ def is_dumping_state() -> bool:
 
 
 def dumps(value: Any) -> bytes:
+    """Like `dump`, but return the bytes, and retry with a large stack if needed."""
     return save_to_bytes(lambda stream: dump(value, stream))
 
 
@@ -206,6 +246,7 @@ def dump_with_substitutes(obj: Any, substitute: Callable[[Any], Any]) -> bytes:
     """Like `dump_object`, but slower, and with ``substitute(part)`` in place of each part of the state."""
 
     def save(stream: BinaryIO) -> None:
+        # `_new_pickler` reads this. It is set here because a retry runs in another thread.
         _thread_state.substitute = substitute
         try:
             dump(object_state(obj), stream, (obj,))
@@ -242,10 +283,14 @@ class _DeepPickler(pickle._Pickler):
         self.save_reduce = save_reduce
 
     def reducer_override(self, obj: Any) -> Any:
-        return NotImplemented if type(obj) in _BUILTIN_DATA_TYPES else self._reduce(obj)
+        if type(obj) in _BUILTIN_DATA_TYPES:  # the C pickler does not ask about these either
+            return NotImplemented
+        return self._reduce(obj)
 
 
 class _SubstitutingPickler(_DeepPickler):
+    """Pickles ``substitute(obj)`` in place of each object."""
+
     def __init__(self, stream: BinaryIO, reduce: Reduce, substitute: Callable[[Any], Any]) -> None:
         super().__init__(stream, reduce)
         self._substitute = substitute
@@ -256,9 +301,12 @@ class _SubstitutingPickler(_DeepPickler):
 
 def nesting_depth(value: Any) -> int:
     """Return the nesting depth of ``value``: the distance to the farthest object reachable from it."""
-    seen, level, depth = {id(value)}, [value], 0
+    seen = {id(value)}
+    level = [value]  # a breadth-first search: the objects at the current distance
+    depth = 0
     while level:
-        depth += any(type(each) is not dict for each in level)  # an object and its __dict__ count as one level
+        if any(type(each) is not dict for each in level):  # an object and its __dict__ count as one level
+            depth += 1
         referents = {id(each): each for each in gc.get_referents(*level) if not isinstance(each, _CODE_TYPES)}
         level = [each for each in referents.values() if id(each) not in seen]
         seen.update(referents)
@@ -272,13 +320,17 @@ def set_recursion_headroom() -> None:
     RecursionError where another succeeds, and their states would diverge. Since Python 3.12, recursion purely in C has
     a separate limit that cannot be changed.
     """
+    # Python refuses a limit below the current depth, with "... at the recursion depth 12: the limit is too low".
+    # Only this message counts C calls, which leave no frame.
     try:
         sys.setrecursionlimit(1)
-    except RecursionError as error:  # only this message counts C calls, which leave no frame
-        limit = int(str(error).partition("recursion depth ")[2].partition(":")[0]) + RECURSION_HEADROOM
+    except RecursionError as error:
+        _, _, message_end = str(error).partition("recursion depth ")
+        current_depth, _, _ = message_end.partition(":")
+        limit = int(current_depth) + RECURSION_HEADROOM
     if limit == sys.getrecursionlimit():  # setting it visits every thread, and a node has many
         return
-    if has_deep_stack():
+    if has_deep_stack():  # the thread that waits for this one holds the lock
         sys.setrecursionlimit(limit)
         return
     with _deep_stack_lock():  # lowering the limit under a deep traversal in another thread can abort the process
@@ -297,49 +349,64 @@ class CompactMemo:
 
     def __init__(self) -> None:
         self._objects: list[Any] = [None]  # position 0 denotes an empty slot
-        self._table = array("I", [0]) * 1024
-        self._last_missed_id = self._last_missed_slot = 0  # the last missed ID and its slot; it is usually added next
+        self._table = array("I", [_EMPTY_SLOT]) * _INITIAL_SLOTS
+        # The last ID that `get` did not find, and the free slot for it. The pickler usually adds that object next.
+        self._last_missed_id = _NO_ID
+        self._last_missed_slot = 0
 
     def __len__(self) -> int:
         return len(self._objects) - 1
 
     def get(self, key: int) -> tuple[int, Any] | None:
+        """Return the memo index and the object whose ID is ``key``. If there is none, remember the slot for it."""
         if key == self._last_missed_id:
             return None
-        table, objects = self._table, self._objects
+        table = self._table
+        objects = self._objects
         mask = len(table) - 1
-        slot = key * _HASH_MULTIPLIER >> 32 & mask
-        while position := table[slot]:
+        slot = ((key * _HASH_MULTIPLIER) >> _HASH_SHIFT) & mask
+        position = table[slot]
+        while position != _EMPTY_SLOT:  # linear probing
             if id(objects[position]) == key:
-                return position - 1, objects[position]
-            slot = slot + 1 & mask
-        self._last_missed_id, self._last_missed_slot = key, slot
+                memo_index = position - 1  # positions start at 1
+                return memo_index, objects[position]
+            slot = (slot + 1) & mask
+            position = table[slot]
+        self._last_missed_id = key
+        self._last_missed_slot = slot
         return None
 
     def __contains__(self, key: int) -> bool:
         return self.get(key) is not None
 
     def __getitem__(self, key: int) -> tuple[int, Any]:
-        if (entry := self.get(key)) is None:
+        entry = self.get(key)
+        if entry is None:
             raise KeyError(key)
         return entry
 
     def __setitem__(self, key: int, entry: tuple[int, Any]) -> None:
         """Add an object. The pickler numbers them in order and adds each once."""
         if key != self._last_missed_id:
-            self.get(key)
+            self.get(key)  # misses, and so finds the free slot
+        _memo_index, obj = entry
         objects = self._objects
-        self._table[self._last_missed_slot], self._last_missed_id = len(objects), 0
-        objects.append(entry[1])
-        if 3 * len(objects) > 2 * len(self._table):
+        self._table[self._last_missed_slot] = len(objects)  # the position that it is about to get
+        self._last_missed_id = _NO_ID
+        objects.append(obj)
+        if 3 * len(objects) > 2 * len(self._table):  # more than two thirds full
             self._grow()
 
     def _grow(self) -> None:
-        objects, mask = self._objects, 2 * len(self._table) - 1
+        """Double the table, and insert every object's position again, probing as `get` does."""
+        objects = self._objects
+        slot_count = 2 * len(self._table)
+        mask = slot_count - 1
         del self._table  # first, so that two tables never exist at once
-        table = self._table = array("I", [0]) * (mask + 1)
+        table = array("I", [_EMPTY_SLOT]) * slot_count
+        self._table = table
         for position in range(1, len(objects)):
-            slot = id(objects[position]) * _HASH_MULTIPLIER >> 32 & mask
-            while table[slot]:
-                slot = slot + 1 & mask
+            slot = ((id(objects[position]) * _HASH_MULTIPLIER) >> _HASH_SHIFT) & mask
+            while table[slot] != _EMPTY_SLOT:
+                slot = (slot + 1) & mask
             table[slot] = position
