@@ -45,16 +45,31 @@ def points_until_saturation(repeats: Sequence[Sequence[Mapping[str, Any]]]) -> l
     points: list[Point] = []
     for step in range(max(map(len, repeats))):
         results = [repeat[step] for repeat in repeats if step < len(repeat)]
-        saturated = sum(not one.get("saturated") for one in results) <= len(repeats) / 2
+        # A repeat that ended before this step counts as saturated.
+        unsaturated = [one for one in results if not one.get("saturated")]
+        saturated = len(unsaturated) <= len(repeats) / 2
         valid = [one for one in results if not is_generator_limited(one)]
-        achieved = median(one["achieved"] for one in valid) if len(valid) > len(results) / 2 else 0
-        values = {p: [one["latency"][p] for one in valid if one["latency"][p] is not None] for p in PERCENTILES}
-        if achieved > (points[-1].achieved if points else 0):
-            latency = {p: median(each) for p, each in values.items() if each}
-            points.append(Point(achieved, latency, sum(one["latency"]["count"] for one in valid), saturated))
+        if len(valid) > len(results) / 2:
+            point = _median_point(valid, saturated)
+            highest_so_far = points[-1].achieved if points else 0
+            if point.achieved > highest_so_far:
+                points.append(point)
         if saturated:
             break
     return points
+
+
+def _median_point(results: Sequence[Mapping[str, Any]], saturated: bool) -> Point:
+    """Combine the results of one offered load. A percentile that none of them has is left out."""
+    achieved = median(one["achieved"] for one in results)
+    latency = {}
+    for percentile in PERCENTILES:
+        values = [one["latency"][percentile] for one in results]
+        measured = [value for value in values if value is not None]
+        if measured:
+            latency[percentile] = median(measured)
+    calls = sum(one["latency"]["count"] for one in results)
+    return Point(achieved, latency, calls, saturated)
 
 
 def draw_curves(repeats: Sequence[Mapping[str, Any]]) -> bytes:

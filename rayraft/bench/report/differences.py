@@ -77,6 +77,7 @@ def _compare(name: str, one: Any, other: Any) -> Iterator[str]:
 
 
 def _is_same(name: str, one: Any, other: Any) -> bool:
+    """Return whether two values of the setting ``name`` agree. Measured settings may differ within a tolerance."""
     if one == other:
         return True
     if isinstance(one, list) and isinstance(other, list):
@@ -86,10 +87,19 @@ def _is_same(name: str, one: Any, other: Any) -> bool:
             return math.isclose(one, other, rel_tol=ROUND_TRIP_TOLERANCE, abs_tol=ROUND_TRIP_TOLERANCE_MS)
         return name.endswith("memory_bytes") and math.isclose(one, other, rel_tol=MEMORY_TOLERANCE)
     if name == "machines" and isinstance(one, str) and isinstance(other, str):
-        first, second = RAY_MEMORY.split(one), RAY_MEMORY.split(other)
-        is_alike = len(first) == len(second) == 3 and first[::2] == second[::2]
-        return is_alike and math.isclose(float(first[1]), float(second[1]), rel_tol=RAY_MEMORY_TOLERANCE)
+        return _differ_only_in_ray_memory(one, other)
     return False
+
+
+def _differ_only_in_ray_memory(one: str, other: str) -> bool:
+    """Return whether two descriptions of machines are equal but for one similar amount of memory for Ray."""
+    if len(RAY_MEMORY.findall(one)) != 1 or len(RAY_MEMORY.findall(other)) != 1:
+        return False
+    prefix, memory, suffix = RAY_MEMORY.split(one)
+    other_prefix, other_memory, other_suffix = RAY_MEMORY.split(other)
+    if prefix != other_prefix or suffix != other_suffix:
+        return False
+    return math.isclose(float(memory), float(other_memory), rel_tol=RAY_MEMORY_TOLERANCE)
 
 
 def _show(name: str, value: Any) -> str:

@@ -115,12 +115,19 @@ class _LimitedHasher:
 
 def limited_digest(value: Any, stand_in: Callable[[Any], Any], values: int, size: int, deadline: float) -> bytes:
     """Like `digest_of`, but raise OverLimit beyond so many values or bytes, or a ``deadline`` of `time.thread_time`."""
-    walk, checked_cost = _Walk(stand_in), 0
+    walk = _Walk(stand_in)
+    bytes_left = size
+    checked_cost = 0  # the walk's count of values when the limits were last checked
 
     def charge(length: int) -> None:
-        nonlocal size, checked_cost
-        size -= length
-        if size < 0 or (walk.cost != checked_cost and (walk.cost > values or time.thread_time() > deadline)):
+        """Count ``length`` hashed bytes, and raise OverLimit if any limit is exceeded."""
+        nonlocal bytes_left, checked_cost
+        bytes_left -= length
+        if bytes_left < 0:
+            raise OverLimit
+        if walk.cost == checked_cost:  # reading the clock for every update would be slow
+            return
+        if walk.cost > values or time.thread_time() > deadline:
             raise OverLimit
         checked_cost = walk.cost
 

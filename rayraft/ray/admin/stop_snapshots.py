@@ -127,15 +127,20 @@ class StopSnapshots:
             return gather({node: call_node(actor, operation, *arguments) for node, actor in actors.items()})
 
     def _take(self, timeout_s: float, nodes: Collection[NodeId] | None, upload: bool) -> str:
+        """Do the work of `take`. Return a description of what failed, which is empty if nothing did."""
         reports, leader = self._wait_for_leader()
-        healthy, members = _healthy_nodes(reports), leader.configuration.members()
-        wanted = {node for node in members if nodes is None or node in nodes} - {*leader.configuration.witnesses}
+        healthy = _healthy_nodes(reports)
+        members = leader.configuration.members()
+        wanted = {node for node in members if nodes is None or node in nodes}
+        wanted -= {*leader.configuration.witnesses}  # they have no state
         failed = dict.fromkeys(wanted - healthy, "it is down or halted")
         upload = upload and leader.archive is not None and not leader.archive.fenced
-        targets = (wanted & healthy) | ({leader.leader} if upload else set())
+        uploaders = {leader.leader} if upload else set()
+        targets = (wanted & healthy) | uploaders
         if not targets:
             return format_node_reasons(self._of_members(failed))
         involved = targets | {leader.leader}
+        # The nodes whose version of rayraft can hold commands and take a snapshot for a stop.
         current = {node for node, each in received_reports(reports).items() if each.protocol >= STOP_SNAPSHOT_PROTOCOL}
         if self._hold_s:
             self._holding = involved & current  # any of them may become the leader
@@ -143,13 +148,17 @@ class StopSnapshots:
         if involved <= current:
             failed |= self._record(targets, healthy & current)
         else:
-            failed |= self._record_on_older_nodes(
-                involved, leader.commit, MIXED_VERSIONS_SECONDS if current else timeout_s
-            )
+            has_mixed_versions = bool(current)
+            seconds = MIXED_VERSIONS_SECONDS if has_mixed_versions else timeout_s
+            failed |= self._record_on_older_nodes(involved, leader.commit, seconds)
+        problems = []
         skipped = self._of_members(failed)
-        problems = [format_node_reasons(skipped)] if skipped else []
-        if upload and (reason := self._upload(targets - failed.keys())):
-            problems.append(f"its archive: {reason}")
+        if skipped:
+            problems.append(format_node_reasons(skipped))
+        if upload:
+            upload_problem = self._upload(targets - failed.keys())
+            if upload_problem:
+                problems.append(f"its archive: {upload_problem}")
         return "; ".join(problems)
 
     def _of_members(self, failed: dict[NodeId, str]) -> dict[NodeId, str]:

@@ -1,6 +1,6 @@
 """The supervisor: the actor that replaces a group's lost nodes.
 
-It runs a reconciliation loop: observe the group, decide (`supervision`), and execute one operation. All its state is in
+It runs a reconciliation loop: observe the group, decide (`policy.py`), and execute one operation. All its state is in
 the group, on the group's disks or in Ray, so Ray can restart it anywhere at any time. Two concurrent supervisors are
 harmless, because a node can replace another only while that node is still a member.
 """

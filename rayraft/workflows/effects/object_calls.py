@@ -183,16 +183,19 @@ class CallResult(RecordedResult):
         return self
 
     def _send_now(self) -> None:
+        """Send the call from this thread, and record its outcome in the background once the reply arrives."""
         if self.run.stop_exception is not None:
             return
         try:
             method = self._call.target
-            if (key := self._key_or_raise()) is not None:
+            key = self._key_or_raise()
+            if key is not None:
                 method = method._with_key(key.key)
                 self.run.command_keys.store_nonce_soon()
             reply = method.remote(*self._call.args, **self._call.kwargs)
-        except Exception as error:
-            (reply := WaitableFuture()).resolve(error)
+        except Exception as error:  # a failure to send is recorded like any other outcome
+            reply = WaitableFuture()
+            reply.resolve(error)
 
         def receive() -> WaitGenerator[Any]:
             return (yield reply)
@@ -200,8 +203,12 @@ class CallResult(RecordedResult):
         if self._call.may_wait:  # later calls must not wait for its entry
             self.run.recorder.start(self.key, WAIT, self._entry_unless_abandoned(receive()), is_sent=True)
             return
-        branch, committed = self._claim.branch, self.run.history.commit_future(self.key)
-        previous, branch.last_sent_call = branch.last_sent_call, (answered := WaitableFuture(), committed)
+        # A branch's calls are recorded in order: each waits for the previous one, and leaves its futures for the next.
+        branch = self._claim.branch
+        committed = self.run.history.commit_future(self.key)
+        answered = WaitableFuture()
+        previous = branch.last_sent_call
+        branch.last_sent_call = answered, committed
 
         async def work() -> HistoryEntry:
             try:

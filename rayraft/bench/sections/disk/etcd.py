@@ -78,14 +78,18 @@ class GrowingEtcd:
         column.record("empty_start", self._start(column.timeout))
 
     def measure_fill(self, column: DiskColumn) -> None:
+        """Write all keys within the time limit, and record the rate. Later phases use only the keys written."""
         batch = self._plan.peer_batch
-        shape = LoadShape(FILL_BATCHES_IN_FLIGHT * FILL_BATCH_KEYS // batch, batch)  # as many keys in flight as rayraft
+        keys_in_flight = FILL_BATCHES_IN_FLIGHT * FILL_BATCH_KEYS  # as many as rayraft has
+        shape = LoadShape(clients=keys_in_flight // batch, puts_per_call=batch)
         for endpoint in self._endpoints:  # a member may still be starting
             with contextlib.suppress(OSError):
                 self._read(endpoint, column.timeout)
         latency, seconds = self._run(shape, column.timeout, "-fill")
-        column.is_filled, self._keys = latency.count >= self._keys, min(self._keys, latency.count)
-        column.record_fill(self._keys, self._keys, seconds, self._sampler)
+        written_keys = latency.count
+        column.is_filled = written_keys >= self._keys
+        self._keys = min(self._keys, written_keys)
+        column.record_fill(total=self._keys, added=self._keys, seconds=seconds, sampler=self._sampler)
         if not column.is_filled:
             column.warn(f"the fill reached its time limit after {self._keys:,} keys")
 

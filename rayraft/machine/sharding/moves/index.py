@@ -130,13 +130,24 @@ class TableIndex:
     def records(
         self, table: StoredTable, slots: Iterable[int], after: tuple[int, bytes] | None = None
     ) -> Iterator[tuple[int, bytes, bytes]]:
-        """Yield the slot, key and record of each row, in that order."""
+        """Yield the slot, key and record of each row, sorted by slot and key.
+
+        ``after`` is the slot and key of the last row that the caller already has.
+        """
         for number, slot in self._occupied(slots):
-            if after is None or number >= after[0]:
-                keys = slot.sorted_keys()
-                for position in range(bisect_right(keys, after[1]) if after and number == after[0] else 0, len(keys)):
-                    if (record := table.record(keys[position])) is not None:
-                        yield number, keys[position], record
+            start = 0
+            if after is not None:
+                last_slot, last_key = after
+                if number < last_slot:
+                    continue
+                if number == last_slot:
+                    start = bisect_right(slot.sorted_keys(), last_key)
+            keys = slot.sorted_keys()
+            for position in range(start, len(keys)):
+                key = keys[position]
+                record = table.record(key)
+                if record is not None:  # a slot may still list the keys of deleted rows
+                    yield number, key, record
 
     def take_keys(self, table: StoredTable, slots: Iterable[int], count: int) -> list[Any]:
         """Return up to ``count`` keys, the same on every node. The caller must delete their rows."""
