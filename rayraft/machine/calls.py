@@ -3,6 +3,11 @@
 A call is one MessagePack value. It is ``[method, *args]`` if every argument is plain, sealed or a flat container of
 such values, and otherwise the pickled call as bytes. The calls in a packet are concatenated and decoded in one pass,
 usually without pickle.
+
+A *plain* value is an int, str, bytes, float, bool or None. A *flat* container is a list or string-keyed dict of plain
+values. A *sealed* value is one that the client has pickled, and that nodes store without unpickling it. An *envelope*
+is a call that encloses another, to add an idempotency key or a fencing token. A *script class* is one that is pickled
+by value, with its code, instead of by name.
 """
 
 from __future__ import annotations
@@ -142,7 +147,9 @@ class Raised:
         """Return the exception for the caller to raise, or an UnreadableException if it cannot be unpickled here."""
         error: BaseException
         try:
-            with without_fallback():  # the node has loaded it, so the caller's class is a different one
+            # The node has loaded this pickle (see `of`), so a failure here means that the caller's class is a different
+            # one. Report that, instead of trying other ways to rebuild the exception.
+            with without_fallback():
                 error = loads_result(self.pickled)
         except Unreadable as cause:
             error = UnreadableException(self.describe())
@@ -155,6 +162,7 @@ class Raised:
 def format_summary(error: BaseException, raised: Raised) -> str:
     """Return the type and text to append to a traceback, unless the pickled arguments already spell them out.
 
+    A caller that cannot unpickle the exception shows them instead (`Raised.describe`).
     They cannot go into the `Raised`, because sessions store it and all versions must store the same bytes.
     """
     kind: Any = type(error)
@@ -221,7 +229,10 @@ class _ArgumentPartsPickler(ValuePickler):
     script_classes: dict[int, tuple[type, bool]]
 
     def reducer_override(self, obj: Any) -> Any:
-        """Stamp and collect the classes that are pickled by value. NotImplemented selects ordinary pickling."""
+        """Stamp and collect the classes that are pickled by value. NotImplemented selects ordinary pickling.
+
+        A stamp identifies a class's definition, so that nodes can tell whether two copies are the same class.
+        """
         if self.parts is not None:
             # The object's reducer may overwrite a buffer, in which case the output switches to copies.
             still_refers_to_buffers = self.parts.before_reducing(type(obj))
@@ -239,6 +250,8 @@ class _ArgumentPartsPickler(ValuePickler):
 
 
 class _PlainScalarPickler(_ArgumentPartsPickler):
+    """Also pickles strings and numbers of other classes, such as enums, as built-in ones, which every node has."""
+
     def reducer_override(self, obj: Any) -> Any:
         reduced = reduce_to_plain_scalar(obj)
         if reduced is NotImplemented:
@@ -259,6 +272,9 @@ def encode_call(
     method: str, args: tuple[Any, ...], kwargs: dict[str, Any], sealed: Mapping[int | str, bool] = {}
 ) -> bytes:
     """Encode a method call, pre-pickling the arguments listed in ``sealed``. Raise BadCall if that fails.
+
+    ``sealed`` is keyed by argument position and name. True seals each value of a dict, and False the whole argument.
+    The special key `PLAIN_SCALARS` instead asks for strings and numbers of other classes to be sent as built-in ones.
 
     Every call passes through here, so the steps are inline.
     """
@@ -298,6 +314,7 @@ def encode_call(
             pickler.dump((method, args, kwargs))
             if len(pickler.script_classes) <= 1:  # no two classes can have the same name
                 break
+            # Telling classes of one name apart may change the stamps and IDs that the pickle already contains.
             is_pickle_outdated = resolve_namesakes([*pickler.script_classes.values()])
             if not is_pickle_outdated:
                 break
@@ -367,7 +384,8 @@ def load_call(
 ) -> Call:
     """Return the `Call` for an item from `decode_calls`. The item may already be a `Call`.
 
-    Arguments are unpickled by `loads_call`. Raise BadCall, or any exception from unpickling.
+    Arguments are unpickled by `loads_call`, which prefers the classes in ``names`` to the pickle's own, and appends to
+    ``unshipped`` the names of those it took from the pickle. Raise BadCall, or any exception from unpickling.
     """
     if type(item) is Call:
         return item
@@ -569,7 +587,7 @@ def describe_pickled_error(data: bytes) -> str:
             if type(error) is tuple:  # the class, message and attributes of an exception group
                 group_class, message, *_ = error
                 error = group_class(message)
-            if is_stub(error):
+            if is_stub(error):  # a placeholder that has recorded its class and its constructor's arguments
                 _module, name = error.of
                 args = error.arguments
             else:

@@ -84,6 +84,14 @@ class ObjectMachine:
 
     ``instance`` holds the object. ``upgrades``, ``timer_calls``, ``snapshots``, ``mover`` and ``attributes`` act on it.
 
+    A *packet* is an encoded list of calls. A *marked* method has ``@command`` or ``@query``. A *built-in* class is one
+    of rayraft's own, such as `KeyValue`; any other is a *user's*. Two words have two meanings each:
+
+    - ``self.guard`` is the *query guard*, which detects and undoes changes that queries make to a user's object.
+      ``instance.guards`` are the methods' ``when=`` conditions.
+    - A *fenced call* carries a lock's fencing token. A *fenced group* must reject all calls to the object, because its
+      archive says so (`reject_calls`).
+
     1. The class is part of the state. A logged command replaces it, and each snapshot records its class.
     2. A command's effect depends only on the log and the state. A failed upgrade fails on every replica and changes
        nothing. If only this node lacks something, such as a module, `apply` or `restore` raises ClassNotLoadable, and
@@ -140,7 +148,7 @@ class ObjectMachine:
         self._object: Any = None  # the one that the commands and queries are bound to
         self._commands: dict[str, Callable[..., Any]] = {}
         self._queries: dict[str, Callable[..., Any]] = {}
-        self._fenced = ""  # why the object's own methods must not run, or empty if they may
+        self._fenced_reason = ""  # why the object's own methods must not run, or empty if they may
         self.guard: QueryGuard | None = None  # detects queries that mutate the object; None for rayraft's own classes
         self.has_user_class = False
 
@@ -180,8 +188,10 @@ class ObjectMachine:
     def _bind_class(self) -> None:
         """Recompute what depends on the class. The instance calls this whenever its class changes."""
         instance = self.instance
+        # Of all classes, only rayraft's `Coordinator` has small commands that are known to be long but to terminate.
         self.has_bulk_commands = is_coordinator(instance.cls)
         self.has_user_class = not instance.is_built_in
+        # For sharding: where the key is in ``[method, *args]``, for each method that is routed by a single key.
         self._key_argument_positions = {
             name: route.key_position for name, route in instance.routes.items() if route.key
         }
@@ -201,7 +211,7 @@ class ObjectMachine:
         self._bind_internal_methods()
         if self.guard is not None:
             self.guard.bind(self._object)
-        if self._fenced:
+        if self._fenced_reason:
             self._fence_marked_methods()
 
     def _bind_marked_methods(self) -> None:
@@ -253,12 +263,12 @@ class ObjectMachine:
 
     def reject_calls(self, fenced: str) -> None:
         """Make the object's commands and queries raise ArchiveFenced with this message, or with "" run again."""
-        if fenced != self._fenced:
-            self._fenced = fenced
+        if fenced != self._fenced_reason:
+            self._fenced_reason = fenced
             self._bind_methods()
 
     def _raise_fenced(self, /, *args: Any, **kwargs: Any) -> None:
-        raise ArchiveFenced(self._fenced)
+        raise ArchiveFenced(self._fenced_reason)
 
     def _run_atomic(self, name: str, /, *args: Any, **kwargs: Any) -> Any:
         """Run a command, and roll its changes back if it raises."""
@@ -270,7 +280,7 @@ class ObjectMachine:
 
         Raise msgspec.DecodeError if the packet is malformed.
         """
-        if self.guard is not None:
+        if self.guard is not None:  # it is a user's class
             self.guard.invalidate()  # what it remembers of the state is about to be outdated
             APPLY_CONTEXT.thread = threading.get_ident()
         services = self.services
@@ -285,6 +295,7 @@ class ObjectMachine:
                 calls = self.observer.watch(calls)  # this packet is sampled for checks of the user's commands
             results = self._run(self._commands, calls, self._freeze_command_result, [])
             if self.recorder is not None:
+                # A command whose ``when=`` condition is false returns NOT_READY. Older entries do not record that.
                 if self.instance.guards and APPLY_CONTEXT.rules >= GUARD_RULES:
                     self.recorder.record_false_guards(results, NOT_READY)
                 self.recorder.commands += len(results)
@@ -301,7 +312,7 @@ class ObjectMachine:
                 rows.open_values.clear()
             if rows.fault is not None:  # the engine has failed, so no result may leave (invariant 4)
                 raise rows.fault
-            if services.feed.events:
+            if services.feed.events:  # keep the change feed within its limits
                 services.feed.trim()
 
     def _freeze_command_result(self, result: Any) -> Any:
@@ -309,7 +320,7 @@ class ObjectMachine:
         if result is None or type(result) is Pickled:
             return result
         is_large = is_too_large_for_msgpack(result)
-        self.on_result(is_large)
+        self.on_result(is_large)  # tells the owner that a copy follows, which may be slow
         if is_large:
             return pickle_result(result)  # unlike MessagePack, the pickler lets other threads run
         return freeze_result(result)
@@ -332,12 +343,13 @@ class ObjectMachine:
     ) -> list[Any]:
         """Run a packet of queries until the ``budget`` is exhausted, and return their results without encoding them.
 
-        Without a budget, each result that is not plain is replaced with ``keep(result)``.
+        Without a budget, each result that is not plain is replaced with ``keep(result)``. With one, the budget copies
+        such results, and ``keep`` is unused.
         """
         rows = self.rows
         CURRENT.rows = rows
         try:
-            if self.guard is None or self._fenced:  # the guard would bind the object's own methods again
+            if self.guard is None or self._fenced_reason:  # the guard would bind the object's own methods again
                 return self._run_queries(budget, keep, packet)
             QUERY_TIME.clock = self.query_clock
             QUERY_TIME.reading = _CLOCK_NOT_READ
@@ -361,7 +373,7 @@ class ObjectMachine:
         # The query guard, which detects mutations, takes a packet. Only the number of its calls matters.
         placeholder_packet = msgspec.msgpack.encode([None] * len(calls))
         try:
-            if self.guard is None or self._fenced:  # the guard would bind the object's own methods again
+            if self.guard is None or self._fenced_reason:  # the guard would bind the object's own methods again
                 return run(placeholder_packet)
             return self.guard.run_queries(run, placeholder_packet)
         finally:
@@ -374,13 +386,16 @@ class ObjectMachine:
         results: list[Any] = []
         if budget is None:
             return self._run(self._queries, calls, keep, results)
-        if len(calls) <= CALLS_PER_SIZE_CHECK:
+        if len(calls) <= CALLS_PER_SIZE_CHECK:  # too few to check the budget between them
             return self._run(self._queries, calls, budget.freeze, results)
         affordable_calls = budget.take(calls, results)  # lazy: it ends once the growing results exhaust the budget
         return self._run(self._queries, affordable_calls, budget.freeze, results)
 
     def decode_packet_calls(self, packet: bytes) -> list[Any]:
-        """Return the calls in a packet. Raise `Elsewhere` if another shard owns any of their keys."""
+        """Return the calls in a packet. Raise `Elsewhere` if another shard owns any of their keys.
+
+        Raise msgspec.DecodeError if the packet is malformed in any way.
+        """
         try:
             if len(packet) <= LARGE_BYTES:
                 calls = decode_calls(packet)
@@ -391,7 +406,7 @@ class ObjectMachine:
             raise msgspec.DecodeError(str(error)) from error
         shard = self.services.shard
         if shard.owned_slots is not None:  # None if no slots have been assigned to this group
-            # A key that the object already holds need not be hashed to its slot.
+            # A shard owns the keys that hash to its slots. A key that the object already holds need not be hashed.
             get_keys = getattr(self._object, "__rayraft_keys__", None)
             held_keys = () if get_keys is None else get_keys()
             if type(held_keys) is DiskDict:  # a lookup on disk is slower than hashing
@@ -432,6 +447,7 @@ class ObjectMachine:
         """Append the result of each call to ``results``, passing those that are not plain through ``keep``.
 
         ``methods`` is the table of commands or that of queries. The result of a call that raises is a `Raised`.
+        ``keep`` copies a result at once if a later call could change it. This also replaces ``self.tracebacks``.
         """
         tracebacks: dict[int, str] = {}
         self.tracebacks = tracebacks
@@ -460,6 +476,7 @@ class ObjectMachine:
                 # This comes first, because `Raised.of` removes the traceback.
                 frames = format_traceback(error) if len(tracebacks) < MAX_TRACEBACKS else ""
                 if is_command and self.recorder is not None:
+                    # The position counts from the start of the log entry, which may hold earlier packets.
                     self.recorder.errors.append((self.recorder.commands + index, error))
                 raised = Raised.of(error)
                 results.append(raised)
@@ -496,7 +513,11 @@ class ObjectMachine:
     # --- internal commands --------------------------------------------------------------------------------------------
 
     def _run_broadcast_query(self, last: int, call: bytes) -> Any:
-        """Run a query addressed to all shards, or to this shard only, if this shard has never been resharded."""
+        """Run a query addressed to all shards, or to this shard only, if this shard has never been resharded.
+
+        ``last`` is the number of the latest move of keys that the caller knows. It is unused here: a shard with slots
+        checks it and unwraps the call in `decode_packet_calls`, so only a group without slots gets this far.
+        """
         name, args, kwargs = self.instance.load_call(decode_msgpack_call(call))
         if name not in self._queries:
             raise BadCall(self._unknown_method_message(name))
@@ -539,7 +560,10 @@ class ObjectMachine:
             self.snapshots.save(stream)
 
     def _reading_state(self) -> UserCall:
-        """Wait for a slow query, which may have changes to undo. Reading the state then calls the user's hooks."""
+        """Wait for a slow query, which may have changes to undo, and return a context in which to read the state.
+
+        The context records that user code is running, because reading the state calls the user's hooks.
+        """
         if self.slow_query is not None:
             self.slow_query.join()
         return UserCall()

@@ -63,12 +63,21 @@ def _read_preamble(stream: BinaryIO) -> tuple[Reassembly, bytes]:
 
 
 class ReplicatedMachine:
-    """The `StateMachine` of a user's object: applies log entries in order, and each request at most once."""
+    """The `StateMachine` of a user's object: applies log entries in order, and each request at most once.
+
+    A command entry holds a batch of requests, or one *fragment* of a large request. A request is a header, which names
+    its session and its number there, and a *packet*: an encoded list of calls, which ``machine`` runs.
+
+    For a user's class, as opposed to rayraft's built-in ones, this also keeps what is needed to detect replicas that
+    diverge: ``recorder`` notes which commands fail, for comparison in a replay, ``environment`` has this node's package
+    versions, and ``observer`` samples what commands change. A *digest tag* names the hashing scheme and the
+    environment. Unequal digests prove a difference only if their tags are equal.
+    """
 
     __slots__ = (
-        "_changes",
         "_commands",
         "_has_foreign_rows",
+        "_package_changes",
         "_read_environment",
         "_used_packages",
         "archive",
@@ -95,7 +104,7 @@ class ReplicatedMachine:
         self.sessions = SessionTable() if sessions is None else sessions
         self.archive = ArchiveState()
         self.fragments = Reassembly()
-        self.upgrade_proposed = False  # a class upgrade has been proposed
+        self.upgrade_proposed = False  # set by `reject_unloadable_calls`, and cleared by the leader that proposes it
         self._has_foreign_rows = False  # whether the rows on disk were hashed under another digest tag
 
         # These are used only for a user's class; see `record_outcomes`.
@@ -103,7 +112,8 @@ class ReplicatedMachine:
         self.recorder: OutcomeRecorder | None = None
         self._read_environment: Callable[[], InstalledPackages] | None = None  # set until recording starts
         self.leader_versions: tuple[int, dict[str, str]] | None = None  # a term, and its leader's package versions
-        self._changes: dict[str, str] | None = None  # a cache of how ``environment`` differs from those
+        # By package, how ``environment`` differs from those versions. None until `changed_packages` computes it.
+        self._package_changes: dict[str, str] | None = None
 
     @property
     def has_bulk_commands(self) -> bool:
@@ -118,6 +128,7 @@ class ReplicatedMachine:
         self._start_recording()
 
     def _start_recording(self) -> None:
+        """Do what `record_outcomes` has asked for, once, if the class is a user's by now."""
         if self._read_environment is not None and self.machine.has_user_class:
             self.environment = self._read_environment()
             self._read_environment = None
@@ -134,12 +145,12 @@ class ReplicatedMachine:
         leader_term, versions = self.leader_versions
         if leader_term != term:
             return ""
-        if self._changes is None:
-            self._changes = self.environment.changes_since(versions)
-        if not self._changes:
+        if self._package_changes is None:
+            self._package_changes = self.environment.changes_since(versions)
+        if not self._package_changes:
             return ""
         used = self.used_packages()
-        return ", ".join(change for package, change in self._changes.items() if package in used)
+        return ", ".join(change for package, change in self._package_changes.items() if package in used)
 
     def used_packages(self) -> set[str]:
         assert self.environment is not None
@@ -174,10 +185,12 @@ class ReplicatedMachine:
     def apply(self, entry: Entry) -> list[tuple[RequestKey, bytes]]:
         """Apply one entry, and return the reply to each request in it."""
         if entry.kind is not _COMMAND_ENTRY_KIND or not entry.data:  # a witness gets entries without their data
-            if entry.index == 1:  # only in a log that does not start from a stored state
+            # There are no commands to run. Index 1 occurs only in a log that does not start from a stored state, so the
+            # object has yet to be created.
+            if entry.index == 1:
                 self.machine.construct()
             self.archive.record_raft_entry(entry)
-            self.fragments.release_unused(entry.term)
+            self.fragments.release_unused(entry.term)  # drops what an earlier leader left incomplete
             return []
         batch = decode_batch(entry.data)
 
@@ -198,14 +211,14 @@ class ReplicatedMachine:
         # Tell the archive, the replay check and the observer about the entry.
         if self.archive.attachment is not None:
             self.archive.log_bytes += len(entry.data)
-            if entry.term != self.archive.command_term:
+            if entry.term != self.archive.command_term:  # the first command of its term
                 self.archive.record_branch_point(entry)
         record = batch.execution
         if record is not None and self.recorder is not None:
             self.recorder.record = record
             if record.versions is not None:
                 self.leader_versions = (entry.term, record.versions)
-                self._changes = None
+                self._package_changes = None
         if self.machine.has_user_class:
             self.observer.begin_entry(entry.index, entry.term)
 
@@ -213,7 +226,7 @@ class ReplicatedMachine:
         if type(requests) is not list:  # a `Fragment`, whose request is applied once it is complete
             whole_request = self.fragments.add(entry.term, requests)
             requests = [] if whole_request is None else [whole_request]
-        set_recursion_headroom()
+        set_recursion_headroom()  # so that a recursive command overflows at the same depth on every node
         # `map` adds no frame below the commands, whose stack depth must be the same in every version.
         positions = count()
         replies = list(map(self._apply_request, repeat(entry.index), positions, requests))
@@ -247,8 +260,9 @@ class ReplicatedMachine:
             was_open = self.sessions.close(header.session)
             return key, reply(Status.OK if was_open else Status.SESSION_EXPIRED)
         answer = self.sessions.reply_without_applying(header)
-        if answer is not None:
-            if header.session == ARCHIVE_SESSION:  # a pseudo-session, so the table does not know it
+        if answer is not None:  # a repeat, or a request that its session cannot accept
+            # The archive's pseudo-session is never opened, so its requests all arrive here, as if it had expired.
+            if header.session == ARCHIVE_SESSION:
                 return key, self._control_archive(request)
             return key, answer
 
@@ -292,7 +306,8 @@ class ReplicatedMachine:
     def reject_unloadable_calls(self, request: bytes) -> bytes:
         """Return the request to log. Calls that this node cannot unpickle become rejections, so all nodes agree.
 
-        Only requests that contain `PICKLE_PREFIX` need this.
+        Only requests that contain `PICKLE_PREFIX` need this. It also sets ``upgrade_proposed`` if the request may hold
+        a class upgrade, because later requests must wait to be checked against the new class.
         """
         if not self.upgrade_proposed:
             self.upgrade_proposed = contains_bytes(request, UPGRADE_COMMAND.encode())
@@ -340,10 +355,10 @@ class ReplicatedMachine:
         saved = self.sessions.load(encoded_sessions)
         self.archive = ArchiveState.load(saved.archive)
         self.leader_versions = saved.environment
-        self._changes = None
+        self._package_changes = None
         APPLY_CONTEXT.time = self.sessions.time
         self.machine.restore(stream)
-        self._start_recording()
+        self._start_recording()  # the class may now be a user's; this sets the ``environment`` for the next line
         self._has_foreign_rows = has_foreign_rows(self.rows, saved.digest_tag, self.environment)
         self.machine.reject_calls(self.archive.fenced)
 
@@ -365,6 +380,7 @@ class ReplicatedMachine:
             call = encode_call("scan", (prefix, limit), {})
         else:
             call = encode_call("scan", (prefix,), {})
+        # A scan has no key to route by, so it is wrapped like a call to all shards, as of the latest move of keys.
         return pack_calls([encode_broadcast(call, self.services.shard.last_move)])
 
     @property
@@ -374,15 +390,16 @@ class ReplicatedMachine:
 
     def object_digest(self) -> bytes:
         if self.digest_tag:
-            return self.machine.digest(self._content())
+            return self.machine.digest(self._new_stand_in())
         return self.machine.digest()
 
     def tagged_digest(self) -> bytes:
         """Return the digest that replicas compare, followed by one byte of flags (`rayraft.machine.hashing.tags`)."""
-        content = self._content()
+        content = self._new_stand_in()
         return self._with_sessions(self.machine.digest(content)) + bytes([content.flags])
 
-    def _content(self) -> UnchangedContent:
+    def _new_stand_in(self) -> UnchangedContent:
+        """Return a function that chooses what one digest hashes in place of each object, and collects its flags."""
         return TaggedContent(self.digest_tag) if self.machine.has_user_class else UnchangedContent()
 
     def digest(self) -> bytes:

@@ -42,6 +42,9 @@ class SessionTableSnapshot(msgspec.Struct, array_like=True, omit_defaults=True):
 class SessionTable:
     """The open sessions, least recently used first.
 
+    A client numbers its session's requests 1, 2, 3, … and *confirms* replies by sending, with each request, the number
+    up to which it has received them all. *Log time* is the latest time that a leader has written into an applied entry.
+
     1. A request is applied only if its number follows the last one applied in its session, so exactly once and in
        order.
     2. Replies that the client has not confirmed are cached, so a retry gets the original reply. If the cache exceeds
@@ -74,9 +77,12 @@ class SessionTable:
         self._total_reply_bytes = 0
         self._sessions: dict[int, Session] = {}
         self._expiry_heap: list[tuple[int, int]] = []  # a heap of (time, session)
-        self.rules = 0  # those of the last `CommandBatch`; not in the digest, because older versions lack them
+        # The version of command behavior (`CommandBatch.rules`) in the last entry. It is kept here to be saved with
+        # the table, but is not in the digest, because older versions lack it.
+        self.rules = 0
         self.time = 0
-        self.wrong_shard_reply = reply(Status.WRONG_SHARD)  # not replicated; see `SHARDED_ONLINE_REPLY`
+        # Not replicated. A group that was started without shards uses `SHARDED_ONLINE_REPLY` instead.
+        self.wrong_shard_reply = reply(Status.WRONG_SHARD)
 
     def __len__(self) -> int:
         return len(self._sessions)
@@ -91,7 +97,7 @@ class SessionTable:
             known = self._sessions.get(session)
             if known is not None and known.deadline >= self.time:  # used since its heap entry was added
                 heapreplace(self._expiry_heap, (known.deadline, session))
-            else:
+            else:  # it has expired, or is already closed
                 heappop(self._expiry_heap)
                 self.close(session)
 
@@ -128,6 +134,7 @@ class SessionTable:
         known = self._sessions.get(header.session)
         if known is None:
             return reply(Status.SESSION_EXPIRED)
+        # After a request for another shard's keys, only repeats are answered: a later one must not overtake it.
         if known.hit_wrong_shard and header.number > known.last_applied_request:
             return self.wrong_shard_reply
         if header.number == known.last_applied_request + 1:
@@ -157,7 +164,7 @@ class SessionTable:
         session.last_reply_confirmed = max(session.last_reply_confirmed, header.last_reply_received)
 
         replies = session.replies  # in request order
-        added_bytes = len(answer)
+        added_bytes = len(answer)  # net of the dropped replies, so it may become negative
         while replies:
             oldest = next(iter(replies))
             if oldest > header.last_reply_received:
@@ -172,7 +179,7 @@ class SessionTable:
             self._evict_replies()
 
     def _evict_replies(self) -> None:
-        """Evict the replies of the least recently used sessions until the cache fits its limit."""
+        """Evict the replies of the least recently used sessions until the cache fits, or only one session has any."""
         while self._total_reply_bytes > self._max_reply_bytes and len(self._reply_sizes) > 1:
             oldest = next(iter(self._reply_sizes))
             self._total_reply_bytes -= self._reply_sizes.pop(oldest)

@@ -2,6 +2,11 @@
 
 The engine has no write-ahead log and need not survive a crash. A node always restarts from a snapshot, which contains
 a checkpoint of the engine and the buffer, and then replays the Raft log.
+
+A *table* holds one DiskDict, and a *row* one of its items as bytes, under a key that starts with the table's number.
+A command that reads a mutable value gets an unpickled object, which it may change in place. That value is *open* until
+it is stored back into its row: when the command ends, or earlier if it is *released* to save memory. *Links* remember
+which released rows had the same object.
 """
 
 from __future__ import annotations
@@ -107,6 +112,7 @@ class _Links:
         group = self.groups.pop(key, ())
         keys = group[::2]
         stores = group[1::2]
+        # An assignment or deletion takes a row out of ``groups``, but leaves it in the tuple.
         rows = [(other, store) for other, store in zip(keys, stores, strict=True) if self.groups.get(other) is group]
         for other, _ in rows:
             del self.groups[other]
@@ -156,10 +162,10 @@ class RowStore:
         self.is_writable = False
         self.limits_iteration = True  # False while applying an entry that an older version logged
         self.fault: StorageError | None = None
-        self.version = 0  # grows with every write
+        self.version = 0  # grows with every write, so that readers can tell whether a row they have read may be stale
         # The mutable values that the running command holds, by row, each with the function that stores it.
         self.open_values: dict[bytes, tuple[Any, StoreValue]] = {}
-        self.aliases = AliasWatch()
+        self.aliases = AliasWatch()  # warns of changes to a value after the command that opened it has ended
         # For resharding. The first gets a row's key before a command changes its value, and may raise. The second gets
         # the key, the new row and the old row of every change, including a rollback.
         self.check_write: Callable[..., bool] | None = None
@@ -173,6 +179,7 @@ class RowStore:
         self._freed_bytes = 0  # by the buffered changes; a few deletions can free much, so this also causes a flush
         self._open_bytes_left = MAX_OPEN_BYTES  # until unreachable open values are released
         self._tables: set[int] = set()  # those that may have rows
+        # The objects that keep a table alive, each with its number. A table without any is garbage.
         self._table_users: weakref.WeakKeyDictionary[object, int] = weakref.WeakKeyDictionary()
         self._undo: dict[bytes, bytes | None] | None = None  # during a `transaction`: the rows as they were before it
         self._undo_below = b""  # keys from here on are in tables that the transaction created, which need no undo
@@ -184,7 +191,10 @@ class RowStore:
 
     @contextmanager
     def writable(self) -> Iterator[None]:
-        """Let this thread create and change DiskDicts outside a command. Raises a StorageError."""
+        """Let this thread create and change DiskDicts outside a command. Raise StorageError if the engine fails.
+
+        Open values are stored at the end of the block, or discarded if it raises.
+        """
         rows_before = CURRENT.rows
         was_writable = self.is_writable
         CURRENT.rows = self
@@ -298,6 +308,7 @@ class RowStore:
         if self._sorted_keys is not None:
             self._sorted_keys.update([key for key in rows if key not in self._buffer])
         self._buffer.update(rows)
+        # Flush once the buffer is large, or the engine could reclaim much space.
         if self.engine is not None:
             key_bytes = sum(map(len, rows))
             row_bytes = sum(map(len, rows.values()))
@@ -329,6 +340,7 @@ class RowStore:
         if self._sorted_keys is not None and key not in buffer:
             self._sorted_keys.add(key)
         buffer[key] = row
+        # Flush once the buffer is large, or the engine could reclaim much space.
         if self.engine is not None:
             row_bytes = 0 if row is None else len(row)
             self.buffered_bytes += len(key) + row_bytes + ROW_OVERHEAD_BYTES
@@ -415,7 +427,10 @@ class RowStore:
     # --- commands -----------------------------------------------------------------------------------------------------
 
     def open_value(self, key: bytes, value: Any, store: StoreValue, size: int) -> None:
-        """Call ``store`` with a mutable value once the command can no longer change it."""
+        """Open a mutable value: arrange for ``store(key, value)`` to run once the command can no longer change it.
+
+        ``size`` is in bytes. Once enough has been opened, the values that the command has let go of are released.
+        """
         self.open_values[key] = value, store
         if _LINKS in self.open_values:
             # The rows that shared one object with this row before their release share this value now (invariant 3).
@@ -442,6 +457,7 @@ class RowStore:
             first_key = keys[0]
             if first_key not in opened:  # storing an earlier value has closed it
                 continue
+            # Does anything refer to the value, or to a part of it, besides these entries? Doubt counts as yes.
             is_reachable = sharing(opened[first_key], len(keys))
             if not is_reachable:
                 with suppress(Exception):  # the command may still repair the value, and otherwise fails when it ends

@@ -2,6 +2,9 @@
 
 At Python's default limit, pickling or hashing a linked list fails after about 300 objects. Unpickling has no such
 limit, so any saved state can be restored on every node.
+
+A *reducer* is a pickler's ``reducer_override``: it says how to pickle an object. `Losses` collects what a pickle of the
+state could not preserve. The *owners* are the object whose state is pickled, and then any aliases of it.
 """
 
 from __future__ import annotations
@@ -67,10 +70,10 @@ def with_deep_stack(work: Callable[[], Result]) -> Result:
     except Exception as error:
         if not is_recursion_error(error) or has_deep_stack():
             raise
-    with _deep_stack_lock():
+    with _deep_stack_lock():  # the recursion limit and the stack size are settings of the whole process
         limit = sys.getrecursionlimit()
         try:
-            for size in STACK_SIZES:
+            for size in STACK_SIZES:  # largest first; the first one whose thread starts runs the work
                 deep_limit = MAX_RECURSION_DEPTH if PYTHON_FRAMES_USE_HEAP else size // STACK_BYTES_PER_CALL
                 sys.setrecursionlimit(deep_limit)
                 executor = ThreadPoolExecutor(
@@ -112,13 +115,13 @@ def use_compact_pickle_memo() -> Iterator[None]:
 def dump(value: Any, stream: BinaryIO, owners: Sequence[Any] = (), limit: int = sys.maxsize) -> Losses:
     """Pickle a node's state. If that fails with `is_recursion_error`, retry in `with_deep_stack`.
 
-    References to ``owners`` load as the object that gets the state (`Owner`). If ``stream`` accepts only ``limit``
-    bytes, the search for shared memory gives up there too.
+    References to ``owners`` load as the object that gets the state (`Owner`). ``limit`` is the most bytes that
+    ``stream`` accepts. The trial passes, which do not write to it, raise at that size too.
     """
     with dumping_state():
         # The first owner is the object itself. Its class may have added attributes that its base class does not save.
         added = added_attributes(owners[0]) if owners else {}
-        if not added or APPLY_CONTEXT.predates(SUBCLASS_RULES):
+        if not added or APPLY_CONTEXT.predates(SUBCLASS_RULES):  # an older entry must replay without them
             return dump_faithfully(value, stream, owners, limit)
         # Leave out each one that cannot be pickled. Failing, or saving a part of it, would break a subclass that
         # creates a resource whenever its attribute is missing.
@@ -147,7 +150,11 @@ def dump_faithfully(
     limit: int = sys.maxsize,
     wrap: Callable[[Reduce], Reduce] = lambda reduce: reduce,
 ) -> Losses:
-    """Like `dump`, but a DiskDict takes its items along. ``wrap`` can override the reducer of each pass."""
+    """Pickle ``value`` with the state's reducer, and return what the pickle does not preserve.
+
+    A DiskDict takes its items along, unless this runs inside `dumping_state`, as it does for `dump`. ``wrap`` can
+    override the reducer of each pass.
+    """
     losses = Losses()
 
     def traverse(visit: Reduce) -> Callable[[bytearray], bool]:
@@ -323,7 +330,7 @@ def set_recursion_headroom() -> None:
     # Python refuses a limit below the current depth, with "... at the recursion depth 12: the limit is too low".
     # Only this message counts C calls, which leave no frame.
     try:
-        sys.setrecursionlimit(1)
+        sys.setrecursionlimit(1)  # always raises, and so changes nothing
     except RecursionError as error:
         _, _, message_end = str(error).partition("recursion depth ")
         current_depth, _, _ = message_end.partition(":")

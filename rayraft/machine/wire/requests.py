@@ -261,7 +261,7 @@ def encode_trimmed_batch(batch: CommandBatch) -> bytes:
     """Encode ``batch`` without the fields at its end that have their default values. Decoding restores them."""
     values = astuple(batch)
     last = len(values) - 1
-    while values[last] == _BATCH_DEFAULTS[last]:
+    while values[last] == _BATCH_DEFAULTS[last]:  # stops at ``requests`` at the latest, which has no default
         last -= 1
     return _encoder.encode(values[: last + 1])
 
