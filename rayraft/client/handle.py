@@ -1,4 +1,13 @@
-"""The handle: a proxy that exposes the methods of the user's class and calls the replicated object."""
+"""The handle: a proxy that exposes the methods of the user's class and calls the replicated object.
+
+- ``access`` provides the `Client`, which sends the calls. It replaces the client after a fork or a restart.
+- ``sealed`` lists the arguments that nodes keep pickled. A sealed `Packet` is unrelated: it takes no more calls.
+- A *fence* is ``"<lock name>:<token>"``, or empty. A ``key`` setting is an idempotency key.
+- A group may be sharded while a handle is in use. It then refuses calls with `Elsewhere`, and its client has *lost
+  keys*. The client's ``redirect`` provides a sharded handle, which takes over the calls. Only the client for the
+  default durability, ``QUORUM``, has a redirect, and the client of a single shard has none.
+- A *waiting* method has a guard (``when=``), and its call waits until the guard lets it run.
+"""
 
 from __future__ import annotations
 
@@ -213,6 +222,7 @@ class Handle:
     def _handle_for_topic(self, topic: str, *, exact: bool, again: bool = False) -> Handle:
         """Return the handle for the group that publishes changes to a key or key prefix.
 
+        ``exact`` means that ``topic`` is a whole key. It matters only for a sharded object.
         ``again`` means that the previously returned group does not own the topic, or no longer does.
         """
         if not again:
@@ -364,7 +374,10 @@ def keyed(handle: Handle, key: IdempotencyKey) -> Handle:
 
 
 def accepts_keys(handle: Handle) -> bool:
-    """Return whether every node supports idempotency keys. Until one has succeeded, this logs a command per shard."""
+    """Return whether every node supports idempotency keys.
+
+    Each shard is asked with a probe, which is a command and so enters its log. Only a success is remembered.
+    """
     for shard in handle._shards():
         client = client_of(shard)
         if client.accepts_keys:  # an earlier probe has succeeded
@@ -536,11 +549,11 @@ class Method:
         target = self._target
         if target is not None:
             target_client, method = target
-            if target_client is client:
+            if target_client is client:  # the cached method is valid until the client is replaced
                 return method
         handle = self._settings.redirected()
-        if handle is None:
-            if target is None:
+        if handle is None:  # the current client has lost no keys
+            if target is None:  # nor has an earlier one, so no other method can take the call
                 raise Elsewhere
             handle = Handle(*self._settings)  # a fork or a restart has replaced the client
         method = handle._method(self._name)
@@ -713,7 +726,7 @@ def start_waiting_call(locate: Callable[..., Method], args: tuple[Any, ...], kwa
         call = WaitingCall(name, encoded, reads, method._settings, locate_settings, deadline)
         result = WaitingResult(call)
         with suppress(Elsewhere):  # the key has just moved, so locate it again
-            room_of(call).enter(call)
+            room_of(call).enter(call)  # the client's `WaitingRoom` carries out the call from here
             return result
 
 
@@ -743,7 +756,7 @@ class Batch:
         self._was_entered = False
         self._packet = Packet()
         self._packet.collecting = True
-        self._packet.whole = not settings.chunked
+        self._packet.whole = not settings.chunked  # if so, it is never split among shards
         self._send = self._access.bind_client_method("batch", self._timeout_s)
 
     def __enter__(self) -> Batch:

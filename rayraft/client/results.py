@@ -1,4 +1,13 @@
-"""The result of a call, and the packet that carries it together with other calls."""
+"""The result of a call, and the packet that carries it together with other calls.
+
+A call is identified by its *position* in its packet. A call that times out before it is sent is *withdrawn*: it is left
+out of the request and has no effect. An *aborted* call has failed on its own, while the rest of its packet continues.
+An error is *retrieved* once a caller has seen it or given up on the call; any other is logged (`ErrorTracker`).
+
+Callers wait for a packet in three ways: a thread as a *waiter*, a coroutine in a group of `Awaiters`, and code that
+follows several packets as a *subscriber*, with a queue. One thread may receive the reply from the network itself,
+through the packet's ``reader``.
+"""
 
 from __future__ import annotations
 
@@ -62,6 +71,7 @@ class Reply(Struct, eq=False):
             return True
         if data[0] != _PICKLE_FIRST_BYTE:
             return False
+        # A pickled error contains the name of its wrapper class, `Raised`. A large reply is not worth searching.
         return len(data) > MAX_SCANNED_BYTES or b"Raised" in data or _LATE_RETRY_WARNING in data
 
     def results(self) -> list[Any]:
@@ -330,7 +340,7 @@ class Packet(Struct, eq=False, weakref=True):
 
     def mark_retrieved(self, positions: Iterable[int] | None = None) -> None:
         """Keep the errors of these calls, by default all, from being logged as unretrieved."""
-        if self._retrieved is None:
+        if self._retrieved is None:  # the set is created on demand, since most packets never need it
             if self.done and self._tracker is None:  # no call has failed
                 return
             with self._lock:
@@ -346,7 +356,7 @@ class Packet(Struct, eq=False, weakref=True):
         with self._lock:
             if not self.done:
                 self._subscribers += (completed,)
-                if not self.aborted:
+                if not self.aborted:  # otherwise report the aborted calls now, and the completion later
                     return
         completed.put(self)
 
@@ -415,7 +425,7 @@ class Packet(Struct, eq=False, weakref=True):
             if call is not None:
                 call.wait(max(0.0, deadline - time.monotonic()))
                 self.reader = None
-            is_woken = waiter.acquire(False)
+            is_woken = waiter.acquire(False)  # succeeds if the reply has already released it
             if not is_woken:
                 wait_for(lambda seconds: waiter.acquire(timeout=seconds), deadline - time.monotonic())
             self._stop_waiting(waiter)
@@ -472,7 +482,7 @@ class Packet(Struct, eq=False, weakref=True):
         """Return the results of all calls in order, or raise the first exception among them."""
         self.mark_retrieved()
         has_withdrawn_calls = self.sent_call_count < len(self.calls)
-        if has_withdrawn_calls and not self.aborted:
+        if has_withdrawn_calls and not self.aborted:  # `abort` also withdraws calls, but those have not timed out
             raise self.withdrawn_error()
         return [result if type(result) in PLAIN_TYPES else unwrap_result(result) for result in self.results()]
 
@@ -503,7 +513,7 @@ class Packet(Struct, eq=False, weakref=True):
         # Drop the tracker if it turns out that no call has failed.
         tracker = self._tracker
         if tracker is not None and not self.aborted and Raised not in map(type, results):
-            tracker.positions = ()
+            tracker.positions = ()  # so that its finalizer has nothing to log
             self._tracker = None
         return self._decoded
 
@@ -604,6 +614,7 @@ class Result(DeclaredResult[Value], metaclass=UsageHintMeta):
                 raise
             if not arrived:
                 packet.time_out((position,), self._call_timeout_s)
+        # A shortcut for `Packet.outcome`, set only if no call of the packet has failed or needs unwrapping.
         plain_results = packet.plain_results
         if plain_results is not None:
             return plain_results[position]  # type: ignore[no-any-return]

@@ -1,4 +1,10 @@
-"""Framing of calls, replies and messages in a socket's byte stream."""
+"""Framing of calls, replies and messages in a socket's byte stream.
+
+A frame is a header (body size, kind and number) and a body. A large frame may be sent in *pieces*, so that small frames
+can pass it: a `Kind.LARGE` frame announces it, and `Kind.PIECE` frames carry its body. Each piece names a *lane*, a
+queue of frames of similar size. The receiver acknowledges pieces with their total so far, the *piece count*, and the
+sender's *window* limits how many are unacknowledged. See `rayraft.links.pieces`.
+"""
 
 from __future__ import annotations
 
@@ -97,10 +103,10 @@ class FrameReader:
         self._large_frame: tuple[int, int] | None = None  # kind and number of the frame in ``_large_body``
         self._large_body = io.BytesIO()  # positioned after the bytes received so far
         self._large_end = 0  # the position at which that frame ends
-        self._large_bytes_read = 0
+        self._large_bytes_read = 0  # a running total over all large frames, by which `read_burst` limits itself
         self.pieces = IncomingPieces()
         self.delivered_pieces = 0  # how many of this side's pieces the other side has received
-        self.has_piece_counts = False
+        self.has_piece_counts = False  # set when a piece or an acknowledgment arrives (invariant 2)
 
     def read_burst(self, sock: AnySocket, scratch: memoryview) -> list[Frame]:
         """Continue a partially received large frame, if any, for about `MAX_BURST_BYTES`. Raise like `read`."""
@@ -141,7 +147,7 @@ class FrameReader:
         if not received:
             raise EOFError
 
-        # A shortcut for the usual case: exactly one ordinary frame.
+        # A shortcut for the usual case: exactly one frame, of a kind that has nothing to do with pieces.
         if received >= _HEADER_BYTES and not buffered:
             size, kind, number = _HEADER.unpack_from(scratch)
             if size + _HEADER_BYTES == received and kind < _LARGE:
@@ -218,6 +224,7 @@ class FrameReader:
 
     def _begin_large_frame(self, kind: int, number: int, size: int, begun: memoryview) -> None:
         """Have the next reads go straight into this frame's buffer. ``begun`` is the part that has already arrived."""
+        # A piece's number is its lane, and it continues the buffer of the frame that it belongs to.
         body = self._body_for_piece(number, size) if kind == _PIECE else allocate(size)
         self._large_frame = (kind, number)
         self._large_body = body
@@ -312,14 +319,14 @@ class FrameWriter:
         self._sends_pieces = True
 
     def exchange_piece_counts(self, reader: FrameReader) -> None:
-        """Report the pieces that ``reader`` has received, and send as many as have been delivered. Raise OSError."""
+        """Acknowledge the pieces that ``reader`` has received, and send more as the window allows. Raise OSError."""
         reader.has_piece_counts = False
         if self._reported_pieces < reader.pieces.received_count:
             self._reported_pieces = reader.pieces.received_count
             self.put(_PIECES_RECEIVED, self._reported_pieces, b"")
         if self.pieces.window.in_flight:
             self.pieces.on_received(reader.delivered_pieces)
-            self._max_whole_bytes = self.pieces.window.piece_bytes
+            self._max_whole_bytes = self.pieces.window.piece_bytes  # an acknowledgment may change the piece size
             self._send_pieces()
 
     def _send_pieces(self) -> None:

@@ -1,4 +1,9 @@
-"""`Hub`: an event loop over the accepted and outgoing TCP connections of one thread."""
+"""`Hub`: an event loop over the accepted and outgoing TCP connections of one thread.
+
+The other side is a *peer* (another node) or a *client*. An accepted socket becomes a `Connection` after the *key
+handshake*, in which the other side proves that it has the key. With TLS, a socket is *secured* once it has completed
+the TLS handshake, which comes first.
+"""
 
 from __future__ import annotations
 
@@ -134,7 +139,7 @@ class Hub:
         self._connections: set[Connection] = set()
         self._clients: set[Connection] = set()  # the connections that count against the clients' share
         self.connections_to_close: list[Connection] = []  # to be closed by the next `poll`
-        self._handshakes: dict[AnySocket, float] = {}  # handshake deadlines
+        self._handshakes: dict[AnySocket, float] = {}  # the deadlines of key handshakes, oldest first
         self._peer_handshakes: set[AnySocket] = set()  # handshakes that claim to come from a peer
         self._listener: socket.socket | None = None
         self._tls_acceptor: TlsAcceptor | None = None
@@ -220,6 +225,7 @@ class Hub:
         """
         if self.connections_to_close:
             timeout_s = 0.0
+        # Wake up in time for the next handshake deadline, or for the end of a pause in accepting connections.
         if self._handshakes or self._resume_accepting_at != _NOT_PAUSED:
             seconds_to_next_expiry = self._expire_handshakes()
             timeout_s = min(timeout_s, seconds_to_next_expiry)
@@ -275,7 +281,7 @@ class Hub:
                 log.warning("closing a connection that sent invalid data: %s", error)
             self._close_connection(connection)
             return
-        if reader.has_piece_counts:
+        if reader.has_piece_counts:  # pieces of a large frame, or an acknowledgment of them, have arrived
             connection.exchange_piece_counts()
         if frames:
             self._on_frames(connection, frames)
@@ -349,6 +355,7 @@ class Hub:
             self._peer_handshakes.add(sock)
             return True
         # A new descriptor is the lowest free one, so a high number means that something else has taken the rest.
+        # Clients may use half of the headroom between the watermark, where descriptors count as low, and the limit.
         highest_allowed = (descriptors.high_watermark() + descriptors.open_files_limit()) // 2
         client_count = len(self._clients) + len(self._handshakes)
         if sock.fileno() > highest_allowed or client_count > descriptors.max_client_links():

@@ -1,4 +1,12 @@
-"""The client side of a connection, shared by all threads of a process."""
+"""The client side of a connection, shared by all threads of a process.
+
+A link numbers its calls in increasing order, and each reply carries the number of its call. A large frame may travel
+in *pieces*, between which small frames pass (`rayraft.links.pieces`).
+
+The `LinkThread` reads replies in the background, but a caller that blocks reads its own if it can. On Linux it uses an
+`ExclusiveWait`, and the link is from then on *exclusive*: both threads watch the socket, and the kernel wakes only one
+of them. Otherwise the caller has the `LinkThread` ignore the socket while it reads.
+"""
 
 from __future__ import annotations
 
@@ -120,6 +128,7 @@ class Link:
             if self.lost or self._write_error is not None or self._writer.buffered_bytes > MAX_BUFFERED_BYTES:
                 return None
             pieces = self._writer.pieces
+            # ``lanes`` holds the large frames whose pieces have yet to be sent.
             if pieces.lanes and not pieces.has_room(len(data), MAX_BUFFERED_BYTES):  # too many large frames are waiting
                 return None
             try:
@@ -181,7 +190,11 @@ class Link:
     # --- late replies -------------------------------------------------------------------------------------------------
 
     def is_in_transit(self, call: LinkCall, timeout_s: float) -> bool:
-        """Return whether a late call's request, its reply or a reply ahead of it may still be on the network."""
+        """Return whether a late call's request, its reply or a reply ahead of it may still be on the network.
+
+        If so, the caller postpones its retry and asks again later. ``timeout_s`` is how long an attempt may take.
+        This is a probe with side effects: it may send a ping, and it keeps its state between checks in ``call``.
+        """
         if call.number not in self._calls:
             return False
         is_arriving = self._reader.is_receiving(_REPLY, call.number)
@@ -204,7 +217,8 @@ class Link:
             return True
         if is_kernel_sending(self._sock, timeout_s):
             self._progress_at = now
-        # A reply to a later call proves that the link is not the cause, however busy it is.
+        # A reply to a later call proves that the link is not the cause, however busy it is. The first check takes a
+        # number that no call will use, as a marker: every call with a higher one was sent after this one became late.
         if call.first_later_number == _NO_CALL:
             call.first_later_number = next(self._call_numbers)
         is_overtaken = self._last_reply_number > call.first_later_number and not is_arriving
@@ -217,11 +231,12 @@ class Link:
 
         Tunnels and proxies hide what they have buffered, but no ping overtakes a whole frame. So the first returns once
         the request has arrived, which starts the node's timeout. The second is sent after that timeout, and returns
-        after any reply that was begun in time.
+        after any reply that was begun in time. It is due once the first has returned by ``timed_out_before``.
         """
         if len(call.pongs_at) == _PINGS_PER_PROBE:
             return False
         is_ping_in_flight = call.pings != len(call.pongs_at)
+        # No pong has arrived before the first ping, so that one is due at once.
         if not is_ping_in_flight and all(pong_at <= timed_out_before for pong_at in call.pongs_at):
             sent = self.call(Kind.CONTROL, ping, call.record_pong)
             if sent is not None:
@@ -231,7 +246,10 @@ class Link:
     # --- replies ------------------------------------------------------------------------------------------------------
 
     def read_until_reply(self, call: LinkCall, timeout_s: float) -> None:
-        """Read replies on this thread until the call completes, unless another thread does or it takes too long."""
+        """Read replies on this thread until the call completes, unless another thread does or it takes too long.
+
+        An early return loses nothing: the `LinkThread` delivers every reply that this thread does not read.
+        """
         wait_lock = self._wait_lock
         number = call.number
         if wait_lock._is_owned() or self._read_lock._is_owned():  # a callback or a signal handler is making a call
@@ -308,7 +326,9 @@ class Link:
     def _read_instead_of_thread(self, number: int, deadline: float) -> None:
         """The portable form of `read_until_reply`: the `LinkThread` ignores the socket meanwhile."""
         lock = self._read_lock
-        if self.is_exclusive:  # its registration changes only under the write lock
+        # A link stays exclusive even if its `ExclusiveWait` can no longer be used. Its registration may then change
+        # only under the write lock, which the code below does not take, so leave the reply to the `LinkThread`.
+        if self.is_exclusive:
             return
         try:
             if not lock.acquire(False):  # another thread is reading
@@ -345,9 +365,10 @@ class Link:
         done = None  # the callback being delivered, for the Ctrl-C handler below
         try:
             frames = self._reader.read(self._sock, self._read_buffer)
+            # Part of a frame or a reply counts as progress for `is_in_transit`. A heartbeat, for example, does not.
             if not frames or frames[0].kind == _REPLY:
                 self._progress_at = time.monotonic()
-            had_piece_counts = self._reader.has_piece_counts
+            had_piece_counts = self._reader.has_piece_counts  # pieces, or an acknowledgment of them, have arrived
             if had_piece_counts:
                 self._exchange_piece_counts()
             for frame in frames:
@@ -362,6 +383,7 @@ class Link:
                     if is_claimed:
                         _deliver(done, frame.body)
                 done = None
+            # Such a read has not filled the buffer, so it took everything that the socket had.
             is_one_small_frame = len(frames) == 1 and len(frames[0].body) <= SMALL_REPLY_BYTES
             more_may_follow = had_piece_counts or self._reader.has_partial_large_frame
             return is_one_small_frame and not more_may_follow

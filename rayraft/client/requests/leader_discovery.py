@@ -1,5 +1,7 @@
 """Leader discovery: followers redirect the client to the leader, and watches report every change.
 
+A watch is a long poll that a node answers with its `View` when the term, the leader or the membership changes.
+
 Watch responses also list the members, so the client can look up a new node before it needs it. By then the Ray head,
 which resolves node addresses, may be down.
 """
@@ -58,11 +60,11 @@ class LeaderTracker:
         self._rng = rng
         self.term = 0
         self.leader: NodeId = NO_NODE
-        self._suspected_node: NodeId = NO_NODE
+        self._suspected_node: NodeId = NO_NODE  # the known leader, if it has just failed or denied being the leader
         self._avoid_until: dict[NodeId, float] = {}  # nodes whose last call failed, and until when to avoid them
-        self._nodes: Sequence[NodeId] = ()
+        self._nodes: Sequence[NodeId] = ()  # the members when the watched nodes were chosen
         self._watch_due: dict[NodeId, float] = {}  # the watched nodes, and when to watch each of them again
-        self._watched_since: dict[NodeId, float] = {}
+        self._watched_since: dict[NodeId, float] = {}  # when each node's latest watch was sent
         self._watch_backoffs: dict[NodeId, Backoff] = {}  # the nodes that declined their last watch or were shut down
         self._round_robin = 0
         self._choose_watched_nodes()
@@ -80,7 +82,7 @@ class LeaderTracker:
         """Record the leader that a node reported. Return whether the known leader changed."""
         if term < self.term or leader == NO_NODE:
             return False
-        if leader not in self._endpoints.nodes:
+        if leader not in self._endpoints.nodes:  # it cannot be called until it has been looked up
             self._endpoints.refresh()
             return False
         if term == self.term and self.leader == leader:
@@ -112,7 +114,8 @@ class LeaderTracker:
         """Record an unsuccessful reply. Return whether the known leader changed."""
         if isinstance(reply, BaseException):
             self.record_failure(node, now)
-            if self._endpoints.shutdown_error is not None:  # a caller cannot wait for the watches to notice a restart
+            # The watches of a group that was shut down back off, so they would notice a restart too late for a caller.
+            if self._endpoints.shutdown_error is not None:
                 self._endpoints.refresh(REFRESH_DELAY_SECONDS)
             return False
         self._avoid_until.pop(node, None)
@@ -149,7 +152,7 @@ class LeaderTracker:
 
     def send_watches(self, now: float, done: Callable[[NodeId, bytes | BaseException], None]) -> float:
         """Send the due watches and return when the next is due. ``done`` must forward to `on_watch_response`."""
-        if self._endpoints.nodes is not self._nodes:
+        if self._endpoints.nodes is not self._nodes:  # a lookup has replaced the list of members
             self._choose_watched_nodes()
         due_nodes = [node for node, due in self._watch_due.items() if due <= now]
         for node in due_nodes:
@@ -170,7 +173,7 @@ class LeaderTracker:
             return False
         self._avoid_until.pop(node, None)
         view = View.decode(response)
-        if not set(view.members).issubset(self._endpoints.nodes):
+        if not set(view.members).issubset(self._endpoints.nodes):  # look up a new member before it is needed
             self._endpoints.refresh()
         changed = self._update_leader(view.term, view.leader)
         if changed:

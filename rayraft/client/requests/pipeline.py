@@ -1,4 +1,14 @@
-"""The pipeline: the entry points for calls, which batch them into packets."""
+"""The pipeline: the entry points for calls, which batch them into packets.
+
+- A *packet* is a list of encoded calls that complete together, and a *request* carries one or more packets to a node.
+- A *lane* holds the pending calls of one kind: commands, or queries in one read mode. ``reads`` is that mode, and None
+  stands for commands. The *window* is how many requests a lane may have in flight before it starts to hold calls back.
+- A lane's *coalescer* expects callers that got their replies together to call again, and delays the packet for them.
+  It is ``pipelined`` if callers send calls without waiting for each. After a wait in vain, it has a *cooldown*.
+- A lane's *pacer* has a nonzero ``interval`` on a network with delay, and then spaces the requests out in time.
+- An *owner* stands for one of the handles that share this client. Its ``error`` is set once that handle is closed.
+- The *direct path* (`Pipeline.call`) sends a lone blocking call at once. All others take the *general path*.
+"""
 
 from __future__ import annotations
 
@@ -173,6 +183,7 @@ class Pipeline(ABC):
                         track_command(packet, own_scope, timeout_s)
                 else:
                     backlog.query_count += 1
+                    # A quick check for pending commands: the caller's own, or those rerouted from other shards.
                     if tracked_commands() or self.query_order.rerouted_commands:
                         commands = self.query_order.commands_before(reads)
                         if commands:
@@ -182,6 +193,7 @@ class Pipeline(ABC):
                     packet.traces += (tracing,)
 
                 # 3. Send the packet now, or leave it for more calls to join.
+                # The ratio adds the expected size of the replies, which can be large for queries.
                 has_spare_bytes = packet.size * lane.round_trip_size_ratio < config.packet_bytes
                 if coalescer.expected_callers > 1 and has_spare_bytes and packet.sent_call_count < config.packet_calls:
                     coalescer.expected_callers -= 1  # the last expected caller sends the packet
@@ -201,6 +213,7 @@ class Pipeline(ABC):
                     elif call_count == 1:  # the client thread sends the new packet when it is due
                         self.thread.wake()
                 elif not coalescer.expected_callers:
+                    # A request whose reply a node has deferred does not count against the window.
                     requests_in_flight = len(lane.sent_requests) - lane.deferred_request_count
                     if requests_in_flight < config.window:  # otherwise the next reply sends the packet
                         if not expects_more_calls:
@@ -234,7 +247,7 @@ class Pipeline(ABC):
             self.backlog.admit(packet.size, timeout_s, owner)
             if self.thread.started is None:
                 self.thread.start()
-            if self.backlog.commands.coalescer.expected_callers:
+            if self.backlog.commands.coalescer.expected_callers:  # a batch counts as one caller's next call
                 self.backlog.commands.coalescer.count_call()
             self.backlog.command_count += 1
             self._send_packet(self.backlog.commands, packet, awaited=packet)
@@ -266,7 +279,7 @@ class Pipeline(ABC):
         """Add a query to a packet that the client thread sends once the caller's earlier commands have completed."""
         result = packet.add(call, timeout_s, owner)
         packet.deadline = monotonic() + packet.max_timeout
-        if len(packet.calls) == 1:
+        if len(packet.calls) == 1:  # the client thread does not know about this packet yet
             self.thread.wake()
         return result
 
@@ -307,7 +320,7 @@ class Pipeline(ABC):
             {_ONLY_CALL: owner},
             {_ONLY_CALL},  # retrieved: this caller gets any error, so it is not logged
         )
-        sent = None
+        sent = None  # stays None if the call needs the general path, which also raises a closed owner's error
         try:
             with self.lock:
                 is_owner_closed = owner and owner.error
@@ -365,10 +378,10 @@ class Pipeline(ABC):
             backlog.command_count += 1
         else:
             if not lane.direct_prefix or tracked_commands():
-                return None  # the query may go to any node, or may have to wait for commands
+                return None  # its read mode has no direct form, or it may have to wait for the caller's commands
             first_sent_at = 0.0  # matters only for commands
             send = self.endpoints.query
-            data = lane.direct_prefix + call
+            data = lane.direct_prefix + call  # the prefix is the encoded request up to its only query
             sent = SentRequest(number, [packet], data, first_sent_at, now)
             sent.running_attempts = ((_FIRST_ATTEMPT, node),)
             backlog.query_count += 1
@@ -394,7 +407,10 @@ class Pipeline(ABC):
         return sent
 
     def _on_direct_reply(self, lane: CallLane, sent: SentRequest, answer: bytes | BaseException) -> None:
-        """Handle a plain, successful reply that leaves the client idle. Pass any other to the sender."""
+        """Handle a plain, successful reply that leaves the client idle. Pass any other to the sender.
+
+        A *plain* reply has a single result in MessagePack, which cannot be an exception.
+        """
         try:
             if type(answer) is bytes and answer[:2] == _PLAIN_REPLY and len(answer) <= MAX_DIRECT_BYTES:
                 results = decode_calls(answer[1:])
@@ -414,6 +430,7 @@ class Pipeline(ABC):
                         backlog.size = 0
                         self.sender.leader_tracker.record_success(sent.node)
                         if lane.reads is None:
+                            # The reply proves that the session was alive when the request was first sent.
                             # One statement, so that Ctrl-C cannot separate the two.
                             self.session.used_at, self.session.is_renewed = sent.first_sent_at, False
                         else:

@@ -1,4 +1,9 @@
-"""Client endpoints: discover the nodes through Ray, and call them over links or with remote calls."""
+"""Client endpoints: discover the nodes through Ray, and call them over links or with remote calls.
+
+A *link* is a direct TCP connection to a node's process. Each node has a *caller* (`NodeCaller`), which holds its actor
+handle and its link, if there is one. A *watch* is a long poll for a change of leader or membership. A `Binding` tells
+this group's actors from those of another group that has taken its name.
+"""
 
 from __future__ import annotations
 
@@ -57,15 +62,18 @@ class RayEndpoints:
             else:
                 self.ray_client.call(partial(_ping, handle), lambda _: None)
         self._callers = {node: self._new_caller(node, handle) for node, handle in handles.items()}
-        # Pending watches: the node and the request.
+        # Pending watches, by the function that ends each one: the node and the request.
         self._pending_leader_watches: dict[ReplyCallback, tuple[NodeId, bytes]] = {}
-        self._refreshing = threading.Lock()
-        self._refresh_now = SafeEvent()
-        lifelines.lifelines().add_nodes(group, handles)
-        install_drain_hooks()
+        self._refreshing = threading.Lock()  # held while a lookup thread exists
+        self._refresh_now = SafeEvent()  # ends that thread's initial delay
+        lifelines.lifelines().add_nodes(group, handles)  # so that the nodes can detect this process's exit
+        install_drain_hooks()  # so that pending commands complete before Ray shuts down or a task returns
 
     def _call(self, kind: Kind, node: NodeId, data: bytes, done: ReplyCallback) -> PendingReply | None:
-        """Send a call over the node's link if possible, and otherwise through Ray. ``done`` gets the reply or error."""
+        """Send a call over the node's link if possible, and otherwise through Ray. ``done`` gets the reply or error.
+
+        If the call cannot be sent at all, fail it and every pending watch, and return None.
+        """
         try:
             caller = self._callers[node]
             link = caller.link
@@ -178,7 +186,7 @@ class RayEndpoints:
         except Exception as error:  # the next failed call triggers another lookup
             log.debug("could not look up the nodes of %r: %s", self._group, error)
         finally:
-            time.sleep(MIN_NODE_LOOKUP_INTERVAL_SECONDS)
+            time.sleep(MIN_NODE_LOOKUP_INTERVAL_SECONDS)  # with the lock held, which spaces out the lookups
             self._refreshing.release()
 
     def _look_up_nodes(self) -> Mapping[NodeId, Any]:
@@ -190,6 +198,7 @@ class RayEndpoints:
             handles = find_nodes(running_name(self._group))
             return self._binding.check(self._group, handles)
         except NoSuchGroup as error:
+            # WrongGroup means that another group has taken the name, so this one is gone too.
             if isinstance(error, WrongGroup) or find_supervisor(self._group) is None:
                 self.shutdown_error = type(error)(*error.args)  # drop the traceback; callers see this as the cause
             raise
@@ -205,6 +214,7 @@ class RayEndpoints:
         if frame.kind != Kind.ROUND_TRIPS_REQUEST:
             return
         link.send(Kind.ROUND_TRIPS, NO_NUMBER, encode_round_trips(self.round_trips()))
+        # Only a link measures a round trip, so open the missing ones for the next report.
         callers = [self._callers[node] for node in self.nodes]
         for caller in callers:
             if caller.link is None or caller.link.lost:  # in a large group, the nearest node may not have one yet
