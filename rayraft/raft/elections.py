@@ -1,6 +1,9 @@
 """Leader election: the election timer, pre-votes, votes, and the promise that backs a leader's lease.
 
 "§" refers to the extended Raft paper, and "thesis" to Ongaro's dissertation.
+
+A fast failover is the short period after a report that the leader has crashed. In it, nodes campaign in order of ID at
+short intervals, and offer pre-votes without being asked (`failover`). A log's tail is its last index and term.
 """
 
 from __future__ import annotations
@@ -41,7 +44,8 @@ class Elections:
         self._rng = rng
         self._votes: dict[NodeId, bool] = {}
         self._vote_request: RequestVote | None = None  # the most recent vote request sent
-        self._last_leader_contact = NEVER  # time of the last contact with this term's leader
+        # The last contact with this term's leader. It lies in the future during an idle leader's announced silence.
+        self._last_leader_contact = NEVER
         self.just_quiesced = False  # whether the leader has announced quiescence since the last tick
         self._no_vote_until = NEVER  # when the promise to the leader ends
         has_run_before = raft.term != NO_TERM
@@ -62,8 +66,9 @@ class Elections:
         """
         raft = self._raft
         if raft.is_leader or self.is_suspended or self.has_promised_not_to_vote():
-            self.reset_timer()
+            self.reset_timer()  # try again after another timeout
         elif not self._may_campaign():
+            # It has lost contact with the leader, possibly because it was removed and never told.
             self.reset_timer()
             raft.set_leader(NO_NODE)
             if not raft.removed:
@@ -202,13 +207,13 @@ class Elections:
         # A grant repeats the requested term, which in a pre-vote is not this node's. A rejection tells the current one.
         response_term = message.term if granted else raft.term
         self.send_vote_response(message.src, response_term, granted=granted, pre_vote=message.pre_vote)
-        if is_available and not granted:
+        if is_available and not granted:  # the candidate's log is behind, or this node's campaign comes first
             failover.on_rival_rejected(message)
 
     def _vote_is_available(self, message: RequestVote) -> bool:
         """Return whether the requested vote is still available. A node has one vote per term (§5.2)."""
         raft = self._raft
-        if message.pre_vote:
+        if message.pre_vote:  # it binds nobody, so any number of candidates can have one for a future term
             return message.term > raft.term
         if message.term != raft.term:
             return False
@@ -217,7 +222,7 @@ class Elections:
             return False
         if raft.vote == message.src:  # a repeated request gets the same answer
             return True
-        return raft.vote == NO_NODE and raft.leader == NO_NODE
+        return raft.vote == NO_NODE and raft.leader == NO_NODE  # a known leader has already won this term
 
     def send_vote_response(self, candidate: NodeId, term: int, *, granted: bool, pre_vote: bool) -> None:
         """Send ``candidate`` a response that grants or rejects its request."""
@@ -239,7 +244,7 @@ class Elections:
 
         if is_granted_pre_vote:
             is_for_this_campaign = raft.role is Role.PRE_CANDIDATE and self._is_valid_pre_vote(message)
-        elif message.pre_vote:
+        elif message.pre_vote:  # a rejection carries the voter's own term, which does not identify the round
             is_for_this_campaign = raft.role is Role.PRE_CANDIDATE
         else:
             is_for_this_campaign = raft.role is Role.CANDIDATE and message.term == raft.term
@@ -265,7 +270,7 @@ class Elections:
         raft = self._raft
         self._last_leader_contact = raft.now
         self._no_vote_until = raft.now + raft.config.election_timeout
-        self.no_vote_promise_renewed = True
+        self.no_vote_promise_renewed = True  # `Raft.ready` restarts the promise from a newer clock reading
         # The leader is alive, so the nodes that took it for crashed were wrong.
         self._failover.early_vote_request = None
         self._failover.unsolicited_pre_votes = {}

@@ -54,7 +54,10 @@ class Failover:
         return self._raft.now < self.expires_at
 
     def begin(self, crashed: NodeId, start: float) -> None:
-        """Schedule this node's campaign relative to ``start``, and offer a pre-vote to the first candidate."""
+        """Schedule this node's campaign relative to ``start``, and offer a pre-vote to the first candidate.
+
+        ``start`` is the earliest time for an election: now, or when this node's promise not to vote ends.
+        """
         raft = self._raft
         elections = self._elections
         self.expires_at = start + raft.config.election_timeout
@@ -97,7 +100,7 @@ class Failover:
 
     def record_log_tail(self, message: RequestVote | VoteResponse) -> None:
         """During a failover, remember where the sender's log ends, so that a new leader need not probe it."""
-        if self.expires_at != NEVER:
+        if self.expires_at != NEVER:  # unlike `active`, this holds until a leader is elected
             self.peer_log_tails[message.src] = (message.last_index, message.last_term)
 
     # --- as a voter ---------------------------------------------------------------------------------------------------
@@ -105,7 +108,8 @@ class Failover:
     def yield_to_rival_candidate(self, rival: RequestVote) -> bool:
         """Return whether to grant ``rival`` a pre-vote. If so, this node abandons its own pre-vote round.
 
-        When the logs are equal, the node with the lowest ID goes first.
+        The caller has checked that the rival's log is at least as up to date. When the logs are equal, the node with
+        the lowest ID goes first. Outside a failover, or in a real election, this node grants it and abandons nothing.
         """
         raft = self._raft
         if not self.active:

@@ -2,6 +2,21 @@
 
 It covers replication, commitment, leadership confirmation, membership changes and leadership transfer. "§" refers to
 the extended Raft paper, and "thesis" to Ongaro's dissertation.
+
+Terms beyond the paper:
+
+- A follower is in one of three states (`progress`). PROBE sends one message at a time to find where the logs match,
+  REPLICATE pipelines messages up to the size of a window, and SNAPSHOT waits for a snapshot transfer.
+- A standby is a follower that the quorum does not need at present, so its messages are delayed and batched.
+- A witness is a voter that stores entries without their data and never leads.
+- A read round is one exchange of heartbeats that confirms this leadership for a batch of reads. A token stands for one
+  local read, or for one follower's request for a read index.
+- The lease is the time after a quorum's confirmation in which no other leader can be elected.
+- A commit notice is a heartbeat that is sent only to announce a new commit index.
+- An idle group quiesces: its members agree on a longer pause ("silence") between heartbeats.
+- A repair is a later entry that changes how an earlier one, its target, is applied (`repairs`).
+
+A deadline of `FOREVER` means that nothing is scheduled.
 """
 
 from __future__ import annotations
@@ -90,19 +105,22 @@ class LeaderRole:
         # Removed nodes that still receive messages, and until when: `FOREVER` while the removal is uncommitted.
         self._removed_node_deadlines: dict[NodeId, float] = {}
         self.noop_index = raft.log.last_index() + 1  # the first entry of this term
+        # The bytes that are appended but not committed. Proposals are rejected while it is full.
         self.uncommitted_window = Inflights(UNLIMITED_MESSAGES, raft.config.max_uncommitted_bytes)
         self.standbys = Standbys(raft)  # followers whose messages are delayed
         self.commit_notice_due = FOREVER  # when to announce by heartbeat a commit that no AppendEntries has carried
 
         # Heartbeats and reads.
         self.heartbeat_due = raft.now + raft.config.heartbeat_interval  # when to broadcast the next heartbeat
-        self._answered_heartbeats: dict[FollowerProgress, float] = {}  # their send times, until they are timed
+        # When each follower's just-answered heartbeat was sent, until `_measure_round_trips` takes the sample.
+        self._answered_heartbeats: dict[FollowerProgress, float] = {}
         self.quorum_checked_at = raft.now
         self.read_rounds = ReadRounds()
 
         # Quiescence.
         self.last_active_at = raft.now  # time of the last proposal, read or `wake`
-        self._quiesce_requested_at = FOREVER  # stamp of the last heartbeats if they requested it, or else `FOREVER`
+        # The stamp of the heartbeats that carry the current request to quiesce, or `FOREVER` if there is none.
+        self._quiesce_requested_at = FOREVER
 
         # Leadership transfer.
         self.transfer: LeadershipTransfer | None = None
@@ -111,7 +129,7 @@ class LeaderRole:
 
         self._sync_progress_with_configuration()
         for node, (index, term) in tails.items():
-            if node in self.progress and raft.log.matches(index, term):
+            if node in self.progress and raft.log.matches(index, term):  # its log is a prefix of this one
                 self.progress[node].next = index + 1  # a probe at the end of the leader's log would be rejected
         # A leader can commit entries of earlier terms only together with one of its own term (§5.4.2, §8).
         self.append([Entry(self.noop_index, raft.term, EntryKind.NOOP)])
@@ -167,6 +185,7 @@ class LeaderRole:
             return  # a shortcut: every quorum includes a follower, and none has anything new
 
         new_commit = committed_index(configuration, match)
+        # With background syncs, a quorum of followers can get ahead of this node's disk.
         if new_commit > log.durable_index and self._raft.has_deferred_syncs:
             # Reads at a higher index would wait for this disk, and peers assume that a leader has what it committed.
             new_commit = log.durable_index
@@ -229,6 +248,7 @@ class LeaderRole:
             if lacks_entries and progress.node in standbys:
                 must_delay_entries = True  # the delayed entries will carry the commit index
                 continue
+            # A probe is due even with no entry to send, because only its response reveals where the logs match.
             if progress.match < last and (lacks_entries or progress.state is PROBE):
                 while not progress.paused:
                     has_more = self._send_append(progress)
@@ -277,7 +297,7 @@ class LeaderRole:
         raft.send(AppendEntries(raft.term, raft.id, progress.node, prev_index, prev_term, commit, tuple(entries)))
 
         has_requested_quiescence = self._quiesce_requested_at != FOREVER
-        if has_requested_quiescence:
+        if has_requested_quiescence:  # this message returns the follower to its normal election timeout
             self._unquiesce()
         progress.record_sent(last_sent, len(entries), size)
         usable_commit = min(commit, last_sent)  # a follower commits no further than the message reaches
@@ -298,7 +318,7 @@ class LeaderRole:
         if not message.success:
             next_index = self._next_after_conflict(message)
             is_current = progress.on_rejection(message.index, next_index)
-            if is_current and progress.state is REPLICATE:
+            if is_current and progress.state is REPLICATE:  # a stale rejection changes nothing
                 progress.become_probe()
                 # Shrink the window to its base size, so that another rejection causes less to be resent.
                 progress.round_trip.max_extra_depth = 0
@@ -307,6 +327,7 @@ class LeaderRole:
         advanced = progress.acknowledge(message.index)
         progress.inflights.release_acknowledged(message.index)
         # Any success ends probing, because the follower's log is known to match up to `match`.
+        # A snapshot transfer ends only once the log can continue from there.
         if progress.state is PROBE or (progress.state is SNAPSHOT and self._can_resume_replication(progress)):
             progress.become_replicate()
         if advanced:
@@ -345,12 +366,12 @@ class LeaderRole:
                 return
         if self._removed_node_deadlines:
             self._drop_removed_nodes()
-        if now >= min(self.heartbeat_due, self.standbys.confirm_reads_at):
+        if now >= min(self.heartbeat_due, self.standbys.confirm_reads_at):  # overdue reads need the standbys too
             self._broadcast_heartbeat()
         elif now >= self.commit_notice_due:
             self._notify_commit()
         if raft.log.configurations.newest.preferred:
-            # This runs on every tick, because frequent reads send their own heartbeats, so none may fall due here.
+            # This is not tied to the heartbeat above, which frequent read rounds can postpone indefinitely.
             self._transfer_to_preferred_leader()
 
     def _measure_round_trips(self) -> None:
@@ -362,6 +383,7 @@ class LeaderRole:
         for progress, sent_at in self._answered_heartbeats.items():
             round_trip = progress.round_trip
             round_trip.record_sample(raft.now - sent_at)
+            # A longer round trip needs more messages in flight, up to this follower's cap.
             extra_depth = min(extra_pipeline_depth(round_trip.seconds), round_trip.max_extra_depth)
             progress.inflights.set_max_messages(raft.config.max_inflight_messages + extra_depth)
             # After a rejection has reset the cap to 0, it doubles with each sample.
@@ -392,7 +414,7 @@ class LeaderRole:
                 if progress.node not in standbys:
                     self._send_heartbeat(progress, age)
             self.standbys.delay_reads()
-        self._confirm_reads()
+        self._confirm_reads()  # a sole voter is a quorum by itself, and needs no response
 
     def _broadcast_heartbeat(self) -> None:
         """Send every follower a heartbeat. If the group is idle, it asks them to agree to a longer silence."""
@@ -432,6 +454,7 @@ class LeaderRole:
         """Postpone the next heartbeat by ``silence`` seconds if every member has agreed that the group is idle."""
         if self._all_agreed_to_quiesce():
             self.heartbeat_due = self._raft.timestamp_to_local_time(self._quiesce_requested_at) + silence
+            # Count the followers as responsive until then, so that the silence does not fail the quorum check.
             for progress in self.progress.values():
                 progress.last_response = max(progress.last_response, self.heartbeat_due)
 
@@ -473,11 +496,11 @@ class LeaderRole:
         safe_commit = raft.log.repairs.safe_commit_index(leader_commit, progress.match)
         follower_commit = min(safe_commit, progress.match)
         log_time = NO_LOG_TIME
-        if raft.log_time is not None and raft.serves:
+        if raft.log_time is not None and raft.serves:  # only once the entries of earlier terms are applied
             log_time = raft.log_time.read(raft.now)
         read_id = self.read_rounds.pending_round_id
         stamp = raft.new_timestamp()
-        echo = progress.lease.last_follower_timestamp
+        echo = progress.lease.last_follower_timestamp  # lets the follower date this heartbeat on its own clock
         heartbeat = Heartbeat(
             raft.term,
             raft.id,
@@ -519,6 +542,7 @@ class LeaderRole:
         progress.rules = message.rules
         lease.last_follower_timestamp = message.stamp
 
+        # The echo tells when the answered heartbeat was sent. The lease counts from then, and so does the round trip.
         sent_at = raft.timestamp_to_local_time(message.echo)
         if sent_at > lease.acked_heartbeat_sent_at:  # otherwise it is a duplicate, or a newer one has overtaken it
             lease.acked_heartbeat_sent_at = sent_at
@@ -531,7 +555,7 @@ class LeaderRole:
         if progress.state is PROBE and progress.match == raft.log.last_index():
             self._send_append(progress)  # the follower is caught up, so only an empty append can end probing
 
-        if message.silence != NO_SILENCE:
+        if message.silence != NO_SILENCE:  # the follower agrees to the request in the heartbeat that it echoes
             progress.idling.agreed_stamp = max(progress.idling.agreed_stamp, message.echo)
             self._quiesce_if_agreed(message.silence)
 
@@ -627,6 +651,7 @@ class LeaderRole:
             progress = self.progress.get(node)
             match = NO_INDEX if progress is None else progress.match
             lag = commit - match
+            # A witness is exempt, because it cannot join as a learner to catch up first.
             if lag > self._raft.config.max_promotion_lag and node not in configuration.witnesses:
                 raise ChangeRefused(
                     f"node {node} is {lag} entries behind. Add it as a learner and wait until it has caught up"
@@ -634,7 +659,7 @@ class LeaderRole:
 
     def _sync_progress_with_configuration(self) -> None:
         """Track every other member, and keep removed nodes for a while so that they learn of their removal."""
-        self.standbys.flush()
+        self.standbys.flush()  # the new quorum may need them
         raft = self._raft
         members = set(raft.configuration.members()) - {raft.id}
         # A new member first receives the entry that adds it. A new leader first sends its no-op.
@@ -737,7 +762,10 @@ class LeaderRole:
             self._on_configuration_committed()  # finish a membership change that the transfer has put off
 
     def _step_down_after_removal(self) -> None:
-        """Transfer leadership, because this node's removal is committed (thesis §4.2.2)."""
+        """Transfer leadership, because this node's removal is committed (thesis §4.2.2).
+
+        The target is `NO_NODE` if no follower qualifies. The transfer then times out, and `_abort_transfer` steps down.
+        """
         raft = self._raft
         self.transfer = LeadershipTransfer(self.best_transfer_target(), raft.now + raft.config.election_timeout)
         self._send_timeout_now_if_ready()

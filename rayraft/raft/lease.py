@@ -47,7 +47,10 @@ class StalenessBound:
         self._unapplied_commit_time = NEVER
 
     def record_commit(self, commit: int, moment: float, applied: int) -> None:
-        """Record that nothing above ``commit`` was committed at time ``moment`` on this node's clock."""
+        """Record that nothing above ``commit`` was committed at time ``moment`` on this node's clock.
+
+        The bound takes effect once ``applied``, the node's applied index, has reached ``commit``.
+        """
         self.fresh_as_of(applied)  # adopts the waiting bound if it is applied, before it is replaced below
         if commit <= applied:
             self._fresh_as_of = max(self._fresh_as_of, moment)

@@ -65,6 +65,10 @@ class LogReader(Protocol):
 class RaftLog:
     """The entries from `first_index` to `last_index`, and how many are written, committed and applied.
 
+    The tail is the newest part of the log, which is kept in memory. Earlier entries are read from the store, unless
+    they are compacted, which means replaced by a snapshot. ``repairs`` tracks the entries that change how an earlier
+    entry is applied (repairs) or that keep it from being applied for now (holds).
+
     Invariants (`check` verifies them):
 
     1. ``applied <= commit <= last_index`` and ``first_index - 1 <= commit``.
@@ -103,7 +107,10 @@ class RaftLog:
         return self._store.entries(index, index + 1, max_bytes)[0]
 
     def _load_holds(self) -> None:
-        """Find the holds that may still be in effect. The store has no index of them, but none precedes ``commit``."""
+        """Find the holds that may still be in effect by reading the log, because the store has no index of them.
+
+        A hold ends when the entry after it is committed, so the search starts at ``commit``.
+        """
         index = max(self.commit, self.first_index())
         while index <= self.last:
             for entry in self._store.entries(index, self.last + 1, self._cache_bytes):
@@ -237,6 +244,7 @@ class RaftLog:
         if prev_index == self.last:  # the usual case: nothing overlaps
             self.append(entries)
             return self.last
+        # Skip the entries that this log already has, and take the leader's from the first missing or conflicting one.
         for position, entry in enumerate(entries):
             if not self.matches(entry.index, entry.term):
                 self._replace_entries_from(entries[position:])
@@ -293,7 +301,7 @@ class RaftLog:
         if not self.applied <= index <= self.commit:
             raise AssertionError(f"applied {index} is outside [{self.applied}, {self.commit}]")
         self.applied = index
-        if len(self.configurations.entry_indexes) > 1:  # a lone configuration is still in effect
+        if len(self.configurations.entry_indexes) > 1:  # with only one configuration, there is none to drop
             self.configurations.drop_before(index)
         if self._tail_bytes > self._cache_bytes:
             self._evict_cached_entries()
@@ -404,7 +412,7 @@ class Configurations:
         committed = self.newest
         if len(self.entry_indexes) > 1:  # usually there is only one, which saves the search
             committed = self.in_effect_at(upto)
-        was_ever_added = node <= committed.highest_id
+        was_ever_added = node <= committed.highest_id  # no ID up to this one can be added later
         return was_ever_added and not committed.has_member(node)
 
     def check(self) -> None:

@@ -117,7 +117,10 @@ def needs_joint(configuration: Configuration, changes: Iterable[MembershipChange
 
 
 def check_ids_not_reused(configuration: Configuration, changes: Iterable[MembershipChange]) -> None:
-    """Raise ChangeRefused if a node ID would be reused. Votes cast under that ID may be on a lost disk."""
+    """Raise ChangeRefused if a node ID would be reused. Votes cast under that ID may be on a lost disk.
+
+    Only the highest ID is recorded, so every ID up to it that is not a member's counts as removed.
+    """
     members = set(configuration.members())
     highest = max([configuration.highest_id, *members])
     removed_now: set[NodeId] = set()
@@ -133,7 +136,12 @@ def check_ids_not_reused(configuration: Configuration, changes: Iterable[Members
 
 
 class _ConfigurationDraft:
-    """A mutable configuration to which changes are applied."""
+    """A mutable configuration to which changes are applied.
+
+    In joint consensus, ``outgoing`` holds the old voters, which changes leave alone, and ``learners_next`` those of
+    them that become learners afterward. A witness is a voter that stores no data. ``witnesses`` and
+    ``non_witness_nodes`` keep removed nodes, so that removing and adding a node cannot change which of the two it is.
+    """
 
     def __init__(self, before: Configuration) -> None:
         self.voters = set(before.voters)
@@ -141,8 +149,7 @@ class _ConfigurationDraft:
         self.learners = set(before.learners)
         self.learners_next = set(before.learners_next)
         self.auto_leave = before.auto_leave
-        self.witnesses = set(before.witnesses)  # includes witnesses that these changes remove
-        # The other members, also including removed ones.
+        self.witnesses = set(before.witnesses)
         self.non_witness_nodes = set(before.members()) - self.witnesses
         self.preferred = list(before.preferred)
         self.highest_id = max([before.highest_id, *before.members()])

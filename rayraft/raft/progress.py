@@ -194,7 +194,7 @@ class FollowerProgress:
 
     def record_sent(self, last_index: int, count: int, size: int) -> None:
         """Record that ``count`` entries up to ``last_index`` were sent."""
-        if self.state is PROBE:
+        if self.state is PROBE:  # `next` stays, because the follower may reject the probe
             self.probe_sent = True
         elif count > 0:
             self.next = last_index + 1
@@ -212,7 +212,8 @@ class FollowerProgress:
         """Stop waiting for a lost probe, or for entries with no acknowledgment ``timeout`` seconds after it was due.
 
         The follower is alive, so those messages must have been lost. A single response is not enough evidence, because
-        entries may have been sent after its heartbeat, and reads make heartbeats frequent.
+        entries may have been sent after its heartbeat, and reads make heartbeats frequent. So the first response notes
+        ``match`` and the time, and a later one returns to PROBE if ``match`` has not moved.
         """
         self.probe_sent = False
         has_unacknowledged_entries = self.state is REPLICATE and self.next != self.match + 1
@@ -235,7 +236,7 @@ class FollowerProgress:
         if self.state is REPLICATE:
             if rejected <= self.match:  # the follower has acknowledged that entry since
                 return False
-            self.next = self.match + 1
+            self.next = self.match + 1  # the logs are known to match up to here, so the hint is not needed
             return True
         answers_current_probe = rejected == self.next - 1
         if not answers_current_probe:

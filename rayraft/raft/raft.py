@@ -2,6 +2,17 @@
 
 The caller supplies time, randomness and stored entries, and collects messages, entries and commands from `ready`. "§"
 refers to the extended Raft paper, and "thesis" to Ongaro's dissertation.
+
+Terms beyond the paper:
+
+- A witness is a voter that stores entries without their data and never leads.
+- An idle group quiesces: its members agree on a longer pause ("silence") between heartbeats.
+- A repair is a later entry that changes how an earlier one, its target, is applied. A hold keeps nodes from applying
+  the target until the repair is decided (`repairs`).
+- A digest point is an entry after which every replica hashes its state for comparison.
+- A deferred (background) sync lets the node keep processing messages while its disk syncs the last write.
+- A stamp is a node's clock reading in a heartbeat or its response. The peer returns it as the echo, which proves that
+  the peer's message was sent after that reading (`lease`).
 """
 
 from __future__ import annotations
@@ -198,7 +209,8 @@ class Raft:
     def tick(self, now: float) -> None:
         """Advance the clock, which drives a leader's heartbeats and quorum check, or else the election timer."""
         if now > self.now:
-            if self.elections.just_quiesced:  # the leader's pause was counted from the old clock reading
+            if self.elections.just_quiesced:
+                # `step` ran before this clock reading, so it counted the leader's silence from the previous one.
                 self.elections.restart_quiescent_period(now - self.now)
             self.now = now
         if self.leading is not None:
@@ -413,9 +425,11 @@ class Raft:
 
     def ready(self) -> Ready | None:
         """Return the pending work, or None. Process it in the order given in `Ready`, then call `advance`."""
-        # Produce the messages that are batched per `ready`.
+        # A promise to the leader not to vote counts from now, when the response that makes it leaves.
         if self.elections.no_vote_promise_renewed:
             self.elections.start_no_vote_promise()
+
+        # Produce the messages that are batched per `ready`.
         if self.leading is not None:
             self.leading.replicate()
         elif self._forwarded_reads.unsent_reads or self._forwarded_reads.in_flight:
@@ -424,7 +438,7 @@ class Raft:
         # Collect the work. Nothing is written during a background sync (invariant 6).
         log = self.log
         if self.syncing:
-            if self.is_blocked_by_sync:
+            if self.is_blocked_by_sync:  # a new term, vote or snapshot must be written before any other work
                 return None
             self._messages_after_persist = self._hold_acknowledgments(self._messages_after_persist)
         has_entries_to_write = not self.syncing and log.write_issued_index < log.last
@@ -505,7 +519,7 @@ class Raft:
         """Return the last index that may be applied. An entry and any operator repairs of it must be committed."""
         log = self.log
         last = log.commit
-        if last >= log.repairs.lowest_target_index:
+        if last >= log.repairs.lowest_target_index:  # stop before the target of a repair that is not committed yet
             last = log.repairs.safe_commit_index(log.commit, last=log.commit)
         if self.syncing and last > log.durable_index:  # invariant 6
             last = log.durable_index
@@ -573,7 +587,7 @@ class Raft:
             if type(message) is AppendResponse and message.success and message.index > self.log.durable_index:
                 self._held_acknowledgments.append(message)
             elif type(message) is HeartbeatResponse and self._held_acknowledgments:
-                # It overtakes the held acknowledgments. The flag keeps the leader from taking them for lost.
+                # This response overtakes the held acknowledgments. The flag keeps the leader from taking them for lost.
                 others.append(replace(message, syncing=True))
             else:
                 others.append(message)
@@ -600,7 +614,9 @@ class Raft:
         if former_leadership is not None:
             self.elections.reset_timer()
             self._rejected_reads.extend(former_leadership.drop_reads())
-            if former_leadership.noop_committed:  # carry the lease over as the staleness bound for stale reads
+            if former_leadership.noop_committed:
+                # When a quorum last confirmed this leader, nothing above its commit index was committed. That bounds
+                # the staleness of its state until a new leader's heartbeat does.
                 self._freshness.record_commit(self.log.commit, former_leadership.lease_start(), self.log.applied)
 
     def set_leader(self, leader: NodeId) -> None:
@@ -694,7 +710,7 @@ class Raft:
             self.elections.on_timeout_now()
         elif isinstance(message, ReadIndexResponse):
             self._on_read_index_response(message)
-        elif self.leading is not None and message.src in self.leading.progress:
+        elif self.leading is not None and message.src in self.leading.progress:  # `step` handles append responses
             if isinstance(message, HeartbeatResponse):
                 self.leading.on_heartbeat_response(message)
             elif isinstance(message, ReadIndexRequest):
@@ -768,7 +784,11 @@ class Raft:
         self._messages_after_persist.append(AppendResponse(self.term, self.id, leader, _ACCEPTED, index))
 
     def _acknowledge_committed(self, leader: NodeId, index: int, term: int) -> None:
-        """Acknowledge the leader's entry at ``index <= commit``, and later ones only if this leader wrote them."""
+        """Acknowledge the leader's entry at ``index <= commit``, and later ones only if this leader wrote them.
+
+        If this leader wrote the entry at ``commit``, the logs match up to there (§5.3). Otherwise only ``index`` has
+        been compared with its log.
+        """
         log = self.log
         log.verify_committed(index, term)
         is_commit_from_this_leader = log.term(log.commit) == self.term
@@ -782,7 +802,9 @@ class Raft:
     def _on_heartbeat(self, message: Heartbeat) -> None:
         """Adopt the commit index, staleness bound, pause and log time that a heartbeat carries, and respond."""
         self.log.commit_to(message.commit)  # the leader caps this at the follower's match index
-        if message.age < FOREVER:  # `message.newest` was the leader's commit index that long before sending
+        if message.age < FOREVER:
+            # Nothing above `newest` was committed `age` seconds before the heartbeat was sent. Converted to this node's
+            # clock, and erring toward the past, that moment bounds the staleness of a state that has applied `newest`.
             age = message.age
             if self.config.max_clock_drift is not None:
                 age /= 1 - self.config.max_clock_drift  # the leader's clock may run slower
@@ -805,7 +827,7 @@ class Raft:
         if snapshot.index > self.log.commit and not self.log.matches(snapshot.index, snapshot.term):
             self.log.restore(snapshot)
             self._snapshot_to_install = snapshot
-            self._last_index_sent_to_apply = snapshot.index
+            self._last_index_sent_to_apply = snapshot.index  # installing it takes the place of applying its entries
             self._acknowledge_append(message.src, snapshot.index)
             return
         # The log already contains everything in the snapshot, so only the commit index may advance (§7).

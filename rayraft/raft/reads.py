@@ -106,7 +106,7 @@ class ForwardedReads:
     __slots__ = ("_last_request_id", "_last_sent_at", "in_flight", "resend_at", "unsent_reads")
 
     def __init__(self, first_id: int) -> None:
-        """``first_id`` must exceed every ID that an earlier process of this node may have used."""
+        """Number the requests after ``first_id``, which must be far from the IDs of this node's earlier processes."""
         self._last_request_id = first_id
         self._last_sent_at = 0.0
         self.unsent_reads: list[Any] = []
@@ -120,7 +120,8 @@ class ForwardedReads:
     def request_id_to_send(self, now: float, timeout: float) -> int | None:
         """Return the ID of the request to send now, if any, and record it as sent.
 
-        It is a new request for the unsent reads, or else the newest one again, after ``timeout`` seconds.
+        It is a new request for the unsent reads, or else the newest one again, after ``timeout`` seconds. While a
+        request is in flight, this also sets ``resend_at`` to when the caller should ask again.
         """
         has_new_request = bool(self.unsent_reads) and len(self.in_flight) < MAX_PIPELINE_DEPTH
         if not has_new_request and not self.in_flight:
@@ -142,7 +143,7 @@ class ForwardedReads:
 
     def on_response(self, id: int, index: int) -> ReadState | None:
         """Return the reads of request ``id`` and all earlier ones, to be served at ``index``. None if it is stale."""
-        later_requests = self._last_request_id - id
+        later_requests = self._last_request_id - id  # how many were sent after it, and so stay in flight
         if not 0 <= later_requests < len(self.in_flight):
             return None  # a duplicate response, or one for an earlier process
         tokens: list[Any] = []

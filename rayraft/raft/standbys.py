@@ -34,6 +34,10 @@ class Standbys:
     ``send_entries_at`` is when their delayed entries are sent, and ``confirm_reads_at`` is when they are asked to
     confirm reads. Each is `FOREVER` while nothing is delayed.
 
+    A follower is silent if it has not responded for a few heartbeat intervals, and distant if its round trip is clearly
+    longer than that of the nearest quorum. A witness, which stores no data, is chosen for the quorum only after the
+    responsive followers that do.
+
     1. The set of standbys, ``nodes``, is fixed while entries are delayed, and empty otherwise.
     """
 
@@ -112,14 +116,17 @@ class Standbys:
                 break
             quorum[node] = True
             if vote_result(raft.log.configurations.newest, quorum) is _VOTE_WON:
-                if quorum != self._last_quorum:
+                if quorum != self._last_quorum:  # `_flag_overtaken` gives a new quorum time to catch up
                     self._last_quorum = quorum
                     self._last_quorum_since = raft.now
                 return frozenset(map(_get_node_id, ranks))
         return NO_STANDBYS
 
     def _flag_overtaken(self, followers: Collection[FollowerProgress]) -> None:
-        """Treat a near follower as distant for a while if it was in the quorum and still fell behind a distant one."""
+        """Treat a near follower as distant for a while if it was in the quorum and still fell behind a distant one.
+
+        It got its entries without delay, so its disk may be slow, and the distant follower may commit sooner.
+        """
         raft = self._raft
         if raft.now - self._last_quorum_since < raft.config.standby_delay:
             return  # a former standby is still catching up
