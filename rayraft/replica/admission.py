@@ -1,4 +1,8 @@
-"""Admission control for the leader's log: orders and deduplicates requests, and tracks their callers."""
+"""Admission control for the leader's log: orders and deduplicates requests, and tracks their callers.
+
+A client numbers the requests of its *session* consecutively. A request's *key* is its session and number, and a retry
+has the same key. A BUSY reply tells the client to retry.
+"""
 
 from __future__ import annotations
 
@@ -57,10 +61,10 @@ class Admission:
         if waiting is not None:  # a retry of an in-flight request
             waiting.append(answer)
             return []
-        applied = self._sessions.last_applied_request(session)
+        applied = self._sessions.last_applied_request(session)  # None if the session is unknown or has expired
         if applied is None or session == NEW_SESSION or number == CLOSE_SESSION:
-            # Only the log can prove that a session has expired, because a deposed leader may not know the newest
-            # sessions.
+            # Opening and closing a session are outside its sequence. A request of an unknown session is logged too:
+            # only the log can prove an expiry, because a deposed leader may not know the newest sessions.
             self.reply_callbacks[session, number] = [answer]
             return [request]
         last_logged = max(applied, self._last_proposed_by_session.get(session, 0))
@@ -70,7 +74,7 @@ class Admission:
                 known_reply = reply(Status.BUSY)
             answer(known_reply)
             return []
-        if number > last_logged + 1:
+        if number > last_logged + 1:  # an earlier request has not arrived yet
             self._hold_out_of_order_request(header, request, answer)
             return []
         self.reply_callbacks[session, number] = [answer]

@@ -1,4 +1,12 @@
-"""Applying committed entries to the state, with special handling for poison and repaired entries."""
+"""Applying committed entries to the state, with special handling for poison and repaired entries.
+
+- A *poison* entry crashes the process that applies it. The `CrashMarker` outlives the process, and calls the entry at
+  which it crashed the *suspect*.
+- A *repair* is a later entry in which an operator skips one call of its *target* entry, or upgrades the class before
+  it. A *hold* keeps nodes from applying the target until that is decided (`rayraft.raft.repairs`).
+- A *halted* node still replicates the log, but serves no clients. It is *stuck* if it has halted before a poison or
+  held entry.
+"""
 
 from __future__ import annotations
 
@@ -63,7 +71,7 @@ class EntryApplier:
         self._machine.restore(state)
         self._applied_repairs.clear()
         self._replay_check.on_restored(index)
-        if self._health.halted is not None:
+        if self._health.halted is not None:  # the outcomes that this node has stored may come from an incorrect state
             self._replay_check.on_state_replaced()
         self._health.stuck = None
         self._health.replay_refusal = ""
@@ -77,9 +85,9 @@ class EntryApplier:
         replies: Replies = []
         if self._health.halted is None:
             replies = self.execute(entry)
-        if entry.kind is _DIGEST_ENTRY_KIND:
+        if entry.kind is _DIGEST_ENTRY_KIND:  # a step in the comparison of the replicas' states
             self._divergence_check.on_digest_entry(entry)
-        elif self._machine.observer.samples:
+        elif self._machine.observer.samples:  # to be compared with those of the other nodes
             self._divergence_check.early.send_samples()
         return replies
 
@@ -90,12 +98,13 @@ class EntryApplier:
         crash_record = self._crash_marker.record
         crash_record.applying = index
         try:
+            # An ordinary entry has not crashed the process, and precedes the targets of all repairs and holds.
             is_ordinary = index != crash_record.suspect and index < self._log.repairs.lowest_target_index
             apply = self._machine.apply if is_ordinary else self._apply_crashed_or_repaired_entry
             # An entry that may take long runs under the keepalive, so that the other nodes still hear from this one.
-            if self._machine.fragments.received:
+            if self._machine.fragments.received:  # it may complete a large request
                 outcome = self._keepalive.run(apply, entry)
-            elif self._machine.has_bulk_commands:
+            elif self._machine.has_bulk_commands:  # usually short, but not always
                 outcome = self._keepalive.watch(apply, entry)
             else:
                 outcome = apply(entry)
@@ -103,7 +112,7 @@ class EntryApplier:
             self._crash_marker.record_handled_error()
             raise
         finally:
-            if self._keepalive.is_watching_result:
+            if self._keepalive.is_watching_result:  # the machine has started it for a result that may be large
                 self._keepalive.end_result()
         if isinstance(outcome, HaltReason):
             self._crash_marker.record_handled_error()
@@ -116,7 +125,7 @@ class EntryApplier:
         # Halt if the entry's commands had other outcomes than when they first ran.
         recorder = self._machine.recorder
         if recorder is not None:
-            refusal = self._replay_check.refusal(entry, recorder)
+            refusal = self._replay_check.refusal(entry, recorder)  # why to halt, or empty
             if refusal:
                 self._health.replay_refusal = refusal
                 self._halt(HaltReason.REFUSED, index)
@@ -125,7 +134,7 @@ class EntryApplier:
 
     def _apply_crashed_or_repaired_entry(self, entry: Entry) -> Replies | HaltReason:
         """Apply an entry that has crashed the process, or that a repair may concern. Return replies, or why to halt."""
-        if entry.kind is EntryKind.REPAIR and entry.data:
+        if entry.kind is EntryKind.REPAIR and entry.data:  # a witness stores entries without their data
             if decode_repair(entry.data) not in self._applied_repairs:  # its target ran without it (invariant 3)
                 return HaltReason.OVERRULED
             return self._machine.apply(entry)
@@ -141,7 +150,7 @@ class EntryApplier:
 
         # Run the calls one by one, to leave out the skipped ones and to learn which one crashes.
         if has_crashed:
-            self._crash_marker.record_repairs(len(repairs))
+            self._crash_marker.record_repairs(len(repairs))  # a new repair resets the crash count
         for repair in repairs:
             if repair.upgrade:
                 upgrade_class(self._machine, repair.upgrade)
@@ -199,7 +208,7 @@ class EntryApplier:
         else:  # the entry is only held
             position = None
             crashes = 0
-        entry = self._machine.fragments.whole_entry(entry)
+        entry = self._machine.fragments.whole_entry(entry)  # the last fragment of a request lacks the rest
         command = "an unidentified command"
         if position is not None:
             command = format_call(encoded_call_at(entry, position))

@@ -31,12 +31,13 @@ class DiskState:
 
     def load(self, snapshot: SnapshotMeta) -> None:
         """Switch to a snapshot's files. Call this before restoring its memory. Raises a StorageError."""
-        is_suspect = self.database.is_suspect  # of damage; if so, everything is verified
+        # After a sign of damage, verify the snapshot's files before using them, and every row afterwards.
+        is_suspect = self.database.is_suspect
         if is_suspect:
             self._snapshots.verify_files(snapshot)
         self.database.reset(*self._snapshots.files(snapshot))
         if is_suspect:
-            self.database.verify_rows()  # a file damaged before its first snapshot matches the manifest
+            self.database.verify_rows()  # a file damaged before its first snapshot passes `verify_files`
             self.database.clear_suspicion()
 
     def throttle(self, pause: ApplyPause, applied: int) -> None:
@@ -48,6 +49,7 @@ class DiskState:
             return
         has_flushed = self.rows.flush()
         if not has_flushed:
+            # A pause lasts until its reader threads end. This one reads nothing, and only waits for the database.
             pause.pause_for_reader(StateReaderThread(self._wait_until_idle), applied)
 
     def _wait_until_idle(self) -> bytes:

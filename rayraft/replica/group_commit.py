@@ -2,6 +2,10 @@
 
 A batch costs the group far more than a request in it. A caller that has just received its reply usually sends its next
 request at once, so the leader waits for those callers before it starts the next batch.
+
+A *hold* is the whole time for which queued requests wait: first for the batch in flight, and then for its callers. The
+second part is *collecting*. A hold ends when the requests are *released* as the next batch. Commands and reads each
+have a `Collector`, and the two are *siblings*.
 """
 
 from __future__ import annotations
@@ -80,10 +84,13 @@ class Collector:
 
         ``is_in_flight`` is whether the last batch has yet to complete.
         """
-        is_holding = self.due_at != FOREVER
-        may_wait = is_in_flight or len(self._last) > 1 or is_holding  # this spares a lone caller the call below
+        is_holding = self.due_at != FOREVER  # only a hold sets a due time
+        # A shortcut for a lone caller: no batch is in flight, the last one had at most one caller, and no hold is on.
+        may_wait = is_in_flight or len(self._last) > 1 or is_holding
         if may_wait and self._should_wait(now, is_in_flight):
             return True
+
+        # Release the queued requests.
         self._third_last = self._second_last
         self._second_last = self._last
         self._last = self.callers
@@ -95,11 +102,11 @@ class Collector:
     def _should_wait(self, now: float, is_in_flight: bool) -> bool:
         """Start, extend or end the hold on the queued requests. Return whether they are held."""
         is_lone_caller = len(self._last) <= 1 and len(self.callers | self._last) <= 1
-        held_since = min(self._held_since, now)
+        held_since = min(self._held_since, now)  # ``now`` if the hold only starts
         latest_release = held_since + MAX_HOLD_SECONDS * self.time_scale
         may_hold = self.is_enabled and not is_lone_caller and self.size < MAX_HELD_BYTES and now < latest_release
         if may_hold:
-            hold_until = latest_release
+            hold_until = latest_release  # while the batch is in flight, only invariant 3 limits the hold
             if not is_in_flight:
                 hold_until = self._collect_until(now)
             if now < hold_until:
@@ -117,8 +124,10 @@ class Collector:
             if not is_worthwhile:
                 return now
         self._awaited -= self.callers
+        # The missing callers may have returned with the other kind of request. If the sibling holds enough callers for
+        # that, both stop waiting, or each could wait for the callers that the other one holds.
         if self._awaited and self.sibling is not None and len(self._awaited) <= len(self.sibling.callers):
-            self._awaited.clear()  # each would otherwise wait for the callers that the other one holds
+            self._awaited.clear()
             self.sibling._awaited.clear()
         gained_callers = len(self.callers) - self._initial_callers
         deadline = self._collect_deadline + gained_callers * SECONDS_PER_CALLER * self.time_scale
@@ -137,7 +146,7 @@ class Collector:
 
     def _begin_collecting(self, now: float) -> bool:
         """Choose which callers of the last batch to wait for, and how long. Return whether any is worth it."""
-        if self._batches_to_skip:
+        if self._batches_to_skip:  # backing off (invariant 4)
             self._batches_to_skip -= 1
             return False
         since_last_batch = now - self._released_at

@@ -1,4 +1,9 @@
-"""Log time: the timestamp that a leader writes into entries, which drives sessions, TTLs and timers."""
+"""Log time: the timestamp that a leader writes into entries, which drives sessions, TTLs and timers.
+
+`LogTime.new_batch` also fills in the other inputs that the leader chooses for an entry. One is the *rules*: the version
+of the semantics that its commands run under, which every member must support. They matter to a user's class, but not
+to the *built-in* classes that come with rayraft.
+"""
 
 from __future__ import annotations
 
@@ -28,6 +33,9 @@ class LogTime:
        the clocks that advanced log time.
     4. A halted leader, whose state lacks part of the log, does not know the log time and sends none.
     5. A query sees this node's estimate, which is never earlier than the last applied entry.
+
+    A node keeps the time as a *base*: a log time, and the reading of its own clock at that moment. A follower takes the
+    base from each heartbeat, and a leader chooses it once per term. ``machine.time`` is the last applied entry's time.
     """
 
     def __init__(
@@ -52,7 +60,9 @@ class LogTime:
         self._base_local_time = 0.0  # the local clock reading that corresponds to ``_base_log_time``
         self.last_query_time = 0  # the log time that a query last saw
         self._recheck_rules_at = 0.0  # when a leader next works out `shared_rules` for a built-in class
-        self.has_work = False  # `ScheduledCallProposer.propose` must run even without timers
+        # Asks a leader to run `ScheduledCallProposer.propose` even without timers. That starts the term's log time, and
+        # now and then logs the time that queries have seen, so that a restart of all nodes does not set it far back.
+        self.has_work = False
         machine.queries.query_clock = self._read_for_query
 
     def start(self) -> None:
@@ -70,7 +80,7 @@ class LogTime:
         if time == _UNKNOWN:  # a new group, whose log time will start at the wall-clock time
             time = int(self._wall_clock() * 1000)
         self.last_query_time = time
-        self.has_work = True
+        self.has_work = True  # a leader may have to log this time
         return time
 
     def read(self, now: float) -> int:
@@ -78,7 +88,7 @@ class LogTime:
 
         Call this only on a leader that has applied all entries of earlier terms.
         """
-        if self._raft.term != self._term:
+        if self._raft.term != self._term:  # this leader has no base for its term yet
             if self._health.halted is not None:
                 return _UNKNOWN
             self._begin_term(now)
@@ -103,6 +113,7 @@ class LogTime:
             rules = self.shared_rules()
             self._recheck_rules_at = now + self._raft.config.heartbeat_interval
 
+        # The other inputs are logged only where they are used. The wall-clock time is backdated to ``now``.
         wall_time = 0
         if has_user_class or machine.archive.attachment is not None:
             wall_seconds = self._wall_clock()
@@ -119,8 +130,8 @@ class LogTime:
             time=time,
             requests=requests,
             founded=self.bootstrap_time,
-            opened=True,
-            limits_iteration=not machine.is_in_memory,
+            opened=True,  # the leader has unpickled every call before logging it
+            limits_iteration=not machine.is_in_memory,  # loops over a DiskDict have a step limit
             wall_time=wall_time,
             rules=rules,
             execution=execution,
@@ -178,7 +189,7 @@ class LogTime:
                 return False
             index -= 1
             term = log.term(index)
-        return term == self._term
+        return term == self._term  # False also if the walk ends at an unknown or earlier term
 
     def on_heartbeat(self, time: int) -> None:
         """Adopt the time from the leader's heartbeat, if this log is known to be a prefix of the leader's."""

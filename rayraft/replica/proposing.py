@@ -1,4 +1,8 @@
-"""Decide when a leader may append to its log, and pack the queued requests into entries."""
+"""Decide when a leader may append to its log, and pack the queued requests into entries.
+
+A queued request passes through `Admission`, which orders and deduplicates it. The `Fragmenter` splits a large one over
+several entries. `TurnOrder` keeps the callers that wait for a guard (``when=``) in the order of their turns.
+"""
 
 from __future__ import annotations
 
@@ -80,8 +84,10 @@ class Proposer:
         A new leader does not know what its predecessor left in the log until its no-op is applied (§8). A leader that
         is transferring leadership stops proposing (thesis §3.10), so requests wait for the next leader, or for this one
         if the transfer fails. During a class upgrade, the leader cannot tell what the new class will be able to
-        unpickle. After a release, the archive must stay complete until the group has shut down. Unpickling an
-        argument runs user code, which must wait for a slow query. No command may follow the snapshot for a stop.
+        unpickle. Once the archive is being released to another cluster, it must stay complete until the group has shut
+        down, unless the release needs more entries to verify a snapshot. Unpickling an argument runs user code, which
+        must wait for a slow query. No command may follow the snapshot for a planned stop; ``for_stop=False`` leaves
+        out that last reason.
         """
         leading = self._raft.leading
         if leading is None:
@@ -109,6 +115,8 @@ class Proposer:
 
         admitted: list[bytes] = []
         fragmenter = self._fragmenter
+        # Idempotency keys need rules (a version of the commands' semantics) that all members support. While the log
+        # has none and some member has not reported its own, such a call is told to retry rather than refused.
         must_defer_keys = not self._machine.sessions.rules and self._log_time.are_rules_unknown()
         for taken_count, (request, answer) in enumerate(requests, 1):
             lacks_room = fragmenter.queue and not fragmenter.has_room_for(request)
@@ -117,11 +125,12 @@ class Proposer:
                 continue
             for next_request in self._admission.admit(request, answer):
                 size = len(next_request)
+                # This is only a cheap filter, and `take` decides.
                 if fragmenter.queue or size > fragmenter.max_whole_bytes or size > fragmenter.window_bytes:
                     is_taken = fragmenter.take(next_request)  # if it is large, or must stay behind a large one
                     if is_taken:
                         continue
-                if PICKLE_PREFIX in next_request:
+                if PICKLE_PREFIX in next_request:  # this check also sets ``upgrade_proposed`` for a class upgrade
                     next_request = self._machine.reject_unloadable_calls(next_request)
                 admitted.append(next_request)
             if self._machine.upgrade_proposed:  # the rest must wait for the new class (invariant 2)
@@ -131,31 +140,31 @@ class Proposer:
             return
 
         if self._waiters.methods:
-            admitted = self._turn_order.hold_back(admitted)
+            admitted = self._turn_order.hold_back(admitted)  # a command that is out of turn becomes "not ready"
         leading.propose(self.batch_requests(admitted))
         self.last_batch_index = self._raft.log.last
         self._latencies.in_flight_proposals.append((self.last_batch_index, self._clock(), len(admitted)))
-        if self._machine.upgrade_proposed:
+        if self._machine.upgrade_proposed:  # from here on, its index holds the later requests (invariant 2)
             self._machine.upgrade_proposed = False
             self._last_class_upgrade_index = self._raft.log.last
 
     def propose_fragments(self) -> None:
         """Propose as much of the large requests as flow control allows."""
-        self._fragmenter.measure()
+        self._fragmenter.measure()  # sizes the next fragments by how long the last ones took to commit
         while self._fragmenter.is_ready and self.may_propose:
             requests = self._fragmenter.next_requests()
             index = self._raft.propose(self.batch_requests(requests))
             completes_request = isinstance(requests, list) or requests.is_last  # a list holds a whole request
             if completes_request:
                 self._latencies.in_flight_proposals.append((index, self._clock(), 1))
-                if self._machine.upgrade_proposed:
+                if self._machine.upgrade_proposed:  # from here on, its index holds the later requests (invariant 2)
                     self._machine.upgrade_proposed = False
                     self._last_class_upgrade_index = index
 
     def batch_requests(self, requests: list[bytes] | Fragment) -> list[bytes]:
         """Pack the requests into as few entries as the size limit allows, and return the data of each entry."""
         now = self._clock()
-        execution = None
+        execution = None  # the outcomes of earlier entries, against which a replay is checked
         if self._machine.recorder is not None:
             execution = self._replay_check.take_record()
         batch = self._log_time.new_batch(now, requests, execution)
@@ -175,7 +184,7 @@ class Proposer:
         elif halt is not None and halt.reason in (HaltReason.STUCK, HaltReason.REFUSED):  # these need an operator
             refusal = self._health.rejection_reply()
         else:
-            refusal = reply(Status.BUSY)
+            refusal = reply(Status.BUSY)  # too much is uncommitted, or the halt may end by itself
         self.reject_all(refusal)
 
     def reject_all(self, data: bytes) -> None:

@@ -2,6 +2,13 @@
 
 It has no thread or clock of its own and does not depend on Ray. The caller passes in requests and messages, and then
 calls `turn` to run one event-loop iteration. The same code runs in a Ray actor on RocksDB and in the simulator.
+
+- A *halted* node still replicates the log, but serves no clients. It is *stuck* if it has halted before an entry that
+  crashes the process or that an operator holds (`rayraft.replica.applying`).
+- A *digest* is a hash of the state at one log index. The leader compares the nodes' digests and logs a *verdict*.
+- A *reader* is background work that needs the state unchanged, so applying pauses until it ends.
+- A *poll* is a client's request that waits for events, or for the *guard* (``when=``) of a method to become true.
+- The *archive* is the group's copy of its log and snapshots outside the cluster (`rayraft.replica.archiving`).
 """
 
 from __future__ import annotations
@@ -348,7 +355,8 @@ class Replica:
         """Return this node's state as operators and the supervisor see it."""
         raft = self.raft
         stuck = self.stuck
-        hold = None  # an operator's hold on an entry, if that is the last thing that was committed
+        # An operator's hold on an entry, reported only if it is the last committed entry and is durable on this node.
+        hold = None
         if raft.log.commit <= raft.log.durable_index:
             hold = raft.log.repairs.holds.get(raft.log.commit)
         self.counters.commits = tuple(self.latencies.commit.counts)
@@ -360,7 +368,7 @@ class Replica:
             first_index=raft.log.first_index(),
             last_index=raft.log.last_index(),
             commit=raft.log.commit,
-            applied=raft.log.applied if stuck is None else stuck.index - 1,
+            applied=raft.log.applied if stuck is None else stuck.index - 1,  # the log's index runs ahead if stuck
             snapshot=self._store.snapshot().index,
             match={node: progress.match for node, progress in raft.progress.items()},
             sessions=len(self.machine.sessions),
@@ -501,8 +509,8 @@ class Replica:
         """Like `watch`, but reply BUSY if there are no events yet and no lease is due for renewal."""
         link = object()  # only this poll has it, so it can be withdrawn if it gets no reply at once
         self.watch(poll, answer, link)
-        self.waiters.release_polls(link)
-        for watcher in self._watch_handler.drop_polls_for_link(link):
+        self.waiters.release_polls(link)  # replies BUSY if it waits for a guard
+        for watcher in self._watch_handler.drop_polls_for_link(link):  # this poll, if it is still waiting
             is_answered = self._watch_handler.renew_lease_if_due(watcher)
             if not is_answered:
                 answer(reply(Status.BUSY))
@@ -586,7 +594,8 @@ class Replica:
             self.planned_snapshots.tick()
 
         # Propose the leader's own entries: due timers, the outcomes of commands, and fragments of large requests.
-        scheduled_calls.next_proposal_at = FOREVER  # a leader has a turn at every heartbeat anyway
+        # `propose` sets the deadline again. If it cannot run now, the turn at the next heartbeat tries again.
+        scheduled_calls.next_proposal_at = FOREVER
         if raft.leading is not None:
             has_timed_work = scheduled_calls.timers.pending_calls or self.log_time.has_work
             if has_timed_work and proposer.may_propose:
@@ -600,7 +609,7 @@ class Replica:
 
         self._process_pending_work()
         self._housekeeping()
-        if self._keepalive.has_run:
+        if self._keepalive.has_run:  # long work kept this node from listening, which is not the others' silence
             self._keepalive.end_turn(clock.turn_start)
 
     def _process_pending_work(self) -> None:
@@ -611,12 +620,13 @@ class Replica:
         while core_has_work or proposer.queued_requests or read_handler.new_reads:
             if proposer.queued_requests:
                 is_batch_in_flight = proposer.last_batch_index > self.raft.log.applied
+                # Group commit may hold the requests for those of other callers.
                 if not self.command_collector.holds(self.clock(), is_batch_in_flight):
                     proposer.propose_requests()
             if read_handler.new_reads:
                 read_handler.start_new_reads()
             ready = self.raft.ready()
-            if ready is None:
+            if ready is None:  # any requests that are still queued wait for a later turn
                 return
             if ready.snapshot is None and not self._tracing.active:
                 core_has_work = self._process_ready(ready, self._store)
@@ -624,7 +634,10 @@ class Replica:
                 core_has_work = self._process_ready_slow_path(ready)
 
     def _process_ready(self, ready: Ready, store: LogStore | Tracing) -> bool:
-        """Carry out ``ready`` in order: send, write, sync, apply and serve reads. Return whether the core has more."""
+        """Carry out ``ready`` in order: send, write, sync, apply and serve reads. Return whether the core has more.
+
+        ``store`` is the log store, or `Tracing` in its place to time the write and the sync.
+        """
         if ready.messages:  # these do not depend on the write, so they travel while it is in progress
             self._send(ready.messages)
         if ready.hard_state is not None or ready.entries:
@@ -659,6 +672,7 @@ class Replica:
             self._apply(ready.committed)
         core_has_work = self.raft.advance(ready)
 
+        # A confirmed read waits until its index is applied, so those of earlier turns may be served now too.
         self._read_handler.confirmed_reads += ready.reads
         if self._read_handler.confirmed_reads:
             self._read_handler.serve_confirmed()
@@ -761,7 +775,7 @@ class Replica:
         if self.machine.archive.attachment is not self.archiving.attachment:
             self._on_archive_change()
         if is_comparing:
-            divergence_check.send_digest()
+            divergence_check.send_digest()  # starts or reports this node's digest, if either is due
         if self._health.halted is not None:
             self._recover(self._health.halted)
 
@@ -787,6 +801,7 @@ class Replica:
     def _compare_states(self) -> None:
         """Collect this node's digest. On the leader, also log the next digest point or verdict if one is due."""
         self.divergence_check.compare()
+        # The highest index at which a snapshot, on this node or another, needs a verdict on its state.
         unverified_index = max(self.compaction.unverified_snapshot_index, self.planned_snapshots.index_to_verify)
         if self.proposer.may_propose_digest():
             has_proposed = self.divergence_check.propose(unverified_index)
@@ -794,7 +809,7 @@ class Replica:
                 self._process_pending_work()
 
     def _on_archive_change(self) -> None:
-        """Follow the log's new archive attachment. A fenced group applies no more commands, so nobody may wait."""
+        """Follow the log's new choice of archive. A fenced group applies no more commands, so nobody may wait."""
         self.archiving.on_attachment_changed()
         if self.machine.archive.fenced:
             self._watch_handler.reject_all(self.archiving.fenced_reply())
@@ -803,7 +818,7 @@ class Replica:
     def _recover(self, halt: Halt) -> None:
         """Continue the recovery of this halted node, and resume serving once its state has caught up."""
         self._throttle(self.raft.log.applied)
-        if self.apply_pause.readers:
+        if self.apply_pause.readers:  # catching up applies entries, so it waits for the pause to end
             return
         has_caught_up = self._recovery.advance(halt)
         if not has_caught_up:

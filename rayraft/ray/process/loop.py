@@ -1,4 +1,8 @@
-"""A node's event loop. The node thread owns the connections, the log and the disk."""
+"""A node's event loop. The node thread owns the connections, the log and the disk.
+
+Input arrives over a *link*, which is a direct connection to a peer or a client, or else in a Ray *remote call*. The
+`Hub` holds all links. A `View` is the term, leader and members that this node reports to clients.
+"""
 
 from __future__ import annotations
 
@@ -174,6 +178,7 @@ class RaftLoop:
         )
         try:
             has_snapshot = store.snapshot().index > 0
+            # A node that joined later has no initial voters. While its log is empty, it may yet start from a snapshot.
             if not has_snapshot and (identity.voters or store.last_index()):
                 machine.construct()  # this log does not start from a stored state
             self.scrub = Scrubber(store)
@@ -217,7 +222,7 @@ class RaftLoop:
         self._replica.log_time.start()
         if not spec.links:
             self._replica.command_collector.time_scale = RAY_CALL_TIME_SCALE
-        self._replica.query_runner.run_event_loop = self._main
+        self._replica.query_runner.run_event_loop = self._main  # for the standby thread (invariant 1)
 
         # The parts that observe the replica.
         self._failure_detector = FailureDetector(
@@ -236,7 +241,7 @@ class RaftLoop:
         self.new_leaders: deque[LeaderChange] = deque(maxlen=1000)  # queued for the `Observer`
         self._announced_term = self._replica.raft.term  # the latest term whose leader needs no announcement
         self._leader_loss_reason = ""  # why the last leader was lost, if known
-        self._stored_commit = self._replica.raft.log.commit
+        self._stored_commit = self._replica.raft.log.commit  # recovery ends when this index is applied
         self._slow_command_watch = SlowCommandWatch(self._replica.applier.running_index, time.monotonic)
         self._thread = threading.Thread(target=self._main, name="rayraft-node", daemon=True)
 
@@ -245,6 +250,7 @@ class RaftLoop:
 
     def _guard_disk(self, identity: Identity, store: RocksLogStore, *, is_new_disk: bool) -> DiskGuard:
         """Put the guard between the replica and the transport. Raises LostDisk if the disk is out of date."""
+        # The watermark records the last synced write outside the node's directory, so it reveals a rolled-back log.
         watermark = self._host_watermark
         is_ahead_of_log = watermark.sequence_number > store.sequence_number
         try:
@@ -265,8 +271,8 @@ class RaftLoop:
         except BaseException:
             self._replica.close()
             raise
-        self._transport.stamp = guard.stamp
-        store.host_watermark = watermark.counters
+        self._transport.stamp = guard.stamp  # outgoing batches pass through the guard too (invariant 7)
+        store.host_watermark = watermark.counters  # the store keeps it up to date from now on
         return guard
 
     def _listen(self, spec: NodeSpec, cluster_id: str) -> Offer | None:
@@ -308,7 +314,7 @@ class RaftLoop:
         self.post(lambda _: self._hub.add(sock, node, version), reject=lambda _: sock.close())
 
     def deliver(self, data: bytes) -> bytes:
-        """Process messages that arrived in a remote call, and return the messages for their sender."""
+        """Process messages that arrived in a remote call, and return the messages for their sender, or empty bytes."""
         slot: SimpleQueue[bytes] = SimpleQueue()
         messages = decode_messages(data)
         if not messages:
@@ -331,8 +337,8 @@ class RaftLoop:
 
         def handle(replica: Replica) -> None:
             """Count the request for `LeaderLocality`, and serve it unless the disk guard reports an error."""
-            is_call = kind in ("submit", "query")
-            self._locality.requests[_NO_LINK] += int(is_call)
+            is_command_or_query = kind in ("submit", "query")
+            self._locality.requests[_NO_LINK] += int(is_command_or_query)
             if self.guard.error is None:
                 serve = getattr(replica, kind)
                 serve(data, slot.put)
@@ -452,7 +458,10 @@ class RaftLoop:
     # --- the event loop -----------------------------------------------------------------------------------------------
 
     def _main(self, query: UserCall | None = None) -> None:
-        """Run the event loop until the node stops, or on the standby thread until ``query`` has ended."""
+        """Run the event loop until the node stops, or on the standby thread until ``query`` has ended.
+
+        ``query`` is the slow query that occupies the node thread, or None on the node thread itself.
+        """
         try:
             request_short_time_slices()
             # Local names, and no function per step, because every request passes through this loop.
@@ -470,8 +479,9 @@ class RaftLoop:
 
                 # 1. Wait for input until the next deadline. The hub passes it to `_on_frames`.
                 due = min(replica.next_deadline, transport.next_reconnect, guard.next_deadline)
-                if self._failure_detector.suspects:
+                if self._failure_detector.suspects:  # client processes that may have exited
                     due = min(due, self._failure_detector.next_probe)
+                # Spinning means polling briefly before sleeping, which is quicker but occupies a CPU.
                 has_concurrent_callers = raft.now < commands.shared_until or raft.now < reads.shared_until
                 if raft.syncing or has_concurrent_callers:
                     if commands.awaits_crowd or reads.awaits_crowd:  # let more requests arrive, to read them together
@@ -499,7 +509,7 @@ class RaftLoop:
                 replica.turn(raft_time())
                 if raft.now >= guard.next_tick:
                     guard.tick(raft.now)
-                if transport.reply_slots:
+                if transport.reply_slots:  # peers' remote calls that still wait for their reply
                     transport.close_reply_slots()
                 self._after_turn()
         except BaseException as error:  # user code may raise anything, leaving the iteration half done
@@ -511,7 +521,11 @@ class RaftLoop:
             threading.Event().wait()  # forever
 
     def _on_frames(self, link: Connection, frames: list[Frame]) -> None:
-        """Pass each frame to the part that handles its kind. Drop the link if a frame cannot be decoded."""
+        """Pass each frame to the part that handles its kind. Drop the link if a frame cannot be decoded.
+
+        A reply repeats the ``number`` of its request. Commands and queries are counted per link, so that
+        `LeaderLocality` can move the leadership closer to the callers.
+        """
         replica = self._replica
         if self._fence is not None:
             self._fence()
@@ -533,15 +547,15 @@ class RaftLoop:
                 elif kind == Kind.QUERY:
                     self._locality.requests[link] += 1
                     replica.query(body, partial(link.send, Kind.REPLY, number), link)
-                elif kind == Kind.WATCH:
+                elif kind == Kind.WATCH:  # a client waits for a view other than the one it knows
                     known = View.decode(body)
                     answer = partial(link.send, Kind.REPLY, number)
                     self._leader_watchers.add(answer, known.term, known.leader, link, self.view)
-                elif kind == Kind.POLL:
+                elif kind == Kind.POLL:  # a client waits for events or for a guard
                     replica.watch(body, partial(link.send, Kind.REPLY, number), link)
-                elif kind == Kind.DEADMAN:
+                elif kind == Kind.DEADMAN:  # this link closes as soon as the process of peer ``number`` exits
                     self._transport.register_deadman(node=number, link=link)
-                elif kind == Kind.LIFELINE:
+                elif kind == Kind.LIFELINE:  # if this link closes, the named client process may have exited
                     process_name = body.decode()
                     self._failure_detector.connected(link, process_name)
                 elif kind == Kind.ROUND_TRIPS_REQUEST and self._locality.is_available:
@@ -569,7 +583,9 @@ class RaftLoop:
                 self._leader_loss_reason = ""  # still the leader
             self._transport.add_link(link)
             self._replica.raft.report_reachable(link.node)
-        elif link.version >= ACTOR_PROTOCOL:  # not to a peer, because Raft resends what arrives out of order
+        elif link.version >= ACTOR_PROTOCOL:
+            # Send large frames in pieces, which later frames may overtake. A link to a peer does not, because Raft
+            # resends what arrives out of order.
             link.writer.enable_pieces()
 
     def _on_link_closed(self, link: Connection) -> None:
@@ -625,10 +641,10 @@ class RaftLoop:
         if raft.leading is not None:
             if raft.now >= self._failure_detector.next_probe:
                 self._failure_detector.probe_disconnected_processes(raft.now)
-            if raft.now >= self._next_network_check:
+            if raft.now >= self._next_network_check:  # group commit pays only on a fast network
                 self._next_network_check = raft.now + raft.config.heartbeat_interval
                 self._replica.set_group_commit(is_quorum_near(raft, self._locality.round_trips()))
-            return  # a removed leader transfers leadership first
+            return  # the rest is for other roles; a removed leader transfers leadership before it shuts down
         if self._failure_detector.suspects:  # only the leader probes them
             self._failure_detector.suspects.clear()
         if raft.removed:
@@ -706,8 +722,11 @@ class RaftLoop:
     # --- the presence call to a leader without a link -----------------------------------------------------------------
 
     def _watch_leader_liveness(self, leader: NodeId) -> None:
-        """Keep a call pending on the leader. Ray fails it within milliseconds if the leader's process dies."""
-        self._liveness_poll_epoch += 1
+        """Keep a call pending on the leader. Ray fails it within milliseconds if the leader's process dies.
+
+        No such *presence call* is needed if there is a link to the leader, because the link closes instead.
+        """
+        self._liveness_poll_epoch += 1  # from now on, the end of any earlier call is ignored
         self._watched_leader = leader
         if leader in (NO_NODE, self._replica.raft.id) or self._transport.is_linked(leader):
             return

@@ -1,4 +1,11 @@
-"""Carry Raft messages between nodes over links, falling back to Ray remote calls."""
+"""Carry Raft messages between nodes over links, falling back to Ray remote calls.
+
+- A *link* is a direct connection between two processes.
+- An *offer* is the address and key that others need to open a link to a node. Two nodes exchange their offers in a
+  *greeting*, which is a remote call.
+- A *deadman link* carries no messages. It closes a few milliseconds before the other links of a killed process.
+- A *reply slot* is the queue on which a peer's remote call waits for its reply, which may carry messages to that peer.
+"""
 
 from __future__ import annotations
 
@@ -74,7 +81,8 @@ class Peer:
 
     def record_send_and_check_overdue(self, now: float) -> bool:
         """Record a send at ``now``, and return whether the peer's response to earlier messages is overdue."""
-        if self.unanswered_since == FOREVER or now - self.last_sent_at > PEER_UNRESPONSIVE_SECONDS:  # no recent traffic
+        # The wait starts anew if everything has been answered, or after a pause in sending.
+        if self.unanswered_since == FOREVER or now - self.last_sent_at > PEER_UNRESPONSIVE_SECONDS:
             self.unanswered_since = now
         self.last_sent_at = now
         return now - self.unanswered_since > PEER_UNRESPONSIVE_SECONDS
@@ -182,7 +190,8 @@ class RayTransport:
                 is_overdue = peer.record_send_and_check_overdue(time.monotonic())
                 if is_overdue:
                     if is_keepalive(batch[0]):
-                        # This node reads no responses now, and new links would make the peer drop the one in use.
+                        # A keepalive is sent during long work, while this node reads no responses, so the silence
+                        # means nothing. New links would make the peer drop the one in use.
                         peer.unanswered_since = FOREVER
                     else:
                         self._find_peer(node)  # tries a new connection
@@ -250,7 +259,7 @@ class RayTransport:
             is_closed = self._closed.wait(backoff.next_delay())
             if is_closed:
                 return
-            if backoff.attempts > 1:  # the previous actor may still be answering
+            if backoff.attempts > 1:  # look the actor up again, since the previous one may still be answering
                 peer.actor.on_call_failed()
 
     def register_deadman(self, node: NodeId, link: Connection) -> None:
@@ -264,7 +273,7 @@ class RayTransport:
         Return whether it was the last link or the deadman link, which means that the peer has exited or is unreachable.
         """
         peer = self._peers[link.node]
-        if link not in peer.links:
+        if link not in peer.links:  # a deadman link, which counts only if no newer one has replaced it
             return link is peer.deadman
         peer.links.remove(link)
         if not peer.links:
@@ -327,6 +336,7 @@ class RayTransport:
         try:
             while self._is_peer_disconnected(node, peer):
                 attempts += 1
+                # Ask Ray now and then even if the known address is unreachable, because the peer may have moved.
                 force_lookup = attempts % RECONNECTS_PER_ACTOR_LOOKUP == 0
                 with contextlib.suppress(Exception):  # the peer or the Ray head is unreachable
                     is_connected = self._connect(node, peer, force_lookup=force_lookup)
@@ -347,7 +357,8 @@ class RayTransport:
     def _connect(self, node: NodeId, peer: Peer, *, force_lookup: bool) -> bool:
         """Connect to the peer's last known address, or else request its current address through Ray.
 
-        Return whether a new link was established.
+        Return whether a new link was established. If the known address is unreachable rather than refusing, the
+        network is the likely cause, so a known actor is asked only with ``force_lookup``.
         """
         if self._offer is not None and peer.offer is not None:
             try:
@@ -359,7 +370,8 @@ class RayTransport:
                 if peer.links or (cut_off and not force_lookup and peer.actor.handle is not None):
                     return False  # Ray would not reach it sooner
         offer = self._request_offer(node, peer)
-        if self._offer is None or offer is None or peer.links:  # the greeting may have made the peer connect
+        # A link needs both offers, and the greeting may already have made the peer connect to this node.
+        if self._offer is None or offer is None or peer.links:
             return False
         sock, version = offer.connect(self._node)
         self._loop.add_link(node, sock, version)
@@ -369,7 +381,7 @@ class RayTransport:
         """Exchange offers with the peer through Ray. Return None if it accepts no links or belongs to another group."""
         if peer.actor.handle is None:
             peer.actor.update(self._runtime.find(self._group, node))
-        known = peer.offer
+        offer_before_greeting = peer.offer
         try:
             offer = self._runtime.greet(peer.actor.handle, self._node, self._offer)
         except Exception:
@@ -378,7 +390,8 @@ class RayTransport:
         if self.is_foreign(offer):
             peer.actor.refresh()
             return None
-        if peer.offer is known:  # otherwise the peer has greeted this node meanwhile, possibly from a newer process
+        # If the peer has greeted this node meanwhile, keep that offer, which may come from a newer process.
+        if peer.offer is offer_before_greeting:
             peer.offer = offer
         return peer.offer
 
@@ -402,7 +415,7 @@ class RayTransport:
         """Send messages in a remote call. Drop them if the peer's actor is unknown or has too many calls pending."""
         now = time.monotonic()
         if peer.actor.handle is None or not peer.can_start_remote_call(now):
-            peer.actor.on_call_failed()
+            peer.actor.on_call_failed()  # looks the actor up again, with backoff
             return
         self._next_call += 1
         call = self._next_call

@@ -60,6 +60,7 @@ class StateReader:
 
     def start(self, work: Work, pause: Pause | None, *, in_thread: Work | None = None) -> None:
         """Start ``work``, or ``in_thread`` if there is no child. Without ``pause``, only a child may run it."""
+        # A background child waits for the other children on the machine (invariant 4).
         goes_first = self._is_urgent() and self.has_headroom(URGENT_COPIES, URGENT_COPIES * self._extra_bytes())
         has_forked = self.try_fork(work, background=not goes_first)
         if not has_forked and pause is not None:
@@ -73,14 +74,14 @@ class StateReader:
         with suppress(OSError):
             child = fork(work, keep=keep, background=background)
             self._watch(child)
-        self._last_fork_failed = not self.busy
+        self._last_fork_failed = not self.busy  # `_watch` has set ``busy`` if there is a child
         return self.busy
 
     def start_thread(self, work: Work, pause: Pause) -> None:
         """Start ``work`` in a thread, and pause the node so that the state does not change meanwhile."""
         self.cancel()
         self._last_thread = StateReaderThread(work)
-        self.skips_next_fork = False
+        self.skips_next_fork = False  # this work is the one that does not fork (invariant 2)
         self._watch(self._last_thread)
         pause(self._last_thread)
 
@@ -106,7 +107,7 @@ class StateReader:
             self.skips_next_fork = isinstance(error, OutOfHeadroom)
             self.cancel()
             raise
-        self.cancel()
+        self.cancel()  # the work is done, so this only releases its worker
         return result
 
     def _raise_if_hung(self, progress: int | None) -> None:
