@@ -9,6 +9,18 @@ with a stamp that names the group and the sending process.
                 +-- all voters answer, or the grace period ends --> active
     active -----+-- a copy of the disk has taken part too --------> stale
                 +-- and the copies may have backed two leaders ---> split: every node stops until `recover`
+
+Terms:
+
+- An *incarnation* is one process that has run on a disk, known by a random ID.
+- A disk's *position* is how far its durable term, vote and log have come.
+- A disk's *lineage* is its incarnations and its position. It is *forked* once two copies of the disk have taken part.
+- A *report* is a stamp that also carries every lineage that the sender knows. The sender's *revision* increases with
+  each change that its peers must merge before they accept more of its messages.
+- A peer's stamp is *admitted* once it has passed all checks. Later batches with the same stamp skip them.
+- A log's *tail* is the term and index of its last entry. As in an election, the log with the higher tail is *longer*.
+- A *cold start* resumes a stopped group. The peers that it found are *awaited*: probation waits for them even after the
+  grace period, until the start times out.
 """
 
 from __future__ import annotations
@@ -147,7 +159,8 @@ class DiskGuard:
         self._admitted: dict[NodeId, bytes] = {}  # the stamp with which each peer's batches skip all checks
         self._merged: dict[NodeId, tuple[int, int]] = {}  # the incarnation and revision of each peer's last report
         self._last_heard: dict[NodeId, int] = {}  # the incarnation that sent each peer's latest stamp
-        self._reports_due: dict[NodeId, bool] = {}  # for each recipient, whether to ask for an answer
+        # Every key is due a report in the next `tick`. Its value says whether that report asks for an answer.
+        self._reports_due: dict[NodeId, bool] = {}
         self._announced = Position()  # this disk's position in the last gossip
         self._next_gossip = _AT_ONCE
         self.next_tick = raft.now  # `tick` is due in the first turn after this
@@ -156,14 +169,16 @@ class DiskGuard:
         # Probation.
         self.is_active = False
         self._answered: set[NodeId] = set()
-        self._best_log_tail = _NO_ENTRY  # among the peers that answered during probation, until there is a leader
+        # The highest tail that a peer reported during probation. This node helps to elect no shorter log while it is
+        # set (`_elects_shorter_log`). It is `_NO_ENTRY` if none was noted, and again once `tick` lifts the restriction.
+        self._best_peer_tail = _NO_ENTRY
         self._grace_ends = _NOT_SCHEDULED  # when probation stops waiting for the remaining voters
         self._cold_start_ends = raft.now + cold_start.timeout_s
 
         own = self._verify_own_disk(host)
         # The disk's last process ran on this machine, which has just confirmed that none of its writes is missing.
         self._host_vouches = host.incarnation != _NO_INCARNATION and host.incarnation == own.current
-        self._grace = 0.0 if self._host_vouches else GRACE_ELECTION_TIMEOUTS * raft.config.election_timeout
+        self._grace_seconds = 0.0 if self._host_vouches else GRACE_ELECTION_TIMEOUTS * raft.config.election_timeout
         self._update_error()
         self._begin_probation(is_new_disk, highest_node_id, cold_start)
 
@@ -178,7 +193,7 @@ class DiskGuard:
         lacks_last_process = host.incarnation != _NO_INCARNATION and not own.includes(host.incarnation)
         if host.is_ahead_of_log or lacks_last_process:
             self._refuse_own_disk("an earlier process on this machine made writes that it no longer has")
-        self._lineages[self._raft.id] = own.advanced(position)
+        self._lineages[self._raft.id] = own.advanced(position)  # lineages are saved less often than the log
         return own
 
     def _begin_probation(self, is_new_disk: bool, highest_node_id: NodeId, cold_start: ColdStart) -> None:
@@ -191,6 +206,7 @@ class DiskGuard:
             self._unknown_peers = range(first_unknown, highest_node_id + 1)[-MAX_LINEAGES:]
 
         self.awaited_peers: frozenset[NodeId] = frozenset()  # immutable, because other threads read it
+        # The record names the last cold start in which this disk passed probation.
         is_first_probation = self._record.launch != cold_start.launch
         if is_first_probation and not is_new_disk:
             self.awaited_peers = frozenset(
@@ -202,6 +218,7 @@ class DiskGuard:
             self._activate()
         elif is_sole_voter:  # the disk may predate the other nodes, and needs no vote to serve its old state
             raft.elections.is_suspended = True
+            # If it needs no answer, only the awaited peers keep it on probation.
             timeouts = 0 if needs_no_answer else UNKNOWN_PEER_ELECTION_TIMEOUTS
             self._grace_ends = raft.now + timeouts * raft.config.election_timeout
 
@@ -209,6 +226,7 @@ class DiskGuard:
 
     def stamp(self, node: NodeId, messages: list[AnyMessage]) -> list[AnyMessage]:
         """Return the batch to send to ``node`` in place of ``messages``. It is empty if nothing may be sent."""
+        # A stamp is cached only while this node takes part and the peer has been sent the current revision.
         stamp = self._stamps.get(node)
         if stamp is not None:
             return [stamp, *messages]
@@ -270,11 +288,11 @@ class DiskGuard:
             self._on_report(node, stamp, stamp.report)
         if not self._takes_part or not messages:
             return ()
-        if not self._is_current(node, stamp):
+        if not self._is_current(node, stamp):  # drop the batch, and ask for the report that may be missing
             self._report_to(node, wants_answer=True)
             return ()
         self._set_distrusted(node, distrusted=False)
-        if self._best_log_tail > _NO_ENTRY:  # there has been no leader since probation
+        if self._best_peer_tail > _NO_ENTRY:  # votes are still filtered, so the stamp cannot be admitted yet
             return [message for message in messages if not self._elects_shorter_log(message)]
         if stamp.report is None:  # later batches begin with the same bytes, and need no screening
             self._admitted[node] = first.digest
@@ -297,11 +315,12 @@ class DiskGuard:
         log has those entries.
         """
         if isinstance(message, RequestVote):
+            # A request with no tail passes. That is how a node asks whether it has been removed from the group.
             candidate_tail = (message.last_term, message.last_index)
-            return _NO_ENTRY < candidate_tail < self._best_log_tail
+            return _NO_ENTRY < candidate_tail < self._best_peer_tail
         if isinstance(message, VoteResponse):  # this node is the candidate
             own_tail = (self._raft.log.last_term(), self._raft.log.last)
-            return own_tail < self._best_log_tail
+            return own_tail < self._best_peer_tail
         return False
 
     def _on_report(self, node: NodeId, stamp: Stamp, report: Report) -> None:
@@ -311,12 +330,13 @@ class DiskGuard:
         if self._is_former_member(node):
             return
 
-        claimed = report.lineages[node]
-        known = self._lineage_of(node)
+        claimed = report.lineages[node]  # what the sender says about its own disk
+        known = self._lineage_of(node)  # what this node remembers about that disk
         if report.is_active and claimed.conflicts_with(known):  # two copies of its disk have taken part
             self._merge(node, claimed, report.term)
         if not report.is_active and known.includes(stamp.incarnation):
             return  # delayed: that process has left probation
+        # The latest known process is credible even if it claims less, because its report may have been delayed.
         is_credible = not known.forked and (claimed.extends(known) or stamp.incarnation == known.current)
         self._set_distrusted(node, distrusted=not is_credible)
         if not is_credible:  # invariant 6
@@ -361,7 +381,7 @@ class DiskGuard:
         configuration = self._raft.configuration
         can_lead = node in configuration.all_voters() and node not in configuration.witnesses
         if can_lead and not self.is_active and not self._host_vouches:
-            self._best_log_tail = max(self._best_log_tail, report.log_tail)
+            self._best_peer_tail = max(self._best_peer_tail, report.log_tail)
 
     def _compare_own_disk(self, node: NodeId, report: Report) -> None:
         """Raise LostDisk if ``node`` remembers more of this disk than it has, or has seen a copy of it in use."""
@@ -384,6 +404,8 @@ class DiskGuard:
             self._check_fork(self._raft.id, own, remembered, report.term)
         if self._record.split:
             return
+        # A peer on probation that remembers a successor of this running process comes from a copy of the whole group,
+        # which ran elsewhere. That does not make this disk stale.
         is_from_copy_of_group = not report.is_active and self._is_superseded(report)
         if not is_from_copy_of_group:
             self._refuse_own_disk(f"node {node} has seen another copy of it in use, at {remembered.describe()}")
@@ -396,6 +418,7 @@ class DiskGuard:
     def _check_fork(self, node: NodeId, known: DiskLineage, heard: DiskLineage, sender_term: int) -> None:
         """Stop the group if two copies of a disk have taken part, unless there has been no election since.
 
+        ``known`` is this node's lineage of ``node``'s disk, and ``heard`` is the one from a peer in ``sender_term``.
         A lineage may be seconds old, so the terms of its holders count too. One that is marked as forked has passed
         this check.
         """
@@ -407,6 +430,8 @@ class DiskGuard:
         if not (is_new_fork or is_unchecked_copy):
             return
 
+        # Collect the terms of each side that has not passed this check. A term above that of ``heard`` means that there
+        # may have been an election since.
         unchecked_terms: list[int] = []
         if not known.forked:
             unchecked_terms += [self._raft.term, known.position.term]
@@ -422,7 +447,7 @@ class DiskGuard:
         self._check_fork(node, known, heard, sender_term)
         if heard.conflicts_with(known):
             merged = replace(known, forked=True)
-        elif known.forked:
+        elif known.forked:  # a forked lineage is final
             return
         else:
             newer = heard if heard.extends(known) else known
@@ -433,7 +458,7 @@ class DiskGuard:
 
         # A new position can wait for the next gossip, but a new process or a fork cannot.
         is_urgent = merged.current != known.current or merged.forked != known.forked
-        if is_urgent and node in self._lineages:
+        if is_urgent and node in self._lineages:  # it may just have been forgotten as the oldest
             self._admitted.pop(node, None)
             self._revise()
             if merged.forked:  # a fork that is heard of again, after an election, would stop the group
@@ -466,14 +491,15 @@ class DiskGuard:
         if not self.is_active and node not in self._answered:
             self._answered.add(node)
             self.stop_awaiting([node])
-            self._grace_ends = min(self._grace_ends, self._raft.now + self._grace)
+            self._grace_ends = min(self._grace_ends, self._raft.now + self._grace_seconds)
             self.next_tick = _AT_ONCE
 
     def stop_awaiting(self, nodes: Iterable[NodeId]) -> None:
         """Let probation end without further answers from ``nodes``."""
         if self.awaited_peers:
             self.awaited_peers = self.awaited_peers.difference(nodes)
-            self._grace_ends = max(self._grace_ends, self._raft.now)  # the longest log is backed from then on
+            # `tick` keeps `_best_peer_tail` for a limited time after `_grace_ends`. The wait must not use that up.
+            self._grace_ends = max(self._grace_ends, self._raft.now)
 
     # --- timers -------------------------------------------------------------------------------------------------------
 
@@ -487,8 +513,9 @@ class DiskGuard:
         self._end_probation_if_due(now)
         if self.is_active:
             self._lineages[raft.id] = self._own_lineage_now()
-            if raft.leader != NO_NODE or now >= self._grace_ends + self._grace:
-                self._best_log_tail = _NO_ENTRY  # stop holding out for the node with the longest log
+            # Stop holding out for the node with the longest log once there is a leader, or after a second grace period.
+            if raft.leader != NO_NODE or now >= self._grace_ends + self._grace_seconds:
+                self._best_peer_tail = _NO_ENTRY
 
         is_on_probation = not self.is_active and not self._record.split
         if is_on_probation:
@@ -509,6 +536,7 @@ class DiskGuard:
     def _end_probation_if_due(self, now: float) -> None:
         """Activate this node once all voters have answered or the grace period is over, and no peer is awaited."""
         expected = {*self._raft.configuration.all_voters(), *self._unknown_peers} - {self._raft.id}
+        # ``expected`` may be empty, as on a new member whose log lists no voters. It still needs one answer.
         have_all_answered = bool(self._answered) and expected <= self._answered
         is_vetted = have_all_answered or now >= self._grace_ends
         if now >= self._cold_start_ends or self._record.split:
@@ -532,7 +560,8 @@ class DiskGuard:
         position = self._lineages[self._raft.id].position
         if position != self._announced or self._record.split:
             self._announced = position
-            # These reports need no answer, unless one that is already due asks for it.
+            # Schedule a report to every peer, with False for "needs no answer". In a union the right side wins, so a
+            # report that is already due keeps its request for an answer.
             self._reports_due = dict.fromkeys(peers, False) | self._reports_due
         if self._lineages != self._record.lineages:
             self._save(sync=False)
@@ -557,8 +586,10 @@ class DiskGuard:
         self._revise()
         for node in self._answered:
             raft.report_reachable(node)  # any vote request was dropped
+        # Campaign at once if this is a sole voter whose elections were suspended for probation, or if its log is longer
+        # than all that its peers reported. `_NO_ENTRY` means that none was noted, so there is nothing to compare with.
         own_tail = (raft.log.last_term(), raft.log.last)
-        has_longest_log = self._best_log_tail > _NO_ENTRY and own_tail > self._best_log_tail
+        has_longest_log = self._best_peer_tail > _NO_ENTRY and own_tail > self._best_peer_tail
         if raft.elections.is_suspended or has_longest_log:
             raft.elections.is_suspended = False
             raft.elections.campaign_on_next_tick()  # the others wait for this node
@@ -605,6 +636,7 @@ class DiskGuard:
             return
         configuration = self._raft.configuration
         distrusted = sorted(self._distrusted & configuration.all_voters())
+        # An election that all distrusted voters reject is lost only if the others cannot form a quorum.
         votes_against = dict.fromkeys(distrusted, False)
         if distrusted and vote_result(configuration, votes_against) is VoteResult.LOST:
             self.error = LostDisk(

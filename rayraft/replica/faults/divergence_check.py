@@ -3,6 +3,11 @@
 The leader periodically appends a *digest point*, a DIGEST entry without data. Every node that stores the state computes
 its digest right after that entry and reports it to the leader. The leader then appends the *verdict*, a DIGEST entry
 with the reported digests. All nodes therefore see the same results, and each checks its own digest against them.
+
+The *digester* computes a digest in the background: in a forked child or, failing that, in a thread while the node
+*pauses* applying entries. A digest's *tag* names the hashing scheme and the installed packages. Equal states may have
+different digests under different tags, unless the digest is *portable*. A *divergence* is the record of a mismatch, and
+its *culprit* describes the cause, once that is known.
 """
 
 from __future__ import annotations
@@ -95,6 +100,11 @@ class DivergenceCheck:
         halt: Callable[[HaltReason, int], None],
         on_divergence: Callable[[Evidence], None] | None,
     ) -> None:
+        """Start from the stored snapshot, which counts as verified.
+
+        ``halt`` stops this node from serving until its state is rebuilt. ``on_divergence`` gets a state and the entries
+        after it, to search them for the cause of a mismatch.
+        """
         self._raft = raft
         self._machine = machine
         self._store = store
@@ -171,6 +181,7 @@ class DivergenceCheck:
             self.next_check_index = early_index
         else:
             self.next_check_index = min(index + self._interval_entries, UNBOUNDED_INDEX)
+        # Slow digests are spaced out further, so that they take a bounded share of the time.
         interval_seconds = max(CHECK_INTERVAL_SECONDS, self._last_digest_seconds / MAX_DIGEST_TIME_SHARE)
         self.next_check_time = self._comparison.started_at + interval_seconds
 
@@ -202,7 +213,7 @@ class DivergenceCheck:
         has_backlog = self._raft.log.commit - index > self._interval_entries
         skips = has_backlog and self.digester.would_pause()
         if skips or self._health.halted is not None:
-            self._comparison.digests[self._raft.id] = None
+            self._comparison.digests[self._raft.id] = None  # reported as well, so that the leader does not wait
             return
         self._delay_digest(self._digest_start_position() * DIGEST_STAGGER_SECONDS)
         self._start_digest_if_due()
@@ -223,6 +234,7 @@ class DivergenceCheck:
         followers = sorted(configuration.all_voters() - {raft.leader, *configuration.witnesses})
         if raft.id not in followers:  # no quorum needs this node
             return 1
+        # A change of membership has two sets of voters, and each must keep its majority.
         voter_counts = [len(voters) for voters in (configuration.voters, configuration.outgoing) if voters]
         spare_voters = min(count - majority(count) for count in voter_counts)
         group_size = max(1, spare_voters)
@@ -244,7 +256,7 @@ class DivergenceCheck:
             return
         if self._raft.now < start_at and not self._raft.is_leader:
             return
-        self._lift_apply_limit()
+        self._lift_apply_limit()  # a child has its own copy of the state, and a thread sets a new limit
         self._digested_index = self.latest_digest_index
         pauses_before = self._apply_pause.pause_count
         tag = self._machine.digest_tag
@@ -275,10 +287,10 @@ class DivergenceCheck:
             digest = result[:-1]
             flags = result[-1]
             comparison.is_portable = bool(flags & IS_PORTABLE)
-            if flags & HAS_ENUMS:
+            if flags & HAS_ENUMS:  # such a digest needs a tag, because untagged nodes may hash enums differently
                 comparison.tags.setdefault(self._raft.id, ENUMS_TAG)
         comparison.digests[self._raft.id] = digest or None
-        if comparison.early_verdict is not None:
+        if comparison.early_verdict is not None:  # the verdict arrived first, and has waited for this digest
             verdict_index, verdict = comparison.early_verdict
             comparison.early_verdict = None
             self._evaluate_verdict(verdict_index, verdict)
@@ -297,13 +309,14 @@ class DivergenceCheck:
         comparison = self._comparison
         node = self._raft.id
         was_healthy = self._health.halted is None
-        own_digest = None
+        own_digest = None  # stays None if this node has no digest to be judged by
         if verdict.index == comparison.index and node in self._raft.configuration.members():
             if node not in comparison.digests and self.digester.busy:  # evaluate it once the digest is ready
                 comparison.early_verdict = (index, verdict)
                 return
             own_digest = comparison.digests.get(node)
 
+        # Keep only the digests that are comparable with this node's. ``omits_nodes`` says whether any were dropped.
         own_tag = comparison.tags.get(node, self._machine.digest_tag)
         verdict, omits_nodes = comparable_part(verdict, own_tag, own_digest)  # invariant 5
         majority_digest = verdict.majority_digest()
@@ -324,6 +337,7 @@ class DivergenceCheck:
             self._record_agreement(verdict)
 
         if was_healthy and own_digest is not None:  # invariant 3
+            # The omitted nodes may make a majority impossible, so it is enough that no comparable node disagrees.
             is_undisputed = omits_nodes and distinct_digests <= {own_digest}
             if own_digest == majority_digest or is_undisputed:
                 self.verified_index = max(self.verified_index, verdict.index)
@@ -331,7 +345,8 @@ class DivergenceCheck:
     def _record_suspects(self, index: int, suspects: tuple[NodeId, ...], *, by_majority: bool) -> None:
         """Record that the states of ``suspects`` differed at ``index``. A lasting divergence keeps its known cause."""
         known = self._health.divergence
-        if known is None or known.over or known.by_majority:  # an earlier one was repaired, so the cause is new
+        # The cause is new if the earlier divergence has ended, or had a majority, so that its nodes are rebuilt.
+        if known is None or known.over or known.by_majority:
             self._health.divergence = Divergence(index, suspects, by_majority)
         else:
             self._health.divergence = replace(known, index=index, nodes=suspects, by_majority=by_majority, over=False)
@@ -452,11 +467,12 @@ class DivergenceCheck:
         if not self._interval_entries:  # comparisons are disabled
             return False
         applied = self._raft.log.applied
-        if unchecked > max(self.verified_index, self._comparison.index):
+        if unchecked > max(self.verified_index, self._comparison.index):  # no comparison covers that snapshot yet
             return True
         if applied >= self.next_check_index:
             if not self._paused_for_last_digest:
                 return True
+            # This leader pauses for its digests, so limit the share of its time that they take.
             min_interval_seconds = self._last_digest_seconds / MAX_PAUSED_TIME_SHARE
             return self._raft.now >= self._comparison.started_at + min_interval_seconds
         has_new_entries = applied > self._interval_start_index
@@ -478,6 +494,7 @@ class DivergenceCheck:
         if now - comparison.leader_digest_finished_at >= grace_period:
             return True
 
+        # Within the grace period, wait for a majority, and for each node that has the digest point and still responds.
         voters = self._voters_with_state()
         reporting_voters = voters.intersection(comparison.digests)
         if len(reporting_voters) < majority(len(voters)):
@@ -492,7 +509,7 @@ class DivergenceCheck:
 
     def on_digest_report(self, message: StateDigest) -> None:
         """Record a follower's digest for the current comparison, or pass a peer's samples to the early check."""
-        if message.tagged is None:
+        if message.tagged is None:  # the sender has no tag, or predates tags
             tag = UNTAGGED
             digest = message.digest
         else:
@@ -524,6 +541,7 @@ class DivergenceCheck:
         tag = comparison.tags.get(raft.id)
         if not tag:
             return StateDigest(raft.term, raft.id, raft.leader, comparison.index, digest)
+        # A leader that predates tags reads only the plain digest field. Any other reads the pair after it.
         digest_for_old_leader = digest if self._may_report_untagged() else _NO_DIGEST
         return StateDigest(raft.term, raft.id, raft.leader, comparison.index, digest_for_old_leader, (tag, digest))
 

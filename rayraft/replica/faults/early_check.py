@@ -2,6 +2,10 @@
 
 Each node sends its samples (`rayraft.machine.checks.observer`) to all others, so whichever node replies can warn.
 Nothing is logged or resent, and no node halts: that is left to `rayraft.replica.faults.divergence_check`.
+
+A *sample* holds the digests of the object's attributes before and after one call. Only some calls are sampled. A call's
+*position* is its log index and its number within that entry. Samples with different *tags* were hashed by different
+versions or packages, so they may differ even for equal states.
 """
 
 from __future__ import annotations
@@ -46,7 +50,7 @@ class EarlyCheck:
         self._observer = machine.observer
         self._send = send
         self._samples = defaultdict[NodeId, dict[Position, Sample]](dict)
-        self._last_equal: dict[NodeId, Position] = {}
+        self._last_equal: dict[NodeId, Position] = {}  # for each peer, the last call at which the samples agreed
         self._reported_index = 0  # of the last `Divergence`
 
     def enable(self, *, compares: bool) -> None:
@@ -72,6 +76,7 @@ class EarlyCheck:
         raft = self._raft
         samples = self._observer.samples
         self._observer.samples = []
+        # The caller ensures that there is a sample. A command's index makes older versions ignore the message.
         last_index, _ = samples[-1].position
         tagged = (SAMPLES_TAG, msgspec.msgpack.encode(samples))
         self._send([StateDigest(raft.term, raft.id, node, last_index, b"", tagged) for node in self._peers()])
@@ -90,6 +95,7 @@ class EarlyCheck:
         """Keep the samples of node ``source``, and compare each pair of an own and a peer's sample that is complete."""
         kept = self._samples[source]
         own = self._samples[self._raft.id]
+        # An own sample may complete a pair with every peer, and a peer's sample only the pair with that peer.
         peers = self._peers() if source == self._raft.id else {source}
         for sample in samples:
             position = sample.position
@@ -103,10 +109,11 @@ class EarlyCheck:
 
     def _compare(self, node: NodeId, own: Sample, other: Sample) -> None:
         """Warn if ``node``'s sample of a call differs from this node's, and name the commands that may be the cause."""
-        if own.tag != other.tag or own.position < self._observer.upgraded_at:
+        if own.tag != other.tag or own.position < self._observer.upgraded_at:  # incomparable, or of an earlier class
             return
         differed_before = _different(own.before, other.before)
         if differed_before:  # so an earlier call is to blame (invariant 2)
+            # If no samples have agreed yet, the range is empty: no command can be named, so there is no warning.
             last_equal = self._last_equal.get(node, own.position)
             commands = self._commands_between(last_equal, own.position)
             if commands:
@@ -124,7 +131,7 @@ class EarlyCheck:
         names: set[str] = set()
         for position, sample in self._samples[self._raft.id].items():
             if low < position <= high:
-                names.update(sample.preceding)
+                names.update(sample.preceding)  # the unsampled calls since the previous sample
             if low < position < high:
                 names.add(sample.command)
         return ", ".join(f"{self._machine.description.cls.__name__}.{name}" for name in sorted(names))

@@ -32,6 +32,10 @@ LARGE_SNAPSHOT_BYTES = 8 << 20  # bytes; at this size, freeing the old state fir
 class Compaction:
     """Manages the snapshots at the start of a node's log, both its own and those received from other nodes.
 
+    A node's own snapshot is first *saved* in the background. It is then *pending*: durable, but waiting for the
+    replicas' states to be compared. Finally it is *recorded* in the log store, as the start of the log. A snapshot is
+    *due* once the *interval* since the last one has enough entries or bytes. A *halted* node has no usable state.
+
     1. Entries are deleted only after a later snapshot is durable and recorded in the log store. Only then is the
        previous snapshot deleted.
     2. No snapshot is taken of a state that is known to be incorrect.
@@ -142,7 +146,10 @@ class Compaction:
         self.load(snapshot)
 
     def install(self, snapshot: SnapshotMeta, hard_state: HardState, *, bare: bool) -> None:
-        """Replace the state and the log with the leader's ``snapshot``. ``bare`` means that it contains no state."""
+        """Replace the state and the log with the leader's ``snapshot``.
+
+        ``bare`` means that it contains no state, which is how a witness receives it.
+        """
         if bare:
             self._snapshots.save(snapshot, self._machine.save)  # an empty state for a restart to load
         # Entries after the snapshot may already be committed, but they are written later. Until then, the stored commit
@@ -241,8 +248,10 @@ class Compaction:
             if self._snapshotter.busy or self._pending_snapshot is not None:
                 self._record_snapshot_if_verified()
             if self._needs_snapshot() and self._may_start_snapshot():
+                # The new snapshot supersedes a pending one. If it is due, record the pending one even without a
+                # verdict, because the log must not grow forever (invariant 3).
                 if self._snapshot_due():
-                    self._record_snapshot_and_compact()  # there is still no verdict, and the log must not grow forever
+                    self._record_snapshot_and_compact()
                 self.begin_snapshot()
         except RetryWithoutFork:  # make the snapshot due again at once
             self._interval.start_index = self._store.snapshot().index
@@ -259,7 +268,10 @@ class Compaction:
         )
 
     def begin_snapshot(self) -> None:
-        """Start a snapshot of the current state. Raise SnapshotNotSaved on failure."""
+        """Start a snapshot of the current state, if one is possible and new. Raise SnapshotNotSaved on failure.
+
+        A request for a snapshot is consumed even if none is started.
+        """
         self._snapshot_requested = False
         self._leadership_transfer_attempted = False
         self.has_work = True
@@ -282,6 +294,7 @@ class Compaction:
             self._interval_bytes[index] = self._interval.log_bytes
             self._machine.collect_garbage()
         self._interval = policy.Interval(index, self._config.snapshot_entries)
+        # Keep some entries that the snapshot covers, so that a slightly lagging follower needs no snapshot.
         trailing_count = policy.trailing_entry_count(self._config, self._recent_entry_sizes)
         self._first_index_to_keep = index + 1 - trailing_count
         save = save_with_trial_load(self._machine, self._machine.save)
@@ -290,10 +303,11 @@ class Compaction:
     def _record_snapshot_if_verified(self) -> None:
         """Record the new snapshot in the log store once it is durable and matches the other replicas' state."""
         if self._snapshotter.busy:
-            saved = self._snapshotter.poll()
+            saved = self._snapshotter.poll()  # None while it is still being saved
             if saved is not None and self._health.halted is None:
                 self._pending_snapshot = saved
                 self._last_snapshot_seconds = self._raft.now - self._snapshot_began_at
+        # Without a pending snapshot, the unverified index is 0. The test then passes, but the call does nothing.
         compares_states = bool(self._config.digest_entries)
         if not compares_states or self.unverified_snapshot_index <= self._divergence_check.verified_index:
             self._record_snapshot_and_compact()
@@ -308,12 +322,12 @@ class Compaction:
             self._record_snapshot_and_compact()
 
     def _record_snapshot_and_compact(self) -> None:
-        """Record the pending snapshot and compact the log."""
+        """Record the pending snapshot and compact the log. Do nothing without one that is newer than the recorded."""
         snapshot = self._pending_snapshot
         self._pending_snapshot = None
         if snapshot is None or snapshot.index <= self._store.snapshot().index:
             return
-        keep_from = min(self._first_index_to_keep, snapshot.index + 1)
+        keep_from = min(self._first_index_to_keep, snapshot.index + 1)  # never delete what the snapshot lacks
         self._compact(snapshot, keep_from)
         if not self.is_snapshot_in_use:  # otherwise a slow follower might never receive a complete snapshot
             self._snapshots.discard_except(snapshot)
@@ -332,6 +346,7 @@ class Compaction:
             followers = {node: progress for node, progress in self._raft.progress.items() if node != self._raft.id}
             transfers = self._snapshot_sender.transfers_by_follower
             receiving = {node: transfer.request.snapshot.index for node, transfer in transfers.items()}
+            # Beyond the size of the snapshot, sending the snapshot is cheaper than sending the entries.
             max_log_bytes = self._snapshots.size(snapshot)
             first_for_followers = policy.first_index_for_followers(
                 followers, receiving, first_index, self._interval_bytes, max_log_bytes

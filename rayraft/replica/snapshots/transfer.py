@@ -19,6 +19,8 @@ RATE_LIMIT_BURST_SECONDS = 0.05  # seconds of unused bandwidth that may be made 
 
 @dataclass(slots=True)
 class OutgoingSnapshot:
+    """One transfer to a follower. ``resends`` counts the timeouts since it last made progress."""
+
     request: InstallSnapshot
     total_bytes: int
     window: TransferWindow
@@ -28,6 +30,9 @@ class OutgoingSnapshot:
 
 class SnapshotSender:
     """The leader's snapshot transfers. Each has a `TransferWindow`, so the log is not crowded out.
+
+    The window limits the unacknowledged chunks. A follower is *ready* while its window allows another chunk and there
+    is one left. To *rewind* is to resume from the offset that the follower last reported.
 
     1. Every chunk is sent by `tick`, within a rate limit shared by all followers.
     2. Followers are served round-robin: after its chunk is sent, a follower queues behind all others that are ready.
@@ -57,7 +62,7 @@ class SnapshotSender:
         Return True if it has the whole snapshot, False if the snapshot arrived corrupted too often, and None otherwise.
         """
         outgoing = self.transfers_by_follower.get(message.src)
-        if outgoing is None or outgoing.request.snapshot.index != message.index:
+        if outgoing is None or outgoing.request.snapshot.index != message.index:  # a late response to an ended transfer
             return None
         if message.offset >= outgoing.total_bytes:
             self._end_transfer(message.src)
@@ -116,11 +121,11 @@ class SnapshotSender:
     def _resend_if_timed_out(self, node: NodeId, now: float) -> bool:
         """Rewind a transfer whose chunks have timed out. Return False if that has happened too often."""
         outgoing = self.transfers_by_follower[node]
-        outgoing.window.measure(now)
+        outgoing.window.measure(now)  # first, because responses since the last tick restart the timeout
         if outgoing.window.is_overdue(now):
             outgoing.resends += 1
             if outgoing.resends > MAX_RESENDS:
-                self._followers_ready_for_chunk.pop(node, None)
+                self._followers_ready_for_chunk.pop(node, None)  # so that `tick` sends nothing before it aborts
                 return False
             outgoing.window.rewind()
         self._update_readiness(node)
@@ -155,6 +160,8 @@ class SnapshotSender:
 class SnapshotReceiver:
     """Stores a follower's chunks in sequence. It holds one window of early chunks in memory, to avoid their resending.
 
+    A chunk is *early* if it arrives before one that precedes it, so that it cannot be stored yet.
+
     1. The early chunks come from one leader and one snapshot, because equal states may be saved as different bytes.
     """
 
@@ -164,7 +171,10 @@ class SnapshotReceiver:
         self._early_chunks: dict[int, InstallSnapshot] = {}  # by offset
 
     def receive(self, message: InstallSnapshot) -> tuple[int, SnapshotMeta | None]:
-        """Like `receive_chunk`, but also store the early chunks that follow ``message``."""
+        """Store a chunk and the early chunks that follow it, or hold it back if it is early itself.
+
+        Return the bytes stored so far, and the snapshot once it is verified and durable. Raise DiskFull.
+        """
         source = (message.term, message.snapshot)
         early_chunks = self._early_chunks
         if source != self._source:  # invariant 1

@@ -55,6 +55,14 @@ class RocksLogStore:
     All records share one key space (see `records`), so each batch is one atomic write. Only the bounds of the log are
     kept in memory; callers that frequently read recent entries must cache them.
 
+    The *anchor* is the record of where the log begins (`LogStartRecord`). RocksDB gives each operation a *sequence
+    number*, and a write is known by that of its last one. Two watermarks hold the number of the last synced write:
+
+    - The *sync watermark*, or just "the watermark", is a file beside the database. It shows that the log has lost
+      synced writes.
+    - The *host watermark* is kept outside the directory. It shows that the whole directory was rolled back, which takes
+      the sync watermark back too (`rayraft.storage.guards.host_watermark`).
+
     Invariants, in addition to those of `rayraft.storage.protocol`:
 
     1. There is one entry record for each index in ``[first, last]`` and none outside that range; its key, index and
@@ -267,10 +275,13 @@ class RocksLogStore:
         self._configuration_and_repair_entries = tracked
 
     def sync(self, then: Callable[[], None] | None = None) -> None:
-        """Make all earlier writes durable, call ``then``, and record the sync in the watermark. Raises DiskFailed."""
+        """Make all earlier writes durable, and record that in both watermarks. Raises DiskFailed.
+
+        ``then`` is called as soon as the writes may be acknowledged.
+        """
         if self._failure is not None:
             self._raise_failure()
-        written = self._last_written_point
+        written = self._last_written_point  # read first: the sync may not cover a write that is made while it runs
         try:
             if self._has_unfinished_sync and self._sync_thread is not None:
                 # The background sync covers all writes (invariant 7), so waiting for it is enough.
@@ -280,10 +291,12 @@ class RocksLogStore:
                 self._db.flush_wal(True)  # unlike a synced write, this releases the GIL
         except Exception as error:
             raise self._record_disk_failure("sync", error) from error
-        if self._check_directory_ownership is not None:
+        if self._check_directory_ownership is not None:  # acknowledge nothing if another process may have taken over
             self._check_directory_ownership()
-        self.host_watermark[0] = written.sequence_number  # a one-item buffer that the store's owner supplies
-        if then is not None:  # callers wait only for the log sync, not for the watermark
+        # The host watermark must cover everything that is acknowledged, and costs only a write to memory, so it comes
+        # before ``then``. The sync watermark may lag and costs a system call, so acknowledgments do not wait for it.
+        self.host_watermark[0] = written.sequence_number
+        if then is not None:
             then()
         try:
             self._sync_watermark.store(written)
@@ -340,14 +353,14 @@ class RocksLogStore:
 
     def close(self) -> None:
         """Release the directory. This is idempotent. Raises DiskFailed if RocksDB cannot flush pending data."""
-        if self._failure == _STORE_CLOSED_MESSAGE:
+        if self._failure == _STORE_CLOSED_MESSAGE:  # already closed
             return
         if self._sync_thread is not None:
             with suppress(Exception):  # nothing that this sync covers has been acknowledged
                 self.finish_sync()
             self._sync_thread.close()
         had_failed = self._failure is not None
-        self._failure = _STORE_CLOSED_MESSAGE
+        self._failure = _STORE_CLOSED_MESSAGE  # refuses further writes, as after a disk error
         self._sync_watermark.close()
         try:
             self._db.close()
@@ -447,6 +460,9 @@ class RocksLogStore:
             raise self._damage_error(past_end, "the record of term and vote is missing")
         self._hard_state = stored.hard_state
 
+        # Every write ends with the hard state, which holds that write's sequence number. Older versions did not store
+        # it, so RocksDB's latest number stands in. That is never too low, so an intact log passes the check. It is only
+        # the fallback because a power loss can leave it too high.
         last_write = stored.number
         if last_write == _UNNUMBERED:
             last_write = self._rocksdb_sequence
@@ -479,6 +495,7 @@ class RocksLogStore:
                 self._last_index + 1, "the watermark file fails its checksum: synced entries may be missing"
             )
         if last_write < watermark.sequence_number:
+            # The missing writes may have replaced entries, so even some that are present may be outdated.
             first_suspect_index = min(watermark.lowest_written_index, self._last_index + 1)
             raise self._damage_error(
                 first_suspect_index,
