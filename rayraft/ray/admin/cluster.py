@@ -50,6 +50,7 @@ from rayraft.ray.admin.deadlines import (
 )
 from rayraft.ray.admin.environments import NewEnvironment
 from rayraft.ray.admin.group import GroupActors, new_client, newest_class_report
+from rayraft.ray.admin.leader_requests import send_admin_request
 from rayraft.ray.admin.locations import record_members
 from rayraft.ray.admin.scale_and_restart import Progress, ignore_progress
 from rayraft.ray.admin.stop_snapshots import StopSnapshots
@@ -312,7 +313,7 @@ class Cluster(GroupActors):
     @deadline_from_timeout_argument
     def prefer_leader(self, *nodes: NodeId, timeout_s: Duration = 30.0, timeout: Duration = 30.0) -> None:
         """Keep leadership on the first healthy node in ``nodes``. With no arguments, clear the preference."""
-        membership.send_admin_request(self, PreferLeaders(list(nodes)))
+        send_admin_request(self, PreferLeaders(list(nodes)))
 
     # --- upgrades, repair and scaling ---------------------------------------------------------------------------------
 

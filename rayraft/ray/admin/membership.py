@@ -21,7 +21,6 @@ from pathlib import Path
 import msgspec
 
 from rayraft.errors import MembershipRefused, NoQuorum, NotEnoughMachines
-from rayraft.machine.wire.requests import Status
 from rayraft.raft.membership import ChangeKind, MembershipChange
 from rayraft.raft.quorum import majority
 from rayraft.raft.types import NO_NODE, Configuration, NodeId
@@ -29,6 +28,7 @@ from rayraft.ray.admin.actors import NameTaken, create_actor, result_of, spec_fr
 from rayraft.ray.admin.deadlines import FOREVER, deadline, deadline_expired, independent_deadline, poll, seconds_left
 from rayraft.ray.admin.environments import in_group_environment
 from rayraft.ray.admin.group import MAX_CAUGHT_UP_LAG, GroupActors
+from rayraft.ray.admin.leader_requests import change_members, send_admin_request
 from rayraft.ray.admin.locations import known_locations, publish_locations, record_members
 from rayraft.ray.machines.disk_survey import alive_machines
 from rayraft.ray.machines.draining import draining_ray_nodes
@@ -41,16 +41,12 @@ from rayraft.ray.reports import received_reports, running_replicas
 from rayraft.ray.spec import NodeReport, NodeSpec, NodeState
 from rayraft.replica import ReplicaStatus
 from rayraft.replica.administration import (
-    STALE_BASIS_MESSAGE,
-    AdminRequest,
     Basis,
     ChangeMembers,
     TransferLeadership,
-    encode_admin_request,
 )
 
 log = logging.getLogger("rayraft")
-LEADER_RECHECK_SECONDS = 2.0  # wait for a response this long before checking for a new leader
 MACHINE_RECHECK_SECONDS = 5.0  # wait for a new node this long before checking that its machine is still up
 REMOVAL_NOTICE_TIMEOUT_SECONDS = 5.0  # timeout for a removed node to notice its removal
 ROLLBACK_SECONDS = 5.0  # timeout for a rollback; if it fails, the supervisor finishes it later
@@ -641,66 +637,3 @@ def terminate_node(cluster: GroupActors, node: NodeId, *, graceful: bool = True)
             result_of(actor.stop.remote(), 10.0)
         with contextlib.suppress(Exception):
             terminate_actor(actor)
-
-
-# --- admin requests ---------------------------------------------------------------------------------------------------
-
-
-def change_members(cluster: GroupActors, decide: Callable[[Configuration], ChangeMembers]) -> None:
-    """Commit the change that ``decide`` returns for the current membership, as a compare-and-swap.
-
-    If the membership changes first, ``decide`` is called again. After a lost reply, it sees the result of its own
-    request. It refuses by raising. An older leader does not compare, which leaves a race of one round trip.
-    """
-    for _ in poll():
-        now = cluster.configuration()
-        request = msgspec.structs.replace(decide(now), basis=Basis.of(now))
-        try:
-            return send_admin_request(cluster, request)
-        except MembershipRefused as error:
-            if str(error) != STALE_BASIS_MESSAGE:
-                raise
-    raise MembershipRefused(
-        f"the membership of {cluster.name!r} kept changing until the timeout: check it with `rayraft status`, and "
-        "try again"
-    )
-
-
-def send_admin_request(cluster: GroupActors, request: AdminRequest) -> None:
-    """Send an admin request to the leader, retrying on the new leader if leadership changes.
-
-    Admin requests are idempotent: each states the desired result and is rejected if that result has become impossible.
-    """
-    data = encode_admin_request(request)
-    for _ in poll():
-        leader = cluster.leader(seconds_left())
-        reply = _call_leader(cluster, leader, data)
-        if isinstance(reply, bytes) and reply[0] == Status.OK:
-            return
-        if isinstance(reply, bytes) and reply[0] == Status.REFUSED:
-            raise MembershipRefused(reply[1:].decode())
-        if isinstance(request, TransferLeadership) and not deadline_expired():
-            return  # the caller checks which node is the leader now
-    raise MembershipRefused(
-        f"the change did not complete in time; the leader, node {leader}, replied: {_describe_reply(reply)}. It may "
-        "still take effect: check handle.cluster.configuration(), or try again"
-    )
-
-
-def _call_leader(cluster: GroupActors, leader: NodeId, data: bytes) -> bytes | Exception:
-    """Return the leader's reply to an admin request. If the leader hangs, wait only until another node is elected."""
-    answer = cluster.actor(leader).order.remote(data)
-    while True:
-        reply: bytes | Exception = result_of(answer, LEADER_RECHECK_SECONDS)
-        if not isinstance(reply, TimeoutError) or deadline_expired():
-            return reply
-        with contextlib.suppress(NoQuorum):
-            if cluster.leader(0.1) != leader:
-                return reply
-
-
-def _describe_reply(reply: bytes | Exception) -> str:
-    if isinstance(reply, Exception):
-        return str(reply)
-    status = Status(reply[0])
-    return reply[1:].decode() if status is Status.FAILED else status.name.lower().replace("_", " ")

@@ -19,6 +19,7 @@ from rayraft.ray.admin.actors import actor_running_node, gather, map_concurrentl
 from rayraft.ray.admin.deadlines import FOREVER, deadline, independent_deadline, poll, seconds_left
 from rayraft.ray.admin.environments import NewEnvironment, in_group_environment
 from rayraft.ray.admin.group import MAX_CAUGHT_UP_LAG, GroupActors
+from rayraft.ray.admin.leader_requests import send_admin_request
 from rayraft.ray.admin.locations import known_locations
 from rayraft.ray.admin.stop_snapshots import StopSnapshots
 from rayraft.ray.control.policy import Rules, Supervision
@@ -316,7 +317,7 @@ def _without_preferred_leaders(cluster: GroupActors) -> Iterator[None]:
     """Temporarily clear the preferred leaders, which would otherwise regain leadership before being restarted."""
     preferred = cluster.configuration().preferred
     if preferred:
-        membership.send_admin_request(cluster, PreferLeaders([]))
+        send_admin_request(cluster, PreferLeaders([]))
     try:
         yield
     except BaseException:
@@ -331,7 +332,7 @@ def _restore_preferred_leaders(cluster: GroupActors, preferred: tuple[NodeId, ..
     """Restore the preferred leaders, except those that have left the group."""
     if preferred:
         there = cluster.configuration().members()
-        membership.send_admin_request(cluster, PreferLeaders([node for node in preferred if node in there]))
+        send_admin_request(cluster, PreferLeaders([node for node in preferred if node in there]))
 
 
 def _wait_until_safe_to_restart(cluster: GroupActors, configuration: Configuration, node: NodeId) -> None:

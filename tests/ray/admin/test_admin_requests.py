@@ -21,7 +21,7 @@ from rayraft.machine.wire.requests import Status, reply
 from rayraft.raft.membership import check_ids_not_reused, enter_joint, leave_joint, with_preferred_leaders
 from rayraft.raft.ready import ProposalRefused, RaftConfig
 from rayraft.raft.types import Configuration, NodeId
-from rayraft.ray.admin import actors, deadlines, membership, scale_and_restart
+from rayraft.ray.admin import actors, deadlines, leader_requests, membership, scale_and_restart
 from rayraft.ray.admin.backup import take_backup
 from rayraft.ray.admin.cluster import Cluster
 from rayraft.ray.admin.membership import NewNode
@@ -381,10 +381,10 @@ def test_admin_request_to_a_hung_leader_is_resent_to_the_new_leader(
         return scripted_gather(calls, timeout_s)
 
     monkeypatch.setattr(actors, "gather", gather)
-    membership.send_admin_request(group, PreferLeaders([3]))
+    leader_requests.send_admin_request(group, PreferLeaders([3]))
     assert group.now.preferred == (3,)
     assert set(group.asked) == {1, 2}
-    assert max(waits) <= membership.LEADER_RECHECK_SECONDS
+    assert max(waits) <= leader_requests.LEADER_RECHECK_SECONDS
 
 
 def test_slow_admin_request_is_not_resent_to_the_same_leader(
@@ -395,7 +395,7 @@ def test_slow_admin_request_is_not_resent_to_the_same_leader(
     monkeypatch.setattr(actors, "gather", lambda calls, timeout_s: dict.fromkeys(calls, next(answers)))
     given: list[bytes] = []
     monkeypatch.setattr(group, "actor", lambda node: SimpleNamespace(order=SimpleNamespace(remote=given.append)))
-    membership.send_admin_request(group, PreferLeaders([3]))
+    leader_requests.send_admin_request(group, PreferLeaders([3]))
     assert len(given) == 1
 
 

@@ -12,7 +12,7 @@ from typer.testing import CliRunner
 import rayraft
 from rayraft.cli import app
 from rayraft.raft.membership import ChangeKind
-from rayraft.ray.admin import membership
+from rayraft.ray.admin import leader_requests, membership
 from rayraft.ray.admin.deadlines import deadline
 from rayraft.ray.discovery.names import find_nodes
 from rayraft.storage.event_log import EventLog
@@ -101,7 +101,7 @@ def leadership_moves(ledger: rayraft.Handle) -> None:
 
 def interrupted_add_node_marks_the_new_disk(cluster: rayraft.Cluster, root: Path, node: int) -> None:
     """The next step shows that its ID is not reused."""
-    send = membership.send_admin_request
+    send = leader_requests.send_admin_request
 
     def interrupted(group: Any, request: Any) -> None:
         if request.changes[0].kind is not ChangeKind.REMOVE:
@@ -109,7 +109,7 @@ def interrupted_add_node_marks_the_new_disk(cluster: rayraft.Cluster, root: Path
         send(group, request)
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(membership, "send_admin_request", interrupted)
+        patch.setattr(leader_requests, "send_admin_request", interrupted)
         with pytest.raises(KeyboardInterrupt):
             cluster.add_node(learner=True)
     assert is_marked(root / f"node-{node}")
