@@ -383,7 +383,7 @@ class Link:
                     if is_claimed:
                         _deliver(done, frame.body)
                 done = None
-            # Such a read has not filled the buffer, so it took everything that the socket had.
+            # One small frame cannot fill the receive buffer, so a read that returns only that has emptied the socket.
             is_one_small_frame = len(frames) == 1 and len(frames[0].body) <= SMALL_REPLY_BYTES
             more_may_follow = had_piece_counts or self._reader.has_partial_large_frame
             return is_one_small_frame and not more_may_follow

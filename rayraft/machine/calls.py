@@ -244,7 +244,9 @@ class _ArgumentPartsPickler(ValuePickler):
         # The last item of a full reduce tuple is the function that sets the state.
         is_class_by_value = type(reduced) is tuple and reduced[-1] is cloudpickle_private.class_setstate
         if is_class_by_value:
-            self.script_classes.setdefault(id(obj), (obj, was_sent(obj)))
+            # If two of the call's classes have the same name, `resolve_namesakes` needs to know which is new.
+            was_in_earlier_call = was_sent(obj)
+            self.script_classes.setdefault(id(obj), (obj, was_in_earlier_call))
             return with_stamp(obj, reduced)
         return reduced
 

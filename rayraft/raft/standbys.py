@@ -104,7 +104,9 @@ class Standbys:
             if follower.state is REPLICATE:
                 round_trip = follower.round_trip
                 is_silent = follower.last_response < recently
-                is_distant = round_trip.seconds > self._distant_above or raft.now < round_trip.overtaken_until
+                # A near follower also counts as distant for a while after a more distant one has answered first.
+                was_overtaken = raft.now < round_trip.overtaken_until
+                is_distant = round_trip.seconds > self._distant_above or was_overtaken
                 ranks.append((is_silent, follower.witness, is_distant, -follower.match, follower.node))
         ranks.sort()
 

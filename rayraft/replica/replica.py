@@ -305,7 +305,7 @@ class Replica:
         self.extension_handlers: dict[str, Callable[[Extension], None]] = {}  # by kind
         self._message_handlers: dict[type, Callable[[Any], None]] = {
             Extension: self._on_extension,
-            AppendEntries: self._on_first_append,
+            AppendEntries: self._on_first_append,  # it removes itself, so later appends go straight to the core
             InstallSnapshot: self._snapshot_exchange.on_chunk,
             InstallSnapshotResponse: self._snapshot_exchange.on_response,
             SnapshotRequest: self._snapshot_exchange.on_snapshot_request,
@@ -730,6 +730,7 @@ class Replica:
         self.compaction.on_state_replaced(index)
         halt = self._health.halted
         if halt is not None:
+            # A node that was only stuck on a command resumes here too, but with its own state, which is no rebuild.
             if not halt.keeps_existing_state:
                 self.counters.rebuilt += 1
             self._health.halted = None

@@ -394,8 +394,11 @@ class Pipeline(ABC):
             lane.last_request_number = number
             backlog.calls = 1
             backlog.size = size
-            packet.reader = reader = send(node, data, partial(self._on_direct_reply, lane, sent))
-            if sent.attempt == _FIRST_ATTEMPT and sent.node != NO_NODE:  # otherwise a rejection has already arrived
+            on_reply = partial(self._on_direct_reply, lane, sent)
+            reader = send(node, data, on_reply)
+            packet.reader = reader
+            # A rejection can arrive before ``send`` returns, and then ``on_reply`` has already changed these fields.
+            if sent.attempt == _FIRST_ATTEMPT and sent.node != NO_NODE:
                 sent.next_attempt_at = now + config.attempt_timeout
                 sent.call = reader
             if sent.next_attempt_at < self.thread.next_wakeup_at:

@@ -109,7 +109,7 @@ class _Links:
 
     def take(self, key: bytes) -> list[tuple[bytes, StoreValue]]:
         """Forget the group of ``key``, and return its other rows that have not been assigned or deleted since."""
-        group = self.groups.pop(key, ())
+        group = self.groups.pop(key, ())  # a flat tuple: key, store function, key, store function, and so on
         keys = group[::2]
         stores = group[1::2]
         # An assignment or deletion takes a row out of ``groups``, but leaves it in the tuple.

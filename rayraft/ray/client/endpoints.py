@@ -174,7 +174,8 @@ class RayEndpoints:
                 prefetch_address(handle)  # even for a known actor, whose process may be new
                 known = self._callers.get(node)
                 if known is not None and known.handle == handle:
-                    known.handle = handle  # from the current Ray session
+                    # Equal handles name the same actor, but the old one may belong to an earlier Ray session.
+                    known.handle = handle
                     continue
                 self._callers[node] = self._new_caller(node, handle)
                 if known is not None:  # the node has moved; closing the old link resends its calls at once

@@ -248,9 +248,9 @@ class RocksLogStore:
             return
 
         # The configurations and repairs that the log has after this write. Most logs have none to filter.
-        tracked = self._configuration_and_repair_entries
-        if tracked:
-            tracked = [(index, kind) for index, kind in tracked if index < first]
+        tracked: list[tuple[int, int]] = []  # a new list, so that a refused write changes nothing
+        if self._configuration_and_repair_entries:
+            tracked = [(index, kind) for index, kind in self._configuration_and_repair_entries if index < first]
 
         batch = WriteBatch(raw_mode=True)
         last = first - 1

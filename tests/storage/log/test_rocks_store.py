@@ -11,7 +11,7 @@ import pytest
 from rocksdict import Options, Rdict
 
 from rayraft.errors import DamagedLog, DirectoryInUse, DiskFailed, LostDisk, StorageError, WrongDirectory
-from rayraft.raft.types import Configuration, Entry, HardState, SnapshotMeta
+from rayraft.raft.types import Configuration, Entry, EntryKind, HardState, SnapshotMeta
 from rayraft.storage.log.records import HARD_STATE, LOG_START_KEY, entry_key, pack
 from rayraft.storage.log.rocks_open import MIN_BLOB_BYTES
 from rayraft.storage.log.rocks_store import RocksLogStore
@@ -226,6 +226,12 @@ class TestDamage:
         with raw(tmp_path) as db:
             db[HARD_STATE] = pack(HARD_STATE, state)
         assert damage(tmp_path).index == 101
+
+    def test_refused_write_leaves_no_index_of_a_repair_behind(self, tmp_path: Path) -> None:
+        with opened(tmp_path) as store:
+            with pytest.raises(ValueError, match="does not allow"):
+                store.write(HardState(1, 1, 2), [Entry(1, 1, EntryKind.REPAIR, b"")])
+            assert store.repair_indexes() == []
 
     def test_missing_sst_files_or_database_raise_damaged_log(self, tmp_path: Path) -> None:
         with opened(tmp_path) as store:
