@@ -93,6 +93,14 @@ workers:
   table: "README, and Comparison with a plain actor, Valkey and etcd"
   command: rayraft bench --only workers --seconds 3 --repeats 3
 
+workers-slower-epyc:
+  table: "The same comparison on a slower AMD EPYC"
+  command: rayraft bench --only workers --seconds 4 --records 200000 --repeats 3
+
+durable-slower-epyc:
+  table: "A durable actor on a slower AMD EPYC"
+  command: rayraft bench --only durable --seconds 6 --repeats 3
+
 workers-xeon:
   table: "README, and the same comparison on an Intel Xeon"
   command: rayraft bench --only workers --seconds 4 --records 200000 --repeats 3

@@ -16,6 +16,7 @@ import ray
 
 from rayraft.ray.process.priority import NICENESS
 from rayraft.util.console import format_size
+from rayraft.versions import __version__
 
 SOURCE_ROOT: Final = Path(__file__).parents[2]
 WORKER_NICENESS_ENV_VAR: Final = "RAY_worker_niceness"
@@ -28,7 +29,7 @@ def describe_environment() -> dict[str, Any]:
     is_cli = Path(sys.argv[0]).parts[-3:] == ("rayraft", "cli", "__main__.py")  # `python -m rayraft.cli`
     program = "rayraft" if is_cli else os.path.basename(sys.argv[0])
     return {
-        "rayraft": version("rayraft"),
+        "rayraft": __version__,
         "ray": version("ray"),
         "rocksdict": version("rocksdict"),
         "python": platform.python_version(),
