@@ -28,6 +28,7 @@ ON_RAY = {
     "1.0.0": "5771ab7/spread",
     "1.1.0": "571d4df/weights-snapshot",
     "1.2.0": "2293024/desk",
+    "1.3.0": "4e3924d/desk",
 }
 BY_ID = {each.id: each for each in samples()}
 
