@@ -54,9 +54,9 @@ class FakeCluster:
 
         monkeypatch.setattr(Plan, "preloaded_group", preloaded_group)
         monkeypatch.setattr(Plan, "start_group", lambda *_: nullcontext(handle))
-        monkeypatch.setattr("rayraft.connect", Mock())
         fakes = {
             "ray": Mock(is_initialized=lambda: False, get_actor=lambda *_: SimpleNamespace(__ray_call__=Mock())),
+            "connect": Mock(),
             "WRITER_MARGIN_SECONDS": 0,
             "alive_machines": lambda _: [SimpleNamespace(host=host, name=host, address=host) for host in HOSTS],
             "node_reports": lambda _: placed,

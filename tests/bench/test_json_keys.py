@@ -13,6 +13,7 @@ import pytest
 from rayraft.bench.load.verifier import Verification
 from rayraft.bench.plan import Plan
 from rayraft.bench.report.metrics import Metric
+from rayraft.bench.report.paths import CallPath
 from rayraft.bench.report.results import Results
 from rayraft.bench.sections import curve, imports
 from rayraft.bench.sections.disk.table import disk_results
@@ -46,6 +47,7 @@ def check_keys(section: str, stored: Any, results: Results) -> None:
     cells = [*(cell for row in results.rows for cell in row.cells.values()), *results.hidden]
     written = {(f"{section}.{m.name}", m.unit.value, m.more_is_better) for m in cells if isinstance(m, Metric)}
     assert not {(name, one["unit"], one["more_is_better"]) for name, one in stored["figures"].items()} - written
+    results = replace(results, paths=[CallPath(3, ("m1",), ("m1",))])  # the suite adds those that it has observed
     details = json.loads(json.dumps(results.as_json(), default=str))
     assert not key_paths([repeat[section] for repeat in stored["repeats"]]) - key_paths(details)
 
