@@ -23,6 +23,8 @@ from rayraft.errors import DamagedArchive
 RECORDS_PER_LISTING = 1_000
 # An audit that needs more requests than this makes the next one due proportionally later.
 USUAL_AUDIT_REQUESTS = 3
+_ANY_RECORD = 0  # a record number that every chain has reached
+_LONG_AGO = -inf  # a time that every clock has passed
 
 
 class Damage(NamedTuple):
@@ -85,8 +87,10 @@ class Auditor:
     ) -> None:
         self._chain, self._tuning, self._clock, self.lane = chain, tuning, clock, lane
         self._check_seconds = tuning.check_seconds if is_url(chain.url) else 0.0  # a directory's requests are free
-        self._checked, self._checked_at = claim, -inf
-        self._due_number, self._due_at, self._valid_until = 0, -inf, -inf
+        self._checked, self._checked_at = claim, _LONG_AGO
+        self._due_number = _ANY_RECORD  # the next audit is due once the chain has this record
+        self._due_at = _LONG_AGO  # or at this time, if the writer is busy
+        self._valid_until = _LONG_AGO  # how long the last audit counts as recent
         self._is_first_audit, self._has_audited_final_state = True, False
         self.verified_index = 0
         self.damage: Damage | None = None
@@ -95,19 +99,32 @@ class Auditor:
     def start_if_due(self, head: RecordHeader, position: LogPosition) -> bool:
         """Start an audit in the background, and return whether one was due."""
         if position.is_final and not self._has_audited_final_state:
-            self._due_number, self._valid_until = 0, -inf
-        is_busy = position.is_awaited or position.is_final or position.last_index > head.last_index
-        is_due = head.number >= self._due_number or (is_busy and self._clock() >= self._due_at)
-        if not is_due or self.damage is not None or not self.lane.is_ready:
+            self._require_new_audit()
+        if not self._is_due(head, position) or self.damage is not None or not self.lane.is_ready:
             return False
-        self.lane.start(partial(audit, self._chain, head), partial(self._on_audited, head, position.is_final))
+        run_audit = partial(audit, self._chain, head)
+        on_audited = partial(self._on_audited, head, position.is_final)
+        self.lane.start(run_audit, on_audited)
         return True
+
+    def _require_new_audit(self) -> None:
+        """Stop relying on the last audit, and make the next one due at once."""
+        self._valid_until = _LONG_AGO
+        self._due_number = _ANY_RECORD
+
+    def _is_due(self, head: RecordHeader, position: LogPosition) -> bool:
+        if head.number >= self._due_number:
+            return True
+        # Time alone makes no audit due, so an idle group sends the store no requests for one.
+        is_busy = position.is_awaited or position.is_final or position.last_index > head.last_index
+        return is_busy and self._clock() >= self._due_at
 
     def _on_audited(self, head: RecordHeader, is_final: bool, result: AuditResult) -> None:
         self.lane.reset_backoff()
         is_first, self._is_first_audit = self._is_first_audit, False
         if result.is_superseded or result.damage is not None:
-            self.verified_index, self._valid_until, self._due_number = 0, -inf, 0
+            self.verified_index = 0
+            self._require_new_audit()
             self.damage, self.needs_new_claim = result.damage, result.is_superseded or not is_first
             return
         requests = 2 + (head.number - first_needed_record(head)) // RECORDS_PER_LISTING
@@ -124,7 +141,7 @@ class Auditor:
     @property
     def is_intact(self) -> bool:
         """Whether the last audit has passed, however long ago."""
-        return self._valid_until > -inf
+        return self._valid_until > _LONG_AGO
 
     @property
     def has_passed(self) -> bool:
@@ -144,7 +161,9 @@ class Auditor:
             if not may_check:
                 return
             if not self._holds_records_up_to(head, is_just_created):
-                self.verified_index, self._valid_until, self.needs_new_claim = 0, -inf, True
+                self.verified_index = 0
+                self._valid_until = _LONG_AGO
+                self.needs_new_claim = True
                 return
             self._checked, self._checked_at = head, now
         self.verified_index = head.last_index

@@ -262,19 +262,30 @@ class _SourceHashes:
         self.hash = _hash(ast.dump(tree))
         self._body = tree.body
         self._functions = {each.name: ast.dump(each) for each in tree.body if isinstance(each, ast.FunctionDef)}
-        self._visit(tree.body, "")
+        self._hash_variables(tree.body, prefix="")
 
-    def _visit(self, body: Iterable[ast.stmt], above: str) -> None:
+    def _hash_variables(self, body: Iterable[ast.stmt], prefix: str) -> None:
+        """Add the variables of a module or class body to ``values``, each under ``prefix`` and its name.
+
+        A hash covers the statements that assign the variable, and the module's functions that they name.
+        """
         definitions: dict[str, list[str]] = {}
         for statement in body:
             if isinstance(statement, ast.ClassDef):
-                self._visit(statement.body, f"{above}{statement.name}.")
+                self._hash_variables(statement.body, prefix=f"{prefix}{statement.name}.")
             elif not isinstance(statement, (ast.FunctionDef, ast.AsyncFunctionDef)):
-                names = {node.id for node in ast.walk(statement) if isinstance(node, ast.Name)}
-                used = [self._functions[name] for name in sorted(names & self._functions.keys())]
+                functions = self._functions_named_in(statement)
                 for name in _names_defined_by(statement):
-                    definitions.setdefault(name, []).extend([ast.dump(statement), *used])
-        self.values |= {above + name: _hash(dumps) for name, dumps in definitions.items()}
+                    dumps = definitions.setdefault(name, [])
+                    dumps.append(ast.dump(statement))
+                    dumps.extend(functions)
+        for name, dumps in definitions.items():
+            self.values[prefix + name] = _hash(dumps)
+
+    def _functions_named_in(self, statement: ast.stmt) -> list[str]:
+        """Return the dumps of the module's functions that a statement names, in the order of their names."""
+        names = {node.id for node in ast.walk(statement) if isinstance(node, ast.Name)}
+        return [self._functions[name] for name in sorted(names) if name in self._functions]
 
     def hash_of(self, name: str) -> str:
         """Return a hash of the statements that define ``name`` and everything that they use in the module."""

@@ -338,13 +338,18 @@ class StoredTable:
             return False
         return record_hash(rehashed) == record_hash(record)
 
-    def _write(self, row_key: bytes, record: bytes, old: bytes | None) -> None:
+    def _should_write(self, row_key: bytes, record: bytes, old: bytes | None, check: Callable[..., bool]) -> bool:
+        """Return whether the resharding ``check``, which may raise, wants a row written. It sees only real changes."""
         # Whether two pickles are equal can differ between nodes, but not whether their hashes are.
-        if (
-            self._rows.check_write is not None
-            and (old is None or record_hash(old) != record_hash(record))
-            and not self._rows.check_write(row_key, partial(self._has_same_content, row_key, record, old))
-        ):
+        if old is not None and record_hash(old) == record_hash(record):
+            return True
+        is_unchanged = partial(self._has_same_content, row_key, record, old)
+        return check(row_key, is_unchanged)
+
+    def _write(self, row_key: bytes, record: bytes, old: bytes | None) -> None:
+        """Store a row in place of ``old``, and update the table's length, hash and range of keys."""
+        check = self._rows.check_write
+        if check is not None and not self._should_write(row_key, record, old, check):
             return
         if old is None:
             self.length += 1

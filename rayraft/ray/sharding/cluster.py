@@ -574,6 +574,7 @@ class ShardedCluster:
         return self._shut_down(limit)
 
     def _shut_down(self, limit: float | None) -> bool:
+        """Stop all shards as `shutdown` describes. ``limit`` is in seconds, and is None if the caller gave none."""
         shards = self._stop_supervising()
 
         def stop_shard(shard: Cluster) -> bool | ArchiveUnavailable:
@@ -582,13 +583,19 @@ class ShardedCluster:
             except ArchiveUnavailable as error:  # raising would cancel the shards that are still queued
                 return error
 
-        results = {shard.name: each for shard, each in zip(shards, map_concurrently(stop_shard, shards), strict=True)}
-        errors = {name: each for name, each in results.items() if isinstance(each, ArchiveUnavailable)}
+        outcomes = map_concurrently(stop_shard, shards)
+        errors = {
+            shard.name: outcome
+            for shard, outcome in zip(shards, outcomes, strict=True)
+            if isinstance(outcome, ArchiveUnavailable)
+        }
         if errors:
             first, *others = errors
             also = f". The same applies to {', '.join(map(repr, others))}" if others else ""
             raise ArchiveUnavailable(f"{errors[first]}{also}")
-        return bool(results) and all(results.values())
+        if not shards:  # nothing was running, so no snapshot was taken
+            return False
+        return all(outcomes)
 
     def _terminate(self) -> None:
         """Stop all shards without a snapshot or an upload."""

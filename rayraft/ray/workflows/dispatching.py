@@ -49,6 +49,10 @@ class LaunchAttempts:
     latest_launch: Future[None] | None = None
     backoff: Backoff = field(default_factory=lambda: Backoff(INITIAL_BACKOFF, MAX_BACKOFF))
 
+    @property
+    def is_in_progress(self) -> bool:
+        return self.latest_launch is not None and not self.latest_launch.done()
+
 
 class PoolReconciler:
     """Reconciles the actors of a coordinator's worker pools with their runs.
@@ -67,8 +71,7 @@ class PoolReconciler:
         self._launch_attempts_by_pool = {
             key: launches
             for key, launches in self._launch_attempts_by_pool.items()
-            if key in pools
-            and (pools[key]["generation"] or (launches.latest_launch and not launches.latest_launch.done()))
+            if key in pools and (pools[key]["generation"] or launches.is_in_progress)
         }
         active = {
             key: pool for key, pool in pools.items() if key != DISPATCHER and (pool["generation"] or pool["waiting"])
@@ -85,19 +88,23 @@ class PoolReconciler:
                 self._coordinator.close_pool(key, pool["generation"], CLIENT_LAUNCH_GRACE_SECONDS)
 
     def _launch(self, key: str, *, has_actors: bool) -> None:
+        """Start creating the missing workers of a pool, unless it is too early for another attempt.
+
+        After `MAX_ATTEMPTS` that left the pool without any actor, fail its waiting runs instead.
+        """
         launches = self._launch_attempts_by_pool.setdefault(key, LaunchAttempts())
-        if time.monotonic() < launches.backoff.retry_at or (
-            launches.latest_launch and not launches.latest_launch.done()
-        ):
+        if time.monotonic() < launches.backoff.retry_at or launches.is_in_progress:
             return
-        if launches.latest_launch and (error := launches.latest_launch.exception()):
-            log.warning("cannot create workflow workers for %r: %s", self._group, type(error).__name__)
+        if launches.latest_launch is not None:
+            error = launches.latest_launch.exception()
+            if error is not None:
+                log.warning("cannot create workflow workers for %r: %s", self._group, type(error).__name__)
         environment = find_environment(self._group, key)
         if launches.backoff.attempts >= MAX_ATTEMPTS and not has_actors:
-            reason = NO_WORKERS_MESSAGE.format(
-                ENVIRONMENT_LOST_REASON if environment is None else ENVIRONMENT_BROKEN_REASON
-            )
-            if self._coordinator.fail_pool(key, pack_error(FlowStopped(reason)), reason):
+            cause = ENVIRONMENT_LOST_REASON if environment is None else ENVIRONMENT_BROKEN_REASON
+            reason = NO_WORKERS_MESSAGE.format(cause)
+            failed_runs = self._coordinator.fail_pool(key, pack_error(FlowStopped(reason)), reason)
+            if failed_runs:
                 del self._launch_attempts_by_pool[key]
                 return
         generation = self._coordinator.open_pool(key, time.time())

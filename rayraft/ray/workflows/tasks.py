@@ -193,20 +193,25 @@ def _attempt(timeout: float | None, function: Any, args: Any, kwargs: Any, this:
 
 
 def _attempt_async(function: Any, args: Any, kwargs: Any, this: ThisStep) -> Outcome:
-    running: list[asyncio.Task[Any] | None] = []
+    """Attempt an async step on another thread, while this one waits and releases the task's CPUs to nested steps.
+
+    A timeout or a cancellation interrupts only this thread, which therefore cancels the step and awaits its cleanup.
+    """
+    step_task: asyncio.Task[Any] | None = None  # set once the step has begun
 
     async def call() -> Any:
-        running.append(asyncio.current_task())
+        nonlocal step_task
+        step_task = asyncio.current_task()
         return await function(*args, **kwargs)
 
     done = run_in_thread(partial(attempt_in_this_thread, call, (), {}, this))
     try:
         wait_releasing_cpus(done.wait_done, threading.TIMEOUT_MAX)
     except BaseException:  # a timeout, or the task was canceled
-        for task in filter(None, running):
+        if step_task is not None:
             with suppress(RuntimeError):  # its loop is closed
-                task.get_loop().call_soon_threadsafe(task.cancel)
-        done.wait_done(threading.TIMEOUT_MAX if running else 0.0)
+                step_task.get_loop().call_soon_threadsafe(step_task.cancel)
+            done.wait_done(threading.TIMEOUT_MAX)
         raise
     outcome: Outcome = done.result()
     return outcome

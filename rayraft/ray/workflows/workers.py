@@ -206,13 +206,17 @@ class PoolWorker(FlowWorker):
 
     def _close(self, coordinator: Handle) -> bool:
         """Close the pool if it is idle, and return whether it is closed."""
-        pool = coordinator.worker_pools().get(self._pool, {})
-        if pool.get("generation") != self._generation:
+        pool = coordinator.worker_pools().get(self._pool)
+        if pool is None or pool["generation"] != self._generation:  # this worker's pool is closed already
             return True
-        if pool["working"]:
+        if pool["working"] > 0:
             return False
-        is_replaceable = pool["runs"] and self._hand_over(coordinator)
-        return bool(coordinator.close_pool(self._pool, self._generation, self._idle_s, not is_replaceable))
+        was_handed_over = False
+        if pool["runs"] > 0:
+            was_handed_over = self._hand_over(coordinator)
+        # Unless the dispatcher can recreate this worker, the pool must stay open for as long as it has any run.
+        only_if_empty = not was_handed_over
+        return bool(coordinator.close_pool(self._pool, self._generation, self._idle_s, only_if_empty))
 
     def _hand_over(self, coordinator: Handle) -> bool:
         """Save this worker's runtime environment so that the dispatcher actor can recreate the worker later.

@@ -170,9 +170,9 @@ class ChildResult(RecordedResult):
         """Return the future for a run. All waits share one history entry until the workflow has read the outcome."""
         if not scope.run.history.rules.shares_child_waits:
             return cls(scope, flow)
-        if (
-            result := scope.run.branches.current(scope, flow.name.encode).child_results.get(id(flow.reference))
-        ) is None:
+        branch = scope.run.branches.current(scope, first_call=flow.name.encode)
+        result = branch.child_results.get(id(flow.reference))
+        if result is None:
             result = cls(scope, flow)
             result._history_slot.branch.child_results[id(flow.reference)] = result
         return result

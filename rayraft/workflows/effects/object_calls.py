@@ -183,19 +183,29 @@ class CallResult(RecordedResult):
         return self
 
     def _send_now(self) -> None:
-        """Send the call from this thread, and record its outcome in the background once the reply arrives."""
+        """Send the call from this thread, unless the run has stopped."""
         if self.run.stop_exception is not None:
             return
+        reply = self._send_call()
+        self._record_in_background(reply)
+
+    def _send_call(self) -> Waitable:
+        """Send the call, and return the future of its reply."""
         try:
             method = self._call.target
             key = self._key_or_raise()
             if key is not None:
                 method = method._with_key(key.key)
                 self.run.command_keys.store_nonce_soon()
-            reply = method.remote(*self._call.args, **self._call.kwargs)
+            reply: Waitable = method.remote(*self._call.args, **self._call.kwargs)
         except Exception as error:  # a failure to send is recorded like any other outcome
-            reply = WaitableFuture()
-            reply.resolve(error)
+            failure = WaitableFuture()
+            failure.resolve(error)
+            return failure
+        return reply
+
+    def _record_in_background(self, reply: Waitable) -> None:
+        """Record the outcome of a sent call once its reply arrives."""
 
         def receive() -> WaitGenerator[Any]:
             return (yield reply)

@@ -163,11 +163,12 @@ class InlineStepCall:
         return outcome
 
     def _replay(self, entry: HistoryEntry, data: bytes) -> Any:
+        """Repeat the changes that a recorded step made to its arguments, and return its result or error."""
         run = self._run
+        tracker = self._mutation_tracker or ArgumentMutationTracker.without_arguments()
+        was_concurrent = bool(entry.flags & FLAG_CONCURRENT_MUTATIONS)
         try:
-            value = (self._mutation_tracker or ArgumentMutationTracker([], [], set(), snapshots=False)).replay(
-                run.classes, data, concurrent=bool(entry.flags & FLAG_CONCURRENT_MUTATIONS)
-            )
+            value = tracker.replay(run.classes, data, concurrent=was_concurrent)
         except UnreplayableMutation as error:
             raise run.halt(
                 f"{entry.call} changed its arguments, and the run {run.name!r} cannot replay that: {error}. Have the "

@@ -71,6 +71,11 @@ class ArgumentMutationTracker:
             pending, self._callback_captures = self._callback_captures, []
             self._walk(pending, is_hashed=False)
 
+    @classmethod
+    def without_arguments(cls) -> ArgumentMutationTracker:
+        """Return the tracker of a step that has no mutable inputs."""
+        return cls(covered=[], others=[], outer_cells=set(), snapshots=False)
+
     def _walk(self, pending: list[tuple[int, Any, Any]], *, is_hashed: bool) -> None:
         for parent, place, value in pending:  # the list grows during iteration
             if type(value) in PLAIN_TYPES or id(value) in self._workflow_closure_cells:

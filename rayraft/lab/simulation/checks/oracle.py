@@ -69,6 +69,10 @@ class RecordedRequest:
             if type(result) is not Raised  # it was rejected, or skipped by an operator
         ]
 
+    def unanswered_operations(self) -> list[Operation]:
+        """Return the calls without a result or an end, so that each may take effect at any time after it began."""
+        return [Operation(self.client, *call, None, self.invoked) for call in self.calls]
+
 
 class ClientHistory:
     """Records the requests of all simulated clients.
@@ -126,18 +130,25 @@ class ClientHistory:
         return report
 
     def _surviving_operations(self, groups: Sequence[World]) -> list[Operation]:
+        """Return the operations that the final state of each shard must explain. Raise if a durable one is lost.
+
+        A restore or a takeover may drop the end of an earlier launch's log, and with it the requests that depend on it.
+        """
         launches = dict.fromkeys(request.world for request in self._requests)
-        inherited = {world: world.history.common_length(groups[world.plan.shard].history) for world in launches}
+        last_inherited_index = {}  # how much of each launch's log the final launch of its shard has
+        for launch in launches:
+            final = groups[launch.plan.shard]
+            last_inherited_index[launch] = launch.history.common_length(final.history)
         operations = []
         for request in self._requests:
             final = groups[request.world.plan.shard]
-            if request.index <= inherited[request.world]:
+            if request.index <= last_inherited_index[request.world]:
                 operations += request.operations()
             elif request.is_durable:
                 message = f"request {request.key} of client {request.client}, at index {request.index}, is lost"
                 raise final.fail("acknowledged writes", message)
             elif request.key in final.invariants.model.first_reply:  # a later launch has found it on a disk
-                operations += [Operation(request.client, *call, None, request.invoked) for call in request.calls]
+                operations += request.unanswered_operations()
         return operations
 
     def _final_reads(self, groups: Sequence[World]) -> list[Operation]:

@@ -29,6 +29,7 @@ _HOOKS: Final = ("__getstate__", "__setstate__", "__reduce__", "__reduce_ex__")
 _PLACEHOLDERS: Final = (None, 0, -1, inf, -inf, "", b"")  # ``__getstate__`` may save these in place of a value
 # Pickle saves these by name or not at all, and they lead to the rest of the process.
 _CODE: Final = (CACHED_FUNCTION, ModuleType, FrameType)
+_NOT_HELPERS: Final = (*ATOMS, *_UNRELATED_TO_ROWS, *_CODE, DiskDict)  # the search for helpers stops at these
 
 
 class Derivations(NamedTuple):
@@ -54,14 +55,21 @@ def scan_triggers(cls: type) -> ReloadTriggers:
 
 
 def find_derivations(obj: Any, triggers: ReloadTriggers | None = None) -> Derivations:
-    """Inspect an object. Without ``triggers``, as in a query or an entry of an earlier release, scan its class."""
-    cls, rows = type(obj), containers_of(obj)
+    """Find the attributes and the helper classes of an object that may hold values computed from its rows.
+
+    Without ``triggers``, as in a query or an entry of an earlier release, scan its class.
+    """
+    cls = type(obj)
     values = {name: each for name, each in other_attributes(obj).items() if not isinstance(each, _UNRELATED_TO_ROWS)}
-    boundary, ends = {id(obj), *map(id, rows.values())}, (*ATOMS, *_UNRELATED_TO_ROWS, *_CODE, DiskDict)
-    attributes, classes, references = set[str](), [cls], 0
+    # A helper may refer back to the object or to its rows, which are not part of the helper.
+    boundary = {id(obj), *map(id, containers_of(obj).values())}
+    attributes: set[str] = set()
+    classes = [cls]
+    references = 0
     for name, value in values.items():
-        helpers, count = types_in(value, boundary, ends)
-        classes, references = classes + helpers, references + count
+        helpers, followed = types_in(value, boundary, _NOT_HELPERS)
+        classes += helpers
+        references += followed
         if any(map(_has_hooks, helpers)):
             attributes.add(name)
     if _has_hooks(cls):

@@ -213,16 +213,26 @@ def _controlled_by(branch: dis.Instruction, following: list[_Statement]) -> list
     """Return the statements that may run or not, depending on ``branch``."""
     if not branch.opname.startswith(_BRANCHES):
         return []
-    end, steps = branch.argval, [step for each in following for step in each.steps]
+    steps = [step for statement in following for step in statement.steps]
+    end = branch.argval  # the offset at which the branch's two paths meet again
     for step in steps:
         if step.offset >= end:
             break
-        if step.opname.startswith(_EXITS):
+        if step.opname.startswith(_EXITS):  # one path leaves the function, so all the rest depends on the branch
             return following
         if "JUMP" in step.opname:  # over an ``else`` block, or the rest of a loop's body
-            alike = (each.offset for each in steps if (each.opname, each.argval) == (step.opname, step.argval))
-            end = max(end, step.argval, *alike)
+            end = max(end, _end_of_jump(step, steps))
     return [each for each in following if each.steps[-1].offset < end or _is_entered(each, end)]
+
+
+def _end_of_jump(jump: dis.Instruction, steps: list[dis.Instruction]) -> int:
+    """Return the offset up to which a jump skips code.
+
+    A ``continue`` jumps backward, and skips everything up to the last such jump, which ends the loop's body.
+    """
+    target: int = jump.argval
+    same_jumps = [step.offset for step in steps if step.opname == jump.opname and step.argval == target]
+    return max(target, *same_jumps)
 
 
 def _is_entered(statement: _Statement, end: int) -> bool:
