@@ -15,7 +15,6 @@ from typing import Any, NamedTuple
 
 import rayraft
 from rayraft.client.trace import SPAN_LABELS, STEPS
-from rayraft.util.parameters import SYNONYMS
 
 HEAD = """# Python API reference
 
@@ -25,8 +24,6 @@ Most programs need only these names from the `rayraft` package:
 """
 CONVENTIONS = """## Conventions
 
-- **Timeouts.** `timeout` and `timeout_s` are interchangeable: wherever one is shown, the other works too. The same
-  goes for `start_timeout` and `start_timeout_s`.
 - **Durations** are in seconds unless their name says otherwise, and also accept a `datetime.timedelta`.
   NaN is rejected.
 - **Awaitable** methods block when called directly. In a coroutine, use `await obj.method.remote(...)`.
@@ -244,8 +241,8 @@ def _fields(definition: Definition) -> Iterator[tuple[str, str]]:
 def _function(path: str, definition: Definition) -> Iterator[str]:
     node, (owner, _, name) = copy.deepcopy(definition.node), path.rpartition(".")
     text = _prose(ast.get_docstring(node))
-    for synonym in _drop_synonyms(node.args):
-        text = re.sub(rf"\n- `{synonym}`: .*(\n  .*)*", "", text)
+    if node.args.kwarg and node.args.kwarg.arg.startswith("_"):
+        node.args.kwarg = None
     returns = ast.unparse(node.returns) if node.returns else ""
     if returns == "Self":
         node.returns = ast.Name(owner)
@@ -256,17 +253,6 @@ def _function(path: str, definition: Definition) -> Iterator[str]:
     else:
         yield _signature(name, Definition(node, definition.module))
     yield "*Awaitable.* " * returns.startswith("WaitGenerator[") + text
-
-
-def _drop_synonyms(arguments: ast.arguments) -> list[str]:
-    """Remove the keyword-only parameters that are the second name of an option, and return their names."""
-    names = [each.arg for each in (*arguments.args, *arguments.kwonlyargs)]
-    dropped = [max(pair, key=names.index) for pair in SYNONYMS if {*pair} <= {*names}]
-    kept = [
-        pair for pair in zip(arguments.kwonlyargs, arguments.kw_defaults, strict=True) if pair[0].arg not in dropped
-    ]
-    arguments.kwonlyargs, arguments.kw_defaults = [each for each, _ in kept], [default for _, default in kept]
-    return dropped
 
 
 def _signature(name: str, definition: Definition) -> str:

@@ -15,12 +15,13 @@ from pathlib import Path
 import pytest
 
 PACKAGE = Path(__file__).parents[1] / "rayraft"
-ALWAYS = {"errors", "util", "versions"}
+ALWAYS = {"errors", "formats", "util", "versions"}
 MAY_IMPORT = {
     "errors": set[str](),
     "util": set[str](),
     "versions": set[str](),
     "legacy": set[str](),
+    "formats": set[str](),
     "raft": set[str](),
     "links": set[str](),
     "storage": {"raft"},

@@ -61,7 +61,7 @@ def backup(
     """
     target = url_or_path(file)
     with ray_session(address, local=False):
-        taken = find_object(name).backup(file, timeout_s=timeout)
+        taken = find_object(name).backup(file, timeout=timeout)
     if isinstance(taken, BackupHeader):
         headers = {str(target): taken}
     else:

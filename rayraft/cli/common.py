@@ -44,15 +44,6 @@ HELP_PANEL_TESTING: Final = "Test rayraft itself"
 
 EXIT_CODES_HELP: Final = "0 on success, 1 on failure, 2 on a usage error."
 
-# Options that are not named after their parameter in the command's function.
-OPTION_NAME_BY_PARAMETER: Final = {
-    "although_answered": "--allow-acknowledged",
-    "in_parts": "--chunked",
-    "without_absent": "--ignore-unreachable",
-}
-# Accepted for compatibility, but not shown in --help.
-LEGACY_OPTIONS: Final = {"--although-answered", "--in-parts", "--spread", "--story", "--without-absent"}
-
 app = typer.Typer(
     name="rayraft",
     no_args_is_help=True,
@@ -64,26 +55,12 @@ stderr_console = Console(stderr=True, highlight=False, soft_wrap=True)
 stdout_console = Console(highlight=False, soft_wrap=True)
 
 
-class CommandWithAliases(TyperCommand):
-    """A command whose help omits `LEGACY_OPTIONS`. Both spellings side by side would not fit in 80 columns."""
-
-    def format_help(self, ctx: Any, formatter: Any) -> None:
-        spellings = [parameter.opts for parameter in self.params]
-        for parameter in self.params:
-            parameter.opts = [name for name in parameter.opts if name not in LEGACY_OPTIONS]
-        try:
-            super().format_help(ctx, formatter)
-        finally:
-            for parameter, names in zip(self.params, spellings, strict=True):
-                parameter.opts = names
-
-
 def command(
     panel: str | None,
     name: str | None = None,
     exit_codes: str = EXIT_CODES_HELP,
     group: typer.Typer = app,
-    cls: type[TyperCommand] = CommandWithAliases,
+    cls: type[TyperCommand] = TyperCommand,
 ) -> Callable[[Function], Function]:
     """Register a function as a command listed under ``panel`` in --help. Its docstring is the help text.
 
@@ -283,7 +260,7 @@ def _format_error_for_cli(message: str, options: Collection[str]) -> str:
     """Collapse a message to one line, rewriting arguments as options: ``allow_downtime=True`` to --allow-downtime."""
 
     def option_name(parameter: str) -> str:
-        return OPTION_NAME_BY_PARAMETER.get(parameter, f"--{parameter.replace('_', '-')}")
+        return f"--{parameter.replace('_', '-')}"
 
     def option(match: re.Match[str]) -> str:
         name = option_name("token_file" if match[1] == "token" else match[1].removesuffix("_s"))

@@ -48,10 +48,10 @@ def connected(
 ) -> Iterator[Handle]:
     """Yield a handle to the object. Ray is imported only for a plain name."""
     if uses_gateway(name, address, token_file, ca_file):
-        with connect(name, timeout_s=timeout, token_file=token_file, ca_file=ca_file) as handle:
+        with connect(name, timeout=timeout, token_file=token_file, ca_file=ca_file) as handle:
             yield handle
     else:
         from rayraft.ray.session import ray_session
 
         with ray_session(address, local=False):
-            yield connect(name, timeout_s=timeout)
+            yield connect(name, timeout=timeout)

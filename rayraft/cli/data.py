@@ -250,11 +250,10 @@ def call(
     keywords: Annotated[
         list[str] | None, typer.Option("--kwarg", "-k", metavar="NAME=ARG", help="A keyword argument. Repeatable.")
     ] = None,
-    in_parts: Annotated[
+    chunked: Annotated[
         bool,
         flag(
             "--chunked",
-            "--in-parts",
             help="Split a command whose keys span shards into one call per shard. The command is then not atomic.",
         ),
     ] = False,
@@ -276,7 +275,7 @@ def call(
             raise BadConfiguration(
                 f"{handle.name!r} has no method {method!r}: use one of {', '.join(_method_names(handle))}"
             )
-        if in_parts and isinstance(handle, ShardedHandle):
+        if chunked and isinstance(handle, ShardedHandle):
             handle = handle.options(chunked=True)
         result = _invoke_method(handle, method, *args, **kwargs)
     if as_json:

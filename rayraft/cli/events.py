@@ -80,7 +80,7 @@ def events(
 def failed_run_events(name: str) -> list[MergedEvent]:
     """Return an event for each failed workflow run, or an empty list if there are none or the group is down."""
     try:
-        with connect(name, timeout_s=CONNECT_TIMEOUT_SECONDS) as handle:
+        with connect(name, timeout=CONNECT_TIMEOUT_SECONDS) as handle:
             failed_runs = dict(Flows(handle).list(state=FAILED)) if supports_query(handle, "runs") else {}
     except RayraftError:
         return []

@@ -79,7 +79,7 @@ def scale(
             for group in groups:
                 before = node_homes(group)
                 with progress_line(_shard_prefix(group)) as progress:
-                    configuration = group.scale(nodes, timeout_s=timeout, on_progress=progress)
+                    configuration = group.scale(nodes, timeout=timeout, on_progress=progress)
                 scaled.add(group._display_name)
                 vacated |= _print_members(group, configuration, before)
                 if problem := _describe_down_voters(group, configuration, VOTER_RETURN_SECONDS):
@@ -119,7 +119,7 @@ def replace(
         old = _parse_member(group, node, before)
         with progress_line() as progress:
             progress(f"starting a replacement for node {old}")
-            new = group.replace_node(old, machine=machine, directory=directory, timeout_s=timeout)
+            new = group.replace_node(old, machine=machine, directory=directory, timeout=timeout)
         typer.echo(f"replaced node {old} with node {list_nodes([new], node_homes(group))}")
         _print_outcome(group, before)
 
@@ -136,7 +136,7 @@ def remove(
     with ray_session(address, local=False):
         group = _find_single_group(name)
         before = node_homes(group)
-        group.remove_node(_parse_member(group, node, before), timeout_s=timeout)
+        group.remove_node(_parse_member(group, node, before), timeout=timeout)
         _print_outcome(group, before)
 
 

@@ -64,7 +64,7 @@ def restart(
     with ray_session(address, local=False, runtime_env=environment), progress_line() as progress:
         find_object(name).restart_nodes(
             allow_downtime=allow_downtime,
-            timeout_s=timeout,
+            timeout=timeout,
             on_progress=progress,
             runtime_env=None if environment is None else {},
         )
@@ -96,11 +96,10 @@ def upgrade(
             help="The new class, such as shop.state:Shop. The current directory is searched too.",
         ),
     ],
-    without_absent: Annotated[
+    ignore_unreachable: Annotated[
         bool,
         flag(
             "--ignore-unreachable",
-            "--without-absent",
             help="Proceed even if some nodes are unreachable. They may be unable to load the class.",
         ),
     ] = False,
@@ -114,7 +113,7 @@ def upgrade(
     """
     with ray_session(address, local=False):
         cls = find_class(machine)
-        version = find_object(name).upgrade(cls, without_absent=without_absent)
+        version = find_object(name).upgrade(cls, ignore_unreachable=ignore_unreachable)
     typer.echo(f"{name} now runs {cls.__name__} (class version {version})")
 
 

@@ -64,20 +64,18 @@ def _stuck_group(name: str) -> Cluster:
 @command(HELP_PANEL_REPAIR)
 def skip(
     name: GroupNameArgument,
-    without_absent: Annotated[
+    ignore_unreachable: Annotated[
         bool,
         flag(
             "--ignore-unreachable",
-            "--without-absent",
             help="Skip the command even if some nodes are unreachable. If one of them has applied it, its effect is "
             "undone.",
         ),
     ] = False,
-    although_answered: Annotated[
+    allow_acknowledged: Annotated[
         bool,
         flag(
             "--allow-acknowledged",
-            "--although-answered",
             help="Skip the command even if a node has applied it before, so it may have been acknowledged to its "
             "caller.",
         ),
@@ -103,7 +101,7 @@ def skip(
             typer.echo(f"{stuck.command if stuck else 'That command'} will be skipped permanently on every node.")
             if not typer.confirm("Skip it?"):
                 raise typer.Exit(1)
-        stuck = skip_command(cluster, without_absent=without_absent, although_answered=although_answered)
+        stuck = skip_command(cluster, ignore_unreachable=ignore_unreachable, allow_acknowledged=allow_acknowledged)
     typer.echo(f"{name} skipped {stuck.command} and is available again")
 
 

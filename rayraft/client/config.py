@@ -15,7 +15,7 @@ _DURATION_FIELDS = ("attempt_timeout", "hedge_after", "backoff", "max_backoff", 
 
 def check_timeout(timeout_s: object) -> None:
     """Raise BadConfiguration unless ``timeout_s`` is a positive number."""
-    POSITIVE.check("timeout_s", timeout_s)
+    POSITIVE.check("timeout", timeout_s)
 
 
 @dataclass(frozen=True, slots=True)

@@ -137,7 +137,7 @@ class Handle:
     def options(
         self,
         *,
-        timeout_s: Duration | None = None,
+        timeout: Duration | None = None,
         read: str | None = None,
         max_staleness_s: Duration | None = None,
         fence: Any = None,
@@ -145,8 +145,6 @@ class Handle:
         durability: str | None = None,
         chunked: bool | None = None,
         idempotency_key: str | bytes | int | UUID | None = None,
-        in_parts: bool | None = None,
-        timeout: Duration | None = None,
     ) -> Self:
         """Return a handle for the same object with different settings. Omitted settings are unchanged.
 
@@ -168,7 +166,7 @@ class Handle:
           not ordered across levels, and a ``"quorum"`` query does not wait for ``"archive"`` commands.
 
         Args:
-            timeout_s: The timeout for each call, in seconds.
+            timeout: The timeout for each call, in seconds.
             read: One of the modes above.
             max_staleness_s: The maximum age of the state, in seconds. Implies ``"stale"`` if ``read`` is omitted.
                 The limit excludes the call's duration.
@@ -183,15 +181,13 @@ class Handle:
             idempotency_key: Identifies one command or batch, so that it is safe to send again from any process. If the
                 group has seen the key, it returns the first outcome, or raises BadCall if that was another call. A
                 group remembers the last 100,000 keys. Queries ignore the key. In a Ray task, use `rayraft.task_key`.
-            in_parts: An older name for ``chunked``.
-            timeout: Another name for ``timeout_s``.
 
         Raises:
             BadConfiguration: A value is invalid, or ``read`` conflicts with ``max_staleness_s`` or ``durability``, or
                 ``idempotency_key`` is combined with ``chunked``.
         """
-        timeout_s = self._timeout_s if timeout_s is None else to_seconds(timeout_s)
-        check_timeout(timeout_s)
+        timeout = self._timeout_s if timeout is None else to_seconds(timeout)
+        check_timeout(timeout)
 
         if read is None and max_staleness_s is not None:
             read = "stale"
@@ -210,7 +206,7 @@ class Handle:
             chunked = self._chunked
         key = self._key if idempotency_key is None else IdempotencyKey.of(idempotency_key)
         check_not_chunked(key, chunked)
-        return type(self)(access, self._group, timeout_s, reads, fence, on_trace, chunked, key)
+        return type(self)(access, self._group, timeout, reads, fence, on_trace, chunked, key)
 
     def _shards(self) -> list[Handle]:
         """Return a handle for each group that stores a part of the object."""
@@ -624,7 +620,7 @@ class Method:
         call = f"handle.{self._name}"
         raise AttributeError(
             f"{self._name} is a method and has no attribute {name!r}: use {call}(...) to call it, {call}.remote(...) "
-            f"to call it without waiting, or handle.options(timeout_s=...).{self._name}(...) to set its timeout"
+            f"to call it without waiting, or handle.options(timeout=...).{self._name}(...) to set its timeout"
         )
 
     def __repr__(self) -> str:

@@ -15,7 +15,7 @@ from rayraft.errors import BadCall
 
 CACHE_OPCODE = 0  # the opcode of the inline cache entries after an instruction, since Python 3.11
 GET_AWAITABLE = dis.opmap["GET_AWAITABLE"]
-WAIT_HINT = "use result.result(timeout_s=...) to wait for the value, or `await result` in a coroutine"
+WAIT_HINT = "use result.result(timeout=...) to wait for the value, or `await result` in a coroutine"
 WAIT_FOR_MANY_HINT = (
     "use rayraft.get(results) or rayraft.wait_ready(results) to wait for several, or `await asyncio.gather(*results)`"
 )

@@ -34,7 +34,7 @@ from rayraft.errors import BadCall, CommandTimeout
 from rayraft.machine.calls import Raised, decode_results, unwrap_result, warn_once
 from rayraft.machine.idempotency import LATE_RETRY_WARNING
 from rayraft.machine.pickling.arguments import PLAIN_TYPES
-from rayraft.util.parameters import ANY_DURATION, Duration, merge_synonyms
+from rayraft.util.parameters import ANY_DURATION, Duration, normalize_arguments
 from rayraft.util.per_process import current_process
 
 if TYPE_CHECKING:
@@ -551,13 +551,12 @@ class Result(DeclaredResult[Value], metaclass=UsageHintMeta):
         """Whether the call has failed without a reply."""
         return self._packet.error is not None or self._position in self._packet.aborted
 
-    def result(self, timeout_s: Duration | None = None, *, timeout: Duration | None = None) -> Value:
+    def result(self, timeout: Duration | None = None, **_old_names: Any) -> Value:
         """Wait for the call to complete and return the method's return value, or raise its exception.
 
         Args:
-            timeout_s: How many seconds to wait. Defaults to the handle's timeout. If a shorter wait times out, the call
+            timeout: How many seconds to wait. Defaults to the handle's timeout. If a shorter wait times out, the call
                 continues and you can call `result` again.
-            timeout: Another name for ``timeout_s``.
 
         Raises:
             CommandTimeout: No reply arrived in time. If its ``outcome_known`` is False, a command may still take
@@ -568,22 +567,22 @@ class Result(DeclaredResult[Value], metaclass=UsageHintMeta):
             ClientClosed: This process closed the handle, or shut down the group or Ray, before the reply arrived.
             BadCall: The call belongs to a batch whose ``with`` block is still open, or ended with an exception.
         """
-        if timeout is not None:  # `normalize_arguments` would slow down every call
-            timeout_s = merge_synonyms("timeout_s", timeout_s, "timeout", timeout)
+        if _old_names:  # decorating this method would slow down every call
+            return _result_with_old_names(self, timeout, **_old_names)  # type: ignore[no-any-return]
         packet = self._packet
         if not packet.done:
             if packet.collecting:
                 packet.check_sent()
-            timeout_s = self._call_timeout_s if timeout_s is None else ANY_DURATION.check("timeout", timeout_s)
+            timeout = self._call_timeout_s if timeout is None else ANY_DURATION.check("timeout", timeout)
             try:
-                arrived = packet.wait(timeout_s, self._position)
+                arrived = packet.wait(timeout, self._position)
             except BaseException:  # Ctrl-C: the caller has given up on this call
                 packet.mark_retrieved((self._position,))
                 raise
             if not arrived:
                 # After a wait shorter than the call's own timeout, the call continues.
-                expired_positions = (self._position,) if timeout_s >= self._call_timeout_s else ()
-                packet.time_out(expired_positions, timeout_s)
+                expired_positions = (self._position,) if timeout >= self._call_timeout_s else ()
+                packet.time_out(expired_positions, timeout)
         return packet.outcome(self._position)  # type: ignore[no-any-return]
 
     def __await__(self) -> Generator[Any, None, Value]:
@@ -650,3 +649,8 @@ def unlogged(result: Result[Value]) -> Result[Value]:
 def is_retrieved(result: Result) -> bool:
     retrieved = result._packet._retrieved
     return retrieved is not None and result._position in retrieved
+
+
+@normalize_arguments
+def _result_with_old_names(result: Result, timeout: Duration | None) -> Any:
+    return result.result(timeout)

@@ -29,24 +29,22 @@ if TYPE_CHECKING:
 def connect(
     name: str,
     *,
-    timeout_s: Duration = ...,
+    timeout: Duration = ...,
     config: ClientConfig | None = ...,
     token: str | None = ...,
     token_file: str | PathLike[str] | None = ...,
     ca_file: str | PathLike[str] | None = ...,
-    timeout: Duration = ...,
 ) -> typed_handles.Handle: ...
 @overload
 def connect(
     name: str,
     machine: ClassOf[Instance],
     *,
-    timeout_s: Duration = ...,
+    timeout: Duration = ...,
     config: ClientConfig | None = ...,
     token: str | None = ...,
     token_file: str | PathLike[str] | None = ...,
     ca_file: str | PathLike[str] | None = ...,
-    timeout: Duration = ...,
 ) -> Instance: ...
 @pickled_as("rayraft.ray.connecting")
 @normalize_arguments
@@ -54,12 +52,11 @@ def connect(
     name: str,
     machine: Any = None,
     *,
-    timeout_s: Duration = DEFAULT_TIMEOUT_S,
+    timeout: Duration = DEFAULT_TIMEOUT_S,
     config: ClientConfig | None = None,
     token: str | None = None,
     token_file: str | PathLike[str] | None = None,
     ca_file: str | PathLike[str] | None = None,
-    timeout: Duration = DEFAULT_TIMEOUT_S,
 ) -> Any:
     """Return a handle to a running object.
 
@@ -72,28 +69,27 @@ def connect(
     Args:
         name: The name passed to `rayraft.start`, or a URL.
         machine: The object's class, used to type the handle. It is not sent to the group.
-        timeout_s: The timeout for calls on the handle, in seconds.
+        timeout: The timeout for calls on the handle, in seconds.
         config: See `ClientConfig`.
         token: For a URL, one of the gateway's tokens. Defaults to RAYRAFT_TOKEN.
         token_file: In place of ``token``, a file with one token per line. It is read for every new connection, so
             tokens rotate without a restart. A pickled handle includes its path.
         ca_file: For a URL, the PEM file of the authority that signed the gateway's certificate. Defaults to
             RAYRAFT_CA_FILE, or else to the system's authorities. A fingerprint in the URL takes its place.
-        timeout: Another name for ``timeout_s``.
 
     Raises NoSuchGroup, NoQuorum if no node responds, or BadConfiguration if the group has no command in common
     with ``machine``. With a URL, it also raises GatewayError and AccessDenied.
     """
-    timeout_s = to_seconds(timeout_s)
+    timeout = to_seconds(timeout)
     cls = None if machine is None else unwrap_user_class(machine)
     if is_url(name):
         from rayraft.connecting.remote import connect_to_url
         from rayraft.gateway.tokens import Credentials
 
-        check_timeout(timeout_s)
+        check_timeout(timeout)
         address, name = parse_url(name)
         credentials = Credentials.of(token, ca_file, token_file)
-        return check_handle_class(cls, connect_to_url(address, name, credentials, config or ClientConfig(), timeout_s))
+        return check_handle_class(cls, connect_to_url(address, name, credentials, config or ClientConfig(), timeout))
     if token is not None or token_file is not None or ca_file is not None:
         raise BadConfiguration(
             f"token, token_file and ca_file apply to a gateway's URL, but {name!r} is a name. Use "
@@ -103,4 +99,4 @@ def connect(
     import_ray()
     from rayraft.ray.sharding.cluster import connect_by_name
 
-    return check_handle_class(cls, connect_by_name(name, config, timeout_s))
+    return check_handle_class(cls, connect_by_name(name, config, timeout))

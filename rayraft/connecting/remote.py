@@ -245,11 +245,11 @@ class RemoteCluster:
         return f"<rayraft cluster of {self.name!r} behind {self._address}>"
 
     @normalize_arguments
-    def status(self, timeout_s: Duration = 5.0, *, timeout: Duration = 5.0) -> dict[int, Any]:
+    def status(self, timeout: Duration = 5.0) -> dict[int, Any]:
         """Return the same as `Cluster.status`, or for a sharded object, as `ShardedCluster.status`."""
-        timeout_s = to_seconds(timeout_s)
-        request = GetStatus(self._target, timeout_s)
-        data = _connection_for(self._address).request(request, bytes, timeout_s + DEFAULT_TIMEOUT_S)
+        timeout = to_seconds(timeout)
+        request = GetStatus(self._target, timeout)
+        data = _connection_for(self._address).request(request, bytes, timeout + DEFAULT_TIMEOUT_S)
         return StatusDict(pickle.loads(data), self.name)
 
     def __getattr__(self, name: str) -> NoReturn:

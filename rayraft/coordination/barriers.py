@@ -37,7 +37,7 @@ class Barrier(Primitive):
     @recorded(may_wait=lambda self: True)
     @sync_and_async
     @normalize_arguments
-    def wait(self, timeout: Duration | None = None, *, timeout_s: Duration | None = None) -> WaitGenerator[int]:
+    def wait(self, timeout: Duration | None = None) -> WaitGenerator[int]:
         """Wait until all parties have arrived. Return a unique rank from 0 to ``parties - 1``.
 
         Raise `threading.BrokenBarrierError` if they do not arrive within ``timeout`` seconds, or if one of them exits.
@@ -89,7 +89,7 @@ class Latch(Primitive):
     @recorded(query=True, may_wait=lambda self: True)
     @sync_and_async
     @normalize_arguments
-    def wait(self, timeout: Duration | None = None, *, timeout_s: Duration | None = None) -> WaitGenerator[bool]:
+    def wait(self, timeout: Duration | None = None) -> WaitGenerator[bool]:
         """Wait until the count reaches 0. Return False if that takes longer than ``timeout`` seconds."""
         response = yield from request(self._coordinator, "pass_by", self._place, check_timeout(timeout), self._count)
         return response is not None

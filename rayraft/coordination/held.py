@@ -75,7 +75,7 @@ class OwnershipLostEvent(threading.Event):
         return self._holding.is_lost or (self._holding._grant is None and super().is_set())
 
     @normalize_arguments
-    def wait(self, timeout: Duration | None = None, *, timeout_s: Duration | None = None) -> bool:
+    def wait(self, timeout: Duration | None = None) -> bool:
         grant = self._holding._grant
         wait = partial(self._wait, timeout)
         return wait() if grant is None else grant.observe_wait(wait)

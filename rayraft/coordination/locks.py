@@ -220,9 +220,7 @@ class Lock(_LockBase):
 
     @sync_and_async
     @normalize_arguments
-    def acquire(
-        self, blocking: bool = True, timeout: Duration | None = None, *, timeout_s: Duration | None = None
-    ) -> WaitGenerator[Held | None]:
+    def acquire(self, blocking: bool = True, timeout: Duration | None = None) -> WaitGenerator[Held | None]:
         """Acquire the lock and return a `Held`. Return None if it is not available within ``timeout`` seconds."""
         return (yield from self._acquire(timeout if blocking else 0))
 
@@ -264,7 +262,7 @@ class Semaphore(_LockBase):
     @sync_and_async
     @normalize_arguments
     def acquire(
-        self, n: int = 1, *, blocking: bool = True, timeout: Duration | None = None, timeout_s: Duration | None = None
+        self, n: int = 1, *, blocking: bool = True, timeout: Duration | None = None
     ) -> WaitGenerator[Held | None]:
         """Acquire ``n`` permits and return them as one `Held`. Return None after ``timeout`` seconds."""
         if not isinstance(n, int) or not 1 <= n <= self._size:
@@ -316,9 +314,7 @@ class Election(_LockBase):
 
     @sync_and_async
     @normalize_arguments
-    def lead(
-        self, value: Any = None, *, timeout: Duration | None = None, timeout_s: Duration | None = None
-    ) -> WaitGenerator[Held | None]:
+    def lead(self, value: Any = None, *, timeout: Duration | None = None) -> WaitGenerator[Held | None]:
         """Wait until this process is the leader. Return None after ``timeout`` seconds or on `withdraw`.
 
         ``value``, such as an address, is published to other processes through `leader`.

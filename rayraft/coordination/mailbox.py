@@ -601,7 +601,7 @@ def request(
             yield mailbox.until_ready(limits.reply_seconds_left)
         except TimeoutError:
             raise mailbox.timeout_error(limits.reply_timeout_s) from None
-    group = coordinator if timeout_s is None else coordinator.options(timeout_s=limits.reply_seconds_left)
+    group = coordinator if timeout_s is None else coordinator.options(timeout=limits.reply_seconds_left)
     waiter = mailbox.new_waiter(name, suffix)
     try:
         sent_at = time.monotonic()
@@ -621,7 +621,7 @@ def request(
                     last_s = max(
                         last_s, timeout_of(coordinator) if limits.seconds_left is None else limits.seconds_left
                     )
-                group = coordinator.options(timeout_s=min(timeout_of(coordinator), last_s))
+                group = coordinator.options(timeout=min(timeout_of(coordinator), last_s))
                 waiter.is_settled = yield LazyCall(group.withdraw, waiter.ticket)
                 if waiter.is_settled:
                     return None

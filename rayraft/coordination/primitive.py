@@ -31,7 +31,7 @@ class Primitive:
         """Wait until this process's posted commands are applied, and return the handle to use for reads."""
         group, limits = self._coordinator, Timeouts(None, timeout_of(self._coordinator))
         if (mailbox := provider_of(group).mailbox) is not None and (yield from mailbox.flush(group)):
-            group = group.options(timeout_s=limits.reply_seconds_left)
+            group = group.options(timeout=limits.reply_seconds_left)
         return group
 
     def _summary(self) -> WaitGenerator[dict[str, Any]]:

@@ -103,7 +103,6 @@ class Queue(TaskSource[Job]):
         *,
         id: str | None = None,
         delay: Duration = 0,
-        timeout_s: Duration | None = None,
     ) -> WaitGenerator[bool]:
         """Add a job. If the queue is full, wait for space and raise `queue.Full` after ``timeout`` seconds.
 
@@ -123,7 +122,6 @@ class Queue(TaskSource[Job]):
         *,
         ids: Iterable[str] | None = None,
         delay: Duration = 0,
-        timeout_s: Duration | None = None,
     ) -> WaitGenerator[int]:
         """Add several jobs atomically and return how many are new.
 
@@ -165,9 +163,7 @@ class Queue(TaskSource[Job]):
 
     @sync_and_async
     @normalize_arguments
-    def take(
-        self, block: bool = True, timeout: Duration | None = None, *, timeout_s: Duration | None = None
-    ) -> WaitGenerator[Job]:
+    def take(self, block: bool = True, timeout: Duration | None = None) -> WaitGenerator[Job]:
         """Take the oldest job, waiting for one if necessary. Raise `queue.Empty` after ``timeout`` seconds."""
         job = yield from self._next_task(check_timeout(timeout) if block else 0)
         if job is None:
@@ -176,9 +172,7 @@ class Queue(TaskSource[Job]):
 
     @sync_and_async
     @normalize_arguments
-    def get(
-        self, block: bool = True, timeout: Duration | None = None, *, timeout_s: Duration | None = None
-    ) -> WaitGenerator[Any]:
+    def get(self, block: bool = True, timeout: Duration | None = None) -> WaitGenerator[Any]:
         """Remove the oldest job and return its value. Raise `queue.Empty` as `take` does.
 
         The job is lost if this process exits before finishing the work. Use `take` to prevent that. With

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
         def failed(self) -> bool:
             """Whether the call has failed without a reply."""
 
-        def result(self, timeout_s: Duration | None = None, *, timeout: Duration | None = None) -> Value:
+        def result(self, timeout: Duration | None = None) -> Value:
             """Wait for the call to complete and return the method's return value, or raise its exception."""
 
         def __await__(self) -> Generator[Any, None, Value]:

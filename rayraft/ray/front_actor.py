@@ -82,7 +82,7 @@ def as_actor(handle: Any, **ray_options: Any) -> ActorHandle:
             "chunked=True. Pass the handle without these options"
         )
     if timeout_of(handle) == DEFAULT_TIMEOUT_S:
-        handle = handle.options(timeout_s=math.inf)
+        handle = handle.options(timeout=math.inf)
     group = group_of(handle)
     options: dict[str, Any] = {"num_cpus": 0, "max_restarts": -1, "max_task_retries": -1}
     if concurrent := is_concurrent(group.sealed):

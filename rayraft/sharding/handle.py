@@ -44,7 +44,7 @@ from rayraft.machine.sharding.routes import Route, hash_tag, lookup_by_key_slot,
 from rayraft.machine.sharding.routing_table import SLOT_IN_TRANSIT, Table, decode_table, encode_table
 from rayraft.machine.sharding.shard import Elsewhere, encode_broadcast
 from rayraft.sharding.router import Router, Routing
-from rayraft.util.parameters import ANY_DURATION, Duration, normalize_arguments
+from rayraft.util.parameters import Duration, normalize_arguments, to_seconds
 from rayraft.util.per_process import per_process_lock
 from rayraft.versions import pickled_as, stored_with
 
@@ -102,7 +102,7 @@ class ShardedHandle(Handle):
         self,
         shards: Sequence[Handle],
         spread: ShardedObject,
-        in_parts: bool = False,
+        chunked: bool = False,
         router: Router | None = None,
         settings: tuple[Mapping[str, Any], ...] = (),
     ) -> None:
@@ -110,11 +110,11 @@ class ShardedHandle(Handle):
         self._router = router or spread.router(shards, None)
         self._keep_alive = self._router.hold()
         self._sharded_object = self._group = spread
-        self._chunked = in_parts
+        self._chunked = chunked
         self._settings = settings
         first = self._shard_handle(self._router.routing, 0)
         self._timeout_s, self._key = timeout_of(first), key_of(first)
-        check_not_chunked(self._key, in_parts)
+        check_not_chunked(self._key, chunked)
 
     @cached_property
     def cluster(self) -> Any:
@@ -159,19 +159,17 @@ class ShardedHandle(Handle):
     def options(
         self,
         *,
-        timeout_s: Duration | None = None,
+        timeout: Duration | None = None,
         max_staleness_s: Duration | None = None,
         chunked: bool | None = None,
-        in_parts: bool | None = None,
-        timeout: Duration | None = None,
         **options: Any,
     ) -> ShardedHandle:
         """Return a handle with different settings. See `Handle.options`.
 
         With ``chunked=True``, a command whose keys are in several shards is split among them and is not atomic.
         """
-        # The settings are pickled with the handle, so they must have the form that earlier versions accept.
-        durations = {"timeout_s": timeout_s, "max_staleness_s": max_staleness_s}
+        # The settings are pickled with the handle, and a workflow may hash that pickle, so their form is fixed.
+        durations = {"timeout_s": timeout, "max_staleness_s": max_staleness_s}
         options = {name: value for name, value in durations.items() if value is not None} | options
         chunked = self._chunked if chunked is None else chunked
         settings = (*self._settings, options) if options else self._settings
@@ -217,7 +215,7 @@ _routers_lock = per_process_lock()
 def _rebuild(
     handles: Sequence[Handle],
     spread: ShardedObject,
-    in_parts: bool,
+    chunked: bool,
     settings: tuple[Mapping[str, Any], ...],
     table: bytes,
 ) -> ShardedHandle:
@@ -233,20 +231,20 @@ def _rebuild(
         if router is None:
             known = decode_table(table) if table else None
             router = _routers[key] = spread.router(handles, known, shared=True)
-    return ShardedHandle((), spread, in_parts, router, settings)
+    return ShardedHandle((), spread, chunked, router, settings)
 
 
 class ShardedMethod:
     """One command or query of a `ShardedHandle`."""
 
-    __slots__ = ("_handle", "_in_parts", "_key_position", "_methods", "_name", "_route", "_router")
+    __slots__ = ("_chunked", "_handle", "_key_position", "_methods", "_name", "_route", "_router")
 
     def __init__(self, handle: ShardedHandle, name: str) -> None:
         self._handle, self._name, self._router = handle, name, handle._router
         getattr(handle._shard_handle(self._router.routing, 0), name)  # raises AttributeError
         self._route = route = handle._sharded_object.routes[name]
         self._key_position = route.parameters.index(route.key) if route.key else sys.maxsize  # the position of the key
-        self._in_parts = handle._chunked or name in handle._sharded_object.queries
+        self._chunked = handle._chunked or name in handle._sharded_object.queries
         self._methods: dict[int, tuple[Routing, Method]] = {}  # by shard, with the routing it is valid for
 
     def _with_key(self, key: IdempotencyKey) -> Any:
@@ -300,19 +298,19 @@ class ShardedMethod:
         owners = lookup_by_key_slot(keys, routing.shard_by_slot) or {0}
         if len(owners) == 1:
             method = self._method(routing, owners.pop())
-            if self._in_parts:  # resharding may separate its keys before it arrives
+            if self._chunked:  # resharding may separate its keys before it arrives
                 return method.marked(SplittableCall, args, kwargs, waits=waits)
             if waits and type(method) is Method:
                 return method.marked(bytes, args, kwargs, waits=True)
             return method.remote(*args, **kwargs)
-        if SLOT_IN_TRANSIT in owners or (not (route.split and self._in_parts) and self._router.is_outdated(routing)):
+        if SLOT_IN_TRANSIT in owners or (not (route.split and self._chunked) and self._router.is_outdated(routing)):
             raise Elsewhere
         if not route.split:
             raise BadCall(
                 f"{self._name}: its keys are in {len(owners)} shards, but it requires a single shard: "
                 f"{_COMMON_TAG_HINT}"
             )
-        if not self._in_parts:
+        if not self._chunked:
             raise not_atomic_error(self._name, len(owners))
         parts = route.split_by_shard(args, kwargs, routing.shard_by_slot)
         methods = {number: self._method(routing, number) for number in parts}
@@ -411,12 +409,13 @@ class MergedResult:
         """Return True if every shard has replied."""
         return all(result.done() for result in self._results)
 
-    def result(self, timeout_s: Duration | None = None, *, timeout: Duration | None = None) -> Any:
+    @normalize_arguments
+    def result(self, timeout: Duration | None = None) -> Any:
         """Wait for all shards and return their merged results, or raise the first shard's error."""
         answers: list[Any] = []
         for result in self._results:
             try:
-                answers.append(result.result(timeout_s, timeout=timeout))
+                answers.append(result.result(timeout))
             except self._mergeable_errors as error:
                 answers.append(error)
             except BaseException:
@@ -537,14 +536,14 @@ class AllShardsResult(MergedResult):
             router.wait_for_resends(timeout_s)
         return self._send()
 
-    def result(self, timeout_s: Duration | None = None, *, timeout: Duration | None = None) -> Any:
+    @normalize_arguments
+    def result(self, timeout: Duration | None = None) -> Any:
         """Wait for all shards and return their merged results, or raise the first shard's error."""
         while True:
             try:
-                return super().result(timeout_s, timeout=timeout)
+                return super().result(timeout)
             except Elsewhere:
-                given = timeout if timeout_s is None else timeout_s
-                self._retry(None if given is None else ANY_DURATION.check("timeout", given))
+                self._retry(to_seconds(timeout))
 
     def __await__(self) -> Generator[Any, None, Any]:
         while True:

@@ -130,7 +130,7 @@ class LocalCluster:
         self.name = name
 
     @normalize_arguments
-    def shutdown(self, timeout_s: Duration = 30.0, *, timeout: Duration = 30.0) -> bool:
+    def shutdown(self, timeout: Duration = 30.0) -> bool:
         """Do nothing, so that application cleanup code can run. The group stops when its sandbox closes."""
         return True
 

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, cast, overload
 from rayraft.client.config import ClientConfig, check_timeout
 from rayraft.client.handle import DEFAULT_TIMEOUT_S, check_handle_class
 from rayraft.errors import BadCall, BadConfiguration, ClientClosed, GroupExists, NoSuchGroup
+from rayraft.formats.argument_names import CURRENT_ARGUMENT_NAMES
 from rayraft.machine.api.decorators import marked_methods
 from rayraft.machine.user_class import unwrap_user_class
 from rayraft.ray.constructor_arguments import resolve_references
@@ -65,9 +66,8 @@ class Sandbox:
         name: str | None = None,
         args: Sequence[Any] = (),
         kwargs: Mapping[str, Any] | None = None,
-        timeout_s: Duration = DEFAULT_TIMEOUT_S,
-        verify: bool = True,
         timeout: Duration = DEFAULT_TIMEOUT_S,
+        verify: bool = True,
         **deployment: Any,
     ) -> Instance:
         """Start an object, or connect to it if it is running, and return a handle, like `rayraft.start`.
@@ -77,15 +77,14 @@ class Sandbox:
             name: The group name. Defaults to the class name.
             args: Arguments for ``__init__``.
             kwargs: Keyword arguments for ``__init__``.
-            timeout_s: The timeout for calls through the handle, in real time.
+            timeout: The timeout for calls through the handle, in real time.
             verify: Whether `restart` and `close` replay the log on a second object and compare the two.
-            timeout: Another name for ``timeout_s``.
             deployment: Other arguments of `rayraft.start`, such as ``nodes`` and ``data_dir``. They are ignored, except
                 for ``shards``, which is rejected.
         """
         self._check_open()
         _check_deployment(deployment)
-        check_timeout(timeout_s := to_seconds(timeout_s))
+        check_timeout(timeout := to_seconds(timeout))
         marked_methods(cls := unwrap_user_class(machine))
         check_group_name(name := cls.__name__ if name is None else name)
         args, kwargs = resolve_references(args, kwargs)
@@ -100,11 +99,11 @@ class Sandbox:
         elif args or kwargs:
             with replica_execution_context():
                 group.blueprint.warn_about_changed_arguments(name, args, kwargs)
-        return cast("Instance", group.connect(timeout_s, getattr(deployment.get("settings"), "client", None)))
+        return cast("Instance", group.connect(timeout, getattr(deployment.get("settings"), "client", None)))
 
     @overload
     def connect(
-        self, name: str, *, timeout_s: Duration = ..., config: ClientConfig | None = ..., timeout: Duration = ...
+        self, name: str, *, timeout: Duration = ..., config: ClientConfig | None = ...
     ) -> typed_handles.Handle: ...
     @overload
     def connect(
@@ -112,9 +111,8 @@ class Sandbox:
         name: str,
         machine: ClassOf[Instance],
         *,
-        timeout_s: Duration = ...,
-        config: ClientConfig | None = ...,
         timeout: Duration = ...,
+        config: ClientConfig | None = ...,
     ) -> Instance: ...
     @normalize_arguments
     def connect(
@@ -122,14 +120,13 @@ class Sandbox:
         name: str,
         machine: Any = None,
         *,
-        timeout_s: Duration = DEFAULT_TIMEOUT_S,
-        config: ClientConfig | None = None,
         timeout: Duration = DEFAULT_TIMEOUT_S,
+        config: ClientConfig | None = None,
     ) -> Any:
         """Return a new handle for an object in this sandbox, like `rayraft.connect`. Raises NoSuchGroup."""
-        check_timeout(timeout_s := to_seconds(timeout_s))
+        check_timeout(timeout := to_seconds(timeout))
         cls = None if machine is None else unwrap_user_class(machine)
-        return check_handle_class(cls, self._group(name).connect(timeout_s, config))
+        return check_handle_class(cls, self._group(name).connect(timeout, config))
 
     def restart(self, name: str | None = None) -> None:
         """Restart one object's node, or all nodes, from a snapshot. Handles, locks and watches keep working.
@@ -243,5 +240,6 @@ class Sandbox:
 def _check_deployment(options: dict[str, Any]) -> None:
     if options.pop("shards", None) is not None:
         raise BadConfiguration("a sandbox runs each object as a single group: omit shards, or test with rayraft.start")
-    if unknown := sorted(options.keys() - _DEPLOYMENT_OPTIONS):
+    names = {CURRENT_ARGUMENT_NAMES.get(name, name) for name in options}
+    if unknown := sorted(names - _DEPLOYMENT_OPTIONS):
         raise BadConfiguration(f"start has no argument {unknown[0]!r}: pass arguments for __init__ in args or kwargs")

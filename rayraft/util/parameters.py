@@ -1,4 +1,4 @@
-"""Normalize and validate the arguments of public functions: options with two names, and durations.
+"""Normalize and validate the arguments of public functions: earlier names of options, and durations.
 
 Arguments are normalized on entry, so the code below the public API sees one name and plain seconds. Logs, workflow
 histories, pickles and messages therefore keep the form that earlier versions read.
@@ -14,17 +14,10 @@ from numbers import Real
 from typing import Any, Final, NamedTuple, TypeAlias, TypeVar, cast, overload
 
 from rayraft.errors import BadCall, BadConfiguration
+from rayraft.formats.argument_names import CURRENT_ARGUMENT_NAMES
 
 Duration: TypeAlias = float | timedelta  # a number is in seconds
 Function = TypeVar("Function", bound=Callable[..., Any])
-
-SYNONYMS: Final = (
-    ("timeout", "timeout_s"),
-    ("start_timeout", "start_timeout_s"),
-    ("ignore_unreachable", "without_absent"),
-    ("allow_acknowledged", "although_answered"),
-    ("chunked", "in_parts"),
-)
 
 
 @overload
@@ -113,18 +106,17 @@ def _argument_to_seconds(name: str, value: Any) -> Any:
     return value if value is None or isinstance(value, datetime) else ANY_DURATION.check(name, value)
 
 
-def merge_synonyms(name: str, value: Any, synonym: str, other: Any) -> Any:
-    """Return the value of an option that has two names. None counts as omitted. Raise BadCall if both are given."""
-    if value is not None and other is not None:
-        raise BadCall(f"{name} and {synonym} are two names for the same option: pass only one of them")
-    return other if value is None else value
+def _merge_spellings(name: str, value: Any, old_name: str, old_value: Any) -> Any:
+    """Return the value of an option that was passed by its old name. None counts as omitted."""
+    if value is not None and old_value is not None:
+        raise BadCall(f"{name} and {old_name} are two names for the same option: pass only {name}")
+    return old_value if value is None else value
 
 
 def normalize_arguments(function: Function) -> Function:
     """Decorate a public function so that it receives each `Duration` in seconds, and each option under one name.
 
-    The function declares both names of a pair in `SYNONYMS`, so that type checkers and `help` know them. The one that
-    it declares first receives the value. The other must be keyword-only, and always keeps its default. Arguments that
+    A parameter that the function declares is also accepted by its old name in `CURRENT_ARGUMENT_NAMES`. Arguments that
     the function does not declare are passed on unchanged.
 
     Type checkers still see a `Duration` inside the function. Use `to_seconds` where they require a float.
@@ -132,7 +124,7 @@ def normalize_arguments(function: Function) -> Function:
     parameters = inspect.signature(function).parameters
     names = [*parameters]
     positions = {name: at for at, name in enumerate(names) if parameters[name].kind < inspect.Parameter.VAR_POSITIONAL}
-    pairs = [sorted(pair, key=names.index) for pair in SYNONYMS if parameters.keys() >= {*pair}]
+    renamed = [(old_name, name) for old_name, name in CURRENT_ARGUMENT_NAMES.items() if name in parameters]
     # Annotations are strings here, and some of them name types that exist only for type checkers.
     durations = [name for name in names if "Duration" in str(parameters[name].annotation)]
     optional = {name for name in durations if "None" in str(parameters[name].annotation)}
@@ -140,13 +132,14 @@ def normalize_arguments(function: Function) -> Function:
     @functools.wraps(function)
     def normalized(*given: Any, **kwargs: Any) -> Any:
         args = [*given]
-        for name, synonym in pairs:
-            if synonym not in kwargs:
+        for old_name, name in renamed:
+            if old_name not in kwargs:
                 continue
+            old_value = kwargs.pop(old_name)
             if (at := positions.get(name, len(args))) < len(args):
-                args[at] = merge_synonyms(name, args[at], synonym, kwargs.pop(synonym))
+                args[at] = _merge_spellings(name, args[at], old_name, old_value)
             else:
-                kwargs[name] = merge_synonyms(name, kwargs.get(name), synonym, kwargs.pop(synonym))
+                kwargs[name] = _merge_spellings(name, kwargs.get(name), old_name, old_value)
         seconds = {}
         for name in durations:
             if name in kwargs:

@@ -179,16 +179,13 @@ class Flow(Primitive):
         return {**vars(self), "_code": None}
 
     @normalize_arguments
-    def options(
-        self, *, timeout: Duration | None = None, detached: bool | None = None, timeout_s: Duration | None = None
-    ) -> Flow:
+    def options(self, *, timeout: Duration | None = None, detached: bool | None = None) -> Flow:
         """Return a reference to the same run with options, which apply if `start` or `result` creates the run.
 
         Args:
             timeout: Seconds after which the run is cancelled and `result` raises `FlowTimeout`. The timeout counts from
                 the start of the run and includes suspensions and crashes.
             detached: Whether a child run continues when its parent is cancelled.
-            timeout_s: Another name for ``timeout``.
         """
         other = copy.copy(self)
         if timeout is not None:
@@ -202,7 +199,7 @@ class Flow(Primitive):
 
     @_result_method
     @normalize_arguments
-    def result(self, timeout: Duration | None = None, *, timeout_s: Duration | None = None) -> WaitGenerator[Any]:
+    def result(self, timeout: Duration | None = None) -> WaitGenerator[Any]:
         """Return the workflow's return value, or raise its exception.
 
         This process executes the run unless another process is already doing so, and takes over if that process dies.

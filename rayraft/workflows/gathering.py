@@ -36,13 +36,11 @@ _stand_ins: weakref.WeakKeyDictionary[StepResult, Result] = weakref.WeakKeyDicti
 
 
 @overload
-def get(results: Awaitable[Value], *, timeout: Duration | None = None, timeout_s: Duration | None = None) -> Value: ...
+def get(results: Awaitable[Value], *, timeout: Duration | None = None) -> Value: ...
 @overload
-def get(
-    results: Iterable[Awaitable[Value]], *, timeout: Duration | None = None, timeout_s: Duration | None = None
-) -> list[Value]: ...
+def get(results: Iterable[Awaitable[Value]], *, timeout: Duration | None = None) -> list[Value]: ...
 @normalize_arguments
-def get(results: Any, *, timeout: Duration | None = None, timeout_s: Duration | None = None) -> Any:
+def get(results: Any, *, timeout: Duration | None = None) -> Any:
     """Return the value of a ``.remote`` call, or the values of a list of calls in order, like ``ray.get``.
 
     The calls may be rayraft's, Ray's (``ObjectRef``) or both. Raise the first error in that order. After ``timeout``
@@ -88,7 +86,6 @@ def wait_ready(
     num_returns: int = 1,
     timeout: Duration | None = None,
     fetch_local: bool = True,
-    timeout_s: Duration | None = None,
 ) -> tuple[list[Remote], list[Remote]]:
     """Wait until ``num_returns`` calls have completed, and return those and the others, like ``ray.wait``.
 
@@ -100,7 +97,6 @@ def wait_ready(
         timeout: Seconds after which to return whatever is ready. Without it, CommandTimeout is raised if no call
             completes within the timeout of its handle.
         fetch_local: Ignored, because a reply always includes its value.
-        timeout_s: Another name for ``timeout``.
     """
     limit, given = _check_limit(timeout), _check_results("wait_ready", results)
     if not given:

@@ -162,7 +162,6 @@ class Schedule:
         missed: str = "latest",
         overlap: str = "allow",
         timeout: Duration | None = None,
-        timeout_s: Duration | None = None,
     ) -> Schedule:
         """Create the schedule, or update its expression, options, code and arguments. Return the schedule.
 
@@ -174,7 +173,6 @@ class Schedule:
                 ``"all"`` starts each one, and ``"skip"`` drops those that are more than a minute late.
             overlap: With ``"skip"``, a tick is dropped while the previous run is unfinished.
             timeout: The timeout for each run. See `Flow.options`.
-            timeout_s: Another name for ``timeout``.
         """
         if self._cron is None or self._call is None:
             raise BadCall("to start a schedule, write rayraft.Schedule(coordinator, name, cron, function).start()")

@@ -10,14 +10,14 @@ import sys
 from asyncio import _get_running_loop as running_loop
 from collections.abc import Callable, Iterable, Iterator
 from difflib import get_close_matches
-from types import FrameType, MethodType
+from types import EllipsisType, FrameType, MethodType
 from typing import Any, Final, Generic, ParamSpec, TypeVar, overload
 
 from rayraft.archive.urls import is_url, normalize_url
 from rayraft.coordination.primitive import check_timeout
 from rayraft.coordination.workflow_scope import ThisStep
 from rayraft.errors import BadCall, BadConfiguration
-from rayraft.util.parameters import Duration, logged_duration, merge_synonyms, normalize_arguments
+from rayraft.util.parameters import Duration, logged_duration, normalize_arguments
 from rayraft.util.portability import IS_WINDOWS
 from rayraft.workflows.engine.branch import CURRENT_WORKFLOW_SCOPE, Branch
 from rayraft.workflows.engine.execution import HistorySlot
@@ -91,9 +91,19 @@ class StepFunction(Generic[Arguments, Value]):
         """The ``self`` of a bound method, or None."""
         return self.function.__self__ if type(self.function) is MethodType else None
 
-    def options(self, *, retries: int | None = None, spill_dir: Directory = None, **options: Any) -> Any:
-        """Return the same step with different options. See `step`."""
+    @normalize_arguments
+    def options(
+        self,
+        *,
+        retries: int | None = None,
+        spill_dir: Directory = None,
+        timeout: Duration | EllipsisType | None = ...,
+        **options: Any,
+    ) -> Any:
+        """Return the same step with different options. See `step`. ``timeout=None`` removes the step's timeout."""
         given = {name: value for name, value in (("retries", retries), ("spill_dir", spill_dir)) if value is not None}
+        if timeout is not ...:
+            options["timeout"] = timeout
         other = copy.copy(self)
         other._apply_options(_check_options(given | options))
         return other
@@ -181,7 +191,6 @@ def step(
     max_attempts: int | None = None,
     interval_seconds: Duration | None = None,
     backoff_rate: float | None = None,
-    timeout_s: Duration | None = None,
     **resources: Any,
 ) -> Callable[[Callable[Arguments, Value]], StepFunction[Arguments, Value]]: ...
 @normalize_arguments
@@ -195,7 +204,6 @@ def step(
     max_attempts: int | None = None,
     interval_seconds: Duration | None = None,
     backoff_rate: float | None = None,
-    timeout_s: Duration | None = None,
     **resources: Any,
 ) -> Any:
     """Mark a function as a workflow step (see `Flow`). A run executes it once and records its outcome.
@@ -219,7 +227,6 @@ def step(
             ``backoff_rate`` is given.
         backoff_rate: The factor by which ``interval_seconds`` grows with each retry, up to ten minutes or
             ``interval_seconds``, whichever is longer. Default: 2.
-        timeout_s: Another name for ``timeout``.
         resources: Options for the Ray task, as in ``ray.remote``: ``num_cpus=4``, ``num_gpus=1``, ``resources={...}``.
     """
     given = {"spill_dir": spill_dir, "timeout": timeout, "non_retryable": non_retryable, "max_attempts": max_attempts}
@@ -242,8 +249,6 @@ def step(
 def _check_options(given: dict[str, Any]) -> dict[str, Any]:
     """Validate step options and return them in their stored form. Raise BadCall if they are invalid."""
     options = {**given}
-    if "timeout_s" in options:  # from `StepFunction.options`, where an omitted timeout differs from None
-        options["timeout"] = merge_synonyms("timeout", options.get("timeout"), "timeout_s", options.pop("timeout_s"))
     for name in options.keys() - {*STEP_OPTION_NAMES, *RAY_TASK_OPTION_NAMES}:
         similar = get_close_matches(name, [*STEP_OPTION_NAMES, *RAY_TASK_OPTION_NAMES], 1, 0.5)
         raise BadCall(
@@ -322,9 +327,7 @@ def wait(steps: Iterable[Any]) -> list[Any]:
 
 
 @normalize_arguments
-def as_completed(
-    steps: Iterable[Awaitable], timeout: Duration | None = None, *, timeout_s: Duration | None = None
-) -> Iterator[Awaitable]:
+def as_completed(steps: Iterable[Awaitable], timeout: Duration | None = None) -> Iterator[Awaitable]:
     """Yield remote steps or runs as they finish. A replay yields them in the same order.
 
     Raise TimeoutError if any are unfinished ``timeout`` seconds after this call. In a coroutine, use
@@ -336,9 +339,7 @@ def as_completed(
 
 
 @normalize_arguments
-def wait_first(
-    steps: Iterable[Awaitable], timeout: Duration | None = None, *, timeout_s: Duration | None = None
-) -> Awaitable:
+def wait_first(steps: Iterable[Awaitable], timeout: Duration | None = None) -> Awaitable:
     """Return the remote step or run that finishes first, with a result or an error. The others keep running.
 
     A replay returns the same one. Raise TimeoutError after ``timeout`` seconds.

@@ -91,9 +91,7 @@ def sleep(
 
 @_Function
 @normalize_arguments
-def receive(
-    timeout: Duration | datetime | None = None, *, timeout_s: Duration | datetime | None = None
-) -> WaitGenerator[Any]:
+def receive(timeout: Duration | datetime | None = None) -> WaitGenerator[Any]:
     """Return the run's next message from `Flow.send`.
 
     Raise TimeoutError after ``timeout``, a duration or a deadline. The wait is durable, like `sleep`. Call this in the

@@ -34,8 +34,8 @@ TIMEOUT_S = 180
 OPTIONS = {
     "supervise": False,  # a supervisor would repair what the test looks for
     "settings": rayraft.Settings(digest_entries=20, snapshot_trailing=0),
-    "timeout_s": TIMEOUT_S,
-    "start_timeout_s": TIMEOUT_S,
+    "timeout": TIMEOUT_S,
+    "start_timeout": TIMEOUT_S,
 }
 
 
@@ -113,7 +113,7 @@ class Deployment:
     def lead_from(self, node: int) -> None:
         """A node that is still loading its state, and importing packages for it, cannot take over."""
         until(lambda: node in self.cluster.wait_until_equal(TIMEOUT_S), f"the state of node {node}")
-        self.cluster.transfer_leadership(node, timeout_s=TIMEOUT_S)
+        self.cluster.transfer_leadership(node, timeout=TIMEOUT_S)
 
     def check(self, event: str) -> None:
         (number, expected), *later = json.loads(self.expected.read_text())
@@ -145,7 +145,7 @@ class Deployment:
         )
 
     def reshard(self, shards: int) -> None:
-        self.cluster.reshard(shards, timeout_s=3 * TIMEOUT_S)
+        self.cluster.reshard(shards, timeout=3 * TIMEOUT_S)
         sizes = [size for *_, size in self.handle.describe()]
         assert len(sizes) == shards
         assert shards == 1 or any(sizes[1:]), "no application has moved"
@@ -156,12 +156,12 @@ class Deployment:
                 raise KeyboardInterrupt
 
         with pytest.raises(KeyboardInterrupt):
-            self.cluster.reshard(shards, timeout_s=3 * TIMEOUT_S, on_progress=press_ctrl_c)
+            self.cluster.reshard(shards, timeout=3 * TIMEOUT_S, on_progress=press_ctrl_c)
 
     def upgrade(self, cls: type) -> None:
         self.cls = cls
         self.migrations += hasattr(cls, "__rayraft_migrate__")
-        self.cluster.upgrade(cls, timeout_s=TIMEOUT_S)
+        self.cluster.upgrade(cls, timeout=TIMEOUT_S)
 
 
 def lifecycle(root: Path) -> None:
@@ -175,7 +175,7 @@ def lifecycle(root: Path) -> None:
 
     # Only the new node loads this snapshot. It answers the calls, and must stay equal to the first.
     assert not app.cluster.take_snapshot()
-    app.lead_from(app.cluster.add_node(timeout_s=TIMEOUT_S))
+    app.lead_from(app.cluster.add_node(timeout=TIMEOUT_S))
     app.check("new node")
     app.check_replicas_are_equal()
 

@@ -48,37 +48,26 @@ def test_version_option_prints_the_package_version() -> None:
     assert result.output == f"rayraft {rayraft.__version__}\n"
 
 
-ALIASES = [
-    ("simulate", "spread", "--sharded", "--spread"),
-    ("simulate", "story", "--trace", "--story"),
-    ("skip ledger", "although_answered", "--allow-acknowledged", "--although-answered"),
-    ("skip ledger", "without_absent", "--ignore-unreachable", "--without-absent"),
-    ("upgrade ledger shop:Shop", "without_absent", "--ignore-unreachable", "--without-absent"),
-    ("call ledger put_many", "in_parts", "--chunked", "--in-parts"),
+FLAGS = [
+    ("simulate", "--sharded", "--spread"),
+    ("simulate", "--trace", "--story"),
+    ("skip ledger", "--allow-acknowledged", "--although-answered"),
+    ("skip ledger", "--ignore-unreachable", "--without-absent"),
+    ("upgrade ledger shop:Shop", "--ignore-unreachable", "--without-absent"),
+    ("call ledger put_many", "--chunked", "--in-parts"),
 ]
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("line", "parameter", "new", "old"), ALIASES)
-def test_renamed_option_accepts_both_its_new_and_old_name(line: str, parameter: str, new: str, old: str) -> None:
+@pytest.mark.parametrize(("line", "flag", "removed"), FLAGS)
+def test_flag_has_one_name_and_its_removed_name_is_a_usage_error(line: str, flag: str, removed: str) -> None:
     name, *arguments = line.split()
     command = all_commands().commands[name]
-    for options in ([], [new], [old]):
+    parameter = flag.removeprefix("--").replace("-", "_")
+    for options in ([], [flag]):
         assert command.make_context(name, [*arguments, *options]).params[parameter] is bool(options)
-    assert next(each.opts for each in command.params if each.name == parameter) == [new, old]
-    help_text = invoke(name, "--help").output
-    assert new in help_text
-    assert old not in help_text
-
-
-def test_error_messages_show_legacy_python_argument_names_as_the_current_cli_flags(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    def fail(*_: Any, **__: Any) -> None:
-        raise NoQuorum("pass without_absent=True or although_answered=True")
-
-    monkeypatch.setattr(cli.repair, "ray_session", fail)
-    assert invoke("skip", "kv").stderr == "error: pass --ignore-unreachable or --allow-acknowledged\n"
+    assert next(each.opts for each in command.params if each.name == parameter) == [flag]
+    assert invoke(name, *arguments, removed).exit_code == 2
 
 
 def test_error_messages_show_python_arguments_as_cli_flags_only_if_the_command_has_them(

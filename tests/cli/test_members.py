@@ -139,7 +139,7 @@ def test_replace_moves_a_node_to_the_chosen_machine(groups: list[Group]) -> None
         "removed node 2; its data remains in data/node-2 on m2",
         "now free, with no node of kv: m2",
     ]
-    assert [(str(each["directory"]), each["timeout_s"]) for each in groups[0].requests] == [("/disk/kv", 7.0)]
+    assert [(str(each["directory"]), each["timeout"]) for each in groups[0].requests] == [("/disk/kv", 7.0)]
 
 
 def test_remove_succeeds_and_warns_of_another_voter_that_is_down(groups: list[Group]) -> None:

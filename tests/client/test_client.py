@@ -512,7 +512,7 @@ def test_unsent_call_that_times_out_is_withdrawn_and_has_no_effect() -> None:
         opening = s.next()
         for _ in range(2):  # asked again, it says so again
             with pytest.raises(CommandTimeout) as caught:
-                withdrawn.result(timeout_s=0)
+                withdrawn.result(timeout=0)
             assert caught.value.outcome_known
         opening.done(reply(Status.OK, SESSION.to_bytes(8, "little")))
         packet = s.next()
@@ -530,7 +530,7 @@ def test_request_is_not_sent_if_all_its_calls_timed_out_in_the_client_queue() ->
         withdrawn = s.note("withdrawn", timeout_s=0)
         opening = s.next()
         with pytest.raises(CommandTimeout):
-            withdrawn.result(timeout_s=0)
+            withdrawn.result(timeout=0)
         opening.done(reply(Status.OK, SESSION.to_bytes(8, "little")))
         kept = s.note("kept")
         packet = s.next()
@@ -541,13 +541,13 @@ def test_request_is_not_sent_if_all_its_calls_timed_out_in_the_client_queue() ->
 
 
 def test_polling_a_result_with_a_short_timeout_does_not_cancel_the_queued_call() -> None:
-    """`result(timeout_s=0)` only asks whether the result is there. It must not withdraw the call."""
+    """`result(timeout=0)` only asks whether the result is there. It must not withdraw the call."""
     with scenario() as s:
         made = s.note("made")
         opening = s.next()
         for timeout_s in (0, 0.001):
             with pytest.raises(CommandTimeout) as caught:
-                made.result(timeout_s=timeout_s)
+                made.result(timeout=timeout_s)
             assert not caught.value.outcome_known
         opening.done(reply(Status.OK, SESSION.to_bytes(8, "little")))
         s.next().ok()
@@ -594,7 +594,7 @@ def test_sent_call_that_times_out_can_still_return_its_result_later() -> None:
         made = s.note("slow")
         call = s.next()
         with pytest.raises(CommandTimeout) as caught:
-            made.result(timeout_s=0)
+            made.result(timeout=0)
         assert not caught.value.outcome_known
         call.ok()
         assert made.result() == "slow"
@@ -603,8 +603,8 @@ def test_sent_call_that_times_out_can_still_return_its_result_later() -> None:
 def test_infinite_and_huge_timeouts_are_accepted() -> None:
     with scenario(Scripted(react=serve)) as s:
         assert s.note("a", timeout_s=float("inf")).result() == "a"
-        assert s.note("b").result(timeout_s=float("inf")) == "b"
-        assert s.note("c").result(timeout_s=1e300) == "c"
+        assert s.note("b").result(timeout=float("inf")) == "b"
+        assert s.note("c").result(timeout=1e300) == "c"
 
 
 def test_caller_blocks_at_max_open_calls_and_raises_overloaded_on_timeout() -> None:
@@ -864,7 +864,7 @@ def test_queued_batches_share_one_request_and_each_gets_its_own_results() -> Non
         assert packets[2][0].outcomes() == ["f"]
         assert results(kept) == ["d"]
         with pytest.raises(CommandTimeout):
-            packets[1][1][0].result(timeout_s=0)
+            packets[1][1][0].result(timeout=0)
 
 
 def test_queued_batches_that_fill_a_request_are_sent_without_waiting_for_earlier_replies() -> None:
@@ -919,7 +919,7 @@ def test_unsent_batch_that_times_out_is_withdrawn_entirely() -> None:
         assert s.next().contents == ["kept"]
         for result in batched:
             with pytest.raises(CommandTimeout):
-                result.result(timeout_s=0)
+                result.result(timeout=0)
 
 
 # --- the end ----------------------------------------------------------------------------------------------------------

@@ -78,7 +78,7 @@ def test_every_kind_of_command_is_sent_with_archive_durability(sandbox: Sandbox)
     rayraft.transaction(lambda view: view.put("transaction", view["call"]))(kv)
     kv.options(fence="lock:1").put("fenced", 1)
     kv.options(trace=traces.append).put("traced", 1)
-    kv.options(timeout_s=9, read="linearizable").put("derived", 1)
+    kv.options(timeout=9, read="linearizable").put("derived", 1)
     pickle.loads(pickle.dumps(kv)).put("pickled", 1)
     assert len(kv.scan("")) == 8
     assert len(traces) == 1
@@ -196,7 +196,7 @@ class ArchivedSpread(Spread):
 def test_calls_keep_their_order_and_archive_durability_during_resharding(seed: int) -> None:
     shards, people = ArchivedSpread(seed, 2), [f"person {number}" for number in range(8)]
     ordinary = shards.handle()
-    diary = ordinary.options(durability="archive", in_parts=True)
+    diary = ordinary.options(durability="archive", chunked=True)
 
     def write() -> None:
         results = [diary.note.remote(who, number) for number in range(6) for who in people]

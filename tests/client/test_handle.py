@@ -78,7 +78,7 @@ def test_handle_exposes_its_group_through_repr_name_and_cluster(handle: Handle, 
 
 def test_unpickled_handle_keeps_its_group_and_options(handle: Handle) -> None:
     handle.put("k", 1)
-    other = pickle.loads(pickle.dumps(handle.options(timeout_s=3)))
+    other = pickle.loads(pickle.dumps(handle.options(timeout=3)))
     assert other.get("k") == 1
     assert (other._timeout_s, handle._timeout_s) == (3, DEFAULT_TIMEOUT_S)
     other.close()
@@ -92,12 +92,12 @@ def test_getattr_on_an_uninitialized_handle_raises_attribute_error() -> None:
 
 @pytest.mark.parametrize("timeout_s", [0, -1, float("nan"), "3"])
 def test_timeout_that_is_not_a_positive_number_is_rejected(handle: Handle, timeout_s: Any) -> None:
-    with pytest.raises(BadConfiguration, match="timeout_s"):
-        handle.options(timeout_s=timeout_s)
+    with pytest.raises(BadConfiguration, match="timeout must be"):
+        handle.options(timeout=timeout_s)
 
 
 def test_timeout_option_of_a_handle_applies_to_both_commands_and_queries(store: Store) -> None:
-    silent = Handle(access_to(Client(Scripted(react=lambda call: None), ClientConfig())), store).options(timeout_s=0.01)
+    silent = Handle(access_to(Client(Scripted(react=lambda call: None), ClientConfig())), store).options(timeout=0.01)
     with pytest.raises(CommandTimeout) as caught:
         silent.put("k", 1)
     assert caught.value.outcome_known, "without a session nothing was sent"
@@ -205,7 +205,7 @@ def check_a_batch_that_runs_out_of_time_has_no_effect_later(store: Store) -> Non
     opening = store.endpoints.calls.get(timeout=30)
     store.endpoints.react = store.serve
     store.serve(opening)
-    longer_timeout = handle.options(timeout_s=30)
+    longer_timeout = handle.options(timeout=30)
     longer_timeout.put("c", 3)
     assert longer_timeout.scan() == [("c", 3)]
     handle.close()
@@ -226,7 +226,7 @@ def test_batch_that_times_out_after_being_sent_may_still_be_applied(store: Store
 
     store.endpoints.react = keep
     handle = Handle(access_to(Client(store.endpoints)), store)
-    batch = handle.options(timeout_s=0.2).batch()
+    batch = handle.options(timeout=0.2).batch()
     batch.put("a", 1)
     with pytest.raises(CommandTimeout) as caught:
         batch.__exit__(None, None, None)
@@ -272,7 +272,7 @@ def test_client_stays_open_while_any_object_obtained_from_its_handle_is_referenc
     handle = connect("store")
     handle.put("k", 1)
     thread = thread_of(handle)
-    put, other, batch = handle.put, handle.options(timeout_s=5), handle.batch()
+    put, other, batch = handle.put, handle.options(timeout=5), handle.batch()
     del handle
     if part == "put":
         del other, batch
@@ -306,7 +306,7 @@ def check_calls_of_a_dropped_handle_are_answered() -> None:
     opening = endpoints.calls.get(timeout=WAIT_TIMEOUT)
     opening.done(reply(Status.OK, SESSION.to_bytes(8, "little")))
     endpoints.calls.get(timeout=WAIT_TIMEOUT).ok()
-    assert result.result(timeout_s=WAIT_TIMEOUT) == "k"
+    assert result.result(timeout=WAIT_TIMEOUT) == "k"
     thread.join(WAIT_TIMEOUT)
     assert not thread.is_alive()
 
@@ -365,7 +365,7 @@ def outcome_of(call: Callable[[], Any]) -> Any:
 
 
 def wait_in_a_thread(result: Result) -> Any:
-    return result.result(timeout_s=WAIT_TIMEOUT)
+    return result.result(timeout=WAIT_TIMEOUT)
 
 
 def wait_in_an_event_loop(result: Result) -> Any:

@@ -32,10 +32,10 @@ def handle() -> Iterator[Handle]:
 @pytest.mark.parametrize(
     ("wrong", "says"),
     [
-        (lambda result: result.get(), r"has no attribute 'get': use result\.result\(timeout_s=\.\.\.\)"),
+        (lambda result: result.get(), r"has no attribute 'get': use result\.result\(timeout=\.\.\.\)"),
         (lambda result: result.exception(), r"has no attribute 'exception': use result\.result\("),
-        (lambda result: result(timeout=5), r"result\.result\(timeout_s=\.\.\.\)"),
-        (lambda result: result.result(5, timeout=5), "two names for the same option"),
+        (lambda result: result(timeout=5), r"result\.result\(timeout=\.\.\.\)"),
+        (lambda result: result.result(5, timeout_s=5), "two names for the same option"),
         (lambda result: futures.wait([result]), r"rayraft\.get\(results\)"),
         (lambda result: list(futures.as_completed([result])), r"rayraft\.get\(results\)"),
         pytest.param(
@@ -56,9 +56,9 @@ def test_using_a_result_like_a_future_raises_an_error_that_shows_the_correct_usa
 def test_result_repr_shows_its_state_and_how_to_get_the_value(handle: Handle) -> None:
     """Ray's error shows the class of an object given to `ray.get`, and the value of one in a list."""
     result = handle.put.remote("k", 1)
-    assert "result.result(timeout_s=...)" in f"{type(result)}"
+    assert "result.result(timeout=...)" in f"{type(result)}"
     result.result()
-    assert "<rayraft Result, answered: use result.result(timeout_s=...)" in f"{result}"
+    assert "<rayraft Result, answered: use result.result(timeout=...)" in f"{result}"
     waiting = Client(Scripted())
     assert "not answered yet" in repr(waiting.command(b"x", 1.0))
     waiting.close()
@@ -119,8 +119,8 @@ def test_handle_method_can_be_monkeypatched(handle: Handle, monkeypatch: pytest.
 
 def test_calling_options_on_a_method_raises_with_a_hint_to_call_it_on_the_handle(handle: Handle) -> None:
     assert f"{handle.get}" == "<rayraft method get: call get(...) or get.remote(...)>"
-    with pytest.raises(AttributeError, match=r"handle\.options\(timeout_s=\.\.\.\)\.get\(\.\.\.\)"):
-        handle.get.options(timeout_s=3)
+    with pytest.raises(AttributeError, match=r"handle\.options\(timeout=\.\.\.\)\.get\(\.\.\.\)"):
+        handle.get.options(timeout=3)
     assert copy.copy(handle.get)("k") is None
 
 

@@ -147,8 +147,8 @@ def test_stale_fence_does_not_use_up_a_key_and_does_not_hide_an_outcome(ledger):
 
 def test_waiting_does_not_use_up_a_key_and_a_repeat_does_not_wait(ledger):
     with pytest.raises(rayraft.CommandTimeout):
-        once(ledger).options(timeout_s=0.01).take()
-    patient = ledger.options(timeout_s=math.inf)
+        once(ledger).options(timeout=0.01).take()
+    patient = ledger.options(timeout=math.inf)
     takes = [once(patient, key).take.remote() for key in ("key", "key", "second", "third")]
     ledger.add("a")
     assert rayraft.get(takes[:2]) == ["a", "a"]

@@ -142,7 +142,7 @@ def test_multi_shard_call_containing_pickled_code_is_sent_to_no_shard() -> None:
     with spread(1, 2) as shards:
         for group in shards.groups:
             group.gateway = gateway_to(OTHER)
-        diary, people = shards.handle().options(in_parts=True), [f"person {number}" for number in range(8)]
+        diary, people = shards.handle().options(chunked=True), [f"person {number}" for number in range(8)]
         for last in people:
             notes = dict.fromkeys(people, 1) | {last: lambda: 1}
             with pytest.raises(BadCall, match=BOTH_VERSIONS):

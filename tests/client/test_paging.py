@@ -21,7 +21,7 @@ BOUNDS = [("", None), ("a/1", "b"), ("a/15", "a/3"), ("b", None), ("c", "a"), ("
 def kv(request: pytest.FixtureRequest) -> Iterator[Any]:
     if request.param == "sharded":
         with spread(1, 3, rayraft.KeyValue) as groups, groups.handle() as handle:
-            handle.options(in_parts=True).put_many(dict(ITEMS))
+            handle.options(chunked=True).put_many(dict(ITEMS))
             yield handle
         return
     classes = {"current": rayraft.KeyValue, "first": keyvalue_1.KeyValue, "disk": rayraft.DiskKeyValue}

@@ -62,7 +62,7 @@ def test_only_handles_with_the_trace_option_are_traced(handle: Handle) -> None:
     handle.put("a", 1)
     traced.options(trace=False).put("a", 2)
     assert not found
-    traced.options(timeout_s=20).put("a", 3)
+    traced.options(timeout=20).put("a", 3)
     assert len(found) == 1, "other options leave it as it is"
     assert b"append" not in pickle.dumps(traced), "another process does not trace"
 

@@ -102,7 +102,7 @@ def until_waiting(handle, count):
 
 
 def test_waiting_calls_block_nothing_and_are_served_in_order(buffer):
-    takes = [buffer.options(timeout_s=math.inf).take.remote() for _ in range(200)]
+    takes = [buffer.options(timeout=math.inf).take.remote() for _ in range(200)]
     assert buffer.contents() == ([], {})
     assert rayraft.wait_ready(takes, timeout=0) == ([], takes)
     buffer.put(*range(200))
@@ -160,7 +160,7 @@ def test_a_thousand_distinct_queries_share_one_poll(buffer):
 
 def test_a_timeout_has_no_effect(buffer):
     with pytest.raises(rayraft.CommandTimeout, match="no effect") as caught:
-        buffer.options(timeout_s=0.05).take()
+        buffer.options(timeout=0.05).take()
     assert caught.value.outcome_known
     buffer.put(1)
     assert buffer.take() == 1
@@ -219,7 +219,7 @@ def test_guards_read_defaultdicts_and_rows_without_changing_them(buffer):
     buffer.publish("news", 7)
     assert rayraft.get(results) == [7, 7]
     with pytest.raises(rayraft.CommandTimeout):
-        buffer.options(timeout_s=0.05).consume_row("news")
+        buffer.options(timeout=0.05).consume_row("news")
 
 
 def test_timers_and_time_wake_calls(box, buffer):
@@ -307,7 +307,7 @@ def test_a_workflow_continues_while_its_call_waits(box, buffer):
 
 @pytest.mark.parametrize("function", [take_blocking, take_awaiting])
 def test_a_cancelled_workflow_takes_nothing(box, buffer, function):
-    run = rayraft.Flow(box.start(rayraft.Coordinator), "run", function, buffer.options(timeout_s=math.inf)).start()
+    run = rayraft.Flow(box.start(rayraft.Coordinator), "run", function, buffer.options(timeout=math.inf)).start()
     until_waiting(buffer, 1)
     run.cancel()
     until_waiting(buffer, 0)
@@ -322,7 +322,7 @@ def take_and_return(buffer):
 @pytest.mark.parametrize("function", [take_and_return, take_awaiting])
 def test_a_wait_ends_even_if_the_background_loop_has_not_reached_it(box, buffer, function, monkeypatch):
     """A busy loop gets the operation and its cancellation in the same iteration."""
-    flow = rayraft.Flow(box.start(rayraft.Coordinator), "run", function, buffer.options(timeout_s=math.inf))
+    flow = rayraft.Flow(box.start(rayraft.Coordinator), "run", function, buffer.options(timeout=math.inf))
     held = []
     with monkeypatch.context() as patch:
         patch.setattr(workflow_runtime, "call_soon", held.append)

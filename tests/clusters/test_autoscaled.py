@@ -25,7 +25,7 @@ def test_autoscaler_adds_a_machine_that_matches_the_placement(tmp_path: Path) ->
 
 def grow(path: Path) -> None:
     with autoscaled({"other": {}, "raft": {"labels": WORKERS, "max_workers": 2}}) as cluster:
-        timeouts = {"timeout_s": WAIT_TIMEOUT, "start_timeout_s": WAIT_TIMEOUT}
+        timeouts = {"timeout": WAIT_TIMEOUT, "start_timeout": WAIT_TIMEOUT}
         with redirect_stderr(io.StringIO()) as said:
             kv = rayraft.start(rayraft.KeyValue, name="kv", nodes=1, data_dir=path, placement=PLACEMENT, **timeouts)
         assert "'kv' is waiting for 1 more machine from the autoscaler" in said.getvalue()

@@ -77,7 +77,7 @@ def test_new_nodes_inherit_the_runtime_env_of_the_group_until_a_restart_sets_ano
     write_environments(tmp_path)
     address = ray.get_runtime_context().gcs_address
     subprocess.run([sys.executable, tmp_path / "job.py", address, tmp_path], check=True)
-    bank = rayraft.connect("bank", timeout_s=WAIT_TIMEOUT)
+    bank = rayraft.connect("bank", timeout=WAIT_TIMEOUT)
 
     adding = ray.remote(num_cpus=0, runtime_env={"env_vars": {"LEAK": "operator"}})(lambda: bank.cluster.add_node())
     assert ray.get(adding.remote()) == 2

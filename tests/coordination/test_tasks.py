@@ -214,7 +214,7 @@ def test_acknowledgement_timeout_raises_from_the_with_block(group: Solo, process
     jobs = rayraft.Queue(ann, "jobs")
     jobs.put("a")
     job = jobs.take()
-    jobs._coordinator = ann.options(timeout_s=0.05)
+    jobs._coordinator = ann.options(timeout=0.05)
     goes_on = threading.Event()
     Thread(lambda: group.do(lambda: goes_on.wait(WAIT_TIMEOUT)))
     with pytest.raises(CommandTimeout), job:

@@ -48,7 +48,7 @@ def test_watch_yields_the_current_state_and_then_every_change(store: Solo) -> No
         ("put", "model/c", 1),
     ]
     with pytest.raises(TimeoutError):
-        watch.next(timeout_s=0.01)
+        watch.next(timeout=0.01)
 
 
 def test_watch_can_report_the_last_value_of_a_deleted_key_on_request(store: Solo) -> None:
@@ -109,14 +109,14 @@ def test_watch_resume_position_advances_even_when_only_unwatched_keys_change(sto
     kv = store.connect()
     watch = rayraft.watch(kv, "quiet/")
     with pytest.raises(TimeoutError):
-        watch.next(timeout_s=0.01)
+        watch.next(timeout=0.01)
     before = watch.position
     kv.put("loud", 1)
     store.pass_time(LONG_POLL_TIMEOUT_SECONDS + 1)
 
     def moved() -> bool:
         with pytest.raises(TimeoutError):
-            watch.next(timeout_s=0.01)
+            watch.next(timeout=0.01)
         return watch.position != before
 
     until(moved)
@@ -145,7 +145,7 @@ def test_watch_is_reset_when_one_write_overflows_the_change_feed(store: Solo, mo
     kv = store.connect()
     watch = rayraft.watch(kv)
     with pytest.raises(TimeoutError):
-        watch.next(timeout_s=0.01)
+        watch.next(timeout=0.01)
     monkeypatch.setattr(store.replica.machine.services.feed, "max_events", 3)
     kv.put_many({str(number): number for number in range(5)})
     assert seen(watch, 2) == [("reset", "", None), ("put", "0", 0)]
@@ -155,7 +155,7 @@ def test_watch_delivers_changes_that_exceed_one_response_in_order(store: Solo) -
     kv = store.connect()
     watch = rayraft.watch(kv)
     with pytest.raises(TimeoutError):
-        watch.next(timeout_s=0.01)
+        watch.next(timeout=0.01)
     kv.put_many({f"{number:03}": bytes(change_feed.MAX_RESPONSE_BYTES // 10) for number in range(35)})
     assert [key for _, key, _ in seen(watch, 35)] == [f"{number:03}" for number in range(35)]
 
@@ -173,7 +173,7 @@ def test_watch_timeout_applies_when_the_group_is_unresponsive(
     monkeypatch.setattr(waiting, "MIN_REPLY_TIMEOUT_SECONDS", 0.05)
     store.be_silent()
     with pytest.raises(TimeoutError):
-        watch.next(timeout_s=0.01)
+        watch.next(timeout=0.01)
     store.answer_again()
     kv.put("a", 2)
     assert seen(watch, 1) == [("put", "a", 2)]
@@ -183,7 +183,7 @@ def test_an_interrupted_watch_misses_nothing(store: Solo) -> None:
     kv = store.connect()
     watch = rayraft.watch(kv)
     with pytest.raises(TimeoutError):
-        watch.next(timeout_s=0.01)
+        watch.next(timeout=0.01)
     interrupted(watch.next, lambda: store.do(lambda: store.replica._watch_handler.poll_count))
     kv.put("a", 1)
     assert seen(watch, 1) == [("put", "a", 1)]

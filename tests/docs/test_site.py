@@ -84,7 +84,7 @@ def test_api_reference_documents_the_found_attribute_of_the_cluster_class() -> N
 def test_the_api_reference_documents_every_handle_option() -> None:
     options = {name for kind in (rayraft.Handle, ShardedHandle) for name in inspect.signature(kind.options).parameters}
     text = api_section("#### Handle.options")
-    for name in options - {"self", "options", "timeout", "in_parts"}:
+    for name in options - {"self", "options"}:
         assert f"    {name}: " in text
         assert f"- `{name}`: " in text
 

@@ -29,7 +29,7 @@ def scenes() -> dict[str, Any]:
         }
         for name, options in groups.items():
             rayraft.start(
-                rayraft.Coordinator, name=name, data_dir=data / name, supervise=False, start_timeout_s=300, **options
+                rayraft.Coordinator, name=name, data_dir=data / name, supervise=False, start_timeout=300, **options
             )
 
     def stop() -> None:

@@ -61,18 +61,18 @@ def start_object(name: str, data: Path) -> None:
         data_dir=data / name,
         placement={INDEX_LABEL: f"!{HEAD}"},
         settings=SETTINGS,
-        start_timeout_s=HANG_SECONDS,
+        start_timeout=HANG_SECONDS,
     ).close()
 
 
 def restart_object(name: str, data: Path) -> dict[str, Any]:
     """Compare the replicas, then shut the object down and start it from its disks. Return its items."""
-    with rayraft.connect(name, timeout_s=HANG_SECONDS) as handle:
+    with rayraft.connect(name, timeout=HANG_SECONDS) as handle:
         for group in groups_of(name):
             assert len(find_cluster(group).wait_until_equal(HANG_SECONDS)) == NODES
         handle.cluster.shutdown()
     start_object(name, data)
-    with rayraft.connect(name, timeout_s=HANG_SECONDS) as handle:
+    with rayraft.connect(name, timeout=HANG_SECONDS) as handle:
         return dict(handle.scan_range())
 
 
@@ -91,7 +91,7 @@ def stop_clients(name: str) -> None:
 
 
 def open_idle_handle(name: str) -> None:
-    _idle_handles[name] = rayraft.connect(name, timeout_s=HANG_SECONDS)
+    _idle_handles[name] = rayraft.connect(name, timeout=HANG_SECONDS)
     assert _idle_handles[name].increment(IDLE_KEY) == 1
     assert dict(_idle_handles[name].scan_range()) == {IDLE_KEY: 1}  # it now knows the nodes of every shard
 

@@ -158,7 +158,7 @@ def test_timeout_error_during_a_gateway_outage_includes_the_gateway_address(serv
     kv = served.connect()
     served.gateway.close()
     with pytest.raises(rayraft.CommandTimeout, match=f"the gateway at 127.0.0.1:{served.proxy.port}") as raised:
-        kv.options(timeout_s=1).get("a")
+        kv.options(timeout=1).get("a")
     assert isinstance(raised.value.__cause__, rayraft.GatewayError)
     served.restart()
     assert kv.increment("n") == 1
@@ -255,7 +255,7 @@ def test_group_outside_the_allowlist_is_reported_as_missing(served: Served) -> N
         with pytest.raises(rayraft.NoSuchGroup, match=rf"no group '{name}' \(it serves: kv\)"):
             served.connect(name)
     with pytest.raises(rayraft.CommandTimeout):
-        coord.options(timeout_s=0.5).count_runs("")
+        coord.options(timeout=0.5).count_runs("")
     assert not served.directory.lookups
 
 
@@ -265,7 +265,7 @@ def test_connect_times_out_while_the_ray_head_hangs(served: Served, monkeypatch:
     monkeypatch.setattr(remote, "MIN_REPLY_TIMEOUT_SECONDS", 0.0)
     monkeypatch.setattr(served.directory, "describe", lambda _: head_is_back.wait(WAIT_TIMEOUT))
     with pytest.raises(rayraft.GatewayError, match=r"did not reply within 0\.2 s"):
-        served.connect(timeout_s=0.2)
+        served.connect(timeout=0.2)
     assert kv.get("a") == 1
     head_is_back.set()
 
@@ -276,7 +276,7 @@ def test_connect_rejects_bad_arguments(served: Served, tmp_path: Path) -> None:
         ({"token": served.token_file}, "must be a string, not PosixPath"),
         ({"ca_file": tmp_path / "missing.pem"}, "cannot load the CA file .*No such file"),
         ({"ca_file": served.token_file}, "cannot load the CA file"),
-        ({"timeout_s": -1}, "timeout_s must be"),
+        ({"timeout": -1}, "timeout must be"),
     ]:
         with pytest.raises(rayraft.BadConfiguration, match=message):
             served.connect(**options)

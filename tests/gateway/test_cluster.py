@@ -90,7 +90,7 @@ def test_gateway_handle_survives_node_replacement_and_restarts(start_group: Any,
         assert kv.increment("n") == 2
         cluster.shutdown()
         with pytest.raises(rayraft.CommandTimeout, match="serves no group 'gateway-members'"):
-            kv.options(timeout_s=2).get("n")
+            kv.options(timeout=2).get("n")
         start_group(rayraft.KeyValue, "gateway-members", nodes=1)
         assert kv.increment("n") == 3
 
@@ -161,6 +161,6 @@ def test_ray_restarts_a_detached_gateway(tmp_path: Path) -> None:
         assert kv.increment("n") == 1
         ray.kill(ray.get_actor(_actor_name(port), namespace=NAMESPACE), no_restart=False)
         assert "already running" in run("--detach").stderr
-        assert kv.options(timeout_s=120).increment("n") == 2
+        assert kv.options(timeout=120).increment("n") == 2
     assert run("--stop").returncode == 0
     socket.create_server(("127.0.0.1", port)).close()

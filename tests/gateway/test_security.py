@@ -78,7 +78,7 @@ def test_tokens_rotate_without_a_restart(served: Served) -> None:
     connection = old._access.client(1)[0].endpoints.connection
     until(lambda: isinstance(connection.error, rayraft.AccessDenied))
     with pytest.raises(rayraft.CommandTimeout, match="does not accept this token"):
-        old.options(timeout_s=0.3).increment("n")
+        old.options(timeout=0.3).increment("n")
     assert new.increment("n") == 3
 
 

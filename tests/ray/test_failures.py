@@ -19,7 +19,7 @@ Start = Callable[..., rayraft.Handle]
 
 @pytest.fixture(scope="module")
 def ledger(start_shared: Start) -> rayraft.Handle:
-    return start_shared(Ledger, "ledger", timeout_s=60)
+    return start_shared(Ledger, "ledger", timeout=60)
 
 
 def test_commands_apply_exactly_once_when_leaders_are_killed_under_load(ledger: rayraft.Handle) -> None:
@@ -78,10 +78,10 @@ def test_calls_without_a_quorum_raise_command_timeout(ledger: rayraft.Handle) ->
     pids = [signal_node(ledger, node, signal.SIGSTOP) for node in ledger.cluster.nodes[:2]]
     try:
         with pytest.raises(rayraft.CommandTimeout) as caught:
-            bank.options(timeout_s=1).deposit("ann", 1)
+            bank.options(timeout=1).deposit("ann", 1)
         assert not caught.value.outcome_known
         with pytest.raises(rayraft.CommandTimeout):
-            bank.options(timeout_s=1).balance_of("ann")
+            bank.options(timeout=1).balance_of("ann")
     finally:
         for pid in pids:
             os.kill(pid, signal.SIGCONT)

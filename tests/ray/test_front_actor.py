@@ -127,7 +127,7 @@ def test_calls_wait_for_a_stopped_group_and_fail_if_it_is_replaced(start_group, 
         return start_group(rayraft.KeyValue, "front-stopped", nodes=1, supervise=False, **options)
 
     (handle := start()).cluster.shutdown()
-    actor, impatient = rayraft.as_actor(handle), rayraft.as_actor(handle.options(timeout_s=0.5))
+    actor, impatient = rayraft.as_actor(handle), rayraft.as_actor(handle.options(timeout=0.5))
     counts = [actor.increment.remote("count") for _ in range(3)]
     with pytest.raises(rayraft.NoSuchGroup):
         ray.get(impatient.increment.remote("count"))

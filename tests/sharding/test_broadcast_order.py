@@ -108,14 +108,14 @@ def test_command_of_a_stale_handle_runs_in_order_although_nobody_waits_for_it(di
 
 def test_command_of_a_stale_handle_waits_for_an_interrupted_reshard(diary: Spread) -> None:
     reshard_until(diary, 3, DECIDE_MOVE)
-    kv = diary.handle().options(timeout_s=HANG_TIMEOUT)
+    kv = diary.handle().options(timeout=HANG_TIMEOUT)
     side_by_side(kv.sign, lambda: until(lambda: kv._router.table.version) and diary.reshard(3))
     assert notes(diary) == {(0, -1)}
 
 
 def test_reshard_waits_for_a_command_that_has_reached_only_some_shards(diary: Spread) -> None:
     late, arrives = diary.groups[1], threading.Event()
-    kv, submit, order = diary.handle().options(timeout_s=HANG_TIMEOUT), late.submit, diary.order
+    kv, submit, order = diary.handle().options(timeout=HANG_TIMEOUT), late.submit, diary.order
 
     def lose_signing(node: int, request: bytes, done: Any) -> Any:
         return submit(node, request, done) if arrives.is_set() or b"sign" not in request else done(ConnectionError())
@@ -179,9 +179,9 @@ def test_blocking_call_resends_a_refused_command(diary: Spread, stale: Any) -> N
 
 def test_refused_query_continues_after_a_short_wait(diary: Spread) -> None:
     reshard_until(diary, 1, DECIDE_MOVE)
-    until((count := diary.handle().options(timeout_s=HANG_TIMEOUT).count.remote()).done)
+    until((count := diary.handle().options(timeout=HANG_TIMEOUT).count.remote()).done)
     with pytest.raises(CommandTimeout, match=r" 0\.01 s"):
-        count.result(timeout_s=0.01)
+        count.result(timeout=0.01)
     diary.reshard(1)
     assert count.result() == len(PEOPLE)
 

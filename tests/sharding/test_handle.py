@@ -55,7 +55,7 @@ def test_each_key_is_stored_in_exactly_one_shard_and_no_shard_is_empty(kv: Shard
 
 
 def test_multi_shard_queries_merge_their_results(kv: ShardedHandle) -> None:
-    kv.options(in_parts=True).put_many(dict.fromkeys(KEYS, 0))
+    kv.options(chunked=True).put_many(dict.fromkeys(KEYS, 0))
     assert kv.count() == len(KEYS)
     assert [key for key, _ in kv.scan()] == sorted(KEYS)
     assert [key for key, _ in kv.scan("key-1", limit=3)] == ["key-1", "key-10", "key-11"]
@@ -70,7 +70,7 @@ def test_a_call_to_all_shards_times_out_if_one_keeps_refusing_it(
     monkeypatch.setattr(ShardedMethod, "_method", Mock(side_effect=Elsewhere))
     monkeypatch.setattr(kv._router, "wait_for_table", lambda *_: None)
     with pytest.raises(CommandTimeout, match="the shards disagree") as raised:
-        kv.options(timeout_s=0.01).count()
+        kv.options(timeout=0.01).count()
     assert raised.value.outcome_known
 
 
@@ -89,7 +89,7 @@ def test_call_to_a_closed_shard_handle_retries_with_the_new_routing(
     kv: ShardedHandle, stores: list[Store], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Another thread has followed the keys, and closed the handle of the group, since this call began."""
-    kv.options(in_parts=True).put_many(dict.fromkeys(KEYS, 0))
+    kv.options(chunked=True).put_many(dict.fromkeys(KEYS, 0))
     router, known = kv._router, kv._router.routing
     newer = tuple(Handle(access_to(Client(store.endpoints)), store) for store in stores)
     find = router.client
@@ -123,7 +123,7 @@ def test_write_spanning_several_shards_is_rejected_without_the_chunked_option(
         batch.increment("{ann}/age")
         batch.delete("{ann}/name")
     assert batch.results == [8, True]
-    with kv.options(in_parts=True).batch() as batch:
+    with kv.options(chunked=True).batch() as batch:
         for number, key in enumerate(KEYS):
             batch.increment(key, number)
     assert batch.results == list(range(len(KEYS)))

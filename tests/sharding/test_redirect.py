@@ -191,7 +191,7 @@ def test_failure_to_connect_is_explained_and_retried(diary: Spread) -> None:
     count = kv.count.remote()
     until(lambda: "not running" in str(client_of(kv).node_errors))
     with pytest.raises(CommandTimeout, match=r"has been sharded.*shard 1 is not running"):
-        kv.options(timeout_s=0.01).sign()
+        kv.options(timeout=0.01).sign()
     is_up.set()
     assert count.result() == len(PEOPLE)
 

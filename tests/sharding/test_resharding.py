@@ -89,7 +89,7 @@ def test_multi_shard_calls_during_a_reshard_see_each_key_exactly_once() -> None:
     with spread(5, 2) as diary:
         over = threading.Event()
         kv = diary.handle()
-        kv.options(in_parts=True).note_all(dict.fromkeys(PEOPLE, 0))
+        kv.options(chunked=True).note_all(dict.fromkeys(PEOPLE, 0))
 
         def look() -> None:
             mine = diary.handle()
@@ -99,7 +99,7 @@ def test_multi_shard_calls_during_a_reshard_see_each_key_exactly_once() -> None:
                 assert asyncio.run(await_count(mine)) == len(PEOPLE)
 
         def write() -> None:
-            mine, number = diary.handle().options(in_parts=True), 0
+            mine, number = diary.handle().options(chunked=True), 0
             while not over.is_set():
                 number += 1
                 assert mine.note_all(dict.fromkeys(PEOPLE, number)) == dict.fromkeys(PEOPLE, number + 1)
@@ -133,13 +133,13 @@ def test_single_and_multi_shard_calls_keep_their_order_during_a_reshard(seeds: S
 def check_order(seed: int) -> None:
     rng = random.Random(seed)
     with spread(seed, 2) as diary:
-        diary.handle().options(in_parts=True).note_all(dict.fromkeys(PEOPLE, 0))
+        diary.handle().options(chunked=True).note_all(dict.fromkeys(PEOPLE, 0))
         over = threading.Event()
         rounds = dict.fromkeys(PEOPLE, 0)
         signed: list[bool] = []
 
         def sign() -> None:
-            kv = diary.handle().options(timeout_s=HANG_TIMEOUT)
+            kv = diary.handle().options(timeout=HANG_TIMEOUT)
             while not over.is_set():
                 try:
                     assert kv.sign() == len(PEOPLE)
@@ -148,7 +148,7 @@ def check_order(seed: int) -> None:
                     signed.append(False)
 
         def write(people: list[str]) -> None:
-            kv, number = diary.handle().options(in_parts=True), 0
+            kv, number = diary.handle().options(chunked=True), 0
             while not over.is_set():
                 results = []
                 for _ in range(4):
@@ -240,9 +240,9 @@ def test_handle_derived_with_options_follows_a_reshard() -> None:
     with spread(4, 2) as diary:
         kv: Any = diary.handle()
         kv.note("ann", 0)
-        assert kv.options(timeout_s=7).read("ann") == [0]
+        assert kv.options(timeout=7).read("ann") == [0]
         diary.reshard(3)
-        assert kv.options(timeout_s=7).note("ann", 1) == 2
+        assert kv.options(timeout=7).note("ann", 1) == 2
         assert kv.count() == 1
 
 

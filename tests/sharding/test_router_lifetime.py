@@ -80,7 +80,7 @@ def test_router_stops_when_its_handle_is_closed(diary: Spread, first_shard: Firs
 
 
 def test_router_of_a_dropped_handle_stops_when_its_calls_have_expired(diary: Spread, first_shard: FirstShard) -> None:
-    handle = diary.handle().options(timeout_s=0.05)
+    handle = diary.handle().options(timeout=0.05)
     pending = handle.note.remote(moved_key(diary), 0)
     thread = router_thread(handle)
     del handle
@@ -94,7 +94,7 @@ def test_router_of_a_dropped_handle_stops_when_its_calls_have_expired(diary: Spr
 def test_router_of_a_dropped_handle_delivers_calls_before_their_deadline(
     diary: Spread, first_shard: FirstShard
 ) -> None:
-    handle, key = diary.handle().options(timeout_s=HANG_TIMEOUT), moved_key(diary)
+    handle, key = diary.handle().options(timeout=HANG_TIMEOUT), moved_key(diary)
     handle.note.remote(key, 0)
     thread = router_thread(handle)
     del handle

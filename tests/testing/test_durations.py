@@ -99,7 +99,7 @@ def sharded() -> Iterator[ShardedHandle]:
 
 @either_name
 def test_handle_accepts_its_timeout_as_either_timeout_or_timeout_s(sandbox: Sandbox, name: str) -> None:
-    kv = sandbox.start(rayraft.KeyValue, start_timeout=HOUR, **{name: HOUR})
+    kv = sandbox.start(rayraft.KeyValue, start_timeout_s=HOUR, **{name: HOUR})
     for handle in (
         kv,
         sandbox.connect("KeyValue", **{name: HOUR}),
@@ -311,31 +311,20 @@ def test_a_schedule_stores_its_timeout_in_seconds(coord: Any, name: str) -> None
 # --- administration ---------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(
-    "options",
-    [
-        {"ignore_unreachable": True, "allow_acknowledged": True, "timeout": HOUR},
-        {"without_absent": True, "although_answered": True, "timeout_s": 3600},
-    ],
-)
-def test_cluster_skip_command_accepts_both_new_and_old_keyword_argument_names(
-    monkeypatch: pytest.MonkeyPatch, options: dict[str, Any]
-) -> None:
+@either_name
+def test_cluster_skip_command_passes_on_its_options(monkeypatch: pytest.MonkeyPatch, name: str) -> None:
     monkeypatch.setattr(poison_commands, "skip_command", skip := Mock())
-    rayraft.Cluster.skip_command(cluster := Mock(), **options)
-    skip.assert_called_once_with(cluster, without_absent=True, although_answered=True, timeout_s=3600)
+    rayraft.Cluster.skip_command(cluster := Mock(), ignore_unreachable=True, allow_acknowledged=True, **{name: HOUR})
+    skip.assert_called_once_with(cluster, ignore_unreachable=True, allow_acknowledged=True, timeout=3600)
 
 
-@pytest.mark.parametrize("option", ["ignore_unreachable", "without_absent"])
-def test_cluster_upgrade_accepts_ignore_unreachable_and_its_old_keyword_name(
-    monkeypatch: pytest.MonkeyPatch, option: str
-) -> None:
+def test_cluster_upgrade_passes_on_ignore_unreachable_and_its_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(poison_commands, "is_stuck", lambda reports: False)
-    monkeypatch.setattr(upgrades, "upgrade", lambda *_, without_absent: (without_absent, seconds_left()))
+    monkeypatch.setattr(upgrades, "upgrade", lambda *_, ignore_unreachable: (ignore_unreachable, seconds_left()))
     monkeypatch.setattr("rayraft.ray.admin.cluster.newest_class_report", Mock())
     group = Mock(_shard_count=1)
     group.name = "cache"
-    ignores, deadline = rayraft.Cluster.upgrade(group, Cache, timeout=HOUR, **{option: True})  # type: ignore[misc]
+    ignores, deadline = rayraft.Cluster.upgrade(group, Cache, timeout=HOUR, ignore_unreachable=True)  # type: ignore[misc]
     assert ignores
     assert deadline == pytest.approx(3600, abs=1000)  # the default is 120
 
@@ -375,14 +364,14 @@ def test_subclass_that_inherits_put_accepts_a_timedelta_as_ttl(sandbox: Sandbox)
 @pytest.mark.parametrize("timeout", [-1, float("nan"), -HOUR])
 def test_shutdown_rejects_a_negative_timeout_before_it_stops_anything(cls: Any, timeout: Any) -> None:
     allowed = "0 or more seconds" if timeout == timeout else "a number of seconds or a timedelta, not nan"
-    with pytest.raises(BadConfiguration, match=f"timeout_s must be {allowed}"):
+    with pytest.raises(BadConfiguration, match=f"timeout must be {allowed}"):
         cls.shutdown(cluster := Mock(), timeout)
     assert not cluster.mock_calls
 
 
 @pytest.mark.parametrize("timeout", ["5", None])
 def test_timeout_of_the_wrong_type_is_named_in_the_error(timeout: Any) -> None:
-    with pytest.raises(BadCall, match=f"timeout_s must be a number of seconds or a timedelta, not {timeout!r}"):
+    with pytest.raises(BadCall, match=f"timeout must be a number of seconds or a timedelta, not {timeout!r}"):
         rayraft.Cluster.retry_command(Mock(), timeout_s=timeout)
 
 

@@ -83,7 +83,7 @@ async def calls() -> None:
     assert_type(jobs.count(), int)
     assert_type(jobs.first_or(None), str | None)
     assert_type(jobs.add.remote("a"), rayraft.Result[int])
-    assert_type(jobs.add.remote("a").result(timeout_s=1), int)
+    assert_type(jobs.add.remote("a").result(timeout=1), int)
     assert_type(await jobs.list.remote(), tuple[str, ...])
     assert_type((await asyncio.gather(jobs.add.remote("a"), jobs.remove.remote("a")))[1], bool)
     assert_type(Jobs.add(Jobs(), "a"), int)
@@ -103,7 +103,7 @@ def members_of_a_handle() -> None:
         assert_type(cluster.name, str)
         assert_type(jobs.cluster.upgrade(UrgentJobs), int)
         assert_type(jobs.cluster.groups[0], rayraft.Cluster)
-        assert_type(jobs.options(timeout_s=1, in_parts=True).add("a"), int)
+        assert_type(jobs.options(timeout=1, chunked=True).add("a"), int)
         assert_type(jobs.batch(), rayraft.Batch)
         rayraft.watch(jobs, "a")
         jobs.cluster.scale("five")  # wrong
@@ -139,16 +139,16 @@ def timeouts_and_durations(sandbox: Sandbox, coord: rayraft.Handle, hour: timede
     archive = rayraft.Archive("s3://bucket", retention_days=hour)
     jobs = rayraft.start(Jobs, name="jobs", data_dir="data", settings=settings, archive=archive, timeout=hour)
     assert_type(rayraft.connect("jobs", Jobs, timeout=hour).count(), int)
-    assert_type(sandbox.start(Jobs, timeout_s=hour).count(), int)
+    assert_type(sandbox.start(Jobs, timeout=hour).count(), int)
     assert_type(jobs.options(timeout=hour, chunked=True).add.remote("a").result(timeout=hour), int)
     assert_type(jobs.cluster.upgrade(UrgentJobs, ignore_unreachable=True, timeout=hour), int)
-    assert_type(rayraft.Lock(coord, "a", ttl=hour).acquire(timeout_s=hour), rayraft.Held | None)
-    assert_type(rayraft.Queue(coord, "a").take(timeout_s=hour), rayraft.Job)
+    assert_type(rayraft.Lock(coord, "a", ttl=hour).acquire(timeout=hour), rayraft.Held | None)
+    assert_type(rayraft.Queue(coord, "a").take(timeout=hour), rayraft.Job)
     rayraft.Queue(coord, "a").get(timeout=hour)
-    rayraft.Flow(coord, "a").options(timeout_s=hour).result(timeout_s=hour)
+    rayraft.Flow(coord, "a").options(timeout=hour).result(timeout=hour)
     rayraft.sleep(hour)
     jobs.options(timeout="soon")  # wrong
-    rayraft.Lock(coord, "a").acquire(timeout_s="soon")  # wrong
+    rayraft.Lock(coord, "a").acquire(timeout="soon")  # wrong
     rayraft.Settings(snapshot_entries=hour)  # wrong
 
 

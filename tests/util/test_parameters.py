@@ -1,4 +1,4 @@
-"""Every public callable accepts both names of an option, and a timedelta for each duration."""
+"""Every public callable declares one name for an option, and accepts its old name and a timedelta for a duration."""
 
 from __future__ import annotations
 
@@ -26,10 +26,11 @@ from rayraft.client.transactions import TransactionView
 from rayraft.connecting.remote import RemoteCluster
 from rayraft.coordination.held import OwnershipLostEvent
 from rayraft.errors import BadCall, BadConfiguration
+from rayraft.formats.argument_names import CURRENT_ARGUMENT_NAMES
 from rayraft.ray.sharding.cluster import ShardedCluster
 from rayraft.sharding.handle import AllShardsResult, MergedResult, ShardedHandle
 from rayraft.testing.group import LocalCluster
-from rayraft.util.parameters import SYNONYMS, BadDuration, Duration, normalize_arguments
+from rayraft.util.parameters import BadDuration, Duration, normalize_arguments
 from rayraft.workflows.engine.results import RecordedResult, StepResult
 from rayraft.workflows.steps import StepFunction
 from tests.releases.interface import INTERNAL
@@ -48,7 +49,7 @@ FROZEN_CLASSES = (rayraft.Coordinator, rayraft.KeyValue, rayraft.DiskKeyValue)
 NOT_DURATIONS = {"at", "backoff_rate", "max_clock_drift", "minutes", "hours", "days"}
 # These do without `normalize_arguments`. tests/testing/test_durations.py calls each of them with a timedelta.
 SELF_NORMALIZING = {
-    *("Result.result", "MergedResult.result", "AllShardsResult.result", "TransactionView.put", "after", "sleep"),
+    *("Result.result", "TransactionView.put", "after", "sleep"),
     *("Lock.__init__", "Semaphore.__init__", "Election.__init__", "Queue.__init__", "Progress.__init__"),
     *("Flow.start", "Flows.forget", "Flows.set_retention", "Sandbox.advance"),
 }
@@ -90,20 +91,13 @@ def is_normalized(item: Any) -> bool:
     return any(each.__code__ is normalize_arguments(example).__code__ for each in wrappers(item))
 
 
-def synonym_problems(name: str, item: Any) -> Iterator[str]:
+def spelling_problems(name: str, item: Any) -> Iterator[str]:
     parameters = parameters_of(item)
-    for pair in SYNONYMS:
-        declared = [each for each in parameters.values() if each.name in pair]
-        if len(declared) == 1:
-            yield f"{name} takes only {declared[0].name}"
-        elif declared:
-            first, second = declared
-            if (first.default, first.annotation) != (second.default, second.annotation):
-                yield f"{name}: {first.name} and {second.name} differ in their default or type"
-            if second.kind is not second.KEYWORD_ONLY:
-                yield f"{name}: {second.name} is not keyword-only"
-            if name not in SELF_NORMALIZING and (not is_normalized(item) or second.name in names_used_by(item)):
-                yield f"{name} ignores {first.name} or {second.name}"
+    for old, current in CURRENT_ARGUMENT_NAMES.items():
+        if old in parameters:
+            yield f"{name} declares {old}"
+        if current in parameters and name != "Result.result" and not is_normalized(item):
+            yield f"{name} rejects {old}"
 
 
 def duration_problems(name: str, item: Any) -> Iterator[str]:
@@ -119,13 +113,7 @@ def syntax_tree(item: Any) -> ast.Module:
     return ast.parse(textwrap.dedent(inspect.getsource(item)))
 
 
-def names_used_by(item: Any) -> set[str]:
-    return {node.id for node in ast.walk(syntax_tree([*wrappers(item)][-1])) if isinstance(node, ast.Name)}
-
-
-def example(
-    block: bool = True, timeout: Duration | None = None, *, timeout_s: Duration | None = None, **rest: Any
-) -> Any:
+def example(block: bool = True, timeout: Duration | None = None, **rest: Any) -> Any:
     """Return the arguments."""
     return timeout, rest
 
@@ -133,8 +121,8 @@ def example(
 # --- the whole public API ---------------------------------------------------------------------------------------------
 
 
-def test_every_public_callable_accepts_option_aliases_such_as_timeout_and_timeout_s() -> None:
-    assert not [problem for each in public_callables() for problem in synonym_problems(*each)]
+def test_every_public_callable_declares_only_the_current_name_of_an_option_and_accepts_the_old_one() -> None:
+    assert not [problem for each in public_callables() for problem in spelling_problems(*each)]
 
 
 def test_every_public_duration_is_converted_to_seconds() -> None:
@@ -151,7 +139,7 @@ def test_every_normalized_duration_is_validated_before_the_function_runs(wrong: 
                     with pytest.raises(BadDuration, match="must be a number of seconds or a timedelta, not"):
                         function(**{parameter.name: wrong})
                     checked += 1
-    assert checked > 100
+    assert checked > 60
 
 
 @pytest.mark.parametrize("wrong", [float("nan"), "5", [5]])
@@ -161,7 +149,6 @@ def test_every_other_duration_is_validated(wrong: Any) -> None:
         group: Any = sandbox.start(rayraft.Coordinator)
         calls: dict[str, Callable[[], Any]] = {
             "Result.result": lambda: pending.result(wrong),
-            "MergedResult.result": lambda: MergedResult([pending], sum).result(wrong),
             "TransactionView.put": lambda: TransactionView(group).put("key", 1, ttl=wrong),
             "sleep": lambda: rayraft.sleep(wrong),
             "Progress.__init__": lambda: rayraft.Progress(group, "name", 1, ttl=wrong),
@@ -172,7 +159,7 @@ def test_every_other_duration_is_validated(wrong: Any) -> None:
         }
         for name in ("Lock", "Semaphore", "Election", "Queue"):
             calls[f"{name}.__init__"] = partial(getattr(rayraft, name), group, "name", ttl=wrong)
-        assert SELF_NORMALIZING - calls.keys() == {"AllShardsResult.result", *SECONDS_ONLY}  # it calls `MergedResult`
+        assert SELF_NORMALIZING - calls.keys() == SECONDS_ONLY
         for call in calls.values():
             with pytest.raises(BadDuration):
                 call()
@@ -198,16 +185,16 @@ def test_command_line_rejects_nan_as_a_usage_error(line: str) -> None:
 def test_public_api_scan_finds_functions_methods_and_async_methods() -> None:
     found = {name: parameters_of(item) for name, item in public_callables()}
     for name in ("start", "receive", "Cluster.status", "Lock.acquire", "Flow.result", "Sandbox.connect"):
-        assert {"timeout", "timeout_s"} <= found[name].keys()
+        assert "timeout" in found[name]
     assert found.keys() >= SELF_NORMALIZING | SECONDS_ONLY
 
 
-def test_signature_checks_report_a_missing_alias_and_a_duration_not_converted_to_seconds() -> None:
+def test_signature_checks_report_an_old_name_and_a_duration_not_converted_to_seconds() -> None:
     def old_style(timeout_s: float = 1, grace: float = 1) -> None: ...
 
-    assert [*synonym_problems("f", old_style)] == ["f takes only timeout_s"]
+    assert [*spelling_problems("f", old_style)] == ["f declares timeout_s"]
     assert [*duration_problems("f", old_style)] == ["f: timeout_s is not a Duration", "f: grace is not a Duration"]
-    assert [*synonym_problems("f", example)] == ["f ignores timeout or timeout_s"]
+    assert [*spelling_problems("f", example)] == ["f rejects timeout_s"]
     assert "f: timeout is not converted to seconds" in duration_problems("f", example)
 
 

@@ -129,7 +129,7 @@ def test_waiting_for_a_run_result_keeps_the_reply_timeout_configured_on_the_hand
         return limits
 
     monkeypatch.setattr(mailbox, "Timeouts", recorded)
-    assert Flow(coord.options(timeout_s=25.0), "order", charge, kv).result(3600)
+    assert Flow(coord.options(timeout=25.0), "order", charge, kv).result(3600)
     assert reply_timeouts[0] == 25.0
 
 

@@ -30,7 +30,7 @@ KEYS_PER_CALL: Final = 250  # puts or keys per call
 CALLERS_PER_SHARD: Final = 4
 RESHARDING_WRITER_THREADS: Final = 8  # closed-loop threads during resharding
 PRELOAD_BATCH_SIZE: Final = 5_000  # keys per call while loading the store
-SHARDED_TIMEOUTS: Final[dict[str, Any]] = {"start_timeout_s": 600, "timeout_s": 120}  # for many shards on slow machines
+SHARDED_TIMEOUTS: Final[dict[str, Any]] = {"start_timeout": 600, "timeout": 120}  # for many shards on slow machines
 EMULATION_NOTE: Final = (
     "These machines are emulated on one host, so the speedup is not evidence of scaling. With CPU quotas (--cores), "
     "each machine only adds its quota of the same cores. To measure scaling, use --address with separate machines."

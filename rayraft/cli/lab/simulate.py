@@ -41,7 +41,7 @@ def simulate(
             metavar="SEED", help="Run only this seed, to reproduce a failure. Overrides --seeds and --from.", min=0
         ),
     ] = None,
-    story: Annotated[bool, flag("--trace", "--story", help="With --seed, print every event in the run.")] = False,
+    trace: Annotated[bool, flag("--trace", help="With --seed, print every event in the run.")] = False,
     nodes: Annotated[
         int | None,
         typer.Option(
@@ -58,7 +58,7 @@ def simulate(
     workers: Annotated[
         bool, flag("--workers", help="Preset: clients use locks, queues, watches and workflows, and crash.")
     ] = False,
-    spread: Annotated[bool, flag("--sharded", "--spread", help="Preset: keys move between three shards.")] = False,
+    sharded: Annotated[bool, flag("--sharded", help="Preset: keys move between three shards.")] = False,
     archive: Annotated[
         bool, flag("--archive", help="Preset: an archive, a failing store and clusters that are lost.")
     ] = False,
@@ -85,7 +85,7 @@ def simulate(
 
     if not math.isfinite(seconds):
         raise typer.BadParameter(f"must be a finite number, not {seconds}", param_hint="--seconds")
-    if workers and (spread or disk):
+    if workers and (sharded or disk):
         raise typer.BadParameter(
             "cannot be combined with --sharded or --disk: a Coordinator is one group in memory", param_hint="--workers"
         )
@@ -95,9 +95,9 @@ def simulate(
             f"{unknown[0]!r} is not a feature or fault. Use {campaign.NOTHING}, or any of {', '.join(INGREDIENTS)}",
             param_hint="--only",
         )
-    presets = {"core": core, "workers": workers, "sharded": spread, "archive": archive, "disk": disk}
+    presets = {"core": core, "workers": workers, "sharded": sharded, "archive": archive, "disk": disk}
     setting = campaign.Setting(nodes, seconds, tuple(name for name in presets if presets[name]), mixed, names)
-    if story:
+    if trace:
         if seed is None:
             raise typer.BadParameter("requires --seed to select the run to trace", param_hint="--trace")
         raise typer.Exit(campaign.print_trace(seed, setting))

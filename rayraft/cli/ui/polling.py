@@ -119,7 +119,7 @@ class ClusterPoller:
         """Retry or drop a failed job, or cancel a run, and describe the result. The thread must exit afterward."""
         threading.current_thread().name = POLLER_THREAD_NAME
         group = self._group_for_request(action.group)
-        handle = connect(action.group, timeout_s=ACTION_TIMEOUT_SECONDS)
+        handle = connect(action.group, timeout=ACTION_TIMEOUT_SECONDS)
         if isinstance(action, CancelAction):
             done = cancel_run(handle, action)
         else:
@@ -219,7 +219,7 @@ class GroupPoller:
 
     def _poll_coordinator_state(self) -> None:
         if self.coordinator is None:
-            handle = connect(self.name, timeout_s=COORDINATOR_POLL_INTERVAL_SECONDS)
+            handle = connect(self.name, timeout=COORDINATOR_POLL_INTERVAL_SECONDS)
             self._may_be_coordinator = supports_query(handle, "overview")
             if not self._may_be_coordinator:
                 return

@@ -109,7 +109,7 @@ class WaitingCall:
         why = "was cancelled" if self.is_cancelled else f"timed out after {self.settings.timeout_s:g} s"
         return CommandTimeout(
             f"{self.name}() {why} while it waited for its guard (when=), and had no effect. To wait longer, use "
-            "handle.options(timeout_s=...), which accepts math.inf",
+            "handle.options(timeout=...), which accepts math.inf",
             outcome_known=True,
         )
 

@@ -16,11 +16,11 @@ KEEP_SECONDS = 1.0  # a result may be a lease or a permit, which goes stale
 MAX_LOGGED_CHARS = 1_000
 _CANCELLED_ADVICE = (
     "A command that is on its way to the leader cannot be cancelled. To give up without an effect, call "
-    "handle.options(timeout_s=...).%s(), and catch CommandTimeout"
+    "handle.options(timeout=...).%s(), and catch CommandTimeout"
 )
 _DROPPED_ADVICE = (
     "A call keeps waiting after a timeout of result(), get() or wait_ready(). Wait for the same Result again, or call "
-    "handle.options(timeout_s=...).%s(), and catch CommandTimeout"
+    "handle.options(timeout=...).%s(), and catch CommandTimeout"
 )
 
 

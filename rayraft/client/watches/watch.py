@@ -161,9 +161,9 @@ class Watch:
 
     @sync_and_async
     @normalize_arguments
-    def next(self, timeout_s: Duration | None = None, *, timeout: Duration | None = None) -> WaitGenerator[Change]:
-        """Wait for the next change and return it. Raises TimeoutError after ``timeout_s`` seconds."""
-        limits = Timeouts(to_seconds(timeout_s), timeout_of(self._handle))
+    def next(self, timeout: Duration | None = None) -> WaitGenerator[Change]:
+        """Wait for the next change and return it. Raises TimeoutError after ``timeout`` seconds."""
+        limits = Timeouts(to_seconds(timeout), timeout_of(self._handle))
         if not self._client.process.is_current:
             self._resume_after_fork()
         while True:
@@ -185,7 +185,7 @@ class Watch:
     def _await_response(self, limits: Timeouts) -> WaitGenerator[WaitableFuture | None]:
         """Return the future of the current poll once it has a response, or None if changes are already buffered."""
         if self._must_enable_feed:
-            yield LazyCall(self._handle.options(timeout_s=limits.reply_seconds_left).follow)
+            yield LazyCall(self._handle.options(timeout=limits.reply_seconds_left).follow)
             with self._lock():
                 if self._must_enable_feed:
                     self._must_enable_feed = False

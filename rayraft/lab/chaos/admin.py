@@ -68,12 +68,12 @@ def start_group(
         placement=placement,
         settings=settings,
         archive=None if archive is None else Archive(archive, retention_days=ARCHIVE_RETENTION_DAYS),
-        start_timeout_s=300,
+        start_timeout=300,
     ).close()
 
 
 def load_bulk_data() -> None:
-    with connect(OBJECT_NAME, timeout_s=60) as handle:
+    with connect(OBJECT_NAME, timeout=60) as handle:
         load_blocks(handle.options(chunked=True) if isinstance(handle, ShardedHandle) else handle)
 
 
@@ -88,7 +88,7 @@ def start_gateway(host: str, token: str, certificate: Path, key: Path) -> None:
 
 def replace_member(group: str, node: int, machine: str) -> int:
     """Replace ``node`` with a new node on the same machine, and return the new ID."""
-    return find_cluster(group).replace_node(node, machine=machine, timeout_s=100)
+    return find_cluster(group).replace_node(node, machine=machine, timeout=100)
 
 
 def replace_if_member(group: str, node: int, machine: str) -> None:
@@ -107,18 +107,18 @@ def rescale(group: str, nodes: Sequence[tuple[int, str]]) -> None:
 
 
 def transfer_leadership(group: str, to: int) -> None:
-    find_cluster(group).transfer_leadership(to, timeout_s=60)
+    find_cluster(group).transfer_leadership(to, timeout=60)
 
 
 # --- operations on the whole object -----------------------------------------------------------------------------------
 
 
 def scale_to(nodes: int) -> None:
-    _find_cluster().scale(nodes, timeout_s=200)
+    _find_cluster().scale(nodes, timeout=200)
 
 
 def restart_nodes() -> None:
-    _find_cluster().restart_nodes(timeout_s=200)
+    _find_cluster().restart_nodes(timeout=200)
 
 
 def upgrade_class(on_disk: bool = False) -> str:
@@ -134,7 +134,7 @@ def reshard(shards: int) -> None:
     deadline = time.monotonic() + RESHARD_TIMEOUT_SECONDS
     while True:
         try:
-            return ShardedCluster(OBJECT_NAME).reshard(shards, timeout_s=deadline - time.monotonic())
+            return ShardedCluster(OBJECT_NAME).reshard(shards, timeout=deadline - time.monotonic())
         except RayraftError:
             if time.monotonic() > deadline:
                 raise
@@ -142,7 +142,7 @@ def reshard(shards: int) -> None:
 
 
 def rebalance() -> int:
-    return ShardedCluster(OBJECT_NAME).rebalance(timeout_s=RESHARD_TIMEOUT_SECONDS)
+    return ShardedCluster(OBJECT_NAME).rebalance(timeout=RESHARD_TIMEOUT_SECONDS)
 
 
 def wait_until_no_leftovers() -> None:
@@ -173,14 +173,14 @@ def digests() -> dict[int, dict[int, tuple[int, str]]]:
 
 def read_final_state(name: str = OBJECT_NAME) -> dict[str, Any]:
     """Return all items except the bulk data."""
-    with connect(name, timeout_s=60) as handle:
+    with connect(name, timeout=60) as handle:
         return dict(handle.scan_range(end=BULK_PREFIX))
 
 
 def _try_transfer(cluster: Cluster, node: int) -> bool:
     """A transfer is refused if its target is busy for an election timeout, as it may be just after a fault."""
     try:
-        cluster.transfer_leadership(node, timeout_s=60)
+        cluster.transfer_leadership(node, timeout=60)
     except MembershipRefused:
         return False
     return True
@@ -194,7 +194,7 @@ def find_damaged_blocks(replica: int) -> list[str]:
         node = voters[replica % len(voters)]
         wait_for(partial(_try_transfer, group, node), 60.0, f"node {node} of {group.name} did not become the leader")
         leaders.append(f"node {node} of {group.name}")
-    with connect(OBJECT_NAME, timeout_s=60) as handle:
+    with connect(OBJECT_NAME, timeout=60) as handle:
         return [f"{block} is damaged on {' or '.join(leaders)}" for block in damaged_blocks(handle)]
 
 
@@ -216,7 +216,7 @@ def compare_restored_copy(archive: Path, data: Path, on_disk: bool) -> list[str]
             data_dir=data,
             placement=selector([HEAD]),
             supervise=False,
-            timeout_s=60,
+            timeout=60,
         )
     except (DamagedArchive, WrongArchive) as error:
         return [f"the archive cannot be restored: {error}"]

@@ -92,9 +92,9 @@ def connect(group: str, timeout_s: float, gateway: GatewayAccess | None = None) 
     while True:
         try:
             if gateway is None:
-                return connect_to_object(group, timeout_s=timeout_s)
+                return connect_to_object(group, timeout=timeout_s)
             url = f"rayraft://{gateway.address}/{group}"
-            return connect_to_object(url, timeout_s=timeout_s, token=gateway.token, ca_file=gateway.ca_file)
+            return connect_to_object(url, timeout=timeout_s, token=gateway.token, ca_file=gateway.ca_file)
         except Exception:
             time.sleep(backoff.next_jittered())
 

@@ -214,14 +214,14 @@ def start_workers(machines: Sequence[int], data: Path, directory: Path, gateway:
         data_dir=data / COORDINATOR_GROUP_NAME,
         placement=selector(machines),
         settings=Settings(rebuild_after=2.0, snapshot_entries=1_000, snapshot_trailing=200),
-        start_timeout_s=300,
+        start_timeout=300,
     ).close()
     start_on_each_machine(machines, Worker, directory, gateway)
 
 
 def finish_work() -> list[str]:
     """Drain the remaining work, and return the jobs that were still queued. Raise RayraftError on timeout."""
-    coord = connect_to_object(COORDINATOR_GROUP_NAME, timeout_s=60)
+    coord = connect_to_object(COORDINATOR_GROUP_NAME, timeout=60)
     jobs, remaining = Queue(coord, QUEUE_NAME), list[str]()
     deadline = time.monotonic() + DRAIN_TIMEOUT_SECONDS
     while time.monotonic() < deadline:

@@ -203,7 +203,7 @@ class RepairOperator:
         if decision.verdict is RepairVerdict.APPLIED:
             self._goal = Goal()
         elif decision.verdict is RepairVerdict.ABSENT and are_gone:
-            self._send_all(decide(Goal(self._goal.repair, without_absent=True), self._statuses).requests)
+            self._send_all(decide(Goal(self._goal.repair, ignore_unreachable=True), self._statuses).requests)
         elif self._goal.repair is None or decision.verdict in (RepairVerdict.PAST, RepairVerdict.NOT_STUCK):
             self._goal = None
         return stall

@@ -33,15 +33,15 @@ class _BackupUnavailable(Exception):
 
 
 @deadline_from_timeout_argument
-def take_backup(cluster: GroupActors, path: str | Path, *, timeout_s: float) -> BackupHeader:
+def take_backup(cluster: GroupActors, path: str | Path, *, timeout: float) -> BackupHeader:
     """Write a backup to a path or URL. Implements `Cluster.backup`."""
     target = url_or_path(path)
     if isinstance(target, Path):
-        return _write_backup(cluster, target.expanduser(), timeout_s)
+        return _write_backup(cluster, target.expanduser(), timeout)
     if str(path).endswith("/"):
         raise BadConfiguration(f"{target}/ is a prefix: add the name of the backup, as in {target}/monday.backup")
     with uploading_file(target) as staged:
-        return _write_backup(cluster, staged, timeout_s)
+        return _write_backup(cluster, staged, timeout)
 
 
 @contextlib.contextmanager
@@ -58,13 +58,13 @@ def local_backup(source: str | Path) -> Iterator[Path]:
             yield path
 
 
-def _write_backup(cluster: GroupActors, path: Path, timeout_s: float) -> BackupHeader:
+def _write_backup(cluster: GroupActors, path: Path, timeout: float) -> BackupHeader:
     if path.is_dir():
         raise BadConfiguration(f"{str(path)!r} is a directory: pass the path of the file to write the backup to")
     if not path.parent.is_dir():
         raise DiskFailed(f"cannot write {path} because the directory {path.parent} does not exist: create it first")
     failed: dict[NodeId, object] = {}
-    leader = cluster.leader(min(timeout_s, LEADER_TIMEOUT_SECONDS))
+    leader = cluster.leader(min(timeout, LEADER_TIMEOUT_SECONDS))
     # Try the leader last to keep load off it.
     for node in sorted(cluster.nodes, key=lambda node: (node == leader, node)):
         try:
@@ -83,7 +83,7 @@ def _write_backup(cluster: GroupActors, path: Path, timeout_s: float) -> BackupH
 
 def _wait_for(reference: Any) -> Any:
     if deadline_expired():
-        raise _BackupUnavailable("timed out: pass a larger timeout_s")
+        raise _BackupUnavailable("timed out: pass a larger timeout")
     result = result_of(reference, 2 * BACKUP_ABANDONED_AFTER_SECONDS)
     if isinstance(result, Exception):
         raise _BackupUnavailable(" ".join(error_message(result).split()))
@@ -109,7 +109,7 @@ def _read_chunks(request: Callable[[int], Any], total_bytes: int) -> Iterator[by
 
 def _download_backup(actor: Any, group: str, path: Path, *, is_whole: bool) -> BackupHeader:
     if deadline_expired():  # before the node starts a backup whose ticket would be lost
-        raise _BackupUnavailable("timed out: pass a larger timeout_s")
+        raise _BackupUnavailable("timed out: pass a larger timeout")
     ticket = _wait_for(actor.backup_begin.remote())
     try:
         while (header := _wait_for(actor.backup_header.remote(ticket))) is None:

@@ -186,7 +186,7 @@ class Cluster(GroupActors):
 
     @normalize_arguments
     @deadline_from_timeout_argument
-    def supervision(self, timeout_s: Duration = 5.0, *, timeout: Duration = 5.0) -> Supervision | Exception | None:
+    def supervision(self, timeout: Duration = 5.0) -> Supervision | Exception | None:
         """Return the supervisor's recent actions and what it is waiting for, or the error if it does not respond.
 
         Return None if the group has no supervisor.
@@ -199,7 +199,7 @@ class Cluster(GroupActors):
 
     @normalize_arguments
     @deadline_from_timeout_argument
-    def backup(self, path: str | Path, *, timeout_s: Duration = 3600.0, timeout: Duration = 3600.0) -> BackupHeader:
+    def backup(self, path: str | Path, *, timeout: Duration = 3600.0) -> BackupHeader:
         """Back up the object to the file ``path`` without downtime, and return the backup's header.
 
         The file contains every command that was acknowledged before this call. `rayraft.restore` starts a new group
@@ -208,14 +208,14 @@ class Cluster(GroupActors):
         Raises BadConfiguration if ``path`` is a directory, NoQuorum, DiskFull or DiskFailed if the file cannot be
         written, or ArchiveUnavailable if it cannot be uploaded. No partial file is left behind.
         """
-        return take_backup(self, path, timeout_s=to_seconds(timeout_s))
+        return take_backup(self, path, timeout=to_seconds(timeout))
 
     @normalize_arguments
     @deadline_from_timeout_argument
-    def flush_archive(self, timeout_s: Duration = 60.0, *, timeout: Duration = 60.0) -> None:
+    def flush_archive(self, timeout: Duration = 60.0) -> None:
         """Wait until every command that was acknowledged before this call is in the archive.
 
-        Raises ArchiveUnavailable after ``timeout_s`` seconds, ArchiveFenced, NoQuorum, or BadConfiguration if the group
+        Raises ArchiveUnavailable after ``timeout`` seconds, ArchiveFenced, NoQuorum, or BadConfiguration if the group
         has no archive.
         """
         archive.flush_archive(self)
@@ -238,7 +238,6 @@ class Cluster(GroupActors):
         machine: str | None = None,
         witness: bool = False,
         learner: bool = False,
-        timeout_s: Duration = 120.0,
         timeout: Duration = 120.0,
     ) -> NodeId:
         """Start a new node, promote it to voter once it has caught up, and return its ID.
@@ -248,8 +247,7 @@ class Cluster(GroupActors):
             machine: The label, address or hostname of its machine. Defaults to a machine with no node of this group.
             witness: Add a witness, which votes but stores no data.
             learner: Add a learner, which stores all data but does not vote.
-            timeout_s: The time limit in seconds.
-            timeout: Another name for ``timeout_s``.
+            timeout: The time limit in seconds.
 
         Raises NotEnoughMachines, MembershipRefused, NoQuorum, or a StorageError for the directory. Node IDs are never
         reused, and neither is the directory of a failed attempt.
@@ -258,7 +256,7 @@ class Cluster(GroupActors):
 
     @normalize_arguments
     @deadline_from_timeout_argument
-    def remove_node(self, node: NodeId, *, timeout_s: Duration = 60.0, timeout: Duration = 60.0) -> None:
+    def remove_node(self, node: NodeId, *, timeout: Duration = 60.0) -> None:
         """Remove ``node`` from the group, even if it is down or is the leader.
 
         Its directory is kept but cannot be reused. Raises NoQuorum, or MembershipRefused, for example if too few of the
@@ -275,7 +273,6 @@ class Cluster(GroupActors):
         *,
         directory: str | Path | None = None,
         machine: str | None = None,
-        timeout_s: Duration = 120.0,
         timeout: Duration = 120.0,
     ) -> NodeId:
         """Replace ``node``, which may be down, with a new node, and return the new ID.
@@ -293,7 +290,6 @@ class Cluster(GroupActors):
         voters: Sequence[NodeId],
         *,
         learners: Sequence[NodeId] = (),
-        timeout_s: Duration = 120.0,
         timeout: Duration = 120.0,
     ) -> None:
         """Set the membership to exactly these nodes in a single change. All other nodes are removed.
@@ -305,13 +301,13 @@ class Cluster(GroupActors):
 
     @normalize_arguments
     @deadline_from_timeout_argument
-    def transfer_leadership(self, to: NodeId, *, timeout_s: Duration = 30.0, timeout: Duration = 30.0) -> None:
+    def transfer_leadership(self, to: NodeId, *, timeout: Duration = 30.0) -> None:
         """Transfer leadership to node ``to`` once it has caught up. Raises MembershipRefused or NoQuorum."""
         membership.transfer_leadership(self, to)
 
     @normalize_arguments
     @deadline_from_timeout_argument
-    def prefer_leader(self, *nodes: NodeId, timeout_s: Duration = 30.0, timeout: Duration = 30.0) -> None:
+    def prefer_leader(self, *nodes: NodeId, timeout: Duration = 30.0) -> None:
         """Keep leadership on the first healthy node in ``nodes``. With no arguments, clear the preference."""
         send_admin_request(self, PreferLeaders(list(nodes)))
 
@@ -324,8 +320,6 @@ class Cluster(GroupActors):
         machine: ClassOf[Any],
         *,
         ignore_unreachable: bool = False,
-        timeout_s: Duration = 120.0,
-        without_absent: bool = False,
         timeout: Duration = 120.0,
     ) -> int:
         """Replace the class without downtime, and return its version, which is 1 after the first upgrade.
@@ -340,7 +334,7 @@ class Cluster(GroupActors):
 
         Raises UpgradeFailed, with nothing changed, if the class cannot be loaded, its migration raises, another upgrade
         is in progress, or a node is unreachable and ``ignore_unreachable`` is False. After a CommandTimeout, the
-        upgrade may still take effect. ``without_absent`` is an older name for ``ignore_unreachable``.
+        upgrade may still take effect.
         """
         self.look_again()
         cls, is_stuck = unwrap_user_class(machine), poison_commands.is_stuck(self.quick_reports())
@@ -349,7 +343,7 @@ class Cluster(GroupActors):
             version = self._whole_object()._all_shards()._upgrade(cls, ignore_unreachable, number)
         else:
             upgrade = poison_commands.upgrade_stuck_group if is_stuck else upgrades.upgrade
-            version = upgrade(self, cls, without_absent=ignore_unreachable)
+            version = upgrade(self, cls, ignore_unreachable=ignore_unreachable)
         self._update_methods(newest_class_report(self.reports()))
         return version
 
@@ -360,9 +354,6 @@ class Cluster(GroupActors):
         *,
         ignore_unreachable: bool = False,
         allow_acknowledged: bool = False,
-        timeout_s: Duration = 120.0,
-        without_absent: bool = False,
-        although_answered: bool = False,
         timeout: Duration = 120.0,
     ) -> str:
         """Skip the poison command that the group is stuck on, and return its description.
@@ -374,30 +365,27 @@ class Cluster(GroupActors):
         Args:
             ignore_unreachable: Ignore unreachable nodes. If one of them has applied the command, that is undone.
             allow_acknowledged: Skip the command even if it was applied before and may have been acknowledged.
-            timeout_s: The time limit in seconds.
-            without_absent: An older name for ``ignore_unreachable``.
-            although_answered: An older name for ``allow_acknowledged``.
-            timeout: Another name for ``timeout_s``.
+            timeout: The time limit in seconds.
 
         Raises NoQuorum, or RayraftError if the group is not stuck or has applied the command in the meantime.
         """
         stuck = poison_commands.skip_command(
             self,
-            without_absent=ignore_unreachable,
-            although_answered=allow_acknowledged,
-            timeout_s=to_seconds(timeout_s),
+            ignore_unreachable=ignore_unreachable,
+            allow_acknowledged=allow_acknowledged,
+            timeout=to_seconds(timeout),
         )
         return stuck.command
 
     @normalize_arguments
     @deadline_from_timeout_argument
-    def retry_command(self, *, timeout_s: Duration = 120.0, timeout: Duration = 120.0) -> str:
+    def retry_command(self, *, timeout: Duration = 120.0) -> str:
         """Retry the poison command that the group is stuck on, and return its description.
 
         Use this after repairing a library or a machine. Raises NoQuorum, or RayraftError if the group is not stuck or
         has skipped the command in the meantime.
         """
-        return poison_commands.retry_command(self, timeout_s=to_seconds(timeout_s)).command
+        return poison_commands.retry_command(self, timeout=to_seconds(timeout)).command
 
     @normalize_arguments
     @deadline_from_timeout_argument
@@ -405,9 +393,8 @@ class Cluster(GroupActors):
         self,
         nodes: int,
         *,
-        timeout_s: Duration = 600.0,
-        on_progress: Progress = ignore_progress,
         timeout: Duration = 600.0,
+        on_progress: Progress = ignore_progress,
     ) -> Configuration:
         """Resize the group to 1, 3, 5, 7 or 9 voters without downtime, and return the new configuration.
 
@@ -439,10 +426,9 @@ class Cluster(GroupActors):
         self,
         *,
         allow_downtime: bool = False,
-        timeout_s: Duration = 600.0,
+        timeout: Duration = 600.0,
         on_progress: Progress = ignore_progress,
         runtime_env: Mapping[str, Any] | None = None,
-        timeout: Duration = 600.0,
     ) -> None:
         """Perform a rolling restart: restart the node processes one at a time, the leader last.
 
@@ -458,20 +444,20 @@ class Cluster(GroupActors):
         scale_and_restart.restart_supervisor(self, environment)
 
     @normalize_arguments
-    def shutdown(self, timeout_s: Duration = DEFAULT_SHUTDOWN_TIMEOUT, *, timeout: Duration = 30.0) -> bool:
+    def shutdown(self, timeout: Duration = DEFAULT_SHUTDOWN_TIMEOUT) -> bool:
         """Shut down the group. Its data is kept, and `rayraft.start` resumes from it.
 
         The nodes and the archive get a snapshot, so that the next start replays nothing. This call waits for as long as
-        the snapshot makes progress, or for ``timeout_s`` seconds if you pass a timeout. Return whether every node and
+        the snapshot makes progress, or for ``timeout`` seconds if you pass a timeout. Return whether every node and
         the archive got it. If not, the group still shuts down, and a warning says why.
 
         Lagging nodes get a few seconds to catch up first. Raises GroupExists if any of the group's actors remain after
-        ``timeout_s`` seconds, and WrongGroup if another group has taken its name.
+        ``timeout`` seconds, and WrongGroup if another group has taken its name.
 
-        A group with an archive first uploads its last commands. If that fails for ``timeout_s`` seconds, the group
+        A group with an archive first uploads its last commands. If that fails for ``timeout`` seconds, the group
         still shuts down, and this raises ArchiveUnavailable.
         """
-        limit = given_timeout(timeout_s)
+        limit = given_timeout(timeout)
         return self._shut_down(limit)
 
     def _shut_down(self, limit: float | None) -> bool:
@@ -621,12 +607,12 @@ def _from_parent(passed: bytes, address: str) -> Any:
 ForkingPickler.register(Passed, _reduce_for_child)
 
 
-def connect(name: str, *, timeout_s: float = DEFAULT_TIMEOUT_S, config: ClientConfig | None = None) -> Handle:
+def connect(name: str, *, timeout: float = DEFAULT_TIMEOUT_S, config: ClientConfig | None = None) -> Handle:
     """Return a handle to a single group. `rayraft.connect` also handles sharded objects."""
     cluster = find_cluster(name)
-    with deadline(max(timeout_s, MIN_REPLY_TIMEOUT_SECONDS)):
-        handle = cluster.handle(config or ClientConfig(), timeout_s)
-    return PartHandle(provider_of(handle), cluster, timeout_s) if is_shard(name) else handle
+    with deadline(max(timeout, MIN_REPLY_TIMEOUT_SECONDS)):
+        handle = cluster.handle(config or ClientConfig(), timeout)
+    return PartHandle(provider_of(handle), cluster, timeout) if is_shard(name) else handle
 
 
 def find_cluster(name: str, running: Groups | None = None) -> Cluster:

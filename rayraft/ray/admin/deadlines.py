@@ -42,7 +42,7 @@ def given_timeout(timeout_s: Duration) -> float | None:
 
 def check_not_negative(timeout_s: float) -> None:
     """Reject a negative or NaN timeout. Call this before an operation that must not stop halfway."""
-    NOT_NEGATIVE.check("timeout_s", timeout_s)
+    NOT_NEGATIVE.check("timeout", timeout_s)
 
 
 def deadline(timeout_s: float) -> AbstractContextManager[None]:
@@ -69,14 +69,14 @@ def deadline_extended() -> Iterator[None]:
 
 
 def deadline_from_timeout_argument(method: Callable[Arguments, Value]) -> Callable[Arguments, Value]:
-    """Decorate a method so that its ``timeout_s`` argument sets the deadline for the whole call."""
+    """Decorate a method so that its ``timeout`` argument sets the deadline for the whole call."""
     signature = inspect.signature(method)
 
     @functools.wraps(method)
     def limited(*args: Arguments.args, **kwargs: Arguments.kwargs) -> Value:
         given = signature.bind(*args, **kwargs)
         given.apply_defaults()
-        with deadline(given.arguments["timeout_s"]):
+        with deadline(given.arguments["timeout"]):
             return method(*args, **kwargs)
 
     return limited

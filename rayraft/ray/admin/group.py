@@ -88,16 +88,16 @@ class GroupActors:
         return self._handles[node]
 
     @normalize_arguments
-    def reports(self, timeout_s: Duration = 5.0, *, timeout: Duration = 5.0) -> dict[NodeId, NodeReport | Exception]:
-        """Return each node's report, or the error if the node did not respond within ``timeout_s`` seconds."""
-        timeout_s = to_seconds(timeout_s)
-        reports = self._call_nodes("report", timeout_s)
+    def reports(self, timeout: Duration = 5.0) -> dict[NodeId, NodeReport | Exception]:
+        """Return each node's report, or the error if the node did not respond within ``timeout`` seconds."""
+        timeout = to_seconds(timeout)
+        reports = self._call_nodes("report", timeout)
         leader = newest_leader(reports)
         if leader is None or leader.configuration.members() == self.nodes:
             return reports
         self.look_again()  # another client changed the membership
         others = {node: handle.report.remote() for node, handle in self._handles.items() if node not in reports}
-        reports |= gather(others, timeout_s)
+        reports |= gather(others, timeout)
         return {node: report for node, report in reports.items() if node in self._handles}
 
     def _call_nodes(
@@ -143,28 +143,28 @@ class GroupActors:
         return find_archive(reports, had_archive=self._had_archive)
 
     @normalize_arguments
-    def status(self, timeout_s: Duration = 5.0, *, timeout: Duration = 5.0) -> dict[NodeId, NodeReport | Exception]:
-        """Return each node's report by node ID, or the error if it did not respond within ``timeout_s`` seconds."""
-        return StatusDict(self.reports(timeout_s), self._name)
+    def status(self, timeout: Duration = 5.0) -> dict[NodeId, NodeReport | Exception]:
+        """Return each node's report by node ID, or the error if it did not respond within ``timeout`` seconds."""
+        return StatusDict(self.reports(timeout), self._name)
 
     @normalize_arguments
     @deadline_from_timeout_argument
-    def leader(self, timeout_s: Duration = 30.0, *, timeout: Duration = 30.0) -> NodeId:
-        """Wait until a leader is serving and return its ID. Raises NoQuorum after ``timeout_s`` seconds."""
-        report, _ = self.leader_report(to_seconds(timeout_s))
+    def leader(self, timeout: Duration = 30.0) -> NodeId:
+        """Wait until a leader is serving and return its ID. Raises NoQuorum after ``timeout`` seconds."""
+        report, _ = self.leader_report(to_seconds(timeout))
         return report.node_id
 
     @deadline_from_timeout_argument
-    def leader_report(self, timeout_s: float = 30.0) -> tuple[NodeReport, ReplicaStatus]:
+    def leader_report(self, timeout: float = 30.0) -> tuple[NodeReport, ReplicaStatus]:
         """Wait as `leader` does, and return the leader's report and replica status."""
-        timeout_s = seconds_left(timeout_s)
+        timeout = seconds_left(timeout)
         for _ in poll():
             reports = self._call_nodes("report", enough=lambda reports: serving_leader(reports) is not None)
             leader = serving_leader(reports)
             if leader is not None:
                 return reports[leader.leader], leader
             self.look_again()
-        raise NoQuorum(f"{self._name!r} has no leader after {timeout_s:.3g} s:\n{_format_reports(reports)}")
+        raise NoQuorum(f"{self._name!r} has no leader after {timeout:.3g} s:\n{_format_reports(reports)}")
 
     def configuration(self) -> Configuration:
         """Return the current voters, learners, witnesses and preferred leaders. Raises NoQuorum."""
@@ -186,21 +186,19 @@ class GroupActors:
 
     @normalize_arguments
     @deadline_from_timeout_argument
-    def digests(self, timeout_s: Duration = 30.0, *, timeout: Duration = 30.0) -> dict[NodeId, tuple[int, str]]:
+    def digests(self, timeout: Duration = 30.0) -> dict[NodeId, tuple[int, str]]:
         """Return the applied index and state hash of every node that responds and holds a replica.
 
         A warning names each node that fails or does not respond. To require all nodes, use `wait_until_equal`.
         """
-        answers = self._call_nodes("digest", to_seconds(timeout_s))
+        answers = self._call_nodes("digest", to_seconds(timeout))
         if failed := errors_by_node(answers):
             log.warning("some digests of %r are missing: %s", self.name, format_node_reasons(failed))
         return _digests_from_reports(answers)
 
     @normalize_arguments
     @deadline_from_timeout_argument
-    def wait_until_equal(
-        self, timeout_s: Duration = 30.0, *, timeout: Duration = 30.0
-    ) -> dict[NodeId, tuple[int, str]]:
+    def wait_until_equal(self, timeout: Duration = 30.0) -> dict[NodeId, tuple[int, str]]:
         """Wait until all nodes have the same applied index and state. Return the index and state hash of each node.
 
         Use this only on an idle group, because under load the nodes are never at the same index. If replicas differ,
@@ -208,7 +206,7 @@ class GroupActors:
         format are compared, and a warning says if others have different hashes.
 
         Raises StateDiverged if the replicas still differ, naming the responsible command if it is known. Raises
-        CommandTimeout if nodes are unreachable or have not converged after ``timeout_s`` seconds.
+        CommandTimeout if nodes are unreachable or have not converged after ``timeout`` seconds.
         """
         triggers, diverged_at = Backoff(INITIAL_TRIGGER_BACKOFF, MAX_TRIGGER_BACKOFF), 0
         digests: dict[NodeId, tuple[int, str]] = {}
@@ -243,7 +241,7 @@ class GroupActors:
             elif len({index for index, _ in digests.values()}) == 1 and tags.keys() >= digests.keys():
                 log.warning("the nodes of %r run different versions, so not all states were compared", self.name)
                 return digests
-        raise self._convergence_error(answers, tags, to_seconds(timeout_s))
+        raise self._convergence_error(answers, tags, to_seconds(timeout))
 
     def _applied_after_catching_up(self, tags: dict[NodeId, str]) -> dict[NodeId, int]:
         """Return the nodes' applied indexes once they are equal or stall, or after half of the remaining time.
@@ -293,7 +291,7 @@ class GroupActors:
         ]
         return CommandTimeout(
             f"the nodes of {self._name!r} did not converge to the same state within {timeout_s:g} s. They never "
-            "converge under load: call this while no commands are being sent, or pass a larger timeout_s\n"
+            "converge under load: call this while no commands are being sent, or pass a larger timeout\n"
             + "\n".join(lines)
         )
 
@@ -308,15 +306,15 @@ class GroupActors:
                 return
 
     @normalize_arguments
-    def take_snapshot(self, timeout_s: Duration = 600.0, *, timeout: Duration = 600.0) -> dict[NodeId, str]:
+    def take_snapshot(self, timeout: Duration = 600.0) -> dict[NodeId, str]:
         """Take a snapshot and compact the log on every node, one node at a time and the leader last.
 
-        This keeps a majority free to serve requests. A node that takes longer than ``timeout_s`` seconds finishes in
+        This keeps a majority free to serve requests. A node that takes longer than ``timeout`` seconds finishes in
         the background. Returns the nodes that did not finish, each with the reason. A state on disk needs only a
         checkpoint, so its nodes take theirs at the same time.
         """
-        timeout_s = to_seconds(timeout_s)
-        with deadline(timeout_s):
+        timeout = to_seconds(timeout)
+        with deadline(timeout):
             leading = serving_leader(self.quick_reports())
         leader = leading.leader if leading is not None else NO_NODE
         failed: dict[NodeId, str] = {}
@@ -325,7 +323,7 @@ class GroupActors:
         is_on_disk = leading is not None and leading.disk_state_bytes > 0
         requests = {node: actor.take_snapshot.remote() for node, actor in self._handles.items() if is_on_disk}
         for node in sorted(self._handles, key=lambda node: (node == leader, node)):
-            with deadline(timeout_s):
+            with deadline(timeout):
                 goal = result_of(requests.get(node) or self._handles[node].take_snapshot.remote(), 30.0)
                 if isinstance(goal, Exception):
                     failed[node] = error_message(goal)
@@ -336,7 +334,7 @@ class GroupActors:
                         break
             if _snapshot_incomplete_reason(report, goal):
                 goals[node] = goal
-        with deadline(timeout_s):
+        with deadline(timeout):
             return dict(sorted((failed | self._unverified_snapshots(goals, time.monotonic() - began)).items()))
 
     def _report(self, node: NodeId) -> NodeReport | Exception:

@@ -536,7 +536,7 @@ def wait_until_caught_up(cluster: GroupActors, node: NodeId) -> None:
             raise MembershipChanged(f"another client removed node {node} before it had caught up: try again")
     match = status.match.get(node, 0)
     raise MembershipRefused(
-        f"node {node} did not catch up in time ({match} of {status.commit} log entries): retry with a larger timeout_s"
+        f"node {node} did not catch up in time ({match} of {status.commit} log entries): retry with a larger timeout"
     )
 
 

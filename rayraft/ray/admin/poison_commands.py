@@ -94,7 +94,7 @@ def is_stuck(reports: Reports) -> bool:
 
 @deadline_from_timeout_argument
 def skip_command(
-    cluster: GroupActors, *, without_absent: bool = False, although_answered: bool = False, timeout_s: float = 120.0
+    cluster: GroupActors, *, ignore_unreachable: bool = False, allow_acknowledged: bool = False, timeout: float = 120.0
 ) -> Stuck:
     """Make all nodes skip the command they are stuck on, so that the group is available again. Return the command.
 
@@ -104,9 +104,9 @@ def skip_command(
 
     A command that does not return is first made a poison command, by killing the processes that run it.
 
-    ``without_absent`` proceeds without unreachable members. If one of them has applied the command, it is rebuilt and
-    the command's effect is undone. ``although_answered`` skips a command that a node applied before the command began
-    to cause crashes, and that may thus have been acknowledged to its caller.
+    ``ignore_unreachable`` proceeds without unreachable members. If one of them has applied the command, it is rebuilt
+    and the command's effect is undone. ``allow_acknowledged`` skips a command that a node applied before the command
+    began to cause crashes, and that may thus have been acknowledged to its caller.
 
     Raises RayraftError if no command is stuck, only some members are stuck, or the command was applied in the meantime.
     Raises NoQuorum on timeout, and WrongVersion if a node is too old to obey a hold.
@@ -118,11 +118,11 @@ def skip_command(
             f"{stuck}. It cannot be skipped because it is not known which command in the entry caused the crash"
         )
     repair = Repair(stuck.index, skipped=stuck.place)
-    _repair(cluster, stuck, repair, without_absent=without_absent, although_answered=although_answered)
+    _repair(cluster, stuck, repair, ignore_unreachable=ignore_unreachable, allow_acknowledged=allow_acknowledged)
     return stuck
 
 
-def upgrade_stuck_group(cluster: GroupActors, cls: type, *, without_absent: bool) -> int:
+def upgrade_stuck_group(cluster: GroupActors, cls: type, *, ignore_unreachable: bool) -> int:
     """Upgrade to ``cls`` and apply the command that all nodes are stuck on. Return the new class version.
 
     A regular upgrade cannot help, because it is a command queued behind the stuck one. Raises the same errors as
@@ -130,7 +130,9 @@ def upgrade_stuck_group(cluster: GroupActors, cls: type, *, without_absent: bool
     """
     marked_methods(cls)
     _, members = _wait_until_all_stuck(cluster)
-    return repair_by_upgrade(cluster, with_new_attributes(cluster, cls, min(members)), without_absent=without_absent)
+    return repair_by_upgrade(
+        cluster, with_new_attributes(cluster, cls, min(members)), ignore_unreachable=ignore_unreachable
+    )
 
 
 def dry_run_on_stuck_group(cluster: GroupActors, packed: bytes) -> tuple[Stuck, int]:
@@ -142,10 +144,10 @@ def dry_run_on_stuck_group(cluster: GroupActors, packed: bytes) -> tuple[Stuck, 
     return stuck, int(max(versions.values()))
 
 
-def repair_by_upgrade(cluster: GroupActors, packed: bytes, *, without_absent: bool) -> int:
+def repair_by_upgrade(cluster: GroupActors, packed: bytes, *, ignore_unreachable: bool) -> int:
     """Like `upgrade_stuck_group`, for a packed class."""
     stuck, replaces = dry_run_on_stuck_group(cluster, packed)
-    _repair(cluster, stuck, Repair(stuck.index, upgrade=packed), without_absent=without_absent)
+    _repair(cluster, stuck, Repair(stuck.index, upgrade=packed), ignore_unreachable=ignore_unreachable)
     if (version := newest_class_report(cluster.reports()).version) <= replaces:
         raise UpgradeFailed(
             f"{cluster.name!r} is past {stuck.command} but still runs its old class: upgrade again to see why"
@@ -154,7 +156,7 @@ def repair_by_upgrade(cluster: GroupActors, packed: bytes, *, without_absent: bo
 
 
 @deadline_from_timeout_argument
-def retry_command(cluster: GroupActors, *, timeout_s: float = 120.0) -> Stuck:
+def retry_command(cluster: GroupActors, *, timeout: float = 120.0) -> Stuck:
     """Make the stuck nodes retry their command after a library or machine was fixed. Return the command.
 
     If the command still crashes the nodes, they become stuck again after a few attempts. Raises the same errors as
@@ -223,13 +225,13 @@ def _require_hold_protocol(cluster: GroupActors, reports: Reports, members: list
 
 
 def _repair(
-    cluster: GroupActors, stuck: Stuck, repair: Repair, *, without_absent: bool, although_answered: bool = False
+    cluster: GroupActors, stuck: Stuck, repair: Repair, *, ignore_unreachable: bool, allow_acknowledged: bool = False
 ) -> None:
     """Follow `decide` until ``repair`` is committed, and wait for it to take effect.
 
     Raises RayraftError if the repair is not allowed, or if the group has moved past the command without it.
     """
-    goal = Goal(repair, without_absent, although_answered)
+    goal = Goal(repair, ignore_unreachable, allow_acknowledged)
     unanswered = False  # whether a request for the repair may have been appended
     for _ in poll():
         cluster.look_again()

@@ -165,7 +165,7 @@ def _replace_unfit_voters(cluster: GroupActors, nodes: int, on_progress: Progres
                 homeless.add(node)
     raise MembershipRefused(
         f"nodes {', '.join(map(str, unfit))} are down, or on draining or shared machines, and were not replaced in "
-        "time: retry with a larger timeout_s"
+        "time: retry with a larger timeout"
     )
 
 

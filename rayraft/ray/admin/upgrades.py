@@ -102,11 +102,11 @@ def pack_with_successors(cls: type, nodes: Sequence[tuple[GroupActors, NodeId]])
     return pack_class(cls, successors)
 
 
-def upgrade(cluster: GroupActors, cls: type, *, without_absent: bool) -> int:
+def upgrade(cluster: GroupActors, cls: type, *, ignore_unreachable: bool) -> int:
     """Upgrade a group that is not sharded. Return the new class version, which is 1 after the first upgrade."""
     check_class(cls)
     packed = with_new_attributes(cluster, cls, cluster.leader(seconds_left()))
-    replaces = dry_run(cluster, packed, cls, without_absent=without_absent)
+    replaces = dry_run(cluster, packed, cls, ignore_unreachable=ignore_unreachable)
     return commit_upgrade(cluster, replaces, for_single_group(packed, replaces, random_id()))
 
 
@@ -190,7 +190,7 @@ def _check_missing_classes(cluster: GroupActors, cls: type, packed: bytes, node:
         )
 
 
-def dry_run(cluster: GroupActors, packed: bytes, cls: type | None, *, without_absent: bool) -> int:
+def dry_run(cluster: GroupActors, packed: bytes, cls: type | None, *, ignore_unreachable: bool) -> int:
     """Make every member load the class and migrate a copy of its state. Return the leader's class version.
 
     ``cls`` is the packed class, if this driver defines it. It must then define the stored objects' classes too.
@@ -206,7 +206,7 @@ def dry_run(cluster: GroupActors, packed: bytes, cls: type | None, *, without_ab
     for node, error in sorted(errors.items()):
         if isinstance(error, (UpgradeFailed, ClassNotLoadable)):
             raise upgrade_error(node, name, error) from None
-    if leader in errors or (errors and not without_absent):
+    if leader in errors or (errors and not ignore_unreachable):
         absent = format_node_reasons(
             {node: error_message(why) if isinstance(why, RayraftError) else why for node, why in errors.items()}
         )

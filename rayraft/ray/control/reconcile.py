@@ -381,8 +381,8 @@ class ReconcilePass:
                 restart_process(cluster.actor(node))
             case Action.TRANSFER_LEADERSHIP:
                 if (preferred := preferred_leaders_after(self.view, operation)) != self.configuration.preferred:
-                    cluster.prefer_leader(*preferred, timeout_s=REPLY_TIMEOUT_SECONDS)
-                cluster.transfer_leadership(operation.successor_node, timeout_s=CATCH_UP_WAIT_SECONDS)
+                    cluster.prefer_leader(*preferred, timeout=REPLY_TIMEOUT_SECONDS)
+                cluster.transfer_leadership(operation.successor_node, timeout=CATCH_UP_WAIT_SECONDS)
             case Action.BEGIN_REPLACEMENT:
                 new = membership.NewNode(replaces=node, machine_to_avoid=self._location_to_avoid(node))
                 with deadline(OPERATION_TIMEOUT_SECONDS):

@@ -86,8 +86,8 @@ class ActorStore:
                 "rayraft.start(rayraft.KeyValue, name=..., data_dir=...), and pass its name as store="
             )
         self._name = handle.name
-        self._impatient = handle.options(timeout_s=FIRST_WARNING_SECONDS)
-        self._patient = handle.options(timeout_s=math.inf)
+        self._impatient = handle.options(timeout=FIRST_WARNING_SECONDS)
+        self._patient = handle.options(timeout=math.inf)
         self._identity = identity
         self._prefix = f"{KEY_PREFIX}{{{identity.translate(_ESCAPES)}}}/"
         self._owner_key = self._prefix + OWNER_KEY
@@ -175,7 +175,7 @@ class ActorStore:
             try:
                 if pending is None or pending.done():
                     pending = getattr(self._patient, method).remote(*args)
-                return pending.result(timeout_s=FIRST_WARNING_SECONDS)
+                return pending.result(timeout=FIRST_WARNING_SECONDS)
             except _OUTAGES as error:
                 reason = error
         raise StaleFence(

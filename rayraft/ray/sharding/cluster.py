@@ -140,7 +140,7 @@ def distribute_leaders(
 ) -> None:
     """Place the leaders of the shards in ``homes`` on different machines where possible."""
     leaders = choose_leaders(homes)
-    map_concurrently(lambda number: groups[number].prefer_leader(leaders[number], timeout_s=timeout_s), leaders)
+    map_concurrently(lambda number: groups[number].prefer_leader(leaders[number], timeout=timeout_s), leaders)
 
 
 def _voter_locations(groups: Mapping[int, Cluster]) -> dict[int, dict[NodeId, Place]]:
@@ -198,7 +198,7 @@ def connect_by_name(name: str, config: ClientConfig | None, timeout_s: float) ->
 
 def _connect_by_name(name: str, config: ClientConfig | None, timeout_s: float) -> Handle:
     try:
-        handle = connect(name, timeout_s=timeout_s, config=config)
+        handle = connect(name, timeout=timeout_s, config=config)
     except NoSuchGroup:
         if not is_connected() or not shard_numbers_in(list_groups(), name):
             raise
@@ -335,31 +335,28 @@ class ShardedCluster:
         return dict(zip(groups, map_concurrently(work, groups.values()), strict=True))
 
     @normalize_arguments
-    def status(
-        self, timeout_s: Duration = 5.0, *, timeout: Duration = 5.0
-    ) -> dict[int, dict[NodeId, NodeReport | Exception]]:
-        """Return each node's report by shard, or the error if it did not respond within ``timeout_s`` seconds."""
-        return StatusDict(self._map_shards(lambda group: group.status(timeout_s)), self.name)
+    def status(self, timeout: Duration = 5.0) -> dict[int, dict[NodeId, NodeReport | Exception]]:
+        """Return each node's report by shard, or the error if it did not respond within ``timeout`` seconds."""
+        return StatusDict(self._map_shards(lambda group: group.status(timeout)), self.name)
 
     @normalize_arguments
-    def leader(self, timeout_s: Duration = 30.0, *, timeout: Duration = 30.0) -> dict[int, NodeId]:
+    def leader(self, timeout: Duration = 30.0) -> dict[int, NodeId]:
         """Wait until every shard has a serving leader, and return the leaders. Raises NoQuorum."""
-        return self._map_shards(lambda group: group.leader(timeout_s))
+        return self._map_shards(lambda group: group.leader(timeout))
 
     @normalize_arguments
     def scale(
         self,
         nodes: int,
         *,
-        timeout_s: Duration = 600.0,
-        on_progress: Progress = ignore_progress,
         timeout: Duration = 600.0,
+        on_progress: Progress = ignore_progress,
     ) -> None:
         """Resize every shard to 1, 3, 5, 7 or 9 voters without downtime. Raises the same errors as `Cluster.scale`."""
         scaled: set[int] = set()
         while groups := {number: group for number, group in self.groups.items() if number not in scaled}:
             map_concurrently(
-                lambda group: group.scale(nodes, timeout_s=timeout_s, on_progress=on_progress), groups.values()
+                lambda group: group.scale(nodes, timeout=timeout, on_progress=on_progress), groups.values()
             )
             scaled |= groups.keys()  # a reshard may have added shards of the old size meanwhile
 
@@ -368,9 +365,8 @@ class ShardedCluster:
         self,
         shards: int,
         *,
-        timeout_s: Duration = 3600.0,
-        on_progress: ProgressCallback = lambda table: None,
         timeout: Duration = 3600.0,
+        on_progress: ProgressCallback = lambda table: None,
     ) -> None:
         """Change the number of shards without downtime. New shards are started, and empty ones are shut down.
 
@@ -386,7 +382,7 @@ class ShardedCluster:
         NotEnoughMachines, or WrongVersion if nodes still run an older version of rayraft. A reshard that fails before
         any key has moved changes nothing.
         """
-        self._reshard(shards, to_seconds(timeout_s), on_progress, lambda request: None)
+        self._reshard(shards, to_seconds(timeout), on_progress, lambda request: None)
 
     def _reshard(self, shards: int, timeout_s: float, on_progress: ProgressCallback, on_update: UpdateCallback) -> None:
         check_shard_count(shards)
@@ -414,9 +410,7 @@ class ShardedCluster:
         self.refresh()
         self._supervise_shards()
         if shards == 1 and not is_shard((first := self._shard(0)).name):
-            first.prefer_leader(
-                timeout_s=seconds_left(DEFAULT_TIMEOUT_S)
-            )  # a single group's leader follows its workload
+            first.prefer_leader(timeout=seconds_left(DEFAULT_TIMEOUT_S))  # a single group's leader follows its workload
         else:
             self._distribute_leaders()
         self._shut_down_empty_shards()
@@ -431,16 +425,16 @@ class ShardedCluster:
                 supervisor.follow.remote(shard_name(self.name, number))
 
     @normalize_arguments
-    def take_snapshot(self, timeout_s: Duration = 600.0, *, timeout: Duration = 600.0) -> dict[int, dict[NodeId, str]]:
+    def take_snapshot(self, timeout: Duration = 600.0) -> dict[int, dict[NodeId, str]]:
         """Make every node take a snapshot and compact its log.
 
         Return, by shard, the nodes that did not finish and why.
         """
-        return self._map_shards(lambda group: group.take_snapshot(timeout_s))
+        return self._map_shards(lambda group: group.take_snapshot(timeout))
 
     @normalize_arguments
     @deadline_from_timeout_argument
-    def rebalance(self, *, timeout_s: Duration = 3600.0, timeout: Duration = 3600.0) -> int:
+    def rebalance(self, *, timeout: Duration = 3600.0) -> int:
         """Distribute nodes and leaders evenly over the live machines, and return the number of nodes moved.
 
         Call this after adding machines. Nodes move one at a time, without downtime. Raises the same errors as
@@ -455,7 +449,7 @@ class ShardedCluster:
         ]
         moves = list(rebalancing_moves(homes, targets, {machine.place: machine.zone for machine in up if machine.zone}))
         for number, node, place in moves:
-            groups[number].replace_node(node, machine=place.value, timeout_s=seconds_left())
+            groups[number].replace_node(node, machine=place.value, timeout=seconds_left())
         self._distribute_leaders()
         return len(moves)
 
@@ -481,19 +475,18 @@ class ShardedCluster:
         self,
         *,
         allow_downtime: bool = False,
-        timeout_s: Duration = 600.0,
+        timeout: Duration = 600.0,
         on_progress: Progress = ignore_progress,
         runtime_env: Mapping[str, Any] | None = None,
-        timeout: Duration = 600.0,
     ) -> None:
         """Perform a rolling restart of every node, one shard at a time. See `Cluster.restart_nodes`."""
         renewed: set[Any] = set()
         environment = None if runtime_env is None else NewEnvironment(runtime_env)
         for group in self:
-            with deadline(to_seconds(timeout_s)):
+            with deadline(to_seconds(timeout)):
                 group.refresh()  # its hosts may have been replaced
                 restart_nodes(group, allow_downtime, on_progress, renewed, environment)
-        with deadline(to_seconds(timeout_s)):
+        with deadline(to_seconds(timeout)):
             restart_supervisor(self.groups[0], environment)
 
     @normalize_arguments
@@ -502,8 +495,6 @@ class ShardedCluster:
         machine: type,
         *,
         ignore_unreachable: bool = False,
-        timeout_s: Duration = 120.0,
-        without_absent: bool = False,
         timeout: Duration = 120.0,
     ) -> int:
         """Upgrade the class of all shards, and return its version. Reconnect to call new methods.
@@ -512,19 +503,17 @@ class ShardedCluster:
         still refuses it, correct the data or the migration and upgrade again: no shard is migrated twice. An
         interrupted upgrade is finished by the next upgrade, start or reshard, or by the supervisor.
         """
-        with deadline(to_seconds(timeout_s)):
+        with deadline(to_seconds(timeout)):
             return self._upgrade(unwrap_user_class(machine), ignore_unreachable)
 
-    def _upgrade(self, cls: type, without_absent: bool, addressed: int | None = None) -> int:
+    def _upgrade(self, cls: type, ignore_unreachable: bool, addressed: int | None = None) -> int:
         groups = list(self)
         if len(groups) > 1 or is_shard(groups[0].name):
             check_routes(cls, len(groups))
-        return upgrade_shards(groups, cls, without_absent=without_absent, addressed=addressed)
+        return upgrade_shards(groups, cls, ignore_unreachable=ignore_unreachable, addressed=addressed)
 
     @normalize_arguments
-    def backup(
-        self, path: str | Path, *, timeout_s: Duration = 3600.0, timeout: Duration = 3600.0
-    ) -> dict[int, BackupHeader]:
+    def backup(self, path: str | Path, *, timeout: Duration = 3600.0) -> dict[int, BackupHeader]:
         """Write one backup file per shard to the directory ``path``, creating it if needed. See `rayraft.restore`.
 
         ``path`` can also be a prefix in object storage, such as ``s3://bucket/monday``.
@@ -540,9 +529,7 @@ class ShardedCluster:
                 "was interrupted, call reshard again"
             )
         with replacing_backup(path, len(self.numbers)) as files:
-            headers = self._map_shards(
-                lambda group: group.backup(files[shard_number_of(group.name)], timeout_s=timeout_s)
-            )
+            headers = self._map_shards(lambda group: group.backup(files[shard_number_of(group.name)], timeout=timeout))
             if self._newest_table().version != before.version:
                 raise BadConfiguration(
                     f"keys of {self.name!r} moved between shards during the backup. Take the backup again"
@@ -550,9 +537,9 @@ class ShardedCluster:
         return headers
 
     @normalize_arguments
-    def flush_archive(self, timeout_s: Duration = 60.0, *, timeout: Duration = 60.0) -> None:
+    def flush_archive(self, timeout: Duration = 60.0) -> None:
         """Wait until every acknowledged command is in the archive. See `Cluster.flush_archive`."""
-        self._map_shards(lambda group: group.flush_archive(timeout_s))
+        self._map_shards(lambda group: group.flush_archive(timeout))
 
     def archive_status(self) -> dict[int, ArchiveStatus | None]:
         """Return the status of each shard's archive."""
@@ -563,14 +550,14 @@ class ShardedCluster:
         return _fetch_routing_table(self._shard(0), self._parts[1], DEFAULT_TIMEOUT_S)
 
     @normalize_arguments
-    def shutdown(self, timeout_s: Duration = DEFAULT_SHUTDOWN_TIMEOUT, *, timeout: Duration = 30.0) -> bool:
+    def shutdown(self, timeout: Duration = DEFAULT_SHUTDOWN_TIMEOUT) -> bool:
         """Shut down all shards. Their data is kept, and `rayraft.start` resumes from it.
 
         Return whether every shard got its snapshot; see `Cluster.shutdown`.
 
         Raises ArchiveUnavailable, after all shards have stopped, if any shard's archive may be incomplete.
         """
-        limit = given_timeout(timeout_s)
+        limit = given_timeout(timeout)
         return self._shut_down(limit)
 
     def _shut_down(self, limit: float | None) -> bool:

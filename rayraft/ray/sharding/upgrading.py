@@ -32,7 +32,7 @@ LEADER_TIMEOUT_SECONDS = 120.0  # so that a long operation, such as a reshard, r
 
 
 def upgrade_shards(
-    groups: Sequence[GroupActors], cls: type, *, without_absent: bool, addressed: int | None = None
+    groups: Sequence[GroupActors], cls: type, *, ignore_unreachable: bool, addressed: int | None = None
 ) -> int:
     """Upgrade an object, given all its shards, and return the class version."""
     upgrades.check_class(cls)
@@ -48,7 +48,7 @@ def upgrade_shards(
         ClassCode(cls.__name__, marked_methods(cls), fingerprint_class(cls, modules, sources).parts),
         any(upgrades.stored_class_differences(group, node, cls) for group, node in newest),
     )
-    executor = UpgradeExecutor(groups, cls, modules, without_absent=without_absent)
+    executor = UpgradeExecutor(groups, cls, modules, ignore_unreachable=ignore_unreachable)
     return executor.run(upgrading.upgrade(new, addressed=addressed))
 
 
@@ -83,9 +83,14 @@ class UpgradeExecutor:
         cls: type | None = None,
         modules: Sequence[str] = (),
         *,
-        without_absent: bool = False,
+        ignore_unreachable: bool = False,
     ) -> None:
-        self._groups, self._cls, self._modules, self._without_absent = groups, cls, list(modules), without_absent
+        self._groups, self._cls, self._modules, self._ignore_unreachable = (
+            groups,
+            cls,
+            list(modules),
+            ignore_unreachable,
+        )
         self._timeout_s = seconds_left()
 
     def run(self, plan: Plan[Value]) -> Value:
@@ -135,10 +140,12 @@ class UpgradeExecutor:
         if is_stuck:
             poison_commands.dry_run_on_stuck_group(group, packed)
         else:
-            upgrades.dry_run(group, packed, cls, without_absent=self._without_absent or operation.is_committed)
+            upgrades.dry_run(group, packed, cls, ignore_unreachable=self._ignore_unreachable or operation.is_committed)
         return packed
 
     def _apply(self, group: GroupActors, operation: ApplyUpgrade) -> int:
         if poison_commands.is_stuck(group.quick_reports()):
-            return poison_commands.repair_by_upgrade(group, operation.packed, without_absent=self._without_absent)
+            return poison_commands.repair_by_upgrade(
+                group, operation.packed, ignore_unreachable=self._ignore_unreachable
+            )
         return upgrades.commit_upgrade(group, operation.replaces, operation.packed)

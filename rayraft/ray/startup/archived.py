@@ -143,7 +143,7 @@ def watch_writer(name: str, chain: Chain) -> Iterator[tuple[RecordHeader, float]
             announce(message)
     raise ArchiveInUse(
         f"{name!r} appears to be running in another cluster: it wrote to {chain.url} {age:.0f} s ago. Shut it "
-        "down there, wait longer with start_timeout_s, or pass takeover=True to fence it"
+        "down there, wait longer with start_timeout, or pass takeover=True to fence it"
     )
 
 

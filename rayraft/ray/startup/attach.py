@@ -198,7 +198,7 @@ def reconcile_code(groups: Mapping[Cluster, Found], options: StartOptions) -> No
     is_resumed, is_stuck = all(each.origin is not Origin.RUNNING for each in found), any(each.stuck for each in found)
     # By default, a running object keeps its code for its other clients, unless it is stuck and may await a fix.
     may_upgrade = (is_resumed or is_stuck) if options.upgrade is None else options.upgrade
-    without_absent = is_resumed and not is_stuck
+    ignore_unreachable = is_resumed and not is_stuck
 
     def compare(group: Cluster) -> tuple[NodeReport, list[str]]:
         return _edits_to_apply(group, groups[group], options, may_upgrade)
@@ -212,9 +212,9 @@ def reconcile_code(groups: Mapping[Cluster, Found], options: StartOptions) -> No
                 finish_upgrade([*groups])
             return
         if is_sharded:
-            version = upgrade_shards([*groups], options.cls, without_absent=without_absent)
+            version = upgrade_shards([*groups], options.cls, ignore_unreachable=ignore_unreachable)
         else:
-            version = first.upgrade(options.cls, ignore_unreachable=without_absent, timeout_s=seconds_left())
+            version = first.upgrade(options.cls, ignore_unreachable=ignore_unreachable, timeout=seconds_left())
     except UpgradeFailed as error:
         if not may_upgrade:
             log.error(f"{name!r}: {error}")  # not raised, because correcting the data takes a handle

@@ -246,7 +246,7 @@ def finish_launch(launched: Launch) -> Cluster:
             cluster._terminate()
         if isinstance(error, NoQuorum) and SLOW_COMMAND_TEXT in str(error):
             raise NoQuorum(
-                f"{error}\nThe nodes were stopped again. Start the group with a larger start_timeout_s. If the command "
+                f"{error}\nThe nodes were stopped again. Start the group with a larger start_timeout. If the command "
                 f"never returns, run `rayraft skip {options.name!r}` in another terminal while `start` waits"
             ) from None
         raise
@@ -478,7 +478,7 @@ def _wait_for_first_reports(cluster: Cluster, plan: StartPlan) -> dict[NodeId, N
         raise NoQuorum(
             f"some nodes of {cluster.name!r} did not start in time: {format_node_reasons(failed)}. If their "
             "machines are slow or "
-            "overloaded, pass a larger start_timeout_s, or for an operation such as reshard a larger timeout_s"
+            "overloaded, pass a larger start_timeout, or for an operation such as reshard a larger timeout"
         )
     _raise_fatal_node_errors(cluster.name, answers.values())
     return answers
@@ -533,7 +533,7 @@ def wait_until_disks_compared(group: GroupActors, reports: Mapping[NodeId, NodeR
             return
     raise NoQuorum(
         f"the nodes of {group.name!r} did not compare their disks in time, so some may be out of date: "
-        f"{format_node_reasons(pending)}. Check the network between their machines, or pass a larger start_timeout_s"
+        f"{format_node_reasons(pending)}. Check the network between their machines, or pass a larger start_timeout"
     )
 
 
@@ -543,7 +543,7 @@ def call_nodes(cluster: Cluster, nodes: Iterable[NodeId], operation: str, *argum
     if failed := errors_by_node(answers):
         raise NoQuorum(
             f"could not bootstrap {cluster.name!r}: {format_node_reasons(failed)}. Start it again, with a larger "
-            "start_timeout_s if __init__ is slow or creates a large state"
+            "start_timeout if __init__ is slow or creates a large state"
         )
     for answer in answers.values():
         if isinstance(answer, NodeReport) and answer.error is not None:

@@ -404,7 +404,7 @@ def _no_machine_error(options: StartOptions, nodes: Collection[NodeId], disk_sur
     return NotEnoughMachines(
         f"{options.name!r} has no machine for node{'s' * (len(nodes) > 1)} {', '.join(map(str, nodes))}: the data is "
         f"visible on {', '.join(seen_by)}, and placement allows {', '.join(allowed) or 'no machine that is up'}. Add "
-        f"machines that mount {options.data_dir} and increase start_timeout_s, change placement, or pass "
+        f"machines that mount {options.data_dir} and increase start_timeout, change placement, or pass "
         "allow_colocated=True to let nodes share a machine"
     )
 

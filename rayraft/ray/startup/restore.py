@@ -76,12 +76,10 @@ def restore(
     allow_colocated: bool = False,
     supervise: bool = True,
     settings: Settings | None = None,
-    timeout_s: Duration = DEFAULT_TIMEOUT_S,
-    start_timeout_s: Duration = 120.0,
-    at: str | datetime | float | None = None,
-    archive: str | Path | Archive | None = None,
     timeout: Duration = DEFAULT_TIMEOUT_S,
     start_timeout: Duration = 120.0,
+    at: str | datetime | float | None = None,
+    archive: str | Path | Archive | None = None,
 ) -> typed_handles.Handle:
     """Start a new object from the backup or archive at ``path``, and return a handle once it is serving.
 
@@ -102,12 +100,12 @@ def restore(
     Raises DamagedBackup if the backup is damaged or lacks a shard, DamagedArchive, WrongArchive if the archive does not
     cover ``at``, ArchiveUnavailable, GroupExists, WrongDirectory, BadConfiguration or NoQuorum.
     """
-    timeout_s, start_timeout_s = to_seconds(timeout_s), to_seconds(start_timeout_s)
+    timeout, start_timeout = to_seconds(timeout), to_seconds(start_timeout)
 
     def options_for(cls: Any, args: Sequence[Any], kwargs: Mapping[str, Any] | None) -> StartOptions:
         rules = placement_of(placement, allow_colocated=allow_colocated)
-        options = check_arguments(cls, name, nodes, witnesses, data_dir, args, kwargs, rules, settings, timeout_s)
-        return replace(options.with_archive(archive), supervise=supervise, start_timeout_s=start_timeout_s)
+        options = check_arguments(cls, name, nodes, witnesses, data_dir, args, kwargs, rules, settings, timeout)
+        return replace(options.with_archive(archive), supervise=supervise, start_timeout_s=start_timeout)
 
     url, restore_at = normalize_url(path), None if at is None else parse_restore_time(at)
     if (is_sharded := is_sharded_archive(url) if is_url(url) or os.path.isdir(url) else None) is not None:
@@ -224,7 +222,7 @@ def _convert_to_disk(options: StartOptions, header: BackupHeader, groups: Sequen
         return
     # The backup of an upgraded group has its class.
     if any(group.leader_report(timeout_s)[0].machine != cls.__name__ for group in groups):
-        find_object(options.name).upgrade(cls, timeout_s=timeout_s)
+        find_object(options.name).upgrade(cls, timeout=timeout_s)
     for group in groups:
         group.take_snapshot()  # or every restart would load the whole backup into memory again
 

@@ -54,14 +54,12 @@ def start(
     allow_colocated: bool = False,
     supervise: bool = True,
     settings: Settings | None = None,
-    timeout_s: Duration = DEFAULT_TIMEOUT_S,
-    start_timeout_s: Duration = 120.0,
+    timeout: Duration = DEFAULT_TIMEOUT_S,
+    start_timeout: Duration = 120.0,
     upgrade: bool | None = None,
     create: bool = True,
     archive: str | Path | Archive | Literal[False] | None = None,
     takeover: bool = False,
-    timeout: Duration = DEFAULT_TIMEOUT_S,
-    start_timeout: Duration = 120.0,
 ) -> Instance:
     """Start a Raft group that replicates one instance of your class, and return a handle to it.
 
@@ -88,8 +86,8 @@ def start(
             cluster that this program started, also in its tasks and actors.
         supervise: Whether to run a supervisor actor that replaces lost nodes.
         settings: See `Settings`.
-        timeout_s: The timeout for calls on the handle, in seconds.
-        start_timeout_s: How long to wait until the group is serving, including the wait for machines.
+        timeout: The timeout for calls on the handle, in seconds.
+        start_timeout: How long to wait until the group is serving, including the wait for machines.
         upgrade: What to do if the class was edited since bootstrap. True always upgrades to the new code, and False
             never does. None upgrades if the group was not running, and otherwise keeps the old code and logs a warning.
         create: Whether to bootstrap the group if it has never existed. Pass False in production, so that an unmounted
@@ -100,8 +98,6 @@ def start(
         takeover: Whether to restore from the archive even if a group in another cluster is still writing to it. That
             group is fenced, and the commands that it has not archived are lost. By default, this call waits for it.
             It also lets a copy of the group's disks continue the original's archive.
-        timeout: Another name for ``timeout_s``.
-        start_timeout: Another name for ``start_timeout_s``.
 
     Raises:
         BadConfiguration: An argument is invalid.
@@ -115,16 +111,16 @@ def start(
         NoQuorum: A majority of the nodes did not start in time.
         UpgradeFailed: The object cannot be migrated to the edited class.
         ArchiveUnavailable: The archive is unreachable, so the newest state cannot be determined.
-        ArchiveInUse: A group in another cluster kept writing to the archive for ``start_timeout_s``.
+        ArchiveInUse: A group in another cluster kept writing to the archive for ``start_timeout``.
         WrongArchive: The archive belongs to another group or to the original of copied disks, or its shards are from
             different moments of a reshard.
         DamagedArchive: An object that the restore needs is missing or damaged.
     """
-    timeout_s, start_timeout_s = to_seconds(timeout_s), to_seconds(start_timeout_s)
+    timeout, start_timeout = to_seconds(timeout), to_seconds(start_timeout)
     rules = placement_of(placement, allow_colocated=allow_colocated)
-    args, kwargs = resolve_references(args, kwargs, start_timeout_s)
-    options = check_arguments(machine, name, nodes, witnesses, data_dir, args, kwargs, rules, settings, timeout_s)
-    options = replace(options, supervise=supervise, start_timeout_s=start_timeout_s, upgrade=upgrade, create=create)
+    args, kwargs = resolve_references(args, kwargs, start_timeout)
+    options = check_arguments(machine, name, nodes, witnesses, data_dir, args, kwargs, rules, settings, timeout)
+    options = replace(options, supervise=supervise, start_timeout_s=start_timeout, upgrade=upgrade, create=create)
     options = replace(options, arguments=(args, kwargs) if args or kwargs else None)
     return cast("Instance", start_object(replace(options.with_archive(archive), takeover=takeover), shards))
 

@@ -404,7 +404,7 @@ class WorkflowActorReconciler:
             # Retry later if the group is unavailable, because the supervisor must go on to repair it.
             with (
                 contextlib.suppress(RayraftError),
-                connect(self._group, timeout_s=MIN_REPLY_TIMEOUT_SECONDS) as coordinator,
+                connect(self._group, timeout=MIN_REPLY_TIMEOUT_SECONDS) as coordinator,
             ):
                 restore_workers(coordinator)
                 self._known_actor_names -= gone

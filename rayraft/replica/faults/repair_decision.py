@@ -21,8 +21,8 @@ class Goal:
     """What an operator wants: ``repair``, or a retry if that is None. The flags are those of `skip_command`."""
 
     repair: Repair | None = None
-    without_absent: bool = False
-    although_answered: bool = False
+    ignore_unreachable: bool = False
+    allow_acknowledged: bool = False
 
 
 class RepairVerdict(enum.Enum):
@@ -79,14 +79,14 @@ def decide(goal: Goal, statuses: Mapping[NodeId, ReplicaStatus]) -> RepairStep:
     if running := [node for node, status in present.items() if status.stuck is None]:
         return RepairStep(RepairVerdict.NOT_STUCK, running)
     applied = [node for node in nodes if node in statuses and statuses[node].highest_applied >= index]
-    if applied and not goal.although_answered:
+    if applied and not goal.allow_acknowledged:
         return RepairStep(RepairVerdict.APPLIED, applied, release)
-    if (absent := [node for node in nodes if node not in present]) and not goal.without_absent:
+    if (absent := [node for node in nodes if node not in present]) and not goal.ignore_unreachable:
         return RepairStep(RepairVerdict.ABSENT, absent)
     if not is_held:
         return RepairStep(RepairVerdict.PROCEED, requests=[(leader.leader, PlaceHold(index))])
     unanswered = [node for node, status in present.items() if status.hold_index != leader.hold_index]
-    if goal.without_absent:  # a node that the leader cannot reach is absent too
+    if goal.ignore_unreachable:  # a node that the leader cannot reach is absent too
         unanswered = [node for node in unanswered if node in leader.answering]
     if unanswered:
         return RepairStep(RepairVerdict.UNANSWERED, unanswered)

@@ -142,7 +142,7 @@ def send_from_run(scope: Branch, flow: Flow, message: bytes, rejection: BadCall)
 
 class _UninterruptibleResult(RecordedResult):
     @normalize_arguments
-    def result(self, timeout: Duration | None = None, *, timeout_s: Duration | None = None) -> Any:
+    def result(self, timeout: Duration | None = None) -> Any:
         branch = self._branch()
         assert branch is not None
         self.run.wait(branch, self.is_recorded, awaits_calls=True)

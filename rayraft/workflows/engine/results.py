@@ -50,7 +50,7 @@ class StepResult:
         workflow_runtime.submit(work).add_done_callback(finish)
 
     @normalize_arguments
-    def result(self, timeout: Duration | None = None, *, timeout_s: Duration | None = None) -> Any:
+    def result(self, timeout: Duration | None = None) -> Any:
         """Return the step's result or raise its exception. Raise TimeoutError after ``timeout`` seconds."""
         if not workflow_runtime.backend.wait_for_remote_steps(
             self.arrival.wait_done, FOREVER if (limit := check_timeout(timeout)) is None else limit
@@ -110,7 +110,7 @@ class RecordedResult(StepResult):
         )
 
     @normalize_arguments
-    def result(self, timeout: Duration | None = None, *, timeout_s: Duration | None = None) -> Any:
+    def result(self, timeout: Duration | None = None) -> Any:
         self.mark_awaited()
         limit, branch = check_timeout(timeout), self._branch()
         error = None if limit is None else self._timeout(limit)

@@ -450,7 +450,7 @@ class Trial:
         for directory in (self.directory, self.twins_directory):
             directory.mkdir(exist_ok=True)
             (directory / "dataset.txt").write_text("ant bee cat dog eel fox gnu")
-        options = {"allow_colocated": True, "supervise": False, "start_timeout_s": HANG_TIMEOUT}
+        options = {"allow_colocated": True, "supervise": False, "start_timeout": HANG_TIMEOUT}
         self.store = rayraft.start(rayraft.KeyValue, name="actors", nodes=3, data_dir=root / "store", **options)
         self.actors = {name: cls.options(name=name).remote(self.directory) for name, (cls, _) in KINDS.items()}
         self.twins = {name: Twin(cls, self.twins_directory) for name, (cls, _) in KINDS.items()}

@@ -94,7 +94,7 @@ def test_small_pending_calls_do_not_starve_a_call_above_max_open_bytes() -> None
     with scenario_in_session(max_open_bytes=10_000) as s:
         busy, pushing = two_handles(s)
         busy.put.remote("small", 1)
-        small, large = s.next(), pushing.options(timeout_s=WAIT_TIMEOUT).put.remote("large", bytes(20_000))
+        small, large = s.next(), pushing.options(timeout=WAIT_TIMEOUT).put.remote("large", bytes(20_000))
         small.ok()
         s.next().ok()
         assert large.result() == "large"
@@ -104,7 +104,7 @@ def test_call_above_max_open_bytes_does_not_block_small_ones() -> None:
     with scenario_in_session(max_open_bytes=10_000) as s:
         other, pushing = two_handles(s)
         pushing.put.remote("large", bytes(20_000))
-        large, small = s.next(), other.options(timeout_s=WAIT_TIMEOUT).put.remote("small", 1)
+        large, small = s.next(), other.options(timeout=WAIT_TIMEOUT).put.remote("small", 1)
         large.ok()
         s.next().ok()
         assert small.result() == "small"

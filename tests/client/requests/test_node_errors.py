@@ -76,7 +76,7 @@ def test_timeout_omits_node_errors_that_have_since_cleared() -> None:
         slow = s.note("slow")
         s.next()
         with pytest.raises(CommandTimeout) as error:
-            slow.result(timeout_s=0)
+            slow.result(timeout=0)
         assert "full" not in str(error.value)
         assert error.value.__cause__ is None
 

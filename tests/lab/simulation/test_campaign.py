@@ -114,7 +114,7 @@ def test_preset_always_enables_its_features_and_the_mixed_option_adds_random_one
 
 
 def test_trace_shows_leader_elections_and_the_final_verdict() -> None:
-    ended = invoke("--core", "--seed", "4", "--nodes", "3", "--seconds", "5", "--story")
+    ended = invoke("--core", "--seed", "4", "--nodes", "3", "--seconds", "5", "--trace")
     assert ended.exit_code == 0, ended.output
     for words in ("seed 4: 3 nodes", "becomes leader in term", "all faults healed", "all invariants held"):
         assert words in ended.output
@@ -128,7 +128,7 @@ def test_failing_seed_prints_its_violation_and_a_replay_command(monkeypatch: pyt
     assert "1 run, 1 failed" in ended.output
     assert f"=> seed {failing} violates durable before ack" in ended.output
     assert f"to replay: rayraft simulate --seed {failing} --seconds 20 --trace" in ended.output
-    assert invoke("--seed", str(failing), "--story").exit_code == 1
+    assert invoke("--seed", str(failing), "--trace").exit_code == 1
     reduced = ended.output.partition("reduced:   rayraft simulate ")[2].partition("\n")[0]
     assert "--only none" in reduced
     assert "=> durable before ack" in invoke(*reduced.split()).output
@@ -178,7 +178,7 @@ def test_an_unknown_feature_is_a_usage_error() -> None:
 
 
 def test_trace_option_requires_a_seed() -> None:
-    assert invoke("--story").exit_code == 2
+    assert invoke("--trace").exit_code == 2
 
 
 def test_workers_option_cannot_be_combined_with_disk_or_sharded() -> None:

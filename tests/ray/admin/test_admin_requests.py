@@ -361,9 +361,9 @@ def test_node_stopped_while_waiting_to_reopen_a_failed_disk_stays_stopped(
 def test_backup_rejects_an_invalid_path_before_contacting_nodes(tmp_path: Path) -> None:
     for path in (tmp_path, ""):
         with pytest.raises(BadConfiguration, match="is a directory: pass the path"):
-            take_backup(cast("Any", None), path, timeout_s=9.0)
+            take_backup(cast("Any", None), path, timeout=9.0)
     with pytest.raises(DiskFailed, match=r"the directory .* does not exist"):
-        take_backup(cast("Any", None), tmp_path / "nowhere" / "file", timeout_s=9.0)
+        take_backup(cast("Any", None), tmp_path / "nowhere" / "file", timeout=9.0)
 
 
 # --- a leader that hangs ----------------------------------------------------------------------------------------------
@@ -402,7 +402,7 @@ def test_slow_admin_request_is_not_resent_to_the_same_leader(
 def test_admin_request_timeout_names_the_leader_and_the_cause(group: ScriptedGroup) -> None:
     group.hanging = {1}
     with pytest.raises(MembershipRefused, match="not complete in time; the leader, node 1, replied: no answer"):
-        Cluster.prefer_leader(group, 3, timeout_s=-1.0)
+        Cluster.prefer_leader(group, 3, timeout=-1.0)
 
 
 def test_backup_without_a_leader_fails_before_the_full_timeout(tmp_path: Path) -> None:
@@ -412,7 +412,7 @@ def test_backup_without_a_leader_fails_before_the_full_timeout(tmp_path: Path) -
         raise NoQuorum(f"no leader within {timeout_s} s")
 
     with pytest.raises(NoQuorum, match=r"within 30\.0 s"):
-        take_backup(cast("Any", SimpleNamespace(leader=leader)), tmp_path / "file", timeout_s=3600.0)
+        take_backup(cast("Any", SimpleNamespace(leader=leader)), tmp_path / "file", timeout=3600.0)
 
 
 # --- a node that goes while it is restarted ---------------------------------------------------------------------------

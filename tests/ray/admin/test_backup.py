@@ -61,7 +61,7 @@ def test_backup_restores_into_a_new_group_with_its_own_cluster_id(start_group: S
 
 
 def test_backup_under_load_contains_all_previously_acknowledged_writes(start_group: Start, tmp_path: Path) -> None:
-    old = start_group(Ledger, "busy", timeout_s=60)
+    old = start_group(Ledger, "busy", timeout=60)
     path = tmp_path / "ledger.backup"
     with Marker(old, "m") as marker:
         marker.wait_for_more(100)
@@ -70,7 +70,7 @@ def test_backup_under_load_contains_all_previously_acknowledged_writes(start_gro
         after = len(marker.acknowledged)
         marker.wait_for_more(50)
     marker.assert_exactly_once()
-    new = restored(start_group, path, "copy", tmp_path, timeout_s=60)
+    new = restored(start_group, path, "copy", tmp_path, timeout=60)
     seen = new.seen()
     assert set(before) <= set(seen), "acknowledged before the backup began"
     # One client marks one token after the other: the state is a prefix of them, as at one moment.
@@ -96,7 +96,7 @@ def test_backup_under_load_contains_all_previously_acknowledged_writes(start_gro
 
 
 def test_large_backup_is_taken_and_restored_from_the_cli_and_with_a_witness(start_group: Start, tmp_path: Path) -> None:
-    old = start_group(rayraft.KeyValue, "large", nodes=1, timeout_s=60)
+    old = start_group(rayraft.KeyValue, "large", nodes=1, timeout=60)
     reference = {f"key-{number}": bytes([number]) * 1_000_000 for number in range(8)}
     for key, value in reference.items():
         old.put(key, value)
@@ -110,7 +110,7 @@ def test_large_backup_is_taken_and_restored_from_the_cli_and_with_a_witness(star
     assert twin.cluster.digests()[1][1] == old.cluster.digests()[1][1], "a digest leaves the sessions out"
     assert {key: twin.get(key) for key in reference} == reference
 
-    witnessed = restored(start_group, file, "witnessed", tmp_path, witnesses=1, timeout_s=60)
+    witnessed = restored(start_group, file, "witnessed", tmp_path, witnesses=1, timeout=60)
     assert witnessed.cluster.configuration().witnesses == (3,)
     signal_node(witnessed, 1)
     witnessed.put("after", 1)

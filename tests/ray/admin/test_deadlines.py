@@ -25,7 +25,7 @@ from rayraft.ray.process.hosting.handle import HostedNode
 
 LONG = 1e6
 # These wait once, or say themselves what the limit counts for.
-BY_THEMSELVES = {"handle", "reports", "shutdown", "status", "take_snapshot", "wait_until_all_have"}
+BY_THEMSELVES = {"reports", "shutdown", "status", "take_snapshot"}
 
 
 @pytest.fixture
@@ -37,13 +37,13 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> list[float]:
 
 def test_nested_waits_are_capped_by_the_outer_deadline(clock: list[float]) -> None:
     @deadline_from_timeout_argument
-    def ask(question: str, timeout_s: float = 10.0) -> tuple[str, float, bool]:
+    def ask(question: str, timeout: float = 10.0) -> tuple[str, float, bool]:
         clock[0] += 4
         with deadline(LONG):
             return question, seconds_left(30.0), deadline_expired()
 
     assert ask("who leads?") == ("who leads?", 6.0, False)
-    assert ask("who leads?", timeout_s=5) == ("who leads?", 1.0, False)
+    assert ask("who leads?", timeout=5) == ("who leads?", 1.0, False)
     assert ask("who leads?", 1) == ("who leads?", MIN_WAIT_SECONDS, True)
     assert seconds_left(30.0) == 30.0
 
@@ -88,7 +88,7 @@ def test_poll_loop_stops_at_the_deadline(clock: list[float], monkeypatch: pytest
 
 def test_cluster_methods_with_a_timeout_use_the_deadline_decorator() -> None:
     methods = inspect.getmembers(Cluster, inspect.isfunction)
-    timed = {name for name, method in methods if "timeout_s" in inspect.signature(method).parameters and name[0] != "_"}
+    timed = {name for name, method in methods if "timeout" in inspect.signature(method).parameters and name[0] != "_"}
     inner = {name: getattr(getattr(Cluster, name), "__wrapped__", None) for name in timed}  # see `normalize_arguments`
     careless = {name for name in timed - {"leader_report"} if not hasattr(inner[name], "__wrapped__")}
     assert inner["leader_report"] is not None  # it is internal, so the deadline is its only decorator

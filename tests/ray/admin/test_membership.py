@@ -27,7 +27,7 @@ Start = Callable[..., rayraft.Handle]
 
 @pytest.fixture
 def ledger(start_group: Start) -> Iterator[rayraft.Handle]:
-    handle = start_group(Ledger, "members", timeout_s=60)
+    handle = start_group(Ledger, "members", timeout=60)
     yield handle
     handle.close()
 
@@ -66,7 +66,7 @@ def test_group_whose_nodes_are_all_replaced_keeps_serving_and_survives_a_cold_st
     cluster.shutdown()
 
     leave_the_disks_of_interrupted_joins(root, unsealed=8, sealed=9)
-    again = start_group(Ledger, "members", timeout_s=60)
+    again = start_group(Ledger, "members", timeout=60)
     assert again.cluster.found.lost == {}
     assert again.cluster.nodes == [5, 6, 7]
     assert again.cluster.configuration().voters == (5, 6, 7)
@@ -152,7 +152,7 @@ def leave_the_disks_of_interrupted_joins(root: Path, unsealed: int, sealed: int)
 
 
 def test_group_with_a_witness_fails_over_and_the_witness_never_leads(start_group: Start) -> None:
-    handle = start_group(Ledger, "frugal", witnesses=1, timeout_s=60)
+    handle = start_group(Ledger, "frugal", witnesses=1, timeout=60)
     cluster = handle.cluster
     with Marker(handle, "m") as marker:
         marker.wait_for_more(20)

@@ -177,7 +177,7 @@ def check_a_busy_node_is_waited_for_only_until_it_has_what_was_asked_for(
     monkeypatch.setattr(deadlines, "POLL_SECONDS", 0.0)
     monkeypatch.setattr(group, "STATE_COMPARISON_TIMEOUT_SECONDS", 0.0)
     monkeypatch.setattr(group, "time", SimpleNamespace(monotonic=float))  # or the comparison gets the time of the save
-    found.take_snapshot(timeout_s=wait_timeout)
+    found.take_snapshot(timeout=wait_timeout)
     assert node.looks == 5, "it looked until it had time no more, or did not wait for what was asked for"
 
 
@@ -191,7 +191,7 @@ def test_upgrade_limits_its_snapshot_wait_to_part_of_the_deadline(monkeypatch: p
     waited: list[float] = []
     done = SimpleNamespace(result=lambda timeout_s: 1)
     client = SimpleNamespace(command=lambda call, timeout_s: done, close=lambda: None)
-    monkeypatch.setattr(upgrades, "dry_run", lambda *_, without_absent: 0)
+    monkeypatch.setattr(upgrades, "dry_run", lambda *_, ignore_unreachable: 0)
     monkeypatch.setattr(upgrades, "with_new_attributes", lambda *_: pack_class(KeyValue))
     monkeypatch.setattr(upgrades, "new_client", lambda *_: client)
     cluster = SimpleNamespace(
@@ -199,7 +199,7 @@ def test_upgrade_limits_its_snapshot_wait_to_part_of_the_deadline(monkeypatch: p
     )
     cluster.quick_reports = dict
     with deadlines.deadline(30.0):
-        assert upgrades.upgrade(cast("Any", cluster), KeyValue, without_absent=False) == 1
+        assert upgrades.upgrade(cast("Any", cluster), KeyValue, ignore_unreachable=False) == 1
     assert 0 < waited[0] <= 10.0
 
 
@@ -237,7 +237,7 @@ def test_take_snapshot_reports_each_failed_node_with_its_reason(monkeypatch: pyt
     )
     monkeypatch.setattr(deadlines, "POLL_SECONDS", 0.0)
     monkeypatch.setattr(group, "STATE_COMPARISON_TIMEOUT_SECONDS", 0.0)
-    failed = found.take_snapshot(timeout_s=0.01)
+    failed = found.take_snapshot(timeout=0.01)
     assert failed == {
         2: "no answer within 30.0 s",
         3: "the disk is full",

@@ -96,7 +96,7 @@ def answers_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def skipped(group: Any, **settings: Any) -> Stuck:
-    return skip_command(group, timeout_s=0.0, **settings)
+    return skip_command(group, timeout=0.0, **settings)
 
 
 def test_skip_command_skips_a_command_that_all_nodes_are_stuck_on() -> None:
@@ -122,7 +122,7 @@ def test_skipping_a_stuck_command_is_aborted_if_a_node_lacks_the_log_of_the_lead
     with pytest.raises(RayraftError, match=r"node 3: it does not receive the leader's log.*ignore_unreachable"):
         skipped(group)
     assert group.orders == [PlaceHold(7), ReleaseHold(9)]
-    assert skipped(group, without_absent=True) == BROKEN
+    assert skipped(group, ignore_unreachable=True) == BROKEN
 
 
 def test_stuck_command_can_be_retried_but_not_skipped_on_nodes_of_an_older_version() -> None:
@@ -139,7 +139,7 @@ def test_skip_command_with_an_unreachable_node_requires_an_override() -> None:
     with pytest.raises(RayraftError, match=r"node 3: no answer.*ignore_unreachable"):
         skipped(group)
     assert not group.orders
-    assert skipped(group, without_absent=True) == BROKEN
+    assert skipped(group, ignore_unreachable=True) == BROKEN
 
 
 def test_skipping_a_previously_applied_command_requires_an_override() -> None:
@@ -148,7 +148,7 @@ def test_skipping_a_previously_applied_command_requires_an_override() -> None:
     with pytest.raises(RayraftError, match=r"previously applied by node 2.*allow_acknowledged"):
         skipped(group)
     assert not group.orders
-    assert skipped(group, although_answered=True) == BROKEN
+    assert skipped(group, allow_acknowledged=True) == BROKEN
 
 
 def test_skipping_a_stuck_command_raises_if_it_was_applied_in_the_meantime() -> None:
@@ -172,12 +172,12 @@ def test_retrying_a_stuck_command_raises_if_another_operator_skipped_it() -> Non
     group: Any = ScriptedGroup({1: BROKEN})
     group.honoured = [Repair(7, skipped=(0, 1))]
     with pytest.raises(RayraftError, match="was not applied because another operator skipped it"):
-        retry_command(group, timeout_s=0.0)
+        retry_command(group, timeout=0.0)
 
 
 def test_retry_command_works_when_nodes_are_stuck_on_different_entries() -> None:
     group: Any = ScriptedGroup({1: BROKEN, 2: Stuck(5, (0, 0), "a", 3)})
-    assert retry_command(group, timeout_s=0.0) == BROKEN
+    assert retry_command(group, timeout=0.0) == BROKEN
     assert TryAgain(7) in group.orders
 
 

@@ -52,9 +52,9 @@ Mended.__name__ = Mended.__qualname__ = "Pictures"
 def test_poison_command_is_reported_and_can_be_skipped_or_fixed(
     start_group: Callable[..., rayraft.Handle], caplog: pytest.LogCaptureFixture
 ) -> None:
-    handle = start_group(Pictures, "pictures", nodes=1, timeout_s=60)
+    handle = start_group(Pictures, "pictures", nodes=1, timeout=60)
     assert handle.shrink("a.png") == 1
-    broken = handle.options(timeout_s=300).shrink.remote("broken.png")  # it must outlast several restarts
+    broken = handle.options(timeout=300).shrink.remote("broken.png")  # it must outlast several restarts
     until(lambda: are_stuck(handle), "that all are stuck")
     for report in handle.cluster.status().values():
         assert "shrink('broken.png')" in str(getattr(report, "error", None))
@@ -64,7 +64,7 @@ def test_poison_command_is_reported_and_can_be_skipped_or_fixed(
     assert "stuck" in shown
     assert handle.cluster.skip_command() == "shrink('broken.png')"
     with pytest.raises(CommandFailed, match="was skipped by an operator"):
-        broken.result(timeout_s=60)
+        broken.result(timeout=60)
     with pytest.raises(BadCall, match="exit_actor"):
         handle.shrink("last.png")
     assert handle.shrink("b.png") == 2
@@ -76,6 +76,6 @@ def test_poison_command_is_reported_and_can_be_skipped_or_fixed(
     assert "shrink('broken.png')" in handle.cluster.found.stuck
     assert "is running but unavailable" in caplog.text
     handle.cluster.shutdown()
-    handle = start_group(Mended, "pictures", nodes=1, timeout_s=60)
+    handle = start_group(Mended, "pictures", nodes=1, timeout=60)
     assert "now runs the edited code" in caplog.text
     assert handle.shrink("c.png") == 103

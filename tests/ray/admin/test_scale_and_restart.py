@@ -88,7 +88,7 @@ def cli(*arguments: str) -> str:
 def test_group_is_scaled_upgraded_and_restarted_under_load(
     start_group: Start, caplog: pytest.LogCaptureFixture
 ) -> None:
-    handle = start_group(Ledger, NAME, nodes=1, timeout_s=60)
+    handle = start_group(Ledger, NAME, nodes=1, timeout=60)
     with Marker(handle, "m") as marker:
         for step in (scale_up_past_an_orphan_actor, upgrade_the_class, restart_every_process, replace_the_leader):
             marker.wait_for_more(21)  # the first of them may have been applied before the previous step ended
@@ -104,7 +104,7 @@ def test_group_is_scaled_upgraded_and_restarted_under_load(
     with pytest.raises(rayraft.GroupExists, match=r"upgrade it with .*cluster.upgrade\(Ledger\)"):
         start_group(Ledger, NAME, nodes=1)
     handle.cluster.shutdown()
-    again = start_group(Ledger, NAME, nodes=1, timeout_s=60)
+    again = start_group(Ledger, NAME, nodes=1, timeout=60)
     assert "keeps running its class Revised (version 2), not Ledger" in caplog.text
     assert again.seen() == dict.fromkeys(marker.acknowledged, 1)
     assert f"{NAME} now runs Ledger (class version 3)" in cli("upgrade", NAME, "tests.ray.support:Ledger")
@@ -170,7 +170,7 @@ def unsafe_changes_are_refused_until_the_dead_node_is_gone(handle: rayraft.Handl
     assert pids(handle).items() <= before.items()
     with pytest.raises(rayraft.UpgradeFailed, match=rf"could not confirm.*node {dead}"):
         cluster.upgrade(Revised)
-    assert cluster.upgrade(Revised, without_absent=True) == 2
+    assert cluster.upgrade(Revised, ignore_unreachable=True) == 2
     output = cli("remove", NAME, str(dead))
     assert re.search(rf"removed node {dead}, which was down; any data that it had remains in \S+/node-{dead} ", output)
     assert dead not in cluster.configuration().members()

@@ -74,7 +74,7 @@ def test_shutdown_also_stops_actors_that_start_concurrently(use: Callable[[Ray],
 def test_shutdown_timeout_names_the_remaining_actors(use: Callable[[Ray], Ray]) -> None:
     ray = use(Ray(0, 1, immortal=True))
     with pytest.raises(GroupExists, match=r"'g' did not shut down. .*: its supervisor and node 1\."):
-        Cluster("g", ray.find_nodes("g")).shutdown(timeout_s=0.0)
+        Cluster("g", ray.find_nodes("g")).shutdown(timeout=0.0)
 
 
 def test_shutdown_stops_a_supervisor_that_has_no_nodes(use: Callable[[Ray], Ray]) -> None:

@@ -56,9 +56,9 @@ def outage(port: str) -> None:
     """The network stays down until every call has returned, so a call that blocks hangs the program."""
     network = Network(port)
     ray.init(network.address, log_to_driver=False)
-    kv, spare, dropped = (rayraft.connect("remote-kv", timeout_s=WAIT_TIMEOUT) for _ in range(3))
-    coord = rayraft.connect("remote-coord", timeout_s=WAIT_TIMEOUT)
-    quick = kv.options(timeout_s=SHORT)
+    kv, spare, dropped = (rayraft.connect("remote-kv", timeout=WAIT_TIMEOUT) for _ in range(3))
+    coord = rayraft.connect("remote-coord", timeout=WAIT_TIMEOUT)
+    quick = kv.options(timeout=SHORT)
     held = rayraft.Lock(coord, "held").acquire(timeout=WAIT_TIMEOUT)
     assert held is not None
     while True:
@@ -90,11 +90,11 @@ def outage(port: str) -> None:
         asyncio.run(asyncio.wait_for(anext(changes), SHORT))
     results = [kv.increment.remote("count") for _ in range(100)]
     with pytest.raises(rayraft.CommandTimeout):
-        rayraft.Lock(coord.options(timeout_s=SHORT), "other").acquire(timeout=SHORT)
+        rayraft.Lock(coord.options(timeout=SHORT), "other").acquire(timeout=SHORT)
     with pytest.raises(rayraft.NoQuorum, match="rayraft gateway"):
-        rayraft.connect("remote-kv", timeout_s=SHORT)
+        rayraft.connect("remote-kv", timeout=SHORT)
     with pytest.raises(rayraft.NoQuorum, match="rayraft gateway"):
-        kv.cluster.status(timeout_s=SHORT)
+        kv.cluster.status(timeout=SHORT)
     assert expiring.lost.wait(WAIT_TIMEOUT)
     spare.close()
     del dropped
@@ -115,7 +115,7 @@ def outage(port: str) -> None:
 def lost(port: str, data_dir: str) -> None:
     network = Network(port)
     ray.init(network.address, log_to_driver=False)
-    kv = rayraft.connect("remote-kv", timeout_s=WAIT_TIMEOUT)
+    kv = rayraft.connect("remote-kv", timeout=WAIT_TIMEOUT)
     kv.put("a", 1)
     network.cut()
     for _ in ("lost", "closed"):
@@ -133,15 +133,15 @@ def lost(port: str, data_dir: str) -> None:
         ray.shutdown()
     assert not ray.is_initialized()
     ray.init(f"ray://127.0.0.1:{port}", log_to_driver=False)
-    assert rayraft.connect("remote-kv", timeout_s=WAIT_TIMEOUT).get("a") == 1
+    assert rayraft.connect("remote-kv", timeout=WAIT_TIMEOUT).get("a") == 1
 
 
 def multiple(port: str) -> None:
     first, second = (ray.init(f"ray://127.0.0.1:{port}", allow_multiple=True, log_to_driver=False) for _ in range(2))
     with first:
-        one, one_coord = (rayraft.connect(name, timeout_s=WAIT_TIMEOUT) for name in ("remote-kv", "remote-coord"))
+        one, one_coord = (rayraft.connect(name, timeout=WAIT_TIMEOUT) for name in ("remote-kv", "remote-coord"))
     with second:
-        two, two_coord = (rayraft.connect(name, timeout_s=WAIT_TIMEOUT) for name in ("remote-kv", "remote-coord"))
+        two, two_coord = (rayraft.connect(name, timeout=WAIT_TIMEOUT) for name in ("remote-kv", "remote-coord"))
         one.put("owner", 1)
         two.put("owner", 2)
         with pytest.raises(rayraft.ClientClosed, match="allow_multiple"):

@@ -108,7 +108,7 @@ def box(ray_cluster: None, tmp_path_factory: pytest.TempPathFactory) -> Iterator
         allow_colocated=True,
         supervise=False,
         settings=rayraft.Settings(digest_entries=0),  # comparisons of states would add entries to the log
-        timeout_s=60,
+        timeout=60,
     )
     assert handle.all() == ["first"]
     yield handle
@@ -151,7 +151,7 @@ def test_invalid_calls_are_rejected_on_the_client(box: rayraft.Handle) -> None:
     with pytest.raises(AttributeError, match="no command or query 'remove'"):
         box.remove(1)
     with pytest.raises(rayraft.BadConfiguration):
-        box.options(timeout_s=0)
+        box.options(timeout=0)
 
 
 def test_local_functions_and_classes_are_pickled_by_value(box: rayraft.Handle) -> None:
@@ -254,7 +254,7 @@ def test_unpickling_a_handle_makes_no_ray_calls(box: rayraft.Handle, monkeypatch
 
     The thread that brings its answers needs that lock.
     """
-    data = pickle.dumps(box.options(timeout_s=7))
+    data = pickle.dumps(box.options(timeout=7))
 
     def asked(*_: Any, **__: Any) -> None:
         raise AssertionError("Ray was asked")
@@ -277,7 +277,7 @@ def test_unpickled_handles_share_a_client_but_close_independently(box: rayraft.H
     one, other = (pickle.loads(pickle.dumps(box)) for _ in range(2))
     assert one.size() == other.size() == box.size()
     assert one._access.client(1.0)[0] is other._access.client(1.0)[0]
-    longer_timeout, add = one.options(timeout_s=60), one.add
+    longer_timeout, add = one.options(timeout=60), one.add
     assert longer_timeout.size() == box.size()
     under_way, batch = one.add.remote("under way"), one.batch()
     batch.add("too late")

@@ -124,7 +124,7 @@ def test_actor_lookup_times_out_at_its_deadline_during_a_ray_client_outage(
     with deadline(0.01), pytest.raises(rayraft.NoQuorum, match=r"ray://.*did not respond.*rayraft gateway"):
         names.actor_names()
     with pytest.raises(rayraft.NoQuorum, match="did not respond"):
-        rayraft.connect("kv", timeout_s=0.01)
+        rayraft.connect("kv", timeout=0.01)
     worker.online.set()
     assert names.actor_names() == []
 

@@ -32,7 +32,7 @@ SCRIPT = """
 
 @pytest.fixture(scope="module")
 def counter(start_shared: Callable[..., rayraft.Handle]) -> rayraft.Handle:
-    return start_shared(rayraft.KeyValue, "ending", nodes=1, timeout_s=60)
+    return start_shared(rayraft.KeyValue, "ending", nodes=1, timeout=60)
 
 
 @pytest.mark.parametrize(("ending", "status"), [("raise ValueError", 1), ("ray.shutdown()", 0)])

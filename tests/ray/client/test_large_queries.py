@@ -26,7 +26,7 @@ class Spinner(Parts):
 
 @pytest.fixture(scope="module")
 def store(start_shared: Callable[..., rayraft.Handle]) -> rayraft.Handle:
-    return start_shared(Spinner, "spinner", nodes=1, timeout_s=HANG_TIMEOUT)
+    return start_shared(Spinner, "spinner", nodes=1, timeout=HANG_TIMEOUT)
 
 
 def test_large_and_slow_queries_leave_the_group_serving(store: rayraft.Handle, tmp_path: Path) -> None:

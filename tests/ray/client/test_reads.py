@@ -20,7 +20,7 @@ Start = Callable[..., rayraft.Handle]
 
 @pytest.fixture(scope="module")
 def ledger(start_shared: Start) -> rayraft.Handle:
-    return start_shared(Ledger, "readers", settings=rayraft.Settings(max_clock_drift=0.1), timeout_s=60)
+    return start_shared(Ledger, "readers", settings=rayraft.Settings(max_clock_drift=0.1), timeout=60)
 
 
 def reads_of(handle: rayraft.Handle) -> dict[int, int]:
@@ -40,7 +40,7 @@ def test_consistent_read_modes_see_all_acknowledged_writes(
     stale = ledger.options(max_staleness_s=30)
     until(lambda: stale.balance_of("ann") == 10, what="the last deposit at every node that was asked")
 
-    copy = pickle.loads(pickle.dumps(ledger.options(read="follower", timeout_s=7)))
+    copy = pickle.loads(pickle.dumps(ledger.options(read="follower", timeout=7)))
     assert copy.balance_of("ann") == 10
     assert copy._reads == ledger.options(read="follower")._reads
     copy.close()
@@ -85,8 +85,8 @@ def test_without_a_quorum_only_reads_that_allow_staleness_succeed(ledger: rayraf
         with pytest.raises(rayraft.TooStale):
             ledger.options(max_staleness_s=0.001).balance_of("eve")
         with pytest.raises(rayraft.CommandTimeout):
-            bank.options(timeout_s=1.0).balance_of("eve")
-        assert ledger.options(max_staleness_s=600, timeout_s=60).balance_of("eve") == 5
+            bank.options(timeout=1.0).balance_of("eve")
+        assert ledger.options(max_staleness_s=600, timeout=60).balance_of("eve") == 5
     finally:
         for pid in stopped:
             os.kill(pid, signal.SIGCONT)

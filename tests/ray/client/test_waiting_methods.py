@@ -32,7 +32,7 @@ def topics_class(minimum):
 
 
 def test_waiting_calls_survive_a_failover_and_use_an_upgraded_guard(start_shared):
-    topics = start_shared(topics_class(100), "waiting-failover").options(timeout_s=120)
+    topics = start_shared(topics_class(100), "waiting-failover").options(timeout=120)
     other = rayraft.connect("waiting-failover")
     closed, takes = other.take.remote("news"), [topics.take.remote("news") for _ in range(20)]
     other.put("news", *range(20))
@@ -46,11 +46,11 @@ def test_waiting_calls_survive_a_failover_and_use_an_upgraded_guard(start_shared
 
 
 def test_waiting_calls_follow_their_keys(start_shared):
-    topics, names = start_shared(topics_class(1), "waiting-shards", nodes=1).options(timeout_s=120), "abcdefgh"
+    topics, names = start_shared(topics_class(1), "waiting-shards", nodes=1).options(timeout=120), "abcdefgh"
     early, late = ([topics.take.remote(name) for name in names] for _ in range(2))
     found = [topics.exists.remote(topic=name) for name in names]
     topics.cluster.reshard(2)
-    sharded = rayraft.connect("waiting-shards", timeout_s=120)
+    sharded = rayraft.connect("waiting-shards", timeout=120)
     rayraft.get([sharded.put.remote(name, name) for name in names])
     assert rayraft.get(early) == [*names]
     assert all(rayraft.get(found))

@@ -25,7 +25,7 @@ from tests.support import HANG_TIMEOUT, until
 @pytest.fixture(scope="module")
 def kv(start_shared: Callable[..., rayraft.Handle]) -> rayraft.Handle:
     settings = rayraft.Settings(links=False, snapshot_trailing=0)
-    return start_shared(Parts, "unlinked", settings=settings, timeout_s=HANG_TIMEOUT)
+    return start_shared(Parts, "unlinked", settings=settings, timeout=HANG_TIMEOUT)
 
 
 def test_commands_are_applied_in_order_and_every_read_mode_sees_them(kv: rayraft.Handle) -> None:

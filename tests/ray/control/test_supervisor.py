@@ -62,7 +62,7 @@ def test_group_replaces_nodes_on_lost_and_drained_machines(tmp_path: Path, monke
 
 
 def lose_and_drain_machines(path: Path) -> None:
-    options = {"data_dir": path / "{machine}", "placement": ["m1", "m2", "m3", "m0"], "timeout_s": HANG_TIMEOUT}
+    options = {"data_dir": path / "{machine}", "placement": ["m1", "m2", "m3", "m0"], "timeout": HANG_TIMEOUT}
     with machines(4) as cluster:
         with pytest.raises(rayraft.NotEnoughMachines, match="has 4"):
             rayraft.start(Ledger, name="five", nodes=5, **options)
@@ -105,7 +105,7 @@ def test_supervisor_survives_a_kill_and_revives_a_dead_actor_and_a_frozen_proces
     rayraft.this_process()  # so that it keeps a lifeline to each node
     settings = rayraft.Settings(restart_after=5.0)
     # Three nodes, because a restarted supervisor learns about the group from those that are left.
-    ledger = start_group(Ledger, "revived", settings=settings, supervise=True, timeout_s=HANG_TIMEOUT)
+    ledger = start_group(Ledger, "revived", settings=settings, supervise=True, timeout=HANG_TIMEOUT)
     assert ledger.deposit("ann", 7) == 7
 
     signal_node(ledger, 1, signal.SIGSTOP)

@@ -137,7 +137,7 @@ def check_shutdown_spares_another_group(head: Head, is_sharded: bool = False, ru
     own = sharded.ShardedCluster("g", "a") if is_sharded else Cluster("g", {1: Actor("a")}, Binding("g", "a"))
     head.groups, head.supervisor = {running: {1: Actor("b")}}, Actor("b")
     with pytest.raises(RayraftError) as raised:
-        own.shutdown(timeout_s=0.0)
+        own.shutdown(timeout=0.0)
     assert raised.type is WrongGroup
     assert (head.killed, head.supervisor.calls, head.groups[running][1].calls) == ([], [], [])
 

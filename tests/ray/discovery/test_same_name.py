@@ -27,7 +27,7 @@ def test_old_handles_reach_a_restored_copy_of_their_group_but_no_unrelated_group
         return start_group(rayraft.KeyValue, "reused", nodes=1, data_dir=tmp_path / data)
 
     old = start("old")
-    connected, passed = rayraft.connect("reused").options(timeout_s=1.0), pickled(old)
+    connected, passed = rayraft.connect("reused").options(timeout=1.0), pickled(old)
     passed.put("key", "old")
     old.cluster.backup(tmp_path / "old.backup")
     old.cluster.shutdown()

@@ -289,7 +289,7 @@ def test_a_large_state_warns_once_and_a_huge_one_is_refused(fake, monkeypatch, c
 def test_calls_wait_for_a_store_that_is_down_and_say_so(fake, monkeypatch, caplog):
     shelf = fake.start(Shelf)
     monkeypatch.setattr(store, "FIRST_WARNING_SECONDS", 0.01)
-    keeper_of(shelf)._store._impatient = fake.store.options(timeout_s=0.01)
+    keeper_of(shelf)._store._impatient = fake.store.options(timeout=0.01)
     with ThreadPoolExecutor(1) as thread:
         with replica_execution_context():
             put = thread.submit(fake.call, shelf.put, "a")

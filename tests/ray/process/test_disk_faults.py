@@ -34,7 +34,7 @@ SETTINGS = rayraft.Settings(
 @pytest.fixture(scope="module")
 def ledger(start_shared: Start) -> rayraft.Handle:
     """Each test leaves it with three healthy voters."""
-    return start_shared(Ledger, NAME, settings=SETTINGS, supervise=True, timeout_s=60)
+    return start_shared(Ledger, NAME, settings=SETTINGS, supervise=True, timeout=60)
 
 
 @pytest.fixture

@@ -60,7 +60,7 @@ def keep_until(odd: Recorded, condition: Callable[[], object], what: str) -> Non
 
 
 def test_diverged_node_is_rebuilt_and_a_nondeterministic_command_is_named(start_group: Start) -> None:
-    odd = start_group(Odd, "odd", settings=SETTINGS, timeout_s=60)
+    odd = start_group(Odd, "odd", settings=SETTINGS, timeout=60)
     leader_whose_state_differs_is_rebuilt(odd)
     odd.note_chance(1 << 60)
     with pytest.raises(rayraft.StateDiverged, match=r"note_chance\(1152921504606846976\) .*is not deterministic"):

@@ -175,7 +175,7 @@ def processes(kv: rayraft.Handle) -> dict[tuple[int, NodeId], int]:
 @pytest.mark.cluster
 def test_hosted_nodes_can_be_killed_restarted_and_replaced_individually(ray_cluster: None, tmp_path: Path) -> None:
     kv: Any = rayraft.start(rayraft.KeyValue, name="hosted", shards=3, data_dir=tmp_path, allow_colocated=True)
-    kv.options(in_parts=True).put_many({f"key {number}": number for number in range(100)})
+    kv.options(chunked=True).put_many({f"key {number}": number for number in range(100)})
     assert sorted(name for name in actor_names() if name.startswith("hosted:nodes")) == [
         f"hosted:nodes-0.{node}+1.{node}+2.{node}" for node in (1, 2, 3)
     ]

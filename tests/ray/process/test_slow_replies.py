@@ -150,7 +150,7 @@ def test_connecting_warns_if_the_code_cannot_be_compared(
 
 def test_upgrade_does_not_guess_whether_a_silent_shard_has_migrated(monkeypatch: pytest.MonkeyPatch) -> None:
     with deadline(DEADLINE_SECONDS), pytest.raises(NoQuorum, match="unknown whether it runs your code"):
-        upgrade_shards([slow_group(monkeypatch, math.inf)] * 2, Edited, without_absent=False)
+        upgrade_shards([slow_group(monkeypatch, math.inf)] * 2, Edited, ignore_unreachable=False)
 
 
 @pytest.mark.parametrize(

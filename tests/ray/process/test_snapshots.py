@@ -32,7 +32,7 @@ def has_taken_snapshot(handle: rayraft.Handle, node: int) -> bool:
 
 
 def test_log_is_compacted_and_nodes_that_were_away_return_with_a_snapshot(start_group: Start) -> None:
-    ledger = start_group(Ledger, "cut", settings=SETTINGS, timeout_s=60)
+    ledger = start_group(Ledger, "cut", settings=SETTINGS, timeout=60)
     killed_node_restarts_from_its_snapshot(ledger)
     node_far_behind_gets_the_snapshot_in_chunks(ledger)
 
@@ -99,7 +99,7 @@ class SlowToSave:
 def test_node_killed_during_a_forked_snapshot_restarts(start_group: Start, tmp_path: Path) -> None:
     """The copy must not keep its connections open, or nobody would notice that the node is gone."""
     file = tmp_path / "slow"
-    machine = start_group(SlowToSave, "copied", nodes=1, args=(str(file),), timeout_s=60)
+    machine = start_group(SlowToSave, "copied", nodes=1, args=(str(file),), timeout=60)
     machine.where()
     file.touch()
     until(lambda: begins_snapshot(machine, 1), what="a copy")

@@ -31,7 +31,7 @@ class Offers:
 
 
 def test_timers_fire_in_order_after_the_leader_is_killed(start_group: Callable[..., rayraft.Handle]) -> None:
-    offers = start_group(Offers, "offers", timeout_s=60)
+    offers = start_group(Offers, "offers", timeout=60)
     begun = offers.offer({"fish": 3, "bicycle": 2})  # one command, because a stall between two would change the order
     assert begun == pytest.approx(time.time(), abs=600)  # a new group begins with the time of day
     signal_node(offers, offers.cluster.leader())

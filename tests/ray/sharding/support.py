@@ -27,14 +27,14 @@ MOVED = next(key for key in DATA if slot_for_key(key) >= HASH_SLOT_COUNT // 2)  
 
 @pytest.fixture
 def options(ray_cluster: None, tmp_path: Path) -> Iterator[dict[str, Any]]:
-    yield {"name": "spread", "nodes": 1, "data_dir": tmp_path / "data", "supervise": False, "timeout_s": HANG_TIMEOUT}
+    yield {"name": "spread", "nodes": 1, "data_dir": tmp_path / "data", "supervise": False, "timeout": HANG_TIMEOUT}
     if "spread" in map(object_name_of, list_groups()):
         ShardedCluster("spread").shutdown()
 
 
 def connect_alone(name: str) -> Any:
     """Return a handle that shares no client, so that it must notice a reshard by itself."""
-    return rayraft.connect(name, config=ClientConfig(max_open_calls=999), timeout_s=HANG_TIMEOUT)
+    return rayraft.connect(name, config=ClientConfig(max_open_calls=999), timeout=HANG_TIMEOUT)
 
 
 @contextmanager

@@ -43,7 +43,7 @@ def copied_disks_need_a_takeover(start: Start, archive: Path, copy: Path) -> Non
     assert sorted(archive.rglob("*")) == before
     jobs = start(data_dir=copy, takeover=True)
     os.kill(jobs.cluster.leader_report()[0].pid, signal.SIGKILL)
-    jobs.options(durability="archive", timeout_s=60).finish("b")  # a restarted node needs no `start` to go on
+    jobs.options(durability="archive", timeout=60).finish("b")  # a restarted node needs no `start` to go on
     jobs.cluster.shutdown()
 
 

@@ -123,7 +123,7 @@ def test_unresponsive_nodes_are_not_mistaken_for_a_group_without_an_archive(
         assert rayraft.Cluster("jobs")._release_archive(0.0) is None
         assert "If it has an archive, keep its disks" in caplog.text
         with pytest.raises(rayraft.ArchiveUnavailable, match=r"has shut down, but .*has no leader"):
-            jobs.cluster.shutdown(timeout_s=5)
+            jobs.cluster.shutdown(timeout=5)
     jobs = start(archive=None)
     assert jobs.cluster.found.origin is Origin.RESUMED
     jobs.options(durability="archive").finish("the archive stays on")
@@ -141,7 +141,7 @@ def test_writes_accepted_during_an_archive_outage_are_archived_after_it_ends(
     jobs.finish("x" * 5_000)
     during = time.time()
     with pytest.raises(rayraft.CommandTimeout) as timeout:  # the cause needs a failed upload, up to 5 s after the last
-        jobs.options(durability="archive", timeout_s=8).finish("waits")
+        jobs.options(durability="archive", timeout=8).finish("waits")
     assert isinstance(timeout.value.__cause__, rayraft.ArchiveUnavailable)
     status = jobs.cluster.archive_status()
     assert status.error
@@ -150,7 +150,7 @@ def test_writes_accepted_during_an_archive_outage_are_archived_after_it_ends(
     assert start(archive=limited).finished()[-1] == "waits", "clients can still attach"
     assert not jobs.cluster.take_snapshot()
     with pytest.raises(rayraft.ArchiveUnavailable, match="has shut down, but"):
-        jobs.cluster.shutdown(timeout_s=2)
+        jobs.cluster.shutdown(timeout=2)
     with pytest.raises(rayraft.ArchiveUnavailable):
         start(data_dir=tmp_path / "empty")
 
@@ -164,7 +164,7 @@ def test_writes_accepted_during_an_archive_outage_are_archived_after_it_ends(
         rayraft.restore(archive, at=during, name="clone", data_dir=tmp_path / "clone", nodes=1)
     destroy(jobs, tmp_path / "jobs")
     with pytest.raises(rayraft.ArchiveInUse, match="takeover=True"):  # its lease is still held
-        start(start_timeout_s=1)
+        start(start_timeout=1)
     assert start(takeover=True).finished() == [0, "a", "x" * 5_000, "waits"]
 
 
@@ -236,7 +236,7 @@ def test_sharded_object_is_restored_after_resharding_in_whole_or_only_where_dama
     items = {f"key {number}": number for number in range(300)}
     kv = start(rayraft.KeyValue, shards=1)
     try:
-        kv.options(in_parts=True).put_many(items)
+        kv.options(chunked=True).put_many(items)
         kv.cluster.reshard(2)
         kv.put("last", 1)
         kv.cluster.shutdown()

@@ -45,7 +45,7 @@ FOUNDERS: dict[str, Any] = {"cluster_id": "c0ffee", "voters": (1, 2, 3)}
 def test_group_keeps_all_writes_across_restarts_as_its_disks_are_swapped_and_lost(
     start_group: Start, tmp_path: Path
 ) -> None:
-    root, start = tmp_path / "resumes", partial(start_group, Ledger, "resumes", timeout_s=60)
+    root, start = tmp_path / "resumes", partial(start_group, Ledger, "resumes", timeout=60)
     bank = Recorded(complete_a_partial_bootstrap(start, root))
     for amount in range(1, 21):
         bank.deposit("ann", amount)
@@ -61,7 +61,7 @@ def complete_a_partial_bootstrap(start: Start, root: Path) -> rayraft.Handle:
     RocksLogStore(root / "node-1" / "log", first.configuration, owner=first.disk_id).close()
     seal(root / "node-1")
     ledger = start()
-    assert ledger.deposit.remote("eve", 5).result(timeout_s=60) == 5
+    assert ledger.deposit.remote("eve", 5).result(timeout=60) == 5
     assert_equal_states(ledger)
     assert running_nodes(ledger) == [1, 2, 3]
     return ledger
@@ -175,7 +175,7 @@ def shutdown_ends_calls_and_leaves_no_actor_or_lock(ledger: rayraft.Handle, root
     with pytest.raises(rayraft.ClientClosed):
         ledger.deposit("ann", 1)
     with pytest.raises(rayraft.CommandTimeout):
-        other.options(timeout_s=1).deposit("ann", 1)
+        other.options(timeout=1).deposit("ann", 1)
     assert names_of("ends") == []
     until(lambda: not Path(f"/proc/{found.pid}").exists(), what="the end of the process")
     RocksLogStore(root / "node-1" / "log", found.identity.configuration, owner=found.identity.disk_id).close()
@@ -377,8 +377,8 @@ def test_supervisor_delay_settings_must_be_positive_or_none(name: str) -> None:
         (Ledger, {"settings": {"election_timeout": 1.0}}, r"rayraft\.Settings"),
         (Ledger, {"name": "a/b"}, "name"),
         (Ledger, {"name": ""}, "name"),
-        (Ledger, {"timeout_s": 0}, "timeout_s"),
-        (Ledger, {"timeout_s": "3"}, "timeout_s must be a number of seconds or a timedelta, not '3'"),
+        (Ledger, {"timeout": 0}, "timeout"),
+        (Ledger, {"timeout": "3"}, "timeout must be a number of seconds or a timedelta, not '3'"),
         (Ledger, {"settings": rayraft.Settings(heartbeat_interval=2.0)}, "heartbeat_interval"),
         (Ledger, {"settings": rayraft.Settings(snapshot_entries=0)}, "snapshot_entries"),
         (Ledger, {"args": 3}, r"args must be a list or tuple .*args=\(value,\)"),

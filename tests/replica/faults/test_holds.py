@@ -170,7 +170,7 @@ def test_skipping_a_poison_command_needs_an_override_if_a_removed_node_acknowled
     group.order(PlaceHold(repair.index))
     group.rest()
     assert group.decide(Goal(repair)) == RepairStep(RepairVerdict.ABSENT, [2])
-    group.repair(repair, without_absent=True)
+    group.repair(repair, ignore_unreachable=True)
     wait_for_state(group, {})
 
 

@@ -211,7 +211,7 @@ def test_node_that_applied_a_skipped_command_is_rebuilt() -> None:
     group.cut = {2}
     group.until(lambda: all(group[node].stuck is not None for node in (1, 3)))
     index = group[1].stuck.index  # type: ignore[union-attr]
-    group.repair(Repair(index, skipped=(0, 0)), without_absent=True)
+    group.repair(Repair(index, skipped=(0, 0)), ignore_unreachable=True)
     group.elect(1, 3)
     group.cut = set()
     group.until(group.all_equal)

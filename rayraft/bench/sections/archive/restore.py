@@ -60,7 +60,7 @@ class RestoreTimes:
 
 def _start(plan: Plan, name: str, directory: Path, **options: Any) -> tuple[Any, float]:
     """Return a handle, and the time until every node had applied the log."""
-    options |= {"nodes": plan.nodes, "settings": plan.settings, "start_timeout_s": TIMEOUT_SECONDS}
+    options |= {"nodes": plan.nodes, "settings": plan.settings, "start_timeout": TIMEOUT_SECONDS}
     begin = clock()
     handle: Any = start(KeyValue, name=name, data_dir=directory, allow_colocated=True, **options)
     try:

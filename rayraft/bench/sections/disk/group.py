@@ -90,9 +90,9 @@ class GrowingGroup:
         begin = clock()
         self._handle = start(
             self._cls, name=self._name, nodes=self._plan.nodes, data_dir=self._directory, allow_colocated=True,
-            settings=self._plan.settings, timeout_s=CALL_TIMEOUT_SECONDS, start_timeout_s=timeout,
+            settings=self._plan.settings, timeout=CALL_TIMEOUT_SECONDS, start_timeout=timeout,
         )  # fmt: skip
-        self._handle.options(timeout_s=timeout).get(scattered_key(0))
+        self._handle.options(timeout=timeout).get(scattered_key(0))
         seconds, self._term = clock() - begin, 0
         self._observe()
         wait_until_caught_up(self._handle.cluster, timeout)
@@ -250,7 +250,7 @@ class GrowingGroup:
         with ThreadPoolExecutor(1) as pool:
             puts, begin = pool.submit(longest_put), clock()
             try:
-                cluster.replace_node(old.node_id, timeout_s=column.timeout)
+                cluster.replace_node(old.node_id, timeout=column.timeout)
                 column.record("replace", clock() - begin)
             finally:
                 done.set()

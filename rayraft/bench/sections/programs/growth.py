@@ -45,7 +45,7 @@ class Filler:
 def growth(plan: Plan, stage: ProgressDisplay) -> Results:
     """Pauses while an object grows to 2 million records."""
     with (
-        plan.start_group(stage, JobTable, timeout_s=CALL_TIMEOUT_SECONDS) as table,
+        plan.start_group(stage, JobTable, timeout=CALL_TIMEOUT_SECONDS) as table,
         start_baseline_actor(Filler, table) as filler,
     ):
         ray.get(filler.__ray_ready__.remote())

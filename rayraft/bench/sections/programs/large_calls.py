@@ -39,7 +39,7 @@ def large_calls(plan: Plan, stage: ProgressDisplay) -> Results:
         plan = plan.with_settings(client=replace(client, max_call_bytes=limit))
         notes.append(f"max_call_bytes was raised from {client.max_call_bytes:,} to {limit:,}")
     with (
-        plan.start_group(stage, ParameterServer, timeout_s=CALL_TIMEOUT_SECONDS) as server,
+        plan.start_group(stage, ParameterServer, timeout=CALL_TIMEOUT_SECONDS) as server,
         plan.disks.directory() as directory,
         start_baseline_actor(ParameterServer) as actor,
     ):

@@ -109,7 +109,7 @@ class Cluster:
     def __init__(self, on_commit: Callable[[dict[str, Run]], None]) -> None:
         self._sandbox, self._on_commit = Sandbox(), on_commit
         name = f"coord{next(_numbers)}"
-        self.operator: Any = self._sandbox.start(rayraft.Coordinator, name=name, timeout_s=REPLY_TIMEOUT)
+        self.operator: Any = self._sandbox.start(rayraft.Coordinator, name=name, timeout=REPLY_TIMEOUT)
         self._group = self.operator._group
         self._node = self._group.node
         self._group.node = self.network = Network(self._node, lambda: on_commit(self._runs()))
