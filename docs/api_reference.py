@@ -105,9 +105,9 @@ RETURNED = {
 # Members that only the package itself uses, and older spellings of documented ones.
 HIDDEN = {
     "BackupHeader": "meta",
-    "Cluster": "admit dismiss handle leader_report look_again operator passed quick_reports wait_until_all_have",
+    "Cluster": "admit dismiss handle leader_report operator passed quick_reports wait_until_all_have",
     "Failure": "rests",
-    "ShardedCluster": "look_again numbers routes",
+    "ShardedCluster": "numbers routes",
     "Holding": "catch_up in_a_loop is_over lose sure_until update",
     "Task": "finish_steps give_back",
     "TaskSource": "finish finish_and_go_on give_back_brought knows_failures",

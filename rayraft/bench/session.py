@@ -146,7 +146,7 @@ def machine_count(handle: Handle) -> int:
 
 def node_reports(handle: Handle) -> list[NodeReport]:
     """Return the reports of the reachable nodes."""
-    return [report for report in handle.cluster.reports().values() if isinstance(report, NodeReport)]
+    return [report for report in handle.cluster.status().values() if isinstance(report, NodeReport)]
 
 
 def is_this_machine(host: str) -> bool:

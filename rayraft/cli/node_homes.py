@@ -25,7 +25,7 @@ class NodeHome:
 
 def node_homes(group: Cluster) -> dict[NodeId, NodeHome]:
     """Return the home of each member and of each other node that has an actor, even if it is down."""
-    reports = group.reports()
+    reports = group.status()
     received = received_reports(reports)
     record = current_group_record(group.name, reports)
     machines = node_locations(received.values(), record)

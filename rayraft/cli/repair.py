@@ -56,7 +56,7 @@ def _stuck_group(name: str) -> Cluster:
     try:
         return find_only_group(name)
     except NoSuchGroup:
-        if any(stuck_command(group.reports()) for group in find_groups(name)):
+        if any(stuck_command(group.status()) for group in find_groups(name)):
             raise
     raise RayraftError(f"no shard of {name!r} is stuck on a command or refuses a replay: see `rayraft status {name}`")
 
@@ -92,7 +92,7 @@ def skip(
     """
     with ray_session(address, local=False):
         cluster = find_only_group(name)
-        reports = cluster.reports()
+        reports = cluster.status()
         stuck = stuck_command(reports)
         occupied = nodes_in_slow_command(reports)
         if (stuck is not None or occupied) and not yes:

@@ -101,14 +101,14 @@ class Deployment:
 
     def kill(self) -> None:
         """Kill the processes of all nodes, and wait until Ray has restarted them."""
-        killed = {report.pid for report in self.cluster.reports(TIMEOUT_S).values()}
+        killed = {report.pid for report in self.cluster.status(TIMEOUT_S).values()}
         for pid in killed:
             os.kill(pid, signal.SIGKILL)
 
         def is_back(report: Any) -> bool:
             return not isinstance(report, Exception) and report.pid not in killed and (report.replica or report.error)
 
-        until(lambda: all(map(is_back, self.cluster.reports().values())), "the killed nodes")
+        until(lambda: all(map(is_back, self.cluster.status().values())), "the killed nodes")
 
     def lead_from(self, node: int) -> None:
         """A node that is still loading its state, and importing packages for it, cannot take over."""
@@ -134,7 +134,7 @@ class Deployment:
 
     def check_replicas_are_equal(self) -> None:
         assert len(self.cluster.wait_until_equal(TIMEOUT_S)) > 1
-        for report in self.cluster.reports(TIMEOUT_S).values():
+        for report in self.cluster.status(TIMEOUT_S).values():
             assert report.replica.divergence is None, report.replica.divergence
 
     def check_shards(self, event: str) -> None:
@@ -216,7 +216,7 @@ def old_packages(root: Path) -> None:
     killed.create()
     killed.check("start before a kill")
     ray.kill(killed.cluster.actor(1), no_restart=True)
-    until(lambda: isinstance(killed.cluster.reports()[1], Exception), "the node's death")
+    until(lambda: isinstance(killed.cluster.status()[1], Exception), "the node's death")
 
 
 def new_packages(root: Path) -> None:

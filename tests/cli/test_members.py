@@ -34,7 +34,7 @@ class Group:
     def configuration(self) -> Configuration:
         return Configuration(voters=tuple(self.places))
 
-    def reports(self) -> dict[int, NodeReport | Exception]:
+    def status(self) -> dict[int, NodeReport | Exception]:
         status = replace(replica("follower", 1, 1), configuration=self.configuration())
         return {
             node: self.errors.get(node) or replace(report(node, NodeState.RUNNING, None, status), home=place, places={})

@@ -33,8 +33,8 @@ WAIT_TIMEOUT = 180.0
 
 def homes(cluster: rayraft.Cluster) -> dict[int, str]:
     """Return the machine of each node that runs."""
-    cluster.look_again()
-    reports = cluster.reports().items()
+    cluster.refresh()
+    reports = cluster.status().items()
     return {node: str(each.home) for node, each in reports if isinstance(each, NodeReport) and each.replica is not None}
 
 

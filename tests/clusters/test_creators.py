@@ -61,7 +61,7 @@ rayraft.start(Account, name="bank", nodes=1, data_dir=f"{data}/bank", args=(tabl
 
 def environments(bank: Any) -> set[tuple[Any, ...]]:
     """Return what the actors of all nodes, and the supervisor, see of their environment."""
-    bank.cluster.look_again()
+    bank.cluster.refresh()
     actors = [bank.cluster.actor(node) for node in bank.cluster.nodes]
     calls = [
         actor.__ray_call__.remote(lambda _: (os.getenv("STAGE"), os.getenv("LEAK"), Path("version").read_text()))

@@ -117,7 +117,7 @@ def members_by_group() -> dict[str, Members | None]:
 def members_of(group: str) -> Members | None:
     """Return None while the group has no leader."""
     cluster = find_cluster(group)
-    reports = received_reports(cluster.reports(2.0))
+    reports = received_reports(cluster.status(2.0))
     for report in reports.values():
         if report.replica is not None and report.replica.role == "leader" and report.replica.serves:
             configuration = report.replica.configuration

@@ -53,7 +53,7 @@ def no_room_to_fork(group: rayraft.Handle, data: Path) -> None:
     use(0.9)
     for _ in range(12):
         group.grow(0)
-    until(lambda: all(each.replica and each.replica.snapshot > 1 for each in group.cluster.reports().values()))
+    until(lambda: all(each.replica and each.replica.snapshot > 1 for each in group.cluster.status().values()))
     until(lambda: events(data).count("too little free memory to fork") == 1)
     until(group.cluster.digests)
     group.cluster.backup(data.with_name("backup"))

@@ -44,7 +44,7 @@ class Ledger:
 
 
 def report(handle: rayraft.Handle, node: int) -> NodeReport | None:
-    found = handle.cluster.reports()[node]
+    found = handle.cluster.status()[node]
     return found if isinstance(found, NodeReport) else None
 
 
@@ -58,7 +58,7 @@ def signal_node(handle: rayraft.Handle, node: int, number: int = signal.SIGKILL)
 def running_nodes(handle: rayraft.Handle) -> list[int]:
     return [
         node
-        for node, found in handle.cluster.reports().items()
+        for node, found in handle.cluster.status().items()
         if isinstance(found, NodeReport) and found.replica is not None
     ]
 

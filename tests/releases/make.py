@@ -86,7 +86,7 @@ def describe(handle: rayraft.Handle, machine: str) -> dict[str, Any]:
     time.sleep(2)  # clients that end tell the group, which adds an entry to the log
     digests = cluster.wait_until_equal()
     members = cluster.configuration()
-    report = cluster.reports()[cluster.leader()]
+    report = cluster.status()[cluster.leader()]
     return {
         "class": machine,
         "logs_packages": hasattr(rayraft, "ReplayRefused") and not hasattr(rayraft, machine),
@@ -103,7 +103,7 @@ def describe(handle: rayraft.Handle, machine: str) -> dict[str, Any]:
 
 def keep(group: str, sample: str, about: str, expected: dict[str, Any]) -> None:
     """As `Group.keep`."""
-    processes = [report.pid for report in rayraft.connect(group).cluster.reports().values()]
+    processes = [report.pid for report in rayraft.connect(group).cluster.status().values()]
     for actor in ray.util.list_named_actors(all_namespaces=True):
         if actor["name"].startswith(f"{group}:"):
             ray.kill(ray.get_actor(actor["name"], namespace=actor["namespace"]), no_restart=True)
@@ -659,7 +659,7 @@ def desk() -> None:
 
 
 def told(group: Group) -> list[Any]:
-    return [report for report in group.handle.cluster.reports().values() if not isinstance(report, Exception)]
+    return [report for report in group.handle.cluster.status().values() if not isinstance(report, Exception)]
 
 
 GROUPS = (

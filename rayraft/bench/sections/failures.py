@@ -112,7 +112,7 @@ def _downtime(times: Sequence[float], killed_at: float, load_ended_at: float) ->
 
 
 def _replica_reports(cluster: Cluster) -> dict[int, Any]:
-    reports = cluster.reports()
+    reports = cluster.status()
     return {node: report.replica for node, report in reports.items() if isinstance(report, NodeReport)}
 
 
@@ -229,7 +229,7 @@ def _measure_recovery(cluster: Cluster) -> tuple[float, float]:
     wait_until_caught_up(cluster, WAIT_TIMEOUT_SECONDS)
     leader = cluster.leader()
     follower = next((node for node in cluster.nodes if node != leader), leader)
-    before = cluster.reports()[follower]
+    before = cluster.status()[follower]
     assert isinstance(before, NodeReport)
     assert before.replica is not None
     begin = clock()

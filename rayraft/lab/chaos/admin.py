@@ -123,7 +123,7 @@ def restart_nodes() -> None:
 
 def upgrade_class(on_disk: bool = False) -> str:
     """Switch the replicated object to the other of its two class versions, and return the class name and version."""
-    reports = [report for group in _groups() for report in group.reports().values() if isinstance(report, NodeReport)]
+    reports = [report for group in _groups() for report in group.status().values() if isinstance(report, NodeReport)]
     versions = DISK_STORE_CLASS_VERSIONS if on_disk else STORE_CLASS_VERSIONS
     other = versions[(max(report.version for report in reports) + 1) % len(versions)]
     return f"{other.__name__}, version {_find_cluster().upgrade(other)}"

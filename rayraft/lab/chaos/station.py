@@ -215,7 +215,7 @@ class Station(Clients):
 def _find_local_node(group: str) -> Any:
     """Return the actor of the newest node on this machine, or None if there is no node."""
     cluster = find_cluster(group)
-    reports = [report for report in cluster.reports(2.0).values() if isinstance(report, NodeReport)]
+    reports = [report for report in cluster.status(2.0).values() if isinstance(report, NodeReport)]
     own = [report.node_id for report in reports if report.host == os.uname().nodename]
     return cluster.actor(max(own)) if own else None
 

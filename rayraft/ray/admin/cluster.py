@@ -162,10 +162,6 @@ class Cluster(GroupActors):
         self.queries = frozenset(newest.methods) - self.commands
         self.sealed = newest.sealed
 
-    def refresh(self) -> None:
-        """Look up the group's nodes again, in case another client has changed the membership."""
-        self.look_again()
-
     def operator(self) -> Cluster:
         return self if is_shard(self._display_name) else self._whole_object()
 
@@ -336,7 +332,7 @@ class Cluster(GroupActors):
         is in progress, or a node is unreachable and ``ignore_unreachable`` is False. After a CommandTimeout, the
         upgrade may still take effect.
         """
-        self.look_again()
+        self.refresh()
         cls, is_stuck = unwrap_user_class(machine), poison_commands.is_stuck(self.quick_reports())
         if is_shard(self.name) or self._shard_count > 1:
             number = shard_number_of(self.name) if is_shard(self.name) else 0
@@ -344,7 +340,7 @@ class Cluster(GroupActors):
         else:
             upgrade = poison_commands.upgrade_stuck_group if is_stuck else upgrades.upgrade
             version = upgrade(self, cls, ignore_unreachable=ignore_unreachable)
-        self._update_methods(newest_class_report(self.reports()))
+        self._update_methods(newest_class_report(self.status()))
         return version
 
     @normalize_arguments
@@ -407,7 +403,7 @@ class Cluster(GroupActors):
         Raises BadConfiguration, NoQuorum, NotEnoughMachines, or MembershipRefused if a majority of the new voters would
         be unreachable, or if scaling down would leave no majority outside the draining machines.
         """
-        self.look_again()
+        self.refresh()
         return scale_and_restart.scale(self, nodes, on_progress)
 
     def reshard(self, shards: int, **options: Any) -> None:
@@ -438,7 +434,7 @@ class Cluster(GroupActors):
         With ``runtime_env``, the group moves to the calling job's runtime environment, updated with these fields.
         Raises BadConfiguration if a node cannot run in it.
         """
-        self.look_again()
+        self.refresh()
         environment = None if runtime_env is None else NewEnvironment(runtime_env)
         scale_and_restart.restart_nodes(self, allow_downtime, on_progress, set(), environment)
         scale_and_restart.restart_supervisor(self, environment)

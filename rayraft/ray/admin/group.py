@@ -88,17 +88,17 @@ class GroupActors:
         return self._handles[node]
 
     @normalize_arguments
-    def reports(self, timeout: Duration = 5.0) -> dict[NodeId, NodeReport | Exception]:
-        """Return each node's report, or the error if the node did not respond within ``timeout`` seconds."""
+    def status(self, timeout: Duration = 5.0) -> dict[NodeId, NodeReport | Exception]:
+        """Return each node's report by node ID, or the error if it did not respond within ``timeout`` seconds."""
         timeout = to_seconds(timeout)
         reports = self._call_nodes("report", timeout)
         leader = newest_leader(reports)
         if leader is None or leader.configuration.members() == self.nodes:
-            return reports
-        self.look_again()  # another client changed the membership
+            return StatusDict(reports, self._name)
+        self.refresh()  # another client changed the membership
         others = {node: handle.report.remote() for node, handle in self._handles.items() if node not in reports}
         reports |= gather(others, timeout)
-        return {node: report for node, report in reports.items() if node in self._handles}
+        return StatusDict({node: report for node, report in reports.items() if node in self._handles}, self._name)
 
     def _call_nodes(
         self, method: str, timeout_s: float = 5.0, enough: Callable[[Reports], bool] = lambda answers: False
@@ -116,7 +116,7 @@ class GroupActors:
             self._handles = self._find_nodes()
             answers = call_all(self._handles, method, timeout_s, enough)
         if _actors_are_dead(answers):
-            self.look_again()
+            self.refresh()
             answers = call_all(self._handles, method, timeout_s, enough)
         if not self._binding.cluster_id and not is_shard(self._display_name):
             self._binding.bind(cluster_id_in(answers))
@@ -143,11 +143,6 @@ class GroupActors:
         return find_archive(reports, had_archive=self._had_archive)
 
     @normalize_arguments
-    def status(self, timeout: Duration = 5.0) -> dict[NodeId, NodeReport | Exception]:
-        """Return each node's report by node ID, or the error if it did not respond within ``timeout`` seconds."""
-        return StatusDict(self.reports(timeout), self._name)
-
-    @normalize_arguments
     @deadline_from_timeout_argument
     def leader(self, timeout: Duration = 30.0) -> NodeId:
         """Wait until a leader is serving and return its ID. Raises NoQuorum after ``timeout`` seconds."""
@@ -163,7 +158,7 @@ class GroupActors:
             leader = serving_leader(reports)
             if leader is not None:
                 return reports[leader.leader], leader
-            self.look_again()
+            self.refresh()
         raise NoQuorum(f"{self._name!r} has no leader after {timeout:.3g} s:\n{_format_reports(reports)}")
 
     def configuration(self) -> Configuration:
@@ -175,7 +170,7 @@ class GroupActors:
         """Return the reports of the nodes that respond promptly, waiting longer only if none does."""
         return self._call_nodes("report", enough=lambda reports: bool(received_reports(reports)))
 
-    def look_again(self) -> None:
+    def refresh(self) -> None:
         """Look up the nodes again, in case another client changed the membership. Raises WrongGroup."""
         try:
             self._handles = self._find_nodes()
@@ -225,7 +220,7 @@ class GroupActors:
             answers = {node: answers[node] for node in self._handles}
             digests = _digests_from_reports(answers)
             if errors_by_node(answers):
-                self.look_again()
+                self.refresh()
             elif len(set(digests.values())) <= 1:
                 return digests
             elif differing := _diverged_nodes(digests, tags):

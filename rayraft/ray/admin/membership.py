@@ -214,7 +214,7 @@ def replace(cluster: GroupActors, new: NewNode) -> NodeId:
 def _existing_replacement(cluster: GroupActors, new: NewNode, configuration: Configuration) -> NodeId:
     """Return a healthy member already started for this replacement on a suitable machine, or NO_NODE."""
     if new.directory is None:
-        for node, report in received_reports(cluster.reports()).items():
+        for node, report in received_reports(cluster.status()).items():
             fits = report.replaces == new.replaces and new.machine in (None, report.home.value)
             if fits and report.replica and configuration.has_member(node):
                 return node
@@ -350,7 +350,7 @@ def require_majority_after_drains(
     if not draining_ray_nodes():
         return
     before, machines = cluster.configuration().voters, machine_view(cluster)
-    serving = running_replicas(cluster.reports())
+    serving = running_replicas(cluster.status())
     if majority_stays(before, serving, machines):
         check_majority_stays(sorted(change(before)), serving, machines)
 
@@ -512,7 +512,7 @@ def _require_not_draining(name: str, machines: Sequence[Machine]) -> None:
 def _member_locations(cluster: GroupActors, configuration: Configuration) -> dict[NodeId, Place]:
     known = known_locations(cluster.name, cluster.quick_reports())
     if not known.keys() >= {*configuration.members()}:  # another client has just added a node
-        known |= known_locations(cluster.name, cluster.reports())
+        known |= known_locations(cluster.name, cluster.status())
     return {node: place for node, place in known.items() if configuration.has_member(node)}
 
 

@@ -61,7 +61,7 @@ def wait_for_leader(cluster: GroupActors, timeout_s: float = FOREVER) -> Stuck |
             return None
         except NoQuorum:
             with independent_deadline():  # the reports are needed even after the deadline
-                reports = cluster.reports()
+                reports = cluster.status()
             timed_out = time.monotonic() > end or deadline_expired()
             # Wait for all nodes or the timeout, because a node that is still starting may be able to apply the command.
             if timed_out or len(running_replicas(reports)) == len(reports):
@@ -148,7 +148,7 @@ def repair_by_upgrade(cluster: GroupActors, packed: bytes, *, ignore_unreachable
     """Like `upgrade_stuck_group`, for a packed class."""
     stuck, replaces = dry_run_on_stuck_group(cluster, packed)
     _repair(cluster, stuck, Repair(stuck.index, upgrade=packed), ignore_unreachable=ignore_unreachable)
-    if (version := newest_class_report(cluster.reports()).version) <= replaces:
+    if (version := newest_class_report(cluster.status()).version) <= replaces:
         raise UpgradeFailed(
             f"{cluster.name!r} is past {stuck.command} but still runs its old class: upgrade again to see why"
         )
@@ -162,7 +162,7 @@ def retry_command(cluster: GroupActors, *, timeout: float = 120.0) -> Stuck:
     If the command still crashes the nodes, they become stuck again after a few attempts. Raises the same errors as
     `skip_command`, and RayraftError if the command was skipped in the meantime.
     """
-    reports = cluster.reports()
+    reports = cluster.status()
     stuck = stuck_command(reports)
     if stuck is None:
         raise _not_stuck_error(cluster, reports)
@@ -182,7 +182,7 @@ def _interrupt_slow_command(cluster: GroupActors) -> None:
     """Kill the processes that a slow command occupies, until their nodes are stuck on it or a leader serves."""
     killed: set[NodeId] = set()
     for _ in poll():
-        reports = cluster.reports()
+        reports = cluster.status()
         occupied = nodes_in_slow_command(reports)
         if serving_leader(reports) is not None or not (occupied or killed):
             return
@@ -200,8 +200,8 @@ def _wait_until_all_stuck(cluster: GroupActors) -> tuple[Stuck, list[NodeId]]:
     Until then, a node that is still starting may be able to apply the command, or get stuck on a later one.
     """
     for _ in poll():
-        cluster.look_again()
-        reports = cluster.reports()
+        cluster.refresh()
+        reports = cluster.status()
         up, newest, stuck = running_replicas(reports), status_with_newest_log(reports), stuck_command(reports)
         if newest is None or stuck is None:
             raise _not_stuck_error(cluster, reports)
@@ -234,8 +234,8 @@ def _repair(
     goal = Goal(repair, ignore_unreachable, allow_acknowledged)
     unanswered = False  # whether a request for the repair may have been appended
     for _ in poll():
-        cluster.look_again()
-        reports = cluster.reports()
+        cluster.refresh()
+        reports = cluster.status()
         decision = decide(goal, running_replicas(reports))
         replies = _send(cluster, decision.requests)
         if any(isinstance(request, CommitRepair) for _, request in decision.requests):
@@ -351,7 +351,7 @@ def _wait_until_unstuck(cluster: GroupActors, before: Stuck) -> Reports:
     Raises RayraftError if the nodes become stuck on another command.
     """
     for _ in poll():
-        reports = cluster.reports()
+        reports = cluster.status()
         if serving_leader(reports) is not None:
             return reports
         now = stuck_command(reports)

@@ -30,10 +30,10 @@ def retry_replay(name: str, level: ReplayCheckLevel | None) -> bool:
     Return whether there was such a group. Raises ReplayRefused if one refuses again, or NoQuorum.
     """
     names = [name] if is_shard(name) else [group for group in list_groups() if object_name_of(group) == name]
-    refusing = [group for group in names if replay_refusal(find_cluster(group).reports())]
+    refusing = [group for group in names if replay_refusal(find_cluster(group).status())]
     replaced: set[Any] = set()  # the new actors; the shards of an object share them
     for group in map(find_cluster, refusing):
-        for node in running_replicas(group.reports()):
+        for node in running_replicas(group.status()):
             if actor_running_node(group.actor(node)) not in replaced:
                 with deadline(REPLAY_TIMEOUT_SECONDS), suppress(NameTaken):  # the supervisor was faster
                     _replace_process(group, node, level)
@@ -49,7 +49,7 @@ def _replace_process(group: Cluster, node: NodeId, level: ReplayCheckLevel | Non
     if level is not None:
         specs = [replace(spec, config=replace(spec.config, replay_check=level)) for spec in specs]
     # No other actor can then pass the group's environment on.
-    is_alone = len(running_replicas(group.reports())) == 1 and group._find_supervisor() is None
+    is_alone = len(running_replicas(group.status())) == 1 and group._find_supervisor() is None
     environment = _environment_of(old) if is_alone else None
     stops = {number: cluster.actor(each).stop.remote() for number, (cluster, each) in enumerate(sharing)}
     gather(stops, NODE_STOP_TIMEOUT_SECONDS)

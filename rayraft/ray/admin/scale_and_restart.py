@@ -96,7 +96,7 @@ def scale(cluster: GroupActors, nodes: int, on_progress: Progress) -> Configurat
 
 
 def _grow(cluster: GroupActors, before: Configuration, nodes: int, on_progress: Progress) -> None:
-    reports, machines = cluster.reports(), membership.machine_view(cluster)
+    reports, machines = cluster.status(), membership.machine_view(cluster)
     healthy = _healthy_replicas(reports)
     _require_reachable_majority(before.voters, healthy, nodes)
     # A replacement takes the place of its predecessor, so it adds no voter.
@@ -123,7 +123,7 @@ def _shrink(cluster: GroupActors, nodes: int, on_progress: Progress) -> None:
     """Remove the voters beyond ``nodes``. A leader that is removed hands over its leadership."""
 
     def choose(now: Configuration) -> list[NodeId]:
-        healthy, machines = _healthy_replicas(cluster.reports()), membership.machine_view(cluster)
+        healthy, machines = _healthy_replicas(cluster.status()), membership.machine_view(cluster)
         stay = _voters_to_keep(now, healthy, nodes, cluster.leader(seconds_left()), machines)
         _require_reachable_majority(stay, healthy, nodes)
         if leaving := [str(node) for node in now.voters if node not in stay]:
@@ -142,7 +142,7 @@ def _replace_unfit_voters(cluster: GroupActors, nodes: int, on_progress: Progres
     homeless: set[NodeId] = set()
     unfit: dict[NodeId, str] = {}
     for _ in poll():
-        before, reports, machines = cluster.configuration(), cluster.reports(), membership.machine_view(cluster)
+        before, reports, machines = cluster.configuration(), cluster.status(), membership.machine_view(cluster)
         healthy = _healthy_replicas(reports)
         leader = cluster.leader(seconds_left())
         unfit = _unfit_voters(_voters_to_keep(before, healthy, nodes, leader, machines), healthy, leader, machines)
@@ -194,7 +194,7 @@ def _replace(cluster: GroupActors, node: NodeId, reports: Reports) -> NodeId:
 def _is_being_replaced(cluster: GroupActors, node: NodeId) -> bool:
     """Return whether the supervisor or another client has started a replacement for ``node``."""
     members = cluster.configuration().members()
-    reports = received_reports(cluster.reports())
+    reports = received_reports(cluster.status())
     return any(reports[other].replaces == node for other in _healthy_replicas(reports) if other in members)
 
 
@@ -210,7 +210,7 @@ def _require_reachable_majority(stay: Collection[NodeId], healthy: Collection[No
 def _terminate_leftover_actors(cluster: GroupActors) -> None:
     """Terminate actors left over from an interrupted operation. A node with an ID below the highest can never join."""
     configuration = cluster.configuration()
-    cluster.look_again()
+    cluster.refresh()
     for node in set(cluster.nodes) - set(configuration.members()):
         if node <= configuration.highest_id:
             membership.terminate_node(cluster, node)
@@ -243,7 +243,7 @@ def restart_nodes(
     3. No node is restarted if the version installed here is incompatible with the running nodes.
     4. No node is restarted unless the new environment works on every node's machine.
     """
-    cluster.reports()  # raises WrongVersion
+    cluster.status()  # raises WrongVersion
     if environment is not None:
         on_progress("installing the runtime environment")
         map_concurrently(environment.check, [membership.spec_of(cluster, node) for node in cluster.nodes])
@@ -255,7 +255,7 @@ def restart_nodes(
                 if cluster._find_archive().exists:  # its log has commands that ran with the old packages
                     StopSnapshots(cluster).take(_snapshot_seconds(), (), upload=True)
                 return
-            reports = cluster.reports()
+            reports = cluster.status()
             node = _next_to_restart(todo, leader, reports)
             host = getattr(cluster.actor(node), "host", None)
             if host is None or host not in restarted_hosts:
@@ -338,7 +338,7 @@ def _restore_preferred_leaders(cluster: GroupActors, preferred: tuple[NodeId, ..
 def _wait_until_safe_to_restart(cluster: GroupActors, configuration: Configuration, node: NodeId) -> None:
     """Wait briefly for a majority excluding ``node`` to catch up. Raise NoQuorum if it does not."""
     for _ in poll(PRE_RESTART_WAIT_SECONDS):
-        reports = cluster.reports()
+        reports = cluster.status()
         commit = max((status.commit for status in running_replicas(reports).values()), default=0)
         current = {
             other
@@ -376,7 +376,7 @@ def _hand_over_leadership(cluster: GroupActors, node: NodeId, on_progress: Progr
     """If ``node`` is the leader, transfer leadership to another eligible node, if there is one."""
     if cluster.leader(seconds_left()) != node:
         return
-    healthy, configuration = _healthy_replicas(cluster.reports()), cluster.configuration()
+    healthy, configuration = _healthy_replicas(cluster.status()), cluster.configuration()
     if candidates := (healthy.keys() & configuration.voters) - {node, *configuration.witnesses}:
         successor = max(candidates, key=lambda other: (healthy[other].applied, -other))
         on_progress(f"transferring leadership from node {node} to node {successor}")
@@ -405,7 +405,7 @@ def _recreate(cluster: GroupActors, node: NodeId, environment: NewEnvironment) -
         _wait_until_restarted(cluster, node, 0)
     except BaseException:
         with suppress(Exception), independent_deadline(RESTORE_PREFERRED_LEADERS_SECONDS):
-            cluster.look_again()
+            cluster.refresh()
             failed = actor_running_node(cluster.actor(node)) if node in cluster.nodes else None
             actors = in_group_environment(cluster, replace_actor, failed, specs, without=failed)
             cluster.admit(node, actors[cluster.name, node])

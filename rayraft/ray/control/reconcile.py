@@ -100,7 +100,7 @@ class ReconcilePass:
 
     def __init__(self, cluster: Cluster, cache: SupervisorCache) -> None:
         self._cluster, self._cache = cluster, cache
-        self._reports = received_reports(cluster.reports(REPLY_TIMEOUT_SECONDS))
+        self._reports = received_reports(cluster.status(REPLY_TIMEOUT_SECONDS))
         stored = current_group_record(cluster.name, self._reports)
         self._locations = node_locations(self._reports.values(), stored)
         self._fetch_specs()

@@ -78,7 +78,7 @@ class Balancer:
         """Run one pass. Return True if nothing is left to do, so the next pass can wait."""
         cluster = self._cluster
         cluster.refresh()
-        reports = cluster._shard(0).reports()
+        reports = cluster._shard(0).status()
         request = reshard_request(reports.values())
         if request is not None and request.is_running:
             self._drive(lambda client: request)

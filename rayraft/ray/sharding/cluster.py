@@ -103,7 +103,7 @@ def shut_down_empty_shards(cluster: ShardedCluster) -> None:
     for number in numbers[::-1]:
         if table.settled and number >= table.groups:
             group = cluster._shard(number)
-            if not _may_have_clients(group.reports()):
+            if not _may_have_clients(group.status()):
                 group.shutdown()
 
 
@@ -149,7 +149,7 @@ def _voter_locations(groups: Mapping[int, Cluster]) -> dict[int, dict[NodeId, Pl
     for number, group in groups.items():
         group.refresh()
         leader, status = group.leader_report()  # unlike `reports`, this waits while all nodes restart
-        places = node_locations([leader, *received_reports(group.reports()).values()])
+        places = node_locations([leader, *received_reports(group.status()).values()])
         homes[number] = {node: places[node] for node in status.configuration.voters if node in places}
     return homes
 
@@ -291,10 +291,6 @@ class ShardedCluster:
     def refresh(self) -> None:
         """Discard the cached routing table, because keys or shards may have moved."""
         vars(self).pop("_parts", None)
-
-    def look_again(self) -> None:
-        """Call `refresh`, which is the preferred name."""
-        self.refresh()
 
     @property
     def groups(self) -> dict[int, Cluster]:

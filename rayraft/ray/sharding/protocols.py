@@ -18,8 +18,8 @@ def supports_manifest(groups: Iterable[GroupActors]) -> bool:
 
 
 def _all_members_support_manifest(group: GroupActors) -> bool:
-    group.look_again()
-    reports = group.reports()
+    group.refresh()
+    reports = group.status()
     status = status_with_newest_log(reports) if is_stuck(reports) else serving_leader(reports)
     status = status or group.leader_report(seconds_left())[1]
     current = {node for node, report in received_reports(reports).items() if report.protocol >= MANIFEST_PROTOCOL}

@@ -164,7 +164,7 @@ def check_versions(shard: FindShard, initial_shards: int) -> None:
 def _check_versions(groups: Iterable[GroupActors], protocol: int) -> None:
     """Raise WrongVersion if a node does not know the commands of a reshard, because it would diverge."""
     for group in groups:
-        if old := [node for node, each in received_reports(group.reports()).items() if each.protocol < protocol]:
+        if old := [node for node, each in received_reports(group.status()).items() if each.protocol < protocol]:
             raise WrongVersion(
                 f"nodes {old} of {group.name!r} run an older version of rayraft, which cannot take part in this "
                 "reshard. Install this version on every machine, and call handle.cluster.restart_nodes() first"
@@ -328,7 +328,7 @@ def match_first_shard(first: GroupActors, shard: GroupActors) -> None:
 
     Otherwise keys could move to fewer disks.
     """
-    running = running_replicas(shard.reports())
+    running = running_replicas(shard.status())
     for node in sorted({*_configuration(shard).voters} - running.keys()):
         membership.remove_member(shard, node)
     _resize(shard, GroupSize.of(_configuration(first)))
@@ -371,14 +371,14 @@ def _change_one_member(shard: GroupActors, configuration: Configuration, size: G
 
 
 def _first_to_leave(shard: GroupActors, nodes: Iterable[NodeId]) -> NodeId:
-    return membership.machine_view(shard).removal_order(nodes, running_replicas(shard.reports()))[0]
+    return membership.machine_view(shard).removal_order(nodes, running_replicas(shard.status()))[0]
 
 
 def _promotable_learners(shard: GroupActors, configuration: Configuration) -> set[NodeId]:
-    running = running_replicas(shard.reports()).keys() & configuration.learners
+    running = running_replicas(shard.status()).keys() & configuration.learners
     return running - {*membership.machine_view(shard).on_draining_machines(running)}
 
 
 def _configuration(group: GroupActors) -> Configuration:
-    group.look_again()
+    group.refresh()
     return group.leader_report(seconds_left(LEADER_TIMEOUT_SECONDS))[1].configuration

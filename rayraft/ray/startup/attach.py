@@ -78,7 +78,7 @@ def _attach(options: StartOptions, rescue: StrandedNodeRelocator) -> Cluster | N
             continue
         except ReplayRefused:
             with independent_deadline():
-                reports = received_reports(cluster.reports())
+                reports = received_reports(cluster.status())
             if replay_refusal(reports):  # otherwise another client has relaunched it meanwhile
                 _check_same_group(cluster, reports, options)
                 log.warning(f"the nodes of {options.name!r} refuse to replay their log, so they are started again")
@@ -86,20 +86,20 @@ def _attach(options: StartOptions, rescue: StrandedNodeRelocator) -> Cluster | N
                 return None
             continue
         except DamagedLog as error:
-            advice = advice_for_unavailable_group(options.name, cluster.reports(GROUP_EXISTS_CHECK_SECONDS))
+            advice = advice_for_unavailable_group(options.name, cluster.status(GROUP_EXISTS_CHECK_SECONDS))
             raise type(error)(f"{error}\nA group with this name is running but unavailable. {advice}") from None
         except (NoQuorum, LostDisk) as error:  # the missing disks may be on other machines
             if not deadline_expired():
                 with contextlib.suppress(WrongGroup):
-                    rescue.attempt(cluster, cluster.reports(GROUP_EXISTS_CHECK_SECONDS))
+                    rescue.attempt(cluster, cluster.status(GROUP_EXISTS_CHECK_SECONDS))
                 continue
             with independent_deadline():
-                advice = advice_for_unavailable_group(options.name, cluster.reports(GROUP_EXISTS_CHECK_SECONDS))
+                advice = advice_for_unavailable_group(options.name, cluster.status(GROUP_EXISTS_CHECK_SECONDS))
             raise NoQuorum(f"{error}\nA group with this name is running but unavailable. {advice}") from None
-        reports = received_reports(cluster.reports())
+        reports = received_reports(cluster.status())
         _check_same_group(cluster, reports, options)
         if find_supervisor(options.name) is None and rescue.attempt(cluster, reports):
-            reports = received_reports(cluster.reports())
+            reports = received_reports(cluster.status())
         cluster.found = Found(Origin.RUNNING, node_locations(reports.values()), {}, stuck=str(stuck or ""))
         return cluster
 
@@ -223,7 +223,7 @@ def reconcile_code(groups: Mapping[Cluster, Found], options: StartOptions) -> No
             raise
         if not is_sharded:
             [(before, _)] = results
-            if newest_class_report(first.reports()).version != before.version:
+            if newest_class_report(first.status()).version != before.version:
                 raise  # another client has upgraded it, and is using it
             first.shutdown()
         raise _shut_down_again_error(error) from None

@@ -266,7 +266,7 @@ def _report_damage(launched: Launch, error: Exception) -> None:
     """Let the next attempt choose between damaged disks and the archive. If none was given, suggest it in ``error``."""
     with contextlib.suppress(Exception), independent_deadline(DAMAGE_REPORT_SECONDS):
         if launched.plan.options.archive is not None:
-            launched.attempt.record_damage(received_reports(launched.cluster.reports()).values())
+            launched.attempt.record_damage(received_reports(launched.cluster.status()).values())
         elif isinstance(error, (DamagedLog, LostDisk)):
             error.args = (f"{error}. {RESTORE_HINT}",)
 

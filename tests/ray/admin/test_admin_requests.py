@@ -102,7 +102,7 @@ class ScriptedGroup:
     def configuration(self) -> Configuration:
         return self.leader_report()[1].configuration  # type: ignore[no-any-return]
 
-    def reports(self, timeout_s: float = 5.0) -> dict[NodeId, NodeReport | Exception]:
+    def status(self, timeout_s: float = 5.0) -> dict[NodeId, NodeReport | Exception]:
         return {node: actor.on_report() for node, actor in self.actors.items()}
 
     def admit(self, node: NodeId, actor: Actor) -> None:
@@ -131,7 +131,7 @@ class ScriptedGroup:
     def member_homes(self) -> dict[NodeId, Place]:
         return {node: Place("", f"m{node}") for node in self.now.members()}
 
-    def look_again(self) -> None: ...
+    def refresh(self) -> None: ...
 
     def become(self, **changed: Any) -> None:
         """Change the members, as somebody else would."""

@@ -47,7 +47,7 @@ def test_backup_restores_into_a_new_group_with_its_own_cluster_id(start_group: S
     new = restored(start_group, path, "new", tmp_path, nodes=1)
     assert new.balance_of("ann") == sum(range(20))
     assert new.deposit("ann", 5) == sum(range(20)) + 5
-    reports = [handle.cluster.reports()[1] for handle in (old, new)]
+    reports = [handle.cluster.status()[1] for handle in (old, new)]
     clusters = {report.identity.cluster_id for report in reports if isinstance(report, rayraft.ray.spec.NodeReport)}
     assert len(clusters) == 2, "the new group has an id of its own"
     with pytest.raises(rayraft.GroupExists):

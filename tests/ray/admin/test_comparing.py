@@ -35,7 +35,7 @@ class ScriptedGroup(group.GroupActors):
         )
         return {node: report(node, NodeState.RUNNING, None, status) for node, status in enumerate(statuses, 1)}
 
-    def look_again(self) -> None:
+    def refresh(self) -> None:
         """The membership never changes."""
 
     def call_all(self, nodes: Mapping[int, Any], method: str, timeout_s: float) -> dict[int, Any]:

@@ -25,7 +25,7 @@ from rayraft.ray.process.hosting.handle import HostedNode
 
 LONG = 1e6
 # These wait once, or say themselves what the limit counts for.
-BY_THEMSELVES = {"reports", "shutdown", "status", "take_snapshot"}
+BY_THEMSELVES = {"shutdown", "status", "take_snapshot"}
 
 
 @pytest.fixture

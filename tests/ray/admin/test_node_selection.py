@@ -94,7 +94,7 @@ class Group:
     def configuration(self) -> Configuration:
         return Configuration(voters=(1, 2, 3, 4, 5), witnesses=(2,))
 
-    def reports(self) -> dict[int, NodeReport | Exception]:
+    def status(self) -> dict[int, NodeReport | Exception]:
         found: dict[int, NodeReport | Exception] = {}
         for node, applied in {1: 900, 2: 999, 3: 800, 4: 900, 5: 700}.items():
             state = self.sick.get(f"n{node}", NodeState.RUNNING)

@@ -40,7 +40,7 @@ class ScriptedGroup:
         self.answers: list[bytes | Exception] = []  # to the next repairs, in place of OK
         self.honoured: list[Repair] = []
 
-    def look_again(self) -> None:
+    def refresh(self) -> None:
         pass
 
     def leader(self, timeout_s: float) -> NodeId:
@@ -55,7 +55,7 @@ class ScriptedGroup:
     def take_snapshot(self, timeout_s: float) -> None:
         self.saved = True
 
-    def reports(self) -> dict[NodeId, NodeReport | Exception]:
+    def status(self) -> dict[NodeId, NodeReport | Exception]:
         found: dict[NodeId, NodeReport | Exception] = dict.fromkeys(self.absent, TimeoutError("no answer within 5 s"))
         for node, stuck in self.stuck.items():
             replica: Any = SimpleNamespace(
@@ -101,7 +101,7 @@ def skipped(group: Any, **settings: Any) -> Stuck:
 
 def test_skip_command_skips_a_command_that_all_nodes_are_stuck_on() -> None:
     group = ScriptedGroup({1: BROKEN, 2: BROKEN, 3: BROKEN})
-    assert stuck_command(group.reports()) == BROKEN
+    assert stuck_command(group.status()) == BROKEN
     assert skipped(group) == BROKEN
     assert group.orders == [PlaceHold(7), CommitRepair(9, Repair(7, skipped=(0, 1)))]
     assert group.saved
@@ -191,7 +191,7 @@ def test_retrying_a_stuck_command_unblocks_a_log_that_was_paused_for_a_repair() 
 def test_group_is_not_reported_stuck_if_only_a_witness_responds() -> None:
     """A witness applies nothing, so it is never stuck. The others are away, and nobody leads."""
     group: Any = ScriptedGroup({1: None}, absent=(2, 3))
-    reports = group.reports()
+    reports = group.status()
     reports[1].replica.configuration = Configuration((1, 2, 3), witnesses=(1,))
     assert not is_stuck(reports)
 
@@ -207,7 +207,7 @@ def test_wait_for_leader_returns_the_stuck_command_if_all_nodes_are_stuck() -> N
 def test_skip_command_kills_the_nodes_in_a_command_that_never_returns(monkeypatch: pytest.MonkeyPatch) -> None:
     group = ScriptedGroup(dict.fromkeys((1, 2, 3), BROKEN))
     kills_left = {1: 3, 2: 1, 3: 2}
-    stuck_reports = group.reports
+    stuck_reports = group.status
     busy = slow_command_error("shrink()", 5)
 
     def kill(node: NodeId) -> None:
@@ -216,7 +216,7 @@ def test_skip_command_kills_the_nodes_in_a_command_that_never_returns(monkeypatc
     def actor(node: NodeId) -> Any:
         return node if kills_left[node] else ScriptedGroup.actor(group, node)
 
-    monkeypatch.setattr(group, "reports", lambda: stuck_reports() | {n: busy for n, left in kills_left.items() if left})
+    monkeypatch.setattr(group, "status", lambda: stuck_reports() | {n: busy for n, left in kills_left.items() if left})
     monkeypatch.setattr(group, "actor", actor)
     monkeypatch.setattr(poison_commands, "restart_process", kill)
     assert skipped(group) == BROKEN
@@ -225,8 +225,8 @@ def test_skip_command_kills_the_nodes_in_a_command_that_never_returns(monkeypatc
 
 def test_skip_command_kills_no_node_while_a_leader_serves(monkeypatch: pytest.MonkeyPatch) -> None:
     group = ScriptedGroup({1: None, 2: None})
-    reports = group.reports() | {3: slow_command_error("shrink()", 5)}
-    monkeypatch.setattr(group, "reports", lambda: reports)
+    reports = group.status() | {3: slow_command_error("shrink()", 5)}
+    monkeypatch.setattr(group, "status", lambda: reports)
     monkeypatch.setattr(poison_commands, "restart_process", pytest.fail)
     with pytest.raises(RayraftError, match="is not stuck"):
         skipped(group)

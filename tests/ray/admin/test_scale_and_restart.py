@@ -72,11 +72,11 @@ class Butterfingers(Ledger):
 
 
 def pids(handle: rayraft.Handle) -> dict[int, int]:
-    return {node: found.pid for node, found in handle.cluster.reports().items() if isinstance(found, NodeReport)}
+    return {node: found.pid for node, found in handle.cluster.status().items() if isinstance(found, NodeReport)}
 
 
 def versions(handle: rayraft.Handle) -> set[int]:
-    return {found.version if isinstance(found, NodeReport) else -1 for found in handle.cluster.reports().values()}
+    return {found.version if isinstance(found, NodeReport) else -1 for found in handle.cluster.status().values()}
 
 
 def cli(*arguments: str) -> str:
@@ -119,7 +119,7 @@ def scale_up_past_an_orphan_actor(handle: rayraft.Handle) -> None:
     assert sorted(find_nodes(NAME)) == [1, 2]
     assert f"{NAME} has 3 voters" in cli("scale", NAME, "3")
     assert sorted(find_nodes(NAME)) == [1, 3, 4]
-    handle.cluster.look_again()
+    handle.cluster.refresh()
     assert handle.cluster.scale(3).voters == (1, 3, 4)
     with pytest.raises(rayraft.BadConfiguration, match="1, 3, 5, 7 or 9, not 4"):
         handle.cluster.scale(4)

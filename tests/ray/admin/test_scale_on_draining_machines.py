@@ -43,8 +43,8 @@ class PlacedGroup(ScriptedGroup):
     def leader(self, timeout_s: float = 30.0) -> NodeId:
         return min({*self.now.voters} - self.down)
 
-    def reports(self, timeout_s: float = 5.0) -> dict[NodeId, Any]:
-        return super().reports() | {node: TimeoutError() for node in self.down if node in self.actors}
+    def status(self, timeout_s: float = 5.0) -> dict[NodeId, Any]:
+        return super().status() | {node: TimeoutError() for node in self.down if node in self.actors}
 
     def member_homes(self) -> dict[NodeId, Place]:
         return {node: self.homes[node] for node in self.now.members()}

@@ -376,12 +376,12 @@ def test_entries_sessions_and_handles_of_one_group_from_start_to_restart(
 
 
 def check_batch_is_one_log_entry_with_results_in_order(box: rayraft.Handle) -> None:
-    entries, start = box.cluster.reports(WAIT_TIMEOUT)[1].replica.last_index, box.size()
+    entries, start = box.cluster.status(WAIT_TIMEOUT)[1].replica.last_index, box.size()
     with box.batch() as batch:
         calls = [batch.add(number) for number in range(100)]
     assert batch.results == list(range(start + 1, start + 101))
     assert calls[3].result() == start + 4
-    assert box.cluster.reports(WAIT_TIMEOUT)[1].replica.last_index == entries + 1
+    assert box.cluster.status(WAIT_TIMEOUT)[1].replica.last_index == entries + 1
 
 
 def check_garbage_collected_handle_closes_its_session(box: rayraft.Handle) -> None:

@@ -24,7 +24,7 @@ def ledger(start_shared: Start) -> rayraft.Handle:
 
 
 def reads_of(handle: rayraft.Handle) -> dict[int, int]:
-    return {node: found.replica.counters.reads for node, found in handle.cluster.reports(60).items()}
+    return {node: found.replica.counters.reads for node, found in handle.cluster.status(60).items()}
 
 
 def test_consistent_read_modes_see_all_acknowledged_writes(

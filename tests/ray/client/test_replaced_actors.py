@@ -42,7 +42,7 @@ def recreate_host(groups: list[str], node: NodeId) -> None:
 
 
 def knows_leader(group: str, node: NodeId) -> bool:
-    report = find_cluster(group).reports().get(node)
+    report = find_cluster(group).status().get(node)
     return isinstance(report, NodeReport) and report.replica is not None and bool(report.replica.leader)
 
 

@@ -44,7 +44,7 @@ def look(monkeypatch: pytest.MonkeyPatch) -> Look:
             if node in deadlines:
                 report = NodeReport(node, NodeState.RUNNING, None, None, 1, "", {}, "", 0, 0, replica)
                 reports[node] = replace(report, home=home, places=homes)
-        cluster: Any = SimpleNamespace(name="g", nodes=list(homes), reports=lambda _: reports, actor=Mock())
+        cluster: Any = SimpleNamespace(name="g", nodes=list(homes), status=lambda _: reports, actor=Mock())
         return ReconcilePass(cluster, cache)
 
     return run

@@ -50,7 +50,7 @@ def events_of(directory: Path) -> set[str]:
 
 
 def homes(handle: rayraft.Handle) -> dict[int, str]:
-    reports = handle.cluster.reports().items()
+    reports = handle.cluster.status().items()
     return {node: str(found.home) for node, found in reports if isinstance(found, NodeReport)}
 
 

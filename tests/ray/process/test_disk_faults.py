@@ -63,7 +63,7 @@ def wait_until_rebuilt(ledger: rayraft.Handle, *lost: int) -> None:
     try:
         until(rebuilt, f"the end of nodes {lost}")
     except AssertionError as error:
-        raise AssertionError(f"{error}; {ledger.cluster.supervision()}; {ledger.cluster.reports()}") from None
+        raise AssertionError(f"{error}; {ledger.cluster.supervision()}; {ledger.cluster.status()}") from None
 
 
 def assert_nothing_lost(marker: Marker) -> None:

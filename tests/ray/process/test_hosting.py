@@ -195,7 +195,7 @@ def test_hosted_nodes_can_be_killed_restarted_and_replaced_individually(ray_clus
     assert kv.get("key 77") == 77
 
     group = kv.cluster.groups[2]
-    new = group.replace_node(2, machine=next(iter(group.reports().values())).home.value)
+    new = group.replace_node(2, machine=next(iter(group.status().values())).home.value)
     assert list_groups()["hosted#2"] == [1, 3, new]
     assert list_groups()["hosted#1"] == [1, 2, 3]
     assert not isinstance(kv.cluster.groups[2].actor(new), HostedNode)

@@ -44,7 +44,7 @@ def wait_for_links(handle: rayraft.Handle) -> int:
 
 
 def callers(handle: rayraft.Handle) -> int:
-    return sum(report.callers for report in handle.cluster.reports().values() if isinstance(report, NodeReport))
+    return sum(report.callers for report in handle.cluster.status().values() if isinstance(report, NodeReport))
 
 
 @pytest.fixture(scope="module")

@@ -59,5 +59,5 @@ def test_client_flood_leaves_file_descriptors_for_storage_and_peers(start_group:
             late.put("large", os.urandom(1 << 20))
         held.enter_context(offer.connect(is_peer=True)[0])
         late.put("after", 1)
-        assert isinstance(found := kv.cluster.reports()[1], NodeReport)
+        assert isinstance(found := kv.cluster.status()[1], NodeReport)
         assert found.pid == pid

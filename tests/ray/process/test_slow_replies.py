@@ -160,7 +160,7 @@ def test_surplus_shard_with_a_silent_node_is_shut_down_only_if_its_leader_has_no
     monkeypatch: pytest.MonkeyPatch, role: str, sessions: int, is_shut_down: bool
 ) -> None:
     report = Mock(NodeReport, replica=SimpleNamespace(role=role, term=1, serves=True, sessions=sessions))
-    shard, table = Mock(reports=lambda: {1: report, 2: TimeoutError()}), Mock(groups=1, settled=True)
+    shard, table = Mock(status=lambda: {1: report, 2: TimeoutError()}), Mock(groups=1, settled=True)
     cluster = Mock(table=lambda: table, _newest_table=lambda: table, _shard=lambda number: shard)
     cluster.name = "kv"
     monkeypatch.setattr(sharded, "list_groups", lambda: {"kv#0": [1, 2], "kv#1": [1, 2]})

@@ -33,7 +33,7 @@ def inspect():
 
 def is_linked():
     kv.count()
-    reports = kv.cluster.reports().values()
+    reports = kv.cluster.status().values()
     return all(report.callers >= 2 for report in reports) and link.link_thread().links
 
 ray.init(address="local", num_cpus=1, include_dashboard=False, log_to_driver=False)
@@ -44,7 +44,7 @@ try:
     for key in range(8):
         kv.put(str(key), SECRET * 10**(key % 6))
     assert {type(each._sock) for each in link.link_thread().links.copy().values()} == {TlsSocket}
-    os.kill(kv.cluster.reports()[kv.cluster.leader()].pid, signal.SIGKILL)
+    os.kill(kv.cluster.status()[kv.cluster.leader()].pid, signal.SIGKILL)
     for key in range(8):
         assert kv.get(str(key)) == SECRET * 10**(key % 6)
         kv.put(str(key), SECRET)

@@ -45,7 +45,7 @@ class Whole:
     def _shard(self, number: int) -> Whole:
         return self
 
-    def reports(self) -> dict[int, Any]:
+    def status(self) -> dict[int, Any]:
         return {}
 
     def submit(self, shards: int) -> ReshardRequest:

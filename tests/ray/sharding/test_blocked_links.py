@@ -26,7 +26,7 @@ try:
     for key in range(8):
         kv.put(str(key), 0)
     shard = kv.cluster.groups[0]
-    reports = shard.reports()
+    reports = shard.status()
     assert not any(report.callers for report in reports.values())
     os.kill(reports[shard.leader()].pid, signal.SIGKILL)
     for key in range(8):

@@ -60,7 +60,7 @@ def test_every_view_reads_and_writes_the_attributes_of_the_first_shard() -> None
     assert isinstance(view, Cluster)
     assert "found" in dir(view)
     assert b"ObjectCluster" not in pickle.dumps(view)
-    for method in "reports", "backup", "reshard":
+    for method in "quick_reports", "backup", "reshard":
         with patch.object(view, method) as fake:
             assert getattr(first.operator(), method) is fake
         assert getattr(view, method) is not fake

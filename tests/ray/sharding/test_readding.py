@@ -90,13 +90,13 @@ class Group:
         voters, learners, witnesses = (tuple(sorted(each)) for each in (self.voters, self.learners, self.witnesses))
         return Configuration(voters=voters, learners=learners, witnesses=witnesses)
 
-    def look_again(self) -> None:
+    def refresh(self) -> None:
         assert not witnesses_are_majority(self.voters, self.witnesses)
 
     def leader_report(self, timeout_s: float) -> tuple[None, Any]:
         return None, SimpleNamespace(configuration=self.configuration())
 
-    def reports(self) -> dict[int, None]:
+    def status(self) -> dict[int, None]:
         return dict.fromkeys((self.voters | self.learners) - self.down)
 
     def add_member(self, new: object, *, witness: bool = False, learner: bool = False) -> None:

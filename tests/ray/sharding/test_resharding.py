@@ -70,9 +70,9 @@ def test_one_supervisor_repairs_all_shards(options: dict[str, Any]) -> None:
         until(lambda group=group: getattr(group.supervision(), "looks", 0), "a first look")
     added = kv.cluster.groups[1]
     added.scale(3)  # a majority must remain
-    before = added.reports()[2].pid
+    before = added.status()[2].pid
     ray.kill(added.actor(2), no_restart=True)
-    until(lambda: added.refresh() or getattr(added.reports().get(2), "pid", before) != before, "a new actor")
+    until(lambda: added.refresh() or getattr(added.status().get(2), "pid", before) != before, "a new actor")
     assert kv.count() == len(DATA)
 
     added.shutdown()
@@ -158,7 +158,7 @@ def distribute_leaders_although_all_reports_are_missed(kv: Any) -> None:
     kv.cluster.groups[0].prefer_leader()
     restarting = ray.exceptions.ActorUnavailableError("it is restarting", None)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(rayraft.Cluster, "reports", lambda group, *args: dict.fromkeys(group.nodes, restarting))
+        patch.setattr(rayraft.Cluster, "status", lambda group, *args: dict.fromkeys(group.nodes, restarting))
         kv.cluster._distribute_leaders()  # the last step of `reshard` and `rebalance`
     assert all(group.configuration().preferred for group in kv.cluster)
 

@@ -89,8 +89,8 @@ def test_rebalance_moves_nodes_to_new_machines(monkeypatch: pytest.MonkeyPatch) 
 
     def shard(number: int) -> Any:
         return SimpleNamespace(
-            replace_node=lambda node, machine, timeout_s: homes.update({number: {node + 1: at(machine)}}),
-            prefer_leader=lambda node, timeout_s: leaders.update({number: node}),
+            replace_node=lambda node, machine, timeout: homes.update({number: {node + 1: at(machine)}}),
+            prefer_leader=lambda node, timeout: leaders.update({number: node}),
         )
 
     monkeypatch.setattr(cluster.ShardedCluster, "groups", {number: shard(number) for number in homes})

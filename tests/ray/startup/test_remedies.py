@@ -107,7 +107,7 @@ def leave_refusals(root: Path) -> None:
         restart_process(group.actor(1))
         until(
             lambda: any(
-                getattr(each, "replica", None) and each.replica.replay_refusal for each in group.reports().values()
+                getattr(each, "replica", None) and each.replica.replay_refusal for each in group.status().values()
             )
         )
 

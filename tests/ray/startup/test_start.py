@@ -69,7 +69,7 @@ def complete_a_partial_bootstrap(start: Start, root: Path) -> rayraft.Handle:
 
 def shutdown_leaves_every_command_on_every_disk(bank: Recorded, root: Path) -> None:
     """That includes the last one, which needed only two of three."""
-    reports = bank.cluster.reports()
+    reports = bank.cluster.status()
     before = max(found.replica.last_index for found in reports.values())
     bank.deposit("ann", 7)
     bank.cluster.shutdown()
@@ -105,7 +105,7 @@ def majority_serves_without_a_lost_disk(start: Start, bank: Recorded, root: Path
     bank.through(ledger).deposit("ann", 1)
 
     def refused() -> NodeReport | None:
-        found = ledger.cluster.reports()[2]
+        found = ledger.cluster.status()[2]
         return found if isinstance(found, NodeReport) and found.state is NodeState.FAILED else None
 
     lost = until(refused, what="the refusal of the lost disk")
@@ -168,7 +168,7 @@ def files_are_accessible_only_to_their_owner(root: Path) -> None:
 
 def shutdown_ends_calls_and_leaves_no_actor_or_lock(ledger: rayraft.Handle, root: Path) -> None:
     assert "ends:supervisor" in names_of("ends")
-    (found,) = ledger.cluster.reports().values()
+    (found,) = ledger.cluster.status().values()
     other = rayraft.connect("ends")
     assert other.deposit("ann", 1) == 4
     ledger.cluster.shutdown()

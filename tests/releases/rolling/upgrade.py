@@ -44,7 +44,7 @@ class WeightsLoad:
         assert np.array_equal(self.handle.pull(), self.plain.pull())
 
     def watch(self):
-        reports = self.handle.cluster.reports().values()
+        reports = self.handle.cluster.status().values()
         replicas = [report.replica for report in reports if getattr(report, "replica", None)]
         assert not any(replica.divergence or replica.snapshot_error for replica in replicas), replicas
         return replicas
@@ -84,7 +84,7 @@ class CounterLoad:
     def check(self):
         """The upgraded nodes link up, even if the release had no links under TLS."""
         groups, deadline = self.handle.cluster.groups.values(), time.monotonic() + 120
-        while not all(report.callers >= 2 for group in groups for report in group.reports().values()):
+        while not all(report.callers >= 2 for group in groups for report in group.status().values()):
             assert time.monotonic() < deadline, "the nodes have no links"
             self.step()
         self.step()
@@ -100,7 +100,7 @@ def restart(address, data, *names):
         return bool(ray.get(first.actor(first.leader()).sharding.remote())[0].get("manifest"))
 
     def reports():
-        return [report for group in groups for report in group.reports().values()]
+        return [report for group in groups for report in group.status().values()]
 
     ray.init(address, log_to_driver=False)
     for name in names:
