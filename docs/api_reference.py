@@ -336,7 +336,7 @@ def _find(module: str, name: str) -> Definition:
 def _lookup(module: str, name: str) -> Definition | None:
     """Return the statement in the package that defines a module's global name, following imports and renames.
 
-    This reads the source, because `pickled_as` hides an object's module and some names exist only for type checkers.
+    This reads the source, because some names exist only for type checkers.
     """
     for node in reversed(_statements(module)):  # an implementation follows its overloads
         if isinstance(node, (ast.ClassDef, ast.FunctionDef)) and node.name == name:

@@ -7,11 +7,8 @@ layers.
 
 from typing import TYPE_CHECKING
 
-from rayraft.legacy.importer import install_old_names as _install_old_names
-
-_install_old_names()
-
-from rayraft.util import lazy  # noqa: E402
+from rayraft.formats.importer import install_stored_names as _install_stored_names
+from rayraft.util import lazy
 
 if TYPE_CHECKING:
     from rayraft.archive.options import Archive
@@ -359,5 +356,6 @@ __all__ = [
     "watch",
 ]
 
+_install_stored_names()
 lazy.add_lazy_attributes(__name__, _MODULE_BY_NAME)
 lazy.load_if_ray_is_imported()

@@ -3,31 +3,13 @@
 from __future__ import annotations
 
 import dataclasses
-import sys
 from collections.abc import Callable
-from types import ModuleType
 from typing import Any, TypeVar
 
 import msgspec
 
 __version__ = "1.3.0"
 Record = TypeVar("Record", bound=type)
-Named = TypeVar("Named")
-
-
-def pickled_as(module: str, name: str = "") -> Callable[[Named], Named]:
-    """Pickle a class or function under its original module and name, which older versions expect.
-
-    If that module is gone, list it in `rayraft.legacy.module_names.MERGED`, so that any process can import it.
-    """
-
-    def decorate(named: Any) -> Any:
-        named.__module__ = module
-        named.__qualname__ = name or named.__qualname__
-        setattr(sys.modules.setdefault(module, ModuleType(module)), named.__qualname__, named)
-        return named
-
-    return decorate
 
 
 def between_versions(cls: Record) -> Record:

@@ -16,11 +16,18 @@ import pytest
 
 PACKAGE = Path(__file__).parents[1] / "rayraft"
 ALWAYS = {"errors", "formats", "util", "versions"}
+# A reader of an earlier format belongs to the layer that it reads for. The rest of `formats/` is at the bottom.
+LAYER_OF_READER = {
+    "formats.actor_handles": "machine",
+    "formats.initial_class": "ray",
+    "formats.keyvalue_1": "machine",
+    "formats.moves": "machine",
+    "formats.step_keys": "workflows",
+}
 MAY_IMPORT = {
     "errors": set[str](),
     "util": set[str](),
     "versions": set[str](),
-    "legacy": set[str](),
     "formats": set[str](),
     "raft": set[str](),
     "links": set[str](),
@@ -51,7 +58,7 @@ def imported(source: str) -> Iterator[str]:
             yield from (alias.name for alias in node.names)
         elif isinstance(node, ast.ImportFrom) and node.module == "rayraft":
             yield from (f"rayraft.{alias.name}" if alias.name in MAY_IMPORT else "rayraft" for alias in node.names)
-        elif isinstance(node, ast.ImportFrom) and node.module == "rayraft.legacy":
+        elif isinstance(node, ast.ImportFrom) and node.module == "rayraft.formats":
             yield from (f"{node.module}.{alias.name}" for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
             yield node.module or ""
@@ -70,16 +77,13 @@ def wrong_imports(room: str, source: str) -> list[str]:
 
 
 def files_of(room: str) -> list[Path]:
-    """A reader of older data, `legacy/<package>_<topic>.py`, belongs to the layer of its package."""
-    files = {*(PACKAGE / room).rglob("*.py"), *PACKAGE.glob(f"{room}.py"), *PACKAGE.glob(f"legacy/{room}_*.py")}
+    files = {*(PACKAGE / room).rglob("*.py"), *PACKAGE.glob(f"{room}.py"), *PACKAGE.glob("formats/*.py")}
     return sorted(file for file in files if room_of(named(file).removesuffix(".py").replace("/", ".")) == room)
 
 
 def room_of(module: str) -> str:
     """Return the layer of a module, whose name is relative to the package."""
-    room, _, rest = module.partition(".")
-    served = rest.partition("_")[0]
-    return served if room == "legacy" and served in MAY_IMPORT else room or "rayraft"
+    return LAYER_OF_READER.get(module) or module.partition(".")[0] or "rayraft"
 
 
 def named(file: Path) -> str:

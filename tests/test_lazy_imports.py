@@ -6,7 +6,6 @@ import ast
 import os
 import pickle
 import random
-import re
 from importlib import import_module
 from pathlib import Path
 
@@ -31,15 +30,15 @@ def test_lazy_import_table_matches_the_typed_imports_and_dunder_all() -> None:
     assert typed.keys() == {*rayraft.__all__, "__version__"}
 
 
-def test_importing_rayraft_loads_only_old_names_lazy_imports_and_fork_detection() -> None:
+def test_importing_rayraft_loads_only_stored_names_lazy_imports_and_fork_detection() -> None:
     run("""
         import rayraft
         assert {*rayraft.__all__} <= {*dir(rayraft)}
         assert not hasattr(rayraft, "missing") and not hasattr(rayraft, "ray.cluster")
         loaded = {name for name in sys.modules if name.startswith(("ray", "rocks"))}
         assert {name.removeprefix("rayraft.") for name in loaded} == {
-            "rayraft", "legacy", "legacy.importer", "legacy.module_names",
-            "util", "util.lazy", "lazy", "util.per_process", "per_process",
+            "rayraft", "formats", "formats.importer", "formats.stored_names", "machine.fidelity.identity",
+            "util", "util.lazy", "util.per_process",
         }
         """)
 
@@ -67,16 +66,6 @@ def test_submodules_are_accessible_as_package_attributes_without_an_explicit_imp
         from rayraft import *
         assert start is rayraft.ray.startup.start.start
         """)
-
-
-@pytest.mark.long
-def test_pickles_that_use_old_module_paths_load_in_a_fresh_process_without_importing_ray() -> None:
-    pattern = re.compile(r'^@pickled_as\("([\w.]+)"(?:, "(\w+)")?\)\n(?:@.*\n)*(?:class|def) (\w+)', re.MULTILINE)
-    found = [match for file in PACKAGE.rglob("*.py") for match in pattern.findall(file.read_text())]
-    name_by_module = {module: alias or name for module, alias, name in found if not module.startswith("rayraft.ray.")}
-    assert "rayraft.machine.attributes" in name_by_module
-    for module, name in name_by_module.items():
-        run(f"import pickle; pickle.loads(b'c{module}\\n{name}\\n.')", ASSERT_NO_RAY)
 
 
 @pytest.mark.long

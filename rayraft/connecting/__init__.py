@@ -15,7 +15,6 @@ from rayraft.machine.user_class import unwrap_user_class
 from rayraft.util.lazy import import_ray
 from rayraft.util.parameters import Duration, normalize_arguments, to_seconds
 from rayraft.util.portability import reject_on_windows
-from rayraft.versions import pickled_as
 
 if TYPE_CHECKING:
     from os import PathLike
@@ -46,7 +45,6 @@ def connect(
     token_file: str | PathLike[str] | None = ...,
     ca_file: str | PathLike[str] | None = ...,
 ) -> Instance: ...
-@pickled_as("rayraft.ray.connecting")
 @normalize_arguments
 def connect(
     name: str,

@@ -11,7 +11,7 @@ from typing import Any, BinaryIO
 import msgspec
 
 from rayraft.errors import ArchiveFenced, BadCall, ClassNotLoadable
-from rayraft.legacy.machine_moves import bind_legacy_moves
+from rayraft.formats.moves import bind_legacy_moves
 from rayraft.machine.api.context import APPLY_CONTEXT, QUERY_TIME
 from rayraft.machine.api.decorators import Mark as Mark  # stored classes find these three here
 from rayraft.machine.api.decorators import command as command

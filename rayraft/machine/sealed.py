@@ -15,6 +15,7 @@ from typing import Any
 import cloudpickle
 
 from rayraft.errors import ClassNotLoadable
+from rayraft.formats.stored_names import stored_name
 from rayraft.machine.code.former_names import ModuleAndName
 from rayraft.machine.hashing.digest import digest_of, register_bytes_wrapper
 
@@ -129,7 +130,7 @@ class _OutlineUnpickler(pickle.Unpickler):
             return _CLASS_BUILDERS[name]
         if name == "scalar" and module.startswith("numpy."):
             return _numpy_scalar
-        return stub_for_class(module, name)
+        return stub_for_class(*stored_name(module, name))  # a value equals the one that an earlier version pickled
 
 
 class _NumberUnpickler(_OutlineUnpickler):

@@ -46,7 +46,7 @@ from rayraft.machine.sharding.shard import Elsewhere, encode_broadcast
 from rayraft.sharding.router import Router, Routing
 from rayraft.util.parameters import Duration, normalize_arguments, to_seconds
 from rayraft.util.per_process import per_process_lock
-from rayraft.versions import pickled_as, stored_with
+from rayraft.versions import stored_with
 
 _COMMON_TAG_HINT = "give them a common {tag}"
 
@@ -58,7 +58,6 @@ def not_atomic_error(operation: str, groups: int) -> BadCall:
     )
 
 
-@pickled_as("rayraft.client.sharded")
 @stored_with(5)
 @dataclass(frozen=True, slots=True)
 class ShardedObject:
@@ -88,7 +87,6 @@ class ShardedObject:
         return self.connect(self, number, first, shared)
 
 
-@pickled_as("rayraft.client.sharded")
 class ShardedHandle(Handle):
     """The handle for an object sharded with ``rayraft.start(..., shards=N)``.
 
@@ -211,7 +209,6 @@ _routers: weakref.WeakValueDictionary[tuple[object, ...], Router] = weakref.Weak
 _routers_lock = per_process_lock()
 
 
-@pickled_as("rayraft.client.sharded")
 def _rebuild(
     handles: Sequence[Handle],
     spread: ShardedObject,

@@ -65,8 +65,7 @@ def _follow(code: Any, attributes: set[str], seen: set[int]) -> None:
 
 def _is_benchmark_code(value: Any) -> bool:
     is_code = inspect.isfunction(value) or (inspect.isclass(value) and value not in (Plan, GroupUnderTest))
-    packages = "rayraft.bench", "rayraft.lab.bench"  # a moved module keeps its old name
-    return is_code and value.__module__.startswith(packages) and "<" not in value.__qualname__
+    return is_code and value.__module__.startswith("rayraft.bench") and "<" not in value.__qualname__
 
 
 def _walk(node: ast.AST) -> Iterator[ast.AST]:

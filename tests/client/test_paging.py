@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 import rayraft
-from rayraft.machine import keyvalue_1
+from rayraft.formats import keyvalue_1
 from tests.coordination.support import solo
 from tests.sharding.support import spread
 

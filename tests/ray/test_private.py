@@ -44,7 +44,7 @@ def test_no_other_module_uses_the_private_api() -> None:
     sources = {file.relative_to(PACKAGE).as_posix(): file.read_text() for file in PACKAGE.rglob("*.py")}
     found = {name: names for name, source in sources.items() if "ray" in source and (names := private_names_in(source))}
     del found["ray/private.py"]
-    assert found == {"legacy/module_names.py": ["ray.autoscaler"]}  # which stands for rayraft.ray.autoscaler
+    assert found == {"formats/stored_names.py": ["ray.autoscaler"]}  # which stands for rayraft.ray.autoscaler
 
 
 @pytest.mark.parametrize(

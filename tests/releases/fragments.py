@@ -10,7 +10,7 @@ import msgspec
 
 from rayraft import KeyValue
 from rayraft.machine.calls import encode_call
-from rayraft.machine.requests import FRAGMENT_RULES, CommandBatch, Fragment, encode_batch, encode_request
+from rayraft.machine.wire.requests import FRAGMENT_RULES, CommandBatch, Fragment, encode_batch, encode_request
 from rayraft.raft.types import Entry, EntryKind
 from tests.machine.support import replicated, saved
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import numpy as np
 
 import rayraft
-from rayraft.ray.founding import NodeMachine
+from rayraft.ray.startup.initial_class import NodeMachine
 
 FILE = "generators.snapshot.xz"
 

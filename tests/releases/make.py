@@ -433,7 +433,7 @@ def coordination() -> None:
 
 
 def runs() -> None:
-    from rayraft.coordination.outcomes import pack_error  # older commits have no runs
+    from rayraft.workflows.outcomes import pack_error  # older commits have no runs
 
     @rayraft.step(retries=1)
     def load(day: str) -> str:

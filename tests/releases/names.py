@@ -1,6 +1,7 @@
 """Derive from the installed code the names that its data and its processes expect of every later version.
 
-`python -m tests.releases.names` stores them in the folder of the current commit.
+`python -m tests.releases.names` stores the records and tasks in the folder of the current commit, and adds what the
+source of the built-in classes imports to `imported.json`.
 """
 
 from __future__ import annotations
@@ -17,12 +18,14 @@ from typing import Any
 from ray.remote_function import RemoteFunction
 
 import rayraft
+from rayraft.formats.stored_names import stored_name
 from tests.releases.calls import HERE, commit
 
 FILE = "names.json"
+IMPORTED = HERE / "imported.json"  # what the stored source of the built-in classes imports, in any release
 PACKAGE = Path(rayraft.__file__).parent
 STORED_TEXT = ("rayraft.machine.keyvalue", "rayraft.machine.coordination")  # a group keeps the source of these
-NOT_IN_CLUSTERS = ("lab", "chaos", "cli", "bench", "simulation", "testing", "__main__")
+NOT_IN_CLUSTERS = ("lab", "cli", "bench", "testing", "__main__", "chaos", "keyvalue_1")
 
 
 def modules() -> Iterator[Any]:
@@ -41,7 +44,7 @@ def _made_by(cls: Any, method: str, decorator: str) -> bool:
 
 
 def _name(thing: Any) -> str:
-    return f"{thing.__module__}:{thing.__qualname__}"
+    return ":".join(stored_name(thing.__module__, thing.__qualname__))
 
 
 def _imports(module: Any) -> Iterator[str]:
@@ -51,12 +54,14 @@ def _imports(module: Any) -> Iterator[str]:
             yield from (f"{source}:{alias.name}" for alias in node.names if not is_stored)
 
 
+def imported_by_built_in_classes() -> set[str]:
+    return {name for module in modules() if module.__name__.startswith(STORED_TEXT) for name in _imports(module)}
+
+
 def derive() -> dict[str, Any]:
-    """Return the records with their fields, the Ray tasks, and what the stored source of a class imports."""
-    by_name, by_position, tasks, imported = {}, {}, set(), set()
+    """Return the records with their fields, and the Ray tasks."""
+    by_name, by_position, tasks = {}, {}, set()
     for module in modules():
-        if module.__name__.startswith(STORED_TEXT):
-            imported.update(_imports(module))
         for thing in [*vars(module).values()]:
             if _made_by(thing, "__reduce__", "between_versions"):
                 by_name[_name(thing)] = fields_of(thing)
@@ -69,7 +74,6 @@ def derive() -> dict[str, Any]:
         "records by name": dict(sorted(by_name.items())),
         "records by position": dict(sorted(by_position.items())),
         "functions": sorted(tasks),
-        "imported": sorted(imported),
     }
 
 
@@ -77,4 +81,6 @@ if __name__ == "__main__":
     path = HERE / commit()[:7] / FILE
     path.parent.mkdir(exist_ok=True)
     path.write_text(json.dumps(derive(), indent=1) + "\n")
-    print(path)
+    imported = {*json.loads(IMPORTED.read_text()), *imported_by_built_in_classes()}
+    IMPORTED.write_text(json.dumps(sorted(imported), indent=1) + "\n")
+    print(path, IMPORTED)

@@ -22,16 +22,16 @@ import pytest
 
 import rayraft
 from rayraft.client import handle
-from rayraft.coordination.replay.worker import execute_run, take_run_from_pool
+from rayraft.machine.api.decorators import marked_methods
+from rayraft.machine.api.timers import AtEnd
 from rayraft.machine.code.classes import pack_class
 from rayraft.machine.coordination.pools import DISPATCHER
-from rayraft.machine.marks import marked_methods
 from rayraft.machine.objects import UPGRADE_COMMAND
-from rayraft.machine.timers import AtEnd
-from rayraft.ray.founding import founding_machine
+from rayraft.ray.startup.initial_class import founding_machine
 from rayraft.testing.clock import SandboxClock
 from rayraft.testing.group import LocalGroup
 from rayraft.testing.node import replica_execution_context
+from rayraft.workflows.engine.worker import execute_run, take_run_from_pool
 from tests.releases.calls import PROGRAMS
 from tests.releases.support import Disk
 from tests.releases.unfinished import StoredBlueprint

@@ -8,7 +8,7 @@ import tempfile
 from pathlib import Path
 
 from rayraft.machine.disk.rows import table_prefix
-from rayraft.storage.state_db import StateDatabase
+from rayraft.storage.state.state_db import StateDatabase
 
 ROWS = {table_prefix(1) + b"large": bytes(20_000), table_prefix(1) + b"small": b"value"}
 DROPPED = table_prefix(2), table_prefix(3)

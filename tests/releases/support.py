@@ -16,17 +16,17 @@ import pytest
 import rayraft
 from rayraft.machine.calls import decode_results, unwrap_result
 from rayraft.machine.replicated import ReplicatedMachine
-from rayraft.machine.requests import Status
+from rayraft.machine.wire.requests import Status
 from rayraft.raft.repairs import decode_repair
 from rayraft.raft.types import Configuration, EntryKind, NodeId, SnapshotMeta
-from rayraft.ray.founding import founding_machine, make_initial_machine
+from rayraft.ray.startup.initial_class import founding_machine, make_initial_machine
 from rayraft.replica import Replica
-from rayraft.replica.call_by_call import apply_call_by_call
+from rayraft.replica.faults.call_by_call import apply_call_by_call
 from rayraft.storage.backup import open_backup, verify_backup
-from rayraft.storage.identity import Identity, create_identity, read_identity, seal
-from rayraft.storage.rocks import RocksLogStore
+from rayraft.storage.guards.identity import Identity, create_identity, read_identity, seal
+from rayraft.storage.log.rocks_store import RocksLogStore
 from rayraft.storage.seeding import finish_seeding, seed_chunk
-from rayraft.storage.snapshots import FileSnapshotStore
+from rayraft.storage.snapshot.file_store import FileSnapshotStore
 from tests.releases.calls import HERE, PROGRAMS, outcome_of, shown
 from tests.replica.support import Group, ask, result_of
 from tests.tarballs import extract

@@ -13,7 +13,7 @@ from typer.testing import CliRunner
 
 import rayraft
 from rayraft.cli import app
-from rayraft.ray.flows import resume_workers
+from rayraft.ray.workflows.workers import resume_workers
 from tests.releases.calls import HERE, keys_of, shown
 from tests.releases.support import Sample, samples, settings_for, users_code
 

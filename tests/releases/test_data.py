@@ -14,16 +14,16 @@ from rayraft.machine.code import classes
 from rayraft.machine.code.classes import PYTHON_VERSION
 from rayraft.machine.code.fingerprint import code_digest
 from rayraft.machine.code.modules import uninstall_overlay
-from rayraft.machine.requests import Status, encode_request
 from rayraft.machine.sessions import SessionTableSnapshot
+from rayraft.machine.wire.requests import Status, encode_request
+from rayraft.ray.machines.disk_survey import read_locations
 from rayraft.ray.process.hosting.host import has_tombstone
 from rayraft.ray.settings import Settings
 from rayraft.ray.spec import NodeSpec
-from rayraft.ray.survey import read_locations
 from rayraft.storage.event_log import EVENTS_FILE, read_events
-from rayraft.storage.identity import read_identity
-from rayraft.storage.lineage import DiskLineage
-from rayraft.storage.lineage_store import LineageFiles
+from rayraft.storage.guards.identity import read_identity
+from rayraft.storage.guards.lineage import DiskLineage
+from rayraft.storage.guards.lineage_store import LineageFiles
 from tests.releases.calls import HERE, outcome_of, without_words
 from tests.releases.support import Disk, Founding, Sample, StoredGroup, plant, replayed, samples, users_code
 from tests.replica.support import Caller

@@ -30,12 +30,12 @@ from rayraft.machine.code.classes import pack_class
 from rayraft.machine.code.modules import restoring_overlay
 from rayraft.machine.objects import UPGRADE_COMMAND
 from rayraft.machine.replicated import ReplicatedMachine
-from rayraft.machine.requests import encode_request
+from rayraft.machine.wire.requests import encode_request
 from rayraft.raft.types import Configuration, NodeId
 from rayraft.replica.disk_state import DiskState
-from rayraft.storage.identity import create_identity, seal
+from rayraft.storage.guards.identity import create_identity, seal
 from rayraft.storage.seeding import seed_disk
-from rayraft.storage.state_db import STATE_DIRECTORY, StateDatabase
+from rayraft.storage.state.state_db import STATE_DIRECTORY, StateDatabase
 from tests.releases.calls import HERE, PROGRAMS, shown
 from tests.releases.support import Founding, StoredGroup, plant
 from tests.replica.support import Caller, ask, result_of

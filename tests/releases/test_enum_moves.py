@@ -10,7 +10,7 @@ import msgspec
 import pytest
 
 from rayraft.machine.calls import decode_results, unwrap_result
-from rayraft.machine.requests import pack_calls
+from rayraft.machine.wire.requests import pack_calls
 from tests.releases.calls import HERE, PROGRAMS
 from tests.releases.enum_moves import SAMPLE_NAME, USERS, two_empty_shards
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from rayraft.ray.founding import NodeMachine
+from rayraft.ray.startup.initial_class import NodeMachine
 from tests.releases.generators import FILE, Seeded
 
 

@@ -10,7 +10,7 @@ import msgspec
 import pytest
 
 from rayraft.errors import BadCall
-from rayraft.machine.requests import pack_calls
+from rayraft.machine.wire.requests import pack_calls
 from tests.machine.shards import Shards
 from tests.machine.support import restored
 from tests.releases.calls import HERE, PROGRAMS

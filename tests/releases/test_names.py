@@ -1,4 +1,4 @@
-"""Stored pickles name functions and classes by module. Each must stay where it was, or be imported there."""
+"""Stored pickles name functions and classes by module. Each of these names must still resolve."""
 
 from __future__ import annotations
 
@@ -8,16 +8,19 @@ import inspect
 import json
 import pickletools
 import re
+import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from rayraft.formats.stored_names import current_name
 from tests.releases.calls import HERE
-from tests.releases.names import FILE, derive, fields_of
+from tests.releases.names import FILE, IMPORTED, derive, fields_of, imported_by_built_in_classes
 from tests.releases.support import Disk, Sample, samples
 
+LAST_RELEASE = "18fd0084"
 NAMES = {
     "rayraft.archive.options": ["Archive"],
     "rayraft.archive.source": ["ArchiveStatus"],
@@ -272,20 +275,30 @@ def test_names_in_stored_pickles_are_still_importable(module: str) -> None:
     missing = [name for name in NAMES[module] if not hasattr(importlib.import_module(module), name)]
     assert not missing, (
         f"{', '.join(missing)} of {module}: the logs and snapshots of users name this, and do not open without it. "
-        f"Leave it there, or import it into {module} from where it is now (docs/reference/compatibility.md)"
+        "Add a row to rayraft/formats/stored_names.py"
     )
 
 
+def source_in_last_release(module: str) -> str:
+    """Return a module's text in the release that a rolling upgrade starts from, or "" if it has no such module."""
+    path = module.replace(".", "/")
+    for file in f"{path}.py", f"{path}/__init__.py":
+        command = ["git", "show", f"{LAST_RELEASE}:{file}"]
+        shown = subprocess.run(command, cwd=HERE, capture_output=True, text=True, check=False)
+        if shown.returncode == 0:
+            return shown.stdout
+    return ""
+
+
+@pytest.mark.long
 @pytest.mark.parametrize("module", BETWEEN_VERSIONS)
-def test_names_sent_in_pickles_to_older_versions_stay_defined_in_their_original_module(module: str) -> None:
-    """An older process reads what a newer one sends, so each name must be defined there, not only imported."""
-    found = {name: getattr(importlib.import_module(module), name).__module__ for name in BETWEEN_VERSIONS[module]}
-    assert found == dict.fromkeys(BETWEEN_VERSIONS[module], module)
-
-
-RETIRED = {
-    "rayraft.raft.ready:RaftConfig": {"check_quorum", "pre_vote"}
-}  # before 6081178; older processes use their defaults
+def test_the_last_release_can_load_the_names_that_this_version_sends_it(module: str) -> None:
+    if not source_in_last_release("rayraft"):
+        pytest.skip(f"the history of this copy does not go back to {LAST_RELEASE}")
+    for name in BETWEEN_VERSIONS[module]:
+        found = _find(f"{module}:{name}")
+        pickled_module, pickled_name = current_name(found.__module__, found.__qualname__)
+        assert re.search(rf"^(class|def|async def) {pickled_name}\b", source_in_last_release(pickled_module), re.M)
 
 
 def _find(name: str) -> Any:
@@ -302,9 +315,7 @@ def broken_promises(stored: dict[str, Any]) -> Iterator[str]:
             except (ImportError, AttributeError):
                 yield f"{name} is gone"
                 continue
-            if kind != "imported" and found.__module__ != name.partition(":")[0]:
-                yield f"{name} pickles as {found.__module__}, which the release cannot import"
-            if kind == "records by name" and {*names[name]} - {*fields_of(found)} - RETIRED.get(name, set()):
+            if kind == "records by name" and {*names[name]} - {*fields_of(found)}:
                 yield f"{name} has lost a field"
             if kind == "records by position" and fields_of(found)[: len(names[name])] != names[name]:
                 yield f"the fields of {name} have another order"
@@ -318,7 +329,12 @@ def test_pickled_names_and_fields_of_each_release_still_exist(path: Path) -> Non
 def test_every_current_pickled_name_is_recorded_for_later_releases() -> None:
     stored = [json.loads(path.read_text()) for path in HERE.glob(f"*/{FILE}")]
     new = [name for kind, names in derive().items() for name in names if all(name not in each[kind] for each in stored)]
-    assert not new, "commit, then run `python -m tests.releases.names` (docs/reference/compatibility.md)"
+    new += imported_by_built_in_classes().difference(json.loads(IMPORTED.read_text()))
+    assert not new, "commit, then run `python -m tests.releases.names`"
+
+
+def test_names_that_stored_source_imports_still_exist() -> None:
+    assert not [*broken_promises({"imported": json.loads(IMPORTED.read_text())})]
 
 
 def test_compatibility_check_detects_a_removed_name_or_field() -> None:
@@ -327,12 +343,6 @@ def test_compatibility_check_detects_a_removed_name_or_field() -> None:
         "rayraft.ray.spec:NodeSpec has lost a field",
         "rayraft.machine.moment:then is gone",
     ]
-
-
-@pytest.mark.parametrize("module", ["damage", "disks", "group", "machines"])
-def test_old_chaos_module_paths_are_still_importable(module: str) -> None:
-    old = importlib.import_module(f"rayraft.chaos.{module}")
-    assert old is importlib.import_module(f"rayraft.lab.chaos.{module}")
 
 
 @pytest.mark.parametrize("module", ACTORS)

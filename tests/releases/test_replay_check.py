@@ -9,12 +9,12 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from rayraft.machine.checks.packages import InstalledPackages
 from rayraft.machine.code.modules import restoring_overlay
-from rayraft.machine.code.packages import InstalledPackages
 from rayraft.machine.replicated import ReplicatedMachine
-from rayraft.machine.requests import FRAGMENT_RULES, TIMER_RULES, decode_batch
+from rayraft.machine.wire.requests import FRAGMENT_RULES, TIMER_RULES, decode_batch
 from rayraft.raft.types import EntryKind, NodeId
-from rayraft.replica.divergence import TaggedVerdict
+from rayraft.replica.faults.divergence import TaggedVerdict
 from tests.releases.support import Disk, Sample, StoredGroup, samples, users_code
 
 pytestmark = [

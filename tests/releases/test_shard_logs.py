@@ -11,7 +11,7 @@ import msgspec
 import pytest
 
 from rayraft.machine.objects import ObjectMachine
-from rayraft.machine.requests import pack_calls
+from rayraft.machine.wire.requests import pack_calls
 from tests.machine.support import restored
 from tests.releases.calls import HERE, PROGRAMS
 from tests.releases.shard_logs import SAMPLE_NAME, USERS

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from rayraft.storage.reclaiming import SpaceReclaimer
-from rayraft.storage.state_db import StateDatabase
+from rayraft.storage.state.compaction import SpaceReclaimer
+from rayraft.storage.state.state_db import StateDatabase
 from tests.releases.calls import HERE
 from tests.releases.state_db import DROPPED, ROWS
 

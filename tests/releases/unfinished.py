@@ -23,20 +23,20 @@ import msgspec
 
 import rayraft
 from rayraft.client.handle import Method
-from rayraft.client.identity import this_process
-from rayraft.coordination.replay import suspension
+from rayraft.client.process.identity import this_process
+from rayraft.machine.api.decorators import marked_methods
 from rayraft.machine.code.classes import pack_class
-from rayraft.machine.marks import marked_methods
 from rayraft.machine.objects import UPGRADE_COMMAND
 from rayraft.machine.replicated import ReplicatedMachine
 from rayraft.raft.types import Configuration, Entry, HardState
-from rayraft.ray.founding import attach_module_sources, make_initial_machine
+from rayraft.ray.startup.initial_class import attach_module_sources, make_initial_machine
 from rayraft.storage.memory import MemoryLogStore
 from rayraft.testing import Sandbox
 from rayraft.testing.blueprint import Blueprint
 from rayraft.testing.clock import SandboxClock
 from rayraft.testing.group import LocalGroup
 from rayraft.testing.node import replica_execution_context
+from rayraft.workflows.engine import suspension
 
 FILE = "unfinished.msgpack.xz"
 HOUR = 3600.0

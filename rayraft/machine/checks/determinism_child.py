@@ -83,7 +83,7 @@ def shift_clock_and_addresses() -> None:
     clock, clock_ns = time.time, time.time_ns
     time.time = lambda: clock() + _CLOCK_SHIFT_SECONDS
     time.time_ns = lambda: clock_ns() + int(_CLOCK_SHIFT_SECONDS * 1e9)
-    sys.modules["rayraft.machine.determinism_child.padding"] = [bytearray(100) for _ in range(1000)]  # type: ignore[assignment]
+    sys.modules["rayraft.machine.checks.determinism_child.padding"] = [bytearray(100) for _ in range(1000)]  # type: ignore[assignment]
 
 
 if __name__ == "__main__":

@@ -4,7 +4,7 @@ Start with `classes.py`, which serializes a class. `modules.py` stores its sourc
 `migration.py` upgrades the state.
 """
 
+from rayraft.formats.stored_names import members_stored_in
 from rayraft.util.lazy import add_lazy_attributes
 
-# Stored pickles look up `Code` here.
-add_lazy_attributes(__name__, {"Code": "rayraft.machine.code.fingerprint"})
+add_lazy_attributes(__name__, members_stored_in(__name__))

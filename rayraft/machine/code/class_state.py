@@ -19,7 +19,6 @@ from rayraft.machine.checks.query_guard import CONTAINER_TYPES
 from rayraft.machine.code.functions import function_syntax_tree
 from rayraft.machine.hashing.content import content_digest
 from rayraft.machine.pickling.by_value import pickle_with_visitor
-from rayraft.versions import pickled_as
 
 ClassAttributeKey: TypeAlias = tuple[str, str]  # (defining class, attribute name)
 _MAX_COPY_BYTES = 1 << 20  # a copy of the original value is kept in memory up to this pickled size
@@ -31,7 +30,6 @@ _MUTATING_METHODS = {name for kind in _MUTABLE_TYPES for name in dir(kind) if no
 }  # fmt: skip
 
 
-@pickled_as("rayraft.machine.class_state")
 class WithClassState(NamedTuple):
     """Wraps the state in a snapshot if class attributes have changed since the class was created."""
 

@@ -44,7 +44,6 @@ from rayraft.machine.code.modules import (
 from rayraft.machine.pickling.by_value import class_copier, pickle_with_visitor, pickling_by_value
 from rayraft.machine.pickling.unpicklable import unpicklable_member
 from rayraft.machine.pickling.unpickling import ClassMappingUnpickler, ShippedClasses
-from rayraft.versions import pickled_as
 
 PYTHON_VERSION = (sys.version_info.major, sys.version_info.minor)  # bytecode is specific to a Python version
 _BYTECODE_MARKER = b"CodeType"  # appears in every pickle that contains bytecode
@@ -85,7 +84,6 @@ class AttachedSources(msgspec.Struct, frozen=True, array_like=True):
     sources: bytes
 
 
-@pickled_as("rayraft.machine.classes")
 class Upgraded(NamedTuple):
     """A snapshot header that records the current class and its version, written once the class has been upgraded."""
 

@@ -17,6 +17,7 @@ from enum import Enum
 from types import FunctionType, ModuleType
 from typing import Any, TypeAlias
 
+from rayraft.formats.stored_names import stored_name
 from rayraft.machine.class_cache import cache_per_class
 from rayraft.machine.code.fingerprint import bytecode_fingerprint
 from rayraft.machine.code.former_names import ModuleAndName
@@ -160,7 +161,7 @@ def _portable(value: Any, enclosing: tuple[int, ...] = ()) -> Any:
         return cls.__name__, value._name_
     if isinstance(value, FunctionType):
         if not _is_by_value(value):
-            return value.__module__, value.__qualname__
+            return stored_name(value.__module__, value.__qualname__)
         defaults = _portable([value.__defaults__, value.__kwdefaults__], path)
         return bytecode_fingerprint(value.__code__, value.__doc__), defaults
     if isinstance(value, (set, frozenset)):

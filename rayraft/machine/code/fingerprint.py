@@ -9,6 +9,7 @@ from functools import cache, cached_property
 from types import CodeType, FunctionType, ModuleType
 from typing import Any, NamedTuple, TypeAlias
 
+from rayraft.formats.stored_names import stored_name
 from rayraft.machine.code.functions import (
     closure_values,
     nested_code_objects,
@@ -20,7 +21,6 @@ from rayraft.machine.code.modules import MAIN_MODULE, Source, modules_of_from_im
 from rayraft.machine.hashing.digest import digest_of
 from rayraft.machine.pickling.arguments import PLAIN_TYPES
 from rayraft.machine.user_class import without_ray_remote
-from rayraft.versions import pickled_as
 
 PartHashes: TypeAlias = tuple[str, str]  # (hash of a function or value, hash of the source that defines the value)
 MAX_HASHED_ITEMS = 10_000  # a larger value is compared by its source, if available
@@ -72,7 +72,6 @@ def bytecode_fingerprint(code: CodeType, doc: str | None = None) -> Any:
 # --- per-member fingerprints ------------------------------------------------------------------------------------------
 
 
-@pickled_as("rayraft.machine.code")
 class Code(NamedTuple):
     """The fingerprint of a class: hashes of its parts by name, and the modules treated as user code."""
 
@@ -126,7 +125,8 @@ class _ClassFingerprinter:
     def _value_name(self, value: Any) -> str:
         """Return a value's name. A class is named without its enclosing scopes, which pickling by value loses."""
         name = value.__name__ if isinstance(value, type) else getattr(value, "__qualname__", type(value).__name__)
-        return self._qualified_name(getattr(value, "__module__", None) or "", name)
+        module = getattr(value, "__module__", None) or ""
+        return self._qualified_name(*stored_name(module, name))
 
     def add_class(self, value: Any) -> None:
         """Add a user-written class and its members to the fingerprint."""

@@ -9,7 +9,6 @@ from typing import Any, TypeAlias, TypeVar
 
 from rayraft.errors import BadConfiguration
 from rayraft.machine.user_class import unwrap_user_class
-from rayraft.versions import pickled_as
 
 Cls = TypeVar("Cls", bound=type)
 ModuleAndName: TypeAlias = tuple[str, str]  # module, name
@@ -17,7 +16,6 @@ _FORMER_NAMES_ATTRIBUTE = "__rayraft_formerly__"
 classes_by_former_name: dict[ModuleAndName, type] = {}  # classes imported in this process, by former name
 
 
-@pickled_as("rayraft.machine.former")
 def formerly(*names: str) -> Callable[[Cls], Cls]:
     """Declare the former names of a class: ``@rayraft.renamed_from("models.Item")``.
 

@@ -37,12 +37,10 @@ from rayraft.machine.pickling.locks import is_lock_class, reduce_lock, saves_loc
 from rayraft.machine.pickling.recursion import dump_object, dumping_state
 from rayraft.machine.pickling.state import added_attributes, object_from_state, object_state
 from rayraft.machine.pickling.unpickling import loads
-from rayraft.versions import pickled_as
 
 MIGRATE_HOOK = "__rayraft_migrate__"  # a class method that builds the new object from the old one
 
 
-@pickled_as("rayraft.machine.attributes")
 class NewAttributes(NamedTuple):
     plain: Mapping[str, str]  # name -> repr of the value
     values: bytes  # the same names with their values, pickled

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 
 import cloudpickle
 
+from rayraft.formats.stored_names import hashed_name
 from rayraft.machine.hashing.enums import is_default_pickled_enum
 from rayraft.machine.hashing.graph import DIGEST_SIZE, Graph, Vertex
 from rayraft.machine.pickling.recursion import with_deep_stack
@@ -142,7 +143,7 @@ def limited_digest(value: Any, stand_in: Callable[[Any], Any], values: int, size
 
 def register_bytes_wrapper(cls: type) -> None:
     """Speed up hashing for a class that always reduces to ``cls(self.data)``. Its digests stay the same."""
-    _bytes_wrapper_headers[id(cls)] = f"o{cls.__module__}.{cls.__qualname__}:tuple1:".encode()
+    _bytes_wrapper_headers[id(cls)] = f"o{hashed_name(cls)}:tuple1:".encode()
 
 
 def _digest(value: Any, walk: _Walk) -> bytes:
@@ -204,13 +205,13 @@ def _hash_compound(hasher: Any, value: Any, walk: _Walk) -> None:
         for item in value.items:
             _hash_value(hasher, item, walk)
     elif isinstance(value, (set, frozenset)):
-        hasher.update(f"u{kind.__module__}.{kind.__qualname__}{len(value)}:".encode())
+        hasher.update(f"u{hashed_name(kind)}{len(value)}:".encode())
         walk.cost += len(value)
         _hash_set(hasher, value, walk)
         if kind is not set and kind is not frozenset:
             _hash_value(hasher, getattr(value, "__dict__", None), walk)
     elif isinstance(value, _TYPES_HASHED_BY_NAME):
-        hasher.update(f"f{value.__module__}.{value.__qualname__};".encode())
+        hasher.update(f"f{hashed_name(value)};".encode())
     elif walk.stand_in is not None and (other := walk.stand_in(value)) is not value:
         _hash_value(hasher, other, walk)
     else:
@@ -235,7 +236,7 @@ def _hash_object(hasher: Any, value: Any, walk: _Walk) -> None:
         hasher.update(value.data)
         hasher.update(_NO_STATE_OR_ITEMS)
         return
-    hasher.update(f"o{type(value).__module__}.{type(value).__qualname__}:".encode())
+    hasher.update(f"o{hashed_name(type(value))}:".encode())
     if (summarize := getattr(type(value), DIGEST_HOOK, None)) is not None:
         _hash_value(hasher, summarize(value), walk)
         return

@@ -20,7 +20,6 @@ import cloudpickle
 
 from rayraft.machine.pickling import cloudpickle_private
 from rayraft.machine.user_class import without_ray_remote
-from rayraft.versions import pickled_as
 
 
 def _reduce_cached_property(member: cached_property[Any]) -> tuple[Any, ...]:
@@ -28,7 +27,6 @@ def _reduce_cached_property(member: cached_property[Any]) -> tuple[Any, ...]:
     return cached_property, (member.func,), attributes
 
 
-@pickled_as("rayraft.machine.travelling")
 def make_cached(function: Callable[..., Any], maxsize: int | None, typed: bool) -> Any:
     return lru_cache(maxsize, typed)(function)
 

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 import cloudpickle
 
 from rayraft.errors import Unreadable
+from rayraft.formats.stored_names import pickled_under_stored_name
 from rayraft.util.lazy import load_if_ray_is_imported
 
 
@@ -39,11 +40,9 @@ def foreign_identity(value: Any) -> tuple[str, bytes] | None:
     return None if kind is None else (kind.description, kind.identity_key(value))
 
 
+@pickled_under_stored_name
 class Foreign:
-    """An opaque wrapper for a foreign object. Wrappers of the same object compare equal.
-
-    Stored pickles refer to this class, so it must stay importable from here.
-    """
+    """An opaque wrapper for a foreign object. Wrappers of the same object compare equal."""
 
     __slots__ = ("data", "key", "kind")
 

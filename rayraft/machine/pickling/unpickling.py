@@ -29,7 +29,7 @@ from functools import partial
 from typing import Any, BinaryIO, NamedTuple, cast, get_origin
 
 from rayraft.errors import RayraftError, Unreadable
-from rayraft.legacy.machine_actor_handles import legacy_builtin_type
+from rayraft.formats.actor_handles import legacy_builtin_type
 from rayraft.machine.code.canonical import canonicalize, is_in_use, is_original, set_class_state
 from rayraft.machine.code.former_names import ModuleAndName, classes_by_former_name, former_names, moved_class_hint
 from rayraft.machine.code.modules import MAIN_MODULE, Overlay
@@ -37,14 +37,14 @@ from rayraft.machine.code.purpose import Purpose
 from rayraft.machine.pickling import cloudpickle_private
 from rayraft.machine.pickling.buffer_streams import Part, PartStream
 from rayraft.machine.pickling.by_value import original_class
-from rayraft.machine.pickling.external_objects import open_if_possible
+from rayraft.machine.pickling.external_objects import Foreign, open_if_possible
 from rayraft.machine.pickling.fidelity.fallback import load_with_fallback
 from rayraft.machine.pickling.fidelity.identity import Owner
 from rayraft.util.buffers import LARGE_BYTES, join
 
 _BY_VALUE_MARKER = b"_make_skeleton_"  # appears in every pickle that contains a class by value
 _CLASS_ID_PATTERN = re.compile(rb"(?s)\x8c.[0-9a-f]{32}")  # cloudpickle's ID of such a class, as a pickled string
-_FOREIGN_CLASS = ("rayraft.machine.foreign", "Foreign")
+_FOREIGN_CLASS = (Foreign.__module__, Foreign.__name__)
 _FOREIGN_MARKER = _FOREIGN_CLASS[0].encode()
 _CLOUDPICKLE_MODULE = "cloudpickle.cloudpickle"
 _MAX_LOCAL_CLASSES = 1000

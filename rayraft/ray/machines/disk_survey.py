@@ -32,7 +32,7 @@ from rayraft.storage.guards.directory_lease import read_lease
 from rayraft.storage.guards.identity import IDENTITY_FILE, Identity, read_identity, record_node_removed
 from rayraft.storage.guards.provenance import record_previous_holder
 from rayraft.storage.recovery import read_survivor
-from rayraft.versions import between_versions, pickled_as
+from rayraft.versions import between_versions
 
 _NODE_DIRECTORY_PATTERN = re.compile(r"node-[1-9][0-9]*")
 _SHARD_DIRECTORY_PATTERN = re.compile(rf"{SHARD_DIRECTORY_PREFIX}(\d+)")
@@ -41,7 +41,6 @@ LOCATIONS_FILE = "places"  # next to the identity file; the node locations known
 
 
 @between_versions
-@pickled_as("rayraft.ray.survey", "Found")
 class NodeDirectory(msgspec.Struct, frozen=True):
     """A node directory found on a machine."""
 

@@ -16,7 +16,7 @@ from pathlib import Path
 import msgspec
 
 from rayraft.util.procfs import read_stat
-from rayraft.versions import between_versions, pickled_as
+from rayraft.versions import between_versions
 
 _WORKING_DIR_PARTS = (
     "runtime_resources",
@@ -58,7 +58,6 @@ class Ground(msgspec.Struct, frozen=True):
         return not (self.volatile or self.instance_disk)
 
 
-@pickled_as("rayraft.ray.ground", "Holder")
 class DirectoryUser(msgspec.Struct, frozen=True):
     """A Ray cluster that is using a directory."""
 

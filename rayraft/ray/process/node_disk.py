@@ -13,7 +13,7 @@ from msgspec import structs
 from rayraft.errors import (
     DiskFull,
 )
-from rayraft.legacy.ray_initial_class import guess_initial_class
+from rayraft.formats.initial_class import guess_initial_class
 from rayraft.raft.types import Configuration, NodeId
 from rayraft.ray.machines.disk_survey import read_locations, write_locations
 from rayraft.ray.machines.placement import Place

@@ -3,9 +3,7 @@
 Start with `cluster.py`. `starting.py`, `upgrading.py` and `resharding.py` execute the plans of `rayraft.sharding`.
 """
 
+from rayraft.formats.stored_names import members_stored_in
 from rayraft.util.lazy import add_lazy_attributes
 
-# Stored pickles look up these names here (`rayraft.versions.pickled_as`).
-_PICKLED_NAMES = dict.fromkeys(("ShardedCluster", "_connect_group"), f"{__name__}.cluster")
-
-add_lazy_attributes(__name__, _PICKLED_NAMES)
+add_lazy_attributes(__name__, members_stored_in(__name__))

@@ -71,7 +71,6 @@ from rayraft.sharding.router import refresh_routers
 from rayraft.sharding.startup import check_complete
 from rayraft.storage.backup import BackupHeader
 from rayraft.util.parameters import Duration, normalize_arguments, to_seconds
-from rayraft.versions import pickled_as
 
 T = TypeVar("T")
 
@@ -165,7 +164,6 @@ def make_sharded_handle(
     return ShardedHandle((), spread, router=spread.router(handles, table if table.version else None))
 
 
-@pickled_as("rayraft.ray.sharding")
 def _connect_group(spread: ShardedObject, number: int, first: Handle, shared: bool) -> Handle:
     """Return a handle to a shard that a router has just discovered. ``first`` is the handle to the first shard."""
     name, config = shard_name(spread.name, number), provider_of(first).config
@@ -218,7 +216,6 @@ def connect_sharded(name: str, config: ClientConfig, timeout_s: float, binding: 
     return make_sharded_handle(name, handles, routes, cluster.table())
 
 
-@pickled_as("rayraft.ray.sharding")
 class ShardedCluster:
     """Manages all shards of an object as a unit. This is ``handle.cluster`` for a sharded object."""
 

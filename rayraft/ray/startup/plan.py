@@ -19,7 +19,7 @@ from rayraft.errors import (
     NotEnoughMachines,
     WrongDirectory,
 )
-from rayraft.legacy.ray_initial_class import may_replay_with
+from rayraft.formats.initial_class import may_replay_with
 from rayraft.raft.quorum import majority
 from rayraft.raft.types import NodeId
 from rayraft.ray.admin.actors import format_node_reasons, spec_from_template

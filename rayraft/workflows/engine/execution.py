@@ -24,7 +24,7 @@ from rayraft.coordination.held import NO_EXPIRY, Holding
 from rayraft.coordination.mailbox import Mailbox
 from rayraft.coordination.workflow_scope import StopExecution, raising
 from rayraft.errors import FlowStopped
-from rayraft.legacy.workflows_step_keys import LegacyStepKeys
+from rayraft.formats.step_keys import LegacyStepKeys
 from rayraft.machine.coordination.runs import BACKOFF, CANCELLED, DISCARDED, MISMATCH
 from rayraft.machine.hashing.content import ContentTracker
 from rayraft.workflows.effects.command_keys import CommandKeys

@@ -14,7 +14,7 @@ from rayraft.client.interception import register_trampoline
 from rayraft.client.waiting import run_in_thread
 from rayraft.coordination.workflow_scope import StopExecution, ThisStep
 from rayraft.errors import BadCall, StepTimeout
-from rayraft.legacy.workflows_step_keys import LegacyStepKeys
+from rayraft.formats.step_keys import LegacyStepKeys
 from rayraft.machine.pickling import cloudpickle_private
 from rayraft.machine.pickling.arguments import PLAIN_TYPES
 from rayraft.workflows.engine.backend import WorkflowBackend

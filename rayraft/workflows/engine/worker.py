@@ -16,7 +16,7 @@ from rayraft.coordination.features import features_of
 from rayraft.coordination.mailbox import RELEASE_WORKER_SLOT, Mailbox, request, request_many
 from rayraft.coordination.workflow_scope import RunCancelled, StopExecution
 from rayraft.errors import BadCall, FlowStopped, LockLost, Unreadable
-from rayraft.legacy.workflows_step_keys import LegacyStepKeys
+from rayraft.formats.step_keys import LegacyStepKeys
 from rayraft.machine.coordination.retries import MAX_ERROR
 from rayraft.machine.coordination.runs import ARGUMENTS, NO_STORED_CODE, NOTIFIED, RECORDING, RUNS
 from rayraft.util.backoff import Backoff

@@ -15,6 +15,7 @@ from functools import partial, reduce
 from types import FunctionType, ModuleType
 from typing import Any, Final, TypeAlias
 
+from rayraft.formats.stored_names import pickled_under_stored_name
 from rayraft.machine.pickling import cloudpickle_private
 from rayraft.machine.pickling.arguments import PICKLE_PROTOCOL, PLAIN_TYPES, ValuePickler
 from rayraft.machine.pickling.unpickling import (
@@ -31,11 +32,13 @@ UNREGISTERED_CLASS_ORDINAL: Final = -1
 _CLOUDPICKLE_CLASS_FACTORIES: Final = (cloudpickle_private.make_skeleton_class, cloudpickle_private.make_skeleton_enum)
 
 
+@pickled_under_stored_name
 def known_class(module: str, qualname: str, ordinal: int) -> Any:
     """Import a class that is not part of the reader's code. Stored pickles refer to this function by name."""
     return reduce(getattr, qualname.split("."), importlib.import_module(module))
 
 
+@pickled_under_stored_name
 def external(index: int) -> Any:
     """Act as the placeholder in a pickle for an object that is passed out of band."""
     raise LookupError(f"external object {index} is missing")
@@ -159,7 +162,7 @@ class _ValueUnpickler(ResultUnpickler):
         return self._resolve(pid)
 
     def find_class(self, module: str, name: str) -> Any:
-        if (module, name) == (__name__, "known_class"):
+        if (module, name) == (known_class.__module__, known_class.__name__):
             return lambda *full: self._classes.find(*full) or known_class(*full)
         return self._classes.find(module, name) or super().find_class(module, name)
 
@@ -180,7 +183,7 @@ class _CodeUnpickler(ClassMappingUnpickler):
         self._known_classes = {tracker_id: cls for cls, tracker_id in [*classes.tracker_ids.items()]}
 
     def find_class(self, module: str, name: str) -> Any:
-        if (module, name) == (__name__, "external"):
+        if (module, name) == (external.__module__, external.__name__):
             return self._externals
         resolved = super().find_class(module, name)
         return self._module if resolved is cloudpickle_private.dynamic_subimport else resolved

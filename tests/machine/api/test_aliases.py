@@ -38,12 +38,12 @@ class Desk:
         ("renamed_from", "rayraft.machine.former", "formerly"),
     ],
 )
-def test_public_function_alias_is_exported_and_pickles_under_the_original_name(
+def test_public_function_alias_is_exported_and_loads_from_the_original_name(
     alias: str, module: str, original: str
 ) -> None:
     assert {alias, original} <= {*rayraft.__all__}
     assert getattr(rayraft, alias) is getattr(rayraft, original)
-    assert pickle.dumps(getattr(rayraft, alias), 0).startswith(f"c{module}\n{original}\n".encode())
+    assert pickle.loads(f"c{module}\n{original}\n.".encode()) is getattr(rayraft, alias)
 
 
 def test_using_an_api_alias_changes_neither_lint_warnings_nor_the_code_fingerprint(

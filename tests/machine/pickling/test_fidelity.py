@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import io
 import pickle
-import sys
 from contextlib import nullcontext
 from types import MappingProxyType, SimpleNamespace
 from typing import Any
@@ -16,7 +15,6 @@ from rayraft.machine.api.decorators import command, query
 from rayraft.machine.checks import determinism
 from rayraft.machine.code.classes import pack_class
 from rayraft.machine.objects import UPGRADE_COMMAND, ObjectMachine
-from rayraft.machine.pickling.fidelity import identity
 from rayraft.machine.pickling.recursion import dump_object, dumps, use_compact_pickle_memo
 from rayraft.machine.pickling.unpickling import load_object
 from tests.machine.support import ask, restored, run, saved
@@ -164,9 +162,8 @@ def test_identities_survive_snapshots_and_rollbacks(cls: type) -> None:
 
 
 @pytest.mark.parametrize("cls", [Whole, WithHook])
-def test_earlier_versions_load_copies(cls: type, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_plain_pickle_loads_a_copy_of_the_object(cls: type) -> None:
     data = dump_object(cls())
-    monkeypatch.setitem(sys.modules, identity.__name__, None)
     assert pickle.loads(data)["part"].owner.count == 0
 
 

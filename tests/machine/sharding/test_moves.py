@@ -14,7 +14,7 @@ import pytest
 
 import rayraft
 from rayraft.errors import BadCall, BadConfiguration, UpgradeFailed
-from rayraft.legacy.machine_moves import EXPORT_SLOTS
+from rayraft.formats.moves import EXPORT_SLOTS
 from rayraft.machine.api.context import APPLY_CONTEXT
 from rayraft.machine.code.classes import pack_class
 from rayraft.machine.objects import UPGRADE_COMMAND

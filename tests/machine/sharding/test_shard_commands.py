@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 import rayraft
 from rayraft.errors import BadCall, BadConfiguration
-from rayraft.legacy.machine_moves import EXPORT_SLOTS, IMPORT_SLOTS, INDEX_KEYS, is_exported_data
+from rayraft.formats.moves import EXPORT_SLOTS, IMPORT_SLOTS, INDEX_KEYS, is_exported_data
 from rayraft.machine.api.change_feed import Poll
 from rayraft.machine.api.context import APPLY_CONTEXT
 from rayraft.machine.calls import decode_results, encode_call, unwrap_result

@@ -14,7 +14,7 @@ import pytest
 
 import rayraft
 from rayraft.client.endpoints import ReplyCallback
-from rayraft.machine import keyvalue_1
+from rayraft.formats import keyvalue_1
 from rayraft.machine.calls import decode_results, encode_call, unwrap_result
 from rayraft.machine.wire import large_results
 from rayraft.machine.wire.chunks import (

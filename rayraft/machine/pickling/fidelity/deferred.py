@@ -1,4 +1,4 @@
-"""Calls that run when a pickle is loaded. They let a pickle build objects without naming any rayraft function."""
+"""Calls that run when a pickle is loaded."""
 
 from __future__ import annotations
 

@@ -1,15 +1,13 @@
 """Keep the identity of what a state refers to but does not contain: the replicated object (its owner), and sentinels.
 
-Snapshots name `load_owner`, `load_owner_state`, `load_added_attributes` and `load_sentinel`, so never rename them. Each
-is looked up with a fallback, so a version without them loads what plain pickle would.
+Snapshots name `load_owner`, `load_owner_state`, `load_added_attributes` and `load_sentinel`, so their signatures are
+fixed.
 """
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable
 from contextvars import ContextVar
-from operator import getitem
 from types import MethodType
 from typing import Any
 
@@ -60,7 +58,6 @@ def load_owner_state(obj: Any, state: Any) -> None:
 
 
 def load_added_attributes(saved: tuple[Any, dict[str, Any]], _: int) -> Any:
-    """The signature is that of the fallback, `getitem`."""
     state, added = saved
     if (owner := _loading.get()) is not None:
         owner.added = added
@@ -68,27 +65,21 @@ def load_added_attributes(saved: tuple[Any, dict[str, Any]], _: int) -> Any:
 
 
 def load_sentinel(_: None, name: str, copy: Any) -> Any:
-    """The signature is that of the fallback, `getattr`."""
     owner = _loading.get()
     return copy if owner is None else constants_of(owner.cls).get(name, copy)
 
 
-def _if_available(function: Callable[..., Any], fallback: Any) -> Deferred:
-    modules = Deferred(getattr, sys, "modules")
-    return Deferred(getattr, Deferred(dict.get, modules, __name__), function.__name__, fallback)
-
-
 def with_added_attributes(state: Any, added: dict[str, Any]) -> Any:
     """Return a value that unpickles as ``state``, and leaves ``added`` with the `Owner`."""
-    return Deferred(_if_available(load_added_attributes, getitem), (state, added), 0) if added else state
+    return Deferred(load_added_attributes, (state, added), 0) if added else state
 
 
 def reduce_owner(obj: Any) -> tuple[Any, ...]:
     cls, state = type(obj), object_state(obj)
     state = dict(state) if type(state) is dict else state  # the original is incomplete at this point of the pickle
-    reduced = _if_available(load_owner, Deferred(getattr, object, "__new__")), (cls,), state
+    reduced = load_owner, (cls,), state
     if hasattr(cls, "__setstate__"):
-        return *reduced, None, None, _if_available(load_owner_state, Deferred(getattr, cls, "__setstate__", None))
+        return *reduced, None, None, load_owner_state
     return reduced
 
 
@@ -103,4 +94,4 @@ def reduce_owner_method(method: MethodType) -> Any:
 
 def reduce_sentinel(name: str, sentinel: Any) -> tuple[Any, ...]:
     args = sentinel.__reduce_ex__(2)[1]
-    return _if_available(load_sentinel, getattr), (None, name, Deferred(Deferred(getattr, args[0], "__new__"), *args))
+    return load_sentinel, (None, name, Deferred(Deferred(getattr, args[0], "__new__"), *args))

@@ -8,7 +8,6 @@ from ray.actor import ActorHandle
 
 from rayraft.raft.types import NodeId
 from rayraft.ray.private import make_killable
-from rayraft.versions import pickled_as
 
 
 class HostedMethod(NamedTuple):
@@ -19,7 +18,6 @@ class HostedMethod(NamedTuple):
         return self.host.call.remote(*self.call, *arguments)
 
 
-@pickled_as("rayraft.ray.hosting.handle")
 class HostedNode(ActorHandle):  # type: ignore[misc]
     """A handle to one of the nodes on ``host``.
 

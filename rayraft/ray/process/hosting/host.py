@@ -33,7 +33,6 @@ from rayraft.ray.spec import NodeSpec, Vitals
 from rayraft.ray.wire import join
 from rayraft.replica.memory.headroom import MemoryUsage
 from rayraft.storage.files import private_opener, sync_directory
-from rayraft.versions import pickled_as
 
 log = logging.getLogger("rayraft")
 MAX_TEMP_PATH_LENGTH = 60  # for the fork server's socket directory; a socket path is limited to 107 characters
@@ -47,7 +46,6 @@ TOMBSTONES_FILE = "ended-nodes"
 LEGACY_TOMBSTONE_FILE = "left-host"  # legacy file in a node's directory, naming the last host that stopped the node
 
 
-@pickled_as("rayraft.ray.hosting.host")
 class Host:
     """The host actor. Each call names its target node.
 

@@ -1,88 +1,17 @@
-"""The old names of rayraft's modules, relative to the package. `rayraft.legacy.importer` keeps them importable.
+"""The names under which stored data knows rayraft's modules, classes and functions, where they have changed since.
 
-Pickles, digests and stored source contain module names, so a released name must stay valid. To move a released module,
-add it to `MOVED`, or change its location there if it has moved before.
+Pickles and stored source contain such names, and `rayraft.formats.importer` resolves them. Hashes contain them too, so
+a class or function is always hashed under the name that it was first released with (`hashed_name`).
+
+To move a released module, add a row to `MOVED`. To move or rename one class or function, add a row to `MOVED_MEMBERS`.
+The tables map stored names to current ones, relative to the package.
 """
 
-# Old packages that have no folder. They import as empty packages, so that the old names below them resolve.
-REMOVED_PACKAGES = {
-    "coordination.replay",
-    "lab.bench",
-    "lab.bench.load",
-    "lab.bench.peers",
-    "lab.bench.peers.clients",
-    "lab.bench.report",
-    "lab.bench.sections",
-    "lab.bench.sections.archive",
-    "lab.bench.sections.disk",
-    "lab.bench.sections.programs",
-    "machine.fidelity",
-    "ray.hosting",
-    "ray.operate",
-}
+from typing import Any, TypeVar
 
-# Packages whose modules run under their current names, because no digest and no other version depends on the old ones.
-# Each old name below such a package is an alias, unless it has a row of its own.
-RENAMED_PACKAGES = {"lab.bench": "bench"}
+Named = TypeVar("Named")
 
-# Old names that are aliases of the module that has their contents. That module keeps its own name, so each class or
-# function that is pickled under the old name needs `rayraft.versions.pickled_as`.
-MERGED = {
-    "cli.index": "cli",
-    "cli.ui.runs": "cli.ui.polling",
-    "cli.values": "cli.data",
-    "client.awaiting": "client.results",
-    "client.coalescing": "client.requests.lane",
-    "client.direct": "client.requests.pipeline",
-    "client.sharded": "sharding.handle",
-    "client.shutdown": "client.client",
-    "client.uwsgi_host": "client.process.process_exit",
-    "lab.bench.ignored_options": "bench.selection",
-    "lab.bench.load.rounds": "bench.harness.runner",
-    "lab.bench.load.ycsb_records": "bench.sections.workloads",
-    "lab.bench.peers.rounds": "bench.harness.runner",
-    "lab.bench.quiet": "lab.cpu",
-    "lab.bench.report.outputs": "bench.request",
-    "lab.bench.report.timeline": "bench.load.definition",
-    "lab.bench.sections.clients": "bench.sections.processes",
-    "lab.bench.sections.programs.paired": "bench.harness.table",
-    "lab.bench.sections.uses": "bench.sections.index",
-    "coordination.replay.deduplication": "workflows.effects.object_calls",
-    "coordination.replay.ending": "workflows.engine.worker",
-    "lab.history.zones": "lab.history.checker",
-    "links.exclusive": "links.link",
-    "machine.attributes": "machine.code.migration",
-    "machine.class_state": "machine.code.class_state",
-    "machine.classes": "machine.code.classes",
-    "machine.code.field_conflicts": "machine.code.compatibility",
-    "machine.digest_tensors": "machine.hashing.digest",
-    "machine.error_text": "machine.calls",
-    "machine.former": "machine.code.former_names",
-    "machine.memo": "machine.pickling.recursion",
-    "machine.timer_target": "machine.api.context",
-    "machine.travelling": "machine.pickling.by_value",
-    "raft.configurations": "raft.log",
-    "ray.client.cancellation": "ray.client.exit_hooks",
-    "ray.connecting": "connecting",
-    "ray.hosting.handle": "ray.process.hosting.handle",
-    "ray.hosting.host": "ray.process.hosting.host",
-    "ray.process.host_watermark": "ray.process.directory_lease",
-    "ray.process.hosting.tombstones": "ray.process.hosting.host",
-    "ray.sharding.removed": "ray.sharding.resharding",
-    "ray.startup.construction": "ray.startup.launch",
-    "ray.startup.exit_snapshots": "ray.startup.group",
-    "ray.startup.object_id": "ray.startup.launch",
-    "ray.startup.probation": "ray.startup.launch",
-    "ray.startup.start_warnings": "ray.startup.plan",
-    "replica.lowmemory": "replica.snapshots.snapshotter",
-    "sharding.alignment": "sharding.startup",
-    "storage.empty_ranges": "storage.state.state_db",
-    "storage.leftovers": "storage.guards.identity",
-    "storage.sync_thread": "storage.log.rocks_store",
-}
-
-# Old names, and the locations of their files. Each file runs under its old name, which is therefore its `__name__` and
-# the `__module__` of all that it defines.
+# Modules that have moved as a whole. What they define is hashed under the stored name.
 MOVED = {
     "archive.audit": "archive.upload.audit",
     "archive.background": "archive.upload.background",
@@ -164,29 +93,6 @@ MOVED = {
     "coordination.spill_storage": "workflows.spill_storage",
     "coordination.steps": "workflows.steps",
     "lab.bench.benchmark": "bench.benchmark",
-    "lab.bench.report.plot_style": "lab.plot_style",
-    "lab.bench.report.stats": "lab.stats",
-    "lab.bench.round_trip": "lab.round_trip",
-    "lab.chaos.certificates": "lab.chaos.testbed.certificates",
-    "lab.chaos.cpu_limits": "lab.chaos.testbed.cpu_limits",
-    "lab.chaos.delay": "lab.chaos.testbed.delay",
-    "lab.chaos.delay_line": "lab.chaos.testbed.delay_line",
-    "lab.chaos.disks": "lab.chaos.testbed.disks",
-    "lab.chaos.machines": "lab.chaos.testbed.machines",
-    "lab.chaos.remote": "lab.chaos.testbed.remote",
-    "lab.simulation.archive": "lab.simulation.archiving.scenario",
-    "lab.simulation.archive_clocks": "lab.simulation.archiving.clocks",
-    "lab.simulation.archive_damage": "lab.simulation.archiving.damage",
-    "lab.simulation.archive_group": "lab.simulation.archiving.group",
-    "lab.simulation.archive_invariants": "lab.simulation.archiving.invariants",
-    "lab.simulation.archive_point_in_time": "lab.simulation.archiving.point_in_time",
-    "lab.simulation.archive_resume": "lab.simulation.archiving.resume",
-    "lab.simulation.archive_store": "lab.simulation.archiving.store",
-    "lab.simulation.invariants": "lab.simulation.checks.invariants",
-    "lab.simulation.logtime": "lab.simulation.checks.log_time",
-    "lab.simulation.model": "lab.simulation.checks.model",
-    "lab.simulation.oracle": "lab.simulation.checks.oracle",
-    "lab.simulation.quorums": "lab.simulation.checks.quorums",
     "lazy": "util.lazy",
     "machine.apply_context": "machine.api.apply_context",
     "machine.archived_calls": "machine.wire.archived_calls",
@@ -349,3 +255,115 @@ MOVED = {
     "storage.sync_watermark": "storage.log.sync_watermark",
     "storage.tail": "storage.log.torn_tail",
 }
+
+# Modules whose contents have joined another module. What that module defines is hashed under its own name, except for
+# the rows of `MOVED_MEMBERS`.
+MERGED = {
+    "client.awaiting": "client.results",
+    "client.coalescing": "client.requests.lane",
+    "client.direct": "client.requests.pipeline",
+    "client.sharded": "sharding.handle",
+    "client.shutdown": "client.client",
+    "client.uwsgi_host": "client.process.process_exit",
+    "coordination.replay.deduplication": "workflows.effects.object_calls",
+    "coordination.replay.ending": "workflows.engine.worker",
+    "links.exclusive": "links.link",
+    "machine.attributes": "machine.code.migration",
+    "machine.class_state": "machine.code.class_state",
+    "machine.classes": "machine.code.classes",
+    "machine.code.field_conflicts": "machine.code.compatibility",
+    "machine.digest_tensors": "machine.hashing.digest",
+    "machine.error_text": "machine.calls",
+    "machine.former": "machine.code.former_names",
+    "machine.memo": "machine.pickling.recursion",
+    "machine.timer_target": "machine.api.context",
+    "machine.travelling": "machine.pickling.by_value",
+    "raft.configurations": "raft.log",
+    "ray.client.cancellation": "ray.client.exit_hooks",
+    "ray.connecting": "connecting",
+    "ray.hosting.handle": "ray.process.hosting.handle",
+    "ray.hosting.host": "ray.process.hosting.host",
+    "ray.process.host_watermark": "ray.process.directory_lease",
+    "ray.process.hosting.tombstones": "ray.process.hosting.host",
+    "ray.sharding.removed": "ray.sharding.resharding",
+    "ray.startup.construction": "ray.startup.launch",
+    "ray.startup.exit_snapshots": "ray.startup.group",
+    "ray.startup.object_id": "ray.startup.launch",
+    "ray.startup.probation": "ray.startup.launch",
+    "ray.startup.start_warnings": "ray.startup.plan",
+    "replica.lowmemory": "replica.snapshots.snapshotter",
+    "sharding.alignment": "sharding.startup",
+    "storage.empty_ranges": "storage.state.state_db",
+    "storage.leftovers": "storage.guards.identity",
+    "storage.sync_thread": "storage.log.rocks_store",
+}
+
+# Classes and functions that have moved or been renamed on their own. They are hashed under the stored name.
+MOVED_MEMBERS = {
+    "client.sharded:ShardedHandle": "sharding.handle:ShardedHandle",
+    "client.sharded:ShardedObject": "sharding.handle:ShardedObject",
+    "client.sharded:_rebuild": "sharding.handle:_rebuild",
+    "machine.attributes:NewAttributes": "machine.code.migration:NewAttributes",
+    "machine.class_state:WithClassState": "machine.code.class_state:WithClassState",
+    "machine.classes:Upgraded": "machine.code.classes:Upgraded",
+    "machine.code:Code": "machine.code.fingerprint:Code",
+    "machine.former:formerly": "machine.code.former_names:formerly",
+    "machine.travelling:make_cached": "machine.pickling.by_value:make_cached",
+    "ray.connecting:connect": "connecting:connect",
+    "ray.ground:Holder": "ray.machines.storage_checks:DirectoryUser",
+    "ray.hosting.handle:HostedNode": "ray.process.hosting.handle:HostedNode",
+    "ray.hosting.host:Host": "ray.process.hosting.host:Host",
+    "ray.sharding:ShardedCluster": "ray.sharding.cluster:ShardedCluster",
+    "ray.sharding:_connect_group": "ray.sharding.cluster:_connect_group",
+    "ray.survey:Found": "ray.machines.disk_survey:NodeDirectory",
+}
+
+# Packages that have no folder any more. They import as empty packages, so that the names below them resolve.
+REMOVED_PACKAGES = {"coordination.replay", "lab.bench", "machine.fidelity", "ray.hosting", "ray.operate"}
+
+
+def _member(row: str) -> tuple[str, str]:
+    module, name = row.split(":")
+    return f"rayraft.{module}", name
+
+
+_CURRENT_MODULES = {f"rayraft.{stored}": f"rayraft.{current}" for stored, current in (MOVED | MERGED).items()}
+_STORED_MODULES = {f"rayraft.{current}": f"rayraft.{stored}" for stored, current in MOVED.items()}
+_CURRENT_MEMBERS = {_member(stored): _member(current) for stored, current in MOVED_MEMBERS.items()}
+_STORED_MEMBERS = {current: stored for stored, current in _CURRENT_MEMBERS.items()}
+_REMOVED_PACKAGES = {f"rayraft.{stored}" for stored in REMOVED_PACKAGES}
+
+
+def is_stored_module(name: str) -> bool:
+    return name in _CURRENT_MODULES
+
+
+def is_removed_package(name: str) -> bool:
+    return name in _REMOVED_PACKAGES
+
+
+def current_name(module: str, name: str) -> tuple[str, str]:
+    """Return the module and name of what stored data calls ``name`` of ``module``."""
+    return _CURRENT_MEMBERS.get((module, name)) or (_CURRENT_MODULES.get(module, module), name)
+
+
+def stored_name(module: str, name: str) -> tuple[str, str]:
+    """Return the module and name that a class or function was first released with. Other packages' names stay."""
+    return _STORED_MEMBERS.get((module, name)) or (_STORED_MODULES.get(module, module), name)
+
+
+def hashed_name(named: Any) -> str:
+    """Return the text that stands for a class or function in a hash."""
+    module, name = stored_name(named.__module__, named.__qualname__)
+    return f"{module}.{name}"
+
+
+def members_stored_in(package: str) -> dict[str, str]:
+    """Return the current module of each name that stored data looks up in a package that still exists."""
+    return {name: current[0] for (module, name), current in _CURRENT_MEMBERS.items() if module == package}
+
+
+def pickled_under_stored_name(named: Named) -> Named:
+    """Keep pickling a class or function under its stored module, because readers match that name as text."""
+    named.__module__ = _STORED_MODULES[named.__module__]
+    return named
