@@ -106,7 +106,6 @@ RETURNED = {
 HIDDEN = {
     "BackupHeader": "meta",
     "Cluster": "admit dismiss handle leader_report operator passed quick_reports wait_until_all_have",
-    "Failure": "rests",
     "ShardedCluster": "numbers routes",
     "Holding": "catch_up in_a_loop is_over lose sure_until update",
     "Task": "finish_steps give_back",

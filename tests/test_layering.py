@@ -42,7 +42,6 @@ MAY_IMPORT = {
     "ray": {"raft", "links", "storage", "machine", "archive", "replica", "client", "coordination", "sharding"},
     "gateway": {"raft", "links", "machine", "client"},
     "lab": set[str](),
-    "chaos": {"lab"},  # an old place, for the tests of users
 }
 MAY_IMPORT["ray"] |= {"gateway", "workflows"}
 MAY_IMPORT["connecting"] = MAY_IMPORT["ray"] | {"ray"}  # only if it is given a name, or runs in a Ray cluster

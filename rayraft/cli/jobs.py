@@ -79,7 +79,7 @@ def failed(
         listing = wait(list_failures(handle, _check_job_source(place) if place else "", NO_LIMIT, values=as_json))
     failures = {path: [Failure(*each) for each in all_of] for path, all_of in listing.items() if place in ("", path)}
     if as_json:
-        print_json({path: [each._asdict() for each in all_of] for path, all_of in failures.items()})
+        print_json({path: [_failure_as_json(each) for each in all_of] for path, all_of in failures.items()})
     elif not failures:
         typer.echo(f"{place or handle.name} has no failed jobs")
     else:
@@ -88,8 +88,15 @@ def failed(
         )
 
 
+def _failure_as_json(failure: Failure) -> dict[str, object]:
+    """The key of the backoff is fixed: to `jq`, a missing key is null, which here means dead-lettered."""
+    fields = failure._asdict()
+    fields["rests"] = fields.pop("backoff")
+    return fields
+
+
 def _failure_row(place: str, failure: Failure) -> tuple[object, ...]:
-    again = "never" if failure.rests is None else f"in {format_duration(failure.rests)}"
+    again = "never" if failure.backoff is None else f"in {format_duration(failure.backoff)}"
     error = failure.error.strip().rpartition("\n")[2]
     return place, format_job_id(failure.id), failure.failures, again, error, failure.worker
 

@@ -44,12 +44,7 @@ class Failure(NamedTuple):
     error: str  # the latest error: the end of its traceback, or what happened to the worker
     worker: str  # the process that held the task at that failure
     at: float  # the time of that failure, in log time (`rayraft.now`)
-    rests: float | None  # an alias of `backoff`
-
-    @property
-    def backoff(self) -> float | None:
-        """Seconds until the next automatic retry, or None if the task was dead-lettered."""
-        return self.rests
+    backoff: float | None  # seconds until the next automatic retry, or None if the task was dead-lettered
 
 
 class Task(Holding):

@@ -152,8 +152,8 @@ def test_requeue_method_and_its_alias_move_a_task_to_the_back_of_the_queue(
 @pytest.mark.parametrize("seconds", [0.0, 1.5, None])
 def test_failure_tuple_exposes_backoff_as_an_alias_without_adding_a_field(seconds: float | None) -> None:
     failure = pickle.loads(pickle.dumps(rayraft.Failure(1, "a", 3, "error", "worker", 0.0, seconds)))
-    assert failure.backoff == failure.rests == seconds
-    assert failure._fields == ("id", "value", "failures", "error", "worker", "at", "rests")
+    assert failure.backoff == seconds
+    assert failure._fields == ("id", "value", "failures", "error", "worker", "at", "backoff")
 
 
 def test_keyboard_interrupt_and_requeue_do_not_count_as_job_failures(group: Solo, processes: Processes) -> None:

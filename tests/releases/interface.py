@@ -14,7 +14,7 @@ import rayraft
 from rayraft.cli import all_commands
 from tests.releases.calls import HERE, commit, outcome_of
 
-FILE = "interface.json"  # in the folder of each release that has changed it
+FILE = "interface.json"  # only the folder of the last release has one
 MADE_BY_USERS = ("ClientConfig", "KeyValue", "Placement", "Settings")  # and the errors; functions return the rest
 # Public by name, but only for use in the package.
 INTERNAL = {
@@ -130,7 +130,9 @@ def methods(cls: type) -> set[str]:
 
 def members(cls: type) -> set[str]:
     """Return the methods, fields and properties, and what ``__init__`` sets."""
-    found = methods(cls) | {*getattr(cls, "__dataclass_fields__", ()), *getattr(cls, "__struct_fields__", ())}
+    found = methods(cls)
+    for fields in ("__dataclass_fields__", "__struct_fields__", "_fields"):
+        found |= {*getattr(cls, fields, ())}
     for base in _own(cls):
         found |= {name for name, item in vars(base).items() if isinstance(item, (property, cached_property))}
         if inspect.isfunction(init := vars(base).get("__init__")):
@@ -180,6 +182,8 @@ def as_text(interface: dict[str, Any]) -> str:
 
 
 if __name__ == "__main__":
+    for previous in HERE.glob(f"*/{FILE}"):
+        previous.unlink()
     path = HERE / commit()[:7] / FILE
     path.parent.mkdir(exist_ok=True)
     path.write_text(as_text(describe()))

@@ -25,7 +25,7 @@ FILE = "names.json"
 IMPORTED = HERE / "imported.json"  # what the stored source of the built-in classes imports, in any release
 PACKAGE = Path(rayraft.__file__).parent
 STORED_TEXT = ("rayraft.machine.keyvalue", "rayraft.machine.coordination")  # a group keeps the source of these
-NOT_IN_CLUSTERS = ("lab", "cli", "bench", "testing", "__main__", "chaos", "keyvalue_1")
+NOT_IN_CLUSTERS = ("lab", "cli", "bench", "testing", "__main__", "keyvalue_1")
 
 
 def modules() -> Iterator[Any]:

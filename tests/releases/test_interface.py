@@ -1,4 +1,4 @@
-"""Programs written for an older release go on working: nothing that they use is gone or has a new meaning."""
+"""Programs written for the last release go on working, apart from the deliberate removals that are listed here."""
 
 from __future__ import annotations
 
@@ -10,17 +10,30 @@ from typing import Any
 
 import pytest
 
+from rayraft.formats.argument_names import CURRENT_ARGUMENT_NAMES
 from tests.releases.calls import HERE, without_words
 from tests.releases.interface import FILE, INTERNAL, describe
 
-RELEASES = sorted(path.parent.name for path in HERE.glob(f"*/{FILE}"))
 Interface = dict[str, Any]
-# Parameter, old default and new default. Every call that the old limit accepted still works.
-RAISED_LIMITS = [("max_call_bytes", 16 << 20, 257 << 20)]
+# The changelog gives the replacement of each. Empty this list when a release replaces the stored interface.
+REMOVED = [
+    "rayraft.Cluster.look_again is gone",
+    "rayraft.Cluster.reports is gone",
+    "rayraft.Cluster.skip_command() does not take although_answered any longer",
+    "rayraft.Cluster.skip_command() does not take without_absent any longer",
+    "rayraft.Cluster.upgrade() does not take without_absent any longer",
+    "`rayraft call --in-parts` is gone",
+    "`rayraft simulate --spread` is gone",
+    "`rayraft simulate --story` is gone",
+    "`rayraft skip --although-answered` is gone",
+    "`rayraft skip --without-absent` is gone",
+    "`rayraft upgrade --without-absent` is gone",
+]
 
 
-def of_release(name: str) -> Interface:
-    found: Interface = json.loads((HERE / name / FILE).read_text())
+def last_release() -> Interface:
+    [file] = HERE.glob(f"*/{FILE}")
+    found: Interface = json.loads(file.read_text())
     return found
 
 
@@ -30,14 +43,9 @@ def today() -> Interface:
     return found
 
 
-@pytest.mark.parametrize("release", RELEASES)
-def test_public_api_is_compatible_with_each_older_release(release: str, today: Interface) -> None:
-    broken = "\n".join(differences(of_release(release), today))
-    assert not broken, (
-        f"programs that were written for {release} may use this, and every later version keeps it "
-        "(docs/reference/compatibility.md):\n"
-        f"{broken}"
-    )
+def test_public_api_differs_from_the_last_release_only_by_the_listed_removals(today: Interface) -> None:
+    found = sorted(differences(last_release(), today))
+    assert found == sorted(REMOVED), "a break needs an upgrade step in the changelog (docs/reference/compatibility.md)"
 
 
 # --- what breaks a program --------------------------------------------------------------------------------------------
@@ -81,10 +89,15 @@ def class_differences(what: str, old: Mapping[str, Any], new: Mapping[str, Any])
 
 
 def parameters(call: str) -> tuple[dict[str, inspect.Parameter], list[str]]:
-    """Return the parameters of a call as Python writes it, and those that need no name, in order."""
+    """Return the parameters of a call as Python writes it, and those that need no name, in order.
+
+    Both use current names. tests/util/test_parameters.py checks that every function accepts the old ones too.
+    """
     scope: dict[str, Any] = {}
     exec(f"def call{call}: ...", scope)
-    found = dict(inspect.signature(scope["call"]).parameters)
+    found: dict[str, inspect.Parameter] = {}
+    for name, parameter in inspect.signature(scope["call"]).parameters.items():
+        found.setdefault(CURRENT_ARGUMENT_NAMES.get(name, name), parameter)
     return found, [name for name, each in found.items() if each.kind is each.POSITIONAL_OR_KEYWORD]
 
 
@@ -98,10 +111,7 @@ def call_differences(what: str, old_call: str, new_call: str | None) -> Iterator
             continue
         if name not in new:
             yield f"{what}() does not take {name} any longer"
-        elif (
-            was.default not in (was.empty, new[name].default)
-            and (name, was.default, new[name].default) not in RAISED_LIMITS
-        ):
+        elif was.default not in (was.empty, new[name].default):
             yield f"{what}(): the default of {name} is {new[name].default!r}, and was {was.default!r}"
     if new_places[: len(old_places)] != old_places:
         yield f"{what}() takes ({', '.join(new_places)}) without names, and took ({', '.join(old_places)})"
@@ -135,7 +145,10 @@ BREAKS: list[tuple[Change, str]] = [
     (lambda new: change(new["functions"], "start", "nodes=3", "nodes=5"), "default of nodes is 5, and was 3"),
     (lambda new: change(new["functions"], "start", "witnesses=0, ", ""), "does not take witnesses any longer"),
     (lambda new: change(new["functions"], "start", "machine, *", "machine, *, where"), "needs where"),
-    (lambda new: change(new["functions"], "connect", "name, *", "*, name"), "connect() takes () without names"),
+    (
+        lambda new: change(new["functions"], "connect", "name, machine=None, *", "*, name, machine=None"),
+        "connect() takes () without names",
+    ),
     (lambda new: new["classes"]["BadCall"]["bases"].remove("TypeError"), "`except TypeError` misses it"),
     (lambda new: new["classes"]["Cluster"]["methods"].pop("scale"), "rayraft.Cluster.scale is gone"),
     (lambda new: new["classes"]["CommandTimeout"]["attributes"].clear(), "CommandTimeout.outcome_known is gone"),
@@ -155,7 +168,7 @@ def change(calls: dict[str, str], name: str, old: str, new: str) -> None:
 
 @pytest.mark.parametrize(("breaks", "message"), BREAKS, ids=[message for _, message in BREAKS])
 def test_api_comparison_reports_each_breaking_change(breaks: Change, message: str) -> None:
-    old = of_release("0f4fb3d")
+    old = last_release()
     new = copy.deepcopy(old)
     breaks(new)
     [found] = differences(old, new)
@@ -163,7 +176,7 @@ def test_api_comparison_reports_each_breaking_change(breaks: Change, message: st
 
 
 def test_api_comparison_accepts_additions() -> None:
-    old = of_release("0f4fb3d")
+    old = last_release()
     new = copy.deepcopy(old)
     change(new["functions"], "start", "nodes=3", "nodes=3, region=None")
     change(new["functions"], "connect", "(name", "(name='kv'")

@@ -266,10 +266,10 @@ def _fetch_coordinator_state(handle: Handle) -> dict[str, Any]:
                 "failures": failures,
                 "error": error,
                 "worker": worker,
-                "rests": rests,
+                "backoff": backoff,
             }
             for path, all_of in failed.items()
-            for id, _, failures, error, worker, _, rests in all_of
+            for id, _, failures, error, worker, _, backoff in all_of
         ][:MAX_ITEMS_PER_LIST],
     }
 

@@ -55,7 +55,7 @@ def test_failed_job_is_html_escaped_and_has_retry_and_drop_buttons(body: Callabl
         "failures": 1,
         "error": "<b>",
         "worker": "w",
-        "rests": None,
+        "backoff": None,
     }
     page = body(group(failed=[job]))
     for text in (
